@@ -19,16 +19,18 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use quorate::proto::etcdserverpb::kv_client::KvClient;
-use quorate::proto::etcdserverpb::request_op::Request;
-use quorate::proto::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
+use quorate::proto::etcdserverpb::{PutRequest, RangeRequest};
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
 use three::{Cluster, Member, Result};
+use usage::Usage;
 
 #[allow(dead_code, reason = "shared with the bench of the failover")]
 #[path = "three/mod.rs"]
 mod three;
+#[path = "three/usage.rs"]
+mod usage;
 
 const USAGE: &str = "\
 usage: cargo bench --bench catchup -- --run [options]
@@ -38,10 +40,6 @@ usage: cargo bench --bench catchup -- --run [options]
   --quorate PATH    another binary than this package's own
   --dir DIR         where the members keep their data; not a tmpfs [below target]
 ";
-
-/// Puts in one Txn, and concurrent Txns, to load the keys quickly.
-const KEYS_AT_ONCE: usize = 100;
-const TXNS: usize = 8;
 
 /// Writers at each of the running members.
 const WRITERS: usize = 4;
@@ -100,18 +98,14 @@ async fn catch_up(args: &Args) -> Result<()> {
     cluster.members[behind].process = None;
 
     let began = Instant::now();
-    fill(&cluster.members[leader], args).await?;
+    three::fill(cluster.members[leader].channel()?, args.keys, args.value).await?;
     eprintln!("{} keys written in {:.1?}", args.keys, began.elapsed());
     tokio::time::sleep(SETTLE).await;
 
     let writers = Writers::start(&[&cluster.members[leader], &cluster.members[other]])?;
     tokio::time::sleep(BEFORE).await;
     let (before, writes_before) = writers.take_pause();
-    for at in [leader, other] {
-        // Resets the high-water mark to the current resident memory.
-        std::fs::write(format!("/proc/{}/clear_refs", pid(&cluster.members[at])?), "5")?;
-    }
-    let resident = memory(&cluster.members[leader], "VmRSS:")?;
+    let resident = Usage::reset_peak(pid(&cluster.members[leader])?)?.resident_mb;
     let wanted = revision(&cluster.members[leader]).await?;
     let began = Instant::now();
     cluster.members[behind].start()?;
@@ -134,41 +128,13 @@ async fn catch_up(args: &Args) -> Result<()> {
     );
     println!("| | |\n|---|---:|");
     println!("| until it has caught up | {:.1} s |", took.as_secs_f64());
-    println!("| sender: most memory resident meanwhile | {} MB |", memory(&cluster.members[leader], "VmHWM:")? / 1000);
-    println!("| sender: memory resident before | {} MB |", resident / 1000);
-    println!("| receiver: most memory resident | {} MB |", memory(&cluster.members[behind], "VmHWM:")? / 1000);
+    println!("| sender: most memory resident meanwhile | {:.0} MB |", Usage::of(pid(&cluster.members[leader])?)?.peak_mb);
+    println!("| sender: memory resident before | {resident:.0} MB |");
+    println!("| receiver: most memory resident | {:.0} MB |", Usage::of(pid(&cluster.members[behind])?)?.peak_mb);
     println!("| longest time without an acknowledged write, meanwhile | {} ms |", during.as_millis());
     println!("| the same, {} s before | {} ms |", BEFORE.as_secs(), before.as_millis());
     println!("| writes a second, meanwhile | {:.0} |", writes_during as f64 / took.as_secs_f64());
     println!("| the same, before | {:.0} |", writes_before as f64 / BEFORE.as_secs_f64());
-    Ok(())
-}
-
-/// Writes the keys.
-async fn fill(member: &Member, args: &Args) -> Result<()> {
-    let kv = KvClient::new(member.channel()?);
-    let mut txns: JoinSet<Result<()>> = JoinSet::new();
-    for first in (0..args.keys).step_by(KEYS_AT_ONCE) {
-        if txns.len() >= TXNS
-            && let Some(done) = txns.join_next().await
-        {
-            done??;
-        }
-        let value = bytes::Bytes::from(vec![b'v'; args.value]);
-        let puts = (first..args.keys.min(first + KEYS_AT_ONCE)).map(|key| {
-            let put = PutRequest { key: format!("key/{key:012}").into(), value: value.clone(), ..Default::default() };
-            RequestOp { request: Some(Request::RequestPut(put)) }
-        });
-        let txn = TxnRequest { success: puts.collect(), ..Default::default() };
-        let mut kv = kv.clone();
-        txns.spawn(async move {
-            kv.txn(txn).await?;
-            Ok(())
-        });
-    }
-    while let Some(done) = txns.join_next().await {
-        done??;
-    }
     Ok(())
 }
 
@@ -181,13 +147,6 @@ async fn revision(member: &Member) -> Result<i64> {
 
 fn pid(member: &Member) -> Result<u32> {
     Ok(member.process.as_ref().ok_or("it does not run")?.0.id())
-}
-
-/// A line of the process's `status` in /proc, in kB.
-fn memory(member: &Member, name: &str) -> Result<u64> {
-    let status = std::fs::read_to_string(format!("/proc/{}/status", pid(member)?))?;
-    let line = status.lines().find_map(|line| line.strip_prefix(name)).ok_or("no such line")?;
-    Ok(line.trim().trim_end_matches(" kB").parse()?)
 }
 
 /// The time of the last acknowledged write, the longest time between two, and their number.

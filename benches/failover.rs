@@ -26,6 +26,7 @@ use tonic::transport::Channel;
 
 use three::{Cluster, LIMIT, Result, put};
 
+#[allow(dead_code, reason = "shared with the other benches")]
 #[path = "three/mod.rs"]
 mod three;
 

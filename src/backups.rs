@@ -1,6 +1,8 @@
-//! The commands `quorate backup` and `quorate restore`.
+//! The commands `quorate backup`, `restore`, `import` and `inspect`.
 //!
-//! The exit code is 1 if the command failed, or if a listed backup is damaged.
+//! The exit code is 1 if the command failed, or if a listed backup or the inspected directory is damaged.
+
+mod inspection;
 
 use std::fmt::Write as _;
 use std::io::Write as _;
@@ -33,6 +35,10 @@ pub fn backup(command: BackupCommand) -> ExitCode {
                 (if json { as_json(&listing) } else { as_table(&listing) }, is_sound)
             })
         }
+        BackupCommand::Inspect { options, json } => backup::inspect(&options).map(|found| {
+            let saved = options.save.as_deref().filter(|_| found.recoverable.is_some());
+            (if json { inspection::as_json(&found, saved) } else { inspection::as_text(&found, saved) }, found.damage.is_empty())
+        }),
         _ => Err(Error::Config("this command is not supported".into())),
     })
 }
@@ -64,14 +70,18 @@ pub fn restore(command: &RestoreCommand) -> ExitCode {
         if let Some(aside) = &restored.aside {
             let _ = writeln!(text, "the previous data is kept in {}", aside.display());
         }
+        if restored.alarms > 0 {
+            let _ = writeln!(text, "warning: the new cluster has the alarms of the old one; `etcdctl alarm disarm` ends them");
+        }
         if command.file.is_dir() {
             // The data directory of an etcd, of which nothing is lost.
             return (text, true);
         }
+        // A snapshot in etcd's format does not name its cluster.
+        let cluster = if restored.from_cluster_id == 0 { String::new() } else { format!(" of cluster {:x}", restored.from_cluster_id) };
         let _ = writeln!(
             text,
-            "warning: writes of cluster {:x} after revision {}, at {}, are lost; systems that depend on them may be inconsistent with the store",
-            restored.from_cluster_id,
+            "warning: writes{cluster} after revision {}, at {}, are lost; systems that depend on them may be inconsistent with the store",
             restored.backup_revision,
             time(restored.created),
         );

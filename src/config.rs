@@ -49,7 +49,7 @@ pub(crate) use self::access::BCRYPT_COSTS;
 pub(crate) use self::address::{INTERNET, source_ip};
 pub use self::url::{Scheme, Url};
 pub(crate) use self::url::{parse_url, without_user};
-pub use backup::{BUMP_REVISION, BackupConfig, JITTER_MAX, RestoreOptions, StoreOptions};
+pub use backup::{BUMP_REVISION, BackupConfig, InspectOptions, JITTER_MAX, RestoreOptions, StoreOptions};
 pub(crate) use backup::{BackupLocation, redacted_location};
 pub use discovery::Discovery;
 pub(crate) use duration::parse_duration;

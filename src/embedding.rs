@@ -28,6 +28,7 @@ pub const HELP: &str = "Usage:\n\n  quorate embed\n    Run a node of the embedde
   KV_CLIENT_PORT   Default: 5706\n\
   KV_PEER_PORT     Default: 5707\n\
   KV_DATA_DIR      Default: /var/lib/quorate\n\
+  KV_WAL_DIR       A directory on another disk for a server's log. Default: in KV_DATA_DIR\n\
   KV_TOKEN, KV_TOKEN_FILE   a secret that all nodes share, or its file\n\
   KV_TLS_CA, KV_TLS_CERT, KV_TLS_KEY   PEM files: the trusted CA, this node's certificate, its key. Read again when they change\n\
   KV_PEER_TLS_CA, KV_PEER_TLS_CERT, KV_PEER_TLS_KEY   others for the peer port. Default: the same\n\

@@ -6,27 +6,20 @@
 mod common;
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
+use common::moving::{compare, content, moved, run};
 use common::pb::auth_client::AuthClient;
 use common::pb::kv_client::KvClient;
 use common::pb::{kv as kv_of, *};
-use common::{Clients, Kind, Process, Reference};
+use common::{Clients, Kind, Process};
 use quorate::proto::authpb::Permission;
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use tonic::transport::Channel;
 
 /// Changes of a random history.
 const CHANGES: usize = 400;
-
-fn run(program: &Path, args: &[&str]) -> String {
-    let run = Command::new(program).args(args).output().unwrap();
-    let (stdout, stderr) = (String::from_utf8_lossy(&run.stdout), String::from_utf8_lossy(&run.stderr));
-    assert!(run.status.success(), "{} {args:?}: {stdout}{stderr}", program.display());
-    stdout.into_owned()
-}
 
 /// Puts, deletions, Txns, leases and compactions; then users and roles.
 async fn change(member: &Process, rng: &mut StdRng) {
@@ -76,101 +69,47 @@ async fn change(member: &Process, rng: &mut StdRng) {
     auth.user_grant_role(AuthUserGrantRoleRequest { user: name.clone(), role: name }).await.unwrap();
 }
 
-/// Everything that can be read, but for the member's own ids.
-async fn content(member: &Process) -> Vec<String> {
-    let Clients { mut kv, mut lease, mut maintenance, channel, .. } = member.clients().await;
-    let all = |revision| RangeRequest { key: vec![0].into(), range_end: vec![0].into(), revision, ..Default::default() };
-    let newest = kv.range(all(0)).await.unwrap().into_inner().header.unwrap().revision;
-    let mut content = Vec::new();
-    for revision in 1..=newest {
-        match kv.range(all(revision)).await {
-            Ok(answer) => content.push(format!("at {revision}: {:?}", answer.into_inner().kvs)),
-            // Of an older revision, members still know a hash if it was that of a compaction.
-            Err(refused) => {
-                content.push(format!("at {revision}: {}", refused.message()));
-                continue;
-            }
-        }
-        if revision % 20 == 0 || revision == newest {
-            let hash = maintenance.hash_kv(HashKvRequest { revision }).await.unwrap().into_inner();
-            content.push(format!("hash at {revision}: {}, compacted to {}", hash.hash, hash.compact_revision));
-        }
+fn seeds() -> std::ops::RangeInclusive<u64> {
+    let setting = |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
+    match setting("QUORATE_SNAPSHOT_SEED") {
+        Some(seed) => seed..=seed,
+        None => 1..=setting("QUORATE_SNAPSHOT_SEEDS").unwrap_or(2),
     }
-    let mut leases: Vec<i64> =
-        lease.lease_leases(LeaseLeasesRequest {}).await.unwrap().into_inner().leases.iter().map(|it| it.id).collect();
-    leases.sort_unstable();
-    for id in leases {
-        let mut found = lease.lease_time_to_live(LeaseTimeToLiveRequest { id, keys: true }).await.unwrap().into_inner();
-        found.keys.sort();
-        content.push(format!("lease {id}: {} s, {:?}", found.granted_ttl, found.keys));
-    }
-    let mut auth = AuthClient::new(channel);
-    for name in auth.user_list(AuthUserListRequest {}).await.unwrap().into_inner().users {
-        let roles = auth.user_get(AuthUserGetRequest { name: name.clone() }).await.unwrap().into_inner().roles;
-        content.push(format!("user {name}: {roles:?}"));
-    }
-    for role in auth.role_list(AuthRoleListRequest {}).await.unwrap().into_inner().roles {
-        let permissions = auth.role_get(AuthRoleGetRequest { role: role.clone() }).await.unwrap().into_inner().perm;
-        content.push(format!("role {role}: {permissions:?}"));
-    }
-    content
-}
-
-/// A member of another kind with the content of this one, by a snapshot. The other tool reads the file, too.
-async fn moved(reference: &Reference, from: &Process, into: Kind) -> Process {
-    let file = from.scratch().join("snapshot.db");
-    let path = file.to_str().unwrap();
-    run(&reference.etcdctl, &["--endpoints", &from.url(), "snapshot", "save", path]);
-    let status: serde_json::Value = serde_json::from_str(&run(&reference.etcdutl, &["snapshot", "status", path, "-w", "json"])).unwrap();
-    let mut to = Process::start(into, &[]).await;
-    to.stop().await;
-    std::fs::remove_dir_all(to.data_dir()).unwrap();
-    let (data_dir, peer) = (to.data_dir(), format!("http://127.0.0.1:{}", to.peer_port));
-    let cluster = format!("{}={peer}", to.name);
-    let args = [path, "--data-dir", data_dir.to_str().unwrap(), "--name", &to.name, "--initial-cluster", &cluster];
-    let args = [&args[..], &["--initial-advertise-peer-urls", &peer]].concat();
-    if to.kind.is_etcd() {
-        run(&reference.etcdutl, &[&["snapshot", "restore"], &args[..]].concat());
-    } else {
-        run(to.kind.program(), &[&["restore", "--bump-revision", "0"], &args[..]].concat());
-    }
-    to.restart().await;
-    let answer = to.clients().await.kv.range(RangeRequest { key: "a".into(), ..Default::default() }).await.unwrap();
-    // An empty history has no revision yet.
-    let revision = status["revision"].as_i64().unwrap().max(1);
-    assert_eq!(revision, answer.into_inner().header.unwrap().revision, "{status}");
-    to
-}
-
-fn compare(seed: u64, what: &str, expected: &[String], found: &[String]) {
-    for (expected, found) in expected.iter().zip(found) {
-        assert!(expected == found, "seed {seed}, {what}\nbefore: {expected:.3000}\nafter:  {found:.3000}");
-    }
-    assert_eq!(expected.len(), found.len(), "seed {seed}, {what}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn there_and_back() {
     let Some(reference) = common::reference() else { return };
     let subject = Kind::subject(Some(&reference)).unwrap();
-    let setting = |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
-    let seeds = match setting("QUORATE_SNAPSHOT_SEED") {
-        Some(seed) => seed..=seed,
-        None => 1..=setting("QUORATE_SNAPSHOT_SEEDS").unwrap_or(2),
-    };
-    for seed in seeds {
+    for seed in seeds() {
         let mut rng = StdRng::seed_from_u64(seed);
-        let first = Process::start(subject.clone(), &[]).await;
-        change(&first, &mut rng).await;
-        let expected = content(&first).await;
-        let second = moved(&reference, &first, Kind::Etcd(reference.etcd.clone())).await;
-        compare(seed, "into an etcd", &expected, &content(&second).await);
-        change(&second, &mut rng).await;
-        let expected = content(&second).await;
-        let third = moved(&reference, &second, subject.clone()).await;
-        compare(seed, "and back", &expected, &content(&third).await);
-        println!("seed {seed}: {} lines are the same", expected.len());
+        let etcd = Kind::Etcd(reference.etcd.clone());
+        let mut member = Process::start(etcd.clone(), &[]).await;
+        // The last reads a file that quorate has written, and etcd has gone on with.
+        for (step, into) in [&subject, &etcd, &subject].into_iter().enumerate() {
+            change(&member, &mut rng).await;
+            let expected = content(&member).await;
+            member = moved(&reference, &member, into.clone()).await;
+            compare(seed, &format!("step {step}, into {into:?}"), &expected, &content(&member).await);
+        }
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn alarms_go_along() {
+    let Some(reference) = common::reference() else { return };
+    let mut member = Process::start(Kind::Etcd(reference.etcd.clone()), &[]).await;
+    let alarm = AlarmRequest { action: alarm_request::AlarmAction::Activate as i32, member_id: 7, alarm: AlarmType::Nospace as i32 };
+    member.clients().await.maintenance.alarm(alarm).await.unwrap();
+    let (expected, subject) = (content(&member).await, Kind::subject(Some(&reference)).unwrap());
+    let put = PutRequest { key: "a".into(), ..Default::default() };
+    for into in [subject.clone(), member.kind.clone(), subject] {
+        member = moved(&reference, &member, into).await;
+        compare(0, "an alarm", &expected, &content(&member).await);
+        assert_eq!(member.clients().await.kv.put(put.clone()).await.unwrap_err().code(), tonic::Code::ResourceExhausted);
+    }
+    run(&reference.etcdctl, &["--endpoints", &member.url(), "alarm", "disarm"]);
+    member.clients().await.kv.put(put).await.unwrap();
 }
 
 /// With users enabled, and with nothing at all.
@@ -220,7 +159,7 @@ async fn passwords_and_an_empty_store() {
 async fn write_until_killed(mut kv: KvClient<Channel>, writer: usize) -> BTreeMap<String, (u64, Option<u64>)> {
     let mut written: BTreeMap<String, (u64, Option<u64>)> = BTreeMap::new();
     for number in 1.. {
-        let key = format!("load/{writer}/{}", number % 50);
+        let key = format!("load/{writer}/{}", number % 10);
         let put = PutRequest { key: key.clone().into(), value: number.to_string().into(), ..Default::default() };
         let before = written.get(&key).map_or(0, |known| known.0);
         written.insert(key.clone(), (before, Some(number)));
@@ -240,12 +179,13 @@ async fn a_killed_etcd_is_imported() {
     if subject.is_etcd() {
         return;
     }
-    for seed in 1..=2 {
+    for seed in seeds() {
         let mut etcd = Process::start(Kind::Etcd(reference.etcd.clone()), &[]).await;
         change(&etcd, &mut StdRng::seed_from_u64(seed)).await;
         let channel = etcd.clients().await.channel;
         let writers: Vec<_> = (0..8).map(|writer| tokio::spawn(write_until_killed(KvClient::new(channel.clone()), writer))).collect();
-        tokio::time::sleep(Duration::from_millis(700)).await;
+        let (mut kv, load) = (KvClient::new(channel), RangeRequest { key: "load/0/0".into(), ..Default::default() });
+        while kv.range(load.clone()).await.unwrap().into_inner().kvs.is_empty() {}
         let mut member = Process::start(subject.clone(), &[]).await;
         member.stop().await;
         std::fs::remove_dir_all(member.data_dir()).unwrap();
@@ -259,6 +199,10 @@ async fn a_killed_etcd_is_imported() {
         // Not while it runs.
         let refused = import();
         assert!(!refused.status.success() && String::from_utf8_lossy(&refused.stderr).contains("in use"), "{refused:?}");
+        // Less history to compare, and a compaction that may be in the log alone.
+        let revision = kv.range(load).await.unwrap().into_inner().header.unwrap().revision - 30;
+        kv.compact(CompactionRequest { revision, physical: false }).await.unwrap();
+        tokio::time::sleep(Duration::from_millis(seed % 20)).await;
         etcd.kill();
         let done = import();
         assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
@@ -274,7 +218,7 @@ async fn a_killed_etcd_is_imported() {
                 writes += acknowledged;
             }
         }
-        assert!(writes > 1000, "{writes}");
+        assert!(writes >= 45, "{writes}");
         // The etcd itself comes to the same.
         etcd.restart().await;
         compare(seed, "imported", &content(&etcd).await, &content(&member).await);

@@ -1,5 +1,6 @@
 //! Three members as processes, for benches that compare clusters: quorate's or etcd's, on loopback, with their data on one disk.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
@@ -8,8 +9,10 @@ use std::time::{Duration, Instant};
 
 use quorate::proto::etcdserverpb::kv_client::KvClient;
 use quorate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use quorate::proto::etcdserverpb::{PutRequest, StatusRequest, StatusResponse};
+use quorate::proto::etcdserverpb::request_op::Request;
+use quorate::proto::etcdserverpb::{PutRequest, RequestOp, StatusRequest, StatusResponse, TxnRequest};
 use tempfile::TempDir;
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tonic::transport::{Channel, Endpoint};
 
@@ -20,6 +23,10 @@ pub const LIMIT: Duration = Duration::from_secs(60);
 
 /// Time limit of one request in a wait that retries.
 const TRY: Duration = Duration::from_secs(3);
+
+/// Puts in one Txn, and concurrent Txns, to load the keys quickly.
+const KEYS_AT_ONCE: usize = 100;
+const TXNS: usize = 8;
 
 pub type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
@@ -45,6 +52,16 @@ pub fn main<A>(name: &str, usage: &str, args: Result<Option<A>>, work: impl Asyn
             ExitCode::FAILURE
         }
     }
+}
+
+/// The arguments as flags with their values.
+pub fn flags(known: &[&str]) -> Result<BTreeMap<String, String>> {
+    let args: Vec<String> = std::env::args().skip(1).filter(|arg| arg != "--bench").collect();
+    let pairs = args.chunks(2).map(|pair| match pair {
+        [name, value] if known.contains(&name.as_str()) => Ok((name.clone(), value.clone())),
+        _ => Err(format!("{}: unknown, or its value is missing", pair[0]).into()),
+    });
+    pairs.collect()
 }
 
 pub struct Cluster {
@@ -185,4 +202,32 @@ impl Member {
 /// A put of one key.
 pub fn put(value: &'static str) -> PutRequest {
     PutRequest { key: "three".into(), value: value.into(), ..Default::default() }
+}
+
+/// Writes so many keys, below `key/`.
+pub async fn fill(channel: Channel, keys: usize, value_bytes: usize) -> Result<()> {
+    let kv = KvClient::new(channel);
+    let mut txns: JoinSet<Result<()>> = JoinSet::new();
+    for first in (0..keys).step_by(KEYS_AT_ONCE) {
+        if txns.len() >= TXNS
+            && let Some(done) = txns.join_next().await
+        {
+            done??;
+        }
+        let value = bytes::Bytes::from(vec![b'v'; value_bytes]);
+        let puts = (first..keys.min(first + KEYS_AT_ONCE)).map(|key| {
+            let put = PutRequest { key: format!("key/{key:012}").into(), value: value.clone(), ..Default::default() };
+            RequestOp { request: Some(Request::RequestPut(put)) }
+        });
+        let txn = TxnRequest { success: puts.collect(), ..Default::default() };
+        let mut kv = kv.clone();
+        txns.spawn(async move {
+            kv.txn(txn).await?;
+            Ok(())
+        });
+    }
+    while let Some(done) = txns.join_next().await {
+        done??;
+    }
+    Ok(())
 }

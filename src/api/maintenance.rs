@@ -157,14 +157,7 @@ impl Backup {
         let created = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         let writer = SnapshotWriter::new(node.identity.cluster_id, node.identity.member_id, created.as_secs(), start)?;
         let size = node.store().history().stats().live_bytes;
-        Ok(Backup {
-            node,
-            began,
-            writer: Some(Writer::Backup(Box::new(writer))),
-            size,
-            ready: VecDeque::new(),
-            activity: Activity::default(),
-        })
+        Ok(Backup::new(node, began, Writer::Backup(Box::new(writer)), size))
     }
 
     /// Begins a snapshot of the state that this member has now, as etcd's, with these members, and of this version of its storage.
@@ -176,14 +169,11 @@ impl Backup {
         let start = node.start_backup(false).await?;
         let writer = node.blocking(move || EtcdSnapshotWriter::new(start, &members, &version)).await??;
         let size = writer.size();
-        Ok(Backup {
-            node,
-            began,
-            writer: Some(Writer::Etcd(Box::new(writer))),
-            size,
-            ready: VecDeque::new(),
-            activity: Activity::default(),
-        })
+        Ok(Backup::new(node, began, Writer::Etcd(Box::new(writer)), size))
+    }
+
+    fn new(node: Arc<Node>, began: Duration, writer: Writer, size: u64) -> Backup {
+        Backup { node, began, writer: Some(writer), size, ready: VecDeque::new(), activity: Activity::default() }
     }
 
     fn size(&self) -> u64 {

@@ -4,8 +4,8 @@
 //! |---|---|
 //! | `key`: `main _ sub`, `t` behind it for a deletion | records of the history; their bytes are the same |
 //! | `meta`: `scheduledCompactRev`, `finishedCompactRev` | the compaction |
-//! | `lease`, `auth`, `authUsers`, `authRoles` | the same, beside the history |
-//! | `members`, `alarm`, `cluster`, and the rest of `meta` | left out, as in every restore |
+//! | `lease`, `alarm`, `auth`, `authUsers`, `authRoles` | the same, beside the history |
+//! | `members`, `cluster`, and the rest of `meta` | left out, as in every restore |
 //!
 //! # Invariants
 //! - The file is not trusted: what it says is checked as far as the storage relies on it, and an error names the file and what is wrong.
@@ -32,6 +32,7 @@ use crate::mvcc::META_COMPACTED;
 use crate::proto::KeyValue;
 use crate::proto::authpb::{Role, User};
 use crate::proto::etcdserverpb::AlarmMember;
+use crate::raft::alarms::alarm_name;
 use crate::raft::machine::lease_name;
 use crate::raft::transfer::etcd::StoredLease;
 use crate::snapshot::{Header, ITEM_MAX, Item, Summary};
@@ -70,7 +71,8 @@ impl EtcdSnapshot {
             |name: &str| Error::Format { path: path.to_owned(), what: format!("it has no bucket {name:?}, and so is not etcd's") };
         let records = file.bucket(b"key")?.ok_or_else(|| missing("key"))?;
         let newest = file.bucket(b"key")?.map(Cursor::last).transpose()?.flatten();
-        let newest = newest.map(|key| revision(&key).ok_or_else(|| wrong(path, "a revision is none"))).transpose()?;
+        let newest =
+            newest.map(|key| revision(&key).ok_or_else(|| wrong(path, "a key of the bucket \"key\" is not a revision"))).transpose()?;
         let compacted = compacted(&file)?;
         let mut metas = BTreeMap::new();
         if compacted > 0 {
@@ -78,6 +80,7 @@ impl EtcdSnapshot {
         }
         metas.extend(leases(&file, path)?);
         metas.extend(users(&file, path)?);
+        metas.extend(alarms(&file, path)?.iter().map(|alarm| (alarm_name(alarm), alarm.encode_to_vec().into())));
         let made = std::fs::metadata(path).and_then(|file| file.modified()).unwrap_or(SystemTime::UNIX_EPOCH);
         let header = Header {
             revision: newest.map_or(1, |(main, ..)| main).max(compacted),
@@ -88,6 +91,11 @@ impl EtcdSnapshot {
         };
         let summary = Summary { header, metas: 0, records: 0, content_bytes: 0, size, sha256 };
         Ok(EtcdSnapshot { path: path.to_owned(), metas: metas.into_iter(), records, last: (0, 0), summary })
+    }
+
+    /// The newest revision in it.
+    pub fn revision(&self) -> i64 {
+        self.summary.header.revision
     }
 
     /// The next item: what is beside the history first.
@@ -102,7 +110,8 @@ impl EtcdSnapshot {
         }
         let (main, sub, tombstone, bytes) = loop {
             let Some((key, bytes)) = self.records.next()? else { return Ok(None) };
-            let (main, sub, tombstone) = revision(&key).ok_or_else(|| wrong(&self.path, "a revision is none"))?;
+            let (main, sub, tombstone) =
+                revision(&key).ok_or_else(|| wrong(&self.path, "a key of the bucket \"key\" is not a revision"))?;
             if (main, sub) <= self.last || main > self.summary.header.revision {
                 return Err(wrong(&self.path, &format!("revision {main}.{sub} is not in order")));
             }
@@ -151,10 +160,10 @@ pub(super) fn lock_data(dir: &Path) -> Result<File> {
 ///
 /// # Errors
 /// `Corrupt` and `Io`; `Format` if there is no log.
-pub(super) fn end_of_log(dir: &Path) -> Result<EtcdLog> {
-    let (path, log) = (dir.join(DATABASE), dir.join(LOG));
+pub(super) fn end_of_log(dir: &Path, wal_dir: Option<&Path>) -> Result<EtcdLog> {
+    let (path, log) = (dir.join(DATABASE), wal_dir.map_or_else(|| dir.join(LOG), Path::to_owned));
     if !log.is_dir() {
-        let what = format!("{LOG} is missing: where etcd has a --wal-dir, put that there");
+        let what = format!("its log, {}, is missing: if the etcd had a --wal-dir, name that with --etcd-wal-dir", log.display());
         return Err(Error::Format { path: dir.to_owned(), what });
     }
     let file = BoltFile::open(&path)?;
@@ -164,11 +173,15 @@ pub(super) fn end_of_log(dir: &Path) -> Result<EtcdLog> {
             applied = value.get_u64();
         }
     }
+    EtcdLog::open(&log, applied, alarms(&file, &path)?)
+}
+
+fn alarms(file: &Arc<BoltFile>, path: &Path) -> Result<Vec<AlarmMember>> {
     let (mut alarms, mut stored) = (Vec::new(), file.bucket(b"alarm")?);
     while let Some((alarm, _)) = stored.as_mut().map(Cursor::next).transpose()?.flatten() {
-        alarms.push(AlarmMember::decode(alarm).map_err(|err| wrong(&path, &format!("an alarm: {err}")))?);
+        alarms.push(AlarmMember::decode(alarm).map_err(|err| wrong(path, &format!("an alarm: {err}")))?);
     }
-    EtcdLog::open(&log, applied, alarms)
+    Ok(alarms)
 }
 
 fn wrong(path: &Path, what: &str) -> Error {
@@ -232,7 +245,7 @@ fn leases(file: &Arc<BoltFile>, path: &Path) -> Result<Vec<(Vec<u8>, Bytes)>> {
     let (mut metas, mut leases) = (Vec::new(), file.bucket(b"lease")?);
     while let Some((_, value)) = leases.as_mut().map(Cursor::next).transpose()?.flatten() {
         let stored = StoredLease::decode(value).map_err(|err| wrong(path, &format!("a lease: {err}")))?;
-        let lease = Lease { id: stored.id, ttl: stored.ttl, remaining_ttl: 0 };
+        let lease = Lease { id: stored.id, ttl: stored.ttl, remaining_ttl: stored.remaining_ttl.min(stored.ttl).max(0) };
         // Read back as the member will.
         Lease::decode(&lease.encode()).map_err(|what| wrong(path, &what))?;
         metas.push((lease_name(lease.id), Bytes::copy_from_slice(&lease.encode())));

@@ -29,12 +29,13 @@ use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmType, AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthRoleDeleteRequest,
     AuthRoleGrantPermissionRequest, AuthRoleRevokePermissionRequest, AuthUserAddRequest, AuthUserChangePasswordRequest,
-    AuthUserDeleteRequest, AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest, CompactionRequest, DeleteRangeRequest, LeaseGrantRequest,
-    LeaseRevokeRequest, PutRequest, TxnRequest,
+    AuthUserDeleteRequest, AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest, CompactionRequest, DeleteRangeRequest, LeaseCheckpoint,
+    LeaseGrantRequest, LeaseRevokeRequest, PutRequest, TxnRequest,
 };
 use crate::proto::internal::auth_change::Change;
 use crate::proto::internal::command::{Op, Users};
-use crate::proto::internal::{AuthChange, Command};
+use crate::proto::internal::{AuthChange, Command, LeaseCheckpoints};
+use crate::raft::restored::RestoredCluster;
 use crate::snapshot::ITEM_MAX;
 
 /// The largest record: what the storage takes at most. etcd's default for a request is a tenth of it.
@@ -82,7 +83,13 @@ struct Header {
     auth_revision: u64,
 }
 
-/// The commands that change what is imported. Leases get their whole TTL, so their checkpoints do not matter.
+#[derive(Clone, PartialEq, Message)]
+struct Checkpoints {
+    #[prost(message, repeated, tag = "1")]
+    checkpoints: Vec<LeaseCheckpoint>,
+}
+
+/// The commands that change what is imported.
 #[derive(Clone, PartialEq, Message)]
 struct InternalRequest {
     #[prost(message, optional, tag = "100")]
@@ -101,6 +108,8 @@ struct InternalRequest {
     lease_revoke: Option<LeaseRevokeRequest>,
     #[prost(message, optional, tag = "10")]
     alarm: Option<AlarmRequest>,
+    #[prost(message, optional, tag = "11")]
+    lease_checkpoint: Option<Checkpoints>,
     #[prost(message, optional, tag = "1000")]
     auth_enable: Option<AuthEnableRequest>,
     #[prost(message, optional, tag = "1011")]
@@ -230,7 +239,12 @@ impl EtcdLog {
             at = begin + bytes + padding;
         }
         self.last = last;
-        for (index, place) in entries.into_iter().filter(|(index, _)| *index > after) {
+        for (index, place) in entries {
+            if index <= after {
+                // The database has this one; what it has replaced was never committed.
+                self.entries.clear();
+                continue;
+            }
             let position = (index - after - 1) as usize;
             if position > self.entries.len() {
                 return Err(self.damaged(number, place.at, &format!("entry {index} follows entry {}", after + self.entries.len() as u64)));
@@ -276,7 +290,11 @@ impl EtcdLog {
             if alarm.action == AlarmAction::Activate as i32 {
                 self.alarms.push(member);
             }
-            return None;
+            return Some(Command { op: request.alarm.map(Op::Alarm), ..Command::default() });
+        }
+        if let Some(Checkpoints { checkpoints }) = request.lease_checkpoint {
+            let checkpoints = LeaseCheckpoints { term: *RestoredCluster::last().leader_id, checkpoints };
+            return Some(Command { op: Some(Op::LeaseCheckpoints(checkpoints)), ..Command::default() });
         }
         let has = |alarm: AlarmType| self.alarms.iter().any(|raised| raised.alarm == alarm as i32);
         let op = request.put.map(Op::Put).or(request.delete_range.map(Op::DeleteRange)).or(request.txn.map(Op::Txn));
@@ -328,4 +346,41 @@ fn has_empty_sector(bytes: &[u8], at: u64) -> bool {
     let (begin, rest) = bytes.split_at(first.min(bytes.len()));
     let is_empty = |part: &[u8]| !part.is_empty() && part.iter().all(|byte| *byte == 0);
     is_empty(begin) || rest.chunks(SECTOR_BYTES as usize).any(is_empty)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The keys that are put behind entry `after`, of a log with these entries.
+    fn imported(entries: &[(u64, &'static str)], after: u64) -> Result<Vec<Bytes>> {
+        let (dir, mut file, mut crc) = (tempfile::tempdir().unwrap(), Vec::new(), 0);
+        for &(index, key) in entries {
+            let request = InternalRequest { put: Some(PutRequest { key: key.into(), ..PutRequest::default() }), ..Default::default() };
+            let data = Entry { kind: 0, index, data: request.encode_to_vec().into() }.encode_to_vec();
+            crc = crc32c::crc32c_append(crc, &data);
+            let record = Record { kind: ENTRY, crc, data: data.into() }.encode_to_vec();
+            file.extend((record.len() as u64).to_le_bytes().into_iter().chain(record));
+        }
+        std::fs::write(dir.path().join("0.wal"), file).unwrap();
+        let mut keys = Vec::new();
+        EtcdLog::open(dir.path(), after, Vec::new())?.for_each(&mut |command| {
+            let Some(Op::Put(put)) = command.op else { panic!("{command:?}") };
+            keys.push(put.key);
+            Ok(())
+        })?;
+        Ok(keys)
+    }
+
+    #[test]
+    fn entries_that_a_new_leader_has_replaced_are_not_imported() {
+        let log = [(1, "a"), (2, "replaced"), (3, "replaced, too"), (2, "b")];
+        assert_eq!(imported(&log, 0).unwrap(), ["a", "b"]);
+        assert_eq!(imported(&log, 2).unwrap(), [""; 0]);
+    }
+
+    #[test]
+    fn a_gap_is_refused() {
+        assert!(matches!(imported(&[(1, "a"), (3, "c")], 0), Err(Error::Corrupt { what, .. }) if what == "entry 3 follows entry 1"));
+    }
 }

@@ -71,6 +71,14 @@ impl Restorable {
         Ok(Restorable::Backup(Box::new(reader(open(file, &options.store_options)?, file)?)))
     }
 
+    /// The newest revision in it.
+    pub fn revision(&self) -> i64 {
+        match self {
+            Restorable::Backup(backup) => backup.header().revision,
+            Restorable::Etcd(snapshot) => snapshot.revision(),
+        }
+    }
+
     /// # Errors
     /// As [`verify`].
     pub fn next_item(&mut self) -> Result<Option<Item>> {

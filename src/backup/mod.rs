@@ -87,14 +87,19 @@ mod etcd_log;
 mod format;
 #[cfg(feature = "object-store")]
 mod http;
+mod inspect;
+mod offline;
+mod replace;
 mod restore;
 mod retention;
 mod schedule;
 mod store;
 
-pub use crate::config::{BUMP_REVISION, BackupConfig, JITTER_MAX, RestoreOptions, StoreOptions};
+pub use crate::config::{BUMP_REVISION, BackupConfig, InspectOptions, JITTER_MAX, RestoreOptions, StoreOptions};
+pub use inspect::{Contents, Inspection, inspect};
+pub(crate) use replace::free_names;
+pub(crate) use restore::restore_as;
 pub use restore::{Restored, restore};
-pub(crate) use restore::{free_names, restore_as};
 pub use store::{BackupInfo, LastTry, Soundness};
 
 use schedule::{Schedule, sleep_until};

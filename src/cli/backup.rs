@@ -14,7 +14,7 @@ use std::path::PathBuf;
 
 use super::args::parse_command;
 use super::flag::{Flag, FlagEffect, Parsed, ValueKind, boolean, describe, path, set, text, uint, unsupported, urls};
-use crate::config::{RestoreOptions, TlsFiles, Url, parse_url};
+use crate::config::{InspectOptions, RestoreOptions, TlsFiles, Url, parse_url};
 use crate::error::{Error, Result};
 
 /// A command for backups.
@@ -39,6 +39,13 @@ pub enum BackupCommand {
         /// Whether to read and verify each of them.
         verify: bool,
         /// Whether to print a JSON object, not a table.
+        json: bool,
+    },
+    /// Verify a data directory, and perhaps save what it holds as a backup.
+    Inspect {
+        /// The directory, and where to save.
+        options: InspectOptions,
+        /// Whether to print a JSON object, not text.
         json: bool,
     },
 }
@@ -88,7 +95,7 @@ const RESTORE_USAGE: &str = "Usage:
 const IMPORT_USAGE: &str = "Usage:
 
   quorate import ETCD_DIR --data-dir DIR [flags]
-    Make a member of a new cluster from the data directory of an etcd: its keys with their history and revisions, leases, users and roles. The etcd
+    Make a member of a new cluster from the data directory of an etcd: its keys with their history and revisions, leases, users and alarms. The etcd
     must have stopped; however it has ended, everything that it had is there. Its directory is not changed. For several members,
     run the command for each with a copy of the same directory and the same --initial-cluster. --bump-revision is 0.
 ";
@@ -138,7 +145,8 @@ static RESTORE_FLAGS: &[Flag<RestoreFlags>] = &[
     set!("Flags", "mark-compacted", ValueKind::Bool, "true", "Mark all revisions up to the increased one as compacted, so that watches from before are cancelled. With --bump-revision 0 it is false.", mark_compacted = some_boolean),
     set!("Flags", "node", ValueKind::Bool, "false", "Restore a node of a cluster in embedded mode.", node = boolean),
     set!("Flags", "skip-hash-check", ValueKind::Bool, "false", "Take a database of etcd without a right checksum behind it, such as a copied member/snap/db.", options.skip_hash_check = boolean),
-    unsupported("wal-dir", ValueKind::Text, "", "the log is always restored into the data directory"),
+    set!("Flags", "wal-dir", ValueKind::Text, "", "Path of a separate directory for the new member's log. With --node it is KV_WAL_DIR.", options.wal_dir = path),
+    set!("Flags", "etcd-wal-dir", ValueKind::Text, "", "For import: the --wal-dir of the etcd, if it had one.", options.etcd_wal_dir = path),
     unsupported("initial-memory-map-size", ValueKind::Number, "0", "the storage engine has no such setting"),
 ];
 
@@ -191,7 +199,7 @@ pub(super) fn parse_backup(args: impl IntoIterator<Item = OsString>) -> Result<O
 
 /// Parses what follows `import`; `None` for help.
 pub(super) fn parse_import(args: impl IntoIterator<Item = OsString>) -> Result<Option<RestoreCommand>> {
-    let Some(command) = parse_restore(args.into_iter().chain(["--bump-revision=0".into()]))? else { return Ok(None) };
+    let Some(command) = parse_restore(["--bump-revision=0".into()].into_iter().chain(args))? else { return Ok(None) };
     if !command.file.join("member").is_dir() {
         let what = format!("{} is not the data directory of an etcd: it has no directory `member`", command.file.display());
         return Err(Error::Config(what));
@@ -207,7 +215,8 @@ pub(super) fn parse_restore(args: impl IntoIterator<Item = OsString>) -> Result<
     let is_bumped = options.bump_revision > 0;
     if node {
         if options != (RestoreOptions { bump_revision: options.bump_revision, ..RestoreOptions::new("") }) {
-            let what = "--name and the flags --initial-... cannot be combined with --node, which reads the node's environment variables";
+            let what = "--name and the flags other than --data-dir, --bump-revision and --mark-compacted cannot be combined with --node, \
+                        which reads the node's environment variables";
             return Err(Error::Config(what.into()));
         }
         if mark_compacted.is_some_and(|mark| mark != is_bumped) {

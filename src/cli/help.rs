@@ -21,6 +21,9 @@ const USAGE: &str = "Usage:
   quorate import ETCD_DIR --data-dir DIR
     Make a new cluster's member from the data directory of an etcd.
 
+  quorate inspect --data-dir DIR
+    Verify a stopped member's data directory, and say what it still holds.
+
   quorate log --data-dir DIR
     Print the requests in a member's write-ahead log.
 

@@ -36,6 +36,7 @@ mod backup;
 mod feature_gates;
 mod flag;
 mod help;
+mod inspect;
 mod log;
 mod log_config;
 mod server_flags;
@@ -69,7 +70,7 @@ pub enum Action {
     Run(Box<Run>),
     /// Print the requests in a member's log, and exit.
     PrintLog(PrintLog),
-    /// Make a backup or list backups, and exit.
+    /// Make a backup, list backups or inspect a data directory, and exit.
     Backup(BackupCommand),
     /// Restore a backup as a member of a new cluster, and exit.
     Restore(Box<RestoreCommand>),
@@ -121,6 +122,9 @@ pub fn parse(
     }
     if args.next_if(|arg| arg == "backup").is_some() {
         return Ok(backup::parse_backup(args)?.map_or_else(|| Action::Print(backup::backup_help()), Action::Backup));
+    }
+    if args.next_if(|arg| arg == "inspect").is_some() {
+        return Ok(inspect::parse(args)?.map_or_else(|| Action::Print(inspect::help()), Action::Backup));
     }
     if args.next_if(|arg| arg == "restore").is_some() {
         let restore = backup::parse_restore(args)?.map(|restore| Action::Restore(Box::new(restore)));

@@ -252,6 +252,10 @@ pub struct RestoreOptions {
     pub store_options: StoreOptions,
     /// Whether to take a database of etcd without a checksum behind it, or with a wrong one, such as a copied `member/snap/db`. Default: false.
     pub skip_hash_check: bool,
+    /// The directory of its log, as [`Config::wal_dir`]; it must not have one yet. `None`: in the data directory.
+    pub wal_dir: Option<PathBuf>,
+    /// The `--wal-dir` of the etcd whose data directory is imported, if it had one.
+    pub etcd_wal_dir: Option<PathBuf>,
 }
 
 impl RestoreOptions {
@@ -268,6 +272,8 @@ impl RestoreOptions {
             mark_compacted: true,
             store_options: StoreOptions::default(),
             skip_hash_check: false,
+            wal_dir: None,
+            etcd_wal_dir: None,
         }
     }
 
@@ -277,6 +283,7 @@ impl RestoreOptions {
     /// [`Error::Config`], as [`Config::validate_bootstrap`], and if `mark_compacted` does not fit `bump_revision`.
     pub(crate) fn bootstrap_config(&self) -> Result<Config> {
         let mut config = Config { data_dir: Some(self.data_dir.clone()), name: self.name.clone(), ..Config::default() };
+        config.wal_dir.clone_from(&self.wal_dir);
         config.listen_client_urls.clear();
         config.listen_peer_urls.clear();
         config.initial_cluster.clone_from(&self.initial_cluster);
@@ -289,6 +296,25 @@ impl RestoreOptions {
             (false, true) => Err(Error::Config("mark-compacted is not allowed if bump-revision is 0".into())),
             _ => Ok(config),
         }
+    }
+}
+
+/// A data directory to [inspect](crate::backup::inspect()).
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct InspectOptions {
+    /// The data directory of a member, or of an embedded node.
+    pub data_dir: PathBuf,
+    /// The directory of its log. `None`: where that was at the last start.
+    pub wal_dir: Option<PathBuf>,
+    /// A new file for a backup of what is recoverable. `None`: it is only reported.
+    pub save: Option<PathBuf>,
+}
+
+impl InspectOptions {
+    /// Reports on this directory, and saves nothing.
+    pub fn new(data_dir: impl Into<PathBuf>) -> Self {
+        InspectOptions { data_dir: data_dir.into(), wal_dir: None, save: None }
     }
 }
 

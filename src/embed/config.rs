@@ -27,6 +27,7 @@
 //! | `KV_CLIENT_PORT`, `KV_PEER_PORT` | 5706, 5707 | |
 //! | `HOSTNAME` | `node` | the node's name, for people; without commas, equals signs and surrounding whitespace |
 //! | `KV_DATA_DIR` | `/var/lib/quorate` | the node's state, and a server's data |
+//! | `KV_WAL_DIR` | none | a directory on another disk for a server's log |
 //! | `KV_TOKEN`, `KV_TOKEN_FILE` | | a secret that all nodes share, or its file; it authenticates the messages of bootstrap. Surrounding whitespace is ignored |
 //! | `KV_TLS_CA`, `KV_TLS_CERT`, `KV_TLS_KEY` | | PEM files: the CA that the nodes and their clients trust, this node's certificate, and its key. Read again when they change |
 //! | `KV_PEER_TLS_CA`, `KV_PEER_TLS_CERT`, `KV_PEER_TLS_KEY` | the same | others for the peer port; the CA may be set alone |
@@ -128,6 +129,9 @@ pub struct EmbedConfig {
     pub hostname: String,
     /// The directory for the node's state, and a server's data. A missing one is created with mode 0700.
     pub data_dir: PathBuf,
+    /// A directory for a server's log, best on a disk of its own. The log is in a subdirectory named by the node's id, so that a node that begins
+    /// anew never meets its old log. `None`: in the data directory.
+    pub wal_dir: Option<PathBuf>,
     /// The secret that all nodes share.
     pub token: Token,
     /// How long [`Node::start`](super::Node::start) may wait for other nodes.
@@ -179,6 +183,7 @@ impl Default for EmbedConfig {
             peer_port: PEER_PORT,
             hostname: "node".into(),
             data_dir: "/var/lib/quorate".into(),
+            wal_dir: None,
             token: Token::default(),
             start_timeout: Duration::from_secs(60),
             promote_timeout: PROMOTE_TIMEOUT,
@@ -248,6 +253,9 @@ impl EmbedConfig {
         }
         if self.data_dir.as_os_str().is_empty() {
             return wrong("KV_DATA_DIR is empty; name a directory");
+        }
+        if self.wal_dir.as_ref().is_some_and(|dir| dir.as_os_str().is_empty()) {
+            return wrong("KV_WAL_DIR is empty; name a directory, or leave it out");
         }
         self.validate_join()
     }
@@ -339,6 +347,11 @@ impl EmbedConfig {
             initial_cluster_state: neutral.initial_cluster_state,
             ..self.server.clone()
         }
+    }
+
+    /// The directory of the log of the node with this id, if that is outside the data directory.
+    pub(super) fn log_dir(&self, node: impl std::fmt::Display) -> Option<PathBuf> {
+        self.wal_dir.as_ref().map(|dir| dir.join(node.to_string()))
     }
 
     /// [`promote_timeout`](Self::promote_timeout), or what a program has set by its former name.

@@ -262,7 +262,7 @@ impl NodeParts {
         security.check(&state)?;
         if matches!(state, NodeState::Bound { role: Role::Client, .. }) {
             // It may have been promoted, and removed before it voted.
-            dir.remove_server_data()?;
+            dir.remove_server_data(config.log_dir(dir.node()).as_deref())?;
         }
         advertise::detect(config, &state, dir.node(), late).await?;
         let (peer_url, client_url) = (config.peer_url()?, config.client_url()?);
@@ -310,7 +310,7 @@ impl NodeParts {
                 Err(Error::Removed) if driver.promotion.is_some() => {
                     tracing::warn!("this node was promoted, and removed again before it voted: it is a client");
                     driver.removed().await;
-                    dir.remove_server_data()?;
+                    dir.remove_server_data(config.log_dir(dir.node()).as_deref())?;
                     self.bootstrap_port = Some(serve_bootstrap(&peer_url, driver, &self.security).await?);
                 }
                 Err(Error::Stopped) if late.is_cancelled() => {

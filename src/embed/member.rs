@@ -101,6 +101,7 @@ pub(super) fn server_config(
     let (peer_url, client_url) = (config.peer_url()?, config.client_url()?);
     let mut member = config.member();
     member.data_dir = Some(dir.server());
+    member.wal_dir = config.log_dir(me.node);
     member.listen_client_urls = vec![client_url.clone()];
     member.advertise_client_urls = vec![client_url];
     member.listen_peer_urls = vec![peer_url.clone()];

@@ -86,6 +86,7 @@ pub fn restore(file: impl AsRef<Path>, config: &EmbedConfig, bump_revision: u64)
         let mut options = RestoreOptions::new(working.join(node_dir::SERVER));
         options.initial_cluster = format!("{name}={peer}");
         options.name = name;
+        options.wal_dir = config.log_dir(founder.node);
         options.initial_advertise_peer_urls = vec![peer_url];
         options.initial_cluster_token = token(&decision);
         options.bump_revision = bump_revision;

@@ -99,7 +99,8 @@ impl Alarms {
     }
 }
 
-fn alarm_name(alarm: &AlarmMember) -> Vec<u8> {
+/// The name under which an alarm is stored.
+pub(crate) fn alarm_name(alarm: &AlarmMember) -> Vec<u8> {
     [META_ALARM, &alarm.alarm.to_be_bytes(), &alarm.member_id.to_be_bytes()].concat()
 }
 

@@ -64,7 +64,7 @@ const ENTRY_WORK_MAX: u64 = 16 << 20;
 
 impl StateMachine {
     /// Applies an entry. Returns the outcomes of its commands if they are wanted.
-    fn apply_entry(&self, entry: &RaftEntry, wants_outcomes: bool) -> Result<Vec<Outcome>> {
+    pub(crate) fn apply_entry(&self, entry: &RaftEntry, wants_outcomes: bool) -> Result<Vec<Outcome>> {
         let began = self.now();
         let mut outcomes = Vec::new();
         let mut commands = 0;

@@ -36,7 +36,7 @@ use prost::Message;
 use crate::error::{ApplyError, Error};
 use crate::proto::internal;
 
-mod alarms;
+pub(crate) mod alarms;
 pub(crate) mod apply;
 pub(crate) mod log;
 pub(crate) mod machine;

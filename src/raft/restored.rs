@@ -58,13 +58,13 @@ impl RestoredCluster {
     }
 
     /// The last entry of the state, and of the log before it begins.
-    pub fn last(&self) -> LogId {
+    pub fn last() -> LogId {
         log_id(TERM, INDEX)
     }
 
     /// What the history is to be committed with, at this revision.
-    pub fn applied(&self, revision: i64) -> Bytes {
-        let log_id = Some(log_id_to_proto(self.last()));
+    pub fn applied(revision: i64) -> Bytes {
+        let log_id = Some(log_id_to_proto(Self::last()));
         internal::Applied { log_id, revision }.encode_to_vec().into()
     }
 }

@@ -128,6 +128,7 @@ impl Member {
         };
         machine.store().history().backend().accept()?;
         dir.set_rebuilt()?;
+        dir.claim_log()?;
         if config.force_new_cluster && super::force_new_cluster::leave_others(&mut dir, &wal, &machine, &opener.connector).await? {
             identity = dir.identity().cloned().ok_or(Error::Removed)?;
         } else if !config.force_new_cluster {

@@ -8,6 +8,7 @@
 //!     removed                 the member was removed from its cluster
 //!     peers                   the last known addresses of the other members
 //!     wal/                    the Raft log (elsewhere with --wal-dir)
+//!     wal-dir                 where it is then; see `log_dir`
 //!     state/                  the applied state
 //!     rebuilding              state/ is incomplete: the member is fetching a snapshot to replace a damaged state
 //!     state.damaged-<n>       a damaged state that was set aside for inspection; the server never reads it
@@ -43,6 +44,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::files::{DirLock, list_with_prefix, lock_file_in, make_dir, read_existing, remove_tree, sync_dir, write_whole};
+use super::log_dir::{self, LogOwner};
 use crate::error::{Error, Result};
 
 /// Version of the directory's format. A release reads its own and older ones. In 2 there may be users and roles, which the first release, which reads
@@ -78,6 +80,13 @@ pub(crate) struct Identity {
     pub incarnation: u64,
 }
 
+impl Identity {
+    /// What tells this member's log from all others.
+    pub fn as_log_owner(&self) -> LogOwner {
+        (self.member_id, self.incarnation)
+    }
+}
+
 /// A data directory, locked by this server until it is dropped.
 #[derive(Debug)]
 pub(crate) struct DataDir {
@@ -92,7 +101,7 @@ impl DataDir {
     ///
     /// # Errors
     /// `Locked` when another server uses it, `Format` when it was written by another program or a newer release, `Corrupt` when `identity`
-    /// is damaged, `Removed`, `Config` when the directory has a log and `wal_dir` names another one, `Io`.
+    /// is damaged, `Removed`, `Config` when `wal_dir` is not where the member's log is, `Io`.
     pub fn open(dir: &Path, wal_dir: Option<&Path>) -> Result<DataDir> {
         let member = dir.join("member");
         make_dir(&member)?;
@@ -108,14 +117,11 @@ impl DataDir {
             let what = format!("member/{foreign} exists, but member/{IDENTITY} does not: this is not a data directory of quorate{hint}");
             return Err(Error::Format { path: dir.to_owned(), what });
         }
-        if let Some(elsewhere) = wal_dir {
-            check_log_elsewhere(&member.join("wal"), elsewhere)?;
-        }
+        let wal = log_dir::resolve(&member, wal_dir, identity.as_ref().map(Identity::as_log_owner))?;
         // Their senders begin anew.
         for (_, path) in list_with_prefix(&member, INCOMING)? {
             fs::remove_file(&path).map_err(|err| Error::io("remove the partly received snapshot", &path, err))?;
         }
-        let wal = wal_dir.map_or_else(|| member.join("wal"), Path::to_owned);
         Ok(DataDir { member, wal, identity, _lock: lock })
     }
 
@@ -131,6 +137,10 @@ impl DataDir {
     pub fn set_identity(&mut self, identity: Identity) -> Result<()> {
         let same = |known: &Identity| Identity { incarnation: identity.incarnation, ..known.clone() } == identity;
         debug_assert!(self.identity.as_ref().is_none_or(same), "the identity {:?} is replaced by {identity:?}", self.identity);
+        self.write_identity(identity)
+    }
+
+    fn write_identity(&mut self, identity: Identity) -> Result<()> {
         write_whole(&self.member, IDENTITY, encode_identity(&identity).as_bytes())?;
         self.identity = Some(identity);
         Ok(())
@@ -161,11 +171,15 @@ impl DataDir {
     /// # Errors
     /// `Io`; then the directory is as it was.
     pub fn set_cluster(&mut self, cluster_id: u64) -> Result<()> {
-        let Some(identity) = &mut self.identity else { return Ok(()) };
-        let changed = Identity { cluster_id, ..identity.clone() };
-        write_whole(&self.member, IDENTITY, encode_identity(&changed).as_bytes())?;
-        *identity = changed;
-        Ok(())
+        self.identity.clone().map_or(Ok(()), |identity| self.write_identity(Identity { cluster_id, ..identity }))
+    }
+
+    /// Records that the log, which exists by now, is this member's; see [`log_dir`].
+    ///
+    /// # Errors
+    /// `Io`.
+    pub fn claim_log(&self) -> Result<()> {
+        self.identity.as_ref().map_or(Ok(()), |identity| log_dir::claim(&self.member, &self.wal, identity.as_log_owner()))
     }
 
     /// The last known ids and peer URLs of the other members; none when they are unknown.
@@ -248,17 +262,6 @@ impl DataDir {
     pub fn member(&self) -> &Path {
         &self.member
     }
-}
-
-/// Refuses a log elsewhere when the directory has one of its own: a restored member has its log here, and the one elsewhere, from before
-/// the restore, would be replayed over the restored state.
-fn check_log_elsewhere(here: &Path, elsewhere: &Path) -> Result<()> {
-    let is_same = matches!((here.canonicalize(), elsewhere.canonicalize()), (Ok(here), Ok(elsewhere)) if here == elsewhere);
-    let has_log = fs::read_dir(here).is_ok_and(|mut entries| entries.next().is_some());
-    if is_same || !has_log {
-        return Ok(());
-    }
-    Err(Error::Config(format!("this member's log is in {}, not in {}: start it without --wal-dir", here.display(), elsewhere.display())))
 }
 
 /// Reads the identity in a `member` directory, without locking it; none when there is no such file.
@@ -480,7 +483,7 @@ mod tests {
         let here = dir.path().join("member/wal");
         fs::create_dir(&here).unwrap();
         open(elsewhere.path()).unwrap();
-        fs::write(here.join("a segment"), b"x").unwrap();
+        fs::write(here.join("0000000000000001.log"), b"x").unwrap();
         assert!(matches!(open(elsewhere.path()), Err(Error::Config(what)) if what.contains("without --wal-dir")));
         open(&here).unwrap();
         DataDir::open(dir.path(), None).unwrap();

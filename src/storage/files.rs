@@ -40,6 +40,19 @@ pub(crate) fn lock_dir_itself(dir: &Path) -> Result<DirLock> {
     lock(File::open(dir).map_err(|err| Error::io("lock", dir, err))?, dir, dir)
 }
 
+/// As [`lock_dir`], but creates nothing, and so works on a read-only disk. None if the directory has never been locked.
+///
+/// # Errors
+/// `Locked`, `Io`.
+pub(crate) fn lock_if_used(dir: &Path) -> Result<Option<DirLock>> {
+    let path = dir.join("LOCK");
+    match File::open(&path) {
+        Ok(file) => lock(file, &path, dir).map(Some),
+        Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(err) => Err(Error::io("open", &path, err)),
+    }
+}
+
 /// Locks the file `LOCK` in a directory; `Locked` names the directory `shown`.
 pub(super) fn lock_file_in(dir: &Path, shown: &Path) -> Result<DirLock> {
     let path = dir.join("LOCK");
@@ -92,8 +105,26 @@ pub(crate) fn write_whole(dir: &Path, name: &str, content: &[u8]) -> Result<()> 
     sync_dir(dir)
 }
 
+/// Copies a directory with its files and directories, durably, in place of whatever is at `to`.
+pub(crate) fn copy_dir(from: &Path, to: &Path) -> Result<()> {
+    remove_tree(to)?;
+    DirBuilder::new().mode(0o700).create(to).map_err(|err| Error::io("create the directory", to, err))?;
+    for entry in fs::read_dir(from).map_err(|err| Error::io("list", from, err))? {
+        let entry = entry.map_err(|err| Error::io("list", from, err))?;
+        let (from, to) = (entry.path(), to.join(entry.file_name()));
+        if entry.file_type().map_err(|err| Error::io("read the type of", &from, err))?.is_dir() {
+            copy_dir(&from, &to)?;
+        } else {
+            // Shares the blocks where the file system can.
+            let copied = fs::copy(&from, &to).and_then(|_| fs::File::open(&to)?.sync_all());
+            copied.map_err(|err| Error::io("copy", &from, err))?;
+        }
+    }
+    sync_dir(to)
+}
+
 /// Removes a directory with its content, if it exists.
-pub(super) fn remove_tree(path: &Path) -> Result<()> {
+pub(crate) fn remove_tree(path: &Path) -> Result<()> {
     if_existing(fs::remove_dir_all(path)).map_err(|err| Error::io("remove", path, err))
 }
 

@@ -45,6 +45,7 @@ pub mod dir;
 pub(crate) mod files;
 pub mod history;
 pub mod keys;
+pub(crate) mod log_dir;
 #[cfg(any(test, fuzzing, feature = "internals", feature = "simulation"))]
 pub mod mem;
 pub mod sled;

@@ -93,6 +93,11 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+pub(crate) use recover::is_segment_name;
+
+/// A file beside the segments that says whose they are, in a directory outside the data directory.
+pub(crate) const OWNER_NAME: &str = "owner";
+
 /// The size of a frame. Further records go into the next frame; a larger record is a frame of its own.
 pub const MAX_FRAME_BYTES: usize = 4 << 20;
 /// The largest payload of an entry, in bytes. A larger one is refused.
@@ -351,7 +356,13 @@ impl Wal {
         if !SEGMENT_BYTES_RANGE.contains(&options.segment_bytes) {
             return Err(Error::Config(format!("log segment size {}: must be from 4 KiB to 1 GiB", options.segment_bytes)));
         }
-        let (state, repair) = recover::load(&*disk, options.cache_bytes, writable)?.into_state();
+        let mut loaded = recover::LoadedLog::default();
+        recover::load(&*disk, options.cache_bytes, writable, &mut loaded)?;
+        Ok(Wal::from_loaded(disk, options, loaded))
+    }
+
+    fn from_loaded(disk: Arc<dyn Disk>, options: WalOptions, loaded: recover::LoadedLog) -> (WalShared, Repair, Recovered) {
+        let (state, repair) = loaded.into_state();
         let recovered = Recovered { state: state.log.clone(), torn: repair.torn.clone() };
         let shared = WalShared {
             disk,
@@ -362,7 +373,7 @@ impl Wal {
             #[cfg(feature = "simulation")]
             stepper: None,
         };
-        Ok((shared, repair, recovered))
+        (shared, repair, recovered)
     }
 
     fn spawn(&self, name: &str, run: impl FnOnce() + Send + 'static) -> Result<()> {
@@ -623,6 +634,15 @@ pub fn dump(dir: impl AsRef<Path>) -> Result<(Recovered, Wal)> {
     let options = WalOptions { cache_bytes: 0, ..WalOptions::default() };
     let (shared, _, recovered) = Wal::recover(Arc::new(Directory::new(dir.as_ref(), true)), options, false)?;
     Ok((recovered, Wal { shared: Arc::new(shared), repair: Mutex::default(), threads: Mutex::default() }))
+}
+
+/// As [`dump`], for a log that may be damaged: what lies before the first damage, and that damage.
+pub(crate) fn readable_part(dir: &Path) -> (Wal, Option<Error>) {
+    let (disk, mut loaded) = (Arc::new(Directory::new(dir, true)), recover::LoadedLog::default());
+    let damage = recover::load(&*disk, 0, false, &mut loaded).err();
+    loaded.skip_missing();
+    let (shared, ..) = Wal::from_loaded(disk, WalOptions { cache_bytes: 0, ..WalOptions::default() }, loaded);
+    (Wal { shared: Arc::new(shared), repair: Mutex::default(), threads: Mutex::default() }, damage)
 }
 
 fn check_opaque(bytes: &Bytes) -> Result<()> {

@@ -19,6 +19,7 @@
 
 pub mod build;
 pub mod generate;
+pub mod moving;
 pub mod pb;
 pub mod ports;
 pub mod raw;

@@ -30,7 +30,7 @@ use serde_json::{Map, Value, json};
 use super::paxos::{Ballot, ClusterView, Decision, NodeId, NodeInfo, NodeState, PromotionGrant, Role, Unbound};
 use crate::error::{Error, Result};
 use crate::storage::dir::identity_in;
-use crate::storage::files::{DirLock, lock_dir, read_existing, sync_dir, write_whole};
+use crate::storage::files::{DirLock, lock_dir, read_existing, remove_tree, sync_dir, write_whole};
 
 /// The file with the node's state.
 pub(crate) const FILE: &str = "kv-state.json";
@@ -86,16 +86,17 @@ impl NodeDir {
     }
 
     /// Removes the data of a server that this node no longer is: one that was promoted, and removed before it voted. A founder's data is never
-    /// removed.
+    /// removed. `log` is the directory of its log, if that is elsewhere.
     ///
     /// # Errors
     /// `Io`, and those of reading the server's identity.
-    pub fn remove_server_data(&self) -> Result<()> {
+    pub fn remove_server_data(&self, log: Option<&Path>) -> Result<()> {
         let server = self.server();
         if identity_in(&server.join("member"))?.is_some_and(|identity| !identity.joined) {
             tracing::warn!(path = %server.display(), "this node is a client, but has the data of a founding server: the data is left as it is");
             return Ok(());
         }
+        log.map_or(Ok(()), remove_tree)?;
         match fs::remove_dir_all(&server) {
             Ok(()) => tracing::info!(path = %server.display(), "removed the data of the server that this node no longer is"),
             Err(err) if err.kind() == io::ErrorKind::NotFound => return Ok(()),

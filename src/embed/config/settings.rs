@@ -61,6 +61,7 @@ const SETTINGS: &[Setting] = &[
     setting("KV_PEER_PORT", |config, text| put(&mut config.peer_port, port(text))),
     setting("HOSTNAME", |config, text| put(&mut config.hostname, Ok(text.into()))),
     setting("KV_DATA_DIR", |config, text| put(&mut config.data_dir, Ok(text.into()))),
+    setting("KV_WAL_DIR", |config, text| put(&mut config.wal_dir, Ok(Some(text.into())))),
     setting("KV_TOKEN", |config, text| put(&mut config.token, token(text.as_bytes()))),
     setting("KV_TOKEN_FILE", |config, text| put(&mut config.token, token_file(Path::new(text)))),
     setting("KV_START_TIMEOUT", |config, text| put(&mut config.start_timeout, parse_duration(text))),

@@ -99,7 +99,7 @@ impl SnapshotWriter {
         Ok(piece.into())
     }
 
-    /// Makes the next chunks: some, or the last of all. It reads from the disk.
+    /// Makes the next chunks; none, if all that it has read is compacted. It reads from the disk.
     ///
     /// # Errors
     /// What reading the history fails with.
@@ -116,17 +116,15 @@ impl SnapshotWriter {
         let end = Revision { main: self.pin.at() + 1, sub: 0 };
         let SnapshotWriter { encoder, pin, compacted, next, last, .. } = self;
         pin.store().history().scan(*next, end, &mut |revision, record| {
-            if !pin.store().is_kept(*compacted, revision, record)? {
-                return Ok(true);
+            let Revision { main, sub } = revision;
+            if pin.store().is_kept(*compacted, revision, record)? {
+                encoder.push(&Item::Record { main, sub, tombstone: record.tombstone, bytes: record.bytes.clone() })?;
+                bytes += take_chunks(encoder, last, &mut chunks);
+            } else {
+                // It took as long to read.
+                bytes += record.bytes.len();
             }
-            encoder.push(&Item::Record {
-                main: revision.main,
-                sub: revision.sub,
-                tombstone: record.tombstone,
-                bytes: record.bytes.clone(),
-            })?;
-            *next = Revision { main: revision.main, sub: revision.sub + 1 };
-            bytes += take_chunks(encoder, last, &mut chunks);
+            *next = Revision { main, sub: sub + 1 };
             Ok(bytes < STEP_BYTES)
         })?;
         if bytes >= STEP_BYTES {

@@ -12,13 +12,12 @@
 //! ```
 
 use std::ffi::OsString;
-use std::fs::{self, DirBuilder};
-use std::os::unix::fs::DirBuilderExt;
+use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::log_check::{LogFindings, check_log};
 use crate::error::{Error, Result};
-use crate::storage::files::{remove_tree, sync_dir};
+use crate::storage::files::{copy_dir, remove_tree, sync_dir};
 
 /// A log up to this size is copied before it is opened even if the only doubt is whether its last message is complete, which is so after
 /// most starts. A larger one is copied only when it is certainly not as sled wrote it: a copy takes time and space.
@@ -130,24 +129,6 @@ fn rename(from: &Path, to: &Path) -> Result<()> {
 /// Makes renames beside the directory durable.
 fn sync_beside(path: &Path) -> Result<()> {
     sync_dir(path.parent().unwrap_or(path))
-}
-
-/// Copies a directory with its files and directories; sled creates nothing else.
-fn copy_dir(from: &Path, to: &Path) -> Result<()> {
-    remove_tree(to)?;
-    DirBuilder::new().mode(0o700).create(to).map_err(|err| Error::io("create the directory", to, err))?;
-    for entry in fs::read_dir(from).map_err(|err| Error::io("list", from, err))? {
-        let entry = entry.map_err(|err| Error::io("list", from, err))?;
-        let (from, to) = (entry.path(), to.join(entry.file_name()));
-        if entry.file_type().map_err(|err| Error::io("read the type of", &from, err))?.is_dir() {
-            copy_dir(&from, &to)?;
-        } else {
-            // Shares the blocks where the file system can.
-            let copied = fs::copy(&from, &to).and_then(|_| fs::File::open(&to)?.sync_all());
-            copied.map_err(|err| Error::io("copy", &from, err))?;
-        }
-    }
-    sync_dir(to)
 }
 
 #[cfg(test)]

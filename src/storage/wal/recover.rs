@@ -9,7 +9,9 @@ use super::frame::{FrameBuilder, LogRecord, SEGMENT_HEADER_LEN, ScannedRecord, S
 use super::index::{EntryCache, LocationIndex, RecordLocation, TermIndex};
 use super::space::{NEW_NAME, create_first, new_salt, spare_name};
 use super::state::{Segment, WalShared, WalState, WritePosition, segment_name};
-use super::{FIRST_SEGMENT_BYTES, FORMAT_VERSION, LogEntry, LogState, MARK_BYTES, MAX_FRAME_BYTES, MAX_SPARES, SegmentError, WalOptions};
+use super::{
+    FIRST_SEGMENT_BYTES, FORMAT_VERSION, LogEntry, LogState, MARK_BYTES, MAX_FRAME_BYTES, MAX_SPARES, OWNER_NAME, SegmentError, WalOptions,
+};
 use crate::error::{Error, Result};
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -128,10 +130,15 @@ fn sequence_of(name: &str) -> Option<u64> {
     (segment_name(sequence) == name).then_some(sequence)
 }
 
-/// Reads and verifies a directory, changing nothing. It keeps up to `cache_bytes` of the newest entries.
-pub(super) fn load(disk: &dyn Disk, cache_bytes: usize, writable: bool) -> Result<LoadedLog> {
-    let mut loaded = LoadedLog::default();
-    let LoadedLog { replay, segments, repair } = &mut loaded;
+/// Whether a file with this name is a segment.
+pub(crate) fn is_segment_name(name: &str) -> bool {
+    sequence_of(name).is_some()
+}
+
+/// Reads and verifies a directory, changing nothing. It keeps up to `cache_bytes` of the newest entries. After an error `loaded` has what lies
+/// before the damage.
+pub(super) fn load(disk: &dyn Disk, cache_bytes: usize, writable: bool, loaded: &mut LoadedLog) -> Result<()> {
+    let LoadedLog { replay, segments, repair } = loaded;
     replay.cache = EntryCache::new(cache_bytes);
     let mut sequences = Vec::new();
     for name in disk.list().map_err(|e| Error::io("list", disk.path(""), e))? {
@@ -139,6 +146,7 @@ pub(super) fn load(disk: &dyn Disk, cache_bytes: usize, writable: bool) -> Resul
             Some(sequence) => sequences.push(sequence),
             None if name == NEW_NAME => repair.unfinished.push(name),
             None if name.ends_with(".spare") => repair.spares.push(name),
+            None if name == OWNER_NAME => {}
             None => tracing::warn!(file = %disk.path(&name).display(), "ignoring a file that does not belong to the log"),
         }
     }
@@ -179,8 +187,11 @@ pub(super) fn load(disk: &dyn Disk, cache_bytes: usize, writable: bool) -> Resul
             return Err(corrupt(0, format!("its header says that it is segment {:016x}", header.sequence)));
         }
         let expected = repair.end.as_ref().map(|end| end.scan.last_frame.saturating_add(1));
-        let scan = decode_segment(&bytes, expected, &mut |scanned| replay.apply(sequence, scanned)).map_err(to_error)?;
-        let segment = Segment { sequence, salt: scan.salt, capacity: scan.capacity, file };
+        let segment = Segment { sequence, salt: header.salt, capacity: header.capacity, file };
+        let scan = decode_segment(&bytes, expected, &mut |scanned| replay.apply(sequence, scanned)).map_err(|error| {
+            segments.insert(sequence, segment.clone());
+            to_error(error)
+        })?;
         // The last write belongs after the last frame of all, or at the beginning of the segment after it.
         let torn = (scan.tail == SegmentTail::Torn).then(|| (disk.path(&name), scan.end));
         if scan.frames > 0 || torn.is_some() {
@@ -201,10 +212,17 @@ pub(super) fn load(disk: &dyn Disk, cache_bytes: usize, writable: bool) -> Resul
         let path = disk.path(&segment_name(*oldest));
         replay.complete().map_err(|what| Error::Corrupt { path, offset: Some(SEGMENT_HEADER_LEN as u64), what })?;
     }
-    Ok(loaded)
+    Ok(())
 }
 
 impl LoadedLog {
+    /// Has the entries before the oldest segment count as purged, if they are missing.
+    pub(super) fn skip_missing(&mut self) {
+        if self.replay.complete().is_err() {
+            self.replay.log.first = self.replay.locations.first();
+        }
+    }
+
     /// The state of a log that is to be written to, once it was repaired.
     pub(super) fn into_state(self) -> (WalState, Repair) {
         let LoadedLog { replay: Replay { log, locations, terms, cache, .. }, segments, repair } = self;

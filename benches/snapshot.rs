@@ -1,0 +1,216 @@
+//! Snapshot and restore beside etcd, and the move of a platform between the two: `cargo bench --bench snapshot -- --etcd DIR`.
+//!
+//! An etcd and a quorate get the same keys. Each round goes every way in turn: `etcdctl snapshot save`, a restore, and the start of the restored
+//! member until it acknowledges a write. The three together are the time for which a platform that moves is read-only.
+#![forbid(unsafe_code)]
+
+use std::collections::BTreeMap;
+use std::net::TcpListener;
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitCode, Stdio};
+use std::time::{Duration, Instant};
+
+use quorate::proto::etcdserverpb::RangeRequest;
+use quorate::proto::etcdserverpb::kv_client::KvClient;
+use tonic::transport::Channel;
+
+use three::{Guard, LIMIT, Result, fill};
+use usage::Usage;
+
+#[allow(dead_code, reason = "shared with the other benches")]
+#[path = "three/mod.rs"]
+mod three;
+#[path = "three/usage.rs"]
+mod usage;
+
+const USAGE: &str = "\
+usage: cargo bench --bench snapshot -- --etcd DIR [options]
+
+  --etcd DIR        the directory with etcd, etcdctl and etcdutl
+  --quorate PATH    another binary than this package's own
+  --keys N          keys, with values of 256 bytes [1000000]
+  --rounds N        [5]
+";
+
+/// How long both servers get to write out what they were loaded with.
+const SETTLE: Duration = Duration::from_secs(10);
+
+/// How often a process is looked at.
+const POLL: Duration = Duration::from_millis(10);
+
+struct Args {
+    etcd: PathBuf,
+    quorate: PathBuf,
+    keys: usize,
+    rounds: usize,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Program {
+    Etcd,
+    Quorate,
+    /// A node of the embedded mode.
+    Node,
+}
+
+/// From where to where. The ratios are those of the second to the first.
+const MOVES: [(Program, Program); 4] = [
+    (Program::Etcd, Program::Etcd),
+    (Program::Quorate, Program::Quorate),
+    (Program::Etcd, Program::Node),
+    (Program::Quorate, Program::Etcd),
+];
+
+fn main() -> ExitCode {
+    let args = three::flags(&["--etcd", "--quorate", "--keys", "--rounds"]).and_then(|flags| {
+        let Some(etcd) = flags.get("--etcd") else { return Ok(None) };
+        let number = |name: &str, default| flags.get(name).map_or(Ok(default), |text| text.parse());
+        let quorate = flags.get("--quorate").map(String::as_str).or(option_env!("CARGO_BIN_EXE_quorate")).ok_or("--quorate: missing")?;
+        Ok(Some(Args { etcd: etcd.into(), quorate: quorate.into(), keys: number("--keys", 1_000_000)?, rounds: number("--rounds", 5)? }))
+    });
+    three::main("snapshot", USAGE, args, async |args| compare(&args).await)
+}
+
+async fn compare(args: &Args) -> Result<()> {
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR"))?;
+    let mut sources = Vec::new();
+    for program in [Program::Etcd, Program::Quorate] {
+        let member = Single::new(args, program, dir.path().join(format!("{program:?}")))?;
+        let (process, channel) = member.start().await?;
+        fill(channel, args.keys, 256).await?;
+        sources.push((member, process));
+    }
+    tokio::time::sleep(SETTLE).await;
+    // By row, and by move: the figure of each round.
+    let mut table: BTreeMap<(usize, &str), [Vec<f64>; 4]> = BTreeMap::new();
+    for _ in 0..args.rounds {
+        for (column, (from, to)) in MOVES.into_iter().enumerate() {
+            let (source, process) = &sources[usize::from(from != Program::Etcd)];
+            let scratch = tempfile::tempdir_in(dir.path())?;
+            for (row, (name, figure)) in move_once(source, process, to, scratch.path()).await?.into_iter().enumerate() {
+                table.entry((row, name)).or_default()[column].push(figure);
+            }
+        }
+    }
+    println!("| | etcd | quorate | ratio | etcd to a node | quorate to etcd |\n|---|---:|---:|---:|---:|---:|");
+    for ((_, name), columns) in table {
+        let [etcd, quorate, into, back] = columns.map(|mut figures| {
+            figures.sort_by(f64::total_cmp);
+            figures[figures.len() / 2]
+        });
+        let digits = if name.ends_with("MB") { 0 } else { 2 };
+        let ratio = if etcd > 0.0 { format!("{:.2}", quorate / etcd) } else { String::new() };
+        println!("| {name} | {etcd:.digits$} | {quorate:.digits$} | {ratio} | {into:.digits$} | {back:.digits$} |");
+    }
+    Ok(())
+}
+
+async fn move_once(from: &Single<'_>, server: &Guard, to: Program, dir: &Path) -> Result<Vec<(&'static str, f64)>> {
+    let (args, file) = (from.args, dir.join("snapshot.db"));
+    let before = Usage::reset_peak(server.0.id())?;
+    let (save, _) =
+        run(Command::new(args.etcd.join("etcdctl")).args(["--endpoints", &url(from.client), "snapshot", "save"]).arg(&file)).await?;
+    let sender = Usage::of(server.0.id())?;
+    let to = Single::new(args, to, dir.join("data"))?;
+    let (restore, restorer) = run(to.restore().arg(&file)).await?;
+    let began = Instant::now();
+    let (process, channel) = to.start().await?;
+    let (start, started) = (began.elapsed().as_secs_f64(), Usage::of(process.0.id())?);
+    let all = RangeRequest { key: "key/".into(), range_end: "key0".into(), count_only: true, ..Default::default() };
+    let keys = KvClient::new(channel).range(all).await?.into_inner().count;
+    if keys != args.keys as i64 {
+        return Err(format!("{keys} keys were restored").into());
+    }
+    Ok(vec![
+        ("file, MB", file.metadata()?.len() as f64 / 1e6),
+        ("save: time, s", save),
+        ("save: server's CPU, s", sender.cpu_s - before.cpu_s),
+        ("save: server's peak memory, MB", sender.peak_mb),
+        ("save: of that, more than before, MB", (sender.peak_mb - before.resident_mb).max(0.0)),
+        ("restore: time, s", restore),
+        ("restore: peak memory, MB", restorer.peak_mb),
+        ("restore and start: time, s", restore + start),
+        ("restore and start: CPU, s", restorer.cpu_s + started.cpu_s),
+        ("restore and start: peak memory, MB", restorer.peak_mb.max(started.peak_mb)),
+        ("restore and start: written, MB", restorer.written_mb + started.written_mb),
+        ("save, restore and start: time, s", save + restore + start),
+    ])
+}
+
+/// Runs a command to its end. Returns its seconds, and what it has used.
+async fn run(command: &mut Command) -> Result<(f64, Usage)> {
+    let (began, mut peak_mb) = (Instant::now(), 0.0_f64);
+    let mut process = Guard(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?);
+    loop {
+        let used = Usage::of(process.0.id())?;
+        peak_mb = peak_mb.max(used.peak_mb);
+        match process.0.try_wait()? {
+            Some(status) if status.success() => return Ok((began.elapsed().as_secs_f64(), Usage { peak_mb, ..used })),
+            Some(status) => return Err(format!("{command:?}: {status}").into()),
+            None => tokio::time::sleep(POLL).await,
+        }
+    }
+}
+
+/// The only member of a cluster.
+struct Single<'a> {
+    args: &'a Args,
+    program: Program,
+    dir: PathBuf,
+    client: u16,
+    peer: u16,
+}
+
+impl<'a> Single<'a> {
+    fn new(args: &'a Args, program: Program, dir: PathBuf) -> Result<Single<'a>> {
+        let (client, peer) = (TcpListener::bind("127.0.0.1:0")?, TcpListener::bind("127.0.0.1:0")?);
+        Ok(Single { args, program, dir, client: client.local_addr()?.port(), peer: peer.local_addr()?.port() })
+    }
+
+    /// A command with the settings that a restore and a start share.
+    fn command(&self, binary: &Path, words: &[&str]) -> Command {
+        let (mut command, peer) = (Command::new(binary), url(self.peer));
+        command.env_clear().args(words);
+        if self.program == Program::Node {
+            command.env("JOIN", "127.0.0.1").env("KV_DATA_DIR", &self.dir);
+            command.env("KV_PEER_PORT", self.peer.to_string()).env("KV_CLIENT_PORT", self.client.to_string());
+        } else {
+            command.args(["--initial-cluster", &format!("default={peer}"), "--initial-advertise-peer-urls", &peer]);
+            command.arg("--data-dir").arg(&self.dir);
+        }
+        command
+    }
+
+    fn restore(&self) -> Command {
+        match self.program {
+            Program::Etcd => self.command(&self.args.etcd.join("etcdutl"), &["snapshot", "restore"]),
+            Program::Quorate => self.command(&self.args.quorate, &["restore", "--bump-revision=0"]),
+            Program::Node => self.command(&self.args.quorate, &["restore", "--bump-revision=0", "--node"]),
+        }
+    }
+
+    /// Returns when it has acknowledged a write.
+    async fn start(&self) -> Result<(Guard, Channel)> {
+        let (client, peer, began) = (url(self.client), url(self.peer), Instant::now());
+        let listen = ["--listen-client-urls", &client, "--advertise-client-urls", &client, "--listen-peer-urls", &peer];
+        let mut command = match self.program {
+            Program::Etcd => self.command(&self.args.etcd.join("etcd"), &listen),
+            Program::Quorate => self.command(&self.args.quorate, &listen),
+            Program::Node => self.command(&self.args.quorate, &["embed"]),
+        };
+        let process = Guard(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?);
+        while began.elapsed() < LIMIT {
+            if let Ok(channel) = Channel::from_shared(client.clone())?.timeout(LIMIT).connect().await
+                && KvClient::new(channel.clone()).put(three::put("ready")).await.is_ok()
+            {
+                return Ok((process, channel));
+            }
+            tokio::time::sleep(POLL).await;
+        }
+        Err(format!("{command:?} does not answer").into())
+    }
+}
+
+fn url(port: u16) -> String {
+    format!("http://127.0.0.1:{port}")
+}

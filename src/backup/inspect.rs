@@ -1,0 +1,239 @@
+//! Says what the data directory of a stopped member still holds, however damaged, and saves that as a backup.
+//!
+//! ```text
+//! state   intact, up to entry 300        log   301 ... 307 | damage | ...       recoverable: entry 307; later writes are lost
+//! state   damaged                        log   1 ... 310                        recoverable: entry 310, from the log alone
+//! state   damaged                        log   301 ... 310                      nothing: a peer or a backup has to help
+//! ```
+//!
+//! # Invariants
+//! - The directory's data is only read. sled changes what it opens, so the state is copied first.
+//! - What is recoverable is the store as it was at one entry of the log, never one with holes.
+
+use std::fs;
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use prost::Message;
+
+use super::offline::OfflineState;
+use crate::config::InspectOptions;
+use crate::error::{Error, Result};
+use crate::lock::{lock, read};
+use crate::proto::internal;
+use crate::raft::log::decode;
+use crate::raft::machine::StateMachine;
+use crate::raft::transfer::write::SnapshotWriter;
+use crate::storage::dir::{Identity, identity_in};
+use crate::storage::wal::{self, Wal};
+use crate::storage::{files, log_dir};
+
+/// Bytes of log entries that are read at a time.
+const READ_BYTES: usize = 1 << 20;
+
+/// What a data directory holds.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Inspection {
+    /// The member's name; `None`, as the IDs, if its identity cannot be read.
+    pub name: Option<String>,
+    /// The member's ID.
+    pub member_id: Option<u64>,
+    /// Its cluster's ID.
+    pub cluster_id: Option<u64>,
+    /// The first and the last index of the log entries that can be read; `None` if there are none.
+    pub log_entries: Option<(u64, u64)>,
+    /// What the state has by itself; `None` if it is damaged or missing.
+    pub state: Option<Contents>,
+    /// What state and log have together; `None` if no consistent store can be made of them.
+    pub recoverable: Option<Contents>,
+    /// Whether that is everything that the member had.
+    pub is_complete: bool,
+    /// What is damaged or missing, each with its file. Empty for an intact directory.
+    pub damage: Vec<String>,
+}
+
+/// A store at one entry of the log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Contents {
+    /// The entry's term. Of several members the one with the greatest term, and then index, has the most.
+    pub term: u64,
+    /// The entry's index.
+    pub index: u64,
+    /// The newest revision.
+    pub revision: i64,
+    /// The number of keys.
+    pub keys: u64,
+    /// The number of leases.
+    pub leases: u64,
+    /// The number of users.
+    pub users: u64,
+    /// The number of members of the cluster.
+    pub members: u64,
+}
+
+/// Reads and verifies the data directory of a member or an embedded node that has stopped. It blocks on the disk, and takes the space of a copy
+/// of the state: beside the file to [save](InspectOptions::save), or else in the directory for temporary files.
+///
+/// ```no_run
+/// use quorate::backup::{InspectOptions, inspect};
+///
+/// let found = inspect(&InspectOptions::new("/var/lib/quorate"))?;
+/// println!("damaged: {:?}, recoverable: {:?}", found.damage, found.recoverable);
+/// # Ok::<(), quorate::Error>(())
+/// ```
+///
+/// # Errors
+/// `Locked` while the member runs; `Format` if this is no data directory of this release; `Io`, also if the file to save exists. Damage is
+/// no error, but a part of the result. If nothing is recoverable, nothing is saved.
+pub fn inspect(options: &InspectOptions) -> Result<Inspection> {
+    let member = member_dir(&options.data_dir)?;
+    let _lock = files::lock_if_used(&member)?;
+    let mut found = Inspection::default();
+    let identity = found.unless_damaged(identity_in(&member).and_then(|found| found.ok_or_else(|| missing(member.join("identity")))))?;
+    if let Some(Identity { name, member_id, cluster_id, .. }) = identity.clone() {
+        (found.name, found.member_id, found.cluster_id) = (Some(name), Some(member_id), Some(cluster_id));
+    }
+    let wal_dir = options.wal_dir.clone().map_or_else(|| log_dir::last_used(&member), Ok)?;
+    if let Some(identity) = &identity {
+        log_dir::check_owner(&wal_dir, Some(identity.as_log_owner()))?;
+    }
+    let (log, damage) = wal::readable_part(&wal_dir);
+    let damage = if log_dir::has_log(&wal_dir)? { damage } else { Some(missing(wal_dir.clone())) };
+    let is_log_intact = found.unless_damaged(damage.map_or(Ok(()), Err))?.is_some();
+    let ends = log.log_state();
+    found.log_entries = (!ends.is_empty()).then(|| (ends.first, ends.next() - 1));
+
+    let parent = options.save.as_deref().map_or_else(std::env::temp_dir, |file| parent_of(file).to_owned());
+    let scratch = tempfile::Builder::new().prefix("quorate-inspect-").tempdir_in(&parent);
+    let scratch = scratch.map_err(|err| Error::io("make a directory in", &parent, err))?;
+    let stored = found.unless_damaged(open_copy(&member.join("state"), &scratch.path().join("copy")))?;
+    found.state = stored.as_ref().map(|state| Contents::of(&state.machine));
+    let state = stored.map_or_else(|| OfflineState::open(&scratch.path().join("empty")), Ok)?;
+    let replayed = replay(&state, &log, &wal_dir, is_log_intact);
+    // That the log does not go back to an empty state is no damage of the log.
+    let is_replayed = match replayed {
+        Err(Error::Corrupt { .. }) if found.state.is_none() || !is_log_intact => false,
+        replayed => found.unless_damaged(replayed)?.is_some(),
+    };
+    if state.machine.applied_log_id().is_some() {
+        found.recoverable = Some(Contents::of(&state.machine));
+        found.is_complete = is_log_intact && is_replayed;
+        if let Some(file) = &options.save {
+            save(&state.machine, &found, file)?;
+        }
+    }
+    Ok(found)
+}
+
+impl Inspection {
+    /// Notes damage, and passes other errors on.
+    fn unless_damaged<T>(&mut self, read: Result<T>) -> Result<Option<T>> {
+        let is_damage = |error: &Error| match error {
+            Error::Io { source, .. } => source.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error()),
+            error => matches!(error, Error::Corrupt { .. }),
+        };
+        match read {
+            Err(error) if is_damage(&error) => {
+                self.damage.push(error.to_string());
+                Ok(None)
+            }
+            read => read.map(Some),
+        }
+    }
+}
+
+impl Contents {
+    fn of(machine: &StateMachine) -> Contents {
+        let (position, store) = (machine.applied(), machine.store());
+        let (term, index) = position.log_id.map_or((0, 0), |id| (*id.leader_id, id.index));
+        let leases = lock(&machine.lessor).len() as u64;
+        let users = read(&machine.auth).user_names().len() as u64;
+        let members = position.membership.membership().nodes().count() as u64;
+        Contents { term, index, revision: store.revision(), keys: store.keys() as u64, leases, users, members }
+    }
+}
+
+/// The `member` directory of a member, or of an embedded node's server.
+fn member_dir(data_dir: &Path) -> Result<PathBuf> {
+    let what = match ["member", "server/member"].map(|name| data_dir.join(name)).into_iter().find(|path| path.is_dir()) {
+        Some(member) if member.join("snap/db").exists() => "it is the data directory of an etcd, which `quorate import` reads",
+        Some(member) => return Ok(member),
+        None => "it has neither `member` nor `server/member`: it is not the data directory of a server",
+    };
+    Err(Error::Format { path: data_dir.to_owned(), what: what.into() })
+}
+
+fn missing(path: PathBuf) -> Error {
+    Error::Corrupt { path, offset: None, what: "it is missing".into() }
+}
+
+fn parent_of(file: &Path) -> &Path {
+    file.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
+/// Opens a copy of a state. Errors name the files of the original.
+fn open_copy(state: &Path, copy: &Path) -> Result<OfflineState> {
+    if !state.is_dir() {
+        return Err(missing(state.to_owned()));
+    }
+    files::copy_dir(state, copy)?;
+    OfflineState::open(copy).map_err(|error| match error {
+        Error::Corrupt { path, offset, what } => {
+            Error::Corrupt { path: path.strip_prefix(copy).map_or_else(|_| path.clone(), |rest| state.join(rest)), offset, what }
+        }
+        error => error,
+    })
+}
+
+/// Applies the entries that follow the state: all of an intact log, as `--force-new-cluster` does.
+///
+/// # Errors
+/// `Corrupt` if log and state do not meet; the state is as it was then.
+fn replay(state: &OfflineState, log: &Wal, path: &Path, is_intact: bool) -> Result<()> {
+    let (ends, applied) = (log.log_state(), state.machine.applied_log_id());
+    let mut next = applied.map_or(0, |id| id.index + 1);
+    let is_other_entry = applied.is_some_and(|id| log.log_id(id.index).is_some_and(|own| own.term != *id.leader_id));
+    let is_behind = ends.next() < next || is_other_entry;
+    if is_behind && applied == state.machine.installed() {
+        // The member had just been sent this state, and had not yet purged its log.
+        return Ok(());
+    }
+    if is_behind || ends.first > next {
+        let what = format!("the state needs entry {next} next, but the log goes from entry {} to before {}", ends.first, ends.next());
+        return Err(Error::Corrupt { path: path.to_owned(), offset: None, what });
+    }
+    let committed = ends.committed.and_then(|bytes| internal::LogId::decode(bytes).ok()).map_or(0, |id| id.index);
+    loop {
+        let entries = log.entries(next..u64::MAX, READ_BYTES)?;
+        if entries.is_empty() {
+            return Ok(());
+        }
+        for entry in entries {
+            // Behind the damage another leader may have replaced what was not committed before it.
+            if !is_intact && entry.id.index > committed && state.machine.applied().membership.membership().nodes().count() > 1 {
+                return Ok(());
+            }
+            state.machine.apply_entry(&decode(&entry)?, false)?;
+            state.write_if_due()?;
+            next = entry.id.index + 1;
+        }
+    }
+}
+
+/// Writes a backup, which gets its name when it is on disk.
+fn save(machine: &Arc<StateMachine>, of: &Inspection, path: &Path) -> Result<()> {
+    let failed = |err| Error::io("write", path, err);
+    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
+    let mut writer = SnapshotWriter::new(of.cluster_id.unwrap_or(0), of.member_id.unwrap_or(0), now, machine.begin_snapshot()?)?;
+    let mut file = tempfile::NamedTempFile::new_in(parent_of(path)).map_err(failed)?;
+    while !writer.is_finished() {
+        file.write_all(&writer.piece()?).map_err(failed)?;
+    }
+    fs::File::sync_all(file.as_file()).map_err(failed)?;
+    file.persist_noclobber(path).map_err(|err| failed(err.error))?;
+    files::sync_dir(parent_of(path))
+}

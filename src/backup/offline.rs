@@ -1,0 +1,53 @@
+//! A state that log entries are applied to without a member that runs: those of an etcd in an import, a member's own in an inspection.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::config::Config;
+use crate::error::Result;
+use crate::raft::machine::{Clock, StateMachine};
+use crate::server::load_state_machine;
+use crate::storage::Backend;
+use crate::storage::history::HistoryOptions;
+use crate::storage::sled::Sled;
+
+/// Bytes of records that are written to the storage in one batch; the last one may exceed it.
+pub(super) const BATCH_BYTES: usize = 2 << 20;
+
+/// The options of a history that is gone through once, so that a cache would only take memory.
+pub(super) const UNCACHED: HistoryOptions = HistoryOptions { cache_bytes: 1 << 20, log_barrier: None };
+
+/// See the [module](self). Its files are closed when it is dropped.
+pub(super) struct OfflineState {
+    pub machine: Arc<StateMachine>,
+}
+
+impl OfflineState {
+    /// Reads and verifies a state as a start does, or makes an empty one.
+    ///
+    /// # Errors
+    /// `Corrupt`, `Format`, `Io`.
+    pub fn open(path: &Path) -> Result<OfflineState> {
+        let backend: Arc<dyn Backend> = Arc::new(Sled::open(path)?);
+        let clock: Clock = Arc::new(|| Duration::ZERO);
+        let machine = load_state_machine(&Config::default(), backend.clone(), &UNCACHED, &clock, &Arc::default())?;
+        backend.accept()?;
+        Ok(OfflineState { machine })
+    }
+
+    /// Writes what was applied to the storage, if that fills a batch.
+    ///
+    /// # Errors
+    /// `Io`.
+    pub fn write_if_due(&self) -> Result<()> {
+        let store = self.machine.store();
+        if store.history().stats().tail_bytes > BATCH_BYTES as u64 { store.history().write_out().map(drop) } else { Ok(()) }
+    }
+}
+
+impl Drop for OfflineState {
+    fn drop(&mut self) {
+        self.machine.close();
+    }
+}

@@ -1,0 +1,154 @@
+//! Where a member's Raft log is, and that it is this member's.
+//!
+//! A log outside the data directory can be parted from its state: by a flag that was changed, a disk that is not mounted, or a data directory
+//! that was wiped alone. So the two point at each other:
+//!
+//! ```text
+//! <data-dir>/member/wal-dir    /fast/wal                             where the log was at the last start
+//! /fast/wal/owner              8e9e05c52164694d 6a1f00c2d3b4e597     the member's id and its incarnation
+//! ```
+//!
+//! # Invariants
+//! - A member that has had a log never begins an empty one, and never replays another member's. The error says what to move where.
+//! - Logs of the first release have neither file; they get both at their next start.
+
+use std::ffi::OsString;
+use std::fs;
+use std::io::ErrorKind;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::path::{Path, PathBuf};
+
+use super::files::{if_existing, read_existing, sync_dir, write_whole};
+use super::wal::{OWNER_NAME, is_segment_name};
+use crate::error::{Error, Result};
+
+/// The log's default place, and the file that names another one; both in the `member` directory.
+const INSIDE: &str = "wal";
+const POINTER: &str = "wal-dir";
+
+/// A member's id and its incarnation.
+pub(crate) type LogOwner = (u64, u64);
+
+/// Where the log of a `member` directory was at its last start.
+///
+/// # Errors
+/// `Io`.
+pub(crate) fn last_used(member: &Path) -> Result<PathBuf> {
+    Ok(pointer(member)?.unwrap_or_else(|| member.join(INSIDE)))
+}
+
+/// The directory of the log: `configured`, or the default. `owner` is none for a new member.
+///
+/// # Errors
+/// `Config` if the member's log is elsewhere, or another member's is there; `Io`.
+pub(super) fn resolve(member: &Path, configured: Option<&Path>, owner: Option<LogOwner>) -> Result<PathBuf> {
+    let inside = member.join(INSIDE);
+    let wal = configured.unwrap_or(&inside);
+    let (shown, is_inside) = (wal.display(), is_same(wal, &inside));
+    let misplaced = |at: &Path, or_else: &str| {
+        let at = at.display();
+        Err(Error::Config(format!(
+            "this member's log is in {at}, not in {shown}: move it while the member is stopped, into a directory without another log \
+             (mkdir -p '{shown}' && mv '{at}'/* '{shown}' && sync), or {or_else}"
+        )))
+    };
+    if !is_inside && has_log(&inside)? {
+        return misplaced(&inside, "start it without --wal-dir (KV_WAL_DIR)");
+    }
+    if !has_log(wal)? {
+        return match pointer(member)? {
+            None => Ok(wal.to_owned()),
+            Some(last) if has_log(&last)? => misplaced(&last, "set --wal-dir (KV_WAL_DIR) as it was"),
+            Some(last) => Err(Error::Config(format!(
+                "there is no log in {shown}; at its last start this member had it in {}: mount that disk, or set --wal-dir (KV_WAL_DIR) to \
+                 where the log is now. If it is lost, `quorate inspect` says what is left",
+                last.display()
+            ))),
+        };
+    }
+    check_owner(wal, owner).map(|()| wal.to_owned())
+}
+
+/// Checks that the log in a directory is not known to be another member's.
+///
+/// # Errors
+/// `Config`, `Io`.
+pub(crate) fn check_owner(wal: &Path, owner: Option<LogOwner>) -> Result<()> {
+    let (found, shown) = (read(&wal.join(OWNER_NAME))?, wal.display());
+    let what = match (owner, found) {
+        (None, _) => format!("{shown} has a log already, and the data directory is new: move that log away, or name another --wal-dir"),
+        (Some(owner), Some(found)) if found != encode(owner) => format!(
+            "the log in {shown} is not this member's: its file `{OWNER_NAME}` has the id and incarnation {:.40}, the data directory {}; give \
+             each member a --wal-dir of its own",
+            String::from_utf8_lossy(&found).trim(),
+            String::from_utf8_lossy(&encode(owner)).trim()
+        ),
+        _ => return Ok(()),
+    };
+    Err(Error::Config(what))
+}
+
+/// Records that an existing log is this member's. Nothing is written unless it has moved, so that a member starts on a full disk.
+///
+/// # Errors
+/// `Io`.
+pub(super) fn claim(member: &Path, wal: &Path, owner: LogOwner) -> Result<()> {
+    let last = pointer(member)?;
+    if is_same(wal, &member.join(INSIDE)) {
+        if last.is_some() {
+            let path = member.join(POINTER);
+            if_existing(fs::remove_file(&path)).map_err(|err| Error::io("remove", &path, err))?;
+            sync_dir(member)?;
+        }
+        return Ok(());
+    }
+    if read(&wal.join(OWNER_NAME))? != Some(encode(owner)) {
+        write_whole(wal, OWNER_NAME, &encode(owner))?;
+    }
+    let wal = std::path::absolute(wal).map_err(|err| Error::io("resolve", wal, err))?;
+    if last.as_ref() != Some(&wal) {
+        write_whole(member, POINTER, wal.as_os_str().as_bytes())?;
+    }
+    Ok(())
+}
+
+/// Removes a log that never came into use. The directory may be a mount point, or have other files: they stay.
+///
+/// # Errors
+/// `Io`.
+pub(crate) fn remove_log(wal: &Path) -> Result<()> {
+    let mut files = segments(wal)?.into_iter().chain([wal.join(OWNER_NAME)]);
+    files.try_for_each(|path| if_existing(fs::remove_file(&path)).map_err(|err| Error::io("remove", &path, err)))
+}
+
+/// Whether there are segments in a directory.
+///
+/// # Errors
+/// `Io`.
+pub(crate) fn has_log(dir: &Path) -> Result<bool> {
+    Ok(!segments(dir)?.is_empty())
+}
+
+fn segments(dir: &Path) -> Result<Vec<PathBuf>> {
+    let entries = match fs::read_dir(dir).and_then(Iterator::collect::<std::io::Result<Vec<_>>>) {
+        Err(err) if err.kind() == ErrorKind::NotFound => Vec::new(),
+        entries => entries.map_err(|err| Error::io("list", dir, err))?,
+    };
+    Ok(entries.iter().filter(|entry| entry.file_name().to_str().is_some_and(is_segment_name)).map(fs::DirEntry::path).collect())
+}
+
+fn pointer(member: &Path) -> Result<Option<PathBuf>> {
+    Ok(read(&member.join(POINTER))?.map(|bytes| OsString::from_vec(bytes).into()))
+}
+
+fn read(path: &Path) -> Result<Option<Vec<u8>>> {
+    read_existing(path).map_err(|err| Error::io("read", path, err))
+}
+
+fn encode((member_id, incarnation): LogOwner) -> Vec<u8> {
+    format!("{member_id:016x} {incarnation:016x}\n").into_bytes()
+}
+
+fn is_same(a: &Path, b: &Path) -> bool {
+    a == b || matches!((a.canonicalize(), b.canonicalize()), (Ok(a), Ok(b)) if a == b)
+}

@@ -1,0 +1,235 @@
+//! What an operator does after a loss: inspect a damaged directory, move the log, go on with one member of three.
+#![cfg(feature = "cli")]
+
+mod common;
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use common::pb::{HashKvRequest, MemberListRequest, PutRequest, RangeRequest};
+use common::ports::free_port;
+use common::trio::{NAMES, Trio, url};
+use common::{Kind, Process};
+use quorate::backup::{InspectOptions, RestoreOptions, inspect, restore};
+use quorate::embed::{EmbedConfig, Node};
+use quorate::{Config, Error, Server};
+
+fn config(data_dir: &Path, wal_dir: Option<&Path>) -> Config {
+    let mut config = Config::default();
+    (config.data_dir, config.wal_dir) = (Some(data_dir.into()), wal_dir.map(Into::into));
+    config.listen_client_urls.clear();
+    config.listen_peer_urls.clear();
+    config
+}
+
+/// Starts a member, writes once, and stops it. Returns how often that has happened to its data.
+async fn visit(data_dir: &Path, wal_dir: Option<&Path>) -> Result<i64, String> {
+    let server = Server::start(config(data_dir, wal_dir)).await.map_err(|error| error.to_string())?;
+    server.client().put("visits", "").await.unwrap();
+    let visits = server.client().get("visits").await.unwrap().unwrap().version;
+    server.shutdown().await.unwrap();
+    Ok(visits)
+}
+
+/// Saves what a directory holds. Returns the file.
+fn saved(data_dir: &Path) -> PathBuf {
+    let mut options = InspectOptions::new(data_dir);
+    options.save = Some(data_dir.with_extension("backup"));
+    assert!(inspect(&options).unwrap().recoverable.is_some());
+    options.save.unwrap()
+}
+
+/// A checksum of each file below a directory.
+fn checksums(dir: &Path) -> BTreeMap<PathBuf, u32> {
+    let paths = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+    paths
+        .flat_map(|path| if path.is_dir() { checksums(&path) } else { [(path.clone(), crc32c::crc32c(&fs::read(path).unwrap()))].into() })
+        .collect()
+}
+
+/// Flips a bit wherever a file has this text.
+fn damage(file: &Path, text: &str) {
+    let mut bytes = fs::read(file).unwrap();
+    let places: Vec<usize> = (0..bytes.len()).filter(|at| bytes[*at..].starts_with(text.as_bytes())).collect();
+    assert!(!places.is_empty(), "{} does not have {text:?}", file.display());
+    places.into_iter().for_each(|at| bytes[at] ^= 1);
+    fs::write(file, bytes).unwrap();
+}
+
+#[tokio::test]
+async fn the_error_says_how_to_move_the_log() {
+    let dir = tempfile::tempdir().unwrap();
+    let [data, fast, faster] = ["data", "fast disk", "faster"].map(|name| dir.path().join(name));
+    assert_eq!(visit(&data, None).await, Ok(1));
+    for (visits, wal_dir) in (2..).zip([Some(&*fast), Some(&faster), None]) {
+        let refusal = visit(&data, wal_dir).await.unwrap_err();
+        let command = refusal.split(['(', ')']).nth(1).unwrap();
+        assert!(Command::new("sh").args(["-c", command]).status().unwrap().success(), "{refusal}");
+        assert_eq!(visit(&data, wal_dir).await, Ok(visits));
+    }
+}
+
+#[tokio::test]
+async fn a_missing_log_and_another_members_are_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let [a, b, new, log_a, log_b, away] = ["a", "b", "new", "log-a", "log-b", "away"].map(|name| dir.path().join(name));
+    assert_eq!((visit(&a, Some(&log_a)).await, visit(&b, Some(&log_b)).await), (Ok(1), Ok(1)));
+    assert!(visit(&a, Some(&log_b)).await.unwrap_err().contains("is not this member's"));
+    assert!(visit(&new, Some(&log_b)).await.unwrap_err().contains("has a log already"));
+    fs::rename(&log_a, &away).unwrap();
+    assert!(visit(&a, Some(&log_a)).await.unwrap_err().contains("mount that disk"));
+    assert_eq!((visit(&a, Some(&away)).await, visit(&b, Some(&log_b)).await), (Ok(2), Ok(2)));
+}
+
+#[tokio::test]
+async fn a_restore_writes_the_log_where_it_is_told_and_over_no_other() {
+    let dir = tempfile::tempdir().unwrap();
+    let [data, old_log, new_log] = ["data", "old-log", "new-log"].map(|name| dir.path().join(name));
+    visit(&data, Some(&old_log)).await.unwrap();
+    let (file, mut options) = (saved(&data), RestoreOptions::new(&data));
+    options.wal_dir = Some(old_log.clone());
+    let before = checksums(dir.path());
+    assert!(matches!(restore(&file, &options), Err(Error::Config(what)) if what.contains("has a log already")));
+    assert_eq!(checksums(dir.path()), before);
+    options.wal_dir = Some(new_log.clone());
+    restore(&file, &options).unwrap();
+    assert!(visit(&data, None).await.is_err() && visit(&data, Some(&old_log)).await.is_err());
+    assert_eq!(visit(&data, Some(&new_log)).await, Ok(2));
+}
+
+#[tokio::test]
+async fn a_node_has_its_log_elsewhere_also_after_a_restore() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = EmbedConfig::default();
+    (config.data_dir, config.wal_dir) = (dir.path().join("data"), Some(dir.path().join("logs")));
+    (config.peer_port, config.client_port, config.join) = (free_port(), free_port(), vec!["127.0.0.1".into()]);
+    for round in 1..=3 {
+        if round == 3 {
+            quorate::embed::restore(saved(&config.data_dir), &config, 0).unwrap();
+        }
+        let node = Node::start(config.clone()).await.unwrap();
+        node.availability().wait_for(|now| now.access == quorate::embed::Access::ReadWrite).await.unwrap();
+        node.client().put("visits", "").await.unwrap();
+        assert_eq!(node.client().get("visits").await.unwrap().unwrap().version, round);
+        node.shutdown().await.unwrap();
+        assert!(!config.data_dir.join("server/member/wal").exists());
+    }
+    assert_eq!(fs::read_dir(dir.path().join("logs")).unwrap().count(), 2);
+}
+
+/// What `quorate inspect` reports. It changes nothing, and fails exactly if it has found damage.
+fn report(data_dir: &Path) -> serde_json::Value {
+    let before = checksums(data_dir);
+    let run = Command::new(env!("CARGO_BIN_EXE_quorate")).args(["inspect", "--json", "--data-dir"]).arg(data_dir).output().unwrap();
+    let report: serde_json::Value = serde_json::from_slice(&run.stdout).unwrap_or_else(|_| panic!("{run:?}"));
+    assert_eq!(run.status.success(), report["damage"].as_array().unwrap().is_empty(), "{report}");
+    assert_eq!(checksums(data_dir), before);
+    report
+}
+
+fn numbered(number: usize) -> PutRequest {
+    PutRequest { key: format!("key/{number:03}").into(), value: format!("value {number:03}").into(), ..Default::default() }
+}
+
+#[tokio::test]
+async fn the_state_outlives_a_lost_log_and_identity() {
+    let mut member = Process::start(Kind::Quorate(env!("CARGO_BIN_EXE_quorate").into()), &[]).await;
+    let (data, mut kv) = (member.data_dir(), member.clients().await.kv);
+    kv.put(PutRequest { key: "visits".into(), value: "a rare text".into(), ..Default::default() }).await.unwrap();
+    assert!(matches!(inspect(&InspectOptions::new(&data)), Err(Error::Locked { .. })));
+    member.stop().await;
+    assert_eq!(report(&data)["complete"], true);
+    fs::remove_dir_all(data.join("member/wal")).unwrap();
+    damage(&data.join("member/identity"), "cluster");
+    let found = report(&data);
+    assert!(found["complete"] == false && found["damage"].as_array().unwrap().len() == 2 && found["recoverable"]["keys"] == 1, "{found}");
+    let old = restore(saved(&data), &RestoreOptions::new(&data)).unwrap().aside.unwrap();
+    assert_eq!(visit(&data, None).await, Ok(2));
+    fs::write(old.join("member/state/CURRENT"), "nothing").unwrap();
+    let found = report(&old);
+    assert!(found["recoverable"].is_null() && found["damage"][2].as_str().unwrap().contains("member/state/CURRENT"), "{found}");
+}
+
+/// Members of three keep their whole log for a while.
+#[tokio::test]
+async fn the_log_outlives_a_lost_state_up_to_its_own_damage() {
+    let mut trio = Trio::start(Kind::Quorate(env!("CARGO_BIN_EXE_quorate").into())).await;
+    // Without the third, nothing is acknowledged before `a` has it on disk.
+    trio.kill("c");
+    let mut kv = trio.clients(0).await.kv;
+    for number in 0..40 {
+        trio.until("a write", async |_| kv.put(numbered(number)).await.is_ok()).await;
+    }
+    trio.kill("a");
+    let data = trio.data_dir("a");
+    fs::remove_dir_all(data.join("member/state")).unwrap();
+    let found = report(&data);
+    assert!(found["state"].is_null() && found["complete"] == true && found["recoverable"]["keys"] == 40, "{found}");
+    damage(&data.join("member/wal/0000000000000001.log"), "value 030");
+    let found = report(&data);
+    // The last ones before the damage may not be known to be committed.
+    assert!(found["complete"] == false && (20..=30).contains(&found["recoverable"]["keys"].as_u64().unwrap()), "{found}");
+    assert!(found["damage"][0].as_str().unwrap().contains("0000000000000001.log"), "{found}");
+    assert_eq!(restore(saved(&data), &RestoreOptions::new(&data)).unwrap().keys, found["recoverable"]["keys"]);
+}
+
+#[tokio::test]
+async fn two_of_three_are_lost() {
+    const WRITES: usize = 200;
+    let Some(reference) = common::reference() else { return };
+    let mut trio = Trio::start(Kind::Quorate(env!("CARGO_BIN_EXE_quorate").into())).await;
+    let (mut kv, mut revision) = (trio.clients(2).await.kv, 0);
+    for number in 0..WRITES {
+        let mut put = async || kv.put(numbered(number)).await.map(|put| revision = put.into_inner().header.unwrap().revision);
+        trio.until("a write", async |_| put().await.is_ok()).await;
+    }
+    trio.until("an answer", async |trio| trio.answers(2).await).await;
+    trio.kill("a");
+    trio.kill("b");
+    // The cluster's id and size, and the number and hash of the acknowledged writes, as a member knows them by itself.
+    let view = async |trio: &Trio, at: usize| {
+        let mut clients = trio.clients(at).await;
+        let list = clients.cluster.member_list(MemberListRequest::default()).await.unwrap().into_inner();
+        let all = RangeRequest { key: "key/".into(), range_end: "key0".into(), serializable: true, revision, ..Default::default() };
+        assert_eq!(clients.kv.range(all).await.unwrap().into_inner().kvs.len(), WRITES);
+        let hash = clients.maintenance.hash_kv(HashKvRequest { revision }).await.unwrap().into_inner().hash;
+        (list.header.unwrap().cluster_id, list.members.len(), hash)
+    };
+    let (old, _, hash) = view(&trio, 2).await;
+    let file = trio.data_dir("snapshot.db");
+    let save = Command::new(&reference.etcdctl).args(["--endpoints", &trio.url(2), "snapshot", "save"]).arg(&file).output().unwrap();
+    assert!(save.status.success(), "{save:?}");
+    trio.kill("c");
+    // An old member that comes back gets no quorum from the new ones at its peers' addresses, and does not disturb them.
+    let old_member_is_refused = async |trio: &mut Trio| {
+        let seen = trio.log("c").len();
+        trio.spawn(0, &[]);
+        trio.until("a refusal", async |trio| trio.log("c")[seen..].contains(&format!("not to {old:x}"))).await;
+        assert!(!trio.answers(0).await);
+        trio.until("a write", async |trio| trio.clients(2).await.kv.put(numbered(0)).await.is_ok()).await;
+        trio.kill("a");
+    };
+
+    for (at, name) in NAMES.into_iter().enumerate() {
+        let mut options = RestoreOptions::new(trio.data_dir(&format!("new-{name}")));
+        options.initial_cluster = (0..3).map(|at| format!("{}={}", NAMES[at], url(trio.peer_ports[at]))).collect::<Vec<_>>().join(",");
+        (options.name, options.bump_revision, options.mark_compacted) = (name.into(), 0, false);
+        restore(&file, &options).unwrap();
+        trio.spawn(at, &["--data-dir", options.data_dir.to_str().unwrap()]);
+    }
+    for at in 0..3 {
+        trio.until("an answer", async |trio| trio.answers(at).await).await;
+        assert!(matches!(view(&trio, at).await, (id, 3, same) if id != old && same == hash));
+    }
+    trio.kill("a");
+    old_member_is_refused(&mut trio).await;
+    trio.kill("b");
+    trio.kill("c");
+
+    trio.spawn(2, &["--force-new-cluster"]);
+    trio.until("an answer", async |trio| trio.answers(2).await).await;
+    old_member_is_refused(&mut trio).await;
+    assert!(matches!(view(&trio, 2).await, (id, 1, same) if id != old && same == hash));
+}
