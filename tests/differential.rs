@@ -21,10 +21,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 
 use common::generate::{Generator, KEYS, Known, LEASES, Op, STREAMS, has_open_delete, has_put};
+use common::moving::{compare, content, moved};
 use common::pb::watch_request::RequestUnion;
 use common::pb::*;
 use common::watch::{WatchStream, is_progress};
-use common::{Clients, Kind, Process, render};
+use common::{Clients, Kind, Process, Reference, render};
 
 /// A watch that every stream always has, because progress requests are answered only where there is one.
 const SENTINEL: i64 = 1_000_000;
@@ -400,9 +401,9 @@ fn setting(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, |v| v.parse().unwrap_or_else(|e| panic!("{name}={v}: {e}")))
 }
 
-/// One seed, from two empty members to the comparison after their restart. Returns how often each kind of step occurred.
-async fn run_seed(reference: Kind, subject: Kind, seed: u64, ops: usize) -> BTreeMap<String, usize> {
-    let mut pair = Pair::start(reference, subject, seed, ops).await;
+/// One seed, from two empty members to the comparison after their restart, and of their snapshots. Returns how often each kind of step occurred.
+async fn run_seed(reference: &Reference, subject: Kind, seed: u64, ops: usize) -> BTreeMap<String, usize> {
+    let mut pair = Pair::start(Kind::Etcd(reference.etcd.clone()), subject, seed, ops).await;
     let mut generator = Generator::new(seed);
     while pair.count < ops {
         let op = generator.next(&pair.known);
@@ -413,6 +414,9 @@ async fn run_seed(reference: Kind, subject: Kind, seed: u64, ops: usize) -> BTre
     }
     pair.full_state().await;
     pair.restart().await;
+    // An etcd reads both snapshots.
+    let restored = async |side: &Side| content(&moved(reference, &side.process, Kind::Etcd(reference.etcd.clone())).await).await;
+    compare(seed, "the snapshots", &restored(&pair.reference).await, &restored(&pair.subject).await);
     assert_eq!(pair.differences, 0, "differences were printed above");
     println!("seed {seed}: {} operations, the same; revision {}, compacted {}", pair.count, pair.known.revision, pair.known.compacted);
     pair.tally
@@ -434,7 +438,7 @@ fn random_requests() {
     for some in seeds.chunks(JOBS) {
         let run = &|seed| {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-            runtime.block_on(run_seed(Kind::Etcd(reference.etcd.clone()), subject.clone(), seed, ops))
+            runtime.block_on(run_seed(&reference, subject.clone(), seed, ops))
         };
         let tallies: Vec<_> = std::thread::scope(|threads| {
             let running: Vec<_> = some.iter().map(|seed| threads.spawn(move || run(*seed))).collect();
