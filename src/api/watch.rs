@@ -205,7 +205,7 @@ impl WatchStream {
         match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => {
                 self.node.create_watch(&mut self.session, self.credentials.caller(&self.node), &create);
-                if self.progress.is_none() && self.session.wants_progress() {
+                if self.progress.is_none() && create.progress_notify {
                     let jitter = self.every * rand::random_range(0..=PROGRESS_JITTER_PERCENT) / 100;
                     self.progress = Some(ticks(self.every + jitter));
                 }

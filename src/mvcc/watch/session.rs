@@ -285,10 +285,10 @@ impl Session {
     fn forget(&self, id: i64) {
         let mut state = lock(&self.queue.state);
         state.behind.remove(&id);
-        if let Some(watch) = state.watches.remove(&id) {
+        if let Some(watch) = state.watches.remove(&id).filter(|watch| !watch.waiting.is_empty()) {
             state.queued.take(&watch.waiting);
+            state.ready.retain(|&ready| ready != id);
         }
-        state.ready.retain(|&ready| ready != id);
     }
 
     /// Asks for one progress response for the whole stream. It comes when every watch has received everything; as in etcd there is
@@ -316,11 +316,6 @@ impl Session {
             watcher.busy = false;
         }
         self.queue.waker.wake();
-    }
-
-    /// Whether any watch of the session asked for periodic progress.
-    pub fn wants_progress(&self) -> bool {
-        self.watchers.values().any(|watcher| watcher.progress_notify)
     }
 
     /// The next response.
