@@ -225,10 +225,11 @@ impl LeaseKeeper {
                 lessor.next_expiry().into_iter().chain(lessor.next_checkpoint()).min()
             };
             let wait = next.map_or(Duration::from_secs(3600), |at| at.saturating_sub(machine.now()));
-            tokio::select! {
-                biased;
-                () = machine.leases_changed.notified() => continue,
-                () = tokio::time::sleep(wait) => {}
+            if wait.is_zero() {
+                // No timer, which each grant would start anew: leases end however fast others are granted.
+                tokio::task::yield_now().await;
+            } else if tokio::time::timeout(wait, machine.leases_changed.notified()).await.is_ok() {
+                continue;
             }
             if self.ctx.is_quarantined() {
                 // Its leases may be wrong, too.
