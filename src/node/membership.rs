@@ -277,6 +277,15 @@ impl ClusterMembership {
                     self.ctx.pause(LEADER_RETRY).await?;
                     continue;
                 }
+                Err(Error::Apply(refusal @ (ApplyError::UnhealthyCluster | ApplyError::NotEnoughStarted))) => {
+                    if view.is_settling() && began.elapsed() < self.ctx.options.election_timeout {
+                        self.ctx.pause(LEADER_RETRY).await?;
+                        continue;
+                    }
+                    // Not in the error, which etcd's clients recognise by its exact text.
+                    tracing::warn!(error = %refusal, absent = view.absent(), "refused a change of the members");
+                    return Err(refusal.into());
+                }
                 planned => planned?,
             };
             match self.ctx.by(deadline, self.append(plan, view.at)).await {

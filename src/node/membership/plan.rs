@@ -60,6 +60,18 @@ impl MembershipView {
         self.membership.nodes().map(|(&id, member)| (id, member.clone())).collect()
     }
 
+    /// Whether a voter may be up without counting yet: it is about to publish itself, or to answer a new leader for the first time.
+    pub fn is_settling(&self) -> bool {
+        self.count_voters(|member| if member.active { !member.started } else { member.matched == 0 }) > 0
+    }
+
+    /// The members that do not answer or have never started, with their peer URLs.
+    pub fn absent(&self) -> String {
+        let is_absent = |id| self.members.get(id).is_some_and(|member| !member.active || !member.started);
+        let absent = self.membership.nodes().filter(|(id, _)| is_absent(*id));
+        absent.map(|(id, member)| format!("{id:x} at {}", member.peer_urls.join(","))).collect::<Vec<_>>().join("; ")
+    }
+
     /// Whether another member has one of these peer URLs.
     fn has_peer_url(&self, urls: &[String], own: u64) -> bool {
         self.membership.nodes().any(|(&id, member)| id != own && member.peer_urls.iter().any(|url| urls.contains(url)))
