@@ -12,7 +12,8 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{BufRead, BufReader, Read};
+use std::io::{BufRead, BufReader, Read, Take};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -45,6 +46,9 @@ const LOG: &str = "member/wal";
 const BLOCK_BYTES: u64 = 512;
 const SUM_BYTES: u64 = 32;
 
+/// The size of the read buffer.
+const READ_BYTES: usize = 256 << 10;
+
 /// Bytes of a revision without the mark of a deletion.
 const REVISION_BYTES: usize = 17;
 
@@ -55,17 +59,18 @@ pub(super) struct EtcdSnapshot {
     records: Cursor,
     last: (i64, u32),
     summary: Summary,
+    checksum: Checksum,
 }
 
 impl EtcdSnapshot {
-    /// Opens a snapshot, and verifies its checksum; or the database in the data directory of an etcd, which has none.
+    /// Opens a snapshot, whose checksum [`finish`](Self::finish) verifies; or the database in the data directory of an etcd, which has none.
     ///
     /// # Errors
     /// `Corrupt` and `Io`; `Format` for a file without a checksum.
     pub fn open(path: &Path, is_verified: bool) -> Result<EtcdSnapshot> {
         let database = path.join(DATABASE);
         let (path, is_verified) = if path.is_dir() { (&*database, false) } else { (path, is_verified) };
-        let (size, sha256) = checksum(path, is_verified)?;
+        let checksum = Checksum::begin(path, is_verified)?;
         let file = BoltFile::open(path)?;
         let missing =
             |name: &str| Error::Format { path: path.to_owned(), what: format!("it has no bucket {name:?}, and so is not etcd's") };
@@ -89,8 +94,8 @@ impl EtcdSnapshot {
             version: "etcd".into(),
             ..Header::default()
         };
-        let summary = Summary { header, metas: 0, records: 0, content_bytes: 0, size, sha256 };
-        Ok(EtcdSnapshot { path: path.to_owned(), metas: metas.into_iter(), records, last: (0, 0), summary })
+        let summary = Summary { header, metas: 0, records: 0, content_bytes: 0, size: checksum.size, sha256: [0; 32] };
+        Ok(EtcdSnapshot { path: path.to_owned(), metas: metas.into_iter(), records, last: (0, 0), summary, checksum })
     }
 
     /// The newest revision in it.
@@ -127,6 +132,7 @@ impl EtcdSnapshot {
         if kv.key.is_empty() || bytes.len() > ITEM_MAX || !(tombstone || is_put) {
             return Err(wrong("it has no key of that revision"));
         }
+        self.checksum.advance(bytes.len() as u64).map_err(|err| Error::io("reading", &self.path, err))?;
         self.summary.records += 1;
         self.summary.content_bytes += bytes.len() as u64;
         Ok(Some(Item::Record { main, sub, tombstone, bytes }))
@@ -138,7 +144,7 @@ impl EtcdSnapshot {
     /// As [`open`](Self::open).
     pub fn finish(&mut self) -> Result<Summary> {
         while self.next_item()?.is_some() {}
-        Ok(self.summary.clone())
+        Ok(Summary { sha256: self.checksum.finish(&self.path)?, ..self.summary.clone() })
     }
 }
 
@@ -188,36 +194,48 @@ fn wrong(path: &Path, what: &str) -> Error {
     Error::Corrupt { path: path.to_owned(), offset: None, what: what.to_owned() }
 }
 
-/// The size of a snapshot, and its checksum, which if `is_verified` is the one behind it.
-fn checksum(path: &Path, is_verified: bool) -> Result<(u64, [u8; 32])> {
-    let failed = |err| Error::io("reading", path, err);
-    let mut file = BufReader::with_capacity(1 << 20, File::open(path).map_err(failed)?);
-    let size = file.get_ref().metadata().map_err(failed)?.len();
-    let has_sum = size % BLOCK_BYTES == SUM_BYTES;
-    if is_verified && !has_sum {
-        let what = "it has no checksum behind it: it was cut, or is not from `etcdctl snapshot save`. If it is a member's whole database, skip-hash-check takes it";
-        return Err(Error::Format { path: path.to_owned(), what: what.into() });
-    }
-    let (mut digest, mut expected) = (Sha256::new(), [0; 32]);
-    let mut left = if has_sum { size - SUM_BYTES } else { size };
-    while left > 0 {
-        let piece = file.fill_buf().map_err(failed)?;
-        let len = piece.len().min(usize::try_from(left).unwrap_or(usize::MAX));
-        if len == 0 {
-            return Err(wrong(path, "it was cut while it was read"));
+/// The SHA-256 of a file. It is computed along with the records, while those before are being written.
+struct Checksum {
+    size: u64,
+    /// What is still to be hashed.
+    rest: Take<BufReader<File>>,
+    digest: Sha256,
+    /// The one behind the file, if it is to be verified.
+    expected: Option<[u8; 32]>,
+}
+
+impl Checksum {
+    fn begin(path: &Path, is_verified: bool) -> Result<Checksum> {
+        let failed = |err| Error::io("reading", path, err);
+        let file = File::open(path).map_err(failed)?;
+        let (size, mut expected) = (file.metadata().map_err(failed)?.len(), [0; 32]);
+        let content = if size % BLOCK_BYTES == SUM_BYTES { size - SUM_BYTES } else { size };
+        if content < size {
+            file.read_exact_at(&mut expected, content).map_err(failed)?;
+        } else if is_verified {
+            let what = "it has no checksum behind it: it was cut, or is not from `etcdctl snapshot save`. If it is a member's whole database, skip-hash-check takes it";
+            return Err(Error::Format { path: path.to_owned(), what: what.into() });
         }
-        digest.update(&piece[..len]);
-        file.consume(len);
-        left -= len as u64;
+        let rest = BufReader::with_capacity(READ_BYTES, file).take(content);
+        Ok(Checksum { size, rest, digest: Sha256::new(), expected: is_verified.then_some(expected) })
     }
-    let found = <[u8; 32]>::from(digest.finalize());
-    if is_verified {
-        file.read_exact(&mut expected).map_err(failed)?;
-        if found != expected {
-            return Err(wrong(path, "its checksum is wrong"));
+
+    /// Hashes so many bytes more, or all that are left.
+    fn advance(&mut self, bytes: u64) -> std::io::Result<()> {
+        let mut part = self.rest.by_ref().take(bytes);
+        while let piece @ [_, ..] = part.fill_buf()? {
+            let len = piece.len();
+            self.digest.update(piece);
+            part.consume(len);
         }
+        Ok(())
     }
-    Ok((size, found))
+
+    fn finish(&mut self, path: &Path) -> Result<[u8; 32]> {
+        self.advance(u64::MAX).map_err(|err| Error::io("reading", path, err))?;
+        let found = self.digest.clone().finalize().into();
+        if self.expected.is_some_and(|expected| expected != found) { Err(wrong(path, "its checksum is wrong")) } else { Ok(found) }
+    }
 }
 
 /// Main and sub revision, and whether it is that of a deletion.

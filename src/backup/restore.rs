@@ -212,7 +212,19 @@ impl NewMember<'_> {
     }
 
     /// Reads the source to its end, and puts what is restored of it into the history.
+    /// Another thread writes one batch while the next is read.
     fn copy_items(&mut self, history: &History) -> Result<Summary> {
+        std::thread::scope(|threads| {
+            let (filled, batches) = mpsc::sync_channel(0);
+            let write = move || batches.iter().try_for_each(|()| history.write_out().map(drop));
+            let writer = std::thread::Builder::new().name("quorate-restore".into()).spawn_scoped(threads, write);
+            let writer = writer.map_err(|err| Error::io("starting a thread to restore", self.file, err))?;
+            let read = self.read_items(history, filled);
+            writer.join().unwrap_or_else(|_| Err(Error::Failed("writing the restored state has panicked".into()))).and(read)
+        })
+    }
+
+    fn read_items(&mut self, history: &History, filled: mpsc::SyncSender<()>) -> Result<Summary> {
         let is_move = self.options.bump_revision == 0 && matches!(self.source, Restorable::Etcd(_));
         let damaged = |what| Error::Corrupt { path: self.file.to_owned(), offset: None, what };
         let mut bytes = 0;
@@ -237,7 +249,7 @@ impl NewMember<'_> {
             }
             if bytes >= BATCH_BYTES {
                 history.commit(RestoredCluster::applied(self.revision));
-                history.write_out()?;
+                filled.send(()).map_err(|_| Error::Stopped)?;
                 bytes = 0;
             }
         }

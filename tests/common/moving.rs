@@ -22,7 +22,14 @@ pub async fn content(member: &Process) -> Vec<String> {
     let mut content = Vec::new();
     for revision in 1..=newest {
         match kv.range(all(revision)).await {
-            Ok(answer) => content.push(format!("at {revision}: {:?}", answer.into_inner().kvs)),
+            Ok(answer) => {
+                // Values by their checksums: to print them takes longer than all the rest.
+                let pairs =
+                    answer.get_ref().kvs.iter().map(super::pb::kv).map(|pair| {
+                        (crc32c::crc32c(&pair.value), pair.key, pair.create_revision, pair.mod_revision, pair.version, pair.lease)
+                    });
+                content.push(format!("at {revision}: {:?}", pairs.collect::<Vec<_>>()));
+            }
             // Of an older revision, members still know a hash if it was that of a compaction.
             Err(refused) => {
                 content.push(format!("at {revision}: {}", refused.message()));
