@@ -38,6 +38,7 @@ mod address;
 pub(crate) mod backup;
 mod discovery;
 mod duration;
+mod memory;
 #[cfg(test)]
 mod tests;
 pub(crate) mod tls;
@@ -212,8 +213,8 @@ pub struct Config {
     /// Log a warning, at most one a second, if a unary request takes longer than this. Default: 300 ms.
     pub warning_unary_request_duration: Duration,
 
-    /// How many threads serve clients, the member's own included, which also has Raft; 0: as many as the process may use at the same time. Not a
-    /// setting of etcd. Default: 1.
+    /// How many threads serve clients, the member's own included, which also has Raft; 0: [by the processors](Config::threads()). Not a
+    /// setting of etcd. Default: 1, and 0 on the command line.
     pub threads: usize,
     /// Maximum size of the in-memory cache of stored values, in bytes. Not a setting of etcd. Default: see [`Config::value_cache`].
     pub value_cache_bytes: Option<usize>,
@@ -347,23 +348,22 @@ impl Config {
     }
 
     /// The maximum size of the value cache in bytes: [`value_cache_bytes`](Config::value_cache_bytes), or else half of the quota, but at
-    /// most a quarter of the machine's memory. Memory is used only as values fill the cache.
+    /// most a quarter of the memory that machine and cgroup allow. Memory is used only as values fill the cache.
     ///
     /// Reading a value costs some 100 us of CPU time if it is not cached, and 1 us if it is. Even with all values cached, a member uses less
     /// memory than etcd, whose memory grows with its whole file.
     pub fn value_cache(&self) -> usize {
         self.value_cache_bytes.unwrap_or_else(|| {
-            let info = rustix::system::sysinfo();
-            let memory = (info.totalram as u64).saturating_mul(u64::from(info.mem_unit));
-            let bytes = (self.quota().unwrap_or(u64::MAX) / 2).min(memory / 4);
+            let bytes = (self.quota().unwrap_or(u64::MAX) / 2).min(memory::allowed() / 4);
             usize::try_from(bytes).unwrap_or(usize::MAX).max(VALUE_CACHE_BYTES_MIN)
         })
     }
 
-    /// How many threads serve clients: as set, or as many as the processors, the cgroup's quota and the CPU set allow.
+    /// How many threads serve clients: as set, or as many as the processors, the cgroup's quota and the CPU set allow, less one for the threads
+    /// that write to the disk.
     pub fn threads(&self) -> usize {
         let allowed = || std::thread::available_parallelism().map_or(1, usize::from);
-        if self.threads == 0 { allowed().min(THREADS_MAX) } else { self.threads }
+        if self.threads == 0 { (allowed() - 1).clamp(1, THREADS_MAX) } else { self.threads }
     }
 
     /// The quota in bytes; `None` if there is none.

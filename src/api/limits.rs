@@ -20,7 +20,7 @@ use tonic::Status;
 
 /// Connections that share one [`Limits`] at the same time, unless the limit of open files leaves room for fewer. One that comes beyond
 /// it is closed at once, so that its client turns to another member.
-const CONNECTIONS_MAX: usize = 10_000;
+const CONNECTIONS_MAX: usize = 50_000;
 
 /// Open files of the process that are left to everything but connections.
 const FILES_RESERVED: usize = 256;

@@ -14,10 +14,17 @@ use crate::config::Config;
 use crate::error::{Error, Result};
 
 /// What the flags set.
-#[derive(Clone, Debug, Default, PartialEq)]
+#[derive(Clone, Debug, PartialEq)]
 pub(super) struct ServerSettings {
     pub config: Config,
     pub log: LogConfig,
+}
+
+impl Default for ServerSettings {
+    fn default() -> Self {
+        // The binary has no host to leave the processors to.
+        ServerSettings { config: Config { threads: 0, ..Config::default() }, log: LogConfig::default() }
+    }
 }
 
 /// A value for a flag.

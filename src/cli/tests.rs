@@ -70,7 +70,7 @@ fn run_case(case: &str) -> String {
         Ok(Action::Backup(command)) => format!("{command:?}"),
         Ok(Action::Restore(command)) => format!("{command:?}"),
         Ok(Action::Run(run)) => {
-            let mut lines = differences(&run.config, &Config::default());
+            let mut lines = differences(&run.config, &ServerSettings::default().config);
             lines.extend(differences(&run.log, &LogConfig::default()).into_iter().map(|line| format!("log {line}")));
             let kind = |note: &Note| if note.is_warning { "warning" } else { "info" };
             lines.extend(run.notes.iter().map(|note| format!("{}: {}", kind(note), note.text)));

@@ -82,7 +82,7 @@ const SETTINGS: &[Setting] = &[
     setting("ETCD_PASSWORD", |config, text| put(&mut config.password, Ok(Secret::new(text)))),
     setting("ETCD_NAMESPACE", |config, text| put(&mut config.namespace, Ok(text.into()))),
     setting("KV_THREADS", |config, text| {
-        put(&mut config.server.threads, text.parse().map_err(|_| "it must be a number of threads; 0 for as many as there are processors".into()))
+        put(&mut config.server.threads, text.parse().map_err(|_| "it must be a number of threads; 0 to go by the processors".into()))
     }),
     setting("KV_HEALTH_PORT", |config, text| put(&mut config.health_port, port(text).map(Some))),
     setting("KV_BACKUP_STORE", |config, text| put(&mut backup(config).dir, Ok(text.into()))),
