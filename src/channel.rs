@@ -23,7 +23,9 @@ use futures_util::future::BoxFuture;
 use http::Uri;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
+use tokio::net::UnixStream;
 use tokio::sync::watch;
+use tokio_util::either::Either;
 use tonic::codegen::Service;
 use tonic::transport::{Channel, Endpoint};
 
@@ -77,9 +79,6 @@ impl ChannelConnector {
     /// # Errors
     /// What is missing for it.
     pub fn check(&self, url: &Url) -> Result<(), String> {
-        if url.is_tls() && url.socket_path().is_some() {
-            return Err("TLS over a Unix socket is not supported".into());
-        }
         if url.is_tls() && self.tls.is_none() {
             return Err(format!("it needs TLS, and there is no CA to verify its certificate with: set {}", self.ca_setting));
         }
@@ -91,11 +90,7 @@ impl ChannelConnector {
     /// # Errors
     /// As [`check`](Self::check).
     pub fn lazy(&self, url: &Url) -> Result<Channel, String> {
-        let endpoint = self.endpoint(url)?;
-        Ok(match self.stream_connector(url, watch::channel(None).0) {
-            Some(connector) => endpoint.connect_with_connector_lazy(connector),
-            None => endpoint.connect_lazy(),
-        })
+        Ok(self.endpoint(url)?.connect_with_connector_lazy(self.stream_connector(url, watch::channel(None).0)))
     }
 
     /// A channel to a server that has sent its first byte. Await it on the runtime that is to run the connection.
@@ -113,7 +108,6 @@ impl ChannelConnector {
         // On top is a "transport error", which says nothing.
         let explain = |err: tonic::transport::Error| error_chain(err.source().unwrap_or(&err));
         let connecting = async move {
-            let Some(connector) = connector else { return endpoint?.connect().await.map_err(explain) };
             let channel = endpoint?.connect_with_connector(connector).await.map_err(explain)?;
             if !await_greeting {
                 return Ok(channel);
@@ -127,7 +121,9 @@ impl ChannelConnector {
 
     fn endpoint(&self, url: &Url) -> Result<Endpoint, String> {
         self.check(url)?;
-        let endpoint = Endpoint::from_shared(url.to_string()).map_err(|err| err.to_string())?;
+        // The path of a socket is no authority.
+        let origin = if url.socket_path().is_some() { "http://localhost".to_owned() } else { url.to_string() };
+        let endpoint = Endpoint::from_shared(origin).map_err(|err| err.to_string())?;
         let endpoint = endpoint
             .connect_timeout(self.connect_timeout)
             .initial_stream_window_size(STREAM_WINDOW)
@@ -141,18 +137,14 @@ impl ChannelConnector {
         })
     }
 
-    /// None for a Unix socket, which tonic connects by itself: there is no TLS that could be expected.
-    fn stream_connector(&self, url: &Url, greeted: watch::Sender<Greeting>) -> Option<StreamConnector> {
-        if url.socket_path().is_some() {
-            return None;
-        }
+    fn stream_connector(&self, url: &Url, greeted: watch::Sender<Greeting>) -> StreamConnector {
         let mut tcp = HttpConnector::new();
         tcp.enforce_http(false);
         tcp.set_nodelay(true);
         tcp.set_local_address(self.local_address);
         tcp.set_connect_timeout(Some(self.tcp_timeout));
         let tls = self.tls.clone().filter(|_| url.is_tls());
-        Some(StreamConnector { tcp, tls, host: url.host().to_owned(), tls_hint: self.tls_hint, greeted: Arc::new(greeted) })
+        StreamConnector { tcp, tls, url: url.clone(), tls_hint: self.tls_hint, greeted: Arc::new(greeted) }
     }
 }
 
@@ -160,7 +152,7 @@ impl ChannelConnector {
 struct StreamConnector {
     tcp: HttpConnector,
     tls: Option<Connector>,
-    host: String,
+    url: Url,
     tls_hint: &'static str,
     greeted: Arc<watch::Sender<Greeting>>,
 }
@@ -175,13 +167,16 @@ impl Service<Uri> for StreamConnector {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let (tls, host, greeted) = (self.tls.clone(), self.host.clone(), self.greeted.clone());
+        let (tls, url, greeted) = (self.tls.clone(), self.url.clone(), self.greeted.clone());
         let hint = if tls.is_some() { None } else { Some(self.tls_hint) };
-        let connecting = self.tcp.call(uri);
+        let mut tcp = self.tcp.clone();
         async move {
-            let stream = connecting.await.map_err(|err| io::Error::other(error_chain(&err)))?.into_inner();
+            let stream = match url.socket_path() {
+                Some(path) => Either::Right(UnixStream::connect(path).await?),
+                None => Either::Left(tcp.call(uri).await.map_err(|err| io::Error::other(error_chain(&err)))?.into_inner()),
+            };
             let stream: Box<dyn ByteStream> = match tls {
-                Some(tls) => Box::new(tls.shake(&host, stream).await?),
+                Some(tls) => Box::new(tls.shake(url.server_name(), stream).await?),
                 None => Box::new(stream),
             };
             Ok(TokioIo::new(CoalescedWrites::new(GreetingCheck::new(stream, hint, greeted))))

@@ -183,6 +183,16 @@ impl Error {
         Error::Io { what, path: path.as_ref().to_owned(), source: std::sync::Arc::new(source) }
     }
 
+    /// Adds to an I/O error the setting that its file or address comes from.
+    pub(crate) fn of_setting(self, setting: &str) -> Self {
+        match self {
+            Error::Io { what, path, source } => {
+                Error::io(what, path, io::Error::new(source.kind(), format!("{source}; it is set by {setting}")))
+            }
+            other => other,
+        }
+    }
+
     /// Whether the cause is a full disk (ENOSPC or EDQUOT), which a member survives, unlike any other write error.
     pub(crate) fn is_disk_full(&self) -> bool {
         matches!(self, Error::Io { source, .. }

@@ -53,6 +53,7 @@ mod gauges;
 mod listen;
 mod lock;
 mod member;
+mod misplaced;
 mod recovery;
 mod state;
 
@@ -94,6 +95,7 @@ struct Running {
     node: Arc<Node>,
     api: Api,
     client_addrs: Vec<SocketAddr>,
+    peer_addrs: Vec<SocketAddr>,
     metrics: Arc<Metrics>,
     stop: CancellationToken,
     /// When the shutdown stops to wait for others.
@@ -127,25 +129,7 @@ impl Server {
         config.validate()?;
         let (started, wait) = oneshot::channel();
         let (finished, done) = oneshot::channel();
-        let name = config.name.clone();
-        let thread = std::thread::Builder::new().name(format!("quorate-{name}")).spawn(move || {
-            let runtime = tokio::runtime::Builder::new_current_thread()
-                .enable_all()
-                .max_blocking_threads(BLOCKING_THREADS + password::threads())
-                .thread_name(format!("quorate-read-{name}"))
-                .build();
-            let mut started = Some(started);
-            // The runtime is dropped before the result is sent, so that whoever gets it waits for nothing but the end of a thread.
-            let ended = match runtime {
-                Ok(runtime) => runtime.block_on(run(config, bootstrap, &cancel, &origin, &mut started)),
-                Err(err) => Err(Error::io("making the runtime of", &name, err)),
-            };
-            // The receivers may be gone.
-            match (started, ended) {
-                (Some(started), Err(err)) => drop(started.send(Err(err))),
-                (_, ended) => drop(finished.send(ended.unwrap_or_else(|err| (Err(err), Vec::new())))),
-            }
-        });
+        let thread = spawn(config, bootstrap, cancel, origin, started, finished);
         let thread = thread.map_err(|err| Error::io("starting the thread of", "the server", err))?;
         let running = match wait.await {
             Ok(Ok(running)) => running,
@@ -169,6 +153,11 @@ impl Server {
     /// Where clients can connect: the bound addresses, with the ports that the system has picked where 0 was configured.
     pub fn client_addrs(&self) -> &[SocketAddr] {
         &self.running.client_addrs
+    }
+
+    /// Where other members can connect; as [`client_addrs`](Self::client_addrs).
+    pub fn peer_addrs(&self) -> &[SocketAddr] {
+        &self.running.peer_addrs
     }
 
     /// This member's metrics, to be read, or added to the host's own registry. They outlive the server; the gauges that need it are then as
@@ -251,6 +240,37 @@ impl std::fmt::Debug for Server {
     }
 }
 
+/// Starts a member's thread. It is no part of an `async fn`, whose body is compiled again in each crate that awaits it, with all that it calls.
+#[inline(never)]
+fn spawn(
+    config: Config,
+    bootstrap: Option<BootstrapHandler>,
+    cancel: CancellationToken,
+    origin: Origin,
+    started: oneshot::Sender<Result<Arc<Running>>>,
+    finished: oneshot::Sender<Shutdown>,
+) -> std::io::Result<JoinHandle<()>> {
+    let name = config.name.clone();
+    std::thread::Builder::new().name(format!("quorate-{name}")).spawn(move || {
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .max_blocking_threads(BLOCKING_THREADS + password::threads())
+            .thread_name(format!("quorate-read-{name}"))
+            .build();
+        let mut started = Some(started);
+        // The runtime is dropped before the result is sent, so that whoever gets it waits for nothing but the end of a thread.
+        let ended = match runtime {
+            Ok(runtime) => runtime.block_on(run(config, bootstrap, &cancel, &origin, &mut started)),
+            Err(err) => Err(Error::io("making the runtime of", &name, err)),
+        };
+        // The receivers may be gone.
+        match (started, ended) {
+            (Some(started), Err(err)) => drop(started.send(Err(err))),
+            (_, ended) => drop(finished.send(ended.unwrap_or_else(|err| (Err(err), Vec::new())))),
+        }
+    })
+}
+
 fn join(thread: JoinHandle<()>) {
     if thread.join().is_err() {
         tracing::error!("a thread of the server has panicked");
@@ -291,6 +311,7 @@ async fn run(
         node: member.node.clone(),
         api: listeners.api.clone(),
         client_addrs: listeners.client_addrs.clone(),
+        peer_addrs: listeners.peer_addrs.clone(),
         metrics: member.metrics.clone(),
         stop: stop.clone(),
         deadline: Mutex::default(),

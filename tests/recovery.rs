@@ -204,9 +204,9 @@ async fn two_of_three_are_lost() {
     trio.kill("c");
     // An old member that comes back gets no quorum from the new ones at its peers' addresses, and does not disturb them.
     let old_member_is_refused = async |trio: &mut Trio| {
-        let seen = trio.log("c").len();
+        let seen = trio.log("a").len();
         trio.spawn(0, &[]);
-        trio.until("a refusal", async |trio| trio.log("c")[seen..].contains(&format!("not to {old:x}"))).await;
+        trio.until("a refusal", async |trio| trio.log("a")[seen..].contains("belongs to cluster")).await;
         assert!(!trio.answers(0).await);
         trio.until("a write", async |trio| trio.clients(2).await.kv.put(numbered(0)).await.is_ok()).await;
         trio.kill("a");

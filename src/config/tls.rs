@@ -276,9 +276,6 @@ impl Config {
         if !url.is_tls() {
             return Ok(());
         }
-        if url.socket_path().is_some() {
-            return Err(invalid(setting, url, "TLS over a Unix socket is not supported; use unix://"));
-        }
         if !cfg!(feature = "tls") {
             return Err(invalid(setting, url, "this build does not support TLS (cargo feature `tls`); use http://"));
         }
@@ -347,7 +344,6 @@ mod tests {
                 |c| c.listen_client_urls = vec!["http://127.0.0.1:1".parse().unwrap()],
                 "client-cert-auth is true; certificates can be checked only at",
             ),
-            (|c| c.listen_client_urls.push("unixs://x".parse().unwrap()), "listen-client-urls is unixs://x"),
             (|c| c.client_transport_security = TransportSecurity::default(), "listen-client-urls is https://127.0.0.1:2379; TLS key/cert"),
             (|c| c.peer_transport_security = TransportSecurity::default(), "listen-peer-urls is https://127.0.0.1:2380; TLS key/cert"),
             (

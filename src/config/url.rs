@@ -83,6 +83,11 @@ impl Url {
         if self.is_socket() { "" } else { &self.host }
     }
 
+    /// What the server's certificate has to be issued for. Of a Unix socket, as for etcd's clients, the file's name up to a colon.
+    pub(crate) fn server_name(&self) -> &str {
+        if self.is_socket() { self.host.rsplit('/').next().and_then(|file| file.split(':').next()).unwrap_or_default() } else { &self.host }
+    }
+
     /// The TCP port; `None` for a Unix socket.
     pub fn port(&self) -> Option<u16> {
         (!self.is_socket()).then_some(self.port)

@@ -170,7 +170,7 @@ impl Checks for Report {
 /// `Io`, naming the address.
 pub(super) async fn open(ip: IpAddr, port: Option<u16>, report: &Arc<Report>) -> Result<Option<Serving>> {
     let Some(port) = port else { return Ok(None) };
-    let listener = Listener::tcp(SocketAddr::new(ip, port), false).await?;
+    let listener = Listener::tcp(SocketAddr::new(ip, port), false).await.map_err(|error| error.of_setting("KV_HEALTH_PORT"))?;
     let pages: ExtraPaths = {
         let report = report.clone();
         Arc::new(move |path| match path {

@@ -493,7 +493,7 @@ async fn serve_bootstrap(url: &Url, driver: &Driver, security: &Security) -> Res
         return Err(Error::Config(format!("{url} is no address to listen on")));
     };
     #[cfg_attr(not(feature = "tls"), expect(unused_mut, reason = "there is no acceptor to add"))]
-    let mut listener = Listener::tcp(SocketAddr::new(ip, port), false).await?;
+    let mut listener = Listener::tcp(SocketAddr::new(ip, port), false).await.map_err(|error| error.of_setting("KV_PEER_PORT"))?;
     if let Some(acceptor) = &security.acceptor {
         listener = listener.with_tls(acceptor.clone());
     }

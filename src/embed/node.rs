@@ -51,7 +51,17 @@ impl Node {
     /// `Config`; `Founding` when there is no cluster in time, with the missing nodes, and `Unavailable` when no other server has sent its state: try
     /// again; `Removed` for a server that was removed from its cluster; `Locked`, `Format` or `Corrupt` for the data directory; `Io`. After an error
     /// nothing is left running or open.
-    pub async fn start(mut config: EmbedConfig) -> Result<Node> {
+    pub async fn start(config: EmbedConfig) -> Result<Node> {
+        Node::start_boxed(config).await
+    }
+
+    /// The body of an `async fn` is compiled again in each crate that awaits it, with all that it calls; behind a box it is compiled once.
+    #[inline(never)]
+    fn start_boxed(config: EmbedConfig) -> futures_util::future::BoxFuture<'static, Result<Node>> {
+        Box::pin(Node::start_thread(config))
+    }
+
+    async fn start_thread(mut config: EmbedConfig) -> Result<Node> {
         config.validate()?;
         let stop = CancellationToken::new();
         // A start that is given up is cancelled.

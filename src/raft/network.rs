@@ -117,10 +117,19 @@ pub(crate) fn connector(tls: Option<Connector>, local_address: Option<IpAddr>) -
 /// # Errors
 /// That there is no member, or that it does not answer. The text names the URL.
 pub(crate) async fn members_at(url: &str, connector: &ChannelConnector) -> Result<MembersResponse, Status> {
+    ask_for_members(url, connector, true).await
+}
+
+/// As [`members_at`], as far as that member knows without its leader.
+pub(crate) async fn known_members_at(url: &str, connector: &ChannelConnector) -> Result<MembersResponse, Status> {
+    ask_for_members(url, connector, false).await
+}
+
+async fn ask_for_members(url: &str, connector: &ChannelConnector, newest: bool) -> Result<MembersResponse, Status> {
     let mut channel = PeerChannel::new(connector.clone());
     let members = async {
         channel.connect(|| Ok(url.to_owned())).await?;
-        let request = MembersRequest { newest: true, ..MembersRequest::default() };
+        let request = MembersRequest { newest, ..MembersRequest::default() };
         channel.call(MEMBERS_TIMEOUT, |transport| async move { PeerClient::new(transport).members(request).await }).await
     };
     timeout(MEMBERS_TIMEOUT, members).await.unwrap_or_else(|_| Err(Status::deadline_exceeded(format!("{url}: no response"))))

@@ -20,25 +20,21 @@ use super::bootstrap::members_at_each;
 use crate::channel::ChannelConnector;
 use crate::environment;
 use crate::error::{Error, Result};
-use crate::raft::log::{append_forced, newest_membership};
-use crate::raft::machine::StateMachine;
+use crate::raft::Membership;
+use crate::raft::log::append_forced;
 use crate::storage::dir::DataDir;
 use crate::storage::wal::Wal;
 
-/// See the [module](self). Returns whether there were other members.
+/// See the [module](self). `membership` is the newest in the directory. Returns whether there were other members.
 ///
 /// # Errors
 /// `Config` if members answer that would be a majority with this one; `Removed`; `Io`.
-pub(super) async fn leave_others(dir: &mut DataDir, wal: &Wal, machine: &StateMachine, connector: &ChannelConnector) -> Result<bool> {
+pub(super) async fn leave_others(dir: &mut DataDir, wal: &Wal, membership: &Membership, connector: &ChannelConnector) -> Result<bool> {
     if dir.was_forced() {
         tracing::warn!("force-new-cluster has been carried out before, and has no effect now: remove the flag");
         return Ok(false);
     }
     let mut identity = dir.identity().cloned().ok_or_else(|| Error::Failed("the data directory has no identity".into()))?;
-    let membership = match newest_membership(wal, machine.applied_log_id().map_or(0, |id| id.index + 1))? {
-        Some(newest) => newest,
-        None => machine.applied().membership.membership().clone(),
-    };
     if membership.nodes().all(|(id, _)| *id == identity.member_id) {
         // It is alone, or starts for the first time. Those that join later stay.
         dir.set_forced(true)?;

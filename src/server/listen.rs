@@ -56,10 +56,13 @@ impl Member {
         if bootstrap.is_some() {
             self.node.users.serve_nodes();
         }
-        let clients = bind_all(&config.listen_client_urls, &self.tls.client, shared).await?;
-        let https = bind_all(&config.listen_client_http_urls, &self.tls.client, shared).await?;
-        let metrics_only = bind_all(&config.listen_metrics_urls, &self.tls.client, shared).await?;
-        let peers = bind_all(&config.listen_peer_urls, &self.tls.peer, shared).await?;
+        let bind = async |urls, tls, setting| bind_all(urls, tls, shared).await.map_err(|error| error.of_setting(setting));
+        let (for_clients, for_peers) =
+            if bootstrap.is_some() { ("KV_CLIENT_PORT", "KV_PEER_PORT") } else { ("listen-client-urls", "listen-peer-urls") };
+        let clients = bind(&config.listen_client_urls, &self.tls.client, for_clients).await?;
+        let https = bind(&config.listen_client_http_urls, &self.tls.client, "listen-client-http-urls").await?;
+        let metrics_only = bind(&config.listen_metrics_urls, &self.tls.client, "listen-metrics-urls").await?;
+        let peers = bind(&config.listen_peer_urls, &self.tls.peer, for_peers).await?;
         let peer_addrs = addrs_of(&peers);
         let client_addrs = addrs_of(&clients);
         let bound = config.listen_client_urls.iter().zip(&clients);

@@ -25,7 +25,7 @@ use crate::node::{Health, Node, NodeOptions, StorageEvents, UserOptions};
 use crate::proto::internal;
 use crate::raft::Raft;
 use crate::raft::apply::Applier;
-use crate::raft::log::LogStore;
+use crate::raft::log::{LogStore, newest_membership};
 use crate::raft::machine::{Clock, StateMachine};
 use crate::raft::members::can_be_stored;
 use crate::raft::network::{self, Network};
@@ -129,7 +129,12 @@ impl Member {
         machine.store().history().backend().accept()?;
         dir.set_rebuilt()?;
         dir.claim_log()?;
-        if config.force_new_cluster && super::force_new_cluster::leave_others(&mut dir, &wal, &machine, &opener.connector).await? {
+        let logged = newest_membership(&wal, machine.applied_log_id().map_or(0, |id| id.index + 1))?;
+        let membership = logged.unwrap_or_else(|| machine.applied().membership.membership().clone());
+        if matches!(origin, Origin::Configured) && !config.force_new_cluster {
+            super::misplaced::check(config, &identity, &membership, &opener.connector).await?;
+        }
+        if config.force_new_cluster && super::force_new_cluster::leave_others(&mut dir, &wal, &membership, &opener.connector).await? {
             identity = dir.identity().cloned().ok_or(Error::Removed)?;
         } else if !config.force_new_cluster {
             dir.set_forced(false)?;

@@ -16,10 +16,11 @@ use std::time::Duration;
 
 use rustls::ServerConfig;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
+use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::{Semaphore, oneshot};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
+use tokio_util::either::Either;
 
 use super::certificate::{self, Hosts};
 use super::files::Watched;
@@ -109,8 +110,8 @@ impl Acceptor {
     }
 
     /// Does the handshake. Returns `None` if it fails, which is logged.
-    pub async fn accept(&self, stream: TcpStream) -> Option<ServerStream> {
-        let remote = stream.peer_addr().ok();
+    pub async fn accept(&self, stream: Either<TcpStream, UnixStream>) -> Option<ServerStream> {
+        let remote = if let Either::Left(tcp) = &stream { tcp.peer_addr().ok() } else { None };
         let (_handshake, aborted) = begin(&self.0.handshakes);
         let done = tokio::select! {
             biased;
@@ -134,7 +135,11 @@ impl Acceptor {
         None
     }
 
-    async fn handshake(&self, stream: TcpStream, remote: Option<SocketAddr>) -> std::result::Result<ServerStream, String> {
+    async fn handshake(
+        &self,
+        stream: Either<TcpStream, UnixStream>,
+        remote: Option<SocketAddr>,
+    ) -> std::result::Result<ServerStream, String> {
         let config = self.0.config.current().await;
         let stream = TlsAcceptor::from(config).accept(CountingSocket { stream, written: 0 }).await;
         let stream = stream.map_err(|err| describe(&err))?;
@@ -187,7 +192,7 @@ fn describe(err: &io::Error) -> String {
 
 /// A socket that counts the bytes it has taken, to detect a peer that does not read.
 pub(crate) struct CountingSocket {
-    stream: TcpStream,
+    stream: Either<TcpStream, UnixStream>,
     written: u64,
 }
 
@@ -204,7 +209,11 @@ impl AsyncWrite for CountingSocket {
 
     fn poll_write_vectored(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bufs: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
         // `try_write` first: `poll_write` may also be pending because the task has used up its budget, and that does not count as blocked.
-        let written = match self.stream.try_write_vectored(bufs) {
+        let tried = match &self.stream {
+            Either::Left(tcp) => tcp.try_write_vectored(bufs),
+            Either::Right(unix) => unix.try_write_vectored(bufs),
+        };
+        let written = match tried {
             Err(err) if err.kind() == io::ErrorKind::WouldBlock => Pin::new(&mut self.stream).poll_write_vectored(cx, bufs),
             written => Poll::Ready(written),
         };

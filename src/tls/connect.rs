@@ -9,7 +9,6 @@ use std::task::{Context, Poll, ready};
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
@@ -31,7 +30,7 @@ impl Connector {
     ///
     /// # Errors
     /// Those of the connection; and what is wrong with the other's certificate, or what it says is wrong with ours.
-    pub async fn shake(&self, host: &str, stream: TcpStream) -> io::Result<ClientStream> {
+    pub async fn shake<S: AsyncRead + AsyncWrite + Unpin>(&self, host: &str, stream: S) -> io::Result<ClientStream<S>> {
         let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
         let stream = TlsConnector::from(self.0.current().await).connect(name, stream).await;
         stream.map(|stream| ClientStream(Box::new(stream))).map_err(describe)
@@ -39,9 +38,9 @@ impl Connector {
 }
 
 /// A connection after its handshake. With TLS 1.3 a server that refuses the client's certificate says so only now, to the first read.
-pub(crate) struct ClientStream(Box<TlsStream<TcpStream>>);
+pub(crate) struct ClientStream<S>(Box<TlsStream<S>>);
 
-impl AsyncRead for ClientStream {
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for ClientStream<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let read = ready!(Pin::new(&mut self.0).poll_read(cx, buf));
         Poll::Ready(read.map_err(|err| {
@@ -51,7 +50,7 @@ impl AsyncRead for ClientStream {
     }
 }
 
-impl AsyncWrite for ClientStream {
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for ClientStream<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.0).poll_write(cx, buf)
     }

@@ -3,7 +3,8 @@
 use std::io;
 use std::sync::Arc;
 
-use tokio::net::TcpStream;
+use tokio::net::{TcpStream, UnixStream};
+use tokio_util::either::Either;
 
 use crate::config::tls::FileNames;
 use crate::config::{Config, TlsFiles};
@@ -49,7 +50,7 @@ impl Tls {
 pub(crate) enum Acceptor {}
 
 impl Acceptor {
-    pub async fn accept(&self, _: TcpStream) -> Option<ServerStream> {
+    pub async fn accept(&self, _: Either<TcpStream, UnixStream>) -> Option<ServerStream> {
         match *self {}
     }
 
@@ -65,7 +66,7 @@ pub(crate) enum Connector {}
 impl Connector {
     /// # Errors
     /// None.
-    pub async fn shake(&self, _: &str, _: TcpStream) -> io::Result<TcpStream> {
+    pub async fn shake<S>(&self, _: &str, _: S) -> io::Result<S> {
         match *self {}
     }
 }

@@ -23,7 +23,7 @@ async fn shake(acceptor: &Acceptor, connector: &Connector) -> (Option<ServerStre
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let addr = listener.local_addr().unwrap();
     let server = async {
-        let mut stream = acceptor.accept(listener.accept().await.unwrap().0).await?;
+        let mut stream = acceptor.accept(tokio_util::either::Either::Left(listener.accept().await.unwrap().0)).await?;
         stream.write_all(b"x").await.unwrap();
         stream.flush().await.unwrap();
         Some(stream)

@@ -63,6 +63,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use rustix::net::sockopt;
 use tokio::io::DuplexStream;
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixListener, UnixStream};
+use tokio_util::either::Either;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -73,6 +74,8 @@ use super::limits::{ConnectionUsage, Limits, WRITE_STALL};
 use crate::error::{Error, Result};
 use crate::tls::Acceptor;
 
+#[cfg(fuzzing)]
+pub(crate) mod fuzz;
 mod headers;
 mod http2;
 mod socket;
@@ -120,7 +123,7 @@ pub(crate) struct App {
 pub(crate) enum Listener {
     Tcp(TcpListener, Security),
     /// The path is removed when the listener is dropped.
-    Unix(UnixListener, #[allow(dead_code, reason = "kept for its drop")] SocketPath),
+    Unix(UnixListener, Security, SocketPath),
 }
 
 /// Whether a listener's connections begin with a handshake.
@@ -176,11 +179,11 @@ impl Listener {
         Ok(Listener::Tcp(listener, Security::Plain))
     }
 
-    /// The same, with TLS; a Unix socket remains as it is.
+    /// The same, with TLS.
     pub fn with_tls(self, tls: Acceptor) -> Self {
         match self {
             Listener::Tcp(listener, _) => Listener::Tcp(listener, Security::Tls(tls)),
-            other => other,
+            Listener::Unix(listener, _, path) => Listener::Unix(listener, Security::Tls(tls), path),
         }
     }
 
@@ -215,7 +218,7 @@ impl Listener {
             }
         }
         let listener = UnixListener::bind(path).map_err(fault)?;
-        Ok(Listener::Unix(listener, SocketPath(path.to_owned())))
+        Ok(Listener::Unix(listener, Security::Plain, SocketPath(path.to_owned())))
     }
 
     /// The address it listens on, unless it is a Unix socket.
@@ -227,7 +230,8 @@ impl Listener {
     }
 
     fn security(&self) -> Security {
-        if let Listener::Tcp(_, security) = self { security.clone() } else { Security::Plain }
+        let (Listener::Tcp(_, security) | Listener::Unix(_, security, _)) = self;
+        security.clone()
     }
 
     async fn accept(&self) -> io::Result<SocketStream> {
@@ -240,7 +244,7 @@ impl Listener {
                 let _ = probe(&stream);
                 Ok(SocketStream::Tcp(stream))
             }
-            Listener::Unix(listener, _) => listener.accept().await.map(|(stream, _)| SocketStream::Unix(stream)),
+            Listener::Unix(listener, ..) => listener.accept().await.map(|(stream, _)| SocketStream::Unix(stream)),
         }
     }
 }
@@ -370,18 +374,21 @@ async fn accept(listener: Listener, limits: Arc<Limits>, app: App, connections: 
 /// Serves one connection, from its first byte.
 async fn connection(stream: SocketStream, security: Security, usage: Arc<ConnectionUsage>, app: App, stop: CancellationToken) {
     let Some(Ok(tls)) = stop.run_until_cancelled(security.acceptor(&stream)).await else { return };
-    let stream = match (tls, stream) {
-        // The handshake's future is boxed, so that connections without TLS need no room for it.
-        (Some(tls), SocketStream::Tcp(stream)) => match stop.run_until_cancelled(Box::pin(tls.accept(stream))).await.flatten() {
-            Some(stream) => {
-                if let Some(name) = Acceptor::common_name(&stream) {
-                    usage.set_certificate(name);
-                }
-                SocketStream::Tls(stream)
+    let stream = match tls {
+        Some(tls) => {
+            let socket = match stream {
+                SocketStream::Tcp(tcp) => Either::Left(tcp),
+                SocketStream::Unix(unix) => Either::Right(unix),
+                SocketStream::Tls(_) | SocketStream::Pipe(_) => return,
+            };
+            // The handshake's future is boxed, so that connections without TLS need no room for it.
+            let Some(stream) = stop.run_until_cancelled(Box::pin(tls.accept(socket))).await.flatten() else { return };
+            if let Some(name) = Acceptor::common_name(&stream) {
+                usage.set_certificate(name);
             }
-            None => return,
-        },
-        (_, stream) => stream,
+            SocketStream::Tls(stream)
+        }
+        None => stream,
     };
     let mut io = ConnectionIo::new(stream, usage.clone());
     match stop.run_until_cancelled(tokio::time::timeout(PREFACE_TIMEOUT, io.is_http2())).await {

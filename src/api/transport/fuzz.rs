@@ -1,0 +1,51 @@
+//! The fuzz target of a connection: frames of HTTP/2, and gRPC's messages in them.
+
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+use super::super::grpc::Router;
+use super::super::limits::{Limits, ServeOptions};
+use super::serve_pipe;
+use super::socket::PREFACE;
+use crate::error::Error;
+use crate::metrics::Metrics;
+use crate::proto::etcdserverpb::TxnRequest;
+
+/// The headers of a call of `/a/b` that may be compressed, in HPACK.
+const CALL: &[u8] = b"\x83\x86\x04\x04/a/b\x0f\x10\x10application/grpc\x00\x0dgrpc-encoding\x04gzip";
+
+static ROUTER: LazyLock<Arc<Router>> = LazyLock::new(|| {
+    let router = Router::new(1 << 16, Duration::MAX, Metrics::new("", ""));
+    Arc::new(router.unary("a", "b", &(), |(), _, request: TxnRequest| async { Ok::<_, Error>(request) }))
+});
+
+/// Whatever a client sends, its connection ends when it is closed, and holds nothing then.
+///
+/// The input is frames with short heads: kind, flags, stream and length, a byte each. Kinds from 128 on begin a call.
+pub fn grpc_frames(mut input: &[u8]) {
+    let mut frames = vec![[PREFACE, &b"\0\0\0\x04\0\0\0\0\0"[..]].concat()];
+    while let [kind, flags, stream, len, rest @ ..] = input {
+        let (body, rest) = rest.split_at(usize::from(*len).min(rest.len()));
+        let (kind, body) = if *kind < 128 { (kind % 10, body.to_vec()) } else { (1, [CALL, body].concat()) };
+        frames.push([&(body.len() as u32).to_be_bytes()[1..], &[kind, *flags, 0, 0, 0, stream % 8], &body].concat());
+        input = rest;
+    }
+    let limits = Limits::new(ServeOptions { max_concurrent_streams: 3, keepalive: None });
+    let (mut client, server) = tokio::io::duplex(1 << 20);
+    let send = async move {
+        for frame in frames {
+            let _ = client.write_all(&frame).await;
+            tokio::task::yield_now().await;
+        }
+        let _ = client.shutdown().await;
+        let _ = client.read_to_end(&mut Vec::new()).await;
+    };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().expect("a runtime");
+    runtime.block_on(async { tokio::join!(send, serve_pipe(server, limits.clone(), ROUTER.clone())) });
+    drop(runtime);
+    let bytes = [&limits.partial, &limits.held, &limits.headers].map(|bytes| bytes.load(Ordering::Relaxed));
+    assert_eq!((limits.connections(), limits.streams(), bytes), (0, 0, [0; 3]));
+}

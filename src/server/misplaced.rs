@@ -1,0 +1,81 @@
+//! Refuses a start on a data directory that the configuration is evidently not meant for: another member's, or another cluster's.
+//!
+//! A directory decides which member it is, and flags for the first start are ignored later: so that a member may be renamed or moved, and its
+//! `initial-cluster` may be outdated. These starts could never work, or would serve other data than the cluster's:
+//!
+//! ```text
+//! --name b, at b's peer URL, on a's directory                                    another member's
+//! most voters of the directory answer as members of another cluster              another cluster's: it gets no quorum
+//! initial-cluster answers as another cluster, which has a member at our URL,     another cluster's: that one waits for us
+//!     and the directory has us at another URL
+//! ```
+//!
+//! # Invariants
+//! - A member at its own URL is never refused if one of its cluster answers, nor if it has gone on alone by `force-new-cluster`.
+//! - Members that are down prove nothing. If they come up later as another cluster, both sides refuse each other's calls, and log that.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+
+use super::bootstrap::initial_peer_urls;
+use crate::channel::ChannelConnector;
+use crate::config::{Config, Url};
+use crate::error::{Error, Result};
+use crate::raft::Membership;
+use crate::raft::network::known_members_at;
+use crate::storage::dir::Identity;
+
+/// How long a start waits for members that neither answer nor refuse the connection.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// See the [module](self). `membership` is the newest in the directory.
+///
+/// # Errors
+/// `Config`, with the ids of both sides.
+pub(super) async fn check(config: &Config, identity: &Identity, membership: &Membership, connector: &ChannelConnector) -> Result<()> {
+    let Identity { cluster_id, member_id, name, .. } = identity;
+    let Some(stored) = membership.get_node(member_id) else { return Ok(()) };
+    let own_urls: Vec<String> = config.advertised_peer_urls(&config.listen_peer_urls).iter().map(Url::to_string).collect();
+    let is_here = |urls: &[String]| urls.iter().any(|url| own_urls.contains(url));
+    let refused = |but: String| {
+        let dir = config.effective_data_dir();
+        let whose = format!("member {member_id:x} ({name:?}) of cluster {cluster_id:x}");
+        Err(Error::Config(format!("the data directory {} belongs to {whose}, but {but}", dir.display())))
+    };
+    let others = || membership.nodes().filter(|(id, _)| *id != member_id);
+    if *name != config.name
+        && let Some((id, _)) = others().find(|(_, other)| is_here(&other.peer_urls))
+    {
+        return refused(format!("the flags are those of member {id:x} ({:?}): correct --data-dir", config.name));
+    }
+
+    let has_moved = !is_here(&stored.peer_urls);
+    let mut urls: BTreeSet<String> = others().flat_map(|(_, other)| other.peer_urls.clone()).collect();
+    if has_moved {
+        urls.extend(initial_peer_urls(config, name).unwrap_or_default());
+    }
+    let ask = async |url: String| Some((tokio::time::timeout(ANSWER_TIMEOUT, known_members_at(&url, connector)).await.ok()?.ok()?, url));
+    let (mut answers, mut foreign) = (urls.into_iter().map(ask).collect::<FuturesUnordered<_>>(), Vec::new());
+    let mut has_own_peer = false;
+    while let Some(answer) = answers.next().await {
+        match answer {
+            // The usual start waits for no further answer.
+            Some((there, _)) if there.cluster_id == *cluster_id && !has_moved => return Ok(()),
+            Some((there, _)) if there.cluster_id == *cluster_id => has_own_peer = true,
+            answer => foreign.extend(answer),
+        }
+    }
+    let voters: Vec<_> = membership.voter_ids().filter_map(|id| membership.get_node(&id)).collect();
+    let taken = voters.iter().filter(|voter| foreign.iter().any(|(_, url)| voter.peer_urls.contains(url))).count();
+    let awaiting = foreign.iter().find(|(there, _)| has_moved && there.members.iter().any(|member| is_here(&member.peer_urls)));
+    match awaiting.or(foreign.first().filter(|_| !has_own_peer && taken * 2 > voters.len())) {
+        Some((there, url)) => refused(format!(
+            "its peer at {url} belongs to cluster {:x}: correct --data-dir, or move the directory away and join that cluster (etcdctl member add)",
+            there.cluster_id
+        )),
+        None => Ok(()),
+    }
+}
