@@ -29,6 +29,7 @@ use usage::Usage;
 #[allow(dead_code, reason = "shared with the bench of the failover")]
 #[path = "three/mod.rs"]
 mod three;
+#[allow(dead_code, reason = "shared with the other benches")]
 #[path = "three/usage.rs"]
 mod usage;
 

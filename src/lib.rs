@@ -28,7 +28,7 @@
 //! | a member in your program | [`Server`], [`Config`] | `docs/getting-started.md` |
 //! | calls to a member, or to an etcd | [`client`] | `docs/getting-started.md` |
 //! | one store in all nodes of a platform | [`embed`] | `docs/embedding.md` |
-//! | backups | [`backup`] | `docs/backup-and-restore.md` |
+//! | backups | [`backup`] | `docs/backup-and-restore.md`, `docs/recovery.md`, `docs/migration.md` |
 //! | flags and variables | [`config`], [`embed::config`] | `docs/configuration.md` |
 //! | differences from etcd | | `docs/compatibility.md` |
 //! | the design: layers, terms, the path of a request | each module's head | `docs/architecture.md` |
@@ -104,6 +104,16 @@ pub use error::{ApplyError, Error, ErrorKind, Result};
 pub use mvcc::model;
 pub use server::Server;
 
+/// Fuzz targets of private parsers; no part of the API.
+#[cfg(fuzzing)]
+#[doc(hidden)]
+pub mod fuzz {
+    pub use super::api::gateway::fuzz::json_gateway;
+    pub use super::api::transport::fuzz::grpc_frames;
+    pub use super::auth::fuzz::token_parse;
+    pub use super::storage::history::fuzz::block_decode;
+}
+
 /// Compiles and runs the Rust code of the README and of the pages under `docs/`.
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]
@@ -115,7 +125,9 @@ pub use server::Server;
 #[doc = include_str!("../docs/configuration.md")]
 #[doc = include_str!("../docs/embedding.md")]
 #[doc = include_str!("../docs/getting-started.md")]
+#[doc = include_str!("../docs/migration.md")]
 #[doc = include_str!("../docs/performance.md")]
+#[doc = include_str!("../docs/recovery.md")]
 #[doc = include_str!("../docs/testing.md")]
 #[doc = include_str!("../docs/tls.md")]
 struct Pages;

@@ -40,13 +40,6 @@ const ELSEWHERE: &[(&str, &str, &str)] = &[
     ("tests/etcd-suites/run", "", "it builds etcd, and takes half an hour"),
     ("export AWS_ACCESS_KEY_ID", "", "it is about an object store, which `tests/objects.rs` plays"),
     ("quorate backup save s3://", "", "the same"),
-    (
-        "etcdctl --endpoints http://10.0.0.9:2379 snapshot save",
-        "etcd --data-dir other --listen-client-urls http://127.0.0.1:32379 --advertise-client-urls http://127.0.0.1:32379 \
-         --listen-peer-urls http://127.0.0.1:32380 >/dev/null 2>&1 & \
-         etcdctl --endpoints http://127.0.0.1:32379 snapshot save etcd.db",
-        "there is no other machine, so an etcd begins on this one",
-    ),
     ("quorate restore s3://", "", "the same"),
 ];
 
@@ -70,7 +63,9 @@ pages! {
     configuration: "docs/configuration.md",
     embedding: "docs/embedding.md",
     getting_started: "docs/getting-started.md",
+    migration: "docs/migration.md",
     performance: "docs/performance.md",
+    recovery: "docs/recovery.md",
     testing: "docs/testing.md",
     tls: "docs/tls.md",
 }

@@ -18,6 +18,8 @@
 //! QUORATE_FAULT_ROUNDS=200 cargo test --test faults -- --nocapture
 //! QUORATE_FAULT_SEED=17 cargo test --test faults whatever -- --nocapture
 //! cargo test --test faults all_are -- --nocapture                      # rolling restart and replacement, with figures
+//! QUORATE_FAULT_THREADS=8 cargo test --test faults                     # all members with so many threads, instead of 1, 2 and 8
+//! QUORATE_SOAK_MINUTES=60 cargo soak
 //! QUORATE_SUBJECT=etcd QUORATE_REFERENCE_DIR=/opt/etcd cargo test --test faults     # tries the test itself on etcd
 //! ```
 #![cfg(feature = "cli")]
@@ -42,6 +44,8 @@ mod member;
 mod order;
 #[path = "common/requests.rs"]
 mod requests;
+#[path = "faults/trends.rs"]
+mod trends;
 #[path = "faults/wire.rs"]
 mod wire;
 
@@ -72,6 +76,9 @@ const FAULTS_MAX: u32 = 3;
 /// The number of lease holders.
 const HOLDERS: usize = 3;
 
+/// The shortest soak whose latency is judged. In a shorter one it shows what else the machine does.
+const LATENCY_TREND_MIN: Duration = Duration::from_secs(30 * 60);
+
 fn setting(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
     Some(text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number")))
@@ -88,6 +95,8 @@ enum Plan {
     CutOffPastTheLog,
     PauseLeader,
     LeadersDiskStandsStill,
+    /// Everyday work for this long.
+    Soak(Duration),
 }
 
 fn test(plan: Plan, name: &str, rounds: u64) {
@@ -97,7 +106,11 @@ fn test(plan: Plan, name: &str, rounds: u64) {
     runtime.block_on(async {
         let mut rng = StdRng::seed_from_u64(seed);
         let record = Record::new();
-        let catchup_entries = if plan == Plan::CutOffPastTheLog { 10 } else { 100_000_000 };
+        let catchup_entries = match plan {
+            Plan::CutOffPastTheLog => 10,
+            Plan::Soak(_) => 5000,
+            _ => 100_000_000,
+        };
         let cluster = Cluster::start(&member::subject(), &record, catchup_entries).await;
         let mut run = Run {
             cluster,
@@ -112,8 +125,10 @@ fn test(plan: Plan, name: &str, rounds: u64) {
         };
         // A paused leader that serves no read proves nothing, so the test adds some rounds.
         let is_enough = |round: u64, sums: &Sums| round >= rounds && (plan != Plan::PauseLeader || sums.answered_late > 0);
-        for round in 0..4 * rounds {
-            if is_enough(round, &run.sums) {
+        let (began, mut trends) = (Instant::now(), trends::Trends::default());
+        for round in 0.. {
+            let is_soaking = matches!(plan, Plan::Soak(time) if began.elapsed() < time);
+            if !is_soaking && (round >= 4 * rounds || is_enough(round, &run.sums)) {
                 break;
             }
             // Each round has its own seed, so that the number of random choices in one does not affect the next.
@@ -132,10 +147,16 @@ fn test(plan: Plan, name: &str, rounds: u64) {
                 );
             }
             println!("round {round}: {}", seen.summary());
+            if matches!(plan, Plan::Soak(_)) {
+                trends.sample(&run.cluster.members[..cluster::SOAK_VICTIM], &seen.ops);
+            }
+        }
+        if let Plan::Soak(time) = plan {
+            assert_eq!(trends.rising(time >= LATENCY_TREND_MIN), [""; 0], "these trend upwards");
         }
         assert!(is_enough(rounds, &run.sums), "no paused leader has answered a read");
         let (leases, late) = run.record.leases();
-        println!("{rounds} rounds, seed {seed}: 0 violations; {leases} leases ran out, at most {late:.1?} late; {}", run.sums.text());
+        println!("seed {seed}: 0 violations; {leases} leases ran out, at most {late:.1?} late; {}", run.sums.text());
     });
 }
 
@@ -144,6 +165,13 @@ fn whatever_befalls_them_they_keep_their_word() {
     let is_ci = std::env::var("CI").is_ok_and(|ci| ci == "true");
     let rounds = setting("QUORATE_FAULT_ROUNDS").unwrap_or(if is_ci { 10 } else { 3 });
     test(Plan::Chosen, "whatever_befalls_them_they_keep_their_word", rounds);
+}
+
+/// Compactions, snapshots, leader changes and kills, with the same checks: nothing that the members use may grow.
+#[test]
+fn soak() {
+    let time = setting("QUORATE_SOAK_MINUTES").map_or(Duration::ZERO, |minutes| Duration::from_secs(60 * minutes));
+    test(Plan::Soak(time), "soak", 8);
 }
 
 /// Each member is stopped and restarted, one after the other, with the same checks as after the faults.
@@ -283,6 +311,7 @@ impl Run {
             tokio::time::sleep(Duration::from_millis(rng.random_range(100..1_000))).await;
             let befallen = match plan {
                 Plan::Chosen => self.cluster.suffer(rng).await,
+                Plan::Soak(_) => self.cluster.routine(rng).await,
                 Plan::RestartAll => self.cluster.restart_all().await,
                 Plan::ReplaceAll => self.replace_all().await,
                 Plan::KillAll => {
@@ -373,7 +402,7 @@ impl Run {
         seen.log = Log { base: self.base, start: self.start.clone(), revisions: BTreeMap::new(), end };
         self.read_log(rng.random_range(0..MEMBERS), &mut seen.log).await?;
         // Logs that are purged early lack the first entries.
-        if !self.cluster.members[0].program.is_etcd && plan != Plan::CutOffPastTheLog {
+        if !self.cluster.members[0].program.is_etcd && !matches!(plan, Plan::CutOffPastTheLog | Plan::Soak(_)) {
             self.compare_order(rng, seen).await?;
         }
         // The time limit of this loop does not include the watchers' time.

@@ -92,12 +92,16 @@ impl Drop for Guard {
 
 impl Cluster {
     pub async fn start(binary: &Path, parent: &Path, flags: Vec<String>) -> Result<Cluster> {
+        Cluster::start_of(MEMBERS, binary, parent, flags).await
+    }
+
+    pub async fn start_of(size: usize, binary: &Path, parent: &Path, flags: Vec<String>) -> Result<Cluster> {
         let dir = tempfile::Builder::new().prefix("three-").tempdir_in(parent)?;
         // All listeners are kept until every port is known, so that no port is used twice.
-        let listeners = (0..2 * MEMBERS).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<std::io::Result<Vec<_>>>()?;
+        let listeners = (0..2 * size).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<std::io::Result<Vec<_>>>()?;
         let urls = listeners.iter().map(|listener| Ok(format!("http://{}", listener.local_addr()?))).collect::<Result<Vec<_>>>()?;
         drop(listeners);
-        let (clients, peers) = urls.split_at(MEMBERS);
+        let (clients, peers) = urls.split_at(size);
         let all: Vec<String> = peers.iter().enumerate().map(|(at, url)| format!("m{at}={url}")).collect();
         let mut members = Vec::new();
         for (at, (client, peer)) in clients.iter().zip(peers).enumerate() {
@@ -215,8 +219,8 @@ pub async fn fill(channel: Channel, keys: usize, value_bytes: usize) -> Result<(
             done??;
         }
         let value = bytes::Bytes::from(vec![b'v'; value_bytes]);
-        let puts = (first..keys.min(first + KEYS_AT_ONCE)).map(|key| {
-            let put = PutRequest { key: format!("key/{key:012}").into(), value: value.clone(), ..Default::default() };
+        let puts = (first..keys.min(first + KEYS_AT_ONCE)).map(|number| {
+            let put = PutRequest { key: key(number), value: value.clone(), ..Default::default() };
             RequestOp { request: Some(Request::RequestPut(put)) }
         });
         let txn = TxnRequest { success: puts.collect(), ..Default::default() };
@@ -230,4 +234,9 @@ pub async fn fill(channel: Channel, keys: usize, value_bytes: usize) -> Result<(
         done??;
     }
     Ok(())
+}
+
+/// One of the keys that [`fill`] writes.
+pub fn key(number: usize) -> bytes::Bytes {
+    format!("key/{number:012}").into()
 }

@@ -4,7 +4,6 @@ use std::fs::{read_to_string, write};
 use std::io::Result;
 
 #[derive(Clone, Copy, Debug)]
-#[allow(dead_code, reason = "each bench reads some")]
 pub struct Usage {
     pub cpu_s: f64,
     /// 0, as the peak, of a process that has ended.

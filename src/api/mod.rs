@@ -39,7 +39,7 @@ mod permissions;
 pub(crate) mod services;
 #[cfg(test)]
 mod testing;
-mod transport;
+pub(crate) mod transport;
 mod watch;
 
 #[cfg(feature = "internals")]

@@ -143,7 +143,13 @@ impl JwtTokens {
         if !self.key.verify(signed.as_bytes(), &URL_SAFE_NO_PAD.decode(signature).ok()?) {
             return None;
         }
-        let claims = decoded(claims)?;
+        Claims::read(&decoded(claims)?, now)
+    }
+}
+
+impl Claims {
+    /// The claims in a token's JSON, if they are valid now.
+    pub(super) fn read(claims: &Value, now: SystemTime) -> Option<Claims> {
         let time = |value: &Value| UNIX_EPOCH.checked_add(Duration::from_secs(whole(value)?));
         let expires = claims.get("exp").map_or(Some(now + ENDLESS_FOR), time)?;
         let is_begun = match claims.get("nbf") {
@@ -165,7 +171,7 @@ fn encoded(text: impl AsRef<[u8]>) -> String {
     URL_SAFE_NO_PAD.encode(text)
 }
 
-fn decoded(part: &str) -> Option<Value> {
+pub(super) fn decoded(part: &str) -> Option<Value> {
     serde_json::from_slice(&URL_SAFE_NO_PAD.decode(part).ok()?).ok()
 }
 

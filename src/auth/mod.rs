@@ -30,6 +30,8 @@ use crate::config::{Config, TokenSetting};
 use crate::error::{ApplyError, Result};
 pub(crate) use crate::proto::internal::Caller;
 
+#[cfg(fuzzing)]
+pub(crate) mod fuzz;
 pub(crate) mod jwt;
 mod keys;
 pub(crate) mod password;

@@ -77,6 +77,8 @@ use crate::lock::{lock, read};
 mod block;
 #[cfg(any(test, fuzzing))]
 mod check;
+#[cfg(fuzzing)]
+pub(crate) mod fuzz;
 mod large;
 mod map;
 mod open;

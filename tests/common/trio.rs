@@ -17,16 +17,23 @@ pub struct Trio {
     pub kind: Kind,
     pub client_ports: [u16; 3],
     pub peer_ports: [u16; 3],
+    /// The environment of the members that are started from now on.
+    pub variables: Vec<(&'static str, std::ffi::OsString)>,
     dir: tempfile::TempDir,
     children: Vec<(String, Child)>,
 }
 
 impl Trio {
-    /// Starts three new members, and waits until each of them responds.
-    pub async fn start(kind: Kind) -> Trio {
+    /// Three members that were never started.
+    pub fn new(kind: Kind) -> Trio {
         let ports = || [(); 3].map(|()| free_port());
         let dir = tempfile::Builder::new().prefix("quorate-trio-").tempdir().expect("a temporary directory");
-        let mut trio = Trio { kind, client_ports: ports(), peer_ports: ports(), dir, children: Vec::new() };
+        Trio { kind, client_ports: ports(), peer_ports: ports(), variables: Vec::new(), dir, children: Vec::new() }
+    }
+
+    /// Starts three new members, and waits until each of them responds.
+    pub async fn start(kind: Kind) -> Trio {
+        let mut trio = Trio::new(kind);
         (0..3).for_each(|at| trio.spawn(at, &[]));
         for at in 0..3 {
             trio.until("an answer", async |trio| trio.answers(at).await).await;
@@ -47,6 +54,7 @@ impl Trio {
         let mut command = Command::new(self.kind.program());
         command
             .env_clear()
+            .envs(self.variables.clone())
             .args(["--name", name, "--data-dir"])
             .arg(self.data_dir(name))
             .args(["--listen-client-urls", &url(client), "--advertise-client-urls", &url(client)])
@@ -64,6 +72,11 @@ impl Trio {
         let (_, mut child) = self.children.remove(at);
         let _ = child.kill();
         let _ = child.wait();
+    }
+
+    pub fn signal(&self, name: &str, signal: rustix::process::Signal) {
+        let (_, child) = self.children.iter().find(|(other, _)| other == name).expect("the member runs");
+        rustix::process::kill_process(rustix::process::Pid::from_child(child), signal).expect("signalling a child works");
     }
 
     /// Whether a member has exited by itself.

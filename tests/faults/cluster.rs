@@ -34,6 +34,9 @@ pub const ELECTION_MS: u64 = 1_000;
 /// The size of each member's own disk; the image is sparse.
 const DISK_BYTES: u64 = 3 << 30;
 
+/// The member that is killed in a soak. Those before it run all the time, so that what they leak shows.
+pub const SOAK_VICTIM: usize = MEMBERS - 1;
+
 const FLAGS: &[&str] = &["--experimental-watch-progress-notify-interval=200ms"];
 
 pub struct Cluster {
@@ -120,6 +123,8 @@ impl Cluster {
                 let mut flags: Vec<&str> = own.iter().map(String::as_str).collect();
                 flags.extend(["--initial-cluster", &all]);
                 flags.extend(FLAGS);
+                let threads = format!("--threads={}", crate::setting("QUORATE_FAULT_THREADS").unwrap_or([1, 2, 8][at]));
+                flags.extend((!program.is_etcd).then_some(&*threads));
                 Member::new(program, home.path(), &data(at, name(at)), &flags)
             })
             .collect();
@@ -278,6 +283,26 @@ impl Cluster {
         self.record.note(&format!("healed, connections reset: {reset}"));
         self.links.heal(reset);
         self.record.healed.store(self.record.now(), SeqCst);
+        Ok(())
+    }
+
+    /// One of the things that happen to a cluster every day, and some time without any.
+    pub async fn routine(&mut self, rng: &mut StdRng) -> Result<(), String> {
+        let mut any = self.client(rng.random_range(0..MEMBERS));
+        match rng.random_range(0..10) {
+            0 => {
+                self.kill(SOAK_VICTIM);
+                self.spawn(SOAK_VICTIM);
+            }
+            1..4 => {
+                let (to, _) = any.leader().await.map_err(|status| format!("a status: {status}"))?;
+                // An election may have come first.
+                let moved = self.client(self.leader_or_any(rng).await).move_leader(to).await;
+                self.record.note(&format!("the leadership is moved: {moved:?}"));
+            }
+            _ => any.snapshot().await.map_err(|status| format!("a snapshot: {status}"))?,
+        }
+        tokio::time::sleep(Duration::from_secs(3)).await;
         Ok(())
     }
 

@@ -83,6 +83,17 @@ impl Client {
         self.kv.compact(CompactionRequest { revision, physical: false }).await.map(drop)
     }
 
+    pub async fn move_leader(&mut self, target_id: u64) -> Result<(), Status> {
+        self.maintenance.move_leader(MoveLeaderRequest { target_id }).await.map(drop)
+    }
+
+    /// Reads a snapshot to its end.
+    pub async fn snapshot(&mut self) -> Result<(), Status> {
+        let mut parts = self.maintenance.snapshot(SnapshotRequest {}).await?.into_inner();
+        while parts.message().await?.is_some() {}
+        Ok(())
+    }
+
     pub async fn defragment(&mut self) -> Result<(), Status> {
         self.maintenance.defragment(DefragmentRequest {}).await.map(drop)
     }

@@ -59,6 +59,8 @@ use crate::error::Result;
 
 mod access;
 mod call;
+#[cfg(fuzzing)]
+pub(crate) mod fuzz;
 mod metadata;
 mod requests;
 mod routes;

@@ -1,0 +1,138 @@
+//! What happens far beyond the usual size: `cargo bench --bench sizes -- --etcd PATH`.
+//!
+//! Each row is done once by a new member at the usual size and once at the large one, which an etcd tries, too. Its growth is the member's CPU time
+//! for one item at the large size, over that at the usual one: well above 1, something grows faster than its work.
+#![forbid(unsafe_code)]
+
+use std::path::Path;
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+use quorate::proto::etcdserverpb::kv_client::KvClient;
+use quorate::proto::etcdserverpb::lease_client::LeaseClient;
+use quorate::proto::etcdserverpb::watch_client::WatchClient;
+use quorate::proto::etcdserverpb::watch_request::RequestUnion;
+use quorate::proto::etcdserverpb::{CompactionRequest, LeaseGrantRequest, RangeRequest, WatchCreateRequest, WatchRequest};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+use three::{Cluster, Member, Result, fill, key, put};
+use usage::Usage;
+
+#[allow(dead_code, reason = "shared with the other benches")]
+#[path = "three/mod.rs"]
+mod three;
+#[allow(dead_code, reason = "shared with the other benches")]
+#[path = "three/usage.rs"]
+mod usage;
+
+const USAGE: &str = "\
+usage: cargo bench --bench sizes -- --etcd PATH [options]
+
+  --rows NAME,...   keys, history, connections, leases, watches, range, data [all]; with it --etcd may be left out
+  --quorate PATH    another binary than this package's own
+  --seconds N       after which a member is given up [600]
+";
+
+/// Name, usual and large number of items.
+const ROWS: [(&str, usize, usize); 7] = [
+    ("keys", 100_000, 10_000_000),
+    ("history", 100_000, 1_000_000),
+    ("connections", 1000, 10_000),
+    ("leases", 10_000, 1_000_000),
+    ("watches", 1000, 100_000),
+    ("range", 20_000, 200_000),
+    ("data", 200_000, 2_000_000),
+];
+
+/// Requests under way.
+const AT_ONCE: usize = 500;
+
+/// Bytes of a value in the rows `range` and `data`.
+const LARGE_VALUE: usize = 10_000;
+
+fn main() -> ExitCode {
+    let flags = three::flags(&["--etcd", "--rows", "--quorate", "--seconds"]).map(|flags| (!flags.is_empty()).then_some(flags));
+    three::main("sizes", USAGE, flags, async |flags| {
+        let files = getrlimit(Resource::Nofile);
+        setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files })?;
+        let quorate = flags.get("--quorate").map(String::as_str).or(option_env!("CARGO_BIN_EXE_quorate")).ok_or("--quorate: missing")?;
+        let limit = Duration::from_secs(flags.get("--seconds").map_or(Ok(600), |text| text.parse())?);
+        let cell = |(time, used): (f64, Usage)| format!("{time:.1} s, {:.0} MB", used.peak_mb);
+        println!("| row | items | usual | large | growth | etcd, large |\n|---|---|---|---|---|---|");
+        for (row, usual, large) in ROWS {
+            if flags.get("--rows").is_some_and(|rows| !rows.split(',').any(|name| name == row)) {
+                continue;
+            }
+            let (small, great) = (measure(quorate, row, usual, limit).await?, measure(quorate, row, large, limit).await?);
+            let growth = (great.1.cpu_s / large as f64) / (small.1.cpu_s / usual as f64);
+            let etcd = match flags.get("--etcd") {
+                Some(etcd) => measure(etcd, row, large, limit).await.map_or_else(|error| format!("{error:.60}"), cell),
+                None => String::new(),
+            };
+            println!("| {row} | {usual}, {large} | {} | {} | {growth:.1} | {etcd} |", cell(small), cell(great));
+        }
+        Ok(())
+    })
+}
+
+/// The seconds that a new member takes for a row, and what it uses.
+async fn measure(binary: &str, row: &str, items: usize, limit: Duration) -> Result<(f64, Usage)> {
+    let flags = vec!["--quota-backend-bytes=60000000000".to_owned()];
+    let cluster = Cluster::start_of(1, Path::new(binary), Path::new(env!("CARGO_TARGET_TMPDIR")), flags).await?;
+    let member = &cluster.members[0];
+    // The start's own work is over by then.
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let pid = member.process.as_ref().ok_or("it does not run")?.0.id();
+    let (before, began) = (Usage::of(pid)?, Instant::now());
+    tokio::time::timeout(limit, work(member, row, items)).await.map_err(|_| format!("not within {limit:?}"))??;
+    let used = Usage::of(pid)?;
+    Ok((began.elapsed().as_secs_f64(), Usage { cpu_s: used.cpu_s - before.cpu_s, ..used }))
+}
+
+async fn work(member: &Member, row: &str, items: usize) -> Result<()> {
+    let channel = member.channel()?;
+    let kv = || KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
+    let get = async |number| expect(kv().range(RangeRequest { key: key(number), ..Default::default() }).await?.into_inner().kvs.len(), 1);
+    match row {
+        "keys" | "data" => {
+            fill(channel.clone(), items, if row == "keys" { 100 } else { LARGE_VALUE }).await?;
+            each(items / 100, |number| get(number * 100)).await?;
+        }
+        "history" => {
+            each(items, async |_| Ok(kv().put(put("v")).await.map(drop)?)).await?;
+            kv().compact(CompactionRequest { revision: items as i64, physical: true }).await?;
+        }
+        "connections" => {
+            let open = (0..items).map(|_| member.channel()).collect::<Result<Vec<_>>>()?;
+            each(items, async |number| Ok(KvClient::new(open[number].clone()).put(put("v")).await.map(drop)?)).await?;
+        }
+        "leases" => {
+            let grant = LeaseGrantRequest { id: 0, ttl: 3600 };
+            each(items, async |_| Ok(LeaseClient::new(channel.clone()).lease_grant(grant).await.map(drop)?)).await?;
+        }
+        "watches" => {
+            let create = |number| RequestUnion::CreateRequest(WatchCreateRequest { key: key(number), ..Default::default() });
+            let requests = stream::iter(0..items).map(move |number| WatchRequest { request_union: Some(create(number)) });
+            let mut responses = WatchClient::new(channel.clone()).watch(requests.chain(stream::pending())).await?.into_inner();
+            let mut events = async || responses.by_ref().take(items).try_fold(0, async |sum, next| Ok(sum + next.events.len())).await;
+            expect(events().await?, 0)?;
+            let (filled, events) = tokio::join!(fill(channel.clone(), items, 100), events());
+            filled.and(expect(events?, items))?;
+        }
+        _ => {
+            fill(channel.clone(), items, LARGE_VALUE).await?;
+            let all = RangeRequest { key: key(0), range_end: key(items), ..Default::default() };
+            expect(kv().range(all).await?.into_inner().kvs.len(), items)?;
+        }
+    }
+    Ok(())
+}
+
+async fn each<F: Future<Output = Result<()>>>(items: usize, work: impl Fn(usize) -> F) -> Result<()> {
+    stream::iter(0..items).map(Ok).try_for_each_concurrent(AT_ONCE, work).await
+}
+
+fn expect(found: usize, expected: usize) -> Result<()> {
+    if found == expected { Ok(()) } else { Err(format!("{found} items instead of {expected}").into()) }
+}

@@ -1,0 +1,73 @@
+//! What users of etcd, and of programs that embed it, have run into. `docs/testing.md` has the public report of each test.
+#![cfg(all(feature = "cli", feature = "tls"))]
+
+#[path = "common/certificates.rs"]
+#[allow(dead_code, reason = "other tests use the rest")]
+mod certificates;
+mod common;
+#[path = "field/leases.rs"]
+mod leases;
+#[path = "field/starts.rs"]
+mod starts;
+#[path = "field/watches.rs"]
+mod watches;
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use common::Kind;
+use common::trio::{PATIENCE, Trio};
+use quorate::{Client, Config, Server};
+
+fn quorate() -> Kind {
+    Kind::subject(None).expect("a program to test")
+}
+
+/// A member in this process, without sockets.
+fn config(dir: &Path) -> Config {
+    let mut config = Config::default();
+    config.data_dir = Some(dir.join("data"));
+    config.listen_client_urls.clear();
+    config.listen_peer_urls.clear();
+    config
+}
+
+async fn start() -> (tempfile::TempDir, Server, Client) {
+    let dir = tempfile::tempdir().unwrap();
+    let server = Server::start(config(dir.path())).await.unwrap();
+    let client = server.client();
+    (dir, server, client)
+}
+
+/// Repeats an attempt until it has a result.
+async fn until<T>(what: &str, mut attempt: impl AsyncFnMut() -> Option<T>) -> T {
+    let began = Instant::now();
+    loop {
+        if let Some(result) = attempt().await {
+            return result;
+        }
+        assert!(began.elapsed() < PATIENCE, "timed out: {what}");
+        tokio::time::sleep(Duration::from_millis(30)).await;
+    }
+}
+
+/// Which of these members leads.
+async fn leader_of(trio: &Trio, among: &[usize]) -> usize {
+    until("a leader", async || {
+        for &at in among {
+            if matches!(trio.leader(at).await, (id, leader) if id == leader) {
+                return Some(at);
+            }
+        }
+        None
+    })
+    .await
+}
+
+/// The body of the response to a GET.
+fn http_get(port: u16, path: &str) -> String {
+    use std::io::Write;
+    let mut stream = std::net::TcpStream::connect(("127.0.0.1", port)).unwrap();
+    write!(stream, "GET {path} HTTP/1.0\r\n\r\n").unwrap();
+    std::io::read_to_string(stream).unwrap().split_once("\r\n\r\n").unwrap().1.to_owned()
+}

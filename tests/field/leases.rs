@@ -1,0 +1,149 @@
+//! Leases end when they should, and not before, whatever else happens.
+
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use futures_util::{StreamExt, stream};
+use rustix::process::Signal;
+
+use crate::common::build::{put, range};
+use crate::common::pb::*;
+use crate::common::trio::{NAMES, Trio};
+use crate::{leader_of, quorate, start, until};
+
+const LEASE: i64 = 7;
+
+/// Grants [`LEASE`], with the key `session`.
+async fn open_session(trio: &Trio, ttl: i64) {
+    let mut clients = trio.clients(0).await;
+    until("a session", async || {
+        // It exists if an earlier attempt has got so far.
+        let _ = clients.lease.lease_grant(LeaseGrantRequest { id: LEASE, ttl }).await;
+        clients.kv.put(PutRequest { lease: LEASE, ..put("session", "") }).await.ok()
+    })
+    .await;
+}
+
+async fn has_session(trio: &Trio, at: usize) -> bool {
+    until("a read", async || trio.clients(at).await.kv.range(range("session", "")).await.ok()).await.into_inner().count == 1
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lease_ends_while_the_member_is_overloaded_with_grants() {
+    let (_dir, server, client) = start().await;
+    let lease = client.lease_grant(0, 5).await.unwrap().id;
+    client.put_with(PutRequest { lease, ..put("session", "") }).await.unwrap();
+    // Ten times what the two log entries that may be under way take.
+    let flooder = client.clone();
+    let flood = tokio::spawn(stream::repeat(()).for_each_concurrent(20_480, move |()| {
+        let client = flooder.clone();
+        async move {
+            let _ = client.lease_grant(0, 3600).await;
+            tokio::task::yield_now().await;
+        }
+    }));
+    until("the lease's end", async || client.get("session").await.unwrap().is_none().then_some(())).await;
+    assert!(!flood.is_finished());
+    flood.abort();
+    server.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_hundred_thousand_leases_end_at_once() {
+    const LEASES: i64 = 100_000;
+    let (_dir, server, client) = start().await;
+    let (client, end) = (&client, Instant::now() + Duration::from_secs(25));
+    let session = |id| async move {
+        // On a machine too slow for the common end, the last ones end later.
+        client.lease_grant(id, end.saturating_duration_since(Instant::now()).as_secs().max(10) as i64).await.unwrap();
+        client.put_with(PutRequest { lease: id, ..put(&format!("s/{id}"), "") }).await.unwrap();
+    };
+    stream::iter(1..=LEASES).for_each_concurrent(1000, session).await;
+    until("their end", async || (client.revision() == 1 + 2 * LEASES).then_some(())).await;
+    assert_eq!((client.range(range("s/", "s0")).await.unwrap().count, client.leases().await.unwrap().len()), (0, 0));
+    server.shutdown().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_lease_ends_after_three_leader_changes_in_a_row() {
+    let mut trio = Trio::start(quorate()).await;
+    open_session(&trio, 8).await;
+    for _ in 0..3 {
+        let leader = leader_of(&trio, &[0, 1, 2]).await;
+        trio.kill(NAMES[leader]);
+        leader_of(&trio, &[(leader + 1) % 3, (leader + 2) % 3]).await;
+        trio.spawn(leader, &[]);
+        trio.until("its return", async |trio| trio.answers(leader).await).await;
+    }
+    for at in 0..3 {
+        trio.until("the lease's end", async |trio| !has_session(trio, at).await).await;
+    }
+}
+
+#[tokio::test]
+async fn a_leader_that_was_paused_and_replaced_revokes_no_lease() {
+    const TTL: u64 = 15;
+    let trio = Trio::start(quorate()).await;
+    open_session(&trio, TTL as i64).await;
+    let old = leader_of(&trio, &[0, 1, 2]).await;
+    trio.signal(NAMES[old], Signal::STOP);
+    let mut lease = trio.clients(leader_of(&trio, &[(old + 1) % 3, (old + 2) % 3]).await).await.lease;
+    let mut keep_alive_for = async |seconds| {
+        for _ in 0..seconds {
+            let renew = async || {
+                lease.lease_keep_alive(stream::iter([LeaseKeepAliveRequest { id: LEASE }])).await.ok()?.into_inner().message().await.ok()?
+            };
+            assert_eq!(until("a renewal", renew).await.ttl, TTL as i64);
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+    };
+    keep_alive_for(TTL + 2).await;
+    trio.signal(NAMES[old], Signal::CONT);
+    keep_alive_for(3).await;
+    assert!(has_session(&trio, old).await);
+}
+
+/// libfaketime, which shifts the wall clock of one process.
+fn faketime() -> Option<PathBuf> {
+    let path = PathBuf::from(format!("/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1", std::env::consts::ARCH));
+    if !path.exists() {
+        assert!(!crate::common::on_ci(), "libfaketime must be installed when CI=true");
+        println!("skipped: libfaketime is not installed");
+    }
+    path.exists().then_some(path)
+}
+
+#[tokio::test]
+async fn a_clock_that_jumps_ends_no_lease_and_causes_no_election() {
+    let Some(library) = faketime() else { return };
+    let mut trio = Trio::new(quorate());
+    let clocks = NAMES.map(|name| trio.data_dir(name).with_extension("clock"));
+    for (at, clock) in clocks.iter().enumerate() {
+        crate::certificates::replace(clock, "+0");
+        trio.variables = vec![("LD_PRELOAD", library.clone().into()), ("FAKETIME_TIMESTAMP_FILE", clock.into())];
+        trio.variables.extend(["FAKETIME_NO_CACHE", "FAKETIME_DONT_FAKE_MONOTONIC"].map(|name| (name, "1".into())));
+        // So long that a busy machine causes no election either.
+        trio.spawn(at, &["--election-timeout=10000"]);
+    }
+    for at in 0..3 {
+        trio.until("an answer", async |trio| trio.answers(at).await).await;
+    }
+    open_session(&trio, 600).await;
+    let leader = leader_of(&trio, &[0, 1, 2]).await;
+    let term = async || trio.clients(leader).await.kv.put(put("a", "")).await.unwrap().into_inner().header.unwrap().raft_term;
+    let before = term().await;
+    for jumping in [&[leader][..], &[(leader + 1) % 3], &[0, 1, 2]] {
+        for hours in [1, -1, 0] {
+            jumping.iter().for_each(|at| crate::certificates::replace(&clocks[*at], &format!("{hours:+}h")));
+            tokio::time::sleep(Duration::from_millis(500)).await;
+            // A backup has the member's time, and so shows that the clock has jumped.
+            let client = quorate::Client::remote(vec![trio.url(jumping[0]).parse::<quorate::Url>().unwrap()], Default::default()).unwrap();
+            let mut backup = Vec::new();
+            client.backup_to(&mut backup).await.unwrap();
+            let theirs = quorate::snapshot::Decoder::new(&backup[..], std::path::Path::new("a backup")).unwrap().header().created_unix_s;
+            assert_eq!(((theirs as f64 - std::time::UNIX_EPOCH.elapsed().unwrap().as_secs_f64()) / 3600.0).round() as i32, hours);
+            let left = client.lease_time_to_live(LEASE).await.unwrap().expect("the lease is there").remaining;
+            assert!((1..=620).contains(&left) && term().await == before, "{hours:+}h at {jumping:?}: {left} s left");
+        }
+    }
+}

@@ -1,0 +1,154 @@
+//! Starts on the wrong directory, on sockets of all kinds, and starts that are interrupted.
+
+use std::net::TcpListener;
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use quorate::client::RemoteOptions;
+use quorate::{Client, Config, Server, Url};
+
+use crate::certificates::Ca;
+use crate::common::Process;
+use crate::common::pb::*;
+use crate::common::ports::free_port;
+use crate::common::trio::{NAMES, Trio, url};
+use crate::{config, leader_of, quorate, until};
+
+/// The ids of the cluster and the member at a URL, in hexadecimal.
+async fn ids(url: &str) -> [String; 2] {
+    let client = Client::remote(vec![url.parse::<Url>().unwrap()], RemoteOptions::default()).unwrap();
+    let header = until("a write", async || client.put("a", "").await.ok()?.header).await;
+    [header.cluster_id, header.member_id].map(|id| format!("{id:x}"))
+}
+
+#[tokio::test]
+async fn another_members_or_clusters_directory_is_refused_with_both_ids() {
+    let (mut trio, mut single) = (Trio::start(quorate()).await, Process::start(quorate(), &[]).await);
+    let ([cluster, b], [_, c], [foreign, _]) = (ids(&trio.url(1)).await, ids(&trio.url(2)).await, ids(&single.url()).await);
+    single.stop().await;
+    let refused = async |trio: &mut Trio, dir: std::path::PathBuf, named: [&String; 2]| {
+        trio.kill("c");
+        trio.spawn(2, &["--data-dir", dir.to_str().unwrap()]);
+        trio.until("its end", async |trio| trio.has_ended("c")).await;
+        let log = trio.log("c");
+        let error = log.lines().rfind(|line| line.contains("the server failed")).unwrap();
+        assert!(named.iter().all(|id| error.contains(*id)), "{named:?}: {error}");
+    };
+    refused(&mut trio, single.data_dir(), [&cluster, &foreign]).await;
+    trio.kill("b");
+    let [dir_b, dir_c] = ["b", "c"].map(|name| trio.data_dir(name));
+    refused(&mut trio, dir_b, [&b, &c]).await;
+    // The cluster is made anew at the same addresses, and one directory is forgotten.
+    trio.kill("a");
+    for at in [0, 1] {
+        std::fs::remove_dir_all(trio.data_dir(NAMES[at])).unwrap();
+        trio.spawn(at, &["--initial-cluster-token=anew"]);
+    }
+    let [anew, _] = ids(&trio.url(0)).await;
+    refused(&mut trio, dir_c, [&cluster, &anew]).await;
+    // A refusal has done no harm.
+    single.restart().await;
+}
+
+struct Killed(Child);
+
+impl Drop for Killed {
+    fn drop(&mut self) {
+        let _ = self.0.kill().and_then(|()| self.0.wait());
+    }
+}
+
+#[tokio::test]
+async fn a_node_that_is_killed_during_its_first_start_joins_the_others() {
+    // What the first start makes, in this order.
+    for moment in
+        ["LOCK", "kv-state.json", "server", "server/member/identity", "server/member/wal", "server/member/state", "server/member/peers"]
+    {
+        let dir = tempfile::tempdir().unwrap();
+        let [peers, clients] = [(); 2].map(|()| [(); 3].map(|()| free_port()));
+        let spawn = |at: usize| {
+            let mut command = Command::new(quorate().program());
+            command.arg("embed").env_clear().env("JOIN", peers.map(|port| format!("127.0.0.1:{port}")).join(","));
+            command.env("KV_PEER_PORT", peers[at].to_string()).env("KV_CLIENT_PORT", clients[at].to_string());
+            command.env("HOSTNAME", NAMES[at]).env("KV_DATA_DIR", dir.path().join(NAMES[at]));
+            Killed(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap())
+        };
+        let [_a, _b, c] = [0, 1, 2].map(spawn);
+        let reached = async {
+            while !dir.path().join("c").join(moment).exists() {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+        };
+        tokio::time::timeout(crate::PATIENCE, reached).await.expect(moment);
+        drop(c);
+        let _c = spawn(2);
+        let ([ours, _], [theirs, _]) = (ids(&url(clients[2])).await, ids(&url(clients[0])).await);
+        assert_eq!(ours, theirs, "killed at {moment}");
+    }
+}
+
+#[tokio::test]
+async fn unix_sockets_serve_with_and_without_tls_alone_and_beside_tcp() {
+    let (dir, ca) = (tempfile::tempdir().unwrap(), Ca::new("a CA"));
+    let ((cert, key), ca_file) = (ca.sign("server", &["localhost"]).write(dir.path(), "server"), dir.path().join("ca.crt"));
+    std::fs::write(&ca_file, &ca.pem).unwrap();
+    let socket = |scheme: &str, name: &str| format!("{scheme}://{}/{name}", dir.path().display()).parse::<Url>().unwrap();
+    let all = [socket("unix", "plain"), socket("unixs", "localhost:2379"), url(free_port()).parse().unwrap()];
+    let (mut config, mut options) = (config(dir.path()), RemoteOptions::default());
+    (config.client_transport_security.cert_file, config.client_transport_security.key_file) = (Some(cert), Some(key));
+    options.tls.ca = Some(ca_file.clone());
+    for urls in [&all[..1], &all[1..2], &all] {
+        config.listen_client_urls = urls.to_vec();
+        let server = Server::start(config.clone()).await.unwrap();
+        for url in urls {
+            let options = if url.is_tls() { options.clone() } else { RemoteOptions::default() };
+            Client::remote(vec![url.clone()], options).unwrap().put("by", url.to_string()).await.unwrap();
+            if let Some(reference) = crate::common::reference() {
+                let mut etcdctl = Command::new(reference.etcdctl);
+                etcdctl.args(["--dial-timeout=60s", "--command-timeout=60s", "--endpoints", &url.to_string(), "get", "by"]);
+                let run = etcdctl.args(url.is_tls().then(|| format!("--cacert={}", ca_file.display()))).output().unwrap();
+                assert_eq!(String::from_utf8_lossy(&run.stdout), format!("by\n{url}\n"), "{run:?}");
+            }
+        }
+        server.shutdown().await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_port_in_use_is_named_with_its_setting() {
+    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = taken.local_addr().unwrap();
+    let settings: [(&str, fn(&mut Config) -> &mut Vec<Url>); 3] = [
+        ("listen-client-urls", |config| &mut config.listen_client_urls),
+        ("listen-peer-urls", |config| &mut config.listen_peer_urls),
+        ("listen-metrics-urls", |config| &mut config.listen_metrics_urls),
+    ];
+    for (setting, urls) in settings {
+        let dir = tempfile::tempdir().unwrap();
+        let mut config = config(dir.path());
+        urls(&mut config).push(url(address.port()).parse().unwrap());
+        let error = Server::start(config).await.unwrap_err().to_string();
+        assert!(error.contains(setting) && error.contains(&address.to_string()) && error.contains("in use"), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn a_member_is_added_at_once_and_an_absent_one_is_named() {
+    let mut trio = Trio::new(quorate());
+    // So long that a busy machine makes no member absent.
+    (0..3).for_each(|at| trio.spawn(at, &["--election-timeout=5000"]));
+    for at in 0..3 {
+        trio.until("an answer", async |trio| trio.answers(at).await).await;
+    }
+    let leader = leader_of(&trio, &[0, 1, 2]).await;
+    let (mut cluster, absent) = (trio.clients(leader).await.cluster, (leader + 1) % 3);
+    let add = MemberAddRequest { peer_urls: vec![url(free_port())], is_learner: false };
+    let id = cluster.member_add(add.clone()).await.unwrap().into_inner().member.unwrap().id;
+    cluster.member_remove(MemberRemoveRequest { id }).await.unwrap();
+    let [_, id] = ids(&trio.url(absent)).await;
+    trio.kill(NAMES[absent]);
+    let is_logged = |trio: &Trio, what: &str| trio.log(NAMES[leader]).lines().any(|line| line.contains(what) && line.contains(&id));
+    trio.until("that it is missed", async |trio| is_logged(trio, "does not respond")).await;
+    assert_eq!(cluster.member_add(add).await.unwrap_err().message(), "etcdserver: unhealthy cluster");
+    trio.until("its name", async |trio| is_logged(trio, "refused a change of the members")).await;
+}

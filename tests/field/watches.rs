@@ -1,0 +1,92 @@
+//! Watches from far back, in great numbers, and as Kubernetes uses them.
+
+use futures_util::{StreamExt, stream};
+use quorate::client::WatchMessage;
+
+use crate::common::Process;
+use crate::common::build::{put, watch};
+use crate::common::pb::StatusRequest;
+use crate::common::pb::watch_request::RequestUnion;
+use crate::common::trio::PATIENCE;
+use crate::common::watch::WatchStream;
+use crate::{http_get, quorate, start, until};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_watch_from_far_back_gets_every_event_and_then_the_live_ones() {
+    const HISTORY: i64 = 75_000;
+    const LAST: i64 = HISTORY + 2000;
+    let (_dir, server, client) = start().await;
+    let write = |count| {
+        let client = &client;
+        stream::iter(0..count)
+            .for_each_concurrent(500, move |n: i64| async move { drop(client.put(format!("k/{}", n % 100), "v").await.unwrap()) })
+    };
+    write(HISTORY - 1).await;
+    // A hundred that have begun and are not read any further hold up neither puts nor another watcher.
+    let mut stalled: Vec<_> = (0..100).map(|_| client.watch(watch("k/", "k0", 1000)).unwrap()).collect();
+    for watcher in &mut stalled {
+        assert!(matches!(watcher.next().await, Ok(Some(WatchMessage::Events(events))) if events[0].kv.mod_revision == 1000));
+    }
+    let (mut watcher, mut next) = (client.watch(watch("k/", "k0", 1000)).unwrap(), 1000);
+    let mut read_up_to = async |last| {
+        while next <= last {
+            let message = tokio::time::timeout(PATIENCE, watcher.next()).await.unwrap();
+            let Ok(Some(WatchMessage::Events(events))) = message else { panic!("{message:?}") };
+            for event in events {
+                assert_eq!(event.kv.mod_revision, next);
+                next += 1;
+            }
+        }
+    };
+    tokio::join!(write(LAST - HISTORY), read_up_to(LAST));
+    tokio::join!(read_up_to(LAST + 1), write(1));
+    server.shutdown().await.unwrap();
+}
+
+/// kube-apiserver serves consistent lists from its cache if the version is at least 3.5.13, and then relies on requested progress.
+#[tokio::test]
+async fn the_version_promises_progress_notifications_and_they_come() {
+    let member = Process::start(quorate(), &[]).await;
+    let mut clients = member.clients().await;
+    let semantic = |text: &str| <[u32; 3]>::try_from(text.split('.').map(|part| part.parse().unwrap()).collect::<Vec<_>>()).unwrap();
+    let version = semantic(&clients.maintenance.status(StatusRequest {}).await.unwrap().into_inner().version);
+    let page: serde_json::Value = serde_json::from_str(&http_get(member.client_port, "/version")).unwrap();
+    assert!(version >= [3, 5, 13]);
+    assert_eq!(["etcdserver", "etcdcluster"].map(|key| semantic(page[key].as_str().unwrap())), [version, [version[0], version[1], 0]]);
+    let mut stream = WatchStream::open(&clients.watch).await;
+    stream.create(watch("/registry/pods/", "/registry/pods0", 0)).await;
+    clients.kv.put(put("/registry/pods/a", "")).await.unwrap();
+    let revision = clients.kv.put(put("/registry/nodes/a", "")).await.unwrap().into_inner().header.unwrap().revision;
+    stream.barrier(revision).await;
+    assert_eq!(stream.seen.iter().map(|response| response.events.len()).sum::<usize>(), 1);
+}
+
+/// The allocator keeps what is freed, so what shows is that the next connections need no more.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_closed_connection_frees_its_fifty_thousand_watches() {
+    const WATCHES: usize = 50_000;
+    let member = Process::start(quorate(), &["--threads=1"]).await;
+    let metric = |name: &str| -> f64 {
+        http_get(member.client_port, "/metrics").lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).unwrap()
+    };
+    let mut memory = vec![metric("process_resident_memory_bytes")];
+    for round in 0..4 {
+        // All of a client ends with its runtime, as with its process.
+        let client = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+        let url = member.url();
+        let opened = client.spawn(async move {
+            let mut stream = WatchStream::open(&crate::common::Clients::connect(&url).await.watch).await;
+            for key in 0..WATCHES {
+                stream.send(RequestUnion::CreateRequest(watch(&format!("{round}/{key}"), "", 0))).await;
+            }
+            assert!(stream.until(PATIENCE, |seen| seen.len() == WATCHES).await);
+            stream
+        });
+        let _stream = opened.await.unwrap();
+        assert_eq!(metric("etcd_debugging_mvcc_watcher_total"), WATCHES as f64);
+        memory.push(metric("process_resident_memory_bytes"));
+        client.shutdown_background();
+        until("no watchers", async || (metric("etcd_debugging_mvcc_watcher_total") == 0.0).then_some(())).await;
+    }
+    assert!(memory[4] - memory[2] < (memory[1] - memory[0]) / 2.0, "{memory:?}");
+}
