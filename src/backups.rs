@@ -100,7 +100,7 @@ fn restore_node(command: &RestoreCommand) -> Result<(String, Restored), Error> {
     if !command.options.data_dir.as_os_str().is_empty() {
         config.data_dir.clone_from(&command.options.data_dir);
     }
-    let node = quorate::embed::restore(&command.file, &config, command.options.bump_revision)?;
+    let node = quorate::embed::restore_with(&command.file, &config, &command.options)?;
     let Restored { revision, keys, .. } = &node.server;
     let text = format!(
         "restored cluster {} with one server, the node in {}, at revision {revision} with {keys} keys\n\

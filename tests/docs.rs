@@ -175,9 +175,12 @@ impl Shell {
         for made in ["bin", "work"] {
             fs::create_dir(dir.path().join(made)).unwrap();
         }
-        for (name, program) in
-            [("quorate", Path::new(env!("CARGO_BIN_EXE_quorate"))), ("etcdctl", etcdctl), ("etcd", &etcdctl.with_file_name("etcd"))]
-        {
+        for (name, program) in [
+            ("quorate", Path::new(env!("CARGO_BIN_EXE_quorate"))),
+            ("etcdctl", etcdctl),
+            ("etcd", &etcdctl.with_file_name("etcd")),
+            ("etcdutl", &etcdctl.with_file_name("etcdutl")),
+        ] {
             std::os::unix::fs::symlink(fs::canonicalize(program).unwrap(), dir.path().join("bin").join(name)).unwrap();
         }
         let path = format!("{}:{}", dir.path().join("bin").display(), std::env::var("PATH").unwrap_or_default());

@@ -78,6 +78,9 @@ async fn a_missing_log_and_another_members_are_refused() {
     assert_eq!((visit(&a, Some(&log_a)).await, visit(&b, Some(&log_b)).await), (Ok(1), Ok(1)));
     assert!(visit(&a, Some(&log_b)).await.unwrap_err().contains("is not this member's"));
     assert!(visit(&new, Some(&log_b)).await.unwrap_err().contains("has a log already"));
+    let copy = dir.path().join("copy");
+    assert!(Command::new("cp").arg("-r").args([&log_a, &copy]).status().unwrap().success());
+    assert!(visit(&a, Some(&copy)).await.unwrap_err().contains("there is another"));
     fs::rename(&log_a, &away).unwrap();
     assert!(visit(&a, Some(&log_a)).await.unwrap_err().contains("mount that disk"));
     assert_eq!((visit(&a, Some(&away)).await, visit(&b, Some(&log_b)).await), (Ok(2), Ok(2)));
@@ -97,6 +100,12 @@ async fn a_restore_writes_the_log_where_it_is_told_and_over_no_other() {
     restore(&file, &options).unwrap();
     assert!(visit(&data, None).await.is_err() && visit(&data, Some(&old_log)).await.is_err());
     assert_eq!(visit(&data, Some(&new_log)).await, Ok(2));
+    // The default place, by another name.
+    std::os::unix::fs::symlink(&data, dir.path().join("link")).unwrap();
+    options.wal_dir = Some(dir.path().join("link/member/wal"));
+    restore(&file, &options).unwrap();
+    assert!(!visit(&data, Some(&new_log)).await.unwrap_err().contains("mv "), "the advice would overwrite a log");
+    assert_eq!(visit(&data, options.wal_dir.as_deref()).await, Ok(2));
 }
 
 #[tokio::test]

@@ -245,7 +245,7 @@ fn revision(key: &[u8]) -> Option<(i64, u32, bool)> {
     let main = i64::try_from(main.get_u64()).ok().filter(|main| *main > 0)?;
     let is_deletion = key.len() == REVISION_BYTES + 1 && key.ends_with(b"t");
     (sub.len() >= 8 && (key.len() == REVISION_BYTES || is_deletion)).then_some(())?;
-    Some((main, u32::try_from(sub.get_u64()).ok()?, is_deletion))
+    Some((main, u32::try_from(sub.get_u64()).ok().filter(|sub| *sub < u32::MAX)?, is_deletion))
 }
 
 /// The revision of the last compaction; 0 if there was none. One that had begun is finished here.

@@ -13,7 +13,7 @@
 //! - In memory is where the entries are, and one of them at a time.
 
 use std::fs::File;
-use std::io::{BufReader, Read};
+use std::io::{BufRead, BufReader, Read};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
@@ -43,6 +43,8 @@ const RECORD_BYTES_MAX: u64 = ITEM_MAX as u64;
 
 /// A disk writes whole sectors: of a record that a crash has cut, at least one is zeros.
 const SECTOR_BYTES: u64 = 512;
+
+static ZEROS: [u8; 4096] = [0; 4096];
 
 const ENTRY: i64 = 2;
 const CHECKSUM: i64 = 4;
@@ -81,6 +83,12 @@ struct Header {
     username: String,
     #[prost(uint64, tag = "3")]
     auth_revision: u64,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct V2Request {
+    #[prost(bytes = "bytes", tag = "2")]
+    method: Bytes,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -201,7 +209,9 @@ impl EtcdLog {
             let (bytes, padding) = (length & (u64::MAX >> 8), if length >> 63 == 1 { (length >> 56) & 7 } else { 0 });
             let begin = at + 8;
             if begin + bytes + padding > end {
-                if is_last {
+                if is_last && bytes <= RECORD_BYTES_MAX {
+                    // All that is left is a part of it.
+                    std::io::copy(&mut reader, &mut std::io::sink()).map_err(failed)?;
                     break;
                 }
                 return Err(self.damaged(number, at, "a record is longer than the file"));
@@ -238,6 +248,10 @@ impl EtcdLog {
             }
             at = begin + bytes + padding;
         }
+        if at + 8 <= end && has_data(&mut reader).map_err(failed)? {
+            let what = "the log breaks off here, and has data further on. If a power cut has caused that, start this etcd once and stop it: it drops the rest";
+            return Err(self.damaged(number, at, what));
+        }
         self.last = last;
         for (index, place) in entries {
             if index <= after {
@@ -266,7 +280,7 @@ impl EtcdLog {
             from.read_exact_at(&mut record, at).map_err(|err| Error::io("reading", path, err))?;
             let entry = Record::decode(Bytes::from(record)).and_then(|record| Entry::decode(record.data));
             let entry = entry.map_err(|err| self.damaged(file, at, &err.to_string()))?;
-            if entry.kind != 0 || entry.data.is_empty() {
+            if entry.kind != 0 || entry.data.is_empty() || is_of_v2(&entry.data) {
                 continue;
             }
             let request = InternalRequest::decode(entry.data).map_err(|err| self.damaged(file, at, &format!("a command: {err}")))?;
@@ -326,6 +340,23 @@ impl EtcdLog {
     }
 }
 
+/// Whether a command is for the v2 store, as those are by which an etcd 3.5 publishes its members. Where others have a message, it has a method.
+fn is_of_v2(command: &[u8]) -> bool {
+    V2Request::decode(command).is_ok_and(|request| !request.method.is_empty())
+}
+
+/// Whether anything but zeros is left.
+fn has_data(reader: &mut impl BufRead) -> std::io::Result<bool> {
+    while let piece @ [_, ..] = reader.fill_buf()? {
+        let len = piece.len();
+        if piece.chunks(ZEROS.len()).any(|part| part != &ZEROS[..part.len()]) {
+            return Ok(true);
+        }
+        reader.consume(len);
+    }
+    Ok(false)
+}
+
 /// The hash of a password, which is in base64 there.
 fn text(hash: &str) -> String {
     BASE64_STANDARD.decode(hash).ok().and_then(|hash| String::from_utf8(hash).ok()).unwrap_or_default()
@@ -357,7 +388,15 @@ mod tests {
         let (dir, mut file, mut crc) = (tempfile::tempdir().unwrap(), Vec::new(), 0);
         for &(index, key) in entries {
             let request = InternalRequest { put: Some(PutRequest { key: key.into(), ..PutRequest::default() }), ..Default::default() };
-            let data = Entry { kind: 0, index, data: request.encode_to_vec().into() }.encode_to_vec();
+            let command = match key {
+                "a hole" => {
+                    file.extend(ZEROS);
+                    continue;
+                }
+                "for v2" => b"\x08\x07\x12\x03PUT\x22\x02{}\x28\x00".to_vec(),
+                _ => request.encode_to_vec(),
+            };
+            let data = Entry { kind: 0, index, data: command.into() }.encode_to_vec();
             crc = crc32c::crc32c_append(crc, &data);
             let record = Record { kind: ENTRY, crc, data: data.into() }.encode_to_vec();
             file.extend((record.len() as u64).to_le_bytes().into_iter().chain(record));
@@ -377,6 +416,19 @@ mod tests {
         let log = [(1, "a"), (2, "replaced"), (3, "replaced, too"), (2, "b")];
         assert_eq!(imported(&log, 0).unwrap(), ["a", "b"]);
         assert_eq!(imported(&log, 2).unwrap(), [""; 0]);
+    }
+
+    #[test]
+    fn commands_for_the_v2_store_are_skipped() {
+        assert_eq!(imported(&[(1, "for v2"), (2, "a")], 0).unwrap(), ["a"]);
+    }
+
+    #[test]
+    fn zeros_end_the_log_unless_records_follow() {
+        assert_eq!(imported(&[(1, "a"), (0, "a hole")], 0).unwrap(), ["a"]);
+        assert!(
+            matches!(imported(&[(1, "a"), (0, "a hole"), (2, "b")], 0), Err(Error::Corrupt { what, .. }) if what.contains("breaks off"))
+        );
     }
 
     #[test]

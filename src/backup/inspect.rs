@@ -102,7 +102,8 @@ pub fn inspect(options: &InspectOptions) -> Result<Inspection> {
         log_dir::check_owner(&wal_dir, Some(identity.as_log_owner()))?;
     }
     let (log, damage) = wal::readable_part(&wal_dir);
-    let damage = if log_dir::has_log(&wal_dir)? { damage } else { Some(missing(wal_dir.clone())) };
+    let what = "it is missing; if the log is elsewhere, name that with --wal-dir".into();
+    let damage = if log_dir::has_log(&wal_dir)? { damage } else { Some(Error::Corrupt { path: wal_dir.clone(), offset: None, what }) };
     let is_log_intact = found.unless_damaged(damage.map_or(Ok(()), Err))?.is_some();
     let ends = log.log_state();
     found.log_entries = (!ends.is_empty()).then(|| (ends.first, ends.next() - 1));

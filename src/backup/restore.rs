@@ -123,8 +123,8 @@ pub(crate) fn restore_as(file: &Path, options: &RestoreOptions, is_embedded: boo
     let data_dir = &options.data_dir;
     let (member, working, is_new) = (data_dir.join(MEMBER), data_dir.join(RESTORING), !data_dir.exists());
     // The default place is taken by the previous member's log until the exchange.
-    let wal_dir = options.wal_dir.as_deref().filter(|wal| *wal != member.join("wal"));
-    if wal_dir.is_some_and(|wal| wal.starts_with(&member)) {
+    let wal_dir = options.wal_dir.as_deref().filter(|wal| files::resolved(wal) != files::resolved(&member).join("wal"));
+    if wal_dir.is_some_and(|wal| [&member, &working].iter().any(|own| files::resolved(wal).starts_with(files::resolved(own)))) {
         return Err(Error::Config(format!("wal-dir is within {}, which a restore replaces: name another one", member.display())));
     }
     // Only one restore at a time may create and remove files here.
@@ -138,7 +138,12 @@ pub(crate) fn restore_as(file: &Path, options: &RestoreOptions, is_embedded: boo
     let restored = DataDir::open(&working, wal_dir).and_then(|mut dir| {
         let written = NewMember { file, options, config, source, revision, is_embedded }.write(&mut dir);
         let mut restored = written.inspect_err(|_| drop(log_dir::remove_log(dir.wal())))?;
-        restored.aside = replace_member(data_dir, &working)?;
+        restored.aside = replace_member(data_dir, &working).inspect_err(|err| {
+            // After `Failed` the restored member may be in its place.
+            if !matches!(err, Error::Failed(_)) {
+                let _ = log_dir::remove_log(dir.wal());
+            }
+        })?;
         Ok(restored)
     });
     let restored = restored.inspect_err(|_| {

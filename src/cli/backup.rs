@@ -59,7 +59,7 @@ pub struct RestoreCommand {
     /// The member to restore it to.
     pub options: RestoreOptions,
     /// Whether to restore a node of the embedded mode, which is configured by its environment variables. An empty `options.data_dir` then means
-    /// the one of the variables, and of the other options only the revision is used.
+    /// the one of the variables, and of the other options those of [`restore_with`](crate::embed::restore_with) are used.
     pub node: bool,
 }
 
@@ -214,9 +214,9 @@ pub(super) fn parse_restore(args: impl IntoIterator<Item = OsString>) -> Result<
     let RestoreFlags { data_dir, mark_compacted, node, mut options } = flags;
     let is_bumped = options.bump_revision > 0;
     if node {
-        if options != (RestoreOptions { bump_revision: options.bump_revision, ..RestoreOptions::new("") }) {
-            let what = "--name and the flags other than --data-dir, --bump-revision and --mark-compacted cannot be combined with --node, \
-                        which reads the node's environment variables";
+        let RestoreOptions { bump_revision, skip_hash_check, etcd_wal_dir, .. } = options.clone();
+        if options != (RestoreOptions { bump_revision, skip_hash_check, etcd_wal_dir, ..RestoreOptions::new("") }) {
+            let what = "--wal-dir, --name and the flags --initial-... cannot be combined with --node, which reads the node's environment variables";
             return Err(Error::Config(what.into()));
         }
         if mark_compacted.is_some_and(|mark| mark != is_bumped) {

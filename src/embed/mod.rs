@@ -84,7 +84,7 @@ pub use self::bootstrap::token::Token;
 pub use self::config::{Backend, EmbedConfig, Servers};
 pub use self::node::Node;
 pub use self::probe::Peer;
-pub use self::restore::{RestoredNode, restore};
+pub use self::restore::{RestoredNode, restore, restore_with};
 pub use crate::client::{Secret, TlsFiles};
 pub use crate::config::{BackupConfig, StoreOptions};
 

@@ -64,6 +64,14 @@ pub struct RestoredNode {
 /// `Config`, also when the node's address is not known; `Format` or `Corrupt` for a file that is not a backup, or a damaged one; `Locked` while a node runs
 /// there; `Io`. The directory is as it was then. Otherwise the error is `Failed`, and its text says where the old content is.
 pub fn restore(file: impl AsRef<Path>, config: &EmbedConfig, bump_revision: u64) -> Result<RestoredNode> {
+    restore_with(file, config, &RestoreOptions { bump_revision, ..RestoreOptions::new("") })
+}
+
+/// As [`restore()`], with the options `bump_revision`, `skip_hash_check` and `etcd_wal_dir`. The others follow from the node's configuration.
+///
+/// # Errors
+/// As [`restore()`].
+pub fn restore_with(file: impl AsRef<Path>, config: &EmbedConfig, options: &RestoreOptions) -> Result<RestoredNode> {
     let mut config = config.clone();
     config.validate()?;
     if config.backend != Backend::Embedded {
@@ -83,14 +91,13 @@ pub fn restore(file: impl AsRef<Path>, config: &EmbedConfig, bump_revision: u64)
     let founder = NodeInfo { node: NodeId(rand::random()), name: name.clone(), peer_url: peer.clone(), client_url: client };
     let decision = Decision { cluster: rand::random(), founders: vec![founder.clone()] };
     let made = || -> Result<(Restored, Option<PathBuf>)> {
-        let mut options = RestoreOptions::new(working.join(node_dir::SERVER));
+        let mut options = RestoreOptions { data_dir: working.join(node_dir::SERVER), ..options.clone() };
         options.initial_cluster = format!("{name}={peer}");
         options.name = name;
         options.wal_dir = config.log_dir(founder.node);
         options.initial_advertise_peer_urls = vec![peer_url];
         options.initial_cluster_token = token(&decision);
-        options.bump_revision = bump_revision;
-        options.mark_compacted = bump_revision > 0;
+        options.mark_compacted = options.bump_revision > 0;
         options.store_options = config.backup.as_ref().map(|backup| backup.store_options.clone()).unwrap_or_default();
         let restored = restore_as(file.as_ref(), &options, true)?;
         let known = ClusterView { servers: decision.founders.clone(), decision: decision.clone(), as_of: 0 };

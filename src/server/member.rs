@@ -128,7 +128,8 @@ impl Member {
         };
         machine.store().history().backend().accept()?;
         dir.set_rebuilt()?;
-        dir.claim_log()?;
+        // On a full disk it is left to the next start.
+        dir.claim_log().or_else(|err| if err.is_disk_full() { Ok(()) } else { Err(err) })?;
         let logged = newest_membership(&wal, machine.applied_log_id().map_or(0, |id| id.index + 1))?;
         let membership = logged.unwrap_or_else(|| machine.applied().membership.membership().clone());
         if matches!(origin, Origin::Configured) && !config.force_new_cluster {

@@ -11,7 +11,7 @@
 //! ```
 //!
 //! # Invariants
-//! - A member at its own URL is never refused if one of its cluster answers, nor if it has gone on alone by `force-new-cluster`.
+//! - A directory is never taken for another cluster's if one of its own cluster answers, nor for having gone on alone by `force-new-cluster`.
 //! - Members that are down prove nothing. If they come up later as another cluster, both sides refuse each other's calls, and log that.
 
 use std::collections::BTreeSet;
@@ -40,38 +40,37 @@ pub(super) async fn check(config: &Config, identity: &Identity, membership: &Mem
     let Some(stored) = membership.get_node(member_id) else { return Ok(()) };
     let own_urls: Vec<String> = config.advertised_peer_urls(&config.listen_peer_urls).iter().map(Url::to_string).collect();
     let is_here = |urls: &[String]| urls.iter().any(|url| own_urls.contains(url));
+    let has_moved = !is_here(&stored.peer_urls) && !config.listen_peer_urls.iter().any(|url| stored.peer_urls.contains(&url.to_string()));
     let refused = |but: String| {
         let dir = config.effective_data_dir();
         let whose = format!("member {member_id:x} ({name:?}) of cluster {cluster_id:x}");
         Err(Error::Config(format!("the data directory {} belongs to {whose}, but {but}", dir.display())))
     };
     let others = || membership.nodes().filter(|(id, _)| *id != member_id);
-    if *name != config.name
+    if has_moved
+        && *name != config.name
         && let Some((id, _)) = others().find(|(_, other)| is_here(&other.peer_urls))
     {
         return refused(format!("the flags are those of member {id:x} ({:?}): correct --data-dir", config.name));
     }
 
-    let has_moved = !is_here(&stored.peer_urls);
     let mut urls: BTreeSet<String> = others().flat_map(|(_, other)| other.peer_urls.clone()).collect();
     if has_moved {
         urls.extend(initial_peer_urls(config, name).unwrap_or_default());
     }
     let ask = async |url: String| Some((tokio::time::timeout(ANSWER_TIMEOUT, known_members_at(&url, connector)).await.ok()?.ok()?, url));
     let (mut answers, mut foreign) = (urls.into_iter().map(ask).collect::<FuturesUnordered<_>>(), Vec::new());
-    let mut has_own_peer = false;
     while let Some(answer) = answers.next().await {
         match answer {
             // The usual start waits for no further answer.
-            Some((there, _)) if there.cluster_id == *cluster_id && !has_moved => return Ok(()),
-            Some((there, _)) if there.cluster_id == *cluster_id => has_own_peer = true,
+            Some((there, _)) if there.cluster_id == *cluster_id => return Ok(()),
             answer => foreign.extend(answer),
         }
     }
     let voters: Vec<_> = membership.voter_ids().filter_map(|id| membership.get_node(&id)).collect();
     let taken = voters.iter().filter(|voter| foreign.iter().any(|(_, url)| voter.peer_urls.contains(url))).count();
     let awaiting = foreign.iter().find(|(there, _)| has_moved && there.members.iter().any(|member| is_here(&member.peer_urls)));
-    match awaiting.or(foreign.first().filter(|_| !has_own_peer && taken * 2 > voters.len())) {
+    match awaiting.or(foreign.first().filter(|_| taken * 2 > voters.len())) {
         Some((there, url)) => refused(format!(
             "its peer at {url} belongs to cluster {:x}: correct --data-dir, or move the directory away and join that cluster (etcdctl member add)",
             there.cluster_id

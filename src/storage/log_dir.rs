@@ -16,6 +16,7 @@ use std::ffi::OsString;
 use std::fs;
 use std::io::ErrorKind;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use super::files::{if_existing, read_existing, sync_dir, write_whole};
@@ -44,29 +45,33 @@ pub(crate) fn last_used(member: &Path) -> Result<PathBuf> {
 pub(super) fn resolve(member: &Path, configured: Option<&Path>, owner: Option<LogOwner>) -> Result<PathBuf> {
     let inside = member.join(INSIDE);
     let wal = configured.unwrap_or(&inside);
-    let (shown, is_inside) = (wal.display(), is_same(wal, &inside));
-    let misplaced = |at: &Path, or_else: &str| {
-        let at = at.display();
-        Err(Error::Config(format!(
-            "this member's log is in {at}, not in {shown}: move it while the member is stopped, into a directory without another log \
-             (mkdir -p '{shown}' && mv '{at}'/* '{shown}' && sync), or {or_else}"
-        )))
+    let pointer = pointer(member)?;
+    let mut elsewhere = None;
+    for other in [Some(&inside), pointer.as_ref()].into_iter().flatten() {
+        if !is_same(wal, other) && has_log(other)? && check_owner(other, owner).is_ok() {
+            elsewhere = Some((other.display(), if *other == inside { "start it without --wal-dir" } else { "set --wal-dir as it was" }));
+        }
+    }
+    let shown = wal.display();
+    let what = match (has_log(wal)?, elsewhere, &pointer) {
+        (false, None, None) => return Ok(wal.to_owned()),
+        (true, None, _) => return check_owner(wal, owner).map(|()| wal.to_owned()),
+        (true, Some((at, or_else)), _) => {
+            check_owner(wal, owner)?;
+            format!(
+                "this member has a log in {at}, and there is another in {shown}: rename the directory of the outdated one, or {or_else}"
+            )
+        }
+        (false, Some((at, or_else)), _) => format!(
+            "this member's log is in {at}, not in {shown}: move it (mkdir -p '{shown}' && mv -n '{at}'/* '{shown}' && sync), or {or_else}"
+        ),
+        (false, None, Some(last)) => format!(
+            "there is no log in {shown}; at its last start this member had it in {}: mount that disk, or set --wal-dir to where the log is \
+             now. If it is lost, `quorate inspect` says what is left",
+            last.display()
+        ),
     };
-    if !is_inside && has_log(&inside)? {
-        return misplaced(&inside, "start it without --wal-dir (KV_WAL_DIR)");
-    }
-    if !has_log(wal)? {
-        return match pointer(member)? {
-            None => Ok(wal.to_owned()),
-            Some(last) if has_log(&last)? => misplaced(&last, "set --wal-dir (KV_WAL_DIR) as it was"),
-            Some(last) => Err(Error::Config(format!(
-                "there is no log in {shown}; at its last start this member had it in {}: mount that disk, or set --wal-dir (KV_WAL_DIR) to \
-                 where the log is now. If it is lost, `quorate inspect` says what is left",
-                last.display()
-            ))),
-        };
-    }
-    check_owner(wal, owner).map(|()| wal.to_owned())
+    Err(Error::Config(what))
 }
 
 /// Checks that the log in a directory is not known to be another member's.
@@ -76,7 +81,9 @@ pub(super) fn resolve(member: &Path, configured: Option<&Path>, owner: Option<Lo
 pub(crate) fn check_owner(wal: &Path, owner: Option<LogOwner>) -> Result<()> {
     let (found, shown) = (read(&wal.join(OWNER_NAME))?, wal.display());
     let what = match (owner, found) {
-        (None, _) => format!("{shown} has a log already, and the data directory is new: move that log away, or name another --wal-dir"),
+        (None, _) => {
+            format!("{shown} has a log already, which a new or restored member cannot use: move that log away, or name another --wal-dir")
+        }
         (Some(owner), Some(found)) if found != encode(owner) => format!(
             "the log in {shown} is not this member's: its file `{OWNER_NAME}` has the id and incarnation {:.40}, the data directory {}; give \
              each member a --wal-dir of its own",
@@ -88,7 +95,7 @@ pub(crate) fn check_owner(wal: &Path, owner: Option<LogOwner>) -> Result<()> {
     Err(Error::Config(what))
 }
 
-/// Records that an existing log is this member's. Nothing is written unless it has moved, so that a member starts on a full disk.
+/// Records that an existing log is this member's. Nothing is written unless it has moved.
 ///
 /// # Errors
 /// `Io`.
@@ -150,5 +157,5 @@ fn encode((member_id, incarnation): LogOwner) -> Vec<u8> {
 }
 
 fn is_same(a: &Path, b: &Path) -> bool {
-    a == b || matches!((a.canonicalize(), b.canonicalize()), (Ok(a), Ok(b)) if a == b)
+    a == b || matches!((a.metadata(), b.metadata()), (Ok(a), Ok(b)) if (a.dev(), a.ino()) == (b.dev(), b.ino()))
 }

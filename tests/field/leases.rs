@@ -42,7 +42,7 @@ async fn a_lease_ends_while_the_member_is_overloaded_with_grants() {
             tokio::task::yield_now().await;
         }
     }));
-    until("the lease's end", async || client.get("session").await.unwrap().is_none().then_some(())).await;
+    until("the lease's end", async || client.get("session").await.ok()?.is_none().then_some(())).await;
     assert!(!flood.is_finished());
     flood.abort();
     server.shutdown().await.unwrap();

@@ -27,9 +27,15 @@ async fn another_members_or_clusters_directory_is_refused_with_both_ids() {
     let ([cluster, b], [_, c], [foreign, _]) = (ids(&trio.url(1)).await, ids(&trio.url(2)).await, ids(&single.url()).await);
     single.stop().await;
     let refused = async |trio: &mut Trio, dir: std::path::PathBuf, named: [&String; 2]| {
-        trio.kill("c");
-        trio.spawn(2, &["--data-dir", dir.to_str().unwrap()]);
-        trio.until("its end", async |trio| trio.has_ended("c")).await;
+        // Peers that a busy machine keeps from answering in time count as down, and the member starts: then it is tried again.
+        trio.until("a refusal", async |trio| {
+            trio.kill("c");
+            let seen = trio.log("c").len();
+            trio.spawn(2, &["--data-dir", dir.to_str().unwrap()]);
+            trio.until("its start", async |trio| trio.has_ended("c") || trio.log("c")[seen..].contains("serving client traffic")).await;
+            trio.has_ended("c")
+        })
+        .await;
         let log = trio.log("c");
         let error = log.lines().rfind(|line| line.contains("the server failed")).unwrap();
         assert!(named.iter().all(|id| error.contains(*id)), "{named:?}: {error}");
