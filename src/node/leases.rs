@@ -13,8 +13,8 @@
 //! - An expiry, and the remaining time of long leases, is applied only in the term in which the leader has found it: another leader may have
 //!   renewed the lease since.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use openraft::{RaftMetrics, ServerState};
@@ -58,6 +58,8 @@ pub(crate) struct LeaseKeeper {
     renewals: Batcher<i64, i64>,
     /// The term in which this member's lessor counts time; 0 when it does not. Changed with the lessor locked.
     term: AtomicU64,
+    /// Begins at a random number with each start.
+    next_id: OnceLock<AtomicU64>,
 }
 
 impl LeaseKeeper {
@@ -67,7 +69,15 @@ impl LeaseKeeper {
         queue: Arc<ProposalQueue>,
         proposer: Arc<Proposer>,
     ) -> Arc<LeaseKeeper> {
-        Arc::new(LeaseKeeper { ctx, leader, queue, proposer, renewals: Batcher::new(RENEWALS), term: AtomicU64::new(0) })
+        Arc::new(LeaseKeeper {
+            ctx,
+            leader,
+            queue,
+            proposer,
+            renewals: Batcher::new(RENEWALS),
+            term: AtomicU64::new(0),
+            next_id: OnceLock::new(),
+        })
     }
 
     /// Has the lessor count time while this member leads.
@@ -212,6 +222,18 @@ impl LeaseKeeper {
     pub async fn serve_time_to_live(&self, request: TimeToLiveRequest) -> Result<TimeToLiveResponse> {
         let remaining = self.remaining_here(request.id).filter(|_| !self.ctx.is_quarantined());
         Ok(TimeToLiveResponse { remaining: remaining.unwrap_or(-1), not_leader: remaining.is_none() })
+    }
+
+    /// An id for a new lease: positive, so that it prints alike everywhere. As in etcd a member's ids ascend, so leases that are granted together
+    /// are stored together.
+    pub(super) fn unused_id(&self) -> i64 {
+        let next = self.next_id.get_or_init(|| AtomicU64::new(environment::random()));
+        loop {
+            let id = next.fetch_add(1, Ordering::Relaxed) as i64 & i64::MAX;
+            if id != 0 && !lock(&self.ctx.machine.lessor).contains(id) {
+                return id;
+            }
+        }
     }
 
     // ---- Expiry

@@ -135,12 +135,8 @@ impl Node {
         if let Some(exceeded) = self.maintenance.check_space(0)? {
             exceeded.await?;
         }
-        while request.id == 0 {
-            // The same range that etcd draws from: positive, so that the id prints alike everywhere.
-            let id = environment::random() as i64 & i64::MAX;
-            if !lock(&self.machine.lessor).contains(id) {
-                request.id = id;
-            }
+        if request.id == 0 {
+            request.id = self.leases.unused_id();
         }
         response!(self, LeaseGrant, self.proposer.propose(Op::LeaseGrant(request)).await?)
     }

@@ -29,6 +29,10 @@ use crate::storage::{Record, Revision};
 /// What a dead record adds to the size of a change set.
 const DEAD_BYTES: usize = 48;
 
+/// What a meta value adds beside its bytes. Unlike a record it is a key of its own in the backend, which holds a copy of a page for each until its batch
+/// is over: counted by their bytes alone, the leases of one batch would take gigabytes.
+const META_OVERHEAD: usize = 256;
+
 /// A record that was marked dead.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct DeadRecord {
@@ -110,7 +114,7 @@ impl Tail {
 
     /// See [`History::put_meta`](super::History::put_meta).
     pub fn put_meta(&mut self, key: &[u8], value: Option<Bytes>) {
-        let bytes = key.len() + value.as_ref().map_or(0, Bytes::len) + RECORD_OVERHEAD as usize;
+        let bytes = key.len() + value.as_ref().map_or(0, Bytes::len) + META_OVERHEAD;
         if self.open_metas.insert(key.to_vec(), value).is_none() {
             self.grow(bytes);
         }
