@@ -12,6 +12,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io::{BufRead, BufReader, Read, Take};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -60,6 +61,8 @@ pub(super) struct EtcdSnapshot {
     last: (i64, u32),
     summary: Summary,
     checksum: Checksum,
+    /// Of each record so far, a hash of its key and whether it is a deletion: less than the member's index will take.
+    writes: Vec<(u64, bool)>,
 }
 
 impl EtcdSnapshot {
@@ -95,12 +98,19 @@ impl EtcdSnapshot {
             ..Header::default()
         };
         let summary = Summary { header, metas: 0, records: 0, content_bytes: 0, size: checksum.size, sha256: [0; 32] };
-        Ok(EtcdSnapshot { path: path.to_owned(), metas: metas.into_iter(), records, last: (0, 0), summary, checksum })
+        Ok(EtcdSnapshot { path: path.to_owned(), metas: metas.into_iter(), records, last: (0, 0), summary, checksum, writes: Vec::new() })
     }
 
     /// The newest revision in it.
     pub fn revision(&self) -> i64 {
         self.summary.header.revision
+    }
+
+    /// The number of keys that the records so far leave, for a report.
+    pub fn count_keys(&mut self) -> u64 {
+        // The sort is stable: a key's last write stays its last.
+        self.writes.sort_by_key(|(key, _)| *key);
+        self.writes.chunk_by(|a, b| a.0 == b.0).filter(|writes| matches!(writes, [.., (_, false)])).count() as u64
     }
 
     /// The next item: what is beside the history first.
@@ -125,6 +135,9 @@ impl EtcdSnapshot {
             if tombstone || !bytes.is_empty() {
                 break (main, sub, tombstone, bytes);
             }
+            if main == self.summary.header.revision && main > self.summary.header.compact_revision {
+                return Err(wrong(&self.path, &format!("its newest revision, {main}, has no key, and is not marked as compacted")));
+            }
         };
         let wrong = |what: &str| wrong(&self.path, &format!("revision {main}.{sub}: {what}"));
         let kv = KeyValue::decode(bytes.clone()).map_err(|err| wrong(&err.to_string()))?;
@@ -133,6 +146,7 @@ impl EtcdSnapshot {
             return Err(wrong("it has no key of that revision"));
         }
         self.checksum.advance(bytes.len() as u64).map_err(|err| Error::io("reading", &self.path, err))?;
+        self.writes.push((BuildHasherDefault::<DefaultHasher>::new().hash_one(&kv.key), tombstone));
         self.summary.records += 1;
         self.summary.content_bytes += bytes.len() as u64;
         Ok(Some(Item::Record { main, sub, tombstone, bytes }))

@@ -1,7 +1,7 @@
 //! Restores a backup into the data directory of a member of a new cluster, offline.
 //!
 //! ```text
-//! quorate-...-r900.backup  ->  <data-dir>/restoring/member/              identity, log and state: written, synced, verified
+//! quorate-...-r900.backup  ->  <data-dir>/restoring/member/              identity, log and state: written and synced
 //!                              <data-dir>/changing-20261123T050000Z/     the same directory, renamed,
 //!                              <data-dir>/member/                        exchanged atomically with the previous member,
 //!                              <data-dir>/old-20261123T050000Z/          which is renamed to this
@@ -43,6 +43,7 @@ use super::format::Restorable;
 use super::offline::{BATCH_BYTES, OfflineState, UNCACHED};
 use super::replace::{MEMBER, replace_member};
 use crate::auth::Caller;
+use crate::auth::store::META_ENABLED;
 use crate::config::{Config, RestoreOptions, Url};
 use crate::environment;
 use crate::error::{Error, Result};
@@ -51,6 +52,7 @@ use crate::proto::etcdserverpb::AuthDisableRequest;
 use crate::proto::internal::auth_change::Change;
 use crate::proto::internal::command::Users;
 use crate::proto::internal::{self, AuthChange, Command};
+use crate::raft::alarms::META_ALARM;
 use crate::raft::restored::{RestoredCluster, is_kept, renewed};
 use crate::server::{IdScheme, bootstrap_identity, initial_members};
 use crate::snapshot::{Item, Summary};
@@ -136,7 +138,7 @@ pub(crate) fn restore_as(file: &Path, options: &RestoreOptions, is_embedded: boo
         files::remove_tree(&working)?;
     }
     let restored = DataDir::open(&working, wal_dir).and_then(|mut dir| {
-        let written = NewMember { file, options, config, source, revision, is_embedded }.write(&mut dir);
+        let written = NewMember { file, options, config, source, revision, is_embedded, alarms: 0, has_auth: false }.write(&mut dir);
         let mut restored = written.inspect_err(|_| drop(log_dir::remove_log(dir.wal())))?;
         restored.aside = replace_member(data_dir, &working).inspect_err(|err| {
             // After `Failed` the restored member may be in its place.
@@ -173,12 +175,15 @@ struct NewMember<'a> {
     /// The source's revision with the bump.
     revision: i64,
     is_embedded: bool,
+    /// Of the items that were copied: the alarms, and whether authentication is enabled.
+    alarms: usize,
+    has_auth: bool,
 }
 
 impl NewMember<'_> {
     /// Writes state, identity and log into an empty directory, durably.
     fn write(mut self, dir: &mut DataDir) -> Result<Restored> {
-        // Nothing here counts before the end, so no batch waits for the disk; opening the state again syncs it.
+        // Nothing here counts before the end, so no batch waits for the disk.
         let backend: Arc<dyn Backend> = Arc::new(Sled::open_with(&dir.state(), false)?);
         let (history, _) = History::open(backend.clone(), UNCACHED, &mut |_, _| Ok(()))?;
         let backup = self.copy_items(&history)?;
@@ -192,21 +197,29 @@ impl NewMember<'_> {
         history.sync()?;
         drop(history);
         backend.close();
+        files::sync_tree(&dir.state())?;
 
-        let state = OfflineState::open(&dir.state())?;
-        self.apply_rest(&state)?;
-        let (store, Identity { cluster_id, member_id, .. }) = (state.machine.store(), &identity);
+        let has_more_to_apply = self.file.is_dir() || (self.is_embedded && self.has_auth);
+        let (revision, keys, alarms) = match &mut self.source {
+            // Its reader has checked each item as a start does. To read the state back would nearly double the time for which a cluster that moves is down.
+            Restorable::Etcd(snapshot) if !has_more_to_apply => (self.revision, snapshot.count_keys(), self.alarms),
+            _ => {
+                let state = OfflineState::open(&dir.state())?;
+                self.apply_rest(&state)?;
+                (state.machine.store().revision(), state.machine.store().keys() as u64, state.machine.alarms().len())
+            }
+        };
         let created = SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(backup.header.created_unix_s));
         let restored = Restored {
-            cluster_id: *cluster_id,
-            member_id: *member_id,
+            cluster_id: identity.cluster_id,
+            member_id: identity.member_id,
             from_cluster_id: backup.header.cluster_id,
             created: created.unwrap_or(SystemTime::UNIX_EPOCH),
             // Of an etcd's data directory, the log is in it, too.
-            backup_revision: if self.file.is_dir() { store.revision() } else { backup.header.revision },
-            revision: store.revision(),
-            keys: store.keys() as u64,
-            alarms: state.machine.alarms().len(),
+            backup_revision: if self.file.is_dir() { revision } else { backup.header.revision },
+            revision,
+            keys,
+            alarms,
             aside: None,
         };
         dir.set_identity(identity)?;
@@ -240,6 +253,8 @@ impl NewMember<'_> {
                         return Err(damaged(format!("{:?} is larger than this release supports", key.escape_ascii().to_string())));
                     }
                     bytes += key.len() + value.len();
+                    self.alarms += usize::from(is_move && key.starts_with(META_ALARM));
+                    self.has_auth |= key == META_ENABLED;
                     if is_move || key == META_COMPACTED {
                         history.put_meta(&key, Some(value));
                     } else if is_kept(&key) {

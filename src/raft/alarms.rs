@@ -12,7 +12,7 @@ use crate::proto::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType};
 use super::members::{StoredChange, member_name, parse_member};
 
 /// Names of what is stored beside the history. Frozen.
-pub(super) const META_ALARM: &[u8] = b"alarm/";
+pub(crate) const META_ALARM: &[u8] = b"alarm/";
 const META_QUOTA: &[u8] = b"alarm-by-quota/";
 
 /// See the [module](self).

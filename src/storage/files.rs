@@ -83,6 +83,14 @@ pub(crate) fn sync_dir(path: &Path) -> Result<()> {
     File::open(path).and_then(|dir| dir.sync_all()).map_err(|err| Error::io("sync the directory", path, err))
 }
 
+/// Makes a file durable, or a directory with everything in it.
+pub(crate) fn sync_tree(path: &Path) -> Result<()> {
+    if path.is_dir() {
+        list_with_prefix(path, "")?.iter().try_for_each(|(_, entry)| sync_tree(entry))?;
+    }
+    File::open(path).and_then(|file| file.sync_all()).map_err(|err| Error::io("sync", path, err))
+}
+
 /// A path as an absolute one without links, as far as it exists: two spellings of one place are equal then.
 pub(crate) fn resolved(path: &Path) -> PathBuf {
     let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());

@@ -79,7 +79,9 @@ pub async fn moved(reference: &Reference, from: &Process, into: Kind) -> Process
     if to.kind.is_etcd() {
         run(&reference.etcdutl, &[&["snapshot", "restore"], &args[..]].concat());
     } else {
-        run(to.kind.program(), &[&["restore", "--bump-revision", "0"], &args[..]].concat());
+        let said = run(to.kind.program(), &[&["restore", "--bump-revision", "0"], &args[..]].concat());
+        let keys = from.clients().await.kv.range(super::build::everything()).await.unwrap().into_inner().count;
+        assert!(said.contains(&format!("with {keys} keys")), "{keys} keys: {said}");
     }
     to.restart().await;
     let answer = to.clients().await.kv.range(RangeRequest { key: "a".into(), ..Default::default() }).await.unwrap();
