@@ -61,7 +61,7 @@ pub const NODE_HELP: &str = "Usage:\n\n  quorate node grow NODE...\n    Promote 
 ///
 /// # Errors
 /// [`Error::Config`] for a mistake.
-pub fn order(args: &[String]) -> Result<MembershipChange, Error> {
+pub fn parse_change(args: &[String]) -> Result<MembershipChange, Error> {
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
     if let Some(flag) = args.iter().find(|arg| arg.starts_with('-') && **arg != "--even-alive") {
         return Err(Error::Config(format!("`quorate node` has no flag {flag}")));

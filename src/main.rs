@@ -18,7 +18,7 @@ use std::time::{Duration, SystemTime};
 
 use quorate::cli::{self, Action, PrintLog, Run};
 use quorate::embed::EmbedConfig;
-use quorate::embed::membership::{self, MembershipChange as Order};
+use quorate::embed::membership::{self, MembershipChange};
 use quorate::{Error, Server};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::runtime::{Builder, Runtime};
@@ -83,17 +83,17 @@ fn node(args: &[String]) -> ExitCode {
         let _ = std::io::stdout().write_all(embedding::NODE_HELP.as_bytes());
         return ExitCode::SUCCESS;
     }
-    let (order, config) = match embedding::order(args).and_then(|order| Ok((order, EmbedConfig::from_env()?))) {
+    let (change, config) = match embedding::parse_change(args).and_then(|change| Ok((change, EmbedConfig::from_env()?))) {
         Ok(both) => both,
         Err(error) => return usage(&error, "quorate node --help"),
     };
-    let given = new_runtime("the main thread").and_then(|runtime| runtime.block_on(membership::change_servers(&config, &order)));
+    let given = new_runtime("the main thread").and_then(|runtime| runtime.block_on(membership::change_servers(&config, &change)));
     match given {
         Ok(()) => {
-            let done = match &order {
-                Order::Grow { nodes } => format!("{} will be servers {RESTART}", nodes.join(" and ")),
-                Order::Replace { by, .. } => format!("{by} will be a server {RESTART}"),
-                Order::Remove { server } => format!("{server} is no longer a server"),
+            let done = match &change {
+                MembershipChange::Grow { nodes } => format!("{} will be servers {RESTART}", nodes.join(" and ")),
+                MembershipChange::Replace { by, .. } => format!("{by} will be a server {RESTART}"),
+                MembershipChange::Remove { server } => format!("{server} is no longer a server"),
             };
             let _ = writeln!(std::io::stdout(), "{done}");
             ExitCode::SUCCESS

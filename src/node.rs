@@ -1,7 +1,8 @@
 //! The node: a member's parts between Raft and the API. Everything that waits, times out or happens in the background is here.
 //!
 //! # A write
-//! [`Node::put`] checks a request and queues a command. One task makes a Raft entry of all that is queued, with at most two entries under way: while
+//! [`Node::put`] checks a request, and the space quota in [`maintenance`], and queues a command.
+//! One task makes a Raft entry of all that is queued, with at most two entries under way: while
 //! the disk syncs one batch, the next gathers. The applier answers each caller with its own outcome. A member that does not lead sends its commands
 //! to the leader in the same way; see [`proposer`].
 //!

@@ -334,8 +334,8 @@ async fn a_cluster_keeps_to_what_it_was_founded_with() {
     let (pki, dir, places) = (Pki::new(), tempfile::tempdir().unwrap(), places(1));
     let (plain, tls) = (plain(&dir.path().join("plain"), 0, &places), secure(&pki, &dir.path().join("tls"), 0, &places));
     for (first, mut second, wanted) in [
-        (plain.clone(), tls.clone(), "KV_TLS_CA is set, but this node's cluster was founded in plain text (http://127.0.0.1:"),
-        (tls, plain, "KV_TLS_CA is not set, but this node's cluster was founded in TLS (https://127.0.0.1:"),
+        (plain.clone(), tls.clone(), "KV_TLS_CA is set, but this node's cluster was bootstrapped in plain text (http://127.0.0.1:"),
+        (tls, plain, "KV_TLS_CA is not set, but this node's cluster was bootstrapped in TLS (https://127.0.0.1:"),
     ] {
         Node::start(first.clone()).await.unwrap().shutdown().await.unwrap();
         second.data_dir = first.data_dir.clone();

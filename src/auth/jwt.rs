@@ -150,13 +150,14 @@ impl JwtTokens {
 impl Claims {
     /// The claims in a token's JSON, if they are valid now.
     pub(super) fn read(claims: &Value, now: SystemTime) -> Option<Claims> {
-        let time = |value: &Value| UNIX_EPOCH.checked_add(Duration::from_secs(whole(value)?));
+        let time = |value: &Value| UNIX_EPOCH.checked_add(Duration::from_secs(truncate_to_u64(value)?));
         let expires = claims.get("exp").map_or(Some(now + ENDLESS_FOR), time)?;
         let is_begun = match claims.get("nbf") {
             Some(begin) => time(begin)? <= now,
             None => true,
         };
-        let claims = Claims { user: claims.get("username")?.as_str()?.to_owned(), revision: whole(claims.get("revision")?)?, expires };
+        let claims =
+            Claims { user: claims.get("username")?.as_str()?.to_owned(), revision: truncate_to_u64(claims.get("revision")?)?, expires };
         (is_begun && now < expires).then_some(claims)
     }
 }
@@ -176,7 +177,7 @@ pub(super) fn decoded(part: &str) -> Option<Value> {
 }
 
 /// A number without its fraction, which some programs write even where there is none.
-fn whole(value: &Value) -> Option<u64> {
+fn truncate_to_u64(value: &Value) -> Option<u64> {
     /// Up to here, each whole number has a floating-point number of its own.
     const EXACT_MAX: f64 = (1_u64 << 53) as f64;
     value.as_u64().or_else(|| value.as_f64().filter(|number| (0.0..=EXACT_MAX).contains(number)).map(|number| number as u64))

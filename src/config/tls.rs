@@ -160,7 +160,7 @@ impl TransportSecurity {
     }
 
     /// Checks the settings, whose names have this prefix, against their listeners.
-    fn validate(&self, prefix: &str, listeners: &[&Url]) -> Result<()> {
+    fn validate_flag_combinations(&self, prefix: &str, listeners: &[&Url]) -> Result<()> {
         let named = |name: &str| format!("{prefix}{name}");
         // Some flags of the client settings have a prefix, too.
         let prefixed = |name: &str| format!("{}{name}", if prefix.is_empty() { "client-" } else { prefix });
@@ -225,8 +225,8 @@ impl Config {
 
     pub(super) fn validate_tls(&self) -> Result<()> {
         let (clients, peers) = (&self.client_transport_security, &self.peer_transport_security);
-        clients.validate("", &self.client_listeners().collect::<Vec<_>>())?;
-        peers.validate("peer-", &self.listen_peer_urls.iter().collect::<Vec<_>>())?;
+        clients.validate_flag_combinations("", &self.client_listeners().collect::<Vec<_>>())?;
+        peers.validate_flag_combinations("peer-", &self.listen_peer_urls.iter().collect::<Vec<_>>())?;
         // Peers with https URLs have to be verified.
         let others = self.initial_members()?.into_iter().filter(|(name, _)| *name != self.name);
         if let Some(url) = others.flat_map(|(_, urls)| urls).find(Url::is_tls)

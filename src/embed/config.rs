@@ -312,7 +312,7 @@ impl EmbedConfig {
             let is_loopback = host.eq_ignore_ascii_case("localhost") || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
             if is_loopback != own.is_loopback() {
                 let (named, why) = if is_loopback {
-                    (entry.as_str(), "every node would reach itself there, and found a cluster of its own")
+                    (entry.as_str(), "every node would reach itself there, and bootstrap a cluster of its own")
                 } else {
                     ("ADVERTISE_IP", "no other node can reach it")
                 };

@@ -79,7 +79,7 @@ pub(super) fn server_config(
     let names = names(&known.decision);
     let wrong = |what| Err(Error::Format { path: dir.server(), what });
     let others: Vec<&NodeInfo> = known.servers.iter().filter(|server| server.node != me.node).collect();
-    // A single founder without its data would found the cluster again, although the other servers have the data.
+    // A single founder without its data would bootstrap the cluster again, although the other servers have the data.
     let needs_data = known.decision.founders.len() == 1 && !others.is_empty() && promotion.is_none();
     match (identity_in(&dir.server().join("member")), raft_cluster_id(&known.decision)) {
         (Ok(Some(found)), Some(cluster)) if found.cluster_id != cluster => {
@@ -114,7 +114,7 @@ pub(super) fn server_config(
         initial_cluster = names.iter().map(|(founder, name)| format!("{name}={}", founder.peer_url)).collect::<Vec<_>>();
         member.initial_cluster_state = ClusterState::New;
     } else {
-        // It was promoted, and founds nothing. It has its id from the promotion or its data, and uses the others' addresses only if that is damaged.
+        // It was promoted, and bootstraps nothing. It has its id from the promotion or its data, and uses the others' addresses only if that is damaged.
         member.name = if others.iter().any(|other| other.name == me.name) { with_id(me) } else { me.name.clone() };
         let others = others.iter().map(|server| format!("{}={}", server.node, server.peer_url));
         initial_cluster = others.chain([format!("{}={peer_url}", member.name)]).collect();

@@ -49,7 +49,7 @@
 //!
 //! # Invariants
 //! - There are never two voting servers on the way from one to three, nor four on the way from a dead one to another.
-//! - Promotion founds nothing: see [`bootstrap`](super::bootstrap).
+//! - Promotion bootstraps nothing: see [`bootstrap`](super::bootstrap).
 //! - A server that was replaced or removed finds that out when it is back, and starts no more; its host may remove its data directory, and start it as
 //!   a client.
 //!
@@ -59,7 +59,7 @@
 //!   replacement, until the client votes.
 //! - The first start of a promoted node as a server needs the other servers, and waits for them; later starts need none. Until it votes its own client
 //!   cannot read: restart all promoted nodes soon, and together.
-//! - A JOIN list of one entry relies on that node's disk, also when there are three servers by now: with its directory removed it founds another
+//! - A JOIN list of one entry relies on that node's disk, also when there are three servers by now: with its directory removed it bootstraps another
 //!   cluster. Give all nodes a `JOIN` with the others before that.
 
 use std::collections::{BTreeSet, VecDeque};

@@ -1,6 +1,6 @@
 //! Embedded mode: the same few lines in every node of a platform, and the platform has its metadata store.
 //!
-//! No node is special. All are given one list of addresses, `JOIN`; the first one or three of the listed nodes that are up found the cluster and
+//! No node is special. All are given one list of addresses, `JOIN`; the first one or three of the listed nodes that are up bootstrap the cluster and
 //! hold the data, all others are their clients. A host asks for the [client](Node::client), for its [role](Node::role), and for one signal that says
 //! whether metadata can be written, [`availability`](Node::availability).
 //!
@@ -59,7 +59,7 @@
 //! certificates and users of its own.
 //!
 //! # Caveats
-//! - A cluster keeps to what it was founded with, TLS or plain text.
+//! - A cluster keeps to what it was bootstrapped with, TLS or plain text.
 //! - With certificates, a request for `/health` or `/metrics` at a server's port needs one, too.
 //! - A server that has moved is found by nodes that have one of the new addresses in their `JOIN`, or know a node that has.
 

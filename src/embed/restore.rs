@@ -1,4 +1,4 @@
-//! Restores a backup, offline, into the directory of a node that has founded a new cluster with it.
+//! Restores a backup, offline, into the directory of a node that has bootstrapped a new cluster with it.
 //!
 //! A node's directory has the node's state (`kv-state.json`) and, of a server, its data (`server/`). A restore creates both anew: the result of a bootstrap
 //! with one founder, this node, and a member of that cluster with the backup's data. So the node needs no other one when it starts: it is bound, as after
@@ -11,7 +11,7 @@
 //! it starts, and serves as the only server; then the others start, find it by JOIN, and are its clients
 //! ```
 //!
-//! The order matters: without their directories the others remember nothing, and where JOIN has four entries or more they are enough to found another
+//! The order matters: without their directories the others remember nothing, and where JOIN has four entries or more they are enough to bootstrap another
 //! cluster while the restored node is not up yet.
 //!
 //! The new cluster has another id, and this node another, so nodes that remember the old one are no part of it: their requests name the cluster that they

@@ -14,7 +14,7 @@
 //! for a wildcard name or has no name. It is used by servers and clients, so it allows both.
 //!
 //! # Invariants
-//! - A node with certificates talks to no other node in plain text, nor the other way round. A cluster keeps to what it was founded with, TLS or
+//! - A node with certificates talks to no other node in plain text, nor the other way round. A cluster keeps to what it was bootstrapped with, TLS or
 //!   plain text.
 //! - The files are read when the node starts, before anything else, and again when they change. Errors name the variable.
 
@@ -102,7 +102,7 @@ impl Security {
         self.acceptor.is_some()
     }
 
-    /// Checks that the node's cluster was founded with TLS if this node uses it, and without if it does not.
+    /// Checks that the node's cluster was bootstrapped with TLS if this node uses it, and without if it does not.
     ///
     /// # Errors
     /// `Config`, when no server that the node knows matches.
@@ -119,12 +119,12 @@ impl Security {
         let Some(url) = servers.first().map(|server| &server.peer_url).filter(|_| differs) else { return Ok(()) };
         Err(Error::Config(if self.is_tls() {
             format!(
-                "KV_TLS_CA is set, but this node's cluster was founded in plain text ({url}), and keeps to that; unset KV_TLS_CA, KV_TLS_CERT and \
-                 KV_TLS_KEY, or found another cluster in empty directories"
+                "KV_TLS_CA is set, but this node's cluster was bootstrapped in plain text ({url}), and keeps to that; unset KV_TLS_CA, KV_TLS_CERT and \
+                 KV_TLS_KEY, or bootstrap another cluster in empty directories"
             )
         } else {
             format!(
-                "KV_TLS_CA is not set, but this node's cluster was founded in TLS ({url}), and keeps to that; set KV_TLS_CA, KV_TLS_CERT and \
+                "KV_TLS_CA is not set, but this node's cluster was bootstrapped in TLS ({url}), and keeps to that; set KV_TLS_CA, KV_TLS_CERT and \
                  KV_TLS_KEY"
             )
         }))

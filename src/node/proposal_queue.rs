@@ -1,6 +1,7 @@
 //! Proposals of this member as the leader: commands become entries of the log, a batch at a time, and each caller gets the outcome of its own.
 //!
-//! While the disk syncs one entry, the commands for the next gather: a thousand clients cost a few syncs.
+//! While the disk syncs one entry, the commands for the next gather: a thousand clients cost a few syncs. Proposals wait while the state or the log has
+//! too many unwritten bytes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -58,7 +59,7 @@ impl ProposalQueue {
 
     /// Reserves room for a command without waiting. None if the queue is full, or the disk does not keep up.
     pub fn try_reserve(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
-        if self.is_behind() { None } else { self.commands.try_reserve(bytes) }
+        if self.is_disk_backlogged() { None } else { self.commands.try_reserve(bytes) }
     }
 
     /// Adds a command for which room is reserved to the next entry of the log.
@@ -92,7 +93,7 @@ impl ProposalQueue {
 
     /// Whether the disk does not keep up: with the state, or with the log, whose queue would be full in the end. Commits do not wait for this
     /// member's log when there are others.
-    fn is_behind(&self) -> bool {
+    fn is_disk_backlogged(&self) -> bool {
         self.ctx.store().history().is_behind() || self.ctx.wal.queued_bytes() > LOG_QUEUED_BYTES
     }
 
@@ -100,7 +101,7 @@ impl ProposalQueue {
     async fn reserve(&self, bytes: usize, deadline: Instant) -> Result<OwnedSemaphorePermit> {
         let reserved = self.ctx.by(deadline, async {
             loop {
-                while self.is_behind() {
+                while self.is_disk_backlogged() {
                     if !self.ctx.leadership.is_leader() {
                         return Err(ApplyError::NotLeader.into());
                     }
@@ -110,7 +111,7 @@ impl ProposalQueue {
                 }
                 let reserved = self.commands.reserve(bytes).await.map_err(|_| Error::Stopped)?;
                 // It may have fallen behind while other commands were waited for.
-                if !self.is_behind() {
+                if !self.is_disk_backlogged() {
                     return Ok(reserved);
                 }
             }

@@ -1,7 +1,8 @@
 //! Applies the log: from a committed entry to new state, responses and events.
 //!
 //! One task applies, entry by entry and command by command; everything an entry changes, with the entry's log id, becomes
-//! one atomic batch of the storage, so that a restart never finds half of an entry or an entry twice.
+//! one atomic batch of the storage, so that a restart never finds half of an entry or an entry twice. Requests for keys go through [`txn`];
+//! a lease's revocation deletes its keys directly with the store's [`Writer`], in one revision.
 //!
 //! ```text
 //! entry 17: put a=1 lease=5 | lease_revoke 5 | put b=2 lease=5

@@ -39,7 +39,7 @@ const JOIN_RETRY: Duration = Duration::from_millis(200);
 pub(crate) enum Origin {
     /// The configuration.
     Configured,
-    /// The decision by which the embedded mode has founded the cluster.
+    /// The decision by which the embedded mode has bootstrapped the cluster.
     Founder,
     /// The servers of the embedded mode, which have added it.
     Promoted(Promotion),

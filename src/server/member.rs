@@ -64,7 +64,7 @@ pub(crate) struct Member {
 }
 
 impl Member {
-    /// Opens a member's data, a new one's after it has joined or founded its cluster. It may have to wait for other members, until `given_up`.
+    /// Opens a member's data, a new one's after it has joined or bootstrapped its cluster. It may have to wait for other members, until `given_up`.
     pub(super) async fn open(config: &Config, origin: &Origin, given_up: &(dyn Fn() -> bool + Sync)) -> Result<Member> {
         // First, because an error in the configuration must not leave anything behind.
         let mut tls = Tls::open(config)?;

@@ -20,7 +20,7 @@ const TIMEOUT: &str = "grpc-timeout";
 pub(super) fn metadata(headers: &HeaderMap) -> Result<HeaderMap, Status> {
     let mut metadata = HeaderMap::new();
     for (name, value) in headers {
-        let named = name.as_str().strip_prefix(PREFIX).filter(|name| may_pass(name));
+        let named = name.as_str().strip_prefix(PREFIX).filter(|name| !is_reserved(name));
         if let Some(name) = named.and_then(|name| HeaderName::from_bytes(name.as_bytes()).ok()) {
             metadata.append(name, value.clone());
         }
@@ -37,12 +37,12 @@ pub(super) fn metadata(headers: &HeaderMap) -> Result<HeaderMap, Status> {
     Ok(metadata)
 }
 
-/// Whether a client may set this by a header. What belongs to the connection or to gRPC itself is left out, as in Go's client.
-fn may_pass(name: &str) -> bool {
+/// Whether a name belongs to the connection or to gRPC itself. A client cannot set these by a header, as in Go's client.
+fn is_reserved(name: &str) -> bool {
     let of_connection = [CONNECTION, HOST, TRANSFER_ENCODING, UPGRADE, USER_AGENT];
-    !name.starts_with("grpc-")
-        && !["te", "keep-alive", "proxy-connection", "content-type", "content-length"].contains(&name)
-        && !of_connection.iter().any(|reserved| reserved == name)
+    name.starts_with("grpc-")
+        || ["te", "keep-alive", "proxy-connection", "content-type", "content-length"].contains(&name)
+        || of_connection.iter().any(|reserved| reserved == name)
 }
 
 /// A timeout in the form that gRPC allows: eight digits. `Some(None)`: zero, which means none here.

@@ -22,7 +22,7 @@
 //!
 //! Why it holds: a decision was accepted by a quorum, and a node that proposes another has to hear from a quorum first that no decision was made.
 //! The two quorums share at least `2q - n` nodes; without those that have lost their disk, one is left that remembers. It has either accepted the
-//! first decision, and says so, or has promised not to. Plain majorities share one node, and one wiped disk founds a second cluster: the model in
+//! first decision, and says so, or has promised not to. Plain majorities share one node, and one wiped disk bootstraps a second cluster: the model in
 //! `tests/founding.rs` finds the way to it.
 //!
 //! *It terminates* once enough of the listed nodes can talk to each other: within a few seconds. And *every node of a cluster answers with it*: one
@@ -31,13 +31,13 @@
 //! counts only until then.
 //!
 //! A node's role never changes while it runs, and is stored with the cluster. A client may be [promoted](paxos::PromotionGrant): then it is a server from
-//! its next start on. Promotion founds nothing and joins nothing: a node without a cluster cannot be promoted. A directory without a state file is
+//! its next start on. Promotion bootstraps nothing and joins nothing: a node without a cluster cannot be promoted. A directory without a state file is
 //! a new node, also at an old address: it never takes the place of the node that was there.
 //!
 //! # What is not promised
 //! - Two lists may make two clusters. Nodes with different lists take no part in each other's bootstrap (the log says so), but each list has its own
 //!   quorum. Give all nodes one list.
-//! - A list of one entry relies on that node's disk: when it is lost, the node founds another cluster. The first one is lost with it, unless it has
+//! - A list of one entry relies on that node's disk: when it is lost, the node bootstraps another cluster. The first one is lost with it, unless it has
 //!   grown; then give the node a list with the others before its directory is removed.
 //! - If more disks are wiped than the table allows, before their nodes have heard of the cluster again, there may be a second one. Copying a node's
 //!   directory to another counts as a wipe; while both are up this is noticed, and neither proposes.

@@ -93,7 +93,7 @@ impl NodeDir {
     pub fn remove_server_data(&self, log: Option<&Path>) -> Result<()> {
         let server = self.server();
         if identity_in(&server.join("member"))?.is_some_and(|identity| !identity.joined) {
-            tracing::warn!(path = %server.display(), "this node is a client, but has the data of a founding server: the data is left as it is");
+            tracing::warn!(path = %server.display(), "this node is a client, but has the data of an initial server: the data is left as it is");
             return Ok(());
         }
         log.map_or(Ok(()), remove_tree)?;

@@ -12,7 +12,7 @@
 //!
 //! # One decision
 //! The value decided is a [`Decision`]. The acceptors are the nodes that answer at the addresses of the JOIN list; any of them may propose.
-//! A node that belongs to a cluster answers every request with that cluster, and takes no part in founding another: joining beats founding.
+//! A node that belongs to a cluster answers every request with that cluster, and takes no part in bootstrapping another: joining beats bootstrapping.
 //!
 //! ```text
 //! a: Prepare(ballot)          ->  b, c: Promise, with what each has accepted before
@@ -268,7 +268,7 @@ impl PaxosNode {
         if self.clusters.is_empty() {
             effects.extend(self.tick_proposer());
         } else {
-            // Joining beats founding.
+            // Joining beats bootstrapping.
             self.ready_since = None;
             if self.have_all_answered() {
                 effects.extend(self.join_only_cluster());

@@ -34,7 +34,7 @@ pub(super) fn waiting_for(paxos: &PaxosNode, errors: &[Option<&str>]) -> String 
             EntryStatus::Twice => format!("{entry} is the same node as another entry"),
         });
     }
-    let mut text = format!("{ready} of {} nodes are ready to found a cluster", paxos.needed());
+    let mut text = format!("{ready} of {} nodes are ready to bootstrap a cluster", paxos.needed());
     if !missing.is_empty() {
         text = format!("{text}; {}", missing.join(", "));
     }

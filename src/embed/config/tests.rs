@@ -186,7 +186,7 @@ fn what_is_right_is_read() {
     assert!(token("KV_TOKEN", "hunter2 ") == token("KV_TOKEN_FILE", path.to_str().unwrap()));
 }
 
-/// Before a cluster is founded with them.
+/// Before a cluster is bootstrapped with them.
 #[test]
 fn the_servers_settings_are_validated() {
     let mut config = from(&[("JOIN", "127.0.0.1")]).unwrap();

@@ -42,7 +42,7 @@ impl PaxosNode {
                     vec![self.present_unbound()]
                 }
                 NodeRequest::Decided { decision } => {
-                    let known = decision.founded();
+                    let known = decision.initial_view();
                     let mut effects = self.bind(known.clone());
                     effects.push(Effect::Answer(NodeResponse::Bound { who, known }));
                     effects

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! # Invariants
-//! - Joining beats founding: a node that has heard of a cluster neither proposes nor promises nor accepts. To the proposers that is the same as
+//! - Joining beats bootstrapping: a node that has heard of a cluster neither proposes nor promises nor accepts. To the proposers that is the same as
 //!   lost messages, so it takes nothing away from what was decided.
 //! - Between two clusters the node never chooses, also not when one of them falls silent: that would be a choice by chance. The last response of
 //!   an entry counts: a node that was wiped, or that has joined the other cluster, resolves the conflict. So does removing its entry from JOIN.

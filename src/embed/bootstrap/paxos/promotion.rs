@@ -8,7 +8,7 @@
 //! Variants, messages and `kv-state.json` keep the word of the first release for it, *enlist*.
 //!
 //! # Invariants
-//! - Promotion founds nothing and joins nothing: a node without a cluster, or of another one, refuses it.
+//! - Promotion bootstraps nothing and joins nothing: a node without a cluster, or of another one, refuses it.
 //! - A node's role does not change while it runs. One that is promoted while it runs as a client goes on as a client.
 //! - Only a newer entry of the Raft log changes the member as which a node is promoted. A client that receives an old message again is promoted
 //!   until its next start, which finds that the member was removed.

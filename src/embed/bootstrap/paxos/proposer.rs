@@ -181,7 +181,7 @@ impl PaxosNode {
             return Vec::new();
         }
         let decision = decision.clone();
-        let mut effects = self.bind(decision.founded());
+        let mut effects = self.bind(decision.initial_view());
         effects.extend(self.others().map(|at| Effect::Ask { at, ask: NodeRequest::Decided { decision: decision.clone() } }));
         effects
     }

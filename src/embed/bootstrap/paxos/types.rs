@@ -44,7 +44,7 @@ pub struct NodeInfo {
     pub client_url: String,
 }
 
-/// The value that Paxos decides, once for a JOIN list: a cluster, and its founding servers.
+/// The value that Paxos decides, once for a JOIN list: a cluster, and its initial servers.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Decision {
     pub cluster: u128,
@@ -54,12 +54,12 @@ pub struct Decision {
 
 impl Decision {
     /// The cluster as it is right after the decision.
-    pub(super) fn founded(&self) -> ClusterView {
+    pub(super) fn initial_view(&self) -> ClusterView {
         ClusterView { decision: self.clone(), servers: self.founders.clone(), as_of: 0 }
     }
 }
 
-/// A cluster as its nodes know it: the decision that founded it, and its servers now.
+/// A cluster as its nodes know it: the decision that bootstrapped it, and its servers now.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterView {
     pub decision: Decision,
