@@ -19,7 +19,7 @@ mod certificates;
 const NAMES: FileNames = FileNames { ca: "ca", cert: "cert", key: "key" };
 
 /// What both sides have of a handshake. The client's error is the one of its first read, because TLS 1.3 tells it no sooner.
-async fn shake(acceptor: &Acceptor, connector: &Connector) -> (Option<ServerStream>, io::Result<ClientStream>) {
+async fn shake(acceptor: &Acceptor, connector: &Connector) -> (Option<ServerStream>, io::Result<ClientStream<tokio::net::TcpStream>>) {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let addr = listener.local_addr().unwrap();
     let server = async {
