@@ -156,6 +156,8 @@ async fn the_state_outlives_a_lost_log_and_identity() {
     assert!(found["complete"] == false && found["damage"].as_array().unwrap().len() == 2 && found["recoverable"]["keys"] == 1, "{found}");
     let old = restore(saved(&data), &RestoreOptions::new(&data)).unwrap().aside.unwrap();
     assert_eq!(visit(&data, None).await, Ok(2));
+    damage(&old.join("member/state/gen-0000001/db"), "a rare text");
+    assert!(report(&old)["damage"][2].as_str().unwrap().contains("gen-0000001"));
     fs::write(old.join("member/state/CURRENT"), "nothing").unwrap();
     let found = report(&old);
     assert!(found["recoverable"].is_null() && found["damage"][2].as_str().unwrap().contains("member/state/CURRENT"), "{found}");

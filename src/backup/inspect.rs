@@ -27,6 +27,7 @@ use crate::raft::log::decode;
 use crate::raft::machine::StateMachine;
 use crate::raft::transfer::write::SnapshotWriter;
 use crate::storage::dir::{Identity, identity_in};
+use crate::storage::sled::Sled;
 use crate::storage::wal::{self, Wal};
 use crate::storage::{files, log_dir};
 
@@ -112,6 +113,9 @@ pub fn inspect(options: &InspectOptions) -> Result<Inspection> {
     let scratch = tempfile::Builder::new().prefix("quorate-inspect-").tempdir_in(&parent);
     let scratch = scratch.map_err(|err| Error::io("make a directory in", &parent, err))?;
     let stored = found.unless_damaged(open_copy(&member.join("state"), &scratch.path().join("copy")))?;
+    if stored.is_some() {
+        found.unless_damaged(Sled::verify_file(&member.join("state")))?;
+    }
     found.state = stored.as_ref().map(|state| Contents::of(&state.machine));
     let state = stored.map_or_else(|| OfflineState::open(&scratch.path().join("empty")), Ok)?;
     let replayed = replay(&state, &log, &wal_dir, is_log_intact);

@@ -34,7 +34,11 @@ fn advice(found: &Inspection, is_saved: bool) -> String {
     let Some(Contents { revision, members, .. }) = &found.recoverable else {
         return "the data has to come from another member or from a backup".into();
     };
-    let loss = if found.is_complete { "nothing is lost".into() } else { format!("writes after revision {revision} may be lost") };
+    let loss = if found.is_complete {
+        "nothing is lost. Start the member; if that fails".into()
+    } else {
+        format!("writes after revision {revision} may be lost")
+    };
     let cluster = if *members > 1 { "if the other members have a quorum, replace this one; otherwise " } else { "" };
     let next = if is_saved { "run `quorate restore` on the saved file" } else { "add --save FILE, and run `quorate restore` on that" };
     format!("{loss}: {cluster}{next}")

@@ -96,8 +96,11 @@ const IMPORT_USAGE: &str = "Usage:
 
   quorate import ETCD_DIR --data-dir DIR [flags]
     Make a member of a new cluster from the data directory of an etcd: its keys with their history and revisions, leases, users and alarms. The etcd
-    must have stopped; however it has ended, everything that it had is there. Its directory is not changed. For several members,
-    run the command for each with a copy of the same directory and the same --initial-cluster. --bump-revision is 0.
+    must have stopped; however it has ended, everything that it had is there. Its directory is not changed; if DIR is the same one, its files
+    move to DIR/old-<time>. For several members,
+    run the command for each with a copy of the same directory and the same --initial-cluster.
+
+The flags are those of `quorate restore`, but --bump-revision is always 0, and --mark-compacted false.
 ";
 
 struct SaveFlags {
@@ -144,7 +147,7 @@ static RESTORE_FLAGS: &[Flag<RestoreFlags>] = &[
     set!("Flags", "bump-revision", ValueKind::Number, "1000000000", "How much to increase the revision by, so that no revision that clients have seen is used again for other data.", options.bump_revision = uint),
     set!("Flags", "mark-compacted", ValueKind::Bool, "true", "Mark all revisions up to the increased one as compacted, so that watches from before are cancelled. With --bump-revision 0 it is false.", mark_compacted = some_boolean),
     set!("Flags", "node", ValueKind::Bool, "false", "Restore a node of a cluster in embedded mode.", node = boolean),
-    set!("Flags", "skip-hash-check", ValueKind::Bool, "false", "Take a database of etcd without a right checksum behind it, such as a copied member/snap/db.", options.skip_hash_check = boolean),
+    set!("Flags", "skip-hash-check", ValueKind::Bool, "false", "Take a database of etcd whose checksum is missing or wrong, such as a copied member/snap/db.", options.skip_hash_check = boolean),
     set!("Flags", "wal-dir", ValueKind::Text, "", "Path of a separate directory for the new member's log. With --node it is KV_WAL_DIR.", options.wal_dir = path),
     set!("Flags", "etcd-wal-dir", ValueKind::Text, "", "For import: the --wal-dir of the etcd, if it had one.", options.etcd_wal_dir = path),
     unsupported("initial-memory-map-size", ValueKind::Number, "0", "the storage engine has no such setting"),

@@ -85,7 +85,7 @@ pub(super) fn explain_lost_log(err: Error, peers: &[String], identity: &Identity
 pub(super) fn check_log_exists(dir: &DataDir, log: &LogState) -> Result<()> {
     let had_peers = dir.peers().is_some_and(|peers| !peers.is_empty());
     if had_peers && log.vote.is_none() && log.last.is_none() {
-        let what = "it is empty, but the member has been part of a cluster".to_owned();
+        let what = "it is empty, but the member has been part of a cluster; if the log was moved, set --wal-dir".to_owned();
         return Err(Error::Corrupt { path: dir.wal().to_owned(), offset: None, what });
     }
     Ok(())

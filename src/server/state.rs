@@ -164,6 +164,8 @@ fn check_reach(machine: &StateMachine, wal: &Wal) -> Result<(), OpenError> {
         // The state is whole: it is the log that has lost something.
         let (path, offset) = wal.end();
         let what = format!("the log cannot be read beyond entry {last}, but the state in {} has come to entry {applied}", state.display());
+        let moved = if log.vote.is_none() { "if the log was moved, set --wal-dir; otherwise " } else { "" };
+        let what = format!("{what}; {moved}`quorate inspect` says what is left");
         return Err(OpenError::Other(Error::Corrupt { path, offset, what }));
     }
     Ok(())

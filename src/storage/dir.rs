@@ -113,7 +113,7 @@ impl DataDir {
         if identity.is_none()
             && let Some(foreign) = ["snap/db", "snap", "wal", "state"].into_iter().find(|name| member.join(name).exists())
         {
-            let hint = if foreign == "snap/db" { ". `quorate import` makes one of an etcd's" } else { "" };
+            let hint = if foreign == "snap/db" { ". It is an etcd's, which `quorate import` converts" } else { "" };
             let what = format!("member/{foreign} exists, but member/{IDENTITY} does not: this is not a data directory of quorate{hint}");
             return Err(Error::Format { path: dir.to_owned(), what });
         }

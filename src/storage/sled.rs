@@ -165,6 +165,17 @@ impl Sled {
         Ok(Sled::new(dir, fsync, live, copy, Arc::new(shared)))
     }
 
+    /// Verifies the checksums in the file of a store that is not open. Opening it may pass over such damage, and find an older state.
+    ///
+    /// # Errors
+    /// `Corrupt`, `Io`.
+    pub(crate) fn verify_file(dir: &Path) -> Result<()> {
+        let path = dir.join(current::generation_name(read_current(dir)?.unwrap_or(0))).join("db");
+        let suspect = if path.exists() { log_check::check_log(&path, generation::SEGMENT_BYTES)?.suspect } else { None };
+        let Some((offset, what)) = suspect else { return Ok(()) };
+        Err(Error::Corrupt { path, offset: Some(offset), what: format!("{what}; a crash during a write can leave this, too") })
+    }
+
     fn new(dir: &Path, fsync: bool, live: Generation, copy: Option<RetainedCopy>, shared: Arc<SharedDirectory>) -> Sled {
         let (dir, id) = (dir.to_owned(), live.number);
         let state = RwLock::new(SledState { live: Ok(live), rewrite: None, aborted: None });

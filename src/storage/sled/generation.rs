@@ -69,7 +69,7 @@ use crate::storage::files::{make_dir, remove_tree, sync_dir};
 use crate::throttle::yield_if_throttled;
 
 /// Size of sled's log segments. A page beyond a quarter of it goes to a blob file; see the module head.
-const SEGMENT_BYTES: usize = 2 * 1024 * 1024;
+pub(super) const SEGMENT_BYTES: usize = 2 * 1024 * 1024;
 
 /// The cache size that sled is given. Its smallest unit, one page in each of 256 parts, exceeds this; the effective bound is the
 /// [trimmer's](CacheTrimmer).
