@@ -171,8 +171,9 @@ impl Sled {
     /// `Corrupt`, `Io`.
     pub(crate) fn verify_file(dir: &Path) -> Result<()> {
         let path = dir.join(current::generation_name(read_current(dir)?.unwrap_or(0))).join("db");
-        let suspect = if path.exists() { log_check::check_log(&path, generation::SEGMENT_BYTES)?.suspect } else { None };
-        let Some((offset, what)) = suspect else { return Ok(()) };
+        let found = if path.exists() { log_check::check_log(&path, generation::SEGMENT_BYTES)? } else { Default::default() };
+        let at_end = found.damaged_end.map(|offset| (offset, "the last message does not match its checksum"));
+        let Some((offset, what)) = found.suspect.or(at_end) else { return Ok(()) };
         Err(Error::Corrupt { path, offset: Some(offset), what: format!("{what}; a crash during a write can leave this, too") })
     }
 

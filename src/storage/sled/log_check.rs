@@ -18,7 +18,8 @@
 //! - A segment whose head is neither zeros nor matches its checksum.
 //! - In any segment but the newest: bytes that are neither zeros nor a message of that segment, where a message should begin.
 //! - In the newest segment, where the log ends in zeros or in the segment's former content: such bytes with a message of that segment
-//!   behind them. Damage to the very last message looks like the log's end: [`LogFindings::ambiguous_end`] reports that doubt.
+//!   behind them. Damage to the very last message looks like the log's end: [`LogFindings::ambiguous_end`] reports that doubt, and
+//!   [`LogFindings::damaged_end`] the cases in which the message's head is left to tell.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -41,6 +42,8 @@ pub(super) struct LogFindings {
     pub suspect: Option<(u64, &'static str)>,
     /// The log ends in bytes that are either a segment's former content or a damaged message.
     pub ambiguous_end: bool,
+    /// Where these bytes begin, if they have the head of a message of this segment: it is damaged, or a crash has cut it short.
+    pub damaged_end: Option<u64>,
 }
 
 /// Checks the log in `path`, of segments of `segment` bytes.
@@ -85,6 +88,7 @@ pub(super) fn check_log(path: &Path, segment: usize) -> Result<LogFindings> {
             findings.suspect.get_or_insert((at + end as u64, "a message does not match its checksum, and there are others behind it"));
         }
         findings.ambiguous_end = true;
+        findings.damaged_end = unverified_message(bytes, end, number(position, segment)).map(|_| at + end as u64);
     }
     Ok(findings)
 }
@@ -137,6 +141,11 @@ fn walk(bytes: &[u8], segment: usize, number: u64) -> Option<usize> {
 
 /// The intact message at `at`, if there is one: its kind and its end.
 fn message(bytes: &[u8], at: usize, number: u64) -> Option<(u8, usize)> {
+    unverified_message(bytes, at, number).and_then(|(kind, end, is_intact)| is_intact.then_some((kind, end)))
+}
+
+/// What has the head of a message at `at`: its kind, its end, and whether it matches its checksum.
+fn unverified_message(bytes: &[u8], at: usize, number: u64) -> Option<(u8, usize, bool)> {
     let head = bytes.get(at..)?;
     let (crc, rest) = head.split_first_chunk::<4>()?;
     let (&kind, rest) = rest.split_first()?;
@@ -154,7 +163,7 @@ fn message(bytes: &[u8], at: usize, number: u64) -> Option<(u8, usize)> {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(body);
     hasher.update(head.get(4..head_len)?);
-    (hasher.finalize() == !u32::from_le_bytes(*crc)).then_some((kind, at + head_len + body.len()))
+    Some((kind, at + head_len + body.len(), hasher.finalize() == !u32::from_le_bytes(*crc)))
 }
 
 /// Decodes an integer as sled writes it; returns it with the rest.
@@ -243,6 +252,19 @@ mod tests {
         let all = bytes.len().div_ceil(59);
         // What is not found is in the newest segment, at the log's end, or unused.
         assert!(seen + doubtful + unused == all && doubtful * 59 <= SEGMENT, "{seen} + {doubtful} + {unused} of {all}");
+    }
+
+    #[test]
+    fn damage_to_the_last_message_is_found() {
+        let dir = tempfile::tempdir().unwrap();
+        let db = ::sled::Config::new().path(dir.path()).segment_size(SEGMENT).flush_every_ms(None).open().unwrap();
+        db.insert("key", "the last value").unwrap();
+        db.flush().unwrap();
+        let mut bytes = std::fs::read(dir.path().join("db")).unwrap();
+        assert_eq!(look(dir.path(), &bytes), LogFindings::default());
+        let at = bytes.windows(4).rposition(|window| window == b"last").unwrap();
+        bytes[at] ^= 1;
+        assert!(look(dir.path(), &bytes).damaged_end.is_some_and(|offset| offset < at as u64));
     }
 
     #[test]

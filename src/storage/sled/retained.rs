@@ -38,7 +38,7 @@ impl RetainedCopy {
         let db = path.join("db");
         // Opening the database reports a missing file.
         let Ok(meta) = fs::metadata(&db) else { return Ok(None) };
-        let LogFindings { suspect, ambiguous_end } = check_log(&db, segment)?;
+        let LogFindings { suspect, ambiguous_end, .. } = check_log(&db, segment)?;
         if let Some((offset, what)) = suspect {
             // A power cut in the middle of a write leaves the same traces, and is no damage.
             tracing::warn!(path = %db.display(), offset, what, "the state's log may be damaged; keeping a copy until the state was verified");
