@@ -15,7 +15,7 @@ use tonic::transport::Channel;
 mod nodes;
 #[path = "common/ports.rs"]
 mod ports;
-use nodes::{PATIENCE, config, join, places, start_all, until_access};
+use nodes::{PATIENCE, config, join, places, start_all, stop_all, until_access};
 use ports::free_port;
 
 /// The scenario of the README: of five nodes three are servers; one server stops, then a second, then one returns.
@@ -144,11 +144,11 @@ async fn a_start_can_be_tried_again() {
     // With the right token and list the bootstrap succeeds.
     let configs: Vec<_> = (0..3).map(|at| config(dir.path(), at, places[at], join(&places))).collect();
     let nodes = start_all(&configs).await;
-    for node in nodes {
+    for node in &nodes {
         assert_eq!(node.role(), Role::Server);
-        until_access(&node, Access::ReadWrite).await;
-        node.shutdown().await.unwrap();
+        until_access(node, Access::ReadWrite).await;
     }
+    stop_all(nodes).await;
 }
 
 /// A process that is killed when the test fails.
@@ -218,10 +218,11 @@ async fn a_start_does_not_wait_for_ever() {
         let why = Node::start(alone.clone()).await;
         assert!(matches!(why, Err(Error::Unavailable(_))), "{why:?}");
     }
-    for node in start_all(&configs).await {
-        until_access(&node, Access::ReadWrite).await;
-        node.shutdown().await.unwrap();
+    let nodes = start_all(&configs).await;
+    for node in &nodes {
+        until_access(node, Access::ReadWrite).await;
     }
+    stop_all(nodes).await;
 }
 
 /// A removed server reports that, keeps its host running, and never bootstraps or joins a cluster again.
