@@ -19,7 +19,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use quorate::proto::etcdserverpb::kv_client::KvClient;
-use rand::Rng;
+use rand::RngExt;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tonic::transport::Channel;

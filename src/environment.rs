@@ -80,7 +80,7 @@ mod simulated {
     use openraft::{AsyncRuntime, OptionalSend};
     use openraft_rt_tokio::TokioRuntime;
     use rand::rngs::StdRng;
-    use rand::{RngCore, SeedableRng};
+    use rand::{Rng, SeedableRng};
     use tokio::runtime::Handle;
     use tokio::task::JoinHandle;
 
@@ -129,7 +129,7 @@ mod simulated {
 
     /// An unpredictable random number; in a simulation the generator's next.
     pub(crate) fn random() -> u64 {
-        RNG.with_borrow_mut(|rng| rng.as_mut().map(RngCore::next_u64)).unwrap_or_else(rand::random)
+        RNG.with_borrow_mut(|rng| rng.as_mut().map(Rng::next_u64)).unwrap_or_else(rand::random)
     }
 
     /// Assigns a task to the simulated process that spawns it.
@@ -233,7 +233,7 @@ mod simulated {
     /// openraft's source of random numbers.
     pub(crate) struct Random;
 
-    impl rand_core::TryRng for Random {
+    impl rand::TryRng for Random {
         type Error = Infallible;
 
         fn try_next_u32(&mut self) -> Result<u32, Infallible> {

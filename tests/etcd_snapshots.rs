@@ -15,7 +15,7 @@ use common::pb::kv_client::KvClient;
 use common::pb::{kv as kv_of, *};
 use common::{Clients, Kind, Process};
 use quorate::proto::authpb::Permission;
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tonic::transport::Channel;
 
 /// Changes of a random history.

@@ -25,11 +25,17 @@ use futures_util::future::BoxFuture;
 use http::header::{ACCESS_CONTROL_ALLOW_ORIGIN, ALLOW, CONTENT_TYPE, HeaderName, ORIGIN, UPGRADE};
 use http::{HeaderValue, Method, Request, Response, StatusCode, Uri};
 
-use super::gateway::{self, Access, Gateway, RequestBody, ResponseBody};
+use super::gateway::{self, Gateway};
 use super::limits::ConnectionUsage;
 use crate::error::Error;
 use crate::metrics::{Metrics, TEXT_TYPE};
 use crate::proto::etcdserverpb::AlarmType;
+
+mod access;
+pub(super) mod body;
+
+pub(crate) use access::Access;
+use body::{RequestBody, ResponseBody};
 
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 const JSON: HeaderValue = HeaderValue::from_static("application/json");

@@ -26,6 +26,7 @@ use crate::node::Node;
 mod auth;
 mod cluster;
 mod downgrade;
+#[cfg_attr(not(feature = "gateway"), path = "gateway/off.rs")]
 pub(crate) mod gateway;
 mod grpc;
 mod health;

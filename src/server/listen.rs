@@ -10,8 +10,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::gauges::gauges;
 use super::{DRAIN, Member, lock};
-use crate::api::gateway::{Access, Gateway};
-use crate::api::http::{Checks, Http, Versions};
+use crate::api::http::{Access, Checks, Http, Versions};
 use crate::api::maintenance::SNAPSHOTS_MAX;
 use crate::api::peer::BootstrapHandler;
 use crate::api::services::router;
@@ -88,7 +87,10 @@ impl Member {
             let access = Access { origins: config.cors.clone(), hosts: hosts.to_vec() };
             Http::new(self.node.clone(), metrics.clone(), versions).with_access(access)
         };
-        let gateway = config.enable_grpc_gateway.then(|| Gateway::new(grpc.clone(), config.max_request_bytes)).transpose()?;
+        #[cfg(feature = "gateway")]
+        let gateway = config.enable_grpc_gateway.then(|| api::gateway::Gateway::new(grpc.clone(), config.max_request_bytes)).transpose()?;
+        #[cfg(not(feature = "gateway"))]
+        let gateway = None;
         let client_http = App { grpc: None, http: Some(Arc::new(http(&config.host_whitelist).with_gateway(gateway))) };
         // With a port for HTTP alone, the client port speaks gRPC alone, as etcd's does.
         let client = App { grpc: Some(grpc), http: client_http.http.clone().filter(|_| config.listen_client_http_urls.is_empty()) };

@@ -165,7 +165,7 @@ impl Ledger {
         rng: &mut StdRng,
     ) {
         let readable: Vec<i64> = (self.head.max(compacted)..=head).collect();
-        let past: Vec<i64> = readable.choose_multiple(rng, PAST_READS).copied().collect();
+        let past: Vec<i64> = readable.sample(rng, PAST_READS).copied().collect();
         let mut waiting: Vec<VecDeque<&Entry>> = round.writers.iter().map(|entries| entries.iter().collect()).collect();
         for revision in self.head..=head {
             if let Some(events) = history.get(&revision) {
@@ -269,7 +269,7 @@ impl Ledger {
     async fn check_leases(&self, client: &mut Client, rng: &mut StdRng) {
         let expected: Vec<i64> = self.state.leases.keys().copied().collect();
         assert_eq!(client.leases().await.expect("LeaseLeases is answered"), expected, "the leases");
-        for id in expected.choose_multiple(rng, LEASE_READS) {
+        for id in expected.sample(rng, LEASE_READS) {
             let (left, granted, keys) = client.lease(*id).await.expect("LeaseTimeToLive is answered");
             assert_eq!((granted, keys), (self.state.leases[id], self.state.attached(*id)), "lease {id:x}");
             assert!((1..=granted).contains(&left), "lease {id:x} has {left} s left");

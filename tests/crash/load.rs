@@ -321,7 +321,7 @@ impl Writer {
     }
 
     fn txn(&mut self) -> Op {
-        let mut keys: Vec<usize> = (0..KEYS).choose_multiple(&mut self.rng, 4);
+        let mut keys: Vec<usize> = (0..KEYS).sample(&mut self.rng, 4);
         keys.shuffle(&mut self.rng);
         let guard = self.key(keys[0]);
         let version = self.state.items.get(&guard).map_or(0, |item| item.version) + i64::from(self.rng.random_ratio(1, 4));

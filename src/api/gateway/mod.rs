@@ -37,27 +37,22 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
-use std::convert::Infallible;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use futures_util::StreamExt;
-use futures_util::stream::{self, BoxStream};
+use futures_util::stream;
 use h2::SendStream;
 use http::header::{CONTENT_TYPE, LOCATION, WWW_AUTHENTICATE};
 use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode};
-use http_body::{Frame, SizeHint};
-use http_body_util::combinators::UnsyncBoxBody;
 use tokio::sync::Semaphore;
 use tonic::{Code, Status};
 
 use super::grpc::{MESSAGE_OVERHEAD, Router, send_all};
-use super::limits::{ConnectionUsage, HeldBytes};
+use super::http::body::{PIECE, RequestBody, ResponseBody};
+use super::limits::ConnectionUsage;
 use crate::error::Result;
 
-mod access;
 mod call;
 #[cfg(fuzzing)]
 pub(crate) mod fuzz;
@@ -69,23 +64,16 @@ mod tests;
 mod values;
 mod websocket;
 
-pub(crate) use access::Access;
 use call::{Call, Reply};
 use requests::Requests;
 use routes::Route;
 pub(super) use websocket::{Session, upgrade};
-
-/// The body of a request, from either version of HTTP.
-pub(super) type RequestBody = UnsyncBoxBody<Bytes, Box<dyn std::error::Error + Send + Sync>>;
 
 /// What JSON may add to a message besides base64: names, numbers, space.
 const JSON_OVERHEAD: usize = 64 << 10;
 
 /// Messages up to this size are converted at once. Larger ones could delay other connections, and Raft, and go to another thread.
 const CONVERT_AT_ONCE_MAX: usize = 64 << 10;
-
-/// Bytes of a response's body that are handed out at a time, so that the rest remains counted.
-const PIECE: usize = 64 << 10;
 
 /// Printed bytes for each byte of a message, roughly: base64, names, numbers in decimal.
 const PRINTED: usize = 2;
@@ -324,47 +312,4 @@ fn moved(path: &str) -> Response<ResponseBody> {
         response.headers_mut().insert(LOCATION, location);
     }
     response
-}
-
-/// The body of a response.
-pub(super) enum ResponseBody {
-    /// Either counted here, and handed out in pieces, or counted by who sends it.
-    Whole {
-        bytes: Bytes,
-        held: Option<HeldBytes>,
-    },
-    Stream(BoxStream<'static, Bytes>),
-}
-
-impl ResponseBody {
-    pub fn whole(bytes: impl Into<Bytes>) -> Self {
-        ResponseBody::Whole { bytes: bytes.into(), held: None }
-    }
-}
-
-impl http_body::Body for ResponseBody {
-    type Data = Bytes;
-    type Error = Infallible;
-
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        match &mut *self {
-            ResponseBody::Whole { bytes, .. } if bytes.is_empty() => Poll::Ready(None),
-            ResponseBody::Whole { bytes, held } => {
-                let piece = bytes.split_to(if held.is_some() { bytes.len().min(PIECE) } else { bytes.len() });
-                Poll::Ready(Some(Ok(Frame::data(piece))))
-            }
-            ResponseBody::Stream(stream) => stream.poll_next_unpin(cx).map(|next| next.map(|bytes| Ok(Frame::data(bytes)))),
-        }
-    }
-
-    fn is_end_stream(&self) -> bool {
-        matches!(self, ResponseBody::Whole { bytes, .. } if bytes.is_empty())
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        match self {
-            ResponseBody::Whole { bytes, .. } => SizeHint::with_exact(bytes.len() as u64),
-            ResponseBody::Stream(_) => SizeHint::default(),
-        }
-    }
 }

@@ -9,6 +9,7 @@ use super::super::http::{Checks, Http};
 use super::super::testing::*;
 use super::super::{App, Limits, Listener, ServeOptions, Serving};
 use super::*;
+use crate::api::http::Access;
 use crate::metrics::Metrics;
 
 /// A server with the gateway beside the methods of [`testing`](super::super::testing).

@@ -27,7 +27,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream;
-use rand::Rng;
+use rand::RngExt;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 use tonic::metadata::AsciiMetadataValue;

@@ -1,0 +1,62 @@
+//! The bodies of plain HTTP requests and responses.
+
+use std::convert::Infallible;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use futures_util::StreamExt;
+use futures_util::stream::BoxStream;
+use http_body::{Frame, SizeHint};
+use http_body_util::combinators::UnsyncBoxBody;
+
+use crate::api::limits::HeldBytes;
+
+/// Bytes of a response's body that are handed out at a time, so that the rest remains counted.
+pub(in crate::api) const PIECE: usize = 64 << 10;
+
+/// The body of a request, from either version of HTTP.
+pub(in crate::api) type RequestBody = UnsyncBoxBody<Bytes, Box<dyn std::error::Error + Send + Sync>>;
+
+/// The body of a response.
+pub(in crate::api) enum ResponseBody {
+    /// Either counted here, and handed out in pieces, or counted by who sends it.
+    Whole {
+        bytes: Bytes,
+        held: Option<HeldBytes>,
+    },
+    Stream(BoxStream<'static, Bytes>),
+}
+
+impl ResponseBody {
+    pub fn whole(bytes: impl Into<Bytes>) -> Self {
+        ResponseBody::Whole { bytes: bytes.into(), held: None }
+    }
+}
+
+impl http_body::Body for ResponseBody {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        match &mut *self {
+            ResponseBody::Whole { bytes, .. } if bytes.is_empty() => Poll::Ready(None),
+            ResponseBody::Whole { bytes, held } => {
+                let piece = bytes.split_to(if held.is_some() { bytes.len().min(PIECE) } else { bytes.len() });
+                Poll::Ready(Some(Ok(Frame::data(piece))))
+            }
+            ResponseBody::Stream(stream) => stream.poll_next_unpin(cx).map(|next| next.map(|bytes| Ok(Frame::data(bytes)))),
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        matches!(self, ResponseBody::Whole { bytes, .. } if bytes.is_empty())
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match self {
+            ResponseBody::Whole { bytes, .. } => SizeHint::with_exact(bytes.len() as u64),
+            ResponseBody::Stream(_) => SizeHint::default(),
+        }
+    }
+}
