@@ -34,7 +34,8 @@ pub const HELP: &str = "Usage:\n\n  quorate embed\n    Run a node of the embedde
   KV_PEER_TLS_CA, KV_PEER_TLS_CERT, KV_PEER_TLS_KEY   others for the peer port. Default: the same\n\
   KV_PLAINTEXT     true: allow traffic in plain text. Required without certificates, except on loopback\n\
   KV_START_TIMEOUT how long one attempt to start may take. Default: 1m; it is repeated\n\
-  KV_HEALTH_PORT   serves /health, /livez, /readyz, /metrics and /v1/health. Default: none\n\
+  KV_QUOTA_BYTES   bytes of live data until writes are refused. Default: 2147483648\n\
+  KV_HEALTH_PORT   serves /status, /health, /livez, /readyz, /metrics and /v1/health. Default: none\n\
   KV_BACKUP_STORE  a directory for backups, which the nodes may share, or a URL such as s3://bucket/prefix. Default: none\n\
   KV_BACKUP_SCHEDULE   when the leader makes backups: cron, in UTC, such as 0 */12 * * *\n\
   KV_BACKUP_KEEP, KV_BACKUP_JITTER   how many are kept, and the largest random delay. Default: 5, 5s\n\

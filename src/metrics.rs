@@ -103,6 +103,11 @@ impl Metrics {
         new
     }
 
+    /// How long the unary calls of a service have taken, by method.
+    pub(crate) fn latencies(&self, service: &str) -> Vec<Histogram> {
+        lock(&self.catalogue.methods).iter().filter(|method| method.service == service).filter_map(|method| method.latency()).collect()
+    }
+
     /// The checks of `/livez` and `/readyz`.
     pub(crate) fn health_checks(&self) -> &HealthChecks {
         &self.catalogue.health_checks

@@ -37,7 +37,7 @@ use crate::error::{Error, Result};
 use crate::lock::lock;
 use crate::metrics::Counters;
 use crate::mvcc::Store;
-use crate::proto::etcdserverpb::ResponseHeader;
+use crate::proto::etcdserverpb::{AlarmType, ResponseHeader};
 use crate::raft::Raft;
 use crate::raft::machine::StateMachine;
 use crate::raft::network::Network;
@@ -268,6 +268,17 @@ impl Node {
     /// Whether this member's state is known to be wrong.
     pub fn is_quarantined(&self) -> bool {
         self.ctx.is_quarantined()
+    }
+
+    /// Why a put would fail now, as far as this member knows by itself.
+    pub fn write_refusal(&self) -> Option<&'static str> {
+        let causes = [
+            (!self.leadership.has_leader(), "there is no leader"),
+            (self.is_quarantined() || self.machine.is_all_corrupt(), "the CORRUPT alarm is raised"),
+            (self.machine.has_alarm(AlarmType::Nospace), "the NOSPACE alarm is raised"),
+            (self.background.is_full() || self.ctx.wal.space_low(), "this member's disk is full"),
+        ];
+        causes.into_iter().find_map(|(holds, cause)| holds.then_some(cause))
     }
 
     /// The newest entry that is known to be committed.

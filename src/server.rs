@@ -14,7 +14,8 @@
 //! | up to [`BLOCKING_THREADS`], and [those of passwords](password::threads) | long reads and backups, logins; they exist only while there are any |
 //!
 //! # Order
-//! Start: directory and lock, log, state (from another member, if it is damaged: see [`recovery`]), Raft, the peer listeners, a check that
+//! Start: directory and lock, a check that the directory is not [another member's](misplaced), log, state
+//! (from another member, if it is damaged: see [`recovery`]), Raft, the peer listeners, a check that
 //! the state is the same as the others', the client listeners. Stop: listeners and connections, node and Raft, state, log, lock. What was
 //! acknowledged is on disk at every point of both.
 
@@ -36,6 +37,7 @@ use crate::error::{Error, Result};
 use crate::lock::lock;
 use crate::metrics::Metrics;
 use crate::node::{Health, Node};
+use crate::status::StatusSource;
 
 pub(crate) use bootstrap::{IdScheme, Origin, Promotion, bootstrap_identity, initial_members};
 pub(crate) use member::Member;
@@ -56,6 +58,7 @@ mod member;
 mod misplaced;
 mod recovery;
 mod state;
+mod status;
 
 /// Threads for long reads and steps of backups. Work beyond it queues; none of it waits for a client. There are further ones for passwords, which
 /// would otherwise take all of these for as long as clients log in.
@@ -94,6 +97,7 @@ pub struct Server {
 struct Running {
     node: Arc<Node>,
     api: Api,
+    status: Arc<dyn StatusSource>,
     client_addrs: Vec<SocketAddr>,
     peer_addrs: Vec<SocketAddr>,
     metrics: Arc<Metrics>,
@@ -178,6 +182,10 @@ impl Server {
 
     pub(crate) fn node(&self) -> &Arc<Node> {
         &self.running.node
+    }
+
+    pub(crate) fn status(&self) -> Arc<dyn StatusSource> {
+        self.running.status.clone()
     }
 
     /// The newest entry of the log that this member has applied.
@@ -310,6 +318,7 @@ async fn run(
     let running = Arc::new(Running {
         node: member.node.clone(),
         api: listeners.api.clone(),
+        status: listeners.status.clone(),
         client_addrs: listeners.client_addrs.clone(),
         peer_addrs: listeners.peer_addrs.clone(),
         metrics: member.metrics.clone(),
@@ -348,6 +357,7 @@ async fn run(
         // A member that has failed closes its ports at once, so that clients go elsewhere.
         _ = health.wait_for(|health| !matches!(health, Health::Running)) => stop.cancel(),
         () = announced => {}
+        () = listeners.status.sample() => {}
     }
     let failed = match &*health.borrow() {
         Health::Failed(err) => Err(err.clone()),

@@ -12,7 +12,7 @@ const LAYERS: &[&[&str]] = &[
     &["error", "lock", "member_ids", "proto", "testing", "throttle"],
     &["environment", "log_limiter"],
     &["storage", "config", "lease", "metrics", "bolt"],
-    &["tls"],
+    &["tls", "status"],
     &["auth", "mvcc", "snapshot", "cli"],
     &["channel"],
     &["raft"],

@@ -1,4 +1,5 @@
-//! Plain HTTP: `/health`, `/livez`, `/readyz`, `/version`, `/metrics`, `/debug/vars`, and on a client port the [gateway](super::gateway).
+//! Plain HTTP: `/health`, `/livez`, `/readyz`, `/version`, `/metrics`, `/debug/vars`, the [status page](status), and on a client
+//! port the [gateway](super::gateway).
 //!
 //! Bodies, codes and headers are etcd's to the byte, since load balancers and kubelets compare them; the recorded answers of
 //! a real etcd are in `tests/compat/http.txt`. But for the gateway's, responses depend on the path, the query and the member's state
@@ -33,9 +34,11 @@ use crate::proto::etcdserverpb::AlarmType;
 
 mod access;
 pub(super) mod body;
+mod status;
 
 pub(crate) use access::Access;
 use body::{RequestBody, ResponseBody};
+pub(crate) use status::StatusPage;
 
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
@@ -130,11 +133,12 @@ pub(crate) struct Http {
     extra: Option<ExtraPaths>,
     access: Access,
     gateway: Option<Arc<Gateway>>,
+    status: Option<StatusPage>,
 }
 
 impl Http {
     pub fn new(checks: Arc<dyn Checks>, metrics: Arc<Metrics>, versions: Versions) -> Self {
-        Http { checks, metrics, versions, extra: None, access: Access::default(), gateway: None }
+        Http { checks, metrics, versions, extra: None, access: Access::default(), gateway: None, status: None }
     }
 
     /// The same for some web pages and names only.
@@ -145,6 +149,11 @@ impl Http {
     /// The same with a gateway, if there is one.
     pub fn with_gateway(self, gateway: Option<Gateway>) -> Self {
         Http { gateway: gateway.map(Arc::new), ..self }
+    }
+
+    /// The same with a status page.
+    pub fn with_status(self, status: StatusPage) -> Self {
+        Http { status: Some(status), ..self }
     }
 
     /// The same with further paths.
@@ -185,7 +194,10 @@ impl Http {
             },
             None => {
                 let (head, _) = request.into_parts();
-                self.answer(&head.method, &head.uri).await.map(ResponseBody::whole)
+                match self.status.as_ref().filter(|_| StatusPage::takes(&head)) {
+                    Some(page) => Box::pin(page.answer(&head, usage.certificate())).await.map(ResponseBody::whole),
+                    None => self.answer(&head.method, &head.uri).await.map(ResponseBody::whole),
+                }
             }
         };
         // As in etcd, not for a WebSocket, to which CORS does not apply.
@@ -230,9 +242,7 @@ impl Http {
             return plain_text(StatusCode::NOT_FOUND, "404 page not found\n");
         }
         if method != Method::GET {
-            let mut response = plain_text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
-            response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET"));
-            return response;
+            return only_get();
         }
         let query = uri.query().unwrap_or_default();
         match path {
@@ -342,6 +352,12 @@ fn respond(code: StatusCode, kind: HeaderValue, body: impl Into<Bytes>) -> Respo
     let mut response = Response::new(body.into());
     *response.status_mut() = code;
     response.headers_mut().insert(CONTENT_TYPE, kind);
+    response
+}
+
+fn only_get() -> Response<Bytes> {
+    let mut response = plain_text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
+    response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET"));
     response
 }
 

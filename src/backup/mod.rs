@@ -276,6 +276,7 @@ impl Backups {
         let (backups, last_try) = if is_remote { (Vec::new(), None) } else { (store.list()?, store.read_last_try()) };
         if let Some((counters, cluster_id)) = &counters {
             counters.backups.begin(now, newest(&backups, Some(*cluster_id), now));
+            counters.backups.expect(config.cron()?, config.jitter);
         }
         let cluster_id = counters.as_ref().filter(|_| is_remote).map(|(_, cluster_id)| *cluster_id);
         let counters = counters.map(|(counters, _)| counters);
@@ -459,7 +460,7 @@ impl BackupMaker {
             Err(error) => {
                 tracing::error!(%error, dir = %self.config.dir.display(), "backup failed");
                 if let Some(counters) = counters {
-                    counters.failed.inc();
+                    counters.fail(SystemTime::now(), error.to_string());
                 }
             }
         }

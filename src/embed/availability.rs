@@ -18,6 +18,8 @@
 
 use std::time::{Duration, SystemTime};
 
+use crate::status::unix_ms;
+
 /// How long there must have been no good probe before the store counts as read-only.
 pub const PATIENCE: Duration = Duration::from_secs(5);
 
@@ -128,12 +130,6 @@ impl Availability {
             "submodules": { "kv": part(self.kv, self.kv_since), "kv_write": part(self.kv_write, self.kv_write_since) },
         })
     }
-}
-
-/// A time as health pages show it: milliseconds since 1970.
-pub(super) fn unix_ms(time: SystemTime) -> u64 {
-    let since = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// The outcome of a probe.

@@ -23,12 +23,12 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use super::availability::unix_ms;
 use crate::backup::{self, BackupConfig, BackupInfo, Backups, RunsSchedule, Status};
 use crate::client::Client;
 use crate::config::BackupLocation;
 use crate::error::Result;
 use crate::metrics::Counters;
+use crate::status::unix_ms;
 
 /// How often the store is listed, for backups of other nodes; an object store less often, where each request may cost money.
 const LIST_INTERVAL: Duration = Duration::from_secs(30);
@@ -61,11 +61,12 @@ impl NodeBackups {
         cluster: Option<u64>,
         is_leader: Option<RunsSchedule>,
     ) -> Result<NodeBackups> {
+        let interval = if BackupLocation::is_object_store(&config.dir) { LIST_INTERVAL_REMOTE } else { LIST_INTERVAL };
+        counters.backups.expect(config.cron()?, config.jitter + interval);
         let mut config = config.clone();
         if is_leader.is_none() {
             config.schedule = None;
         }
-        let interval = if BackupLocation::is_object_store(&config.dir) { LIST_INTERVAL_REMOTE } else { LIST_INTERVAL };
         let backups = Backups::shared(client, config, counters.clone(), is_leader.unwrap_or_else(|| Arc::new(|| false)))?;
         Ok(NodeBackups { backups, counters, cluster, interval })
     }

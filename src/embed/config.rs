@@ -33,6 +33,7 @@
 //! | `KV_PEER_TLS_CA`, `KV_PEER_TLS_CERT`, `KV_PEER_TLS_KEY` | the same | others for the peer port; the CA may be set alone |
 //! | `KV_PLAINTEXT` | `false` | `true` allows traffic in plain text. Required without certificates, except on loopback |
 //! | `KV_START_TIMEOUT` | `1m` | how long a start may take; it can be tried again |
+//! | `KV_QUOTA_BYTES` | 2 GiB | bytes of live data until writes are refused; -1: no quota |
 //! | `KV_THREADS` | 1 | how many threads of this node's server serve clients; see [`Config::threads`](crate::Config) |
 //! | `KV_HEALTH_PORT` | | serves `/health`, `/livez`, `/readyz`, `/metrics` and `/v1/health` at `ADVERTISE_IP`, in plain HTTP; with an external etcd and no such address, on all addresses |
 //! | `KV_BACKUP_STORE` | | a directory for backups, on a shared file system or of this node alone; or `s3://bucket/prefix`, `gs://`, `az://` (cargo feature `object-store`), with the variables of the object store, such as `AWS_ACCESS_KEY_ID` |

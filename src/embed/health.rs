@@ -6,6 +6,7 @@
 //! | `/readyz` | whether the store can be used from here: of a server as in etcd, of a client whether a write would have succeeded a moment ago |
 //! | `/health` | the same, as etcd's older check |
 //! | `/v1/health` | everything, as JSON: [`Node::health_json`](super::Node::health_json). Always 200 |
+//! | `/status`, `/status.json` | the [status page](crate::status) |
 //! | `/metrics`, `/version` | the server's metrics, or those of a client |
 //!
 //! A server answers there by the same code as on its client port. The port is open as soon as the node has its directory and knows its own address, while
@@ -17,7 +18,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::SystemTime;
 
 use futures_util::future::BoxFuture;
 use http::HeaderValue;
@@ -27,22 +28,28 @@ use super::availability::Availability;
 use super::backups::NodeBackups;
 use super::bootstrap::driver::BootstrapProgress;
 use super::bootstrap::paxos::Role;
+use super::config::EmbedConfig;
 use super::probe::Peer;
 use super::probe::foreign::ForeignCluster;
+use super::probe::status::ClientStatus;
 use super::replacement::ReplacementStatus;
-use crate::api::http::{Checks, ExtraPaths, Http, Versions};
+use crate::api::http::{Checks, ExtraPaths, Http, StatusPage, Versions};
 use crate::api::{App, Limits, Listener, ServeOptions, Serving};
 use crate::config::{Config, ETCD_VERSION, STORAGE_VERSION};
 use crate::error::{Error, Result};
 use crate::lock::lock;
+use crate::metrics::node::WriteAccess;
 use crate::metrics::{Metrics, TEXT_TYPE};
+use crate::status::{NodeRole, Status, StatusSource};
 
 /// The state of a node.
 pub(super) struct Report {
+    name: String,
     availability: watch::Receiver<Availability>,
     peers: watch::Receiver<Vec<Peer>>,
     foreign_clusters: watch::Receiver<Vec<ForeignCluster>>,
     pub replacement: ReplacementStatus,
+    pub client_status: ClientStatus,
     facts: Mutex<NodeFacts>,
 }
 
@@ -55,6 +62,8 @@ pub(super) struct NodeFacts {
     pub promoted: Option<watch::Receiver<bool>>,
     /// A server's own health.
     pub checks: Option<Arc<dyn Checks>>,
+    /// A server's own status page.
+    pub status: Option<Arc<dyn StatusSource>>,
     pub metrics: Arc<Metrics>,
     pub backups: Option<Arc<NodeBackups>>,
     /// The progress of the bootstrap, once it has begun.
@@ -64,8 +73,9 @@ pub(super) struct NodeFacts {
 impl Default for NodeFacts {
     fn default() -> Self {
         let metrics = Metrics::of_client();
-        let (backups, progress) = Default::default();
-        NodeFacts { role: None, cluster: None, promoted: None, checks: None, metrics, backups, progress }
+        metrics.counters.node.set_bootstrapping(true);
+        let (status, backups, progress) = Default::default();
+        NodeFacts { role: None, cluster: None, promoted: None, checks: None, status, metrics, backups, progress }
     }
 }
 
@@ -74,13 +84,15 @@ impl Report {
         availability: watch::Receiver<Availability>,
         peers: watch::Receiver<Vec<Peer>>,
         foreign_clusters: watch::Receiver<Vec<ForeignCluster>>,
-        replace_after: Option<Duration>,
+        config: &EmbedConfig,
     ) -> Arc<Report> {
         Arc::new(Report {
+            name: config.hostname.clone(),
             availability,
             peers,
             foreign_clusters,
-            replacement: ReplacementStatus::new(replace_after),
+            replacement: ReplacementStatus::new(config.replace_after),
+            client_status: ClientStatus::default(),
             facts: Mutex::default(),
         })
     }
@@ -164,6 +176,31 @@ impl Checks for Report {
     }
 }
 
+impl StatusSource for Report {
+    fn status(&self) -> BoxFuture<'_, Status> {
+        Box::pin(async {
+            let NodeFacts { role, cluster, status, metrics, .. } = self.facts();
+            let foreign_nodes = self.foreign_clusters.borrow().iter().map(|foreign| foreign.address.clone()).collect();
+            if let Some(server) = status {
+                return Status { foreign_nodes, ..server.status().await };
+            }
+            let role = match (role, cluster) {
+                (None, _) => NodeRole::Starting,
+                (_, None) => NodeRole::EtcdClient,
+                _ => NodeRole::Client,
+            };
+            let (servers, store) = self.client_status.ask().await;
+            let access = metrics.counters.node.write_access().unwrap_or_else(|| {
+                let Availability { reason, since, .. } = self.availability.borrow().clone();
+                WriteAccess { refusal: Some(self.waiting_for().unwrap_or(reason)), since }
+            });
+            let (at, history) = (SystemTime::now(), self.client_status.history.samples());
+            let backups = metrics.counters.backups.state(at);
+            Status { at, name: self.name.clone(), role, access, servers, store, backups, history, foreign_nodes }
+        })
+    }
+}
+
 /// Opens the port, if one is configured, on the current runtime.
 ///
 /// # Errors
@@ -180,7 +217,8 @@ pub(super) async fn open(ip: IpAddr, port: Option<u16>, report: &Arc<Report>) ->
         })
     };
     let versions = Versions { server: ETCD_VERSION, cluster: STORAGE_VERSION, storage: STORAGE_VERSION };
-    let http = Http::new(report.clone(), report.facts().metrics, versions).with_paths(pages);
+    let http =
+        Http::new(report.clone(), report.facts().metrics, versions).with_paths(pages).with_status(StatusPage::new(report.clone(), None));
     let defaults = Config::default();
     let options = ServeOptions { max_concurrent_streams: defaults.max_concurrent_streams, keepalive: defaults.grpc_keepalive() };
     Ok(Some(Serving::start(listener, Limits::new(options), App { grpc: None, http: Some(Arc::new(http)) })))
@@ -188,8 +226,6 @@ pub(super) async fn open(ip: IpAddr, port: Option<u16>, report: &Arc<Report>) ->
 
 #[cfg(test)]
 mod tests {
-    use std::time::SystemTime;
-
     use http::Method;
 
     use super::super::availability::Access;
@@ -199,7 +235,7 @@ mod tests {
     #[tokio::test]
     async fn a_client_lives_without_servers() {
         let (tell, availability) = watch::channel(Availability::default());
-        let report = Report::new(availability, watch::channel(Vec::new()).1, watch::channel(Vec::new()).1, None);
+        let report = Report::new(availability, watch::channel(Vec::new()).1, watch::channel(Vec::new()).1, &EmbedConfig::default());
         let versions = Versions { server: ETCD_VERSION, cluster: STORAGE_VERSION, storage: STORAGE_VERSION };
         let http = Http::new(report.clone(), Metrics::of_client(), versions);
         let get = async |path: &str| {

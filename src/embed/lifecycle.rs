@@ -75,7 +75,7 @@ pub(super) async fn run(
     let (availability_sender, availability) = watch::channel(Availability::default());
     let (peers_sender, peers) = watch::channel(Vec::new());
     let (foreign_sender, foreign_clusters) = watch::channel(Vec::new());
-    let report = Report::new(availability.clone(), peers, foreign_clusters, config.replace_after);
+    let report = Report::new(availability.clone(), peers, foreign_clusters, &config);
     // Once this is cancelled the start waits for no other node any more. It is not dropped instead, because what it has opened must be closed in order.
     let late = stop.child_token();
     let start_timeout = config.start_timeout;
@@ -140,7 +140,7 @@ pub(super) async fn run(
         };
         tokio::select! {
             () = stop.cancelled() => Ok(()),
-            () = prober.run(&publisher, &peers_sender) => Ok(()),
+            () = prober.run(&publisher, &peers_sender, &report.client_status) => Ok(()),
             () = watch_backups => Ok(()),
             failed = parts.run_background_tasks(&config, &report.replacement, &foreign_sender, endpoints_sender, &mut host_requests) => failed,
         }
@@ -337,7 +337,9 @@ impl NodeParts {
             if let Some(server) = &self.server {
                 facts.checks = Some(server.node().clone());
                 facts.metrics = server.metrics().clone();
+                facts.status = Some(server.status());
             }
+            facts.metrics.counters.node.set_bootstrapping(false);
         });
     }
 

@@ -14,6 +14,7 @@ pub(super) mod foreign;
 mod latency;
 pub(super) mod nodes;
 mod rediscovery;
+pub(super) mod status;
 pub(super) mod store;
 
 pub use self::latency::Peer;

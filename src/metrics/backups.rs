@@ -1,9 +1,27 @@
 //! Metrics of backups: how many were made, how many failed, and when the newest good one was made.
 
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
+use chrono::{DateTime, Utc};
+use croner::Cron;
+
 use super::Counter;
+use crate::lock::lock;
+
+/// How long a scheduled backup may take before it counts as missed, unless the next one is due sooner.
+const GRACE: Duration = Duration::from_secs(3600);
+
+/// What the status page says of backups.
+#[derive(Clone, Debug)]
+pub(crate) struct BackupState {
+    pub newest: Option<SystemTime>,
+    /// The first scheduled time since then, if its backup should be there by now.
+    pub missed: Option<SystemTime>,
+    /// Why this process's last attempt has failed, unless a backup was made since.
+    pub failure: Option<String>,
+}
 
 /// See the module's head. All times are seconds since 1970; 0 stands for never.
 #[derive(Debug, Default)]
@@ -15,6 +33,9 @@ pub struct Backups {
     /// Since when backups are enabled.
     since: AtomicU64,
     newest: AtomicU64,
+    /// The schedule, and how much later a backup may be begun and noticed.
+    expected: Mutex<Option<(Cron, Duration)>>,
+    failure: Mutex<Option<(SystemTime, String)>>,
 }
 
 impl Backups {
@@ -29,6 +50,32 @@ impl Backups {
     /// A good backup was made at this time. It is the newest, even if the clock was ahead before.
     pub(crate) fn note(&self, made: SystemTime) {
         self.newest.store(seconds(made), Ordering::Relaxed);
+        *lock(&self.failure) = None;
+    }
+
+    /// An attempt has failed.
+    pub(crate) fn fail(&self, now: SystemTime, why: String) {
+        self.failed.inc();
+        *lock(&self.failure) = Some((now, why));
+    }
+
+    /// Backups are due by this schedule, whichever node makes them, and known here at most `delay` later.
+    pub(crate) fn expect(&self, schedule: Option<Cron>, delay: Duration) {
+        *lock(&self.expected) = schedule.map(|schedule| (schedule, delay));
+    }
+
+    /// `None` if backups are not enabled.
+    pub(crate) fn state(&self, now: SystemTime) -> Option<BackupState> {
+        let time = |seconds: u64| DateTime::<Utc>::from_timestamp(seconds.try_into().ok()?, 0).filter(|_| seconds > 0);
+        let (since, newest) = (time(self.since.load(Ordering::Relaxed))?, time(self.newest()));
+        let missed = lock(&self.expected).as_ref().and_then(|(schedule, delay)| {
+            let due = schedule.find_next_occurrence(&newest.unwrap_or(since), false).ok()?;
+            let late = schedule.find_next_occurrence(&due, false).map_or(due + GRACE, |next| next.min(due + GRACE));
+            (now > SystemTime::from(late) + *delay).then(|| due.into())
+        });
+        let newest = newest.map(SystemTime::from);
+        let failure = lock(&self.failure).clone().filter(|(at, _)| Some(*at) > newest).map(|(_, why)| why);
+        Some(BackupState { newest, missed, failure })
     }
 
     /// The newest backup found in the store; other members may have made it, or removed older ones.
@@ -57,6 +104,22 @@ fn seconds(time: SystemTime) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_backup_is_missed_by_its_schedule() {
+        // 2 January 1970 was a Friday.
+        let at = |day: u64, minute: u64| SystemTime::UNIX_EPOCH + Duration::from_secs((day - 1) * 86_400 + minute * 60);
+        let backups = Backups::default();
+        assert!(backups.state(at(2, 0)).is_none());
+        backups.begin(at(2, 5), Some(at(2, 0)));
+        backups.expect("0 0 * * MON-FRI".parse().ok(), Duration::from_secs(60));
+        let missed = |now| backups.state(now).unwrap().missed;
+        assert_eq!((missed(at(5, 61)), missed(at(5, 62))), (None, Some(at(5, 0))));
+        backups.fail(at(5, 1), "no room".into());
+        assert_eq!(backups.state(at(5, 2)).unwrap().failure.as_deref(), Some("no room"));
+        backups.see(Some(at(5, 70)));
+        assert_eq!((missed(at(5, 80)), backups.state(at(5, 80)).unwrap().failure), (None, None));
+    }
 
     #[test]
     fn the_age_is_that_of_the_newest_or_of_the_wish() {

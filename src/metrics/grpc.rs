@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use prometheus_client::metrics::MetricType;
 
 use super::Counters;
-use super::instruments::{Counter, Latency};
+use super::instruments::{Counter, Histogram, Latency};
 use super::text::{Page, encode_counter, encode_histogram};
 
 /// Upper bounds, in seconds, of gRPC's histograms of handling times.
@@ -74,6 +74,11 @@ impl MethodMetrics {
     pub(super) fn new(service: &'static str, method: &'static str, kind: MethodKind, counters: Arc<Counters>) -> Self {
         let (started, handled, received, sent) = Default::default();
         MethodMetrics { service, method, kind, started, handled, received, sent, took: Latency::new(&RPC_BUCKETS), counters }
+    }
+
+    /// How long the calls have taken, unless they are streams.
+    pub(super) fn latency(&self) -> Option<Histogram> {
+        (self.kind == MethodKind::Unary).then(|| self.took.histogram())
     }
 
     fn labels(&self) -> [(&'static str, &'static str); 3] {

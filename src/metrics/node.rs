@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Mutex;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use prometheus_client::encoding::EncodeGaugeValue;
 use prometheus_client::metrics::MetricType;
@@ -41,10 +41,30 @@ pub struct ReplacementFigures {
     pub is_wanting: bool,
 }
 
+/// Whether the store can be written.
+#[derive(Clone, Debug)]
+pub(crate) struct WriteAccess {
+    /// Why not.
+    pub refusal: Option<String>,
+    /// Since when it can, or cannot.
+    pub since: SystemTime,
+}
+
+impl WriteAccess {
+    /// Replaces what was known by what is so now.
+    pub fn update(known: &mut Option<WriteAccess>, refusal: Option<String>) -> &WriteAccess {
+        let unchanged = known.as_ref().filter(|known| known.refusal.is_some() == refusal.is_some());
+        let since = unchanged.map_or_else(SystemTime::now, |known| known.since);
+        known.insert(WriteAccess { refusal, since })
+    }
+}
+
 /// See the module's head.
 #[derive(Debug, Default)]
 pub struct NodeFigures {
     access: Mutex<Option<(bool, bool)>>,
+    write_access: Mutex<Option<WriteAccess>>,
+    is_bootstrapping: Mutex<Option<bool>>,
     replacements: Mutex<Option<ReplacementFigures>>,
     endpoints: Mutex<BTreeMap<String, EndpointFigures>>,
 }
@@ -53,6 +73,20 @@ impl NodeFigures {
     /// Whether the store can be read, and written.
     pub fn set_access(&self, read: bool, write: bool) {
         *lock(&self.access) = Some((read, write));
+    }
+
+    /// Why the node's host cannot write, if it cannot.
+    pub(crate) fn set_write_refusal(&self, refusal: Option<&str>) {
+        WriteAccess::update(&mut lock(&self.write_access), refusal.map(str::to_owned));
+    }
+
+    pub(crate) fn write_access(&self) -> Option<WriteAccess> {
+        lock(&self.write_access).clone()
+    }
+
+    /// Whether the node belongs to no cluster yet.
+    pub(crate) fn set_bootstrapping(&self, is_bootstrapping: bool) {
+        *lock(&self.is_bootstrapping) = Some(is_bootstrapping);
     }
 
     /// Sets the figures of automatic replacements.
@@ -68,6 +102,9 @@ impl NodeFigures {
 
 /// Writes the families of a node, if there is one.
 pub(super) fn encode(page: &mut Page<'_>, node: &NodeFigures) -> fmt::Result {
+    if let Some(is_so) = *lock(&node.is_bootstrapping) {
+        page.gauge("quorate_node_bootstrapping", "Whether this node still waits for other nodes to start", i64::from(is_so))?;
+    }
     let Some((read, write)) = *lock(&node.access) else { return Ok(()) };
     page.gauge("quorate_node_can_read", "Whether this node can read the store", i64::from(read))?;
     page.gauge("quorate_node_can_write", "Whether this node can write the store", i64::from(write))?;

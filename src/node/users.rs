@@ -148,6 +148,29 @@ impl Users {
         Ok(self.identify(token, certificate, true).unwrap_or_else(|_| Caller::invalid()))
     }
 
+    /// Compares a password with the one that this member knows. Returns the revision of the users at which it was right.
+    ///
+    /// # Errors
+    /// As [`log_in`](Self::log_in).
+    pub async fn check_password(&self, name: &str, password: &str) -> Result<u64> {
+        let (revision, hash) = {
+            let auth = read(&self.ctx.machine.auth);
+            if !auth.is_enabled() {
+                return Err(ApplyError::AuthNotEnabled.into());
+            }
+            let user = auth.user(name).ok_or(ApplyError::AuthFailed)?;
+            if has_no_password(user) {
+                return Err(ApplyError::NoPasswordUser.into());
+            }
+            (auth.revision(), user.password.clone())
+        };
+        if !self.passwords.verify(password.as_bytes(), &hash).await? {
+            tracing::warn!(user = name, "a login was refused: the password is wrong");
+            return Err(ApplyError::AuthFailed.into());
+        }
+        Ok(revision)
+    }
+
     /// Logs a user in. Returns the token.
     ///
     /// # Errors
@@ -156,21 +179,7 @@ impl Users {
         let AuthenticateRequest { name, password } = request;
         self.reads.barrier().await?;
         loop {
-            let (revision, hash) = {
-                let auth = read(&self.ctx.machine.auth);
-                if !auth.is_enabled() {
-                    return Err(ApplyError::AuthNotEnabled.into());
-                }
-                let user = auth.user(&name).ok_or(ApplyError::AuthFailed)?;
-                if has_no_password(user) {
-                    return Err(ApplyError::NoPasswordUser.into());
-                }
-                (auth.revision(), user.password.clone())
-            };
-            if !self.passwords.verify(password.as_bytes(), &hash).await? {
-                tracing::warn!(user = name, "a login was refused: the password is wrong");
-                return Err(ApplyError::AuthFailed.into());
-            }
+            let revision = self.check_password(&name, &password).await?;
             // The users have changed since: perhaps this one's password, and a signed token would be out of date. The comparison is remembered.
             if read(&self.ctx.machine.auth).revision() != revision {
                 continue;

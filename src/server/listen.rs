@@ -9,8 +9,9 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use super::gauges::gauges;
+use super::status::MemberStatus;
 use super::{DRAIN, Member, lock};
-use crate::api::http::{Access, Checks, Http, Versions};
+use crate::api::http::{Access, Checks, Http, StatusPage, Versions};
 use crate::api::maintenance::SNAPSHOTS_MAX;
 use crate::api::peer::BootstrapHandler;
 use crate::api::services::router;
@@ -19,11 +20,13 @@ use crate::config::{Config, ETCD_VERSION, STORAGE_VERSION, Url};
 use crate::error::{Error, Result};
 use crate::metrics::Metrics;
 use crate::node::Node;
+use crate::status::NodeRole;
 use crate::tls::Acceptor;
 
 /// The open listeners of a member.
 pub(super) struct Listeners {
     pub api: Api,
+    pub status: Arc<MemberStatus>,
     pub client_addrs: Vec<SocketAddr>,
     pub peer_addrs: Vec<SocketAddr>,
     serving: Vec<Serving>,
@@ -91,13 +94,16 @@ impl Member {
         let gateway = config.enable_grpc_gateway.then(|| api::gateway::Gateway::new(grpc.clone(), config.max_request_bytes)).transpose()?;
         #[cfg(not(feature = "gateway"))]
         let gateway = None;
-        let client_http = App { grpc: None, http: Some(Arc::new(http(&config.host_whitelist).with_gateway(gateway))) };
+        let status = MemberStatus::new(api.clone(), metrics.clone(), if bootstrap.is_some() { NodeRole::Server } else { NodeRole::Member });
+        let for_users = StatusPage::new(status.clone(), Some(self.node.clone()));
+        let client_http =
+            App { grpc: None, http: Some(Arc::new(http(&config.host_whitelist).with_gateway(gateway).with_status(for_users))) };
         // With a port for HTTP alone, the client port speaks gRPC alone, as etcd's does.
         let client = App { grpc: Some(grpc), http: client_http.http.clone().filter(|_| config.listen_client_http_urls.is_empty()) };
-        let plain = App { grpc: None, http: Some(Arc::new(http(&[]))) };
+        let plain = App { grpc: None, http: Some(Arc::new(http(&[]).with_status(StatusPage::new(status.clone(), None)))) };
         let mut serving = Vec::new();
         let router = Arc::new(api::peer::router(&self.node, bootstrap, config.warning_unary_request_duration, &metrics));
-        let peer = App { grpc: Some(router), http: plain.http.clone() };
+        let peer = App { grpc: Some(router), http: Some(Arc::new(http(&[]))) };
         for listener in peers {
             serving.push(Serving::start(listener, internal_limits.clone(), peer.clone()));
         }
@@ -118,7 +124,7 @@ impl Member {
             serving.extend(listeners.into_iter().map(|listener| Serving::start_on(threads.clone(), listener, limits.clone(), app.clone())));
         }
         self.node.publish(client_urls);
-        Ok(Listeners { api, client_addrs, peer_addrs, serving, metrics, threads })
+        Ok(Listeners { api, status, client_addrs, peer_addrs, serving, metrics, threads })
     }
 }
 

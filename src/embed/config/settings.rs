@@ -84,6 +84,9 @@ const SETTINGS: &[Setting] = &[
     setting("KV_THREADS", |config, text| {
         put(&mut config.server.threads, text.parse().map_err(|_| "it must be a number of threads; 0 to go by the processors".into()))
     }),
+    setting("KV_QUOTA_BYTES", |config, text| {
+        put(&mut config.server.quota_backend_bytes, text.parse().map_err(|_| "it must be a number of bytes; -1 for no quota".into()))
+    }),
     setting("KV_HEALTH_PORT", |config, text| put(&mut config.health_port, port(text).map(Some))),
     setting("KV_BACKUP_STORE", |config, text| put(&mut backup(config).dir, Ok(text.into()))),
     setting("KV_BACKUP_SCHEDULE", |config, text| put(&mut backup(config).schedule, Ok(Some(text.into())))),

@@ -12,6 +12,7 @@
 //! - A probe that is given up leaves the connection as it is; opening it goes on, until the connection is dropped.
 
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -25,9 +26,12 @@ use crate::client::{AuthChannel, AuthConnector, ConnectionFault, TokenVersion};
 use crate::config::Url;
 use crate::lock::lock;
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
+use crate::proto::etcdserverpb::cluster_client::ClusterClient;
 use crate::proto::etcdserverpb::kv_client::KvClient;
 use crate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use crate::proto::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType, RangeRequest};
+use crate::proto::etcdserverpb::{
+    AlarmMember, AlarmRequest, AlarmType, Member, MemberListRequest, RangeRequest, StatusRequest, StatusResponse,
+};
 
 /// How long connecting and logging in may take together. Longer is given up, and begun again by the next probe.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -74,11 +78,36 @@ pub(super) struct StoreConnection {
     connector: AuthConnector,
     /// None: it is closed.
     opening: Mutex<Option<Opening>>,
+    revision: AtomicU64,
 }
 
 impl StoreConnection {
     pub fn new(endpoint: String, connector: AuthConnector) -> StoreConnection {
-        StoreConnection { endpoint, connector, opening: Mutex::default() }
+        StoreConnection { endpoint, connector, opening: Mutex::default(), revision: AtomicU64::new(0) }
+    }
+
+    /// The revision in the server's last answer to a read; 0 before the first.
+    pub fn revision(&self) -> u64 {
+        self.revision.load(Ordering::Relaxed)
+    }
+
+    /// How long the server takes to give its status, that status, and the members that it knows, which a learner does not tell.
+    ///
+    /// # Errors
+    /// Why it does not answer.
+    pub async fn status(&self, until: Instant) -> Result<(Duration, StatusResponse, Option<Vec<Member>>), String> {
+        let (channel, _) = self.channel(until).await.map_err(ProbeFailure::why)?;
+        let began = Instant::now();
+        let status = timeout_at(until, MaintenanceClient::new(channel.clone()).status(StatusRequest {})).await;
+        let took = began.elapsed();
+        let status = match status.map_err(|_| "no answer in time")? {
+            Ok(status) => status.into_inner(),
+            // Some releases of etcd keep their status for root. The server is up all the same.
+            Err(refusal) if refusal.code() == Code::PermissionDenied => StatusResponse::default(),
+            Err(failure) => return Err(failure.message().to_owned()),
+        };
+        let members = timeout_at(until, ClusterClient::new(channel).member_list(MemberListRequest { linearizable: false })).await;
+        Ok((took, status, members.ok().and_then(Result::ok).map(|list| list.into_inner().members)))
     }
 
     /// How long the server takes to answer a serializable read, for which it needs no other server.
@@ -119,6 +148,9 @@ impl StoreConnection {
         let late = |_| Err(Status::deadline_exceeded("no answer in time"));
         let response = timeout_at(until, KvClient::new(channel.clone()).range(read_request(serializable))).await.unwrap_or_else(late);
         let took = began.elapsed();
+        if let Some(header) = response.as_ref().ok().and_then(|response| response.get_ref().header.as_ref()) {
+            self.revision.store(header.revision.unsigned_abs(), Ordering::Relaxed);
+        }
         let Err(status) = response else { return Ok((took, Some(channel))) };
         match channel.classify(ticket, &status) {
             ConnectionFault::Token => {

@@ -14,7 +14,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, SystemTime};
 
-use crate::embed::availability::{SLOW, unix_ms};
+use crate::embed::availability::SLOW;
+use crate::status::unix_ms;
 
 /// Samples for the percentile: beyond it the oldest goes. Fewer than [`SAMPLES_MIN`] say nothing.
 const SAMPLES_MAX: usize = 100;

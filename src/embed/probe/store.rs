@@ -18,6 +18,7 @@ use tokio::time::{Instant, MissedTickBehavior, timeout};
 
 use super::connection::{ProbeFailure, ReadAnswer, StoreConnection, read_request};
 use super::latency::{Latencies, Peer, ServerTable};
+use super::status::ClientStatus;
 use crate::client::{AuthConnector, Client, WriteGate};
 use crate::embed::availability::{Access, Availability, PROBE_INTERVAL, PROBE_TIMEOUT, Probe, Tracker};
 use crate::embed::bootstrap::client::CONNECT_TIMEOUT;
@@ -51,6 +52,7 @@ impl AvailabilityPublisher {
     /// Publishes the state. While the store `is_lost`, the client's writes fail at once.
     pub fn set(&self, access: Access, reason: &str, kv: bool, kv_write: bool, is_lost: bool) {
         self.counters.node.set_access(kv, kv_write);
+        self.counters.node.set_write_refusal(matches!(access, Access::Starting | Access::ReadOnly).then_some(reason));
         self.gate.set(is_lost.then_some(reason));
         self.availability.send_if_modified(|now| {
             if now.access != access {
@@ -105,7 +107,7 @@ impl StoreProber {
     }
 
     /// Probes until it is dropped.
-    pub async fn run(mut self, publisher: &AvailabilityPublisher, peers: &watch::Sender<Vec<Peer>>) {
+    pub async fn run(mut self, publisher: &AvailabilityPublisher, peers: &watch::Sender<Vec<Peer>>, status: &ClientStatus) {
         let began = Instant::now();
         let (mut tracker, mut latencies, mut servers) = (Tracker::new(Duration::ZERO), Latencies::default(), ServerTable::default());
         let (mut kv, mut kv_write) = (false, false);
@@ -137,6 +139,9 @@ impl StoreProber {
                 }
                 answer = &mut probe => {
                     let ProbeOutcome { found, can_read } = answer;
+                    if self.local.is_none() {
+                        status.probed(&self.connections, found.as_ref().ok().map(|(_, (took, _))| *took));
+                    }
                     let outcome = match found {
                         Ok((endpoint, (took, alarms))) => {
                             if let Some(p99) = latencies.note(began.elapsed(), &endpoint, took) {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
+use tokio::time::Instant;
 
 use super::ClusterMembership;
 use crate::error::Result;
@@ -15,6 +16,7 @@ use crate::lock::lock;
 use crate::proto::internal::command::Op;
 use crate::proto::internal::{Command, Member, MemberAttributes};
 use crate::proto::peer::{ListedMember, MembersRequest, MembersResponse};
+use crate::status::ServerAnswer;
 use crate::storage::dir;
 
 /// How long a request for the newest members waits for a leader. Then it is answered with what is known here.
@@ -59,13 +61,30 @@ impl ClusterMembership {
             self.ctx.blocking(move || dir::upgrade(&member_dir)).await??;
         }
         let newest = request.newest && matches!(self.ctx.within(LEADER_WAIT, self.reads.barrier()).await, Ok(Ok(())));
-        let members = self.members().1;
+        let (members, applied) = (self.members().1, Some(self.ctx.machine.applied_log_id().map_or(0, |id| id.index)));
         let known = lock(&self.ctx.machine.members);
         let members = members.into_iter().map(|(id, MemberInfo { member, votes, published })| {
             let name = known.attributes(id).map_or(member.name, |attributes| attributes.name.clone());
             ListedMember { id, name, peer_urls: member.peer_urls, published, votes }
         });
-        Ok(MembersResponse { cluster_id: self.ctx.identity.cluster_id, members: members.collect(), newest, knows_users: true })
+        Ok(MembersResponse { cluster_id: self.ctx.identity.cluster_id, members: members.collect(), newest, knows_users: true, applied })
+    }
+
+    /// Asks another member how much of the log it has applied.
+    ///
+    /// # Errors
+    /// Why it has not answered within the limit.
+    pub async fn ask_applied(&self, id: u64, limit: Duration) -> Result<ServerAnswer, String> {
+        let known = self.members().1.remove(&id).ok_or("it was just removed")?;
+        let mut client = self.network.client(id, &known.member);
+        let ask = async {
+            client.connect().await?;
+            let began = Instant::now();
+            let answer = client.members(MembersRequest::default(), limit).await;
+            answer.map(|answer| ServerAnswer { round_trip: Some(began.elapsed()), applied: answer.applied })
+        };
+        let answer = tokio::time::timeout(limit, ask).await.map_err(|_| format!("no answer within {limit:?}"))?;
+        answer.map_err(|status| status.message().to_owned())
     }
 
     /// Publishes this member's name and client URLs to all members, through the log, unless it is the only one. A member that was added as a voter

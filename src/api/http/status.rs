@@ -1,0 +1,81 @@
+//! Serves the [status page](crate::status) at `/status`, and its data at `/status.json`.
+//!
+//! On a client port it takes what the Status call takes: any user, once authentication is enabled. Browsers have no token, so a name and a
+//! password are accepted, too (HTTP basic authentication). They are compared with what this member knows, which needs no quorum.
+
+use std::sync::Arc;
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use bytes::Bytes;
+use http::header::{AUTHORIZATION, CACHE_CONTROL, CONTENT_SECURITY_POLICY, WWW_AUTHENTICATE};
+use http::request::Parts;
+use http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
+
+use super::{JSON, NOSNIFF, only_get, plain_text, respond, values};
+use crate::api::{Credentials, permissions};
+use crate::error::{ApplyError, Error, Result};
+use crate::node::Node;
+use crate::status::{StatusCache, StatusSource};
+
+const HTML: HeaderValue = HeaderValue::from_static("text/html; charset=utf-8");
+
+/// No script runs and nothing is loaded, whatever the page may contain.
+const POLICY: HeaderValue = HeaderValue::from_static("default-src 'none'; style-src 'unsafe-inline'; img-src data:; form-action 'none'");
+
+/// See the [module](self).
+pub(crate) struct StatusPage {
+    cache: StatusCache,
+    /// The member whose users may see it; `None` on a port without logins.
+    users_of: Option<Arc<Node>>,
+}
+
+impl StatusPage {
+    pub fn new(source: Arc<dyn StatusSource>, users_of: Option<Arc<Node>>) -> StatusPage {
+        StatusPage { cache: StatusCache::new(source), users_of }
+    }
+
+    pub(super) fn takes(request: &Parts) -> bool {
+        matches!(request.uri.path(), "/status" | "/status.json") && request.method != Method::OPTIONS
+    }
+
+    pub(super) async fn answer(&self, request: &Parts, certificate: Option<&Arc<str>>) -> Response<Bytes> {
+        if request.method != Method::GET && request.method != Method::HEAD {
+            return only_get();
+        }
+        let mut response = match self.admit(&request.headers, certificate).await {
+            Ok(()) if request.uri.path() == "/status" => {
+                let refreshes = values(request.uri.query().unwrap_or_default(), "refresh").next().is_some();
+                respond(StatusCode::OK, HTML, self.cache.get().await.to_html(refreshes))
+            }
+            Ok(()) => respond(StatusCode::OK, JSON, self.cache.get().await.to_json().to_string()),
+            Err(Error::Apply(
+                ApplyError::UserEmpty | ApplyError::InvalidAuthToken | ApplyError::AuthFailed | ApplyError::NoPasswordUser,
+            )) => {
+                let mut response = plain_text(StatusCode::UNAUTHORIZED, "authentication is enabled: log in as any user of this cluster\n");
+                response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static(r#"Basic realm="quorate", charset="UTF-8""#));
+                response
+            }
+            Err(error) => plain_text(StatusCode::SERVICE_UNAVAILABLE, format!("the login cannot be checked now: {error}\n")),
+        };
+        response.headers_mut().extend([NOSNIFF, (CONTENT_SECURITY_POLICY, POLICY), (CACHE_CONTROL, HeaderValue::from_static("no-store"))]);
+        response.map(|body| if request.method == Method::HEAD { Bytes::new() } else { body })
+    }
+
+    async fn admit(&self, headers: &HeaderMap, certificate: Option<&Arc<str>>) -> Result<()> {
+        let Some(node) = self.users_of.as_ref().filter(|node| node.machine.is_auth_enabled()) else { return Ok(()) };
+        if let Some((name, password)) = basic_login(headers) {
+            return node.users.check_password(&name, &password).await.map(drop);
+        }
+        let caller = permissions::identify(node, Credentials::new(headers, certificate)).await?;
+        Ok(node.auth().check_known(&caller)?)
+    }
+}
+
+/// The name and the password in `Authorization: Basic ...`.
+fn basic_login(headers: &HeaderMap) -> Option<(String, String)> {
+    let (_, encoded) =
+        headers.get(AUTHORIZATION)?.to_str().ok()?.split_once(' ').filter(|(scheme, _)| scheme.eq_ignore_ascii_case("basic"))?;
+    let login = String::from_utf8(BASE64_STANDARD.decode(encoded.trim()).ok()?).ok()?;
+    login.split_once(':').map(|(name, password)| (name.into(), password.into()))
+}

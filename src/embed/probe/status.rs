@@ -1,0 +1,60 @@
+//! What a client node shows on the [status page](crate::status). It asks the servers over the prober's connections, by etcd's API alone.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::time::Instant;
+
+use super::connection::StoreConnection;
+use crate::lock::lock;
+use crate::proto::etcdserverpb::{Member, StatusResponse};
+use crate::status::history::{History, Timed, Totals};
+use crate::status::{SERVER_TIMEOUT, ServerAnswer, ServerStatus};
+
+/// See the [module](self).
+#[derive(Default)]
+pub(in crate::embed) struct ClientStatus {
+    pub history: History,
+    connections: Mutex<Vec<Arc<StoreConnection>>>,
+    probes: Mutex<Timed>,
+    /// The last list that a server has given: it has the names when none answers.
+    members: Mutex<Vec<Member>>,
+}
+
+impl ClientStatus {
+    /// Notes the present servers, and how long a probe took if it succeeded.
+    pub(super) fn probed(&self, connections: &[Arc<StoreConnection>], took: Option<Duration>) {
+        connections.clone_into(&mut lock(&self.connections));
+        let mut probes = lock(&self.probes);
+        if let Some(took) = took {
+            *probes = Timed { count: probes.count + 1, seconds: probes.seconds + took.as_secs_f64() };
+        }
+        let revision = connections.iter().map(|connection| connection.revision()).max().filter(|revision| *revision > 0);
+        self.history.record(Totals { revision, requests: *probes, ..Totals::default() });
+    }
+
+    /// The servers, and what the best informed of them says of the store.
+    pub async fn ask(&self) -> (Vec<ServerStatus>, Option<StatusResponse>) {
+        let (connections, until) = (lock(&self.connections).clone(), Instant::now() + SERVER_TIMEOUT);
+        let answers = join_all(connections.iter().map(|connection| connection.status(until))).await;
+        let best = answers.iter().flatten().max_by_key(|(_, status, _)| (status.leader != 0, status.raft_applied_index));
+        let mut members = lock(&self.members);
+        if let Some((_, _, Some(listed))) = best {
+            members.clone_from(listed);
+        }
+        let servers = connections.iter().zip(&answers).map(|(connection, answer)| {
+            let id = answer.as_ref().ok().and_then(|(_, status, _)| Some(status.header.as_ref()?.member_id));
+            let listed = members.iter().find(|member| id.map_or(member.client_urls.contains(&connection.endpoint), |id| member.id == id));
+            let member = listed.cloned().unwrap_or_else(|| Member { id: id.unwrap_or(0), ..Member::default() });
+            let answer = match answer {
+                Ok((took, status, _)) => Ok(ServerAnswer { round_trip: Some(*took), applied: id.map(|_| status.raft_applied_index) }),
+                Err(why) => Err(why.clone()),
+            };
+            ServerStatus { member: Member { client_urls: vec![connection.endpoint.clone()], ..member }, answer }
+        });
+        let mut servers: Vec<_> = servers.collect();
+        servers.sort_by(|a, b| a.member.name.cmp(&b.member.name));
+        (servers, best.map(|(_, status, _)| status.clone()).filter(|status| status.header.is_some()))
+    }
+}

@@ -1,0 +1,81 @@
+//! What a member shows on the [status page](crate::status). It asks the other members at their peer ports.
+
+use std::sync::{Arc, Mutex};
+use std::time::SystemTime;
+
+use futures_util::future::{BoxFuture, join_all};
+
+use crate::api::Api;
+use crate::lock::lock;
+use crate::metrics::Metrics;
+use crate::metrics::node::WriteAccess;
+use crate::status::history::{History, INTERVAL, Timed, Totals};
+use crate::status::{NodeRole, SERVER_TIMEOUT, ServerAnswer, ServerStatus, Status, StatusSource};
+
+/// See the [module](self).
+pub(super) struct MemberStatus {
+    api: Api,
+    metrics: Arc<Metrics>,
+    role: NodeRole,
+    history: History,
+    /// As of the last sample or page.
+    access: Mutex<Option<WriteAccess>>,
+}
+
+impl MemberStatus {
+    pub fn new(api: Api, metrics: Arc<Metrics>, role: NodeRole) -> Arc<MemberStatus> {
+        Arc::new(MemberStatus { api, metrics, role, history: History::default(), access: Mutex::default() })
+    }
+
+    /// Takes samples until it is dropped.
+    pub async fn sample(&self) {
+        let node = &self.api.node;
+        loop {
+            self.observe_access();
+            let wal = node.wal().metrics();
+            self.history.record(Totals {
+                revision: Some(node.store().revision().unsigned_abs()),
+                reads: Some(node.counters().ranges.get()),
+                requests: Timed::of(&self.metrics.latencies("etcdserverpb.KV")),
+                syncs: Timed { count: wal.fsync_buckets.iter().sum(), seconds: wal.fsync_seconds },
+            });
+            tokio::time::sleep(INTERVAL).await;
+        }
+    }
+
+    fn observe_access(&self) -> WriteAccess {
+        let refusal = self.api.node.write_refusal().map(str::to_owned);
+        let own = WriteAccess::update(&mut lock(&self.access), refusal).clone();
+        // An embedded node looks twice a second, so it knows better since when, and its host goes by that.
+        self.metrics.counters.node.write_access().filter(|probed| probed.refusal.is_some() || own.refusal.is_none()).unwrap_or(own)
+    }
+}
+
+impl StatusSource for MemberStatus {
+    fn status(&self) -> BoxFuture<'_, Status> {
+        Box::pin(async {
+            let node = &self.api.node;
+            let servers = self.api.members().into_iter().map(|member| async move {
+                let answer = match member.id == node.identity.member_id {
+                    true => Ok(ServerAnswer { round_trip: None, applied: node.machine.applied_log_id().map(|id| id.index) }),
+                    false => node.membership.ask_applied(member.id, SERVER_TIMEOUT).await,
+                };
+                ServerStatus { member, answer }
+            });
+            let mut servers = join_all(servers).await;
+            servers.sort_by(|a, b| a.member.name.cmp(&b.member.name));
+            let at = SystemTime::now();
+            Status {
+                at,
+                name: node.identity.name.clone(),
+                role: self.role,
+                access: self.observe_access(),
+                servers,
+                store: Some(self.api.status_now()),
+                backups: self.metrics.counters.backups.state(at),
+                history: self.history.samples(),
+                foreign_nodes: Vec::new(),
+            }
+        })
+    }
+}

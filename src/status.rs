@@ -1,0 +1,162 @@
+//! The status page: what one node knows of its cluster, what is wrong with it, and what to do.
+//!
+//! ```text
+//! StatusSource ──> Status ──> problems ──> html, at /status
+//!  a member, or     servers, access,  '──> json, at /status.json
+//!  a client node    backups, history
+//! ```
+//!
+//! # Invariants
+//! - A status needs no quorum, and waits for no server longer than [`SERVER_TIMEOUT`]: it is read when things are broken.
+//! - It has no key, no value and no user's name.
+//! - However often the page is asked for, the servers are asked once in [`REUSE`].
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use futures_util::future::BoxFuture;
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+
+use crate::metrics::backups::BackupState;
+use crate::metrics::node::WriteAccess;
+use crate::proto::etcdserverpb::{Member, StatusResponse};
+
+mod format;
+pub(crate) mod history;
+mod html;
+mod json;
+mod plot;
+mod problems;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use format::unix_ms;
+
+/// How long a server may take to report its state. Beyond it the page says that it does not answer.
+pub(crate) const SERVER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// For how long a status is shown again.
+const REUSE: Duration = Duration::from_secs(1);
+
+/// What a node knows at one time.
+#[derive(Clone, Debug)]
+pub(crate) struct Status {
+    pub at: SystemTime,
+    pub name: String,
+    pub role: NodeRole,
+    pub access: WriteAccess,
+    pub servers: Vec<ServerStatus>,
+    /// What one server says of the store: this node, or else the leader, or else any that answers.
+    pub store: Option<StatusResponse>,
+    pub backups: Option<BackupState>,
+    pub history: Vec<history::Sample>,
+    /// Addresses in `JOIN` at which another cluster answers.
+    pub foreign_nodes: Vec<String>,
+}
+
+/// How a node takes part. It decides which commands are advised.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum NodeRole {
+    /// A member outside the embedded mode.
+    Member,
+    Server,
+    Client,
+    /// A client of an external etcd.
+    EtcdClient,
+    /// An embedded node that has not finished its start.
+    Starting,
+}
+
+/// One server, as this node sees it.
+#[derive(Clone, Debug)]
+pub(crate) struct ServerStatus {
+    /// Of a server that no member list names, only its client URL.
+    pub member: Member,
+    /// Or why there is none.
+    pub answer: Result<ServerAnswer, String>,
+}
+
+/// A server's answer.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ServerAnswer {
+    /// `None` for this node itself.
+    pub round_trip: Option<Duration>,
+    /// The newest log entry that it has applied; the first release does not tell its peers.
+    pub applied: Option<u64>,
+}
+
+impl ServerStatus {
+    fn address(&self) -> &str {
+        self.member.client_urls.iter().chain(&self.member.peer_urls).next().map_or("", String::as_str)
+    }
+
+    /// A member has no name before its first start.
+    fn name(&self) -> &str {
+        if self.member.name.is_empty() { self.address() } else { &self.member.name }
+    }
+
+    fn applied(&self) -> Option<u64> {
+        self.answer.as_ref().ok()?.applied
+    }
+}
+
+impl Status {
+    fn leader(&self) -> Option<u64> {
+        self.store.as_ref().map(|store| store.leader).filter(|leader| *leader != 0)
+    }
+
+    fn cluster_id(&self) -> Option<String> {
+        Some(format!("{:x}", self.store.as_ref()?.header.as_ref()?.cluster_id))
+    }
+
+    fn role_of(&self, server: &ServerStatus) -> &'static str {
+        match &server.member {
+            member if member.is_learner => "learner",
+            member if self.leader() == Some(member.id) => "leader",
+            _ if server.answer.is_ok() && self.leader().is_some() => "follower",
+            _ => "voter",
+        }
+    }
+
+    /// By how many log entries a server is behind the one that has applied most.
+    fn lag_of(&self, server: &ServerStatus) -> Option<u64> {
+        Some(self.servers.iter().filter_map(ServerStatus::applied).max()? - server.applied()?)
+    }
+
+    /// The bytes that count against the quota, and the quota if one is known.
+    fn space(&self) -> Option<(u64, Option<u64>)> {
+        let store = self.store.as_ref()?;
+        // etcd counts its whole file, quorate only what is in use.
+        let used = if self.role == NodeRole::EtcdClient { store.db_size } else { store.db_size_in_use };
+        Some((used.unsigned_abs(), u64::try_from(store.db_size_quota).ok().filter(|quota| *quota > 0)))
+    }
+}
+
+/// A node that can find out its status.
+pub(crate) trait StatusSource: Send + Sync + 'static {
+    fn status(&self) -> BoxFuture<'_, Status>;
+}
+
+/// A source with its last status.
+pub(crate) struct StatusCache {
+    source: Arc<dyn StatusSource>,
+    last: Mutex<Option<(Instant, Arc<Status>)>>,
+}
+
+impl StatusCache {
+    pub fn new(source: Arc<dyn StatusSource>) -> StatusCache {
+        StatusCache { source, last: Mutex::default() }
+    }
+
+    /// The status, at most [`REUSE`] old.
+    pub async fn get(&self) -> Arc<Status> {
+        let mut last = self.last.lock().await;
+        if let Some((_, status)) = last.as_ref().filter(|(at, _)| at.elapsed() < REUSE) {
+            return status.clone();
+        }
+        let status = Arc::new(self.source.status().await);
+        *last = Some((Instant::now(), status.clone()));
+        status
+    }
+}

@@ -1,0 +1,49 @@
+//! Numbers and times as people read them.
+
+use std::time::{Duration, SystemTime};
+
+use chrono::DateTime;
+
+/// Milliseconds since 1970, which is how JSON has times.
+pub(crate) fn unix_ms(time: SystemTime) -> u64 {
+    let since = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// `2026-01-02 03:04:05 UTC`
+pub(super) fn time(time: SystemTime) -> String {
+    DateTime::from_timestamp((unix_ms(time) / 1000).cast_signed(), 0).unwrap_or_default().to_string()
+}
+
+/// `2026-01-02 03:04:05 UTC (3 minutes ago)`
+pub(super) fn past(then: SystemTime, now: SystemTime) -> String {
+    format!("{} ({} ago)", time(then), duration(now.duration_since(then).unwrap_or_default()))
+}
+
+/// In the largest unit of which there are two.
+pub(super) fn duration(duration: Duration) -> String {
+    let seconds = duration.as_secs();
+    let units = [(86_400, "days"), (3600, "hours"), (60, "minutes")];
+    let smallest = (1, if seconds == 1 { "second" } else { "seconds" });
+    let (size, unit) = units.into_iter().find(|(size, _)| seconds >= 2 * size).unwrap_or(smallest);
+    format!("{} {unit}", seconds / size)
+}
+
+/// `1.5 GiB`
+pub(super) fn bytes(bytes: u64) -> String {
+    let (shift, unit) = [(30, "GiB"), (20, "MiB")].into_iter().find(|(shift, _)| bytes >> shift > 0).unwrap_or((10, "KiB"));
+    format!("{} {unit}", number(bytes as f64 / f64::from(1 << shift)))
+}
+
+/// With two digits that matter, or all before the point.
+pub(super) fn number(value: f64) -> String {
+    match value {
+        0.0 | 10.0.. => format!("{value:.0}"),
+        1.0.. => format!("{value:.1}"),
+        _ => format!("{value:.2}"),
+    }
+}
+
+pub(super) fn percent(part: u64, whole: u64) -> u64 {
+    part.saturating_mul(100).checked_div(whole).unwrap_or(0)
+}

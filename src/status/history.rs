@@ -1,0 +1,98 @@
+//! Load and latency of the last hour, from counters that are kept anyway.
+//!
+//! ```text
+//! Totals at 12:00:00   revision 100, 10 requests in 0.1 s
+//! Totals at 12:00:10   revision 150, 30 requests in 0.2 s    ->   Sample: 5 writes a second, 5 ms a request
+//! ```
+
+use std::collections::VecDeque;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::lock::lock;
+use crate::metrics::Histogram;
+
+/// The least time between two samples.
+pub(crate) const INTERVAL: Duration = Duration::from_secs(10);
+
+/// How long a sample is kept. With the interval it bounds their number: 360.
+pub(super) const WINDOW: Duration = Duration::from_secs(3600);
+
+/// The key in JSON, the title and the unit of each of a sample's values.
+pub(super) const SERIES: [(&str, &str, &str); 4] = [
+    ("writesPerSecond", "Writes to the cluster", "/s"),
+    ("readsPerSecond", "Reads at this server", "/s"),
+    ("requestMs", "Mean time of a request", "ms"),
+    ("syncMs", "Mean time of a disk sync", "ms"),
+];
+
+/// What was counted since the start. `None` and 0: this node does not know.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Totals {
+    pub revision: Option<u64>,
+    pub reads: Option<u64>,
+    pub requests: Timed,
+    pub syncs: Timed,
+}
+
+/// How many operations there were, and how long all have taken.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Timed {
+    pub count: u64,
+    pub seconds: f64,
+}
+
+impl Timed {
+    pub fn of(histograms: &[Histogram]) -> Timed {
+        Timed { count: histograms.iter().flat_map(|each| &each.counts).sum(), seconds: histograms.iter().map(|each| each.sum).sum() }
+    }
+
+    fn mean_ms_since(self, before: Timed) -> Option<f64> {
+        (self.count > before.count).then(|| (self.seconds - before.seconds).max(0.0) * 1000.0 / (self.count - before.count) as f64)
+    }
+}
+
+/// The values of the [`SERIES`] in one interval.
+type Values = [Option<f32>; SERIES.len()];
+
+/// One interval, and how long ago it ended.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) struct Sample {
+    pub age: Duration,
+    pub values: Values,
+}
+
+/// See the module's head.
+#[derive(Default)]
+pub(crate) struct History(Mutex<Recorded>);
+
+#[derive(Default)]
+struct Recorded {
+    last: Option<(Instant, Totals)>,
+    samples: VecDeque<(Instant, Values)>,
+}
+
+impl History {
+    /// Adds a sample if one is due.
+    pub fn record(&self, totals: Totals) {
+        let (now, mut recorded) = (Instant::now(), lock(&self.0));
+        let (at, before) = *recorded.last.get_or_insert((now, totals));
+        if now - at < INTERVAL {
+            return;
+        }
+        let rate = |of: fn(Totals) -> Option<u64>| Some(of(totals)?.checked_sub(of(before)?)? as f64 / (now - at).as_secs_f64());
+        let (request_ms, sync_ms) = (totals.requests.mean_ms_since(before.requests), totals.syncs.mean_ms_since(before.syncs));
+        let values = [rate(|totals| totals.revision), rate(|totals| totals.reads), request_ms, sync_ms];
+        recorded.samples.retain(|(at, _)| now - *at < WINDOW);
+        recorded.samples.push_back((now, values.map(|value| Some(value? as f32))));
+        recorded.last = Some((now, totals));
+    }
+
+    /// Oldest first.
+    pub fn samples(&self) -> Vec<Sample> {
+        let recorded = lock(&self.0);
+        recorded.samples.iter().map(|&(at, values)| Sample { age: at.elapsed(), values }).filter(|sample| sample.age <= WINDOW).collect()
+    }
+}

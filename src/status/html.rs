@@ -1,0 +1,138 @@
+//! A status as one page: the verdict first, then each problem with its remedy, then the facts.
+//!
+//! # Invariants
+//! - It has no script, and loads nothing. No state is shown by colour alone.
+//! - Names and errors come from other machines: each goes through [`escape`].
+
+use super::format::{bytes, number, past, percent, time};
+use super::history::{INTERVAL, SERIES};
+use super::plot::plot;
+use super::problems::{LAG_MAX, Problem, SPACE_WARNING_PERCENT, Severity};
+use super::{NodeRole, ServerStatus, Status};
+
+const STYLE: &str = include_str!("page.css");
+
+impl Status {
+    /// The page. It refreshes itself only on request, because that takes the focus from who reads it with a keyboard.
+    pub fn to_html(&self, refreshes: bool) -> String {
+        let problems = self.problems();
+        let worst = problems.first().map(|problem| problem.severity);
+        let state = worst.map_or("healthy", Severity::name);
+        let (verdict, writes) = match (&self.access.refusal, worst) {
+            (Some(_), _) => ("Writes are stopped", "Metadata cannot be written"),
+            (None, Some(_)) => ("Needs attention", "Metadata can be written"),
+            (None, None) => ("Healthy", "Metadata can be written"),
+        };
+        let role = match self.role {
+            NodeRole::Member | NodeRole::Server => "a server",
+            NodeRole::Client => "a client",
+            NodeRole::EtcdClient => "a client of an external etcd",
+            NodeRole::Starting => "a node that is starting",
+        };
+        let seconds = INTERVAL.as_secs();
+        let (refresh, links) = match refreshes {
+            true => (format!(r#"<meta http-equiv="refresh" content="{seconds}">"#), r#"<a href="status">Stop refreshing</a>"#.into()),
+            false => (String::new(), format!(r#"<a href="status">Refresh</a><a href="status?refresh">Refresh every {seconds} s</a>"#)),
+        };
+        let cluster = self.cluster_id().map(|id| format!("Cluster {id} · ")).unwrap_or_default();
+        format!(
+            r#"<!DOCTYPE html>
+<html lang="en"><head><meta charset="utf-8"><meta name="viewport" content="width=device-width, initial-scale=1">{refresh}
+<title>{verdict} · {name} · quorate</title><link rel="icon" href="data:,"><style>{STYLE}</style></head>
+<body><header><p>quorate, as seen from <b>{name}</b>, {role}</p><nav>{links}<a href="status.json">JSON</a></nav></header>
+<main><section class="verdict {state}"><h1>{verdict}</h1><p>{writes}. Unchanged since {since}.</p></section>
+{problems}
+<section><h2>Servers</h2>{servers}</section>
+<div class="columns"><section><h2>Space</h2>{space}</section><section><h2>Backups</h2>{backups}</section></div>
+<section><h2>Load and latency</h2>{plots}</section></main>
+<footer><small>{cluster}quorate {version} · {at}</small></footer></body></html>
+"#,
+            name = escape(&self.name),
+            since = past(self.access.since, self.at),
+            problems = problems.iter().map(problem).collect::<String>(),
+            servers = self.servers_html(),
+            space = self.space_html(),
+            backups = self.backups_html(),
+            plots = self.plots_html(),
+            version = env!("CARGO_PKG_VERSION"),
+            at = time(self.at),
+        )
+    }
+
+    fn servers_html(&self) -> String {
+        if self.servers.is_empty() {
+            return "<p>None is known yet.</p>".into();
+        }
+        let head = ["Name", "Role", "State"].map(|title| format!(r#"<th scope="col">{title}</th>"#)).concat();
+        let rows: String = self.servers.iter().map(|server| self.server_html(server)).collect();
+        format!("<table><thead><tr>{head}</tr></thead><tbody>{rows}</tbody></table>")
+    }
+
+    fn server_html(&self, server: &ServerStatus) -> String {
+        let (class, state) = match self.lag_of(server) {
+            _ if server.answer.is_err() => ("critical", "Does not answer".into()),
+            None => ("healthy", "Answers".into()),
+            Some(0) => ("healthy", "Up to date".into()),
+            Some(1) => ("healthy", "1 entry behind".into()),
+            Some(lag) => (if lag > LAG_MAX { "warning" } else { "healthy" }, format!("{lag} entries behind")),
+        };
+        let note = match server.answer.as_ref().map(|answer| answer.round_trip) {
+            Ok(Some(took)) => format!("answers in {} ms", number(took.as_secs_f64() * 1000.0)),
+            Ok(None) => "this node".into(),
+            Err(why) => escape(why),
+        };
+        let (name, address, role) = (escape(server.name()), escape(server.address()), self.role_of(server));
+        format!(
+            r#"<tr><th scope="row">{name}<br><small>{address}</small></th><td class="role {role}">{role}</td>
+<td><b class="state {class}">{state}</b><br><small>{note}</small></td></tr>"#
+        )
+    }
+
+    fn space_html(&self) -> String {
+        match self.space() {
+            None => "<p>Unknown while no server answers.</p>".into(),
+            Some((used, None)) => format!("<p><b>{}</b> in use; no quota is reported.</p>", bytes(used)),
+            Some((used, Some(quota))) => format!(
+                r#"<p><b>{share} %</b> of the quota: {} of {}</p>
+<meter aria-label="Share of the quota" max="100" optimum="0" high="{SPACE_WARNING_PERCENT}" value="{share}"></meter>"#,
+                bytes(used),
+                bytes(quota),
+                share = percent(used, quota)
+            ),
+        }
+    }
+
+    fn backups_html(&self) -> String {
+        match self.backups.as_ref().map(|backups| backups.newest) {
+            None if self.role == NodeRole::Starting => "<p>Unknown until the node has started.</p>".into(),
+            None => "<p>This node makes none, and knows of none.</p>".into(),
+            Some(None) => "<p>None was made yet.</p>".into(),
+            Some(Some(newest)) => format!("<p>The newest was made at {}.</p>", past(newest, self.at)),
+        }
+    }
+
+    fn plots_html(&self) -> String {
+        match (0..SERIES.len()).filter_map(|series| plot(&self.history, series)).collect::<String>() {
+            plots if plots.is_empty() => format!("<p>No samples yet. One is taken every {} seconds.</p>", INTERVAL.as_secs()),
+            plots => format!(r#"<div class="columns">{plots}</div>"#),
+        }
+    }
+}
+
+fn problem(problem: &Problem) -> String {
+    let (severity, title) = (problem.severity.name(), escape(&problem.title));
+    let (detail, action) = (with_code(&problem.detail), with_code(&problem.action));
+    format!(
+        r#"<section class="problem {severity}"><h2><span class="state">{severity}:</span> {title}</h2>
+<p>{detail}</p><p><b>What to do:</b> {action}</p></section>"#
+    )
+}
+
+/// Escapes a text, and marks what stands between backquotes as code.
+fn with_code(text: &str) -> String {
+    escape(text).split('`').enumerate().map(|(at, part)| if at % 2 == 1 { format!("<code>{part}</code>") } else { part.into() }).collect()
+}
+
+fn escape(text: &str) -> String {
+    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
+}

@@ -1,0 +1,59 @@
+//! A status as JSON. `docs/status-page.md` lists the keys; they only ever get more.
+
+use serde_json::{Value, json};
+
+use super::history::{SERIES, Sample};
+use super::problems::Problem;
+use super::{NodeRole, ServerStatus, Status, unix_ms};
+
+impl Status {
+    pub fn to_json(&self) -> Value {
+        let problems = self.problems();
+        let role = match self.role {
+            NodeRole::Member | NodeRole::Server => Some("server"),
+            NodeRole::Client | NodeRole::EtcdClient => Some("client"),
+            NodeRole::Starting => None,
+        };
+        let backups = self.backups.as_ref().map(
+            |backups| json!({ "newestAt": backups.newest.map(unix_ms), "missedAt": backups.missed.map(unix_ms), "error": backups.failure }),
+        );
+        json!({
+            "at": unix_ms(self.at),
+            "name": self.name,
+            "role": role,
+            "clusterId": self.cluster_id(),
+            "version": env!("CARGO_PKG_VERSION"),
+            "state": problems.first().map_or("healthy", |worst| worst.severity.name()),
+            "problems": problems.iter().map(problem).collect::<Value>(),
+            "writable": self.access.refusal.is_none(),
+            "reason": self.access.refusal,
+            "changedAt": unix_ms(self.access.since),
+            "servers": self.servers.iter().map(|server| self.server_json(server)).collect::<Value>(),
+            "space": self.space().map(|(used, quota)| json!({ "usedBytes": used, "quotaBytes": quota })),
+            "backups": backups,
+            "history": self.history.iter().map(sample).collect::<Value>(),
+        })
+    }
+
+    fn server_json(&self, server: &ServerStatus) -> Value {
+        json!({
+            "id": (server.member.id != 0).then(|| format!("{:x}", server.member.id)),
+            "name": server.name(),
+            "address": server.address(),
+            "role": self.role_of(server),
+            "error": server.answer.as_ref().err(),
+            "lagEntries": self.lag_of(server),
+            "latencyMs": server.answer.as_ref().ok().and_then(|answer| answer.round_trip).map(|took| took.as_secs_f64() * 1000.0),
+        })
+    }
+}
+
+fn problem(Problem { id, severity, title, detail, action }: &Problem) -> Value {
+    json!({ "id": id, "severity": severity.name(), "title": title, "detail": detail, "action": action })
+}
+
+fn sample(sample: &Sample) -> Value {
+    let rounded = |value: f32| (f64::from(value) * 1000.0).round() / 1000.0;
+    let values = SERIES.iter().zip(sample.values).map(|((key, ..), value)| (*key, json!(value.map(rounded))));
+    values.chain([("secondsAgo", json!(sample.age.as_secs()))]).collect()
+}

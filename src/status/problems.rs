@@ -1,0 +1,167 @@
+//! What is wrong, and what to do about it. Text between backquotes is a command or a setting.
+//!
+//! A cause is reported instead of its effects: without a quorum there is one problem, not one for each server and another for the writes.
+
+use super::format::{bytes, past, percent};
+use super::{NodeRole, ServerStatus, Status};
+
+/// From this share of the quota on there is a warning.
+pub(super) const SPACE_WARNING_PERCENT: u64 = 80;
+
+/// Log entries by which a server may be behind. Servers answer at slightly different times, so under load they always differ by some.
+pub(super) const LAG_MAX: u64 = 1000;
+
+/// Worst first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Severity {
+    Critical,
+    Warning,
+}
+
+impl Severity {
+    pub fn name(self) -> &'static str {
+        match self {
+            Severity::Critical => "critical",
+            Severity::Warning => "warning",
+        }
+    }
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Problem {
+    /// For programs; the texts may change.
+    pub id: &'static str,
+    pub severity: Severity,
+    pub title: String,
+    pub detail: String,
+    pub action: String,
+}
+
+fn warning(id: &'static str, title: impl Into<String>, detail: impl Into<String>, action: impl Into<String>) -> Problem {
+    Problem { id, severity: Severity::Warning, title: title.into(), detail: detail.into(), action: action.into() }
+}
+
+fn critical(id: &'static str, title: impl Into<String>, detail: impl Into<String>, action: impl Into<String>) -> Problem {
+    Problem { severity: Severity::Critical, ..warning(id, title, detail, action) }
+}
+
+impl Status {
+    /// Worst first.
+    pub(super) fn problems(&self) -> Vec<Problem> {
+        let mut problems = match self.no_cluster() {
+            Some(problem) => vec![problem],
+            None => self.servers.iter().filter_map(|server| self.server_problem(server)).collect(),
+        };
+        problems.extend([self.corruption(), self.space_problem(), self.backup_problem(), self.foreign_cluster()].into_iter().flatten());
+        if let Some(reason) = self.access.refusal.as_ref().filter(|_| problems.iter().all(|found| found.severity != Severity::Critical)) {
+            let action = "An election ends by itself within seconds: refresh this page. If it lasts, read the servers' logs, and check \
+                          the free space on their disks and the network between them (docs/recovery.md).";
+            problems.push(critical("read-only", "Writes fail", format!("The reason: {reason}."), action));
+        }
+        problems.sort_by_key(|problem| problem.severity);
+        problems
+    }
+
+    /// How many voters answer, and how many there are.
+    fn voters(&self) -> (usize, usize) {
+        let voters = || self.servers.iter().filter(|server| !server.member.is_learner);
+        (voters().filter(|server| server.answer.is_ok()).count(), voters().count())
+    }
+
+    fn no_cluster(&self) -> Option<Problem> {
+        let reason = self.access.refusal.as_ref()?;
+        if self.role == NodeRole::Starting {
+            let action = "Start the nodes that are missing. All need the same `JOIN` and the same token or CA, and have to reach each other's peer port.";
+            return Some(critical("starting", "This node is waiting for its cluster", format!("The reason: {reason}."), action));
+        }
+        let (up, all) = self.voters();
+        if up > all / 2 || all == 0 || self.leader().is_some() {
+            return None;
+        }
+        let away: Vec<&str> = self.servers.iter().filter(|server| server.answer.is_err()).map(ServerStatus::name).collect();
+        let last_resort = match self.role {
+            NodeRole::EtcdClient => "restore the etcd cluster from a snapshot",
+            NodeRole::Member => "start the remaining one with `--force-new-cluster` (docs/recovery.md)",
+            _ if up == 0 => "restore the newest backup with `quorate restore FILE --node` (docs/recovery.md)",
+            _ => "save a snapshot from the remaining one, and restore it with `quorate restore FILE --node` (docs/recovery.md)",
+        };
+        let action = format!(
+            "Start them again with their data directories; writes resume by themselves. If they are running, check this node's network \
+             and certificates. Only if their data is lost for good, {last_resort}."
+        );
+        let detail = format!("A write needs {} of {all} servers. No answer from: {}.", all / 2 + 1, away.join(", "));
+        let (id, title) = if up == 0 { ("no-server", "No server answers") } else { ("no-quorum", "There is no quorum") };
+        Some(critical(id, title, detail, action))
+    }
+
+    fn server_problem(&self, server: &ServerStatus) -> Option<Problem> {
+        let name = server.name();
+        if server.answer.is_ok() {
+            let lag = self.lag_of(server).filter(|lag| *lag > LAG_MAX)?;
+            let detail = format!("It is {lag} log entries behind, so reads from it wait or are out of date.");
+            let action = "After a start it catches up by itself. If the number grows, check its disk and its network.";
+            return Some(warning("server-lags", format!("Server {name} lags"), detail, action));
+        }
+        let (up, all) = self.voters();
+        let risk = if up <= all / 2 + 1 { " If one more fails, writes stop." } else { "" };
+        let replace = match self.role {
+            NodeRole::Server | NodeRole::Client => format!("promote a client in its place: `quorate node replace {name} CLIENT_ADDRESS`"),
+            _ if server.member.id == 0 => "take it out of `KV_ADDR`".into(),
+            _ => format!("remove it with `etcdctl member remove {:x}`, and then add a new member", server.member.id),
+        };
+        let action = format!("Start it again, or check the network to it. If it is lost for good, {replace}.");
+        Some(warning(
+            "server-away",
+            format!("Server {name} does not answer"),
+            format!("{up} of {all} voting servers answer.{risk}"),
+            action,
+        ))
+    }
+
+    /// etcd's status lists alarms as text.
+    fn has_alarm(&self, name: &str) -> bool {
+        self.store.iter().flat_map(|store| &store.errors).any(|error| error.contains(name))
+    }
+
+    fn corruption(&self) -> Option<Problem> {
+        let action = "`etcdctl alarm list` names the member. Stop it, move its `member/state` away, start it, and run \
+                      `etcdctl alarm disarm` (docs/clusters.md).";
+        self.has_alarm("CORRUPT").then(|| critical("corrupt", "Servers differ in their data", "The CORRUPT alarm is raised.", action))
+    }
+
+    fn space_problem(&self) -> Option<Problem> {
+        let revision = self.store.as_ref()?.header.as_ref()?.revision;
+        let rest = match self.role {
+            NodeRole::EtcdClient => "Then run `etcdctl defrag` at each member, and `etcdctl alarm disarm`.",
+            NodeRole::Member => "Or raise `--quota-backend-bytes`, and restart the members one at a time.",
+            _ => "Or raise `KV_QUOTA_BYTES`, and restart the servers one at a time.",
+        };
+        let action =
+            format!("Delete keys that are not needed, refresh this page, and discard the history: `etcdctl compact {revision}`. {rest}");
+        if self.has_alarm("NOSPACE") {
+            let detail = "The NOSPACE alarm is raised: puts and new leases are refused. Reads and deletes work.";
+            return Some(critical("no-space", "The quota is used up", detail, action));
+        }
+        let (used, Some(quota)) = self.space()? else { return None };
+        let detail = format!("{} of {} are in use. At the quota, writes stop.", bytes(used), bytes(quota));
+        (percent(used, quota) >= SPACE_WARNING_PERCENT).then(|| warning("low-space", "The quota is nearly used up", detail, action))
+    }
+
+    fn backup_problem(&self) -> Option<Problem> {
+        let backups = self.backups.as_ref()?;
+        let failure = backups.failure.as_ref().map(|why| format!("The last attempt of this node failed: {why}."));
+        let action = "Make one now with `quorate backup save DIR --endpoints SERVER_URL`. Then check that the backup store can be written \
+                      and has room. The leader makes the backups: its status page and its log say why they fail.";
+        let Some(missed) = backups.missed else { return Some(warning("backup-failed", "A backup has failed", failure?, action)) };
+        let title = if backups.newest.is_some() { "The newest backup is too old" } else { "There is no backup" };
+        let cause = failure.unwrap_or_else(|| "If each node has its own backup directory, look at the leader's page instead.".into());
+        Some(warning("backup-overdue", title, format!("One was due at {}. {cause}", past(missed, self.at)), action))
+    }
+
+    fn foreign_cluster(&self) -> Option<Problem> {
+        let detail = format!("These entries of `JOIN` belong to it: {}. New nodes join neither.", self.foreign_nodes.join(", "));
+        let action =
+            "Decide which cluster has the right data. Stop the other's nodes, move their data directories away, and start them again.";
+        (!self.foreign_nodes.is_empty()).then(|| warning("foreign-cluster", "There is a second cluster", detail, action))
+    }
+}

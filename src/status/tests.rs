@@ -1,0 +1,107 @@
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use super::history::{History, INTERVAL, Timed, Totals};
+use super::*;
+use crate::proto::etcdserverpb::ResponseHeader;
+
+fn healthy() -> Status {
+    let server = |id| ServerStatus {
+        member: Member { id, name: format!("n{id}"), ..Member::default() },
+        answer: Ok(ServerAnswer { round_trip: None, applied: Some(5000) }),
+    };
+    let header = Some(ResponseHeader::default());
+    let store = StatusResponse { header, leader: 1, db_size: 900, db_size_in_use: 799, db_size_quota: 1000, ..StatusResponse::default() };
+    Status {
+        at: SystemTime::UNIX_EPOCH,
+        name: "n1".into(),
+        role: NodeRole::Server,
+        access: WriteAccess { refusal: None, since: SystemTime::UNIX_EPOCH },
+        servers: (1..=3).map(server).collect(),
+        store: Some(store),
+        backups: None,
+        history: Vec::new(),
+        foreign_nodes: Vec::new(),
+    }
+}
+
+fn problems(change: impl FnOnce(&mut Status)) -> Vec<&'static str> {
+    let mut status = healthy();
+    change(&mut status);
+    status.problems().iter().map(|problem| problem.id).collect()
+}
+
+#[test]
+fn problems_begin_at_their_thresholds() {
+    let applied = |index| move |status: &mut Status| status.servers[1].answer = Ok(ServerAnswer { round_trip: None, applied: index });
+    assert!(problems(applied(Some(4000))).is_empty() && problems(applied(None)).is_empty());
+    assert_eq!(problems(applied(Some(3999))), ["server-lags"]);
+    assert_eq!(problems(|status| status.store.as_mut().unwrap().db_size_in_use = 800), ["low-space"]);
+    assert_eq!(problems(|status| status.role = NodeRole::EtcdClient), ["low-space"], "etcd counts its whole file");
+    assert!(problems(|status| status.store.as_mut().unwrap().db_size_quota = -1).is_empty());
+    assert_eq!(problems(|status| status.foreign_nodes.push("a:1".into())), ["foreign-cluster"]);
+}
+
+#[test]
+fn a_cause_is_reported_instead_of_its_effects() {
+    let without_leader = |away: usize, alarm: &str| {
+        problems(|status| {
+            status.servers.iter_mut().take(away).for_each(|server| server.answer = Err("down".into()));
+            status.access.refusal = Some("no leader".into());
+            let store = status.store.as_mut().unwrap();
+            (store.leader, store.errors) = (0, vec![alarm.into()]);
+        })
+    };
+    assert_eq!(without_leader(1, ""), ["read-only", "server-away"]);
+    assert_eq!(without_leader(2, ""), ["no-quorum"]);
+    assert_eq!(without_leader(3, ""), ["no-server"]);
+    assert_eq!(without_leader(0, "memberID:1 alarm:CORRUPT "), ["corrupt"]);
+    assert_eq!(without_leader(0, "memberID:1 alarm:NOSPACE "), ["no-space"]);
+}
+
+#[test]
+fn foreign_text_is_never_markup() {
+    let (mut status, text) = (healthy(), String::from("`\"><script>"));
+    let member = Member { name: text.clone(), client_urls: vec![text.clone()], ..Member::default() };
+    status.servers[2] = ServerStatus { member, answer: Err(text.clone()) };
+    status.backups = Some(BackupState { newest: None, missed: None, failure: Some(text.clone()) });
+    (status.name, status.access.refusal, status.foreign_nodes) = (text.clone(), Some(text.clone()), vec![text]);
+    let page = status.to_html(false);
+    assert!(!page.contains("<script") && page.matches("&lt;script&gt;").count() >= 8, "{page}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_history_has_rates_and_means_of_one_hour() {
+    let history = History::default();
+    for step in 0..1000 {
+        let requests = Timed { count: step * 4, seconds: step as f64 };
+        history.record(Totals { revision: Some(step * 15), requests, ..Totals::default() });
+        tokio::time::advance(INTERVAL / 2).await;
+    }
+    let samples = history.samples();
+    assert_eq!(samples.len(), 360);
+    assert!(samples.iter().all(|sample| sample.values == [Some(3.0), None, Some(250.0), None]), "{samples:?}");
+    let page = Status { history: samples, ..healthy() }.to_html(false);
+    assert!(page.matches("<svg").count() == 2 && page.contains("<b>250 ms</b>") && page.contains("60 minutes ago"), "{page}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn many_readers_share_one_round_of_questions() {
+    #[derive(Default)]
+    struct Counted(AtomicUsize);
+    impl StatusSource for Counted {
+        fn status(&self) -> BoxFuture<'_, Status> {
+            self.0.fetch_add(1, Ordering::Relaxed);
+            Box::pin(async {
+                tokio::time::sleep(SERVER_TIMEOUT).await;
+                healthy()
+            })
+        }
+    }
+    let source = Arc::new(Counted::default());
+    let cache = StatusCache::new(source.clone());
+    for round in 1..=2 {
+        futures_util::future::join_all((0..100).map(|_| cache.get())).await;
+        assert_eq!(source.0.load(Ordering::Relaxed), round);
+        tokio::time::advance(REUSE).await;
+    }
+}
