@@ -1,0 +1,21 @@
+# A client of an external store keeps no data, and serves nothing but its health.
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  name: platform
+spec:
+  template:
+    spec:
+      initContainers:
+        - {name: own-data, $patch: delete}
+      containers:
+        - name: node
+          ports:
+            - {containerPort: 5706, $patch: delete}
+            - {containerPort: 5707, $patch: delete}
+          volumeMounts:
+            - {mountPath: /var/lib/quorate, $patch: delete}
+      volumes:
+        - {name: data, $patch: delete}
+        - name: tls
+          secret: {secretName: store-client-tls}
