@@ -103,19 +103,19 @@ const IMPORT_USAGE: &str = "Usage:
 The flags are those of `quorate restore`, but --bump-revision is always 0, and --mark-compacted false.
 ";
 
-struct SaveFlags {
+pub(super) struct SaveFlags {
     endpoints: Vec<Url>,
     keep: usize,
     tls: TlsFiles,
 }
 
 #[derive(Default)]
-struct ListFlags {
+pub(super) struct ListFlags {
     no_verify: bool,
     json: bool,
 }
 
-struct RestoreFlags {
+pub(super) struct RestoreFlags {
     data_dir: Option<PathBuf>,
     mark_compacted: Option<bool>,
     node: bool,
@@ -123,7 +123,7 @@ struct RestoreFlags {
 }
 
 #[rustfmt::skip]
-static SAVE_FLAGS: &[Flag<SaveFlags>] = &[
+pub(super) static SAVE_FLAGS: &[Flag<SaveFlags>] = &[
     set!("Flags of save", "endpoints", ValueKind::List, "http://localhost:2379", "Comma-separated client URLs of the members. The first that can be reached is backed up.", endpoints = endpoints),
     set!("Flags of save", "cacert", ValueKind::Text, "", "Path of the CA certificates to verify https endpoints with, in PEM.", tls.ca = path),
     set!("Flags of save", "cert", ValueKind::Text, "", "Path of the client certificate for https endpoints, in PEM.", tls.cert = path),
@@ -132,13 +132,13 @@ static SAVE_FLAGS: &[Flag<SaveFlags>] = &[
 ];
 
 #[rustfmt::skip]
-static LIST_FLAGS: &[Flag<ListFlags>] = &[
+pub(super) static LIST_FLAGS: &[Flag<ListFlags>] = &[
     set!("Flags of list", "no-verify", ValueKind::Bool, "false", "Do not read the backups.", no_verify = boolean),
     set!("Flags of list", "json", ValueKind::Bool, "false", "Print a JSON object.", json = boolean),
 ];
 
 #[rustfmt::skip]
-static RESTORE_FLAGS: &[Flag<RestoreFlags>] = &[
+pub(super) static RESTORE_FLAGS: &[Flag<RestoreFlags>] = &[
     set!("Flags", "data-dir", ValueKind::Text, "", "Path of the data directory of the new member. With --node the default is KV_DATA_DIR.", data_dir = path),
     set!("Flags", "name", ValueKind::Text, "default", "Human-readable name of the new member.", options.name = text),
     set!("Flags", "initial-cluster", ValueKind::Text, "", "Members of the new cluster, as name=url,name=url. Empty: only this member.", options.initial_cluster = text),

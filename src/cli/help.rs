@@ -2,38 +2,13 @@
 
 use std::fmt::Write as _;
 
+use super::commands;
 use super::flag::{Flag, FlagEffect, describe};
 use super::server_flags::{FLAGS, UNUSED_FLAGS};
 use super::settings::ServerSettings;
 use crate::config::ETCD_VERSION;
 
-const USAGE: &str = "Usage:
-
-  quorate [flags]
-    Start a member of an etcd-compatible cluster.
-
-  quorate backup save|list DIR
-    Back up a running member, or list the backups in a directory or object store.
-
-  quorate restore FILE --data-dir DIR
-    Restore a backup into the data directory of a new cluster's member.
-
-  quorate import ETCD_DIR --data-dir DIR
-    Make a new cluster's member from the data directory of an etcd.
-
-  quorate inspect --data-dir DIR
-    Verify a stopped member's data directory, and say what it still holds.
-
-  quorate log --data-dir DIR
-    Print the requests in a member's write-ahead log.
-
-  quorate embed
-    Run a node of a cluster in embedded mode. It is configured by environment variables.
-
-  quorate node grow|replace|remove ...
-    Change which nodes of such a cluster are servers.
-
-`quorate COMMAND --help` describes a command.
+pub(super) const SYNTAX: &str = "`quorate COMMAND --help` describes a command.
 
 A flag is written --flag value, --flag=value or -flag=value; a boolean flag also as --flag alone. Each flag can be set by an environment
 variable, too: --data-dir by ETCD_DATA_DIR. A flag takes precedence over its variable.
@@ -58,7 +33,8 @@ pub(super) fn version() -> String {
 }
 
 pub(super) fn help() -> String {
-    let mut text = format!("{USAGE}{}", describe(FLAGS));
+    let usage: String = commands::all().iter().map(|command| format!("  {}\n    {}\n\n", command.synopsis(), command.summary)).collect();
+    let mut text = format!("Usage:\n\n{usage}{SYNTAX}{}", describe(FLAGS));
     list(&mut text, "Accepted for compatibility with etcd", |flag| matches!(flag.effect, FlagEffect::Accepted(_) | FlagEffect::Ignored(_)));
     list(&mut text, "Not supported: only etcd's default value is accepted", |flag| matches!(flag.effect, FlagEffect::Unsupported(_)));
     text

@@ -19,7 +19,7 @@ It needs the space for a copy of the state: beside the file of --save, or else i
 ";
 
 #[derive(Default)]
-struct InspectFlags {
+pub(super) struct InspectFlags {
     data_dir: Option<PathBuf>,
     wal_dir: Option<PathBuf>,
     save: Option<PathBuf>,
@@ -27,7 +27,7 @@ struct InspectFlags {
 }
 
 #[rustfmt::skip]
-static FLAGS: &[Flag<InspectFlags>] = &[
+pub(super) static FLAGS: &[Flag<InspectFlags>] = &[
     set!("Flags", "data-dir", ValueKind::Text, "", "Path of the data directory.", data_dir = path),
     set!("Flags", "wal-dir", ValueKind::Text, "", "Path of the log's directory. Empty: where it was at the member's last start.", wal_dir = path),
     set!("Flags", "save", ValueKind::Text, "", "Path of a new file for what is recoverable: a backup, which `quorate restore` takes.", save = path),

@@ -39,7 +39,7 @@ replaced.
 ";
 
 #[derive(Default)]
-struct LogFlags {
+pub(super) struct LogFlags {
     data_dir: Option<PathBuf>,
     wal_dir: Option<PathBuf>,
     from: u64,
@@ -47,7 +47,7 @@ struct LogFlags {
 }
 
 #[rustfmt::skip]
-static FLAGS: &[Flag<LogFlags>] = &[
+pub(super) static FLAGS: &[Flag<LogFlags>] = &[
     set!("Flags", "data-dir", ValueKind::Text, "", "Path of the member's data directory.", data_dir = path),
     set!("Flags", "wal-dir", ValueKind::Text, "", "Path of the log's directory, if the member uses --wal-dir.", wal_dir = path),
     set!("Flags", "from", ValueKind::Number, "0", "Index of the first entry to print.", from = uint),

@@ -33,12 +33,15 @@
 
 mod args;
 mod backup;
+mod commands;
+mod completions;
 mod feature_gates;
 mod flag;
 mod help;
 mod inspect;
 mod log;
 mod log_config;
+mod man;
 mod server_flags;
 mod settings;
 #[cfg(test)]
@@ -133,6 +136,14 @@ pub fn parse(
     if args.next_if(|arg| arg == "import").is_some() {
         let import = backup::parse_import(args)?.map(|import| Action::Restore(Box::new(import)));
         return Ok(import.unwrap_or_else(|| Action::Print(backup::import_help())));
+    }
+    if let Some(command) = args.next_if(|arg| arg == "completions" || arg == "man") {
+        return match args.map(|arg| arg.to_string_lossy().into_owned()).collect::<Vec<_>>().join(" ").as_str() {
+            "--help" | "-h" => Ok(Action::Print(help::help())),
+            shell if command == "completions" => completions::script(shell).map(Action::Print),
+            "" => Ok(Action::Print(man::page())),
+            _ => Err(Error::Config("`quorate man` takes no arguments".into())),
+        };
     }
     let ServerArgs { print, assignments, config_file } = ServerArgs::parse(args)?;
     if let Some(text) = print {
