@@ -16,6 +16,8 @@ use quorate::cli::{LogConfig, LogFormat, LogLevel};
 use quorate::embed::membership::MembershipChange;
 use quorate::embed::{EmbedConfig, Node};
 
+use super::systemd;
+
 /// How long to wait between two attempts to start.
 const RETRY: Duration = Duration::from_secs(1);
 
@@ -160,6 +162,8 @@ async fn start(config: &EmbedConfig, mut asked: Pin<&mut impl Future<Output = &'
                 tracing::info!(signal, "received signal before the node ran");
                 return Ok(None);
             }
+            // After a promotion the watchdog is running. Each attempt has a time limit of its own.
+            never = systemd::feed_watchdog(async || {}) => match never {},
             started = tried => match started {
                 Some(started) => return started.map(Some),
                 None => continue,
@@ -184,6 +188,7 @@ pub async fn run(config: EmbedConfig, asked: impl Future<Output = &'static str>)
             servers = ?*node.endpoints().borrow(),
             "the node is running"
         );
+        systemd::notify("READY=1");
         let is_promoted = tokio::select! {
             biased;
             stopped = node.stopped() => {
@@ -198,9 +203,11 @@ pub async fn run(config: EmbedConfig, asked: impl Future<Output = &'static str>)
             }
             signal = asked.as_mut() => {
                 tracing::info!(signal, "received signal, shutting down");
+                systemd::notify("STOPPING=1");
                 false
             }
             () = promoted(&node) => true,
+            never = systemd::feed_watchdog(async || node.ping().await) => match never {},
             never = log_health(&node) => match never {},
         };
         let closed = node.shutdown().await;

@@ -1,6 +1,6 @@
 //! The binary: it starts a [`Server`] as configured by flags, environment variables or a file, or runs one of its commands.
 //!
-//! `quorate backup` and `quorate restore` are in `backups.rs`, `quorate embed` and `quorate node` in `embedding.rs`.
+//! `quorate backup`, `restore`, `import` and `inspect` are in `backups.rs`, `quorate embed` and `quorate node` in `embedding.rs`.
 //!
 //! Exit codes: 0 after help, version, a shutdown requested by SIGTERM or SIGINT, or the removal of the member from its cluster; 1 if the server
 //! failed to start or failed later; 2 if the configuration is invalid, before anything was changed. A second signal ends the process at once,
@@ -193,12 +193,12 @@ async fn run_server(run: Run, mut shutdown_signal: oneshot::Receiver<&'static st
             tokio::time::sleep(READY_POLL).await;
         }
         systemd::notify("READY=1");
-        std::future::pending::<()>().await;
+        systemd::feed_watchdog(async || server.ping().await).await
     };
     tokio::select! {
         biased;
         result = server.stopped() => return result,
-        () = ready => {}
+        never = ready => match never {},
         signal = shutdown_signal => tracing::info!(signal = signal.unwrap_or("none"), "received signal, shutting down"),
     }
     systemd::notify("STOPPING=1");

@@ -193,6 +193,12 @@ impl Server {
         self.running.node.machine.applied_log_id().map_or(0, |id| id.index)
     }
 
+    /// Returns once the member's thread has answered, or ended. It needs no quorum: a host's watchdog can tell by it that the member hangs.
+    pub async fn ping(&self) {
+        // An error means that it has ended, which `stopped` reports.
+        let _ = self.running.node.runtime().spawn(async {}).await;
+    }
+
     /// Returns when the member has stopped, by itself or through [`shutdown`](Self::shutdown).
     ///
     /// # Errors

@@ -13,6 +13,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -63,6 +64,8 @@ pub(super) struct RunningNode {
     pub failed: watch::Receiver<Option<Error>>,
     pub promoted: watch::Receiver<bool>,
     pub requests: mpsc::Sender<HostRequest>,
+    /// The node's, and its server's.
+    pub runtimes: Vec<Handle>,
 }
 
 /// Runs a node on its own runtime until it stops. `started` is used, and taken, when it runs; an error before that is returned.
@@ -123,6 +126,7 @@ pub(super) async fn run(
         failed,
         promoted: parts.driver.as_ref().map_or_else(|| watch::channel(false).1, Driver::promoted),
         requests,
+        runtimes: parts.server.iter().map(|server| server.node().runtime().clone()).chain([Handle::current()]).collect(),
     };
     if started.take().is_none_or(|started| started.send(Ok(running)).is_err()) {
         stop.cancel();

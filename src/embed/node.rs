@@ -235,6 +235,13 @@ impl Node {
         wait.await.unwrap_or(Err(Error::Stopped))
     }
 
+    /// As [`Server::ping`](crate::Server::ping), for the node's own thread and that of its server.
+    pub async fn ping(&self) {
+        for runtime in &self.running.runtimes {
+            let _ = runtime.spawn(async {}).await;
+        }
+    }
+
     /// Returns when the node's server has stopped by itself, or the node was shut down. A client node has no server that could stop.
     ///
     /// # Errors
