@@ -72,6 +72,7 @@ mod server;
 #[cfg(feature = "simulation")]
 #[doc(hidden)]
 pub mod sim;
+pub mod spans;
 mod status;
 // For the fuzz targets, which are a crate of their own; no part of the API.
 #[doc(hidden)]

@@ -27,15 +27,23 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
 use tracing_subscriber::util::SubscriberInitExt as _;
 
+#[cfg(feature = "opentelemetry")]
+mod otlp;
 mod rotation;
 
 use rotation::RotatingFile;
+
+/// To be kept until the process ends: spans are exported for as long as it lives.
+pub struct Installed {
+    #[cfg(feature = "opentelemetry")]
+    _exporter: Option<otlp::Exporter>,
+}
 
 /// Installs the process's log as configured. `now` is the clock for the lines.
 ///
 /// # Errors
 /// `Config` if the file of an output cannot be opened, or the filter is invalid.
-pub fn install(config: &LogConfig, now: fn() -> SystemTime) -> Result<(), Error> {
+pub fn install(config: &LogConfig, now: fn() -> SystemTime) -> Result<Installed, Error> {
     let outputs = config.outputs.iter().map(|output| open(output, &config.rotation, now)).collect::<Result<Vec<_>, Error>>()?;
     // The dependencies log much that is of little use to an operator, and openraft warns of each lost heartbeat; the node logs that once.
     let (own, dependencies, openraft) = match config.level {
@@ -49,9 +57,18 @@ pub fn install(config: &LogConfig, now: fn() -> SystemTime) -> Result<(), Error>
         None => Targets::new().with_default(dependencies).with_target("quorate", own).with_target("openraft", openraft),
     };
     let zap = ZapLayer { format: config.format, outputs: Mutex::new(outputs), now };
+    let spans = if config.tracing.is_enabled { LevelFilter::DEBUG } else { LevelFilter::OFF };
+    let subscriber = tracing_subscriber::registry().with(zap);
+    #[cfg(feature = "opentelemetry")]
+    let exporter = config.tracing.is_enabled.then(|| otlp::Exporter::start(&config.tracing)).transpose()?;
+    #[cfg(feature = "opentelemetry")]
+    let subscriber = subscriber.with(exporter.as_ref().map(otlp::Exporter::layer));
     // This fails only if there is a subscriber already, and so a log.
-    let _ = tracing_subscriber::registry().with(filter).with(zap).try_init();
-    Ok(())
+    let _ = subscriber.with(filter.with_target(quorate::spans::TARGET, spans)).try_init();
+    Ok(Installed {
+        #[cfg(feature = "opentelemetry")]
+        _exporter: exporter,
+    })
 }
 
 /// Parses a filter: comma-separated levels (`info`) and levels of modules (`quorate::embed=debug`).

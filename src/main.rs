@@ -142,9 +142,10 @@ fn embed() -> ExitCode {
 }
 
 fn serve(run: Run) -> ExitCode {
-    if let Err(error) = logging::install(&run.log, SystemTime::now) {
-        return failure(&error);
-    }
+    let _installed = match logging::install(&run.log, SystemTime::now) {
+        Ok(installed) => installed,
+        Err(error) => return failure(&error),
+    };
     for note in &run.notes {
         if note.is_warning {
             tracing::warn!("{}", note.text);

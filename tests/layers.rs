@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 /// The layers, lowest first.
 const LAYERS: &[&[&str]] = &[
-    &["error", "lock", "member_ids", "proto", "testing", "throttle"],
+    &["error", "lock", "member_ids", "proto", "spans", "testing", "throttle"],
     &["environment", "log_limiter"],
     &["storage", "config", "lease", "metrics", "bolt"],
     &["tls", "status"],

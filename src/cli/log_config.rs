@@ -5,6 +5,7 @@ use std::str::FromStr;
 
 use serde_json::{Map, Value};
 
+use super::TracingConfig;
 use crate::error::{Error, Result};
 
 /// Where and how the binary logs.
@@ -21,6 +22,8 @@ pub struct LogConfig {
     pub outputs: Vec<LogOutput>,
     /// When the file among the outputs is replaced.
     pub rotation: LogRotation,
+    /// Where the spans of requests are sent.
+    pub tracing: TracingConfig,
 }
 
 impl Default for LogConfig {
@@ -31,16 +34,18 @@ impl Default for LogConfig {
             format: LogFormat::Json,
             outputs: vec![LogOutput::Stderr],
             rotation: LogRotation::default(),
+            tracing: TracingConfig::default(),
         }
     }
 }
 
 impl LogConfig {
-    /// Checks the rotation against the outputs.
+    /// Checks the settings of tracing, and the rotation against the outputs.
     ///
     /// # Errors
     /// [`Error::Config`].
     pub(super) fn validate(&self) -> Result<()> {
+        self.tracing.validate()?;
         let files = self.outputs.iter().filter(|output| matches!(output, LogOutput::File(_))).count();
         if !self.rotation.is_enabled || files == 1 {
             return Ok(());

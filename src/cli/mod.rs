@@ -46,6 +46,7 @@ mod server_flags;
 mod settings;
 #[cfg(test)]
 mod tests;
+mod tracing_config;
 mod yaml;
 
 use std::ffi::OsString;
@@ -59,6 +60,7 @@ pub use backup::{BackupCommand, RestoreCommand};
 pub use log::PrintLog;
 pub use log_config::{LogConfig, LogFormat, LogLevel, LogOutput, LogRotation};
 use settings::{ServerArgs, ServerSettings, apply, etcd_variables, flag_of_variable, from_env};
+pub use tracing_config::TracingConfig;
 pub(crate) use yaml::plain_entries;
 
 /// Maximum size of a configuration file: 1 MiB. [`read_config_file`] and [`parse`] reject a larger one.

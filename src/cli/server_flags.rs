@@ -17,7 +17,6 @@ use super::settings::ServerSettings;
 use crate::config::{AutoCompactionMode, ClusterState, TlsVersion, Url, WATCH_PROGRESS_INTERVAL_MIN, parse_duration};
 
 const DISCOVERY: &str = "this discovery is not supported; use discovery-endpoints, or name the members in initial-cluster";
-const TRACING: &str = "distributed tracing is not supported; the log names slow requests, see warning-unary-request-duration";
 const V2: &str = "etcd's v2 API is not supported; use v3";
 const BACKEND: &str = "the storage engine has no such setting";
 const ALWAYS: &str = "it is always so";
@@ -35,6 +34,7 @@ const AUTH: &str = "Auth";
 const COMPACTION: &str = "Auto compaction";
 const MONITORING: &str = "Monitoring";
 const LOGGING: &str = "Logging";
+const TRACING: &str = "Distributed tracing";
 const UNSAFE: &str = "Unsafe";
 
 const CLUSTER_STATES: &[(&str, ClusterState)] = &[("new", ClusterState::New), ("existing", ClusterState::Existing)];
@@ -152,6 +152,12 @@ pub(super) static FLAGS: &[Flag<ServerSettings>] = &[
     set!(LOGGING, "enable-log-rotation", Bool, "false", "Replace the log's file when it is full. Needs a single file in log-outputs.", log.rotation.is_enabled = boolean),
     Flag { name: "log-rotation-config-json", kind: Text, default: r#"{"maxsize": 100, "maxage": 0, "maxbackups": 0, "localtime": false, "compress": false}"#, help: "When it is replaced: maxsize in MiB; and when old files are removed: maxage in days, maxbackups. 0: never.", group: LOGGING, effect: FlagEffect::Set(|settings, value| settings.log.rotation.configure(value)) },
 
+    set!(TRACING, "enable-distributed-tracing", Bool, "false", "Send the spans of requests to an OpenTelemetry collector. Needs a build with the cargo feature 'opentelemetry'.", log.tracing.is_enabled = boolean),
+    set!(TRACING, "distributed-tracing-address", Text, "localhost:4317", "Host and port of the collector: OTLP over gRPC, without TLS.", log.tracing.address = text),
+    set!(TRACING, "distributed-tracing-service-name", Text, "etcd", "Service name in the spans. The same on all members.", log.tracing.service_name = text),
+    set!(TRACING, "distributed-tracing-instance-id", Text, "", "Instance ID in the spans. Another on each member.", log.tracing.instance_id = text),
+    set!(TRACING, "distributed-tracing-sampling-rate", Number, "0", "Requests to sample of a million. A request that comes with a trace is sampled if its caller has sampled it.", log.tracing.sampling_rate = int),
+
     set!(UNSAFE, "force-new-cluster", Bool, "false", "Make this member the only one of a new cluster, when most members are lost for good.", config.force_new_cluster = boolean),
     set!(UNSAFE, "unsafe-no-fsync", Bool, "false", "Disable fsync. A crash of the machine then loses acknowledged writes; for tests only.", config.unsafe_no_fsync = boolean),
 ];
@@ -171,14 +177,12 @@ pub(super) static UNUSED_FLAGS: &[Flag<ServerSettings>] = undescribed! {
         "disable-log-sampling";
     Accepted("all metrics are always exported"), Text, "basic": "metrics";
     Accepted("defragmentation never stops the service"), Bool, "false": "experimental-stop-grpc-service-on-defrag";
-    Accepted(REJECTED), Text, "localhost:4317": "distributed-tracing-address";
-    Accepted(REJECTED), Text, "etcd": "distributed-tracing-service-name";
-    Accepted(REJECTED), Text, "": "distributed-tracing-instance-id" "discovery-proxy" "discovery-srv-name" "v2-deprecation";
+    Accepted(REJECTED), Text, "": "discovery-proxy" "discovery-srv-name" "v2-deprecation";
     Accepted(REJECTED), Text, "exit": "discovery-fallback";
     Accepted("the connection is closed before"), Time, "2s": "discovery-keepalive-time";
     Accepted("the connection is closed before"), Time, "6s": "discovery-keepalive-timeout";
     Accepted("the endpoints' URLs say it"), Bool, "true": "discovery-insecure-transport";
-    Accepted(REJECTED), Number, "0": "distributed-tracing-sampling-rate" "proxy-read-timeout";
+    Accepted(REJECTED), Number, "0": "proxy-read-timeout";
     Accepted(REJECTED), Number, "1000": "proxy-dial-timeout";
     Accepted(REJECTED), Number, "5000": "proxy-failure-wait" "proxy-write-timeout";
     Accepted(REJECTED), Number, "30000": "proxy-refresh-interval";
@@ -191,7 +195,6 @@ pub(super) static UNUSED_FLAGS: &[Flag<ServerSettings>] = undescribed! {
     Ignored(V2), Text, "": "experimental-enable-v2v3";
 
     Unsupported(DISCOVERY), Text, "": "discovery" "discovery-srv";
-    Unsupported(TRACING), Bool, "false": "enable-distributed-tracing";
     Unsupported("etcd's v2 proxy is not supported; use v3"), Text, "off": "proxy";
 };
 

@@ -3,6 +3,8 @@
 
 use std::time::Duration;
 
+use tracing::Instrument;
+
 use super::in_process::InProcess;
 use super::remote::RemoteBackend;
 use super::runtime::Task;
@@ -25,9 +27,10 @@ macro_rules! calls {
         impl ClientBackend {
             $($(#[$doc])*
             pub async fn $call(&self, $($arg: $type),*) -> Result<$output> {
+                let span = crate::spans::of_client_call(concat!("quorate.", stringify!($call)));
                 match self {
-                    ClientBackend::InProcess(member) => member.$call($($arg),*).await,
-                    ClientBackend::Remote(remote) => Box::pin(remote.$call($($arg),*)).await,
+                    ClientBackend::InProcess(member) => member.$call($($arg),*).instrument(span).await,
+                    ClientBackend::Remote(remote) => Box::pin(remote.$call($($arg),*)).instrument(span).await,
                 }
             })*
         }

@@ -41,12 +41,14 @@ use http::{HeaderMap, HeaderValue, Method, Request, StatusCode};
 use tokio::time::Instant;
 use tonic::Status;
 use tonic::service::Routes;
+use tracing::Instrument;
 
 use super::limits::OpenStream;
 use crate::auth::Caller;
 use crate::error::Error;
 use crate::log_limiter::LogLimiter;
 use crate::metrics::{MethodKind, MethodMetrics, Metrics};
+use crate::spans;
 
 mod call;
 mod format;
@@ -318,7 +320,9 @@ impl Router {
         deadline: Option<Instant>,
         open: OpenStream,
     ) -> CallFuture {
-        match self.methods.get(method(head.uri.path_and_query())) {
+        let handler = self.methods.get(method(head.uri.path_and_query()));
+        let span = if handler.is_some() && spans::are_enabled() { spans::of_grpc_call(head.uri.path(), &head.headers) } else { None };
+        let call = match handler {
             Some(Handler::Direct(serve)) => {
                 let guard = self.guard.clone().filter(|_| caller != Caller::default());
                 let admitted = guard.map(|guard| Box::new(Admitted { caller, guard, path: head.uri.into_parts().path_and_query }));
@@ -335,6 +339,10 @@ impl Router {
                 refuse(respond, StatusCode::OK, &self.unknown(method(head.uri.path_and_query())));
                 done()
             }
+        };
+        match span {
+            Some(span) => Box::pin(call.instrument(span)),
+            None => call,
         }
     }
 

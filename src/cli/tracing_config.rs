@@ -1,0 +1,48 @@
+//! Where the binary sends the [spans](crate::spans) of requests.
+
+use crate::error::{Error, Result};
+
+/// What etcd's flags for distributed tracing set.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct TracingConfig {
+    /// Whether spans are exported.
+    pub is_enabled: bool,
+    /// `host:port` of an OpenTelemetry collector that takes OTLP over gRPC, without TLS.
+    pub address: String,
+    /// The attribute `service.name`.
+    pub service_name: String,
+    /// The attribute `service.instance.id`; empty: none.
+    pub instance_id: String,
+    /// How many of a million requests are sampled whose callers have not decided that.
+    pub sampling_rate: i64,
+}
+
+impl Default for TracingConfig {
+    fn default() -> Self {
+        let (address, service_name) = ("localhost:4317".into(), "etcd".into());
+        TracingConfig { is_enabled: false, address, service_name, instance_id: String::new(), sampling_rate: 0 }
+    }
+}
+
+impl TracingConfig {
+    /// The sampling rate that takes every request.
+    pub const SAMPLING_RATE_MAX: i64 = 1_000_000;
+
+    pub(super) fn validate(&self) -> Result<()> {
+        let why = match self {
+            TracingConfig { is_enabled: false, .. } => return Ok(()),
+            _ if cfg!(not(feature = "opentelemetry")) => {
+                "enable-distributed-tracing needs a build with the cargo feature `opentelemetry`".into()
+            }
+            TracingConfig { address, .. } if address.parse::<http::uri::Authority>().is_err() => {
+                format!("distributed-tracing-address is {address:?}; it must be host:port")
+            }
+            TracingConfig { sampling_rate: 0..=Self::SAMPLING_RATE_MAX, .. } => return Ok(()),
+            TracingConfig { sampling_rate, .. } => {
+                format!("distributed-tracing-sampling-rate is {sampling_rate}; it must be from 0 to {}", Self::SAMPLING_RATE_MAX)
+            }
+        };
+        Err(Error::Config(why))
+    }
+}
