@@ -258,11 +258,17 @@ fn find_member(config: &Config, told: &[(String, Vec<Url>)], there: &MembersResp
     if told.len() != there.members.len() {
         return wrong(format!("member count is unequal: {} here, {} there", told.len(), there.members.len()));
     }
-    let mut ours = None;
-    for member in &there.members {
+    // A host name may be any address. So members with the very URLs of an entry get theirs first, and then those with its name.
+    let likeness = |member: &ListedMember, (name, told): &(String, Vec<Url>)| {
         let urls: Vec<Url> = member.peer_urls.iter().filter_map(|url| url.parse().ok()).collect();
-        let found = told.iter().find(|(_, told)| Url::may_be_same_set(told, &urls));
-        match found {
+        Url::may_be_same_set(told, &urls).then(|| (urls.iter().all(|url| told.contains(url)), *name == member.name))
+    };
+    let mut members: Vec<&ListedMember> = there.members.iter().collect();
+    members.sort_by_cached_key(|member| std::cmp::Reverse(told.iter().filter_map(|entry| likeness(member, entry)).max()));
+    let (mut ours, mut unused) = (None, Vec::from_iter(told));
+    for member in members {
+        let best = unused.iter().enumerate().filter_map(|(at, entry)| Some((likeness(member, entry)?, at))).max();
+        match best.map(|(_, at)| unused.swap_remove(at)) {
             Some((name, _)) if *name == config.name => ours = Some(member),
             Some(_) => {}
             None => {
@@ -346,6 +352,21 @@ mod tests {
         for ids in [IdScheme::Sha1, IdScheme::Sha256] {
             let id = bootstrap_identity(&config, &[], ids).unwrap().member_id;
             assert_eq!(initial_members_with(&config, &[], id).unwrap(), initial_members(&config, &[], ids).unwrap());
+        }
+    }
+
+    #[test]
+    fn a_joining_member_is_found_among_host_names_with_one_port() {
+        let told = ["a", "b", "c"].map(|name| (name.to_owned(), vec![Url::http(name, 2380)]));
+        for hosts in [["b", "c", "a"], ["10.0.0.2", "c", "a"], ["10.0.0.2", "10.0.0.3", "10.0.0.1"]] {
+            let members = (1..).zip(["", "c", "a"]).zip(hosts).map(|((id, name), host)| ListedMember {
+                id,
+                name: name.into(),
+                peer_urls: vec![format!("http://{host}:2380")],
+                ..ListedMember::default()
+            });
+            let there = MembersResponse { members: members.collect(), ..MembersResponse::default() };
+            assert_eq!(find_member(&config("b", ""), &told, &there).unwrap().member_id, 1, "{hosts:?}");
         }
     }
 }
