@@ -422,15 +422,17 @@ impl Worker {
         }
         let began = (self.clock)();
         // Only once: later changes wait for the next turn, because small batches are expensive, in syncs and in bytes.
-        if self.store.history().write_out()? {
-            self.dirty = true;
-            self.counters.backend_commit.observe((self.clock)().saturating_sub(began));
-        }
-        if sync && self.dirty {
+        let has_written = self.store.history().write_out()?;
+        self.dirty |= has_written;
+        let syncs = sync && self.dirty;
+        if syncs {
             if let Some(applied) = self.store.history().sync()? {
                 self.events.durable(applied);
             }
             self.dirty = false;
+        }
+        if has_written || syncs {
+            self.counters.backend_commit.observe((self.clock)().saturating_sub(began));
         }
         if self.shared.full.swap(false, Ordering::Relaxed) {
             tracing::info!("the disk takes writes again");

@@ -270,13 +270,18 @@ impl Node {
         self.ctx.is_quarantined()
     }
 
+    /// Whether the disk of the state, or that of the log, has no room for puts.
+    pub fn is_disk_full(&self) -> bool {
+        self.maintenance.is_disk_full()
+    }
+
     /// Why a put would fail now, as far as this member knows by itself.
     pub fn write_refusal(&self) -> Option<&'static str> {
         let causes = [
             (!self.leadership.has_leader(), "there is no leader"),
             (self.is_quarantined() || self.machine.is_all_corrupt(), "the CORRUPT alarm is raised"),
             (self.machine.has_alarm(AlarmType::Nospace), "the NOSPACE alarm is raised"),
-            (self.background.is_full() || self.ctx.wal.space_low(), "this member's disk is full"),
+            (self.is_disk_full(), "this member's disk is full"),
         ];
         causes.into_iter().find_map(|(holds, cause)| holds.then_some(cause))
     }

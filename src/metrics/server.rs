@@ -172,6 +172,20 @@ pub(super) fn encode(page: &mut Page<'_>, counters: &Counters, gauges: &Gauges) 
     Ok(())
 }
 
+/// What stops writes while there is a leader. No part of [`Gauges`], which programs may build field by field.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct AlarmGauges {
+    pub nospace: bool,
+    pub corrupt: bool,
+    pub disk_full: bool,
+}
+
+pub(super) fn encode_alarms(page: &mut Page<'_>, alarms: AlarmGauges) -> fmt::Result {
+    page.gauge("quorate_alarm_nospace", "Whether a NOSPACE alarm is raised in the cluster", i64::from(alarms.nospace))?;
+    page.gauge("quorate_alarm_corrupt", "Whether a CORRUPT alarm is raised in the cluster", i64::from(alarms.corrupt))?;
+    page.gauge("quorate_disk_full", "Whether this member refuses writes because its disk is full", i64::from(alarms.disk_full))
+}
+
 /// Writes the families of backups.
 pub(super) fn encode_backups(page: &mut Page<'_>, backups: &Backups) -> fmt::Result {
     page.counter("quorate_backups_made", "Backups made and verified", backups.made.get())?;

@@ -63,7 +63,7 @@ impl Maintenance {
     /// it refuses.
     pub fn check_space(&self, cost: u64) -> Result<Option<BoxFuture<'_, Result<Reply>>>> {
         self.ctx.check_not_corrupt()?;
-        if self.ctx.machine.has_alarm(AlarmType::Nospace) || self.background.is_full() || self.ctx.wal.space_low() {
+        if self.ctx.machine.has_alarm(AlarmType::Nospace) || self.is_disk_full() {
             return Err(ApplyError::NoSpace.into());
         }
         let Some(quota) = self.ctx.options.quota_bytes else { return Ok(None) };
@@ -76,6 +76,10 @@ impl Maintenance {
             self.propose_alarm(self.ctx.id(), AlarmAction::Activate, Some(in_use)).await?;
             Err(ApplyError::NoSpace.into())
         })))
+    }
+
+    pub fn is_disk_full(&self) -> bool {
+        self.background.is_full() || self.ctx.wal.space_low()
     }
 
     async fn propose_alarm(&self, member_id: u64, action: AlarmAction, in_use: Option<u64>) -> Result<Reply> {

@@ -131,10 +131,7 @@ impl ProposalQueue {
             Ok(Ok(outcome)) => Ok(outcome?),
             // The member stopped before it knew the outcome.
             Ok(Err(_)) | Err(Error::Stopped) => Err(Error::Stopped),
-            Err(err) => {
-                self.ctx.counters().proposals_failed.inc();
-                Err(err)
-            }
+            Err(err) => Err(err),
         }
     }
 
@@ -142,7 +139,6 @@ impl ProposalQueue {
     pub async fn run(self: Arc<Self>) {
         while let Some((batch, in_flight)) = self.commands.next().await {
             let (commands, callers): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
-            let machine = self.ctx.machine.clone();
             let answer = Callback(Box::new(move |result: ClientWriteResult<TypeConfig>| {
                 drop(in_flight);
                 let failed = match result {
@@ -153,7 +149,6 @@ impl ProposalQueue {
                     Err(ClientWriteError::ForwardToLeader(_)) => ApplyError::NotLeader,
                     Err(_) => {
                         // Not the leader any more. Whether the batch was appended, and is committed by the next leader, is not known.
-                        machine.counters.proposals_failed.add(callers.len() as u64);
                         ApplyError::TimeoutLeaderFail
                     }
                 };

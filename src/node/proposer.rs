@@ -124,6 +124,9 @@ impl Proposer {
             Pending::Queued(wait, deadline) => self.queue.outcome(wait, deadline).await,
             Pending::Slow(rest) => rest.await,
         };
+        if matches!(outcome, Err(Error::Timeout | Error::Apply(ApplyError::TimeoutLeaderFail))) {
+            self.ctx.counters().proposals_failed.inc();
+        }
         outcome.map_err(|err| match err {
             Error::Apply(ApplyError::NotLeader) => ApplyError::LeaderChanged.into(),
             err => err,

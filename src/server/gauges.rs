@@ -5,8 +5,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::api::Limits;
 use crate::lock::lock;
-use crate::metrics::{Gauges, Histogram, SYNC_BUCKETS};
+use crate::metrics::{AlarmGauges, Gauges, Histogram, SYNC_BUCKETS};
 use crate::node::Node;
+use crate::proto::etcdserverpb::AlarmType;
 
 /// See the [module](self). `limits` are those of all listeners.
 pub(super) fn gauges(node: Arc<Node>, limits: [Arc<Limits>; 2], compacted_at: Arc<AtomicU64>) -> Arc<dyn Fn() -> Gauges + Send + Sync> {
@@ -53,5 +54,15 @@ pub(super) fn gauges(node: Arc<Node>, limits: [Arc<Limits>; 2], compacted_at: Ar
             connections: limits.iter().map(|limits| limits.connections() as u64).sum(),
             streams: limits.iter().map(|limits| limits.streams() as u64).sum(),
         }
+    })
+}
+
+/// It does not keep the node alive.
+pub(super) fn alarms(node: &Arc<Node>) -> Arc<dyn Fn() -> AlarmGauges + Send + Sync> {
+    let node = Arc::downgrade(node);
+    Arc::new(move || {
+        let Some(node) = node.upgrade() else { return AlarmGauges::default() };
+        let [nospace, corrupt] = [AlarmType::Nospace, AlarmType::Corrupt].map(|alarm| node.machine.has_alarm(alarm));
+        AlarmGauges { nospace, corrupt, disk_full: node.is_disk_full() }
     })
 }

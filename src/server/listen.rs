@@ -8,7 +8,7 @@ use futures_util::future::{BoxFuture, join_all};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-use super::gauges::gauges;
+use super::gauges::{alarms, gauges};
 use super::status::MemberStatus;
 use super::{DRAIN, Member, lock};
 use crate::api::http::{Access, Checks, Http, StatusPage, Versions};
@@ -83,6 +83,7 @@ impl Member {
         let internal_limits = Limits::new(ServeOptions { max_concurrent_streams: u32::MAX, ..options });
         let metrics = self.metrics.clone();
         metrics.set_source(Some(gauges(self.node.clone(), [limits.clone(), internal_limits.clone()], self.compacted_at.clone())));
+        metrics.set_alarm_source(alarms(&self.node));
         let versions = Versions { server: ETCD_VERSION, cluster: STORAGE_VERSION, storage: STORAGE_VERSION };
         let grpc = router(&api, config.warning_unary_request_duration, &metrics)?;
         let grpc = Arc::new(lock::add_methods(grpc, &api));
