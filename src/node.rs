@@ -73,6 +73,7 @@ mod corruption;
 mod leader_client;
 mod leadership;
 mod leases;
+mod login_pacer;
 mod maintenance;
 pub(crate) mod membership;
 mod peer_monitor;

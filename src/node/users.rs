@@ -22,6 +22,7 @@ use tonic::Code;
 
 use super::Proposer;
 use super::context::MemberContext;
+use super::login_pacer::LoginPacer;
 use super::read_index::ReadIndex;
 use crate::auth::Caller;
 use crate::auth::TokenProvider;
@@ -67,6 +68,7 @@ pub(crate) struct Users {
     reads: Arc<ReadIndex>,
     network: Network,
     passwords: PasswordPool,
+    pacer: LoginPacer,
     /// Whether other nodes depend on requests without a user.
     serves_nodes: AtomicBool,
 }
@@ -78,7 +80,7 @@ impl Users {
         }
         let runtime = ctx.runtime.clone();
         let passwords = PasswordPool::new(move |work| environment::spawn_blocking(&runtime, work));
-        Arc::new(Users { ctx, proposer, reads, network, passwords, serves_nodes: AtomicBool::new(false) })
+        Arc::new(Users { ctx, proposer, reads, network, passwords, pacer: LoginPacer::default(), serves_nodes: AtomicBool::new(false) })
     }
 
     // ---- Who calls
@@ -178,6 +180,9 @@ impl Users {
     pub async fn log_in(&self, request: AuthenticateRequest) -> Result<String> {
         let AuthenticateRequest { name, password } = request;
         self.reads.barrier().await?;
+        // Only who knows a password takes a turn. The second comparison is remembered.
+        self.check_password(&name, &password).await?;
+        self.pacer.turn(|| self.ctx.store().revision()).await;
         loop {
             let revision = self.check_password(&name, &password).await?;
             // The users have changed since: perhaps this one's password, and a signed token would be out of date. The comparison is remembered.
