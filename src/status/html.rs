@@ -19,9 +19,9 @@ impl Status {
         let worst = problems.first().map(|problem| problem.severity);
         let state = worst.map_or("healthy", Severity::name);
         let (verdict, writes) = match (&self.access.refusal, worst) {
-            (Some(_), _) => ("Writes are stopped", "Metadata cannot be written"),
-            (None, Some(_)) => ("Needs attention", "Metadata can be written"),
-            (None, None) => ("Healthy", "Metadata can be written"),
+            (Some(_), _) => ("Writes are stopped", "Metadata has not been writable"),
+            (None, Some(_)) => ("Needs attention", "Metadata has been writable"),
+            (None, None) => ("Healthy", "Metadata has been writable"),
         };
         let role = match self.role {
             NodeRole::Member | NodeRole::Server => "a server",
@@ -40,7 +40,7 @@ impl Status {
 <html lang="en"><head><meta charset="utf-8"><meta name="viewport" content="width=device-width, initial-scale=1">{refresh}
 <title>{verdict} · {name} · quorate</title><link rel="icon" href="data:,"><style>{STYLE}</style></head>
 <body><header><p>quorate, as seen from <b>{name}</b>, {role}</p><nav>{links}<a href="status.json">JSON</a></nav></header>
-<main><section class="verdict {state}"><h1>{verdict}</h1><p>{writes}. Unchanged since {since}.</p></section>
+<main><section class="verdict {state}"><h1>{verdict}</h1><p>{writes} since {since}.</p></section>
 {problems}
 <section><h2>Servers</h2>{servers}</section>
 <div class="columns"><section><h2>Space</h2>{space}</section><section><h2>Backups</h2>{backups}</section></div>
@@ -72,6 +72,8 @@ impl Status {
         let (class, state) = match self.lag_of(server) {
             _ if server.answer.is_err() => ("critical", "Does not answer".into()),
             None => ("healthy", "Answers".into()),
+            // Those that are away may have more.
+            Some(0) if self.leader().is_none() => ("healthy", "Answers".into()),
             Some(0) => ("healthy", "Up to date".into()),
             Some(1) => ("healthy", "1 entry behind".into()),
             Some(lag) => (if lag > LAG_MAX { "warning" } else { "healthy" }, format!("{lag} entries behind")),
@@ -105,7 +107,10 @@ impl Status {
     fn backups_html(&self) -> String {
         match self.backups.as_ref().map(|backups| backups.newest) {
             None if self.role == NodeRole::Starting => "<p>Unknown until the node has started.</p>".into(),
-            None => "<p>This node makes none, and knows of none.</p>".into(),
+            None if self.role == NodeRole::Member => {
+                "<p>This member makes none by itself: run <code>quorate backup save</code>.</p>".into()
+            }
+            None => "<p>Not configured: set <code>KV_BACKUP_STORE</code> and <code>KV_BACKUP_SCHEDULE</code>.</p>".into(),
             Some(None) => "<p>None was made yet.</p>".into(),
             Some(Some(newest)) => format!("<p>The newest was made at {}.</p>", past(newest, self.at)),
         }

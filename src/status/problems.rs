@@ -62,6 +62,12 @@ impl Status {
         problems
     }
 
+    /// The flag that points a command at a server that answers.
+    fn endpoints(&self) -> String {
+        let server = self.servers.iter().find(|server| server.answer.is_ok() && !server.member.is_learner);
+        format!("--endpoints {}", server.and_then(|server| server.member.client_urls.first()).map_or("URL", String::as_str))
+    }
+
     /// How many voters answer, and how many there are.
     fn voters(&self) -> (usize, usize) {
         let voters = || self.servers.iter().filter(|server| !server.member.is_learner);
@@ -105,9 +111,9 @@ impl Status {
         let (up, all) = self.voters();
         let risk = if up <= all / 2 + 1 { " If one more fails, writes stop." } else { "" };
         let replace = match self.role {
-            NodeRole::Server | NodeRole::Client => format!("promote a client in its place: `quorate node replace {name} CLIENT_ADDRESS`"),
+            NodeRole::Server | NodeRole::Client => format!("promote a client in its place: `quorate node replace {name} CLIENT_HOST`"),
             _ if server.member.id == 0 => "take it out of `KV_ADDR`".into(),
-            _ => format!("remove it with `etcdctl member remove {:x}`, and then add a new member", server.member.id),
+            _ => format!("remove it with `etcdctl member remove {:x} {}`, and add a new member", server.member.id, self.endpoints()),
         };
         let action = format!("Start it again, or check the network to it. If it is lost for good, {replace}.");
         Some(warning(
@@ -130,14 +136,15 @@ impl Status {
     }
 
     fn space_problem(&self) -> Option<Problem> {
-        let revision = self.store.as_ref()?.header.as_ref()?.revision;
+        let (revision, at) = (self.store.as_ref()?.header.as_ref()?.revision, self.endpoints());
         let rest = match self.role {
             NodeRole::EtcdClient => "Then run `etcdctl defrag` at each member, and `etcdctl alarm disarm`.",
             NodeRole::Member => "Or raise `--quota-backend-bytes`, and restart the members one at a time.",
             _ => "Or raise `KV_QUOTA_BYTES`, and restart the servers one at a time.",
         };
-        let action =
-            format!("Delete keys that are not needed, refresh this page, and discard the history: `etcdctl compact {revision}`. {rest}");
+        let action = format!(
+            "Delete keys that are not needed, refresh this page, and discard the history: `etcdctl compact {revision} {at}`. {rest}"
+        );
         if self.has_alarm("NOSPACE") {
             let detail = "The NOSPACE alarm is raised: puts and new leases are refused. Reads and deletes work.";
             return Some(critical("no-space", "The quota is used up", detail, action));
@@ -150,8 +157,11 @@ impl Status {
     fn backup_problem(&self) -> Option<Problem> {
         let backups = self.backups.as_ref()?;
         let failure = backups.failure.as_ref().map(|why| format!("The last attempt of this node failed: {why}."));
-        let action = "Make one now with `quorate backup save DIR --endpoints SERVER_URL`. Then check that the backup store can be written \
-                      and has room. The leader makes the backups: its status page and its log say why they fail.";
+        let action = format!(
+            "Check that the backup store can be written and has room. The leader makes the backups: its status page says why they \
+             fail. Meanwhile make one by hand: `quorate backup save DIR {}`.",
+            self.endpoints()
+        );
         let Some(missed) = backups.missed else { return Some(warning("backup-failed", "A backup has failed", failure?, action)) };
         let title = if backups.newest.is_some() { "The newest backup is too old" } else { "There is no backup" };
         let cause = failure.unwrap_or_else(|| "If each node has its own backup directory, look at the leader's page instead.".into());
