@@ -161,6 +161,29 @@ fn systemd_is_told_when_it_is_ready() {
 }
 
 #[test]
+fn the_watchdog_is_fed_by_a_member_and_by_a_node() {
+    for args in [&["--listen-client-urls=http://127.0.0.1:0", "--listen-peer-urls=http://127.0.0.1:0"][..], &["embed"]] {
+        let dir = tempfile::tempdir().unwrap();
+        let socket = std::os::unix::net::UnixDatagram::bind(dir.path().join("notify")).unwrap();
+        socket.set_read_timeout(Some(std::time::Duration::from_secs(120))).unwrap();
+        // The node's etcd never answers, which is no reason to restart the node.
+        let etcd = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let mut command = quorate(dir.path(), args);
+        command.envs([("NOTIFY_SOCKET", "notify"), ("WATCHDOG_USEC", "300000"), ("KV_BACKEND", "etcd")]);
+        let child = Running(command.env("KV_ADDR", etcd.local_addr().unwrap().to_string()).spawn().unwrap());
+        let heard = std::iter::repeat_with(|| {
+            let mut state = [0; 64];
+            let len = socket.recv(&mut state).unwrap();
+            String::from_utf8(state[..len].to_vec()).unwrap()
+        });
+        let mut heard = heard.skip_while(|state| state == "WATCHDOG=1");
+        assert_eq!(heard.by_ref().take(4).collect::<Vec<_>>(), ["READY=1", "WATCHDOG=1", "WATCHDOG=1", "WATCHDOG=1"], "{args:?}");
+        send("-TERM", &child);
+        assert_eq!(heard.find(|state| state != "WATCHDOG=1").unwrap(), "STOPPING=1");
+    }
+}
+
+#[test]
 fn the_log_goes_where_it_is_told() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("log"), "before\n").unwrap();
