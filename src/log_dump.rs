@@ -61,6 +61,10 @@ const READ_BYTES: usize = 1 << 20;
 /// [`Error::Io`] when the log cannot be read, or the output not written; [`Error::Corrupt`] and [`Error::Format`] for a damaged or foreign
 /// log.
 pub fn print(wal_dir: &Path, from: u64, json: bool, out: &mut impl Write) -> Result<()> {
+    // The default place of a log that is on another disk.
+    let member = wal_dir.parent().filter(|_| wal_dir.ends_with("member/wal") && !wal_dir.exists());
+    let elsewhere = member.map(crate::storage::log_dir::last_used).transpose()?;
+    let wal_dir = elsewhere.as_deref().unwrap_or(wal_dir);
     let mut next = from;
     let mut is_begun = false;
     let mut tries = TRIES;

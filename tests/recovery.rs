@@ -124,6 +124,7 @@ async fn a_node_has_its_log_elsewhere_also_after_a_restore() {
         assert_eq!(node.client().get("visits").await.unwrap().unwrap().version, round);
         node.shutdown().await.unwrap();
         assert!(!config.data_dir.join("server/member/wal").exists());
+        quorate::log_dump::print(&config.data_dir.join("server/member/wal"), 0, false, &mut Vec::new()).unwrap();
     }
     assert_eq!(fs::read_dir(dir.path().join("logs")).unwrap().count(), 2);
 }

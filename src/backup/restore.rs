@@ -201,7 +201,7 @@ impl NewMember<'_> {
 
         let has_more_to_apply = self.file.is_dir() || (self.is_embedded && self.has_auth);
         let (revision, keys, alarms) = match &mut self.source {
-            // Its reader has checked each item as a start does. To read the state back would nearly double the time for which a cluster that moves is down.
+            // Its reader has checked each item as a start does. To read the state back would add a fifth to the time for which a cluster that moves is down.
             Restorable::Etcd(snapshot) if !has_more_to_apply => (self.revision, snapshot.count_keys(), self.alarms),
             _ => {
                 let state = OfflineState::open(&dir.state())?;

@@ -49,7 +49,7 @@ pub(super) struct LogFlags {
 #[rustfmt::skip]
 pub(super) static FLAGS: &[Flag<LogFlags>] = &[
     set!("Flags", "data-dir", ValueKind::Text, "", "Path of the member's data directory.", data_dir = path),
-    set!("Flags", "wal-dir", ValueKind::Text, "", "Path of the log's directory, if the member uses --wal-dir.", wal_dir = path),
+    set!("Flags", "wal-dir", ValueKind::Text, "", "Path of the log's directory, if it is not where the member last had it.", wal_dir = path),
     set!("Flags", "from", ValueKind::Number, "0", "Index of the first entry to print.", from = uint),
     set!("Flags", "json", ValueKind::Bool, "false", "Print a JSON object for each entry. Bytes that are not printable ASCII are written as \\xNN, and a backslash as \\\\.", json = boolean),
 ];

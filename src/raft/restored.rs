@@ -10,7 +10,7 @@
 //! ```
 //!
 //! # Invariants
-//! - Nothing about the backup's members is restored: they are not those of the new cluster, whatever their ids.
+//! - The backup's members are not restored: they are not those of the new cluster, whatever their ids.
 //! - The vote of term 1 is given to the member with the least id, which never asks for it: the first leader is elected in term 2.
 
 use std::collections::BTreeMap;

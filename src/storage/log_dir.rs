@@ -9,7 +9,8 @@
 //! ```
 //!
 //! # Invariants
-//! - A member that has had a log never begins an empty one, and never replays another member's. The error says what to move where.
+//! - A member whose log was outside its data directory never begins an empty one, and no member replays another's. The error says what to
+//!   move where.
 //! - Logs of the first release have neither file; they get both at their next start.
 
 use std::ffi::OsString;
