@@ -184,6 +184,26 @@ fn the_watchdog_is_fed_by_a_member_and_by_a_node() {
 }
 
 #[test]
+fn a_crowded_metrics_port_keeps_no_peer_out() {
+    use std::io::Write;
+    use std::os::unix::net::UnixStream;
+    let dir = tempfile::tempdir().unwrap();
+    let mut command = Command::new("sh");
+    command.args(["-c", r#"ulimit -n 400 && exec "$@""#, "sh", env!("CARGO_BIN_EXE_quorate")]);
+    command.arg(format!("--listen-metrics-urls=unix://{}/metrics", dir.path().display()));
+    command.current_dir(dir.path()).env_clear().stderr(Stdio::piped());
+    let (_child, _stderr, lines) = start(command);
+    fn answers(mut stream: impl Read + Write) -> bool {
+        stream.write_all(b"GET /version HTTP/1.1\r\nHost: a\r\n\r\n").and_then(|()| stream.read_exact(&mut [0])).is_ok()
+    }
+    let crowd: Vec<_> =
+        (0..200).map(|_| UnixStream::connect(dir.path().join("metrics")).unwrap()).take_while(|stream| answers(stream)).collect();
+    assert!((16..200).contains(&crowd.len()), "{}", crowd.len());
+    let ready: serde_json::Value = serde_json::from_str(lines.last().unwrap()).unwrap();
+    assert!(answers(std::net::TcpStream::connect(ready["peers"].as_str().unwrap().trim_matches(['[', ']'])).unwrap()));
+}
+
+#[test]
 fn the_log_goes_where_it_is_told() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("log"), "before\n").unwrap();

@@ -25,6 +25,9 @@ const CONNECTIONS_MAX: usize = 50_000;
 /// Open files of the process that are left to everything but connections.
 const FILES_RESERVED: usize = 256;
 
+/// Ports for metrics and health get one of so many connections. Anyone may reach them, and must not take the files of peers and clients.
+const MONITORING_SHARE: usize = 8;
+
 /// Streams of all connections together. A request beyond it is refused with REFUSED_STREAM, which is safe to retry.
 const SERVER_STREAMS_MAX: usize = 262_144;
 
@@ -60,7 +63,7 @@ pub(crate) struct ServeOptions {
     pub keepalive: Option<(Duration, Option<Duration>)>,
 }
 
-/// Options and counts that a server's listeners for clients share; those for peers and metrics share others.
+/// Options and counts that a server's listeners for clients share; those for peers have others, and so have those for metrics.
 pub(crate) struct Limits {
     pub(super) options: ServeOptions,
     pub(super) connections_max: usize,
@@ -76,11 +79,19 @@ pub(crate) struct Limits {
 
 impl Limits {
     pub fn new(options: ServeOptions) -> Arc<Self> {
+        Limits::with_share(options, 1)
+    }
+
+    pub fn for_monitoring(options: ServeOptions) -> Arc<Self> {
+        Limits::with_share(options, MONITORING_SHARE)
+    }
+
+    fn with_share(options: ServeOptions, share: usize) -> Arc<Self> {
         let files = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
         let files = files.and_then(|files| usize::try_from(files).ok()).unwrap_or(usize::MAX);
         Arc::new(Limits {
             options,
-            connections_max: CONNECTIONS_MAX.min(files.saturating_sub(FILES_RESERVED)).max(16),
+            connections_max: (CONNECTIONS_MAX.min(files.saturating_sub(FILES_RESERVED)) / share).max(16),
             connections: AtomicUsize::new(0),
             streams: AtomicUsize::new(0),
             partial: AtomicUsize::new(0),

@@ -10,7 +10,7 @@ use crate::node::Node;
 use crate::proto::etcdserverpb::AlarmType;
 
 /// See the [module](self). `limits` are those of all listeners.
-pub(super) fn gauges(node: Arc<Node>, limits: [Arc<Limits>; 2], compacted_at: Arc<AtomicU64>) -> Arc<dyn Fn() -> Gauges + Send + Sync> {
+pub(super) fn gauges(node: Arc<Node>, limits: [Arc<Limits>; 3], compacted_at: Arc<AtomicU64>) -> Arc<dyn Fn() -> Gauges + Send + Sync> {
     Arc::new(move || {
         let store = node.store();
         let history = store.history().stats();

@@ -80,9 +80,14 @@ impl Member {
         let options = ServeOptions { max_concurrent_streams: config.max_concurrent_streams, keepalive: config.grpc_keepalive() };
         let limits = Limits::new(options.clone());
         // Of their own: however much clients take up, peers and health checks get through.
-        let internal_limits = Limits::new(ServeOptions { max_concurrent_streams: u32::MAX, ..options });
+        let options = ServeOptions { max_concurrent_streams: u32::MAX, ..options };
+        let (peer_limits, metrics_limits) = (Limits::new(options.clone()), Limits::for_monitoring(options));
         let metrics = self.metrics.clone();
-        metrics.set_source(Some(gauges(self.node.clone(), [limits.clone(), internal_limits.clone()], self.compacted_at.clone())));
+        metrics.set_source(Some(gauges(
+            self.node.clone(),
+            [&limits, &peer_limits, &metrics_limits].map(Arc::clone),
+            self.compacted_at.clone(),
+        )));
         metrics.set_alarm_source(alarms(&self.node));
         let versions = Versions { server: ETCD_VERSION, cluster: STORAGE_VERSION, storage: STORAGE_VERSION };
         let grpc = router(&api, config.warning_unary_request_duration, &metrics)?;
@@ -106,7 +111,7 @@ impl Member {
         let router = Arc::new(api::peer::router(&self.node, bootstrap, config.warning_unary_request_duration, &metrics));
         let peer = App { grpc: Some(router), http: Some(Arc::new(http(&[]))) };
         for listener in peers {
-            serving.push(Serving::start(listener, internal_limits.clone(), peer.clone()));
+            serving.push(Serving::start(listener, peer_limits.clone(), peer.clone()));
         }
         // Before the first client is served: this member's state may be wrong.
         if config.initial_corrupt_check
@@ -121,7 +126,7 @@ impl Member {
             tracing::info!(%url, "serving client traffic {how}");
             serving.push(Serving::start_on(threads.clone(), listener, limits.clone(), client.clone()));
         }
-        for (listeners, app, limits) in [(https, client_http, limits), (metrics_only, plain, internal_limits)] {
+        for (listeners, app, limits) in [(https, client_http, limits), (metrics_only, plain, metrics_limits)] {
             serving.extend(listeners.into_iter().map(|listener| Serving::start_on(threads.clone(), listener, limits.clone(), app.clone())));
         }
         self.node.publish(client_urls);

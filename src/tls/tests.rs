@@ -180,3 +180,12 @@ async fn generated_certificates() {
     assert!(shake(a.client.as_ref().unwrap(), &copy("a")).await.1.is_ok());
     assert!(shake(a.client.as_ref().unwrap(), &copy("b")).await.1.is_err());
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_silent_client_is_given_up() {
+    let dir = tempfile::tempdir().unwrap();
+    let acceptor = Tls::open(&config(dir.path(), &Ca::new("a CA"))).unwrap().client.unwrap();
+    let (ours, _silent) = tokio::net::UnixStream::pair().unwrap();
+    let accepted = tokio::time::timeout(std::time::Duration::from_secs(11), acceptor.accept(tokio_util::either::Either::Right(ours))).await;
+    assert!(matches!(accepted, Ok(None)));
+}

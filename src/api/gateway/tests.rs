@@ -226,6 +226,7 @@ async fn hosts_and_origins() {
     assert_eq!(headers["access-control-allow-origin"], "https://a");
     let (code, headers, _) = send(&server, "GET", "/health", "Origin: https://b\r\n", "").await;
     assert!(code == 200 && !headers.keys().any(|name| name.starts_with("access-control")), "{headers:?}");
+    assert_eq!(send(&server, "GET", "/v3/watch", "Origin: https://b\r\nUpgrade: websocket\r\n", "").await.0, 403);
     drop(server);
     let server = start(Access { origins: Vec::new(), hosts: list("localhost") }).await;
     for path in ["/health", "/v3/kv/put"] {
