@@ -38,6 +38,10 @@ const ELSEWHERE: &[(&str, &str, &str)] = &[
     ("QUORATE_", "", "the same, with variables"),
     (".ci/reference", "", "it downloads packages"),
     ("tests/etcd-suites/run", "", "it builds etcd, and takes half an hour"),
+    ("deploy/package/", "", "`tests/deploy/run` makes the packages"),
+    ("sudo ", "", "it changes the machine; `tests/deploy/run` installs the package into a Debian of its own"),
+    ("skopeo copy", "", "it needs a registry"),
+    ("kubectl ", "", "it needs Kubernetes; `tests/deploy/run` runs the manifests' processes"),
     ("export AWS_ACCESS_KEY_ID", "", "it is about an object store, which `tests/objects.rs` plays"),
     ("quorate backup save s3://", "", "the same"),
     ("quorate restore s3://", "", "the same"),
@@ -63,11 +67,18 @@ pages! {
     configuration: "docs/configuration.md",
     embedding: "docs/embedding.md",
     getting_started: "docs/getting-started.md",
+    installation: "docs/installation.md",
+    kubernetes: "docs/kubernetes.md",
     migration: "docs/migration.md",
+    monitoring: "docs/monitoring.md",
     performance: "docs/performance.md",
     recovery: "docs/recovery.md",
+    security: "docs/SECURITY.md",
+    status_page: "docs/status-page.md",
     testing: "docs/testing.md",
+    threat_model: "docs/threat-model.md",
     tls: "docs/tls.md",
+    tracing: "docs/tracing.md",
 }
 
 fn root() -> &'static Path {
@@ -311,7 +322,7 @@ fn outputs_are_compared_by_the_rule() {
 #[test]
 fn pages_and_exceptions_are_complete() {
     let files = fs::read_dir(root().join("docs")).unwrap().map(|entry| format!("docs/{}", entry.unwrap().file_name().display()));
-    let pages: BTreeSet<String> = files.chain(["README.md".to_owned()]).collect();
+    let pages: BTreeSet<String> = files.filter(|file| file.ends_with(".md")).chain(["README.md".to_owned()]).collect();
     assert_eq!(pages, PAGES.iter().map(|page| (*page).to_owned()).collect());
 
     let commands: Vec<String> = PAGES.iter().flat_map(|page| steps(page)).map(|step| step.command).collect();
@@ -372,5 +383,18 @@ fn settings_are_documented() {
     let is_name = |word: &&str| word.len() > 3 && word.contains('_') && word.bytes().all(|byte| byte.is_ascii_uppercase() || byte == b'_');
     for name in help(&["embed", "--help"]).split(|c: char| !c.is_ascii_alphanumeric() && c != '_').filter(is_name) {
         assert!(has(name, None), "{name}");
+    }
+}
+
+#[test]
+fn each_threat_names_a_test_that_exists() {
+    let page = read("docs/threat-model.md");
+    let tables = page.split("\n\n").filter(|block| block.starts_with("| threat |"));
+    let threats: Vec<&str> = tables.flat_map(|table| table.lines().skip(2)).collect();
+    assert!(!threats.is_empty());
+    for threat in threats {
+        let links = threat.rsplit('|').nth(1).unwrap().split("[`").skip(1);
+        let tests: Vec<_> = links.map(|link| link.split(')').next().unwrap().split_once("`](../").unwrap()).collect();
+        assert!(!tests.is_empty() && tests.iter().all(|(name, file)| read(file).contains(name)), "{threat}");
     }
 }
