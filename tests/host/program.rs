@@ -1,0 +1,12 @@
+//! A host outside the checkout: one embedded node, written to and read from.
+
+use quorate::embed::{Access, EmbedConfig, Node};
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    let node = Node::start(EmbedConfig::from_env()?).await?;
+    node.availability().wait_for(|now| now.access == Access::ReadWrite).await?;
+    node.client().put("volumes/a", "3 replicas").await?;
+    assert_eq!(node.client().get("volumes/a").await?.ok_or("the key is missing")?.value, "3 replicas");
+    Ok(node.shutdown().await?)
+}
