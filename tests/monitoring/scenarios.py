@@ -1,0 +1,187 @@
+"""What happens to each cluster of the live test, and which alerts must follow."""
+
+from pathlib import Path
+
+import faults
+from nodes import command, embedded, members, url
+from waiting import repeating, until
+
+MIB = 1 << 20
+# Seconds of samples after which every shortened rule could be pending.
+WARM = 36
+# Fewer heartbeats take less CPU, and a busy machine causes no elections.
+RELAXED = ["--heartbeat-interval=500", "--election-timeout=2500"]
+
+SCENARIOS = {}
+
+
+def scenario(function):
+    SCENARIOS[function.__name__] = function
+    return function
+
+
+def load(node):
+    return repeating(node.write_and_read, 0.3)
+
+
+@scenario
+def standalone(cluster):
+    network = faults.Network()
+    a, b, c = cluster.start(members(cluster.name, 3, *RELAXED, route=network.route))
+    with load(a):
+        cluster.is_silent(WARM)
+        cluster.fills("cluster")
+    with faults.changing_leader([a, b, c]):
+        cluster.fires("etcdHighNumberOfLeaderChanges")
+    with network.slow(0.22):
+        cluster.fires("etcdMemberCommunicationSlow", a)
+    lost = int(c.status()["header"]["member_id"])
+    with faults.killed(c):
+        cluster.fires("etcdMembersDown", Remote=f"{lost:x}")
+        cluster.is_without("etcdInsufficientMembers", "etcdNoLeader")
+        with faults.killed(b):
+            cluster.fires("etcdNoLeader", a)
+            cluster.fires("etcdInsufficientMembers")
+    cluster.is_silent()
+
+
+@scenario
+def platform(cluster):
+    nodes = embedded(cluster.name, 5, KV_REPLACE_AFTER="30", **backups_into(Path("platform-backups")))
+    cluster.start(nodes)
+    with load(nodes[0]):
+        cluster.is_silent(WARM)
+        cluster.fills("cluster")
+        cluster.fills("embedded")
+    a, b, c, *clients = nodes
+    # Most targets are down, but most servers are up.
+    with faults.killed(*clients):
+        c.kill()
+        cluster.fires("quorateNodeDown", clients[0])
+        cluster.fires("etcdMembersDown")
+        cluster.fires("quorateReplacementBlocked")
+        cluster.is_without("etcdInsufficientMembers", "quorateNodeReadOnly")
+        b.kill()
+    # Most targets are up, but most servers are down.
+    cluster.fires("quorateNodeReadOnly", a)
+    cluster.fires("quorateNodeReadOnly", clients[0])
+    cluster.fires("etcdInsufficientMembers")
+    cluster.is_without("quorateClientWithoutServer")
+    a.kill()
+    cluster.fires("quorateClientWithoutServer", clients[0])
+    cluster.is_without("etcdNoLeader")
+    cluster.fires("etcdInsufficientMembers")
+
+
+@scenario
+def bootstrap(cluster):
+    first, *others = embedded(cluster.name, 3)
+    cluster.start([first])
+    cluster.fires("quorateBootstrapStuck", first)
+    cluster.start(others)
+    cluster.is_silent()
+
+
+def backups_into(store):
+    return {"KV_BACKUP_STORE": str(store.absolute()), "KV_BACKUP_SCHEDULE": "*/10 * * * * *", "KV_BACKUP_JITTER": "1s"}
+
+
+@scenario
+def backups(cluster):
+    store = Path("small-store")
+    store.mkdir()
+    faults.mount_memory(store, "size=4m")
+    [node] = cluster.start(embedded(cluster.name, 1, KV_BACKUP_KEEP="0", **backups_into(store)))
+    until("a backup", lambda: list(store.glob("*.backup")))
+    cluster.is_silent()
+    with faults.full_disk(store):
+        cluster.fires("quorateBackupFailed", node)
+        cluster.fires("quorateBackupTooOld")
+    cluster.is_silent()
+
+
+@scenario
+def slow_disk(cluster):
+    [node] = cluster.start(members(cluster.name, 1))
+    with load(node):
+        cluster.is_silent()
+        with faults.slow_disk(node, 1.1):
+            cluster.fires("etcdHighFsyncDurations", node)
+            cluster.fires("etcdHighCommitDurations", node)
+            cluster.fires("etcdGRPCRequestsSlow", node, grpc_method="Put")
+    # Each put times out after 7 seconds.
+    with faults.slow_disk(node, 600), repeating(node.put, 0.1, threads=150):
+        cluster.fires("etcdHighNumberOfFailedProposals", node)
+        cluster.fires("etcdHighNumberOfFailedGRPCRequests", node, grpc_method="Put")
+    cluster.is_silent()
+
+
+@scenario
+def quota(cluster):
+    [node] = cluster.start(members(cluster.name, 1, f"--quota-backend-bytes={2 * MIB}"))
+    cluster.is_silent(WARM)
+    with repeating(lambda: node.put(size=50_000), 0.2):
+        cluster.fires("etcdExcessiveDatabaseGrowth", node)
+        cluster.fires("etcdDatabaseQuotaLowSpace", node)
+        cluster.fires("quorateQuotaExceeded")
+    node.clear()
+    cluster.is_without("etcdDatabaseQuotaLowSpace", "quorateQuotaExceeded")
+
+
+@scenario
+def full_disk(cluster):
+    [node] = members(cluster.name, 1, "--quota-backend-bytes=-1")
+    node.directory.mkdir()
+    faults.mount_memory(node.directory, "size=256m,mode=700")
+    cluster.start([node])
+    cluster.is_silent()
+    with faults.full_disk(node.directory), repeating(lambda: node.put(size=200_000), 0.2):
+        cluster.fires("quorateDiskFull", node)
+    cluster.is_silent()
+
+
+@scenario
+def fragmentation(cluster):
+    [node] = cluster.start(members(cluster.name, 1, "--quota-backend-bytes=-1"))
+    cluster.is_silent()
+    # Files take the names of the directories that the member would defragment into.
+    obstacles = [node.directory / f"member/state/gen-{number:07}" for number in range(2, 10)]
+    for obstacle in obstacles:
+        obstacle.touch(exist_ok=False)
+    with repeating(lambda: node.put(size=MIB), 0.1):
+        until("large files", lambda: int(node.status()["dbSize"]) > 120 * MIB)
+    node.clear()
+    cluster.fires("etcdDatabaseHighFragmentationRatio", node)
+    for obstacle in obstacles:
+        obstacle.unlink(missing_ok=True)
+    node.insist("maintenance/defragment")
+    cluster.is_silent()
+
+
+@scenario
+def descriptors(cluster):
+    [node] = cluster.start(members(cluster.name, 1))
+    cluster.is_silent()
+    with faults.few_descriptors(node):
+        cluster.fires("quorateFileDescriptorsLow", node)
+    cluster.is_silent()
+
+
+@scenario
+def divergence(cluster):
+    [origin] = cluster.start(members(f"{cluster.name}-origin", 1))
+    until("a put", origin.put)
+    backup = command("backup", "save", "divergence-backups", f"--endpoints={url(origin.client_port)}")
+    cluster.stop()
+    nodes = members(cluster.name, 3, *RELAXED, "--experimental-initial-corrupt-check=false", "--corrupt-check-time=3s")
+    # One member is restored to another revision than the others, so it numbers the same writes differently.
+    for node, bump in zip(nodes, (10, 10, 9)):
+        command("restore", backup, *node.identity, f"--bump-revision={bump}")
+    cluster.start(nodes)
+    for key in "abcde":
+        until("a put", lambda: nodes[0].put(key))
+    # Hashes are compared only above the same compaction.
+    nodes[0].compact(14)
+    # Without more writes, the member with the lower revision would only seem to lag.
+    with load(nodes[0]):
+        cluster.fires("quorateMembersDiffer")
