@@ -15,18 +15,23 @@
 //! - A store that is unreachable, full or slow costs a backup and a log line, and no more: it is not accessed when the node starts, access to it takes no
 //!   more than [`THREADS`] of the node's pool, and a node that stops waits for it no longer than [`END`].
 //! - `newestAt` and the age are those of the node's own cluster: backups of a former one in the same store do not count.
+//! - A node misses only backups that should be in its own store: see [`Expected`].
 //!
 //! # Caveats
 //! - When the leader changes at the very time of a backup, it may be made twice, or be left out until the next time.
 //! - A store that does not answer blocks the thread that has accessed it, also after the node has stopped: until it answers.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
+
+use chrono::{DateTime, Utc};
+use croner::Cron;
 
 use crate::backup::{self, BackupConfig, BackupInfo, Backups, RunsSchedule, Status};
 use crate::client::Client;
 use crate::config::BackupLocation;
 use crate::error::Result;
+use crate::lock::lock;
 use crate::metrics::Counters;
 use crate::status::unix_ms;
 
@@ -40,13 +45,63 @@ pub(super) const END: Duration = Duration::from_secs(2);
 /// Threads of the node's pool for the store: one for a backup, one for a listing, and one for what follows either.
 pub(super) const THREADS: usize = 3;
 
+/// How long after its time and the jitter an attempt still counts as a scheduled one.
+const START_TOLERANCE: Duration = Duration::from_secs(10);
+
+/// Which scheduled backups should be in a node's store. No setting says whether a directory is shared.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Expected {
+    /// They are left to another node, which may have a directory of its own.
+    Nothing,
+    /// Those of this node: it led at the last scheduled time, or is the only server.
+    Own,
+    /// The store is known to be shared.
+    All,
+}
+
+/// Tells the counters which backups to expect, so that the status page shows those that are missing.
+struct Expectation {
+    counters: Arc<Counters>,
+    schedule: Option<Cron>,
+    jitter: Duration,
+    /// How often the store is listed.
+    interval: Duration,
+    started: SystemTime,
+    expected: Mutex<Expected>,
+}
+
+impl Expectation {
+    fn set(&self, new: Expected, now: SystemTime) {
+        let mut expected = lock(&self.expected);
+        // A new leader's directory lacks what the others have made meanwhile: its time counts from now.
+        let excused = match (*expected, new) {
+            (Expected::All, _) => return,
+            (Expected::Nothing, Expected::Own) => Duration::from_secs(self.counters.backups.age(now)),
+            _ => Duration::ZERO,
+        };
+        let schedule = self.schedule.clone().filter(|_| new != Expected::Nothing);
+        self.counters.backups.expect(schedule, self.jitter + self.interval + excused);
+        *expected = new;
+    }
+
+    /// Another process has begun a backup in this store. Only a scheduled one shows that it is shared: one by hand may go anywhere.
+    fn see_foreign_attempt(&self, begun: SystemTime, now: SystemTime) {
+        let Some(schedule) = self.schedule.as_ref().filter(|_| begun <= now) else { return };
+        // What is older may be this node's own, from before a restart.
+        let after = begun.checked_sub(self.jitter + START_TOLERANCE).map_or(self.started, |after| after.max(self.started));
+        if schedule.find_next_occurrence(&DateTime::<Utc>::from(after), false).is_ok_and(|due| SystemTime::from(due) <= begun) {
+            self.set(Expected::All, now);
+        }
+    }
+}
+
 /// The backups of a node.
 pub(super) struct NodeBackups {
     backups: Backups,
     counters: Arc<Counters>,
     /// The servers' cluster id.
     cluster: Option<u64>,
-    interval: Duration,
+    expectation: Arc<Expectation>,
 }
 
 impl NodeBackups {
@@ -61,14 +116,33 @@ impl NodeBackups {
         cluster: Option<u64>,
         is_leader: Option<RunsSchedule>,
     ) -> Result<NodeBackups> {
-        let interval = if BackupLocation::is_object_store(&config.dir) { LIST_INTERVAL_REMOTE } else { LIST_INTERVAL };
-        counters.backups.expect(config.cron()?, config.jitter + interval);
+        let is_remote = BackupLocation::is_object_store(&config.dir);
+        let expectation = Arc::new(Expectation {
+            counters: counters.clone(),
+            schedule: config.cron()?,
+            jitter: config.jitter,
+            interval: if is_remote { LIST_INTERVAL_REMOTE } else { LIST_INTERVAL },
+            started: SystemTime::now(),
+            expected: Mutex::new(Expected::Nothing),
+        });
+        if is_remote {
+            expectation.set(Expected::All, expectation.started);
+        } else if is_leader.is_some() && client.last_members().len() == 1 {
+            expectation.set(Expected::Own, expectation.started);
+        }
         let mut config = config.clone();
         if is_leader.is_none() {
             config.schedule = None;
         }
-        let backups = Backups::shared(client, config, counters.clone(), is_leader.unwrap_or_else(|| Arc::new(|| false)))?;
-        Ok(NodeBackups { backups, counters, cluster, interval })
+        let told = expectation.clone();
+        // It is called at each scheduled time.
+        let runs_schedule: RunsSchedule = Arc::new(move || {
+            let leads = is_leader.as_ref().is_some_and(|is_leader| is_leader());
+            told.set(if leads { Expected::Own } else { Expected::Nothing }, SystemTime::now());
+            leads
+        });
+        let backups = Backups::shared(client, config, counters.clone(), runs_schedule)?;
+        Ok(NodeBackups { backups, counters, cluster, expectation })
     }
 
     pub async fn back_up(&self) -> Result<BackupInfo> {
@@ -77,13 +151,18 @@ impl NodeBackups {
 
     pub async fn status(&self) -> Result<Status> {
         let status = self.backups.status().await?;
-        self.counters.backups.see(backup::newest(&status.backups, self.cluster, SystemTime::now()));
+        let now = SystemTime::now();
+        self.counters.backups.see(backup::newest(&status.backups, self.cluster, now));
+        let own = self.backups.last_try().map(|last| last.at);
+        if let Some(last) = status.last_try.as_ref().filter(|last| Some(last.at) > own) {
+            self.expectation.see_foreign_attempt(last.at, now);
+        }
         Ok(status)
     }
 
     /// Lists the store from time to time, until it is dropped.
     pub async fn watch(&self) {
-        let mut ticks = tokio::time::interval(self.interval);
+        let mut ticks = tokio::time::interval(self.expectation.interval);
         loop {
             ticks.tick().await;
             if let Err(error) = self.status().await {
@@ -137,6 +216,90 @@ mod tests {
             }
         };
         assert!(tokio::time::timeout(PATIENCE, waiting).await.is_ok(), "{what}: not within {PATIENCE:?}");
+    }
+
+    fn at(day: u64, minute: u64) -> SystemTime {
+        SystemTime::UNIX_EPOCH + Duration::from_secs(day * 86_400 + minute * 60)
+    }
+
+    /// Of a node that starts at noon of day 10, with a backup of day 1 in its directory. One is due at each midnight.
+    fn daily() -> Expectation {
+        let counters = Arc::new(Counters::default());
+        counters.backups.begin(at(10, 720), Some(at(1, 0)));
+        Expectation {
+            counters,
+            schedule: "0 0 * * *".parse().ok(),
+            jitter: Duration::from_secs(5),
+            interval: LIST_INTERVAL,
+            started: at(10, 720),
+            expected: Mutex::new(Expected::Nothing),
+        }
+    }
+
+    fn missed(counters: &Counters, now: SystemTime) -> Option<SystemTime> {
+        counters.backups.state(now).unwrap().missed
+    }
+
+    #[test]
+    fn a_leader_misses_only_its_own_backups() {
+        let node = daily();
+        node.set(Expected::Own, at(11, 0));
+        assert_eq!(missed(&node.counters, at(11, 60)), None, "its first is being made");
+        assert!(missed(&node.counters, at(13, 0)).is_some(), "its first hangs");
+        node.counters.backups.note(at(11, 0));
+        node.set(Expected::Own, at(12, 0));
+        assert_eq!((missed(&node.counters, at(12, 60)), missed(&node.counters, at(12, 61))), (None, Some(at(12, 0))));
+        node.set(Expected::Nothing, at(13, 0));
+        assert_eq!(missed(&node.counters, at(20, 0)), None);
+    }
+
+    #[test]
+    fn only_a_scheduled_attempt_shows_that_a_store_is_shared() {
+        let node = daily();
+        for (begun, why) in [(at(10, 0), "before the start"), (at(11, 1), "by hand"), (at(12, 0), "in the future")] {
+            node.see_foreign_attempt(begun, at(11, 2));
+            assert_eq!(missed(&node.counters, at(20, 0)), None, "{why}");
+        }
+        node.counters.backups.see(Some(at(11, 0)));
+        node.see_foreign_attempt(at(11, 0), at(11, 2));
+        node.set(Expected::Nothing, at(12, 0));
+        assert_eq!(missed(&node.counters, at(12, 61)), Some(at(12, 0)));
+    }
+
+    #[tokio::test]
+    async fn followers_and_clients_miss_backups_only_in_a_shared_store() {
+        let home = tempfile::tempdir().unwrap();
+        let mut config = Config { data_dir: Some(home.path().join("data")), ..Config::default() };
+        config.listen_client_urls.clear();
+        config.listen_peer_urls.clear();
+        let server = Server::start(config).await.unwrap();
+        server.client().put("a", "1").await.unwrap();
+        let start = |dir: &str, schedule: &str, leads: Option<bool>| {
+            let mut wanted = BackupConfig::new(home.path().join(dir));
+            wanted.schedule = Some(schedule.into());
+            wanted.jitter = Duration::ZERO;
+            let is_leader = leads.map(|leads| Arc::new(move || leads) as RunsSchedule);
+            NodeBackups::start(server.client(), &wanted, Arc::default(), Some(server.cluster_id()), is_leader).unwrap()
+        };
+        // Whether the node would miss a backup if no more were made.
+        let would_miss = async |node: &NodeBackups| {
+            node.status().await.unwrap();
+            missed(&node.counters, SystemTime::now() + Duration::from_secs(1000 * 86_400)).is_some()
+        };
+        let only_server = start("only", "0 0 1 1 *", Some(true));
+        assert!(would_miss(&only_server).await, "it need not wait for a scheduled time");
+
+        let often = "* * * * * *";
+        let (leader, sharing) = (start("shared", often, Some(true)), start("shared", often, None));
+        let (follower, client) = (start("follower", often, Some(false)), start("client", often, None));
+        until("the store is known to be shared", async || would_miss(&sharing).await).await;
+        until("the follower has left a backup to the leader", async || !would_miss(&follower).await).await;
+        client.back_up().await.unwrap();
+        assert!(would_miss(&leader).await && !would_miss(&client).await);
+        for node in [only_server, leader, sharing, follower, client] {
+            node.close().await;
+        }
+        server.shutdown().await.unwrap();
     }
 
     /// Only the leader makes scheduled backups; any node makes one on request; and an unreachable store costs only that backup.

@@ -111,8 +111,8 @@ impl Status {
                 "<p>This member makes none by itself: run <code>quorate backup save</code>.</p>".into()
             }
             None => "<p>Not configured: set <code>KV_BACKUP_STORE</code> and <code>KV_BACKUP_SCHEDULE</code>.</p>".into(),
-            Some(None) => "<p>None was made yet.</p>".into(),
-            Some(Some(newest)) => format!("<p>The newest was made at {}.</p>", past(newest, self.at)),
+            Some(None) => "<p>This node sees none. If each node has its own directory, look at the leader's page.</p>".into(),
+            Some(Some(newest)) => format!("<p>The newest that this node sees was made at {}.</p>", past(newest, self.at)),
         }
     }
 

@@ -164,8 +164,8 @@ impl Status {
         );
         let Some(missed) = backups.missed else { return Some(warning("backup-failed", "A backup has failed", failure?, action)) };
         let title = if backups.newest.is_some() { "The newest backup is too old" } else { "There is no backup" };
-        let cause = failure.unwrap_or_else(|| "If each node has its own backup directory, look at the leader's page instead.".into());
-        Some(warning("backup-overdue", title, format!("One was due at {}. {cause}", past(missed, self.at)), action))
+        let cause = failure.map(|failure| format!(" {failure}")).unwrap_or_default();
+        Some(warning("backup-overdue", title, format!("One was due at {}.{cause}", past(missed, self.at)), action))
     }
 
     fn foreign_cluster(&self) -> Option<Problem> {
