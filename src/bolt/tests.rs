@@ -1,10 +1,10 @@
 //! What the writer writes, the reader reads.
 
-use std::path::Path;
-
+use bytes::Buf;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
-use super::{BoltFile, BoltWriter, BucketSize, Cursor};
+use super::write::{LEAF_BYTES, PAGE_BYTES};
+use super::{BRANCH, BoltFile, BoltWriter, BucketSize, Cursor, ELEMENT_BYTES, HEAD_BYTES};
 
 type Entries = Vec<(Vec<u8>, Vec<u8>)>;
 
@@ -12,7 +12,7 @@ fn size(entries: &Entries) -> BucketSize {
     BucketSize::of(entries.iter().map(|(key, value)| (&key[..], &value[..])))
 }
 
-fn write(path: &Path, buckets: &[(&'static str, Entries)]) {
+fn written(buckets: &[(&'static str, Entries)]) -> Vec<u8> {
     let mut writer = BoltWriter::new(buckets.iter().map(|(_, entries)| size(entries)));
     let mut bytes = Vec::new();
     for (name, entries) in buckets {
@@ -27,7 +27,7 @@ fn write(path: &Path, buckets: &[(&'static str, Entries)]) {
     }
     bytes.extend_from_slice(&writer.take(usize::MAX));
     assert_eq!(bytes.len() as u64, writer.size());
-    std::fs::write(path, bytes).unwrap();
+    bytes
 }
 
 fn read(mut cursor: Cursor) -> Entries {
@@ -52,7 +52,7 @@ fn what_is_written_is_read() {
         // The last has so long keys that its branches have few pages each.
         let buckets =
             [("one", entries(3000, 30, 500)), ("none", Vec::new()), ("large", entries(5, 8, 300_000)), ("few", entries(900, 960, 900))];
-        write(&path, &buckets);
+        std::fs::write(&path, written(&buckets)).unwrap();
         let file = BoltFile::open(&path).unwrap();
         for (name, entries) in buckets {
             let last = file.bucket(name.as_bytes()).unwrap().unwrap().last().unwrap();
@@ -69,4 +69,56 @@ fn a_bucket_beyond_its_bound_is_an_error() {
     writer.put(b"a", &[0; 9000]);
     writer.finish_bucket("key");
     assert!(writer.finish_step(usize::MAX).unwrap_err().to_string().contains("larger than computed"));
+}
+
+/// The number of so many bytes at a place in a file.
+fn number(file: &[u8], at: usize, bytes: usize) -> usize {
+    (&file[at..]).get_uint_le(bytes) as usize
+}
+
+/// The root page of a file's first bucket.
+fn first_root(file: &[u8]) -> usize {
+    let element = file.len() - PAGE_BYTES + HEAD_BYTES;
+    number(file, element + number(file, element + 4, 4) + number(file, element + 8, 4), 8)
+}
+
+/// The depth and the first key of each leaf below a page. Checks what bbolt relies on in each branch.
+fn leaves(file: &[u8], page: usize, depth: usize) -> Vec<(usize, &[u8])> {
+    let at = page * PAGE_BYTES;
+    // Its offset and length are the first fields of a branch's element, and follow the flags in a leaf's.
+    let key = move |element: usize, field: usize| {
+        let from = element + number(file, element + field, 4);
+        &file[from..from + number(file, element + field + 4, 4)]
+    };
+    if number(file, at + 8, 2) != usize::from(BRANCH) {
+        return vec![(depth, key(at + HEAD_BYTES, 4))];
+    }
+    let (children, mut found) = (number(file, at + 10, 2), Vec::new());
+    assert!(children >= 2, "page {page} has {children} children");
+    for element in (0..children).map(|index| at + HEAD_BYTES + index * ELEMENT_BYTES) {
+        let below = leaves(file, number(file, element + 8, 8), depth + 1);
+        assert!(below[0].1 == key(element, 0), "page {page} has another key than its child");
+        found.extend(below);
+    }
+    found
+}
+
+/// bbolt panics when it rebalances an only child, as in a compaction.
+#[test]
+fn every_branch_has_two_children() {
+    // A page has room for 123 revisions, four of the longest names, and one of the last keys.
+    let sizes: [(usize, Vec<usize>); 3] =
+        [(17, (122..=125).chain(245..=248).collect()), (960, (1..=66).collect()), (3000, (1..=18).collect())];
+    for (key_bytes, counts) in sizes {
+        for count in counts {
+            // Each entry fills a leaf.
+            let value = vec![0; LEAF_BYTES - HEAD_BYTES - ELEMENT_BYTES - key_bytes];
+            let entries: Entries = (0..count).map(|index| (vec![index as u8; key_bytes], value.clone())).collect();
+            let buckets = [("key", entries)];
+            let file = written(&buckets);
+            let found = leaves(&file, first_root(&file), 0);
+            let expected: Vec<(usize, &[u8])> = buckets[0].1.iter().map(|(key, _)| (found[0].0, &key[..])).collect();
+            assert!(found == expected, "{count} leaves with keys of {key_bytes} bytes");
+        }
+    }
 }

@@ -21,6 +21,7 @@
 //!
 //! # Invariants
 //! - It has one leaf in memory, and one branch of each level.
+//! - Every branch has at least two children.
 
 use std::collections::BTreeMap;
 
@@ -29,10 +30,13 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::{BRANCH, BUCKET, BUCKET_BYTES, ELEMENT_BYTES, HEAD_BYTES, LEAF, MAGIC, META, META_BYTES, VERSION, checksum};
 use crate::error::{Error, Result};
 
-const PAGE_BYTES: usize = 4096;
+pub(super) const PAGE_BYTES: usize = 4096;
 
 /// A leaf is complete from this size on. Each ends with a page, so that of many small ones more bytes would be empty.
-const LEAF_BYTES: usize = 64 << 10;
+pub(super) const LEAF_BYTES: usize = 64 << 10;
+
+/// The fewest children of a branch: bbolt panics when it rebalances an only child.
+const CHILDREN_MIN: usize = 2;
 
 /// The free pages are not listed: etcd finds them itself, as it does after each start.
 const NO_FREELIST: u64 = u64::MAX;
@@ -90,11 +94,14 @@ impl BucketSize {
         let content = self.bytes + element * self.entries;
         let leaves = content / LEAF_BYTES as u64 + 1;
         let mut pages = (content + leaves * head).div_ceil(page) + leaves - 1;
-        let per_branch = (page - head) / (element + self.longest_key as u64);
+        let child = element + self.longest_key as u64;
+        // A full branch leaves its last child to the next one. With very long keys it takes further pages.
+        let per_branch = ((page - head) / child).saturating_sub(1).max(CHILDREN_MIN as u64);
+        let branch_pages = (head + (per_branch + 1) * child).div_ceil(page);
         let mut level = leaves;
         while level > 1 {
-            level = level.div_ceil(per_branch.max(2));
-            pages += level;
+            level = level.div_ceil(per_branch);
+            pages += level * branch_pages;
         }
         pages
     }
@@ -113,6 +120,13 @@ impl Node {
 
     fn first_key(&self) -> Vec<u8> {
         self.elements.first().map(|first| self.content[..first.key].to_vec()).unwrap_or_default()
+    }
+
+    /// Moves the last element into a node of its own.
+    fn split_off_last(&mut self) -> Node {
+        let Some(last) = self.elements.pop() else { return Node::default() };
+        let content = self.content.split_off(self.content.len() - last.key - last.value);
+        Node { elements: vec![last], content }
     }
 }
 
@@ -226,8 +240,12 @@ impl BoltWriter {
         if self.branches.len() == level {
             self.branches.push(Node::default());
         }
-        if self.branches[level].bytes() + ELEMENT_BYTES + first_key.len() > PAGE_BYTES {
+        let branch = &mut self.branches[level];
+        if branch.elements.len() > CHILDREN_MIN && branch.bytes() + ELEMENT_BYTES + first_key.len() > PAGE_BYTES {
+            // The new page may be the last of its level, and must not be an only child.
+            let next = branch.split_off_last();
             self.finish_branch(level);
+            self.branches[level] = next;
         }
         self.branches[level].push(first_key, &[], page);
     }
