@@ -16,7 +16,7 @@
 //! - It has the same history as a snapshot [for a member](super::write): what the last compaction keeps.
 //! - A step makes about [`STEP_BYTES`], or one record more.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use prost::Message;
@@ -84,7 +84,7 @@ impl EtcdSnapshotWriter {
     /// # Errors
     /// Something stored that is damaged.
     pub fn new(start: SnapshotStart, members: &[Member], version: &str) -> Result<EtcdSnapshotWriter> {
-        let buckets = beside_history(&start, members).map_err(Error::Failed)?;
+        let buckets = beside_history(&start.metas, members).map_err(Error::Failed)?;
         let stats = start.pin.store().history().stats();
         let history = BucketSize {
             entries: stats.live_records,
@@ -204,12 +204,13 @@ fn revision_key(main: i64, sub: u32, tombstone: bool) -> Vec<u8> {
 }
 
 /// All buckets but the history and `meta`.
-fn beside_history(start: &SnapshotStart, members: &[Member]) -> std::result::Result<Vec<Bucket>, String> {
+fn beside_history(metas: &BTreeMap<Vec<u8>, Bytes>, members: &[Member]) -> std::result::Result<Vec<Bucket>, String> {
     let (mut auth, mut leases, mut alarms) = (AuthStore::default(), Vec::new(), Vec::new());
-    for (name, value) in &start.metas {
+    for (name, value) in metas {
         if name.starts_with(META_LEASE) {
-            let Lease { id, ttl, remaining_ttl } = Lease::decode(value)?;
-            leases.push((id.to_be_bytes().to_vec(), StoredLease { id, ttl, remaining_ttl }.encode_to_vec()));
+            let Lease { id, ttl, .. } = Lease::decode(value)?;
+            // No checkpoint: a default etcd never clears one, and would renew the lease by that remainder alone.
+            leases.push((id.to_be_bytes().to_vec(), StoredLease { id, ttl, remaining_ttl: 0 }.encode_to_vec()));
         } else if name.starts_with(META_ALARM) {
             alarms.push((value.to_vec(), Vec::new()));
         } else if name.starts_with(META_AUTH) {
@@ -248,4 +249,19 @@ fn beside_history(start: &SnapshotStart, members: &[Member]) -> std::result::Res
         ("members", members.into()),
         ("members_removed", VecDeque::new()),
     ])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::machine::lease_name;
+
+    #[test]
+    fn a_lease_is_written_without_its_checkpoint() {
+        let lease = Lease { id: 7, ttl: 3600, remaining_ttl: 300 };
+        let metas = BTreeMap::from([(lease_name(7), Bytes::copy_from_slice(&lease.encode()))]);
+        let (_, leases) = beside_history(&metas, &[]).unwrap().into_iter().find(|(name, _)| *name == "lease").unwrap();
+        let stored: Vec<StoredLease> = leases.iter().map(|(_, value)| StoredLease::decode(&value[..]).unwrap()).collect();
+        assert_eq!(stored, [StoredLease { id: 7, ttl: 3600, remaining_ttl: 0 }]);
+    }
 }
