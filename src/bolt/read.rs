@@ -1,7 +1,7 @@
 //! Reads a file: its buckets, and the keys of each in their order.
 //!
 //! # Invariants
-//! - Whatever the file has, reading it ends, neither panics nor takes more memory than some pages of it, and errors name the page.
+//! - Whatever the file has, reading it ends, neither panics nor holds more than a leaf and the branches above it, and errors name the page.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -19,8 +19,12 @@ const PAGE_BYTES: std::ops::RangeInclusive<u32> = 1 << 10..=1 << 16;
 /// The greatest depth of a tree: four levels of pages have a billion keys.
 const DEPTH_MAX: usize = 16;
 
-/// Bytes of a page with its further ones: more than etcd's largest value takes.
-const NODE_BYTES_MAX: u64 = 1 << 30;
+/// Bytes of a leaf with its further pages. bbolt leaves up to four entries together however large they are, and the largest
+/// [request](crate::config::REQUEST_BYTES_MAX) has 31 MiB.
+pub(super) const LEAF_BYTES_MAX: u64 = 256 << 20;
+
+/// The same of a branch, of which a cursor holds one for each level. bbolt's longest key has 32 KiB.
+pub(super) const BRANCH_BYTES_MAX: u64 = 1 << 20;
 
 /// An open file. See the module's head.
 pub(crate) struct BoltFile {
@@ -131,17 +135,21 @@ impl BoltFile {
     fn node(&self, id: u64, left: &mut u64) -> Result<Node> {
         let read = |pages: u64| {
             let is_inside = id.checked_add(pages).is_some_and(|end| end <= self.pages);
-            let bytes = pages.checked_mul(self.page_bytes).filter(|bytes| is_inside && *bytes <= NODE_BYTES_MAX);
+            let bytes = pages.checked_mul(self.page_bytes).filter(|_| is_inside);
             let mut page = vec![0; bytes.ok_or_else(|| self.damaged(id, "it is not in the file"))? as usize];
             self.file.read_exact_at(&mut page, id * self.page_bytes).map_err(|err| Error::io("reading", &self.path, err))?;
             Ok::<_, Error>(Bytes::from(page))
         };
         let page = read(1)?;
-        let (mut own_id, mut further) = (page.slice(..8), page.slice(12..HEAD_BYTES));
+        let (mut own_id, mut kind, mut further) = (page.slice(..8), page.slice(8..10), page.slice(12..HEAD_BYTES));
         if own_id.get_u64_le() != id {
             return Err(self.damaged(id, "it has the id of another page"));
         }
         let pages = 1 + u64::from(further.get_u32_le());
+        let (bytes, most) = (pages * self.page_bytes, if kind.get_u16_le() == LEAF { LEAF_BYTES_MAX } else { BRANCH_BYTES_MAX });
+        if bytes > most {
+            return Err(self.damaged(id, &format!("it has {bytes} bytes; at most {most} are allowed")));
+        }
         *left = left.checked_sub(pages).ok_or_else(|| self.damaged(id, "the tree has more pages than the file"))?;
         self.parse(id, if pages == 1 { page } else { read(pages)? })
     }

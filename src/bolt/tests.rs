@@ -3,8 +3,9 @@
 use bytes::Buf;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
+use super::read::{BRANCH_BYTES_MAX, LEAF_BYTES_MAX};
 use super::write::{LEAF_BYTES, PAGE_BYTES};
-use super::{BRANCH, BoltFile, BoltWriter, BucketSize, Cursor, ELEMENT_BYTES, HEAD_BYTES};
+use super::{BRANCH, BoltFile, BoltWriter, BucketSize, Cursor, ELEMENT_BYTES, HEAD_BYTES, META_BYTES, checksum};
 
 type Entries = Vec<(Vec<u8>, Vec<u8>)>;
 
@@ -120,5 +121,27 @@ fn every_branch_has_two_children() {
             let expected: Vec<(usize, &[u8])> = buckets[0].1.iter().map(|(key, _)| (found[0].0, &key[..])).collect();
             assert!(found == expected, "{count} leaves with keys of {key_bytes} bytes");
         }
+    }
+}
+
+/// The file is long enough for what its page claims, but has no blocks there.
+#[test]
+fn a_page_beyond_what_etcd_makes_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("db");
+    for (count, most) in [(1, LEAF_BYTES_MAX), (2, BRANCH_BYTES_MAX)] {
+        let mut bytes = written(&[("key", (0..count).map(|key: u8| (vec![key], vec![0; LEAF_BYTES])).collect())]);
+        let (root, further) = (first_root(&bytes), most / PAGE_BYTES as u64);
+        bytes[root * PAGE_BYTES + 12..][..4].copy_from_slice(&(further as u32).to_le_bytes());
+        let pages = (bytes.len() / PAGE_BYTES) as u64 + further;
+        // The newer meta.
+        let meta = &mut bytes[PAGE_BYTES + HEAD_BYTES..];
+        meta[40..48].copy_from_slice(&pages.to_le_bytes());
+        let sum = checksum(&meta[..META_BYTES]);
+        meta[META_BYTES..][..8].copy_from_slice(&sum.to_le_bytes());
+        std::fs::write(&path, bytes).unwrap();
+        std::fs::File::options().write(true).open(&path).unwrap().set_len(pages * PAGE_BYTES as u64).unwrap();
+        let refusal = BoltFile::open(&path).unwrap().bucket(b"key").err().unwrap().to_string();
+        assert!(refusal.contains(&format!("page {root}: it has {} bytes; at most {most}", most + PAGE_BYTES as u64)), "{refusal}");
     }
 }
