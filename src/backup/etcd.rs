@@ -8,7 +8,7 @@
 //! | `members`, `cluster`, and the rest of `meta` | left out, as in every restore |
 //!
 //! # Invariants
-//! - The file is not trusted: what it says is checked as far as the storage relies on it, and an error names the file and what is wrong.
+//! - The file is not trusted: what it says is checked as far as the storage relies on it, and an error names the file, the entry and what is wrong.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -21,6 +21,7 @@ use std::time::SystemTime;
 
 use bytes::{Buf, Bytes};
 use prost::Message;
+use prost::encoding::{DecodeContext, decode_key, skip_field};
 use rustix::fs::FlockOperation;
 use rustix::io::Errno;
 use sha2::{Digest, Sha256};
@@ -53,6 +54,16 @@ const READ_BYTES: usize = 256 << 10;
 /// Bytes of a revision without the mark of a deletion.
 const REVISION_BYTES: usize = 17;
 
+/// Bytes of one user or role: twice the largest [request](crate::config::REQUEST_BYTES_MAX).
+const AUTH_BYTES_MAX: usize = 64 << 20;
+
+/// Users, roles and their fields, such as permissions, all together. Two bytes in the file can take a hundred in memory. No etcd gets near
+/// this: for each change of a role it goes over the permissions of all users.
+const AUTH_FIELDS_MAX: usize = 4 << 20;
+
+/// Bytes of a key that an error shows.
+const SHOWN_BYTES: usize = 64;
+
 /// See the module's head.
 pub(super) struct EtcdSnapshot {
     path: PathBuf,
@@ -80,15 +91,15 @@ impl EtcdSnapshot {
         let records = file.bucket(b"key")?.ok_or_else(|| missing("key"))?;
         let newest = file.bucket(b"key")?.map(Cursor::last).transpose()?.flatten();
         let newest =
-            newest.map(|key| revision(&key).ok_or_else(|| wrong(path, "a key of the bucket \"key\" is not a revision"))).transpose()?;
+            newest.map(|key| revision(&key).ok_or_else(|| wrong(path, &in_entry("key", &key, "it is not a revision")))).transpose()?;
         let compacted = compacted(&file)?;
         let mut metas = BTreeMap::new();
         if compacted > 0 {
             metas.insert(META_COMPACTED.to_vec(), Bytes::copy_from_slice(&compacted.to_be_bytes()));
         }
-        metas.extend(leases(&file, path)?);
+        metas.extend(leases(&file)?);
         metas.extend(users(&file, path)?);
-        metas.extend(alarms(&file, path)?.iter().map(|alarm| (alarm_name(alarm), alarm.encode_to_vec().into())));
+        metas.extend(alarms(&file)?.iter().map(|alarm| (alarm_name(alarm), alarm.encode_to_vec().into())));
         let made = std::fs::metadata(path).and_then(|file| file.modified()).unwrap_or(SystemTime::UNIX_EPOCH);
         let header = Header {
             revision: newest.map_or(1, |(main, ..)| main).max(compacted),
@@ -125,10 +136,10 @@ impl EtcdSnapshot {
         }
         let (main, sub, tombstone, bytes) = loop {
             let Some((key, bytes)) = self.records.next()? else { return Ok(None) };
-            let (main, sub, tombstone) =
-                revision(&key).ok_or_else(|| wrong(&self.path, "a key of the bucket \"key\" is not a revision"))?;
+            let damaged = |what: &str| self.records.damaged(&in_entry("key", &key, what));
+            let (main, sub, tombstone) = revision(&key).ok_or_else(|| damaged("it is not a revision"))?;
             if (main, sub) <= self.last || main > self.summary.header.revision {
-                return Err(wrong(&self.path, &format!("revision {main}.{sub} is not in order")));
+                return Err(damaged(&format!("revision {main}.{sub} is not in order")));
             }
             self.last = (main, sub);
             // `etcdutl snapshot restore --bump-revision` leaves a revision without a key.
@@ -136,14 +147,17 @@ impl EtcdSnapshot {
                 break (main, sub, tombstone, bytes);
             }
             if main == self.summary.header.revision && main > self.summary.header.compact_revision {
-                return Err(wrong(&self.path, &format!("its newest revision, {main}, has no key, and is not marked as compacted")));
+                return Err(damaged(&format!("the newest revision, {main}, has no key, and is not marked as compacted")));
             }
         };
-        let wrong = |what: &str| wrong(&self.path, &format!("revision {main}.{sub}: {what}"));
-        let kv = KeyValue::decode(bytes.clone()).map_err(|err| wrong(&err.to_string()))?;
+        let damaged = |what: &str| self.records.damaged(&format!("bucket \"key\", revision {main}.{sub}: {what}"));
+        if bytes.len() > ITEM_MAX {
+            return Err(damaged(&format!("it has {} bytes; at most {ITEM_MAX} are allowed", bytes.len())));
+        }
+        let kv = KeyValue::decode(bytes.clone()).map_err(|err| damaged(&err.to_string()))?;
         let is_put = kv.mod_revision == main && kv.version > 0 && (1..=main).contains(&kv.create_revision);
-        if kv.key.is_empty() || bytes.len() > ITEM_MAX || !(tombstone || is_put) {
-            return Err(wrong("it has no key of that revision"));
+        if kv.key.is_empty() || !(tombstone || is_put) {
+            return Err(damaged("it has no key of that revision"));
         }
         self.checksum.advance(bytes.len() as u64).map_err(|err| Error::io("reading", &self.path, err))?;
         self.writes.push((BuildHasherDefault::<DefaultHasher>::new().hash_one(&kv.key), tombstone));
@@ -193,15 +207,25 @@ pub(super) fn end_of_log(dir: &Path, wal_dir: Option<&Path>) -> Result<EtcdLog> 
             applied = value.get_u64();
         }
     }
-    EtcdLog::open(&log, applied, alarms(&file, &path)?)
+    EtcdLog::open(&log, applied, alarms(&file)?)
 }
 
-fn alarms(file: &Arc<BoltFile>, path: &Path) -> Result<Vec<AlarmMember>> {
-    let (mut alarms, mut stored) = (Vec::new(), file.bucket(b"alarm")?);
-    while let Some((alarm, _)) = stored.as_mut().map(Cursor::next).transpose()?.flatten() {
-        alarms.push(AlarmMember::decode(alarm).map_err(|err| wrong(path, &format!("an alarm: {err}")))?);
+fn alarms(file: &Arc<BoltFile>) -> Result<Vec<AlarmMember>> {
+    decode_all(file, "alarm", |alarm, _| AlarmMember::decode(alarm).map_err(|err| err.to_string()))
+}
+
+/// Decodes each key and value of a bucket, if there is one. An error names the page and the key.
+fn decode_all<T>(file: &Arc<BoltFile>, bucket: &str, mut decode: impl FnMut(&[u8], &[u8]) -> Result<T, String>) -> Result<Vec<T>> {
+    let mut all = Vec::new();
+    let Some(mut entries) = file.bucket(bucket.as_bytes())? else { return Ok(all) };
+    while let Some((key, value)) = entries.next()? {
+        all.push(decode(&key[..], &value[..]).map_err(|what| entries.damaged(&in_entry(bucket, &key, &what)))?);
     }
-    Ok(alarms)
+    Ok(all)
+}
+
+fn in_entry(bucket: &str, key: &[u8], what: &str) -> String {
+    format!("bucket {bucket:?}, key \"{}\": {what}", key[..key.len().min(SHOWN_BYTES)].escape_ascii())
 }
 
 fn wrong(path: &Path, what: &str) -> Error {
@@ -273,16 +297,14 @@ fn compacted(file: &Arc<BoltFile>) -> Result<i64> {
     Ok(last)
 }
 
-fn leases(file: &Arc<BoltFile>, path: &Path) -> Result<Vec<(Vec<u8>, Bytes)>> {
-    let (mut metas, mut leases) = (Vec::new(), file.bucket(b"lease")?);
-    while let Some((_, value)) = leases.as_mut().map(Cursor::next).transpose()?.flatten() {
-        let stored = StoredLease::decode(value).map_err(|err| wrong(path, &format!("a lease: {err}")))?;
+fn leases(file: &Arc<BoltFile>) -> Result<Vec<(Vec<u8>, Bytes)>> {
+    decode_all(file, "lease", |_, value| {
+        let stored = StoredLease::decode(value).map_err(|err| err.to_string())?;
         let lease = Lease { id: stored.id, ttl: stored.ttl, remaining_ttl: stored.remaining_ttl.min(stored.ttl).max(0) };
         // Read back as the member will.
-        Lease::decode(&lease.encode()).map_err(|what| wrong(path, &what))?;
-        metas.push((lease_name(lease.id), Bytes::copy_from_slice(&lease.encode())));
-    }
-    Ok(metas)
+        Lease::decode(&lease.encode())?;
+        Ok((lease_name(lease.id), Bytes::copy_from_slice(&lease.encode())))
+    })
 }
 
 fn users(file: &Arc<BoltFile>, path: &Path) -> Result<Vec<(Vec<u8>, Bytes)>> {
@@ -295,14 +317,88 @@ fn users(file: &Arc<BoltFile>, path: &Path) -> Result<Vec<(Vec<u8>, Bytes)>> {
             _ => {}
         }
     }
-    let damaged = |what: String| wrong(path, &what);
-    let (mut users, mut stored): (Vec<User>, _) = (Vec::new(), file.bucket(b"authUsers")?);
-    while let Some((_, value)) = stored.as_mut().map(Cursor::next).transpose()?.flatten() {
-        users.push(User::decode(value).map_err(|err| damaged(format!("a user: {err}")))?);
+    let mut fields = 0;
+    let users = decode_all(file, "authUsers", |_, value| decode_bounded::<User>(value, &mut fields))?;
+    let roles = decode_all(file, "authRoles", |_, value| decode_bounded::<Role>(value, &mut fields))?;
+    AuthStore::stored(is_enabled, at, users, roles).map_err(|what| wrong(path, &what))
+}
+
+/// Decodes a user or role, unless it is too large by itself or with the `fields` of those before. They are counted before they take memory.
+fn decode_bounded<T: Message + Default>(value: &[u8], fields: &mut usize) -> Result<T, String> {
+    if value.len() > AUTH_BYTES_MAX {
+        return Err(format!("it has {} bytes; at most {AUTH_BYTES_MAX} are allowed", value.len()));
     }
-    let (mut roles, mut stored): (Vec<Role>, _) = (Vec::new(), file.bucket(b"authRoles")?);
-    while let Some((_, value)) = stored.as_mut().map(Cursor::next).transpose()?.flatten() {
-        roles.push(Role::decode(value).map_err(|err| damaged(format!("a role: {err}")))?);
+    let mut rest = value;
+    *fields += 1;
+    while !rest.is_empty() && *fields <= AUTH_FIELDS_MAX {
+        let (tag, wire_type) = decode_key(&mut rest).map_err(|err| err.to_string())?;
+        skip_field(wire_type, tag, &mut rest, DecodeContext::default()).map_err(|err| err.to_string())?;
+        *fields += 1;
     }
-    AuthStore::stored(is_enabled, at, users, roles).map_err(damaged)
+    if *fields > AUTH_FIELDS_MAX {
+        return Err(format!("users and roles have more than {AUTH_FIELDS_MAX} fields together"));
+    }
+    T::decode(value).map_err(|err| err.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::bolt::{BoltWriter, BucketSize};
+    use crate::config::REQUEST_BYTES_MAX;
+    use crate::proto::authpb::Permission;
+
+    /// Reads a file that has these entries in one bucket, from page 2 on, and nothing else.
+    fn read(bucket: &'static str, entries: &[(&str, Vec<u8>)]) -> Result<Summary, String> {
+        let mut bolt = BoltWriter::new([BucketSize::of(entries.iter().map(|(key, value)| (key.as_bytes(), &value[..])))]);
+        // Empty, unless it is the one that follows.
+        bolt.finish_bucket("key");
+        entries.iter().for_each(|(key, value)| bolt.put(key.as_bytes(), value));
+        bolt.finish_bucket(bucket);
+        while !bolt.finish_step(1 << 20).unwrap() {}
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("db");
+        std::fs::write(&path, bolt.take(usize::MAX)).unwrap();
+        // Without `finish`, whose checksum takes long for the large files.
+        let read = EtcdSnapshot::open(&path, false).and_then(|mut snapshot| {
+            while snapshot.next_item()?.is_some() {}
+            Ok(snapshot.summary)
+        });
+        read.map_err(|err| err.to_string()).inspect_err(|refusal| assert!(refusal.starts_with(path.to_str().unwrap()), "{refusal}"))
+    }
+
+    #[test]
+    fn large_roles_are_read() {
+        for (permissions, key_bytes) in [(100_000, 10), (1, REQUEST_BYTES_MAX)] {
+            let permission = Permission { key: vec![b'k'; key_bytes].into(), ..Permission::default() };
+            let role = Role { name: "ops".into(), key_permission: vec![permission; permissions] }.encode_to_vec();
+            let bytes = role.len() as u64;
+            assert!(read("authRoles", &[("ops", role)]).unwrap().content_bytes > bytes);
+        }
+    }
+
+    #[test]
+    fn users_and_roles_are_bounded() {
+        // Empty roles of a user, and empty permissions of a role. Neither entry is too large alone.
+        for (bucket, field) in [("authUsers", [0x1a_u8, 0]), ("authRoles", [0x12, 0])] {
+            let refusal = read(bucket, &[("a", field.repeat(1000)), ("b", field.repeat(AUTH_FIELDS_MAX - 500))]).unwrap_err();
+            assert!(refusal.contains(&format!("bucket {bucket:?}, key \"b\": users and roles have more than")), "{refusal}");
+        }
+        let refusal = read("authUsers", &[("a", vec![0; AUTH_BYTES_MAX + 1])]).unwrap_err();
+        assert!(refusal.contains(&format!("at most {AUTH_BYTES_MAX} are allowed")), "{refusal}");
+    }
+
+    #[test]
+    fn an_error_names_page_bucket_and_key() {
+        for bucket in ["alarm", "lease", "authUsers", "authRoles"] {
+            // Neither is a message.
+            let refusal = read(bucket, &[("w", vec![0xff])]).unwrap_err();
+            assert!(refusal.contains(&format!("page 2: bucket {bucket:?}, key \"w\": ")), "{refusal}");
+        }
+        let second = "\0\0\0\0\0\0\0\x02_\0\0\0\0\0\0\0\0";
+        let refusal = read("key", &[(second, vec![0xff])]).unwrap_err();
+        assert!(refusal.contains("page 2: bucket \"key\", revision 2.0: "), "{refusal}");
+        let refusal = read("key", &[("\0", Vec::new()), (second, Vec::new())]).unwrap_err();
+        assert!(refusal.contains("page 2: bucket \"key\", key \"\\x00\": it is not a revision"), "{refusal}");
+    }
 }

@@ -226,6 +226,11 @@ impl Cursor {
         Ok(None)
     }
 
+    /// An error about the entry that [`next`](Self::next) has just returned, which names its page.
+    pub fn damaged(&self, what: &str) -> Error {
+        self.file.damaged(self.nodes.last().map_or(self.file.root, |(leaf, _)| leaf.id), what)
+    }
+
     fn next_leaf(&mut self) -> Result<Option<Leaf>> {
         while let Some((node, next)) = self.nodes.last_mut() {
             let index = *next;
