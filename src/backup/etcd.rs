@@ -142,7 +142,7 @@ impl EtcdSnapshot {
                 return Err(damaged(&format!("revision {main}.{sub} is not in order")));
             }
             self.last = (main, sub);
-            // `etcdutl snapshot restore --bump-revision` leaves a revision without a key.
+            // `etcdutl snapshot restore --bump-revision` leaves a revision without a key. etcd hashes it, so HashKV differs from here on.
             if tombstone || !bytes.is_empty() {
                 break (main, sub, tombstone, bytes);
             }
