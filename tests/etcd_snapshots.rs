@@ -95,6 +95,35 @@ async fn there_and_back() {
     }
 }
 
+/// `etcdutl` of 3.5 has no `hashkv`. The etcd that it restores from the file tells the hash with every release.
+#[tokio::test(flavor = "multi_thread")]
+async fn etcd_hashes_a_snapshot_as_the_member_does() {
+    let Some(reference) = common::reference() else { return };
+    let has_hashkv = run(&reference.etcdutl, &["--help"]).contains("hashkv");
+    let hash_of = async |member: &Process| {
+        let answer = member.clients().await.maintenance.hash_kv(HashKvRequest { revision: 0 }).await.unwrap().into_inner();
+        (i64::from(answer.hash), answer.header.unwrap().revision, answer.compact_revision)
+    };
+    for seed in seeds() {
+        let member = Process::start(Kind::subject(Some(&reference)).unwrap(), &[]).await;
+        change(&member, &mut StdRng::seed_from_u64(seed)).await;
+        // At a compaction's own revision a member answers with the hash of before.
+        run(&reference.etcdctl, &["--endpoints", &member.url(), "put", "a", "1"]);
+        let expected = hash_of(&member).await;
+        let etcd = moved(&reference, &member, Kind::Etcd(reference.etcd.clone())).await;
+        assert_eq!(hash_of(&etcd).await, expected, "seed {seed}");
+        if has_hashkv {
+            // A file of its own: the command writes to it.
+            let file = member.scratch().join("hashed.db");
+            let path = file.to_str().unwrap();
+            run(&reference.etcdctl, &["--endpoints", &member.url(), "snapshot", "save", path]);
+            let said: serde_json::Value = serde_json::from_str(&run(&reference.etcdutl, &["hashkv", path, "-w", "json"])).unwrap();
+            let field = |name: &str| said[name].as_i64().unwrap_or_else(|| panic!("{said}"));
+            assert_eq!((field("hash"), field("hashRevision"), field("compactRevision")), expected, "seed {seed}");
+        }
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn alarms_go_along() {
     let Some(reference) = common::reference() else { return };
