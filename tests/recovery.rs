@@ -2,17 +2,21 @@
 #![cfg(feature = "cli")]
 
 mod common;
+#[path = "common/nodes.rs"]
+#[allow(dead_code, reason = "other tests use the rest")]
+mod nodes;
 
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use common::pb::{HashKvRequest, MemberListRequest, PutRequest, RangeRequest};
-use common::ports::free_port;
+use common::pb::{HashKvRequest, MemberListRequest, MoveLeaderRequest, PutRequest, RangeRequest};
+use common::ports::{self, free_port};
 use common::trio::{NAMES, Trio, url};
 use common::{Kind, Process};
-use quorate::backup::{InspectOptions, RestoreOptions, inspect, restore};
+use quorate::backup::{BUMP_REVISION, InspectOptions, RestoreOptions, inspect, restore};
 use quorate::embed::{EmbedConfig, Node};
 use quorate::{Config, Error, Server};
 
@@ -244,4 +248,83 @@ async fn two_of_three_are_lost() {
     trio.until("an answer", async |trio| trio.answers(2).await).await;
     old_member_is_refused(&mut trio).await;
     assert!(matches!(view(&trio, 2).await, (id, 1, same) if id != old && same == hash));
+}
+
+/// The third has the last acknowledged writes in its log, and may never learn that they are committed.
+#[tokio::test]
+async fn the_third_keeps_every_write_when_two_are_lost_under_load() {
+    const WRITERS: usize = 8;
+    const WRITES: usize = 300;
+    let mut trio = Trio::start(Kind::Quorate(env!("CARGO_BIN_EXE_quorate").into())).await;
+    // Without the second, nothing is acknowledged before `c` has it on disk.
+    trio.kill("b");
+    // A leader applies a write before it acknowledges it, so the one that is left has to be a follower.
+    trio.until("`a` as the leader", async |trio| {
+        let (target_id, leader) = trio.leader(0).await;
+        if leader != target_id {
+            // Refused unless `c` leads.
+            let _ = trio.clients(2).await.maintenance.move_leader(MoveLeaderRequest { target_id }).await;
+        }
+        leader == target_id
+    })
+    .await;
+    let (kv, acknowledged, is_killed) = (trio.clients(0).await.kv, RefCell::new(Vec::<usize>::new()), Cell::new(false));
+    let writers = (0..WRITERS).map(|first| {
+        let (mut kv, acknowledged, is_killed) = (kv.clone(), &acknowledged, &is_killed);
+        async move {
+            for number in (first..).step_by(WRITERS).take_while(|_| !is_killed.get()) {
+                if kv.put(numbered(number)).await.is_ok() {
+                    acknowledged.borrow_mut().push(number);
+                }
+            }
+        }
+    });
+    let kill = async {
+        trio.until("the load", async |_| acknowledged.borrow().len() >= WRITES).await;
+        trio.kill("a");
+        is_killed.set(true);
+    };
+    futures_util::future::join(futures_util::future::join_all(writers), kill).await;
+    trio.kill("c");
+
+    let mut options = RestoreOptions::new(trio.data_dir("new-c"));
+    (options.name, options.initial_cluster) = ("c".into(), format!("c={}", url(trio.peer_ports[2])));
+    restore(saved(&trio.data_dir("c")), &options).unwrap();
+    let restored = vec!["--data-dir", options.data_dir.to_str().unwrap(), "--initial-cluster", options.initial_cluster.as_str()];
+    let acknowledged = acknowledged.take();
+    for flags in [restored, vec!["--force-new-cluster"]] {
+        trio.spawn(2, &flags);
+        trio.until("an answer", async |trio| trio.answers(2).await).await;
+        let all = RangeRequest { key: "key/".into(), range_end: "key0".into(), ..Default::default() };
+        let pairs = trio.clients(2).await.kv.range(all).await.unwrap().into_inner().kvs;
+        let found: BTreeMap<_, _> = pairs.iter().map(common::pb::kv).map(|pair| (pair.key, pair.value)).collect();
+        for put in acknowledged.iter().copied().map(numbered) {
+            assert_eq!(found.get(&put.key), Some(&put.value), "{flags:?}");
+        }
+        trio.kill("c");
+    }
+}
+
+/// Nodes have no `--force-new-cluster`.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_third_node_is_saved_and_restored() {
+    let (dir, places) = (tempfile::tempdir().unwrap(), nodes::places(3));
+    let configs: Vec<_> = (0..3).map(|at| nodes::config(dir.path(), at, places[at], nodes::join(&places))).collect();
+    let mut running = nodes::start_all(&configs).await;
+    for node in &running {
+        nodes::until_access(node, quorate::embed::Access::ReadWrite).await;
+    }
+    // Without the second, nothing is acknowledged before the third has it on disk.
+    running.remove(1).shutdown().await.unwrap();
+    for number in 0..20 {
+        nodes::put(running[0].client(), &format!("key/{number}"), "written").await;
+    }
+    nodes::stop_all(running).await;
+    quorate::embed::restore(saved(&configs[2].data_dir), &configs[2], BUMP_REVISION).unwrap();
+    let third = nodes::start(&configs[2]).await.unwrap();
+    nodes::put(third.client(), "alone", "written").await;
+    for number in 0..20 {
+        assert_eq!(nodes::get(third.client(), &format!("key/{number}")).await.as_deref(), Some("written"));
+    }
+    third.shutdown().await.unwrap();
 }
