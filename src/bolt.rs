@@ -9,6 +9,9 @@
 //! ```
 //!
 //! All numbers are little-endian, as on every processor that etcd supports. The first two pages are metas, of which the newer sound one counts.
+//!
+//! The crate `bbolt-rs` (1.3.10) refuses to open a file without a freelist, and etcd on Linux writes none. It also maps the file into memory and
+//! panics at a page of an unknown kind, and has no way to write a file as a stream.
 
 mod read;
 #[cfg(test)]
