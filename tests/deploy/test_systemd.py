@@ -44,6 +44,19 @@ class Analysis(Case):
         self.assertLess(float(re.search(r"exposure level for quorate.service: ([\d.]+)", report)[1]), 3)
 
 
+class Restarts(Case):
+    def exit_code(self, *args):
+        return attempt(BINARY, *args, env={"ETCD_DATA_DIR": self.dir / "data"}).returncode
+
+    def test_an_invalid_flag_causes_no_restart(self):
+        self.assertEqual([str(self.exit_code("--heartbeat-interval=soon"))], setting("RestartPreventExitStatus"))
+
+    def test_a_failure_that_may_pass_is_retried_without_a_limit(self):
+        with socket.create_server(("127.0.0.1", 0)) as taken:
+            self.assertEqual(self.exit_code(f"--listen-client-urls=http://127.0.0.1:{taken.getsockname()[1]}"), 1)
+        self.assertEqual((setting("Restart"), setting("StartLimitIntervalSec")), (["on-failure"], ["0"]))
+
+
 class Service(Case):
     def serve(self, *args, **env):
         self.manager = self.enterContext(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK))
