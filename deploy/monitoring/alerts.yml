@@ -217,7 +217,8 @@ groups:
           description: Its /v1/health lists the servers. Start them, or check the route to their client ports and this node's certificate.
 
       - alert: quorateBootstrapStuck
-        expr: quorate_node_bootstrapping{job=~".*quorate.*"} == 1
+        # The health port is closed between two attempts to start, and a failed scrape must not reset the timer.
+        expr: last_over_time(quorate_node_bootstrapping{job=~".*quorate.*"}[5m]) == 1
         for: 10m
         labels: {severity: critical}
         annotations:

@@ -660,6 +660,31 @@ tests:
         exp_samples:
           - {labels: '{alertname="quorateBootstrapStuck", severity="critical", cluster="x", instance="a"}', value: 1}
 
+  - name: Scrapes fail between two attempts to bootstrap; a node that has joined or is gone is not stuck
+    interval: 1m
+    input_series:
+      - *target
+      - series: quorate_node_bootstrapping{job="quorate", cluster="x", instance="a"}
+        values: 1 1 1 stale 1 1 1 stale _ 1 1 stale 1 1 stale 0+0x10
+      - series: quorate_node_bootstrapping{job="quorate", cluster="x", instance="b"}
+        values: 1+0x7 stale 0+0x20
+      - series: quorate_node_bootstrapping{job="quorate", cluster="x", instance="c"}
+        values: 1 1 1 stale
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 9m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 10m
+        exp_samples: &stuck
+          - {labels: '{alertname="quorateBootstrapStuck", severity="critical", cluster="x", instance="a"}', value: 1}
+      - expr: *firing
+        eval_time: 11m
+        exp_samples: *stuck
+      - expr: *firing
+        eval_time: 15m
+        exp_samples: []
+
   - name: File descriptors
     interval: 1m
     input_series:
