@@ -13,6 +13,28 @@ from waiting import say, until
 
 # For so many seconds in a row, a silent cluster has no alert, not even a pending one.
 SILENCE = 8
+# For so many seconds in a row, no alert fires in a healthy cluster. It spans two scheduled backups.
+HEALTHY = 20
+
+# With the shortened rules, a slow start or a stall of the machine makes these fire, and rightly so.
+TIMING_ALERTS = {
+    "etcdGRPCRequestsSlow",
+    "etcdHighCommitDurations",
+    "etcdHighFsyncDurations",
+    "etcdHighNumberOfFailedGRPCRequests",
+    "etcdHighNumberOfFailedProposals",
+    "etcdHighNumberOfLeaderChanges",
+    "etcdInsufficientMembers",
+    "etcdMemberCommunicationSlow",
+    "etcdMembersDown",
+    "etcdNoLeader",
+    "quorateBackupFailed",
+    "quorateBackupTooOld",
+    "quorateBootstrapStuck",
+    "quorateClientWithoutServer",
+    "quorateNodeDown",
+    "quorateNodeReadOnly",
+}
 
 
 class Prometheus:
@@ -101,6 +123,22 @@ class Cluster:
         # When evaluations are late, ALERTS has no recent samples even of an alert that fires.
         until(f"{self.name} to be silent", lambda: self.prometheus.query(query) and not self.prometheus.alerts(cluster=self.name))
         say(f"{self.name} is silent")
+
+    def is_healthy(self, age=HEALTHY):
+        """For the time before the first fault: no alert has ever fired, except timing alerts, and those not in the last seconds."""
+
+        def fired(window):
+            rows = self.prometheus.query(f'count_over_time(ALERTS{{cluster="{self.name}", alertstate="firing"}}[{window}])')
+            return {row["metric"]["alertname"] for row in rows}
+
+        def has_been_healthy():
+            wrong = fired("1d") - TIMING_ALERTS
+            assert not wrong, f"{wrong} fired in the healthy cluster {self.name}"
+            return not fired(f"{HEALTHY}s")
+
+        self.is_silent(age)
+        until(f"{HEALTHY}s without an alert in {self.name}", has_been_healthy)
+        say(f"{self.name} is healthy; earlier alerts: {', '.join(sorted(fired('1d'))) or 'none'}")
 
     def fills(self, dashboard):
         """Waits until each query of a dashboard returns a number, with the labels that its legend shows."""

@@ -31,6 +31,7 @@ def standalone(cluster):
     with load(a):
         cluster.is_silent(WARM)
         cluster.fills("cluster")
+        cluster.is_healthy()
     with faults.changing_leader([a, b, c]):
         cluster.fires("etcdHighNumberOfLeaderChanges")
     with network.slow(0.22):
@@ -53,6 +54,7 @@ def platform(cluster):
         cluster.is_silent(WARM)
         cluster.fills("cluster")
         cluster.fills("embedded")
+        cluster.is_healthy()
     a, b, c, *clients = nodes
     # Most targets are down, but most servers are up.
     with faults.killed(*clients):
@@ -93,7 +95,7 @@ def backups(cluster):
     faults.mount_memory(store, "size=4m")
     [node] = cluster.start(embedded(cluster.name, 1, KV_BACKUP_KEEP="0", **backups_into(store)))
     until("a backup", lambda: list(store.glob("*.backup")))
-    cluster.is_silent()
+    cluster.is_healthy()
     with faults.full_disk(store):
         cluster.fires("quorateBackupFailed", node)
         cluster.fires("quorateBackupTooOld")
@@ -104,7 +106,7 @@ def backups(cluster):
 def slow_disk(cluster):
     [node] = cluster.start(members(cluster.name, 1))
     with load(node):
-        cluster.is_silent()
+        cluster.is_healthy()
         with faults.slow_disk(node, 1.1):
             cluster.fires("etcdHighFsyncDurations", node)
             cluster.fires("etcdHighCommitDurations", node)
@@ -119,7 +121,7 @@ def slow_disk(cluster):
 @scenario
 def quota(cluster):
     [node] = cluster.start(members(cluster.name, 1, f"--quota-backend-bytes={2 * MIB}"))
-    cluster.is_silent(WARM)
+    cluster.is_healthy(WARM)
     with repeating(lambda: node.put(size=50_000), 0.2):
         cluster.fires("etcdExcessiveDatabaseGrowth", node)
         cluster.fires("etcdDatabaseQuotaLowSpace", node)
@@ -134,7 +136,7 @@ def full_disk(cluster):
     node.directory.mkdir()
     faults.mount_memory(node.directory, "size=256m,mode=700")
     cluster.start([node])
-    cluster.is_silent()
+    cluster.is_healthy()
     with faults.full_disk(node.directory), repeating(lambda: node.put(size=200_000), 0.2):
         cluster.fires("quorateDiskFull", node)
     cluster.is_silent()
@@ -143,7 +145,7 @@ def full_disk(cluster):
 @scenario
 def fragmentation(cluster):
     [node] = cluster.start(members(cluster.name, 1, "--quota-backend-bytes=-1"))
-    cluster.is_silent()
+    cluster.is_healthy()
     # Files take the names of the directories that the member would defragment into.
     obstacles = [node.directory / f"member/state/gen-{number:07}" for number in range(2, 10)]
     for obstacle in obstacles:
@@ -161,7 +163,7 @@ def fragmentation(cluster):
 @scenario
 def descriptors(cluster):
     [node] = cluster.start(members(cluster.name, 1))
-    cluster.is_silent()
+    cluster.is_healthy()
     with faults.few_descriptors(node):
         cluster.fires("quorateFileDescriptorsLow", node)
     cluster.is_silent()
