@@ -113,6 +113,14 @@ fn faketime() -> Option<PathBuf> {
     path.exists().then_some(path)
 }
 
+/// By how many hours, according to each warning in a log, the clock of a member was ahead.
+fn drifts(log: &str, id: u64) -> Vec<i32> {
+    let id = format!("{id:x}");
+    let warnings = log.lines().filter(|line| line.contains("prober found high clock drift") && line.contains(&id));
+    let seconds = warnings.filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok()?["seconds_ahead"].as_f64());
+    seconds.map(|seconds| (seconds / 3600.0).round() as i32).collect()
+}
+
 #[tokio::test]
 async fn a_clock_that_jumps_ends_no_lease_and_causes_no_election() {
     let Some(library) = faketime() else { return };
@@ -132,6 +140,7 @@ async fn a_clock_that_jumps_ends_no_lease_and_causes_no_election() {
     let leader = leader_of(&trio, &[0, 1, 2]).await;
     let term = async || trio.clients(leader).await.kv.put(put("a", "")).await.unwrap().into_inner().header.unwrap().raft_term;
     let before = term().await;
+    assert!(NAMES.iter().all(|name| !trio.log(name).contains("clock drift")));
     for jumping in [&[leader][..], &[(leader + 1) % 3], &[0, 1, 2]] {
         for hours in [1, -1, 0] {
             jumping.iter().for_each(|at| crate::certificates::replace(&clocks[*at], &format!("{hours:+}h")));
@@ -142,6 +151,14 @@ async fn a_clock_that_jumps_ends_no_lease_and_causes_no_election() {
             client.backup_to(&mut backup).await.unwrap();
             let theirs = quorate::snapshot::Decoder::new(&backup[..], std::path::Path::new("a backup")).unwrap().header().created_unix_s;
             assert_eq!(((theirs as f64 - std::time::UNIX_EPOCH.elapsed().unwrap().as_secs_f64()) / 3600.0).round() as i32, hours);
+            // Neither side knows whose clock is wrong, so both warn.
+            if jumping.len() == 1 && hours != 0 {
+                let (at, other) = (jumping[0], (jumping[0] + 1) % 3);
+                for (observer, observed, ahead) in [(other, at, hours), (at, other, -hours)] {
+                    let (id, _) = trio.leader(observed).await;
+                    until("a warning", async || drifts(&trio.log(NAMES[observer]), id).contains(&ahead).then_some(())).await;
+                }
+            }
             let left = client.lease_time_to_live(LEASE).await.unwrap().expect("the lease is there").remaining;
             assert!((1..=620).contains(&left) && term().await == before, "{hours:+}h at {jumping:?}: {left} s left");
         }

@@ -120,6 +120,24 @@ async fn unix_sockets_serve_with_and_without_tls_alone_and_beside_tcp() {
     }
 }
 
+/// With a wrong clock every certificate may be refused like this.
+#[tokio::test]
+async fn an_expired_certificate_is_logged_as_expired() {
+    let (dir, ca) = (tempfile::tempdir().unwrap(), Ca::new("a CA"));
+    let ((cert, key), ca_file) = (ca.sign("server", &["127.0.0.1"]).write(dir.path(), "server"), dir.path().join("ca.crt"));
+    std::fs::write(&ca_file, &ca.pem).unwrap();
+    let member = Process::start_with_tls(quorate(), &[], Some([cert.as_path(), key.as_path(), ca_file.as_path()])).await;
+    let ((cert, key), mut options) = (ca.sign_expired("a client", &[]).write(dir.path(), "client"), RemoteOptions::default());
+    (options.tls.ca, options.tls.cert, options.tls.key) = (Some(ca_file), Some(cert), Some(key));
+    options.request_timeout = Duration::from_secs(1);
+    let client = Client::remote(vec![member.tls_url().parse::<Url>().unwrap()], options).unwrap();
+    until("the reason", async || {
+        assert!(client.put("a", "").await.is_err());
+        member.log().contains("certificate has expired or is not yet valid").then_some(())
+    })
+    .await;
+}
+
 #[tokio::test]
 async fn a_port_in_use_is_named_with_its_setting() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();

@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use super::ClusterMembership;
 use crate::error::Result;
 use crate::lock::lock;
+use crate::node::peer_monitor::wall_clock_ms;
 use crate::proto::internal::command::Op;
 use crate::proto::internal::{Command, Member, MemberAttributes};
 use crate::proto::peer::{ListedMember, MembersRequest, MembersResponse};
@@ -67,7 +68,8 @@ impl ClusterMembership {
             let name = known.attributes(id).map_or(member.name, |attributes| attributes.name.clone());
             ListedMember { id, name, peer_urls: member.peer_urls, published, votes }
         });
-        Ok(MembersResponse { cluster_id: self.ctx.identity.cluster_id, members: members.collect(), newest, knows_users: true, applied })
+        let (cluster_id, unix_ms) = (self.ctx.identity.cluster_id, wall_clock_ms());
+        Ok(MembersResponse { cluster_id, members: members.collect(), newest, knows_users: true, applied, unix_ms })
     }
 
     /// Asks another member how much of the log it has applied.
