@@ -10,6 +10,8 @@
 //!     and the directory has us at another URL
 //! ```
 //!
+//! A member that began alone, still is, and now has others in `initial-cluster` only gets a warning: its data may be the ones that count.
+//!
 //! # Invariants
 //! - A directory is never taken for another cluster's if one of its own cluster answers, nor for having gone on alone by `force-new-cluster`.
 //! - Members that are down prove nothing. If they come up later as another cluster, both sides refuse each other's calls, and log that.
@@ -20,7 +22,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
-use super::bootstrap::initial_peer_urls;
+use super::bootstrap::{IdScheme, initial_members, initial_peer_urls};
 use crate::channel::ChannelConnector;
 use crate::config::{Config, Url};
 use crate::error::{Error, Result};
@@ -54,8 +56,13 @@ pub(super) async fn check(config: &Config, identity: &Identity, membership: &Mem
         return refused(format!("the flags are those of member {id:x} ({:?}): correct --data-dir", config.name));
     }
 
+    // The id tells it from a cluster that has shrunk to one member, and from one made by `force-new-cluster`, whose id is random.
+    let began_alone = [IdScheme::Sha1, IdScheme::Sha256].iter().any(|ids| ids.cluster_id(vec![*member_id]) == *cluster_id);
+    let listed = initial_members(config, &[], IdScheme::Sha1).unwrap_or_default();
+    let stays_alone = began_alone && others().next().is_none() && listed.len() > 1;
+
     let mut urls: BTreeSet<String> = others().flat_map(|(_, other)| other.peer_urls.clone()).collect();
-    if has_moved {
+    if has_moved || stays_alone {
         urls.extend(initial_peer_urls(config, name).unwrap_or_default());
     }
     let ask = async |url: String| Some((tokio::time::timeout(ANSWER_TIMEOUT, known_members_at(&url, connector)).await.ok()?.ok()?, url));
@@ -70,11 +77,21 @@ pub(super) async fn check(config: &Config, identity: &Identity, membership: &Mem
     let voters: Vec<_> = membership.voter_ids().filter_map(|id| membership.get_node(&id)).collect();
     let taken = voters.iter().filter(|voter| foreign.iter().any(|(_, url)| voter.peer_urls.contains(url))).count();
     let awaiting = foreign.iter().find(|(there, _)| has_moved && there.members.iter().any(|member| is_here(&member.peer_urls)));
-    match awaiting.or(foreign.first().filter(|_| taken * 2 > voters.len())) {
-        Some((there, url)) => refused(format!(
+    if let Some((there, url)) = awaiting.or(foreign.first().filter(|_| taken * 2 > voters.len())) {
+        return refused(format!(
             "its peer at {url} belongs to cluster {:x}: correct --data-dir, or move the directory away and join that cluster (etcdctl member add)",
             there.cluster_id
-        )),
-        None => Ok(()),
+        ));
     }
+    if stays_alone {
+        let derived = || IdScheme::Sha1.cluster_id(listed.iter().map(|(id, ..)| *id).collect());
+        let theirs = foreign.first().map_or_else(derived, |(there, _)| there.cluster_id);
+        tracing::warn!(
+            cluster = %format_args!("{cluster_id:x}"),
+            initial_cluster = %format_args!("{theirs:x}"),
+            "initial-cluster is ignored: this member serves the cluster of one in its data directory. \
+             Add the others to it (etcdctl member add), or move the directory away to join them"
+        );
+    }
+    Ok(())
 }

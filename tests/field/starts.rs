@@ -56,6 +56,33 @@ async fn another_members_or_clusters_directory_is_refused_with_both_ids() {
     single.restart().await;
 }
 
+#[tokio::test]
+async fn a_member_that_began_alone_warns_that_it_ignores_the_initial_cluster() {
+    const WARNING: &str = "initial-cluster is ignored";
+    let mut trio = Trio::new(quorate());
+    let alone = format!("--initial-cluster=a={}", url(trio.peer_ports[0]));
+    trio.spawn(0, &[alone.as_str()]);
+    let [own, _] = ids(&trio.url(0)).await;
+    trio.kill("a");
+    (1..3).for_each(|at| trio.spawn(at, &[]));
+    let [theirs, _] = ids(&trio.url(1)).await;
+    let warnings =
+        |trio: &Trio| trio.log("a").lines().filter(|line| line.contains(WARNING) && line.contains(&own) && line.contains(&theirs)).count();
+    trio.spawn(0, &[]);
+    assert_eq!((&ids(&trio.url(0)).await[0], warnings(&trio)), (&own, 1));
+    // Also while the others are down.
+    NAMES.iter().for_each(|name| trio.kill(name));
+    trio.spawn(0, &[]);
+    assert_eq!((&ids(&trio.url(0)).await[0], warnings(&trio)), (&own, 2));
+    // One that was made the only member is meant to be alone, whatever its flags still say.
+    for flags in [&["--force-new-cluster"][..], &[]] {
+        trio.spawn(1, flags);
+        ids(&trio.url(1)).await;
+        trio.kill("b");
+    }
+    assert!(!trio.log("b").contains(WARNING));
+}
+
 struct Killed(Child);
 
 impl Drop for Killed {
