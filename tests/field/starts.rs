@@ -198,8 +198,16 @@ async fn a_member_is_added_at_once_and_an_absent_one_is_named() {
     cluster.member_remove(MemberRemoveRequest { id }).await.unwrap();
     let [_, id] = ids(&trio.url(absent)).await;
     trio.kill(NAMES[absent]);
-    let is_logged = |trio: &Trio, what: &str| trio.log(NAMES[leader]).lines().any(|line| line.contains(what) && line.contains(&id));
-    trio.until("that it is missed", async |trio| is_logged(trio, "does not respond")).await;
-    assert_eq!(cluster.member_add(add).await.unwrap_err().message(), "etcdserver: unhealthy cluster");
-    trio.until("its name", async |trio| is_logged(trio, "refused a change of the members")).await;
+    let is_logged =
+        |trio: &Trio, at: usize, parts: &[&str]| trio.log(NAMES[at]).lines().any(|line| parts.iter().all(|part| line.contains(*part)));
+    let (unhealthy, refused) = ("etcdserver: unhealthy cluster", "refused a change of the members");
+    trio.until("that it is missed", async |trio| is_logged(trio, leader, &["does not respond", id.as_str()])).await;
+    assert_eq!(cluster.member_add(add.clone()).await.unwrap_err().message(), unhealthy);
+    trio.until("its name", async |trio| is_logged(trio, leader, &[refused, id.as_str()])).await;
+    // Without a leader the member that is asked names them. Until it misses the leader, the outcome may be unknown.
+    let (last, leader_id) = ((leader + 2) % 3, format!("{:x}", trio.leader(leader).await.0));
+    trio.kill(NAMES[leader]);
+    let mut cluster = trio.clients(last).await.cluster;
+    until("a refusal", async || (cluster.member_add(add.clone()).await.unwrap_err().message() == unhealthy).then_some(())).await;
+    assert!(is_logged(&trio, last, &[refused, id.as_str(), leader_id.as_str()]));
 }

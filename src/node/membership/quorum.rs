@@ -46,7 +46,15 @@ impl ClusterMembership {
         // It uses timers, and the caller may be on another executor.
         let answers = TokioContext::new(join_all(answers), self.ctx.runtime.clone()).await;
         let up: BTreeSet<u64> = answers.into_iter().flatten().chain([own]).collect();
-        if is_quorum(&up, membership.get_joint_config()) { Ok(()) } else { Err(ApplyError::UnhealthyCluster.into()) }
+        if is_quorum(&up, membership.get_joint_config()) {
+            return Ok(());
+        }
+        let absent = membership.nodes().filter(|(id, _)| !up.contains(*id) && membership.voter_ids().any(|voter| voter == **id));
+        let absent = absent.map(|(id, member)| format!("{id:x} at {}", member.peer_urls.join(","))).collect::<Vec<_>>().join("; ");
+        let refusal = ApplyError::UnhealthyCluster;
+        // Not in the error, which etcd's clients recognise by its exact text.
+        tracing::warn!(error = %refusal, absent, "refused a change of the members");
+        Err(refusal.into())
     }
 }
 
