@@ -1,7 +1,7 @@
 //! The [`EventQueue`], between the hub and one session: the hub pushes what was published, the session pops it. In it, each watch of the
 //! session has its own [`WatchQueue`].
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::task::Waker;
 
@@ -22,11 +22,31 @@ pub(super) struct EventQueue {
 #[derive(Default)]
 pub(super) struct SessionQueueState {
     pub watches: BTreeMap<i64, WatchQueue>,
-    /// Watches with queued events, in the order in which they got the first; each at most once.
-    pub ready: VecDeque<i64>,
+    pub ready: ReadyWatches,
     /// Watches that are behind, each with the revision that it reads next.
     pub behind: BTreeMap<i64, i64>,
     pub queued: QueuedSize,
+}
+
+/// Exactly the watches with queued events, in the order in which they got the first. Each has a ticket, by which it can leave without a search:
+/// all watches of a stalled stream may leave at once, under the hub's lock.
+#[derive(Default)]
+pub(super) struct ReadyWatches {
+    by_ticket: BTreeMap<u64, i64>,
+    last_ticket: u64,
+}
+
+impl ReadyWatches {
+    pub fn is_empty(&self) -> bool {
+        self.by_ticket.is_empty()
+    }
+
+    /// Puts a watch at the end. Returns its ticket.
+    fn push(&mut self, id: i64) -> u64 {
+        self.last_ticket += 1;
+        self.by_ticket.insert(self.last_ticket, id);
+        self.last_ticket
+    }
 }
 
 /// The size of what is queued.
@@ -44,20 +64,33 @@ impl QueuedSize {
 }
 
 impl SessionQueueState {
+    /// Adds a watch that is behind from `start`.
+    pub fn add(&mut self, id: i64, start: i64) {
+        self.watches.insert(id, WatchQueue { next: start, ..WatchQueue::default() });
+        self.behind.insert(id, start);
+    }
+
+    /// Removes a watch, with its queued events.
+    pub fn remove(&mut self, id: i64) {
+        self.behind.remove(&id);
+        if let Some(watch) = self.watches.remove(&id) {
+            self.queued.take(&watch.waiting);
+            self.ready.by_ticket.remove(&watch.ticket);
+        }
+    }
+
     /// Marks a watch as behind from `revision`, or from its first queued event on, which is dropped with the others.
     pub fn mark_behind(&mut self, id: i64, revision: i64) {
         let Some(watch) = self.watches.get_mut(&id) else { return };
         let from = watch.waiting.first().map_or(revision, |first| first.revision);
-        if !watch.waiting.is_empty() {
-            self.queued.take(&std::mem::take(&mut watch.waiting));
-            self.ready.retain(|&ready| ready != id);
-        }
+        self.queued.take(&std::mem::take(&mut watch.waiting));
+        self.ready.by_ticket.remove(&watch.ticket);
         self.behind.insert(id, from);
     }
 
     /// Marks all watches as behind, each from the first revision that it has not received.
     pub fn mark_all_behind(&mut self, published: i64) {
-        self.ready.clear();
+        self.ready.by_ticket.clear();
         self.queued = QueuedSize::default();
         for (&id, watch) in &mut self.watches {
             let waiting = std::mem::take(&mut watch.waiting);
@@ -74,6 +107,8 @@ pub(super) struct WatchQueue {
     /// The watch gets no events before this revision.
     pub next: i64,
     pub waiting: Vec<Arc<Batch>>,
+    /// Its last ticket in [`ReadyWatches`], or 0. No other watch ever gets the same.
+    ticket: u64,
 }
 
 impl EventQueue {
@@ -90,7 +125,7 @@ impl EventQueue {
             state.mark_behind(id, batch.revision);
         } else {
             if watch.waiting.is_empty() {
-                state.ready.push_back(id);
+                watch.ticket = state.ready.push(id);
             }
             watch.waiting.push(batch.clone());
             state.queued.bytes += cost;
@@ -114,7 +149,7 @@ impl EventQueue {
     pub fn pop(&self) -> Option<(i64, Vec<Arc<Batch>>)> {
         let mut state = lock(&self.state);
         let state = &mut *state;
-        while let Some(id) = state.ready.pop_front() {
+        while let Some((_, id)) = state.ready.by_ticket.pop_first() {
             let Some(watch) = state.watches.get_mut(&id) else { continue };
             let mut bytes = 0;
             let fits = watch.waiting.iter().take(self.limits.response_revisions).take_while(|batch| {
@@ -127,7 +162,7 @@ impl EventQueue {
             let batches = std::mem::replace(&mut watch.waiting, rest);
             state.queued.take(&batches);
             if !watch.waiting.is_empty() {
-                state.ready.push_back(id);
+                watch.ticket = state.ready.push(id);
             }
             if !batches.is_empty() {
                 return Some((id, batches));

@@ -13,7 +13,7 @@ use prost::Message;
 use super::catch_up::{BehindWatches, CatchUpResult, CatchUpStep, PendingResult, StepGuard};
 use super::events::Batch;
 use super::hub::WatchHub;
-use super::queue::{EventQueue, WatchQueue};
+use super::queue::EventQueue;
 use super::{EventFilter, NO_WATCH, WATCHES_MAX};
 use crate::error::{ApplyError, Error, Result};
 use crate::lock::lock;
@@ -209,12 +209,8 @@ impl Session {
         }
         let mut revision = self.store.revision();
         let start = if request.start_revision == 0 { revision + 1 } else { request.start_revision };
-        {
-            // Behind at first, whatever the start: whether it is synced is decided under the hub's lock, below.
-            let mut state = lock(&self.queue.state);
-            state.watches.insert(id, WatchQueue { next: start, waiting: Vec::new() });
-            state.behind.insert(id, start);
-        }
+        // Behind at first, whatever the start: whether it is synced is decided under the hub's lock, below.
+        lock(&self.queue.state).add(id, start);
         // Watches canceled for a compaction have left the hub, but still take memory here.
         if self.watchers.len() >= WATCHES_MAX || !self.hub.add(&range, filters, &self.queue, id) {
             self.forget(id);
@@ -283,12 +279,7 @@ impl Session {
     }
 
     fn forget(&self, id: i64) {
-        let mut state = lock(&self.queue.state);
-        state.behind.remove(&id);
-        if let Some(watch) = state.watches.remove(&id).filter(|watch| !watch.waiting.is_empty()) {
-            state.queued.take(&watch.waiting);
-            state.ready.retain(|&ready| ready != id);
-        }
+        lock(&self.queue.state).remove(id);
     }
 
     /// Asks for one progress response for the whole stream. It comes when every watch has received everything; as in etcd there is

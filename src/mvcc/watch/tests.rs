@@ -248,3 +248,27 @@ fn the_shares_of_a_commit_are_bounded() {
     let behind = session.behind();
     assert_eq!(behind, (0..RANGES as i64).map(|id| (id, committed.revision)).collect());
 }
+
+/// A watch that is canceled or falls behind gives up its turn, and leaves nothing that would hold up progress notifications.
+#[test]
+fn watches_with_queued_events_keep_their_order_when_others_leave() {
+    let (_, store, hub) = furnished(WatchLimits { response_revisions: 1, ..LIMITS });
+    let mut session = Session::new(hub.clone(), store.clone());
+    let queue = lock(&hub.registry).sessions.values().next().unwrap().clone();
+    let write = |ids: &[i64]| ids.iter().for_each(|id| put(&store, &hub, [format!("k{id}")], &Bytes::new()));
+    (0..4).for_each(|id| session.create(&watch(format!("k{id}"), "")));
+    write(&[3, 1, 2, 0, 3]);
+    // A new watch does not inherit the turn of an earlier one with its id.
+    session.cancel(1);
+    session.create(&WatchCreateRequest { watch_id: 1, ..watch("k1".to_owned(), "") });
+    write(&[1]);
+    drop(queue.mark_behind(2, store.revision()));
+    assert_eq!(std::iter::from_fn(|| queue.pop()).map(|(id, _)| id).collect::<Vec<_>>(), [3, 0, 1, 3]);
+    write(&[0, 0, 3]);
+    assert_eq!(queue.pop().map(|(id, _)| id), Some(0));
+    for id in [2, 3, 0] {
+        assert_eq!(hub.synced_revision(&queue), None);
+        session.cancel(id);
+    }
+    assert_eq!((hub.synced_revision(&queue), hub.figures().pending), (Some(store.revision()), 0));
+}
