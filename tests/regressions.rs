@@ -376,6 +376,13 @@ async fn issue_19179_a_watch_beside_the_compaction_has_the_deletion() {
         for task in tasks {
             task.await.unwrap();
         }
+        // All of those may have been quicker than the compaction. To repeat it is to wait until that member has finished it.
+        for server in &servers {
+            let client = server.client();
+            compact(&client, deleted).await;
+            let told = told(&mut watch_all(&client, deleted), deleted).await;
+            assert_eq!(told.get(&deleted).map(Vec::as_slice), Some(&["-a".to_owned()][..]), "{told:?}");
+        }
     }
     are_equal(&servers).await;
     stop_all(servers).await;
