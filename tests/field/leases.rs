@@ -28,6 +28,15 @@ async fn has_session(trio: &Trio, at: usize) -> bool {
     until("a read", async || trio.clients(at).await.kv.range(range("session", "")).await.ok()).await.into_inner().count == 1
 }
 
+/// Renews [`LEASE`]. Returns its TTL, which is 0 if it has ended.
+async fn renew(trio: &Trio, at: usize) -> i64 {
+    let attempt = async || {
+        let (mut lease, requests) = (trio.clients(at).await.lease, stream::iter([LeaseKeepAliveRequest { id: LEASE }]));
+        lease.lease_keep_alive(requests).await.ok()?.into_inner().message().await.ok()?
+    };
+    until("a renewal", attempt).await.ttl
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lease_ends_while_the_member_is_overloaded_with_grants() {
     let (_dir, server, client) = start().await;
@@ -67,13 +76,21 @@ async fn a_hundred_thousand_leases_end_at_once() {
 #[tokio::test]
 async fn a_lease_ends_after_three_leader_changes_in_a_row() {
     let mut trio = Trio::start(quorate()).await;
-    open_session(&trio, 8).await;
-    for _ in 0..3 {
+    open_session(&trio, 15).await;
+    for change in 1..=3 {
         let leader = leader_of(&trio, &[0, 1, 2]).await;
         trio.kill(NAMES[leader]);
-        leader_of(&trio, &[(leader + 1) % 3, (leader + 2) % 3]).await;
+        let next = leader_of(&trio, &[(leader + 1) % 3, (leader + 2) % 3]).await;
+        assert!(has_session(&trio, next).await, "it has ended before leader change {change}");
         trio.spawn(leader, &[]);
-        trio.until("its return", async |trio| trio.answers(leader).await).await;
+        trio.until("its return", async |trio| {
+            // A restart may take long. The last leader knows of the lease from the log alone.
+            if change < 3 {
+                renew(trio, next).await;
+            }
+            trio.answers(leader).await
+        })
+        .await;
     }
     for at in 0..3 {
         trio.until("the lease's end", async |trio| !has_session(trio, at).await).await;
@@ -87,13 +104,10 @@ async fn a_leader_that_was_paused_and_replaced_revokes_no_lease() {
     open_session(&trio, TTL as i64).await;
     let old = leader_of(&trio, &[0, 1, 2]).await;
     trio.signal(NAMES[old], Signal::STOP);
-    let mut lease = trio.clients(leader_of(&trio, &[(old + 1) % 3, (old + 2) % 3]).await).await.lease;
-    let mut keep_alive_for = async |seconds| {
+    let new = leader_of(&trio, &[(old + 1) % 3, (old + 2) % 3]).await;
+    let keep_alive_for = async |seconds: u64| {
         for _ in 0..seconds {
-            let renew = async || {
-                lease.lease_keep_alive(stream::iter([LeaseKeepAliveRequest { id: LEASE }])).await.ok()?.into_inner().message().await.ok()?
-            };
-            assert_eq!(until("a renewal", renew).await.ttl, TTL as i64);
+            assert_eq!(renew(&trio, new).await, TTL as i64);
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
     };
