@@ -65,6 +65,7 @@ pub(super) async fn check(config: &Config, identity: &Identity, membership: &Mem
     if has_moved || stays_alone {
         urls.extend(initial_peer_urls(config, name).unwrap_or_default());
     }
+    let asked = urls.len();
     let ask = async |url: String| Some((tokio::time::timeout(ANSWER_TIMEOUT, known_members_at(&url, connector)).await.ok()?.ok()?, url));
     let (mut answers, mut foreign) = (urls.into_iter().map(ask).collect::<FuturesUnordered<_>>(), Vec::new());
     while let Some(answer) = answers.next().await {
@@ -82,6 +83,9 @@ pub(super) async fn check(config: &Config, identity: &Identity, membership: &Mem
             "its peer at {url} belongs to cluster {:x}: correct --data-dir, or move the directory away and join that cluster (etcdctl member add)",
             there.cluster_id
         ));
+    }
+    if foreign.len() < asked {
+        tracing::info!(asked, answered = foreign.len(), "starting on this data directory unconfirmed: peers do not answer");
     }
     if stays_alone {
         let derived = || IdScheme::Sha1.cluster_id(listed.iter().map(|(id, ..)| *id).collect());

@@ -27,13 +27,15 @@ async fn another_members_or_clusters_directory_is_refused_with_both_ids() {
     let ([cluster, b], [_, c], [foreign, _]) = (ids(&trio.url(1)).await, ids(&trio.url(2)).await, ids(&single.url()).await);
     single.stop().await;
     let refused = async |trio: &mut Trio, dir: std::path::PathBuf, named: [&String; 2]| {
-        // Peers that a busy machine keeps from answering in time count as down, and the member starts: then it is tried again.
+        // Peers that a busy machine keeps from answering in time count as down, and the member starts: only then is it tried again.
         trio.until("a refusal", async |trio| {
             trio.kill("c");
             let seen = trio.log("c").len();
             trio.spawn(2, &["--data-dir", dir.to_str().unwrap()]);
             trio.until("its start", async |trio| trio.has_ended("c") || trio.log("c")[seen..].contains("serving client traffic")).await;
-            trio.has_ended("c")
+            let has_ended = trio.has_ended("c");
+            assert!(has_ended || trio.log("c")[seen..].contains("peers do not answer"), "it has started on {}", dir.display());
+            has_ended
         })
         .await;
         let log = trio.log("c");
