@@ -64,10 +64,14 @@ async fn leader_of(trio: &Trio, among: &[usize]) -> usize {
     .await
 }
 
-/// The body of the response to a GET.
-fn http_get(port: u16, path: &str) -> String {
+/// The body of the response to a GET, if there is one.
+fn try_http_get(port: u16, path: &str) -> Option<String> {
     use std::io::Write;
-    let mut stream = std::net::TcpStream::connect(("127.0.0.1", port)).unwrap();
-    write!(stream, "GET {path} HTTP/1.0\r\n\r\n").unwrap();
-    std::io::read_to_string(stream).unwrap().split_once("\r\n\r\n").unwrap().1.to_owned()
+    let mut stream = std::net::TcpStream::connect(("127.0.0.1", port)).ok()?;
+    write!(stream, "GET {path} HTTP/1.0\r\n\r\n").ok()?;
+    Some(std::io::read_to_string(stream).ok()?.split_once("\r\n\r\n")?.1.to_owned())
+}
+
+fn http_get(port: u16, path: &str) -> String {
+    try_http_get(port, path).expect("a response")
 }

@@ -1,6 +1,7 @@
 //! Starts on the wrong directory, on sockets of all kinds, and starts that are interrupted.
 
 use std::net::TcpListener;
+use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use crate::common::Process;
 use crate::common::pb::*;
 use crate::common::ports::free_port;
 use crate::common::trio::{NAMES, Trio, url};
-use crate::{config, leader_of, quorate, until};
+use crate::{config, leader_of, quorate, try_http_get, until};
 
 /// The ids of the cluster and the member at a URL, in hexadecimal.
 async fn ids(url: &str) -> [String; 2] {
@@ -26,7 +27,7 @@ async fn another_members_or_clusters_directory_is_refused_with_both_ids() {
     let (mut trio, mut single) = (Trio::start(quorate()).await, Process::start(quorate(), &[]).await);
     let ([cluster, b], [_, c], [foreign, _]) = (ids(&trio.url(1)).await, ids(&trio.url(2)).await, ids(&single.url()).await);
     single.stop().await;
-    let refused = async |trio: &mut Trio, dir: std::path::PathBuf, named: [&String; 2]| {
+    let refused = async |trio: &mut Trio, dir: PathBuf, named: [&String; 2]| {
         // Peers that a busy machine keeps from answering in time count as down, and the member starts: only then is it tried again.
         trio.until("a refusal", async |trio| {
             trio.kill("c");
@@ -93,32 +94,80 @@ impl Drop for Killed {
     }
 }
 
-#[tokio::test]
-async fn a_node_that_is_killed_during_its_first_start_joins_the_others() {
-    // What the first start makes, in this order.
-    for moment in
-        ["LOCK", "kv-state.json", "server", "server/member/identity", "server/member/wal", "server/member/state", "server/member/peers"]
-    {
-        let dir = tempfile::tempdir().unwrap();
-        let [peers, clients] = [(); 2].map(|()| [(); 3].map(|()| free_port()));
-        let spawn = |at: usize| {
-            let mut command = Command::new(quorate().program());
-            command.arg("embed").env_clear().env("JOIN", peers.map(|port| format!("127.0.0.1:{port}")).join(","));
-            command.env("KV_PEER_PORT", peers[at].to_string()).env("KV_CLIENT_PORT", clients[at].to_string());
-            command.env("HOSTNAME", NAMES[at]).env("KV_DATA_DIR", dir.path().join(NAMES[at]));
-            Killed(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap())
-        };
-        let [_a, _b, c] = [0, 1, 2].map(spawn);
+/// Embedded nodes with one JOIN list, and the peer, client and health port of each.
+struct Nodes {
+    dir: tempfile::TempDir,
+    ports: Vec<[u16; 3]>,
+}
+
+/// What the first start of a server makes, in this order.
+const MOMENTS: [&str; 7] =
+    ["LOCK", "kv-state.json", "server", "server/member/identity", "server/member/wal", "server/member/state", "server/member/peers"];
+
+impl Nodes {
+    fn new(count: usize) -> Nodes {
+        Nodes { dir: tempfile::tempdir().unwrap(), ports: (0..count).map(|_| [(); 3].map(|()| free_port())).collect() }
+    }
+
+    fn data_dir(&self, at: usize) -> PathBuf {
+        self.dir.path().join(at.to_string())
+    }
+
+    fn spawn(&self, at: usize) -> Killed {
+        let join: Vec<String> = self.ports.iter().map(|[peer, ..]| format!("127.0.0.1:{peer}")).collect();
+        let mut command = Command::new(quorate().program());
+        command.arg("embed").env_clear().env("JOIN", join.join(","));
+        command.envs(["KV_PEER_PORT", "KV_CLIENT_PORT", "KV_HEALTH_PORT"].into_iter().zip(self.ports[at].map(|port| port.to_string())));
+        command.env("HOSTNAME", format!("n{at}")).env("KV_DATA_DIR", self.data_dir(at));
+        Killed(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap())
+    }
+
+    /// Starts a node, and kills it as soon as it has made a file.
+    async fn interrupt(&self, at: usize, moment: &str) {
+        let _node = self.spawn(at);
         let reached = async {
-            while !dir.path().join("c").join(moment).exists() {
+            while !self.data_dir(at).join(moment).exists() {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         };
         tokio::time::timeout(crate::PATIENCE, reached).await.expect(moment);
-        drop(c);
-        let _c = spawn(2);
-        let ([ours, _], [theirs, _]) = (ids(&url(clients[2])).await, ids(&url(clients[0])).await);
+    }
+
+    /// The id of a node's cluster, once it can write there, as a server or as a client.
+    async fn cluster(&self, at: usize) -> String {
+        until("a cluster that takes writes", async || {
+            let health: serde_json::Value = serde_json::from_str(&try_http_get(self.ports[at][2], "/v1/health")?).ok()?;
+            health["cluster"].as_str().filter(|_| health["access"] == "read-write").map(str::to_owned)
+        })
+        .await
+    }
+}
+
+/// With three entries in JOIN the bootstrap needs all three: the others wait for it.
+#[tokio::test]
+async fn a_node_that_is_killed_during_its_first_start_joins_the_others() {
+    for moment in MOMENTS {
+        let nodes = Nodes::new(3);
+        let _others = [0, 1].map(|at| nodes.spawn(at));
+        nodes.interrupt(2, moment).await;
+        let _again = nodes.spawn(2);
+        let ([ours, _], [theirs, _]) = (ids(&url(nodes.ports[2][1])).await, ids(&url(nodes.ports[0][1])).await);
         assert_eq!(ours, theirs, "killed at {moment}");
+    }
+}
+
+/// With four entries any three will do. The killed node is the first of the list, which proposes first.
+#[tokio::test]
+async fn a_node_that_is_killed_during_its_first_start_joins_the_cluster_formed_without_it() {
+    for moment in MOMENTS {
+        let nodes = Nodes::new(4);
+        // The fourth comes late, so that the first becomes a server if it gets so far.
+        let _others = [1, 2].map(|at| nodes.spawn(at));
+        nodes.interrupt(0, moment).await;
+        let _fourth = nodes.spawn(3);
+        let theirs = nodes.cluster(1).await;
+        let _again = nodes.spawn(0);
+        assert_eq!(nodes.cluster(0).await, theirs, "killed at {moment}");
     }
 }
 
