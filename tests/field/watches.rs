@@ -1,7 +1,8 @@
 //! Watches from far back, in great numbers, and as Kubernetes uses them.
 
+use futures_util::future::try_join_all;
 use futures_util::{StreamExt, stream};
-use quorate::client::WatchMessage;
+use quorate::client::{WatchMessage, Watcher};
 
 use crate::common::Process;
 use crate::common::build::{put, watch};
@@ -10,6 +11,19 @@ use crate::common::pb::watch_request::RequestUnion;
 use crate::common::trio::PATIENCE;
 use crate::common::watch::WatchStream;
 use crate::{http_get, quorate, start, until};
+
+/// Reads one event of each revision from `next` to at least `last`. Returns the revision that comes then.
+async fn read(watcher: &mut Watcher, mut next: i64, last: i64) -> i64 {
+    while next <= last {
+        let message = tokio::time::timeout(PATIENCE, watcher.next()).await.unwrap();
+        let Ok(Some(WatchMessage::Events(events))) = message else { panic!("{message:?}") };
+        for event in events {
+            assert_eq!(event.kv.mod_revision, next);
+            next += 1;
+        }
+    }
+    next
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watch_from_far_back_gets_every_event_and_then_the_live_ones() {
@@ -23,23 +37,27 @@ async fn a_watch_from_far_back_gets_every_event_and_then_the_live_ones() {
     };
     write(HISTORY - 1).await;
     // A hundred that have begun and are not read any further hold up neither puts nor another watcher.
-    let mut stalled: Vec<_> = (0..100).map(|_| client.watch(watch("k/", "k0", 1000)).unwrap()).collect();
-    for watcher in &mut stalled {
-        assert!(matches!(watcher.next().await, Ok(Some(WatchMessage::Events(events))) if events[0].kv.mod_revision == 1000));
+    let mut watchers = Vec::new();
+    for _ in 0..100 {
+        let mut watcher = client.watch(watch("k/", "k0", 1000)).unwrap();
+        let next = read(&mut watcher, 1000, 1000).await;
+        watchers.push((watcher, next));
     }
-    let (mut watcher, mut next) = (client.watch(watch("k/", "k0", 1000)).unwrap(), 1000);
-    let mut read_up_to = async |last| {
-        while next <= last {
-            let message = tokio::time::timeout(PATIENCE, watcher.next()).await.unwrap();
-            let Ok(Some(WatchMessage::Events(events))) = message else { panic!("{message:?}") };
-            for event in events {
-                assert_eq!(event.kv.mod_revision, next);
-                next += 1;
-            }
-        }
-    };
-    tokio::join!(write(LAST - HISTORY), read_up_to(LAST));
-    tokio::join!(read_up_to(LAST + 1), write(1));
+    let mut watcher = client.watch(watch("k/", "k0", 1000)).unwrap();
+    let ((), next) = tokio::join!(write(1000), read(&mut watcher, 1000, HISTORY + 1000));
+    watchers.push((watcher, next));
+    // Then all catch up at once, while puts go on.
+    let readers = watchers.into_iter().map(|(mut watcher, next)| {
+        tokio::spawn(async move {
+            read(&mut watcher, next, LAST).await;
+            watcher
+        })
+    });
+    let (watchers, ()) = tokio::join!(try_join_all(readers), write(1000));
+    write(1).await;
+    for mut watcher in watchers.unwrap() {
+        read(&mut watcher, LAST + 1, LAST + 1).await;
+    }
     server.shutdown().await.unwrap();
 }
 
