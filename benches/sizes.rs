@@ -58,22 +58,37 @@ fn main() -> ExitCode {
         setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files })?;
         let quorate = flags.get("--quorate").map(String::as_str).or(option_env!("CARGO_BIN_EXE_quorate")).ok_or("--quorate: missing")?;
         let limit = Duration::from_secs(flags.get("--seconds").map_or(Ok(600), |text| text.parse())?);
-        let cell = |(time, used): (f64, Usage)| format!("{time:.1} s, {:.0} MB", used.peak_mb);
+        let names = ROWS.map(|(row, ..)| row);
+        let wanted: Vec<&str> = flags.get("--rows").map_or(names.to_vec(), |rows| rows.split(',').collect());
+        if let Some(unknown) = wanted.iter().find(|row| !names.contains(*row)) {
+            return Err(format!("--rows: {unknown:?} is none of {}", names.join(", ")).into());
+        }
         println!("| row | items | usual | large | growth | etcd, large |\n|---|---|---|---|---|---|");
-        for (row, usual, large) in ROWS {
-            if flags.get("--rows").is_some_and(|rows| !rows.split(',').any(|name| name == row)) {
-                continue;
-            }
-            let (small, great) = (measure(quorate, row, usual, limit).await?, measure(quorate, row, large, limit).await?);
-            let growth = (great.1.cpu_s / large as f64) / (small.1.cpu_s / usual as f64);
+        let mut failures = Vec::new();
+        for (row, usual, large) in ROWS.into_iter().filter(|(row, ..)| wanted.contains(row)) {
+            let (small, great) = (measure(quorate, row, usual, limit).await, measure(quorate, row, large, limit).await);
+            let growth = match (&small, &great) {
+                (Ok((_, small)), Ok((_, great))) => format!("{:.1}", (great.cpu_s / large as f64) / (small.cpu_s / usual as f64)),
+                _ => String::new(),
+            };
             let etcd = match flags.get("--etcd") {
-                Some(etcd) => measure(etcd, row, large, limit).await.map_or_else(|error| format!("{error:.60}"), cell),
+                Some(etcd) => cell(&measure(etcd, row, large, limit).await),
                 None => String::new(),
             };
-            println!("| {row} | {usual}, {large} | {} | {} | {growth:.1} | {etcd} |", cell(small), cell(great));
+            println!("| {row} | {usual}, {large} | {} | {} | {growth} | {etcd} |", cell(&small), cell(&great));
+            failures.extend([small.err(), great.err()].into_iter().flatten().map(|error| format!("{row}: {error}")));
         }
-        Ok(())
+        // Those of etcd are results.
+        if failures.is_empty() { Ok(()) } else { Err(failures.join("\n").into()) }
     })
+}
+
+/// A measurement in the table, or the beginning of its error.
+fn cell(measured: &Result<(f64, Usage)>) -> String {
+    match measured {
+        Ok((time, used)) => format!("{time:.1} s, {:.0} MB", used.peak_mb),
+        Err(error) => format!("{:.60}", error.to_string().replace(['\n', '|'], " ")),
+    }
 }
 
 /// The seconds that a new member takes for a row, and what it uses.
