@@ -100,9 +100,11 @@ pub use encode::write;
 /// Bytes of a chunk from [`Encoder::next_chunk`]; only the last is smaller.
 pub const CHUNK: usize = 64 << 10;
 
-/// The largest meta (key and value) or record. The encoder refuses larger ones, so the configuration must limit requests to far
-/// less.
-pub const ITEM_MAX: usize = 16 << 20;
+/// The largest meta (key and value) or record. The encoder refuses larger ones.
+pub const ITEM_MAX: usize = 32 << 20;
+
+// Whatever a request may store has to fit, with its revisions and lease: one larger record would end all snapshots and backups.
+const _: () = assert!(crate::config::REQUEST_BYTES_MAX + 1024 <= ITEM_MAX);
 
 /// Payload bytes up to which items share a frame. An item that does not fit gets a frame of its own.
 const FRAME_MAX: usize = 64 << 10;

@@ -252,7 +252,7 @@ fn forged_content_is_refused() {
     ends_with(with(|| raw(2, 10, 0)), "record 10.0 in a snapshot of revision 9");
     ends_with(with(|| raw(2, 2, 0)), "record 2.0 after 2.0");
     ends_with(with(|| [raw(2, 1, 70_000), raw(2, 2, 0)].concat()), "several items in a frame of more than 64 KiB");
-    ends_with(with(|| raw(2, 1, ITEM_MAX as u32 + 1)), "a frame of kind 2 with 16777234 bytes");
+    ends_with(with(|| raw(2, 1, ITEM_MAX as u32 + 1)), "a frame of kind 2 with 33554450 bytes");
 }
 
 #[test]
@@ -277,7 +277,7 @@ fn a_refused_item_changes_nothing() {
     encoder.push(&meta("b", "")).unwrap();
     assert!(refusal(&mut encoder, &meta("b", "")).ends_with(r#"meta "b" after "b""#));
     let large = Item::Meta { key: Bytes::from_static(b"c"), value: vec![0; ITEM_MAX].into() };
-    assert!(refusal(&mut encoder, &large).ends_with("an item of 16777217 bytes; at most 16777216 are allowed"));
+    assert!(refusal(&mut encoder, &large).ends_with("an item of 33554433 bytes; at most 33554432 are allowed"));
     encoder.push(&record(2, 0, "x")).unwrap();
     assert!(refusal(&mut encoder, &meta("c", "")).ends_with(r#"meta "c" after the first record"#));
     assert!(refusal(&mut encoder, &record(2, 0, "x")).ends_with("record 2.0 after 2.0"));
