@@ -89,7 +89,7 @@ impl Status {
             NodeRole::EtcdClient => "restore the etcd cluster from a snapshot",
             NodeRole::Member => "start the remaining one with `--force-new-cluster` (docs/recovery.md)",
             _ if up == 0 => "restore the newest backup with `quorate restore FILE --node` (docs/recovery.md)",
-            _ => "save a snapshot from the remaining one, and restore it with `quorate restore FILE --node` (docs/recovery.md)",
+            _ => "stop the remaining one, save it with `quorate inspect --data-dir DIR --save FILE`, and restore that (docs/recovery.md)",
         };
         let action = format!(
             "Start them again with their data directories; writes resume by themselves. If they are running, check this node's network \
