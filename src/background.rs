@@ -1,8 +1,8 @@
 //! The background writer: one thread that writes applied state to the storage and frees space there.
 //!
 //! No client waits for it. Applied state is in memory, and in the Raft log on disk; this thread writes it to the storage every
-//! [`WRITE_INTERVAL`] or [`WRITE_BYTES`], syncs it every [`SYNC_INTERVAL`] so that the log can be purged up to there, carries out
-//! compactions, and rewrites the storage when it wastes space. Each of its steps is bounded, so that it can turn to another task, or stop,
+//! [`WRITE_INTERVAL`] or [`WRITE_BYTES`], syncs it every [`SYNC_INTERVAL`] or [`SYNC_BYTES`] so that the log can be purged up to there,
+//! carries out compactions, and rewrites the storage when it wastes space. Each of its steps is bounded, so that it can turn to another task, or stop,
 //! within milliseconds. While clients write, it is [throttled](crate::throttle): it works in smaller steps and a third of the time, until
 //! it would fall behind.
 //!
@@ -62,8 +62,10 @@ const IDLE_INTERVAL: Duration = Duration::from_millis(500);
 const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 const WRITE_BYTES: u64 = 2 * 1024 * 1024;
 
-/// How often written state is synced: a start replays at most the log since then.
+/// After how long, or after how many bytes, written state is synced. A start replays at most the log since then, and under load a segment of the
+/// log is purged in time to be used again.
 const SYNC_INTERVAL: Duration = Duration::from_secs(5);
+const SYNC_BYTES: u64 = 8 << 20;
 
 /// How long to wait before the next attempt to write to a full disk.
 const FULL_RETRY: Duration = Duration::from_millis(500);
@@ -176,6 +178,7 @@ impl BackgroundWriter {
             failed: false,
             activity: Activity::default(),
             synced,
+            synced_bytes: 0,
             written: Duration::ZERO,
         };
         #[cfg(feature = "simulation")]
@@ -283,6 +286,8 @@ struct Worker {
     /// The times of the last sync and of the last write.
     synced: Duration,
     written: Duration,
+    /// The bytes that the history had written at the last sync.
+    synced_bytes: u64,
 }
 
 impl Worker {
@@ -325,7 +330,9 @@ impl Worker {
         let began = (self.clock)();
         let ask_rewrite = !defragment.is_empty();
         self.waiting.extend(defragment);
-        let must_sync = stop || ask_rewrite || began.saturating_sub(self.synced) >= SYNC_INTERVAL;
+        let stats = self.store.history().stats();
+        let is_much = (stats.written_bytes + stats.tail_bytes).saturating_sub(self.synced_bytes) >= SYNC_BYTES;
+        let must_sync = stop || ask_rewrite || is_much || began.saturating_sub(self.synced) >= SYNC_INTERVAL;
         let mut busy = !self.failed && !stop && self.compact().unwrap_or_else(|err| self.handle_failure(err));
         // A full disk is not written to after each round of compaction.
         if full && !stop && !ask_rewrite && (self.clock)().saturating_sub(self.written) < FULL_RETRY {
@@ -343,7 +350,7 @@ impl Worker {
             Ok(())
         };
         if must_sync {
-            self.synced = (self.clock)();
+            (self.synced, self.synced_bytes) = ((self.clock)(), self.store.history().stats().written_bytes);
         }
         if stop {
             return None;
@@ -391,7 +398,7 @@ impl Worker {
         self.store = self.current.get();
         self.backend = self.store.history().backend().clone();
         self.shared.full.store(false, Ordering::Relaxed);
-        (self.dirty, self.unwritten, self.rewritten_bytes, self.paused_until) = (false, false, 0, Duration::ZERO);
+        (self.dirty, self.unwritten, self.rewritten_bytes, self.synced_bytes, self.paused_until) = (false, false, 0, 0, Duration::ZERO);
     }
 
     /// Publishes the progress of compaction, once all dead records are written.

@@ -195,3 +195,25 @@ fn a_rewrite_that_fails_harms_nothing() {
         background.stop();
     }
 }
+
+/// The clock stands still, so that only the amount can cause the sync.
+#[test]
+fn much_data_is_synced_before_its_time() {
+    struct Durable(std::sync::mpsc::Sender<Bytes>);
+    impl WriterEvents for Durable {
+        fn durable(&self, applied: Bytes) {
+            let _ = self.0.send(applied);
+        }
+        fn compacted(&self) {}
+        fn failed(&self, _: Error) {}
+    }
+    let (store, (sender, durable)) = (open(&Arc::new(Mem::new())), std::sync::mpsc::channel());
+    let (current, clock) = (Arc::new(Current::new(store.clone())), Arc::new(|| Duration::ZERO));
+    let _background = BackgroundWriter::start(current, Durable(sender), "test", clock, Arc::default()).unwrap();
+    let mut writer = store.begin();
+    writer.put(&Bytes::from_static(b"key"), &vec![b'v'; SYNC_BYTES as usize].into(), 0);
+    writer.finish().unwrap();
+    store.history().commit(Bytes::from_static(b"large"));
+    // The first sync may have come before the commit.
+    assert!(std::iter::from_fn(|| durable.recv_timeout(PATIENCE).ok()).any(|applied| applied == "large"));
+}

@@ -34,8 +34,8 @@
 //!   frame.
 //! - After one failed write or sync nothing more is accepted; a failed sync is never repeated. The next open writes the last
 //!   frame again, because after a failed sync the kernel may consider data clean that never reached the disk.
-//! - A full disk is not a failure. It shows first while the *next* segment is prepared ([`Wal::space_low`]), a whole segment ahead. If the
-//!   current one runs full too, calls are refused before anything is accepted, with the error of the reservation; the last few KiB of each
+//! - A full disk is not a failure. It shows first while the *next* segment is prepared ([`Wal::space_low`]), three quarters of a segment
+//!   ahead or more. If the current one runs full too, calls are refused before anything is accepted, with the error of the reservation; the last few KiB of each
 //!   segment are reserved for votes, truncations and purges. The log recovers by itself when there is space again or a purge frees a
 //!   segment.
 //!

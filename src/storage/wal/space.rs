@@ -29,6 +29,9 @@ const ZERO_WRITE: usize = 4 << 10;
 /// left to the state: the log can be purged only after the state was written.
 const SCANT: u64 = 8;
 
+/// Smaller segments take so few zeros that their preparation never waits for a spare.
+pub(super) const SPARE_WORTH_WAITING: u64 = 8 << 20;
+
 /// The time after which a failed task is repeated.
 const RESERVE_RETRY: Duration = Duration::from_millis(if cfg!(test) { 5 } else { 1000 });
 
@@ -118,7 +121,7 @@ fn next_task(state: &mut WalState, paused: &Paused, usual: u64) -> Option<SpaceT
         let keep = segment.capacity == usual && state.spares.len() < MAX_SPARES;
         return Some(SpaceTask::Discard { segment: segment.clone(), keep });
     }
-    if paused.prepare || state.next.as_ref().is_some_and(|next| next.capacity >= state.wanted) {
+    if paused.prepare || state.next.as_ref().is_some_and(|next| next.capacity >= state.wanted) || expects_spare(state, usual) {
         return None;
     }
     // A segment that is too small is taken away first, so that nobody begins to write to it, and then replaced under the same name.
@@ -127,6 +130,13 @@ fn next_task(state: &mut WalState, paused: &Paused, usual: u64) -> Option<SpaceT
     let sequence = state.segments.last_key_value()?.0 + 1;
     let spare = state.spares.iter().position(|spare| spare.1 >= capacity).map(|at| state.spares.swap_remove(at).0);
     Some(SpaceTask::Prepare { sequence, capacity, least: state.wanted.max(usual / SCANT).max(OVERSIZE_STEP), spare })
+}
+
+/// Whether the next segment waits for an older one to be purged, which needs no zeros. It waits during the first quarter of the current segment
+/// at most: the rest is more than a member has under way, should the disk turn out to be full then.
+pub(super) fn expects_spare(state: &WalState, usual: u64) -> bool {
+    let has_older = || state.segments.values().rev().skip(1).any(|segment| segment.capacity == usual);
+    usual >= SPARE_WORTH_WAITING && state.wanted == 0 && state.spares.is_empty() && state.room > usual / 4 * 3 && has_older()
 }
 
 fn carry_out(shared: &WalShared, task: SpaceTask, paused: &mut Paused) {

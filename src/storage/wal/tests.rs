@@ -327,6 +327,31 @@ fn files_are_used_again_and_stay_few() {
 }
 
 #[test]
+fn the_next_segment_waits_for_a_spare_during_a_quarter_of_the_current_one() {
+    const ENTRY: usize = 1 << 20;
+    for is_purged in [true, false] {
+        let disk = SimDisk::new(7);
+        let (wal, _) = open(&disk, options(space::SPARE_WORTH_WAITING)).unwrap();
+        let answers = Answers::new();
+        // Three entries fit into the small first segment, seven into the second; the last one begins the third.
+        append(&wal, &answers, 0..11, ENTRY);
+        {
+            let state = wal.shared.lock();
+            assert!(state.segments.len() == 3 && state.next.is_none() && space::expects_spare(&state, space::SPARE_WORTH_WAITING));
+        }
+        if is_purged {
+            durable(|done| wal.purge(id(1, 9), done)).unwrap();
+        } else {
+            append(&wal, &answers, 11..12, ENTRY);
+        }
+        wait_for_next_segment(&wal);
+        wal.close().unwrap();
+        // A new file would be one more: the purged one would be left as a spare.
+        assert_eq!(disk.names().len(), if is_purged { 2 } else { 4 }, "{:?}", disk.names());
+    }
+}
+
+#[test]
 fn reads_come_from_cache_and_disk_alike() {
     let disk = SimDisk::new(8);
     let (wal, _) = open(&disk, WalOptions { cache_bytes: 1000, ..options(8192) }).unwrap();

@@ -291,7 +291,9 @@ impl LogWriter {
         drop(locations);
         state.queued_bytes = state.queued_bytes.saturating_sub(cost);
         state.published += 1;
+        let expected_spare = space::expects_spare(&state, self.shared.options.segment_bytes);
         state.room = self.limit(0).saturating_sub(self.position.offset);
+        let has_waited_enough = expected_spare && !space::expects_spare(&state, self.shared.options.segment_bytes);
         state.metrics.clone_from(&self.metrics);
         if let Some(durable) = durable {
             state.cache.evict(durable, &mut self.evicted);
@@ -304,7 +306,7 @@ impl LogWriter {
             purged = true;
         }
         drop(state);
-        if purged {
+        if purged || has_waited_enough {
             self.shared.space.notify_one();
         }
         for done in self.taken.drain(..count).filter_map(|queued| queued.done) {
