@@ -51,7 +51,7 @@
 //! # Caveats
 //!
 //! - `min_ttl` changes the outcome of a grant, so it must be the same on all members (it follows from the election timeout).
-//! - The number of leases is not limited here: they are data, and the space quota limits them as it limits keys.
+//! - The number of leases is not limited here: the node refuses grants before it proposes them.
 //! - etcd spreads expiries on promotion where more than 750 fall into one second, because it revokes one lease per log entry. Here one
 //!   entry revokes many leases and each call of `expired` has a `max`, so the only delay after an expiry is that of the proposals.
 //! - `attach` keeps the `Bytes` that it receives; a slice of a request keeps the whole request in memory. Pass the store's own copy.

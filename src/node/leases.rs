@@ -28,11 +28,15 @@ use crate::environment;
 use crate::error::{ApplyError, Error, Result};
 use crate::lease::Renewal;
 use crate::lock::lock;
+use crate::log_limiter::LogLimiter;
 use crate::proto::etcdserverpb::LeaseCheckpoint;
 use crate::proto::internal::command::Op;
 use crate::proto::internal::{Command, LeaseCheckpoints, LeaseExpiry};
 use crate::proto::peer::{RenewRequest, RenewResponse, TimeToLiveRequest, TimeToLiveResponse};
 use crate::raft::TypeConfig;
+
+/// Leases beyond which grants are refused with `database space exceeded`: the quota does not count leases, and each takes some 700 bytes of memory.
+const LEASES_MAX: usize = if cfg!(test) { 100 } else { 4_000_000 };
 
 /// Leases revoked at once. The other expired ones wait until these are gone.
 const REVOKE_MAX: usize = 1000;
@@ -60,6 +64,7 @@ pub(crate) struct LeaseKeeper {
     term: AtomicU64,
     /// Begins at a random number with each start.
     next_id: OnceLock<AtomicU64>,
+    refusals: LogLimiter,
 }
 
 impl LeaseKeeper {
@@ -77,6 +82,7 @@ impl LeaseKeeper {
             renewals: Batcher::new(RENEWALS),
             term: AtomicU64::new(0),
             next_id: OnceLock::new(),
+            refusals: LogLimiter::default(),
         })
     }
 
@@ -224,6 +230,17 @@ impl LeaseKeeper {
         Ok(TimeToLiveResponse { remaining: remaining.unwrap_or(-1), not_leader: remaining.is_none() })
     }
 
+    /// Refuses a grant at [`LEASES_MAX`]. Grants that are under way may exceed it.
+    pub(super) fn check_room(&self) -> Result<(), ApplyError> {
+        if lock(&self.ctx.machine.lessor).len() < LEASES_MAX {
+            return Ok(());
+        }
+        if let Some(unreported) = self.refusals.admit() {
+            tracing::warn!(limit = LEASES_MAX, unreported, "a lease was not granted: there are too many; revoke some, or let them expire");
+        }
+        Err(ApplyError::NoSpace)
+    }
+
     /// An id for a new lease: positive, so that it prints alike everywhere. As in etcd a member's ids ascend, so leases that are granted together
     /// are stored together.
     pub(super) fn unused_id(&self) -> i64 {
@@ -291,5 +308,28 @@ impl LeaseKeeper {
                 }
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn grants_are_refused_at_the_limit_until_a_lease_ends() {
+        let dir = tempfile::tempdir().unwrap();
+        let (data_dir, listen_client_urls, listen_peer_urls) = (Some(dir.path().join("data")), Vec::new(), Vec::new());
+        let server =
+            crate::Server::start(crate::Config { data_dir, listen_client_urls, listen_peer_urls, ..Default::default() }).await.unwrap();
+        let client = server.client();
+        let mut last = 0;
+        for _ in 0..LEASES_MAX {
+            last = client.lease_grant(0, 600).await.unwrap().id;
+        }
+        assert!(matches!(client.lease_grant(0, 600).await, Err(Error::Apply(ApplyError::NoSpace))));
+        client.put("no alarm", "is raised").await.unwrap();
+        client.lease_revoke(last).await.unwrap();
+        client.lease_grant(0, 600).await.unwrap();
+        server.shutdown().await.unwrap();
     }
 }

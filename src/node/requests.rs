@@ -135,6 +135,7 @@ impl Node {
         if let Some(exceeded) = self.maintenance.check_space(0)? {
             exceeded.await?;
         }
+        self.leases.check_room()?;
         if request.id == 0 {
             request.id = self.leases.unused_id();
         }
