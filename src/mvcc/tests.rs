@@ -18,6 +18,7 @@ use crate::proto::etcdserverpb::{Compare, RangeRequest, RangeResponse, RequestOp
 use crate::storage::mem::Mem;
 
 mod commands;
+mod interleavings;
 
 /// Nested Txns multiply them: without a bound, one request of a megabyte would stop all members for minutes.
 #[test]

@@ -1,0 +1,114 @@
+//! Model checking of the structures that threads share, with [shuttle]: the product's own code, under thousands of schedules.
+//!
+//! Shuttle runs its threads one at a time. Whenever one is about to take a [lock](super), the scheduler may switch to another. A failed check
+//! prints the schedule that repeats it.
+//!
+//! ```text
+//! explore(|| { let writer = shuttle::thread::spawn(..); read and check; writer.join() })
+//! ```
+//!
+//! # Caveats
+//! - Threads switch only before locks and where they wait, and all see the same memory: the orderings of atomics are left to ThreadSanitizer.
+//! - A thread that waits for a lock keeps asking, so a deadlock of locks shows as too many steps.
+
+use std::cell::RefCell;
+use std::sync::{TryLockError, TryLockResult};
+use std::time::Duration;
+
+use shuttle::scheduler::{PctScheduler, RandomScheduler, Scheduler};
+use shuttle::{Config, MaxSteps, Runner};
+
+/// Schedules that each scheduler tries, unless `QUORATE_SCHEDULES` names another number.
+const SCHEDULES: usize = 500;
+
+/// The second scheduler aims at bugs that need up to so many switches at the right moments.
+const BUG_DEPTH: usize = 4;
+
+/// Switches in one schedule, beyond which it counts as a deadlock.
+const STEPS_MAX: usize = 100_000;
+
+const STACK_BYTES: usize = 1 << 20;
+
+thread_local! {
+    /// During an exploration: the addresses of the locks for which a thread waits to have them alone.
+    static WANTED: RefCell<Option<Vec<usize>>> = const { RefCell::new(None) };
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Access {
+    Shared,
+    Exclusive,
+}
+
+/// Runs a test under many schedules. The seeds are fixed, so that a run repeats.
+pub(crate) fn explore(test: impl Fn() + Copy + Send + Sync + 'static) {
+    let schedules = std::env::var("QUORATE_SCHEDULES").map_or(SCHEDULES, |number| number.parse().unwrap());
+    run(RandomScheduler::new_from_seed(1, schedules), test);
+    run(PctScheduler::new_from_seed(1, BUG_DEPTH, schedules), test);
+}
+
+fn run(scheduler: impl Scheduler + 'static, test: impl Fn() + Send + Sync + 'static) {
+    let mut config = Config::new();
+    (config.stack_size, config.max_steps) = (STACK_BYTES, MaxSteps::FailAfter(STEPS_MAX));
+    WANTED.set(Some(Vec::new()));
+    Runner::new(scheduler, config).run(test);
+    WANTED.set(None);
+}
+
+/// During an exploration, lets other threads run, and returns when the lock is free. As with the system's locks, a reader waits for a writer that
+/// waits.
+pub(super) fn wait_for<L: ?Sized, Guard>(lock: &L, access: Access, try_lock: impl Fn() -> TryLockResult<Guard>) {
+    if WANTED.with_borrow(Option::is_none) || std::thread::panicking() {
+        return;
+    }
+    // A switch that does not lower the thread's priority.
+    shuttle::thread::sleep(Duration::ZERO);
+    let address = std::ptr::from_ref(lock).addr();
+    let is_wanted = || WANTED.with_borrow(|wanted| wanted.iter().flatten().any(|other| *other == address));
+    while matches!(try_lock(), Err(TryLockError::WouldBlock)) || (access == Access::Shared && is_wanted()) {
+        let is_exclusive = access == Access::Exclusive;
+        WANTED.with_borrow_mut(|wanted| wanted.get_or_insert_default().extend(is_exclusive.then_some(address)));
+        shuttle::thread::yield_now();
+        WANTED.with_borrow_mut(|wanted| {
+            let wanted = wanted.get_or_insert_default();
+            if let Some(at) = wanted.iter().position(|other| is_exclusive && *other == address) {
+                wanted.swap_remove(at);
+            }
+        });
+    }
+}
+
+mod tests {
+    use std::sync::{Arc, Mutex, RwLock};
+
+    use super::explore;
+    use crate::lock::{lock, read, write};
+
+    #[test]
+    #[should_panic(expected = "an update was lost")]
+    fn a_race_between_two_locked_steps_is_found() {
+        explore(|| {
+            let count = Arc::new(Mutex::new(0));
+            let threads = [count.clone(), count.clone()].map(|count| {
+                shuttle::thread::spawn(move || {
+                    let before = *lock(&count);
+                    *lock(&count) = before + 1;
+                })
+            });
+            threads.into_iter().for_each(|thread| thread.join().unwrap());
+            assert!(*lock(&count) == 2, "an update was lost");
+        });
+    }
+
+    #[test]
+    #[should_panic(expected = "max_steps")]
+    fn a_second_read_behind_a_waiting_writer_is_found() {
+        explore(|| {
+            let shared = Arc::new(RwLock::new(0));
+            let other = shared.clone();
+            let writer = shuttle::thread::spawn(move || *write(&other) += 1);
+            drop((read(&shared), read(&shared)));
+            writer.join().unwrap();
+        });
+    }
+}

@@ -1,0 +1,160 @@
+//! The store under [many schedules](crate::lock::interleavings) of the threads that share it: the applier, the background writer and readers.
+//!
+//! Each revision puts all keys, with its number as their value, so that a reader can tell by itself whether it has seen one revision whole.
+
+use std::future::poll_fn;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use shuttle::thread::{JoinHandle, spawn};
+
+use super::LIMITS;
+use crate::lock::interleavings::explore;
+use crate::mvcc::Store;
+use crate::mvcc::range::{RangeResult, RangeScan};
+use crate::mvcc::watch::{Session, WatchAnswer, WatchHub, WatchLimits};
+use crate::proto::EncodedKv;
+use crate::proto::etcdserverpb::{RangeRequest, WatchCreateRequest};
+use crate::storage::history::HistoryOptions;
+use crate::storage::mem::Mem;
+
+/// More than a step of a range takes.
+const KEYS: [&str; 4] = ["a", "b", "c", "d"];
+
+/// The revision that is there at the start, and the last one.
+const FIRST: i64 = 2;
+const LAST: i64 = 6;
+
+/// A store that is being written.
+struct Running {
+    store: Arc<Store>,
+    hub: Arc<WatchHub>,
+    threads: [JoinHandle<()>; 2],
+}
+
+impl Running {
+    /// The cache holds one block, and a watch's queue two revisions. After each of `compactions` the applier compacts up to it.
+    fn start(compactions: &'static [i64]) -> Running {
+        let options = HistoryOptions { cache_bytes: 1, ..HistoryOptions::default() };
+        let store = Arc::new(Store::open(Arc::new(Mem::new()), options, &mut |_, _| {}).unwrap().0);
+        let hub = Arc::new(WatchHub::with_limits(store.revision(), WatchLimits { queue_bytes: 300, catch_up_records: 5, ..LIMITS }));
+        apply(&store, &hub, FIRST);
+        let (applied, published, written) = (store.clone(), hub.clone(), store.clone());
+        let applier = spawn(move || {
+            for revision in FIRST + 1..=LAST {
+                apply(&applied, &published, revision);
+                if compactions.contains(&revision) {
+                    applied.compact(revision).unwrap();
+                    applied.history().commit(Bytes::new());
+                }
+            }
+        });
+        let background = spawn(move || {
+            for _ in 0..4 {
+                written.history().write_out().unwrap();
+                while written.compact_step().unwrap().is_some() {}
+                written.history().sync().unwrap();
+                written.history().collect(usize::MAX).unwrap();
+            }
+        });
+        Running { store, hub, threads: [applier, background] }
+    }
+
+    fn finish(self) {
+        self.threads.into_iter().for_each(|thread| thread.join().unwrap());
+        assert_eq!((self.store.check(), self.store.open_reads()), (Ok(()), 0));
+        self.store.history().check_invariants();
+    }
+}
+
+fn apply(store: &Store, hub: &WatchHub, revision: i64) {
+    let mut writer = store.begin();
+    KEYS.into_iter().for_each(|key| writer.put(&key.into(), &revision.to_string().into(), 0));
+    hub.publish(&writer.finish().unwrap());
+    store.history().commit(Bytes::new());
+}
+
+/// The revision that has written a pair.
+fn written_by(kv: &EncodedKv) -> i64 {
+    let kv = kv.decode().unwrap();
+    assert_eq!(kv.value, kv.mod_revision.to_string());
+    kv.mod_revision
+}
+
+#[test]
+fn a_range_sees_one_revision_whole() {
+    explore(|| {
+        let running = Running::start(&[4, 6]);
+        let request = RangeRequest { key: "a".into(), range_end: "z".into(), ..RangeRequest::default() };
+        for _ in 0..4 {
+            let pin = running.store.pin(0).unwrap();
+            // It holds no value, so that each is read twice.
+            let hits = RangeScan::new(&request, pin.at(), 0).run(&pin).unwrap().hits;
+            let seen: Vec<_> = hits.into_iter().map(|hit| written_by(&hit.fetch(Some(&pin), false).unwrap())).collect();
+            assert_eq!(seen, [pin.at(); KEYS.len()]);
+        }
+        running.finish();
+    });
+}
+
+#[test]
+fn a_get_without_a_pin_is_never_stale() {
+    explore(|| {
+        let running = Running::start(&[3, 4, 5, 6]);
+        for key in KEYS.into_iter().cycle().take(12) {
+            let before = running.store.revision();
+            if let Some((result, revision)) = RangeResult::of_one(&running.store, &RangeRequest { key: key.into(), ..Default::default() }) {
+                assert_eq!(result.hits.iter().flat_map(|hit| &hit.kv).map(written_by).collect::<Vec<_>>(), [revision]);
+                assert!(revision >= before);
+            }
+            assert!(written_by(&running.store.get(key.as_bytes(), 0).unwrap().unwrap()) >= before);
+        }
+        running.finish();
+    });
+}
+
+/// Waits as a connection does, so that a lost wake-up is a deadlock.
+fn next(session: &mut Session) -> WatchAnswer {
+    let answer = shuttle::future::block_on(poll_fn(|cx| {
+        shuttle::thread::yield_now();
+        session.poll_next(cx)
+    }));
+    answer.unwrap()
+}
+
+/// Watches all keys from the first revision on. Returns the last revision that came before the watch was cancelled, if it was.
+fn watch(running: &Running) -> i64 {
+    let mut session = Session::new(running.hub.clone(), running.store.clone());
+    session.create(&WatchCreateRequest { key: "a".into(), range_end: "z".into(), start_revision: FIRST, ..Default::default() });
+    let mut last = FIRST - 1;
+    while last < LAST {
+        let answer = next(&mut session);
+        for batch in &answer.batches {
+            last += 1;
+            assert_eq!(batch.events.iter().map(|event| written_by(&event.kv)).collect::<Vec<_>>(), [last; KEYS.len()]);
+        }
+        if answer.canceled {
+            assert!(answer.compact_revision > last + 1, "cancelled at {} after revision {last}", answer.compact_revision);
+            break;
+        }
+    }
+    last
+}
+
+#[test]
+fn a_watch_gets_each_event_once_and_in_order() {
+    explore(|| {
+        let running = Running::start(&[]);
+        assert_eq!(watch(&running), LAST);
+        running.finish();
+    });
+}
+
+#[test]
+fn a_watch_beside_compactions_has_no_gap() {
+    explore(|| {
+        let running = Running::start(&[4, 6]);
+        watch(&running);
+        running.finish();
+    });
+}
