@@ -213,8 +213,8 @@ pub struct Config {
     /// Log a warning, at most one a second, if a unary request takes longer than this. Default: 300 ms.
     pub warning_unary_request_duration: Duration,
 
-    /// How many threads serve clients, the member's own included, which also has Raft; 0: [by the processors](Config::threads()). Not a
-    /// setting of etcd. Default: 1, and 0 on the command line.
+    /// How many threads serve clients. 1: the member's own, which also has Raft; more: so many beside it; 0: [by the
+    /// processors](Config::threads()). Not a setting of etcd. Default: 1, and 0 on the command line.
     pub threads: usize,
     /// Maximum size of the in-memory cache of stored values, in bytes. Not a setting of etcd. Default: see [`Config::value_cache`].
     pub value_cache_bytes: Option<usize>,
@@ -359,8 +359,8 @@ impl Config {
         })
     }
 
-    /// How many threads serve clients: as set, or as many as the processors, the cgroup's quota and the CPU set allow, less one for the threads
-    /// that write to the disk.
+    /// How many threads serve clients: as set, or as many as the processors, the cgroup's quota and the CPU set allow, less one for Raft
+    /// and the threads that write to the disk.
     pub fn threads(&self) -> usize {
         let allowed = || std::thread::available_parallelism().map_or(1, usize::from);
         if self.threads == 0 { (allowed() - 1).clamp(1, THREADS_MAX) } else { self.threads }

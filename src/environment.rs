@@ -31,6 +31,11 @@ pub enum Fault {
     UnsureRenewals,
 }
 
+thread_local! {
+    /// The event loop of this thread, if it serves connections beside the member's own thread. It outlives every request that is made on it.
+    pub(crate) static CONNECTION_RUNTIME: std::cell::RefCell<Option<tokio::runtime::Handle>> = const { std::cell::RefCell::new(None) };
+}
+
 #[cfg(not(feature = "simulation"))]
 mod system {
     use std::future::Future;

@@ -13,8 +13,10 @@
 
 use std::sync::{Arc, Mutex};
 
+use tokio::runtime::Handle;
 use tokio::sync::{AcquireError, Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 
+use crate::environment::CONNECTION_RUNTIME;
 use crate::error::ApplyError;
 use crate::lock::lock;
 
@@ -43,6 +45,8 @@ pub(super) struct Batcher<T, R> {
 pub(super) struct ReplySender<R> {
     reply: oneshot::Sender<R>,
     size: usize,
+    /// Where the caller waits, if on another thread for connections.
+    runtime: Option<Handle>,
     _reserved: Option<OwnedSemaphorePermit>,
 }
 
@@ -51,9 +55,27 @@ impl<R> ReplySender<R> {
         self.reply.is_closed()
     }
 
-    pub fn answer(self, reply: R) {
+    fn answer(self, reply: R) {
         // The caller may have stopped waiting.
         let _ = self.reply.send(reply);
+    }
+}
+
+/// Answers the callers of a batch. Each other thread gets its answers together: to wake a task there takes a system call.
+pub(super) fn answer_all<R: Send + 'static>(answers: impl IntoIterator<Item = (ReplySender<R>, R)>) {
+    let mut by_thread: Vec<(Handle, Vec<(ReplySender<R>, R)>)> = Vec::new();
+    for (caller, reply) in answers {
+        let Some(runtime) = &caller.runtime else {
+            caller.answer(reply);
+            continue;
+        };
+        match by_thread.iter_mut().find(|(known, _)| known.id() == runtime.id()) {
+            Some((_, answers)) => answers.push((caller, reply)),
+            None => by_thread.push((runtime.clone(), vec![(caller, reply)])),
+        }
+    }
+    for (runtime, answers) in by_thread {
+        runtime.spawn(async move { answers.into_iter().for_each(|(caller, reply)| caller.answer(reply)) });
     }
 }
 
@@ -89,12 +111,13 @@ impl<T, R> Batcher<T, R> {
     /// `TooManyRequests`.
     pub fn push(&self, request: T, size: usize, reserved: Option<OwnedSemaphorePermit>) -> Result<oneshot::Receiver<R>, ApplyError> {
         let (reply, answer) = oneshot::channel();
+        let caller = ReplySender { reply, size, runtime: CONNECTION_RUNTIME.with_borrow(Option::clone), _reserved: reserved };
         let is_first = {
             let mut waiting = lock(&self.waiting);
             if waiting.len() >= self.limits.queue_len {
                 return Err(ApplyError::TooManyRequests);
             }
-            waiting.push((request, ReplySender { reply, size, _reserved: reserved }));
+            waiting.push((request, caller));
             waiting.len() == 1
         };
         if is_first {
@@ -211,6 +234,47 @@ mod tests {
         drop(answer);
         let _answers: Vec<_> = (0..5).map(|request| batcher.push(request, 0, None).unwrap()).collect();
         assert_eq!(batcher.push(5, 0, None).err(), Some(ApplyError::TooManyRequests));
+    }
+
+    #[test]
+    fn each_thread_gets_its_answers_by_one_task() {
+        let batcher = Batcher::new(BatchLimits { batch_len: 5, ..LIMITS });
+        let runtimes = [(); 2].map(|()| tokio::runtime::Builder::new_current_thread().build().unwrap());
+        let mut answers = [Some(0), Some(1), Some(0), Some(1), None].into_iter().zip(0..).map(|(thread, request)| {
+            CONNECTION_RUNTIME.set(thread.map(|thread: usize| runtimes[thread].handle().clone()));
+            batcher.push(request, 0, None).unwrap()
+        });
+        let [a, b, c, d, mut here] = [(); 5].map(|()| answers.next().unwrap());
+        answer_all(batcher.take().into_iter().map(|(request, caller): (u32, _)| (caller, request + 10)));
+        assert_eq!(here.try_recv(), Ok(14));
+        assert_eq!(runtimes.each_ref().map(|runtime| runtime.metrics().num_alive_tasks()), [1, 1]);
+        assert_eq!(runtimes[0].block_on(async { (a.await, c.await) }), (Ok(10), Ok(12)));
+        assert_eq!(runtimes[1].block_on(async { (b.await, d.await) }), (Ok(11), Ok(13)));
+    }
+
+    /// A lost wake-up shows as a deadlock.
+    #[test]
+    fn in_any_interleaving_each_request_is_answered() {
+        use shuttle::future::block_on;
+        crate::lock::interleavings::explore(|| {
+            let batcher = Arc::new(Batcher::new(LIMITS));
+            let callers = [0, 10, 20].map(|first| {
+                let batcher = batcher.clone();
+                shuttle::thread::spawn(move || {
+                    for request in first..first + 2 {
+                        assert_eq!(block_on(batcher.push(request, 4, batcher.try_reserve(4)).unwrap()), Ok(request + 1));
+                    }
+                })
+            });
+            let mut answered = 0;
+            while answered < 6 {
+                let (batch, _in_flight) = block_on(batcher.next()).unwrap();
+                answered += batch.len();
+                answer_all(batch.into_iter().map(|(request, caller): (u32, _)| (caller, request + 1)));
+            }
+            callers.into_iter().for_each(|caller| caller.join().unwrap());
+            assert_eq!((batcher.len(), batcher.bytes()), (0, 0));
+        });
     }
 
     #[test]

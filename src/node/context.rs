@@ -6,7 +6,7 @@
 //! ```
 //!
 //! # Invariants
-//! - Tasks and timers belong to the server's own runtime: a caller may be on any executor, or on none.
+//! - Tasks and timers belong to the server's own runtimes: a caller may be on any executor, or on none.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -234,7 +234,8 @@ impl MemberContext {
     /// `Timeout` and `Stopped`.
     pub async fn within<T>(&self, limit: Duration, future: impl Future<Output = T>) -> Result<T> {
         let timer = || {
-            let _entered = self.runtime.enter();
+            // Threads that serve connections have timers of their own, and need not share one lock for them.
+            let _entered = environment::CONNECTION_RUNTIME.with_borrow(Option::is_none).then(|| self.runtime.enter());
             tokio::time::sleep(limit)
         };
         // In a box: futures that hold it stay small enough for the allocator's quick lists, and a future that is moved takes its room twice.

@@ -20,7 +20,7 @@ use std::time::Duration;
 use openraft::{RaftMetrics, ServerState};
 use tokio::time::Instant;
 
-use super::batcher::{BatchLimits, Batcher};
+use super::batcher::{BatchLimits, Batcher, answer_all};
 use super::context::{LEADER_RETRY, MemberContext};
 use super::leadership::has_applied_own_term;
 use super::{LeaderClient, ProposalQueue, Proposer};
@@ -166,7 +166,7 @@ impl LeaseKeeper {
             let (ids, callers): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
             // Callers who get no answer try again.
             let Some(answer) = self.ask_leader(RenewRequest { id: 0, ids }).await else { continue };
-            callers.into_iter().zip(answer.ttls).for_each(|(caller, ttl)| caller.answer(ttl));
+            answer_all(callers.into_iter().zip(answer.ttls));
         }
     }
 

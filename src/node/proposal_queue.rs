@@ -12,7 +12,7 @@ use prost::Message;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::Instant;
 
-use super::batcher::{BatchLimits, Batcher};
+use super::batcher::{BatchLimits, Batcher, answer_all};
 use super::context::MemberContext;
 use crate::background::BackgroundWriter;
 use crate::error::{ApplyError, Error, Result};
@@ -142,17 +142,14 @@ impl ProposalQueue {
             let answer = Callback(Box::new(move |result: ClientWriteResult<TypeConfig>| {
                 drop(in_flight);
                 let failed = match result {
-                    Ok(response) => {
-                        callers.into_iter().zip(response.data).for_each(|(caller, outcome)| caller.answer(outcome));
-                        return;
-                    }
+                    Ok(response) => return answer_all(callers.into_iter().zip(response.data)),
                     Err(ClientWriteError::ForwardToLeader(_)) => ApplyError::NotLeader,
                     Err(_) => {
                         // Not the leader any more. Whether the batch was appended, and is committed by the next leader, is not known.
                         ApplyError::TimeoutLeaderFail
                     }
                 };
-                callers.into_iter().for_each(|caller| caller.answer(Err(failed)));
+                answer_all(callers.into_iter().map(|caller| (caller, Err(failed))));
             }));
             if let Err(err) = self.ctx.raft.client_write_ff(Proposal { commands: Arc::new(commands) }, Some(answer)).await {
                 self.ctx.fail(Error::Failed(err.to_string()));

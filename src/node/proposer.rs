@@ -20,7 +20,7 @@ use prost::Message;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::Instant;
 
-use super::batcher::{Batcher, ReplySender};
+use super::batcher::{Batcher, ReplySender, answer_all};
 use super::context::{LEADER_RETRY, MemberContext};
 use super::leader_client::{LeaderClient, Sent, refusal};
 use super::proposal_queue::{COMMANDS, ProposalQueue};
@@ -210,9 +210,8 @@ impl Proposer {
             Sent::Done(_) | Sent::Unknown => (Vec::new(), Reply::Unknown(Nothing {})),
         };
         let mut replies = replies.into_iter();
-        for caller in callers {
-            caller.answer(replies.next().and_then(|proposed| proposed.outcome).unwrap_or_else(|| otherwise.clone()));
-        }
+        let mut next = || replies.next().and_then(|proposed| proposed.outcome).unwrap_or_else(|| otherwise.clone());
+        answer_all(callers.into_iter().map(|caller| (caller, next())));
     }
 
     // ---- From another member

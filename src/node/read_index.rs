@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
-use super::batcher::{BatchLimits, Batcher};
+use super::batcher::{BatchLimits, Batcher, answer_all};
 use super::context::{LEADER_RETRY, MemberContext};
 use super::leader_client::LeaderClient;
 use crate::environment;
@@ -77,7 +77,7 @@ impl ReadIndex {
         while let Some((mut reads, _in_flight)) = self.reads.next().await {
             while !reads.is_empty() {
                 if let Some(index) = self.confirm().await {
-                    reads.drain(..).for_each(|((), caller)| caller.answer(index));
+                    answer_all(reads.drain(..).map(|((), caller)| (caller, index)));
                     continue;
                 }
                 self.ctx.counters().read_indexes_failed.inc();

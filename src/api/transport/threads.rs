@@ -4,12 +4,13 @@
 //! Reads share the store's lock with the member's own thread, which has Raft and applies the log, and to which writes go in batches.
 //!
 //! ```text
-//! listener --accept--> the thread with the fewest connections  { the member's own
-//!                                                              { further ones, each with an event loop of its own
+//! one thread:   listener --accept--> the member's own
+//! several:      listener --accept--> the member's own, if it has no connection; else the one with the fewest, of so many further threads
 //! ```
 //!
 //! # Invariants
-//! - The member's own thread serves the first connection: a lone client never waits for another thread to wake up.
+//! - Beside other threads the member's own serves one connection: a lone client never waits for another thread to wake up, and with many
+//!   the one thread that all writes pass has little else to do.
 //! - When [`ConnectionThreads`] is dropped, its threads have ended. Their connections have to be over before, or are cut off.
 
 use std::sync::Arc;
@@ -18,6 +19,7 @@ use std::thread::JoinHandle;
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
+use crate::environment::CONNECTION_RUNTIME;
 use crate::error::{Error, Result};
 
 /// Threads, of each of these, for what takes long: decompression, and calls of the JSON gateway. They exist only while there is any.
@@ -41,21 +43,22 @@ struct ConnectionThread {
 }
 
 impl ConnectionThreads {
-    /// Starts so many threads, less the one that calls.
+    /// Starts so many threads; none if one is enough, which is the one that calls.
     ///
     /// # Errors
     /// `Io`, when the system gives no further thread.
     pub fn start(name: &str, threads: usize) -> Result<ConnectionThreads> {
-        let others = (1..threads).map(|number| ConnectionThread::start(&format!("quorate-{number}-{name}"))).collect::<Result<_>>()?;
+        let count = if threads > 1 { threads } else { 0 };
+        let others = (1..=count).map(|number| ConnectionThread::start(&format!("quorate-{number}-{name}"))).collect::<Result<_>>()?;
         Ok(ConnectionThreads { own: ConnectionCount::default(), others })
     }
 
     /// The thread for the next connection, none for the calling one; and what counts the connection until it is dropped.
     pub(super) fn next(&self) -> (Option<&Handle>, ConnectionCount) {
-        let all = std::iter::once((None, &self.own)).chain(self.others.iter().map(|thread| (Some(&thread.runtime), &thread.count)));
-        // Of several with as few, the first.
-        let idlest = all.min_by_key(|(_, count)| Arc::strong_count(count));
-        idlest.map_or_else(Default::default, |(runtime, count)| (runtime, count.clone()))
+        match self.others.iter().min_by_key(|thread| Arc::strong_count(&thread.count)) {
+            Some(idlest) if Arc::strong_count(&self.own) > 1 => (Some(&idlest.runtime), idlest.count.clone()),
+            _ => (None, self.own.clone()),
+        }
     }
 }
 
@@ -70,7 +73,11 @@ impl ConnectionThread {
             .map_err(failed)?;
         let (handle, stop) = (runtime.handle().clone(), CancellationToken::new());
         let stopped = stop.clone().cancelled_owned();
-        let thread = std::thread::Builder::new().name(name.to_owned()).spawn(move || runtime.block_on(stopped)).map_err(failed)?;
+        let serve = move || {
+            CONNECTION_RUNTIME.set(Some(runtime.handle().clone()));
+            runtime.block_on(stopped);
+        };
+        let thread = std::thread::Builder::new().name(name.to_owned()).spawn(serve).map_err(failed)?;
         Ok(ConnectionThread { count: ConnectionCount::default(), runtime: handle, stop, thread: Some(thread) })
     }
 }
@@ -89,15 +96,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn connections_are_spread_evenly_and_the_own_thread_is_first() {
+    fn connections_are_spread_evenly_and_the_own_thread_has_one() {
         let threads = ConnectionThreads::start("test", 3).unwrap();
-        let is_own = |(runtime, _): &(Option<&Handle>, ConnectionCount)| runtime.is_none();
-        let mut taken: Vec<_> = (0..6).map(|_| threads.next()).collect();
-        assert_eq!(taken.iter().map(is_own).collect::<Vec<_>>(), [true, false, false, true, false, false]);
+        let mut taken: Vec<_> = (0..7).map(|_| threads.next()).collect();
+        let served = |count: &ConnectionCount| Arc::strong_count(count) - 1;
+        assert!(taken[0].0.is_none() && served(&threads.own) == 1);
+        assert_eq!(threads.others.iter().map(|thread| served(&thread.count)).collect::<Vec<_>>(), [2, 2, 2]);
         // The place of one that has ended is taken first.
         let id = taken.remove(2).0.unwrap().id();
         assert_eq!(threads.next().0.unwrap().id(), id);
-        assert!(ConnectionThreads::default().next().0.is_none());
+        taken.remove(0);
+        assert!(threads.next().0.is_none());
+        let alone = ConnectionThreads::start("test", 1).unwrap();
+        assert!([alone.next(), alone.next()].iter().all(|(runtime, _)| runtime.is_none()));
     }
 
     #[test]
