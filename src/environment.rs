@@ -12,6 +12,10 @@
 //! # Caveats
 //! - A simulated task only stops at an `await`. A real thread can stop anywhere, but here nothing else runs between two awaits.
 
+use std::cell::RefCell;
+
+use tokio::runtime::Handle;
+
 #[cfg(feature = "simulation")]
 pub(crate) use simulated::*;
 #[cfg(not(feature = "simulation"))]
@@ -32,8 +36,17 @@ pub enum Fault {
 }
 
 thread_local! {
-    /// The event loop of this thread, if it serves connections beside the member's own thread. It outlives every request that is made on it.
-    pub(crate) static CONNECTION_RUNTIME: std::cell::RefCell<Option<tokio::runtime::Handle>> = const { std::cell::RefCell::new(None) };
+    static CONNECTION_RUNTIME: RefCell<Option<Handle>> = const { RefCell::new(None) };
+}
+
+/// Marks this thread as one that serves connections beside the member's own, by its event loop. That outlives every request that is made on it.
+pub(crate) fn set_connection_runtime(runtime: Option<Handle>) {
+    CONNECTION_RUNTIME.set(runtime);
+}
+
+/// What [`set_connection_runtime`] was given on this thread. A host may call from the destructor of a thread-local, when ours is gone.
+pub(crate) fn connection_runtime() -> Option<Handle> {
+    CONNECTION_RUNTIME.try_with(|runtime| runtime.borrow().clone()).ok().flatten()
 }
 
 #[cfg(not(feature = "simulation"))]

@@ -38,7 +38,7 @@ use crate::proto::internal::{AuthChange, Command, LeaseCheckpoints};
 use crate::raft::restored::RestoredCluster;
 use crate::snapshot::ITEM_MAX;
 
-/// The largest record: what the storage takes at most. etcd's default for a request is a tenth of it.
+/// The largest record: what the storage takes at most. etcd's default for a request is a twentieth of it.
 const RECORD_BYTES_MAX: u64 = ITEM_MAX as u64;
 
 /// A disk writes whole sectors: of a record that a crash has cut, at least one is zeros.

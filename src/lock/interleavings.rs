@@ -8,7 +8,7 @@
 //! ```
 //!
 //! # Caveats
-//! - Threads switch only before locks and where they wait, and all see the same memory: the orderings of atomics are left to ThreadSanitizer.
+//! - Threads switch only before locks, at a [`switch`] and where they wait, and all see the same memory: the orderings of atomics are left to ThreadSanitizer.
 //! - A thread that waits for a lock keeps asking, so a deadlock of locks shows as too many steps.
 
 use std::cell::RefCell;
@@ -55,14 +55,25 @@ fn run(scheduler: impl Scheduler + 'static, test: impl Fn() + Send + Sync + 'sta
     WANTED.set(None);
 }
 
+fn is_exploring() -> bool {
+    WANTED.try_with(|wanted| wanted.borrow().is_some()).unwrap_or(false) && !std::thread::panicking()
+}
+
+/// During an exploration, other threads may run here.
+pub(crate) fn switch() {
+    if is_exploring() {
+        // Unlike a yield, it does not lower the thread's priority.
+        shuttle::thread::sleep(Duration::ZERO);
+    }
+}
+
 /// During an exploration, lets other threads run, and returns when the lock is free. As with the system's locks, a reader waits for a writer that
 /// waits.
 pub(super) fn wait_for<L: ?Sized, Guard>(lock: &L, access: Access, try_lock: impl Fn() -> TryLockResult<Guard>) {
-    if WANTED.with_borrow(Option::is_none) || std::thread::panicking() {
+    if !is_exploring() {
         return;
     }
-    // A switch that does not lower the thread's priority.
-    shuttle::thread::sleep(Duration::ZERO);
+    switch();
     let address = std::ptr::from_ref(lock).addr();
     let is_wanted = || WANTED.with_borrow(|wanted| wanted.iter().flatten().any(|other| *other == address));
     while matches!(try_lock(), Err(TryLockError::WouldBlock)) || (access == Access::Shared && is_wanted()) {

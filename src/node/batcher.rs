@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex};
 use tokio::runtime::Handle;
 use tokio::sync::{AcquireError, Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 
-use crate::environment::CONNECTION_RUNTIME;
+use crate::environment;
 use crate::error::ApplyError;
 use crate::lock::lock;
 
@@ -111,7 +111,7 @@ impl<T, R> Batcher<T, R> {
     /// `TooManyRequests`.
     pub fn push(&self, request: T, size: usize, reserved: Option<OwnedSemaphorePermit>) -> Result<oneshot::Receiver<R>, ApplyError> {
         let (reply, answer) = oneshot::channel();
-        let caller = ReplySender { reply, size, runtime: CONNECTION_RUNTIME.with_borrow(Option::clone), _reserved: reserved };
+        let caller = ReplySender { reply, size, runtime: environment::connection_runtime(), _reserved: reserved };
         let is_first = {
             let mut waiting = lock(&self.waiting);
             if waiting.len() >= self.limits.queue_len {
@@ -136,6 +136,8 @@ impl<T, R> Batcher<T, R> {
                 return Some((batch, in_flight));
             }
             if self.len() == 0 {
+                #[cfg(test)]
+                crate::lock::interleavings::switch();
                 self.pushed.notified().await;
             }
         }
@@ -241,7 +243,7 @@ mod tests {
         let batcher = Batcher::new(BatchLimits { batch_len: 5, ..LIMITS });
         let runtimes = [(); 2].map(|()| tokio::runtime::Builder::new_current_thread().build().unwrap());
         let mut answers = [Some(0), Some(1), Some(0), Some(1), None].into_iter().zip(0..).map(|(thread, request)| {
-            CONNECTION_RUNTIME.set(thread.map(|thread: usize| runtimes[thread].handle().clone()));
+            environment::set_connection_runtime(thread.map(|thread: usize| runtimes[thread].handle().clone()));
             batcher.push(request, 0, None).unwrap()
         });
         let [a, b, c, d, mut here] = [(); 5].map(|()| answers.next().unwrap());

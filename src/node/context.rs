@@ -235,7 +235,7 @@ impl MemberContext {
     pub async fn within<T>(&self, limit: Duration, future: impl Future<Output = T>) -> Result<T> {
         let timer = || {
             // Threads that serve connections have timers of their own, and need not share one lock for them.
-            let _entered = environment::CONNECTION_RUNTIME.with_borrow(Option::is_none).then(|| self.runtime.enter());
+            let _entered = environment::connection_runtime().is_none().then(|| self.runtime.enter());
             tokio::time::sleep(limit)
         };
         // In a box: futures that hold it stay small enough for the allocator's quick lists, and a future that is moved takes its room twice.

@@ -126,9 +126,9 @@ impl Member {
             tracing::info!(%url, "serving client traffic {how}");
             serving.push(Serving::start_on(threads.clone(), listener, limits.clone(), client.clone()));
         }
-        for (listeners, app, limits) in [(https, client_http, limits), (metrics_only, plain, metrics_limits)] {
-            serving.extend(listeners.into_iter().map(|listener| Serving::start_on(threads.clone(), listener, limits.clone(), app.clone())));
-        }
+        serving.extend(https.into_iter().map(|listener| Serving::start_on(threads.clone(), listener, limits.clone(), client_http.clone())));
+        // Not counted among the threads' connections: a scraper's would take the place of the first client's for good.
+        serving.extend(metrics_only.into_iter().map(|listener| Serving::start(listener, metrics_limits.clone(), plain.clone())));
         self.node.publish(client_urls);
         Ok(Listeners { api, status, client_addrs, peer_addrs, serving, metrics, threads })
     }

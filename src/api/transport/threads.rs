@@ -9,7 +9,7 @@
 //! ```
 //!
 //! # Invariants
-//! - Beside other threads the member's own serves one connection: a lone client never waits for another thread to wake up, and with many
+//! - Beside other threads the member's own serves one connection, the first: a lone client waits for no other thread to wake up, and with many
 //!   the one thread that all writes pass has little else to do.
 //! - When [`ConnectionThreads`] is dropped, its threads have ended. Their connections have to be over before, or are cut off.
 
@@ -19,7 +19,7 @@ use std::thread::JoinHandle;
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
-use crate::environment::CONNECTION_RUNTIME;
+use crate::environment;
 use crate::error::{Error, Result};
 
 /// Threads, of each of these, for what takes long: decompression, and calls of the JSON gateway. They exist only while there is any.
@@ -74,7 +74,7 @@ impl ConnectionThread {
         let (handle, stop) = (runtime.handle().clone(), CancellationToken::new());
         let stopped = stop.clone().cancelled_owned();
         let serve = move || {
-            CONNECTION_RUNTIME.set(Some(runtime.handle().clone()));
+            environment::set_connection_runtime(Some(runtime.handle().clone()));
             runtime.block_on(stopped);
         };
         let thread = std::thread::Builder::new().name(name.to_owned()).spawn(serve).map_err(failed)?;

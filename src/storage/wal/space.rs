@@ -136,7 +136,12 @@ fn next_task(state: &mut WalState, paused: &Paused, usual: u64) -> Option<SpaceT
 /// at most: the rest is more than a member has under way, should the disk turn out to be full then.
 pub(super) fn expects_spare(state: &WalState, usual: u64) -> bool {
     let has_older = || state.segments.values().rev().skip(1).any(|segment| segment.capacity == usual);
-    usual >= SPARE_WORTH_WAITING && state.wanted == 0 && state.spares.is_empty() && state.room > usual / 4 * 3 && has_older()
+    usual >= SPARE_WORTH_WAITING
+        && state.wanted == 0
+        && state.low.is_none()
+        && state.spares.is_empty()
+        && state.room > usual / 4 * 3
+        && has_older()
 }
 
 fn carry_out(shared: &WalShared, task: SpaceTask, paused: &mut Paused) {
