@@ -112,6 +112,8 @@ pub(super) struct MemberContext {
     pub leadership: Arc<LeaderTracker>,
     pub runtime: Handle,
     pub health: watch::Sender<Health>,
+    /// Has changed once the member has stopped or failed. To ask it takes no lock, which all threads that read would share.
+    ended: watch::Receiver<Health>,
     /// Whether this member's state is known to be wrong: it serves no client.
     pub quarantined: AtomicBool,
     tasks: TaskTracker,
@@ -131,7 +133,11 @@ impl MemberContext {
         let leadership = LeaderTracker::new(identity.member_id, options.election_timeout, raft.clone(), machine.clone());
         let (runtime, quarantined) = (Handle::current(), AtomicBool::new(false));
         let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
-        Arc::new(MemberContext { identity, options, machine, raft, wal, leadership, runtime, health, quarantined, tasks, stop })
+        let mut ended = health.subscribe();
+        if !matches!(*ended.borrow(), Health::Running) {
+            ended.mark_changed();
+        }
+        Arc::new(MemberContext { identity, options, machine, raft, wal, leadership, runtime, health, ended, quarantined, tasks, stop })
     }
 
     /// The id of this member.
@@ -188,6 +194,9 @@ impl MemberContext {
     // ---- Checks
 
     pub fn check_running(&self) -> Result<()> {
+        if matches!(self.ended.has_changed(), Ok(false)) {
+            return Ok(());
+        }
         match &*self.health.borrow() {
             Health::Running => Ok(()),
             Health::Stopped => Err(Error::Stopped),
