@@ -24,6 +24,8 @@ mod report;
 mod requests;
 #[path = "../benches/versus/rows.rs"]
 mod rows;
+#[path = "../benches/versus/scaling.rs"]
+mod scaling;
 #[path = "../benches/versus/stats.rs"]
 mod stats;
 #[path = "../benches/versus/streams.rs"]

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::rows::{EMBEDDED_ROWS, GROWTH_ROWS, LIMITS, MEMORY_AND_START, PAUSES, ROWS, USER_ROWS};
+use crate::rows::{EMBEDDED_ROWS, LIMITS, MEMORY_AND_START, PAUSES, ROWS, Row, USER_ROWS};
 use crate::wire::Result;
 
 pub const USAGE: &str = "\
@@ -31,6 +31,7 @@ what
   --growth                the rows of interest again with more keys and more revisions, nothing else
   --growth-keys, --growth-versions N,...
                           at which sizes [10000,100000,1000000,5000000 keys; 1,10,100 versions of --keys keys]
+  --server-threads N,...  gets and puts with B at so many threads, nothing else; it needs many --connections
 
 how
   --connections N         connections of the generator [4]
@@ -52,6 +53,7 @@ pub struct Args {
     pub value_bytes: usize,
     pub is_quick: bool,
     pub growth: Option<Growth>,
+    pub server_threads: Vec<usize>,
     pub connections: usize,
     pub threads: usize,
     pub dir: PathBuf,
@@ -92,6 +94,7 @@ impl Args {
             value_bytes: 256,
             is_quick: false,
             growth: None,
+            server_threads: Vec::new(),
             connections: 4,
             threads: 1,
             dir: PathBuf::from(env!("CARGO_TARGET_TMPDIR")),
@@ -139,6 +142,7 @@ impl Args {
                 "--value-bytes" => parsed.value_bytes = one(name, &value)?,
                 "--growth-keys" => parsed.growth.get_or_insert_with(|| growth(parsed.is_quick)).keys = list(name, &value)?,
                 "--growth-versions" => parsed.growth.get_or_insert_with(|| growth(parsed.is_quick)).versions = list(name, &value)?,
+                "--server-threads" => parsed.server_threads = list(name, &value)?,
                 "--connections" => parsed.connections = one(name, &value)?,
                 "--threads" => parsed.threads = one(name, &value)?,
                 "--dir" => parsed.dir = value.into(),
@@ -162,6 +166,9 @@ impl Args {
         }
         match self {
             _ if self.members != 1 && self.members != 3 => wrong("--members: 1 or 3"),
+            _ if !self.server_threads.is_empty() && (self.members != 1 || !self.sides[1].endpoints.is_empty()) => {
+                wrong("--server-threads: for a single member that the harness starts")
+            }
             _ if !(2000..=90_000_000).contains(&self.keys) => wrong("--keys: from 2000, for ranges of 1000, to 90000000"),
             _ if !(1..=100_000).contains(&self.value_bytes) => wrong("--value-bytes: from 1 to 100000"),
             _ if self.rounds == 0 || self.connections == 0 || self.threads == 0 => wrong("--rounds, --connections, --threads: at least 1"),
@@ -178,9 +185,12 @@ impl Args {
         self.rows.is_empty() || self.rows.iter().any(|wanted| matches(wanted, name))
     }
 
-    /// Whether a row was selected for the growth section.
-    pub fn wants_growth_of(&self, name: &str) -> bool {
-        if self.rows.is_empty() { GROWTH_ROWS.contains(&name) } else { self.wants(name) }
+    /// The selected rows, or else the usual ones of a section. Those that write come last, so that the others have the reported number of keys.
+    pub fn rows_or(&self, usual: &[&str]) -> Vec<&'static Row> {
+        let is_wanted = |row: &&Row| if self.rows.is_empty() { usual.contains(&row.name) } else { self.wants(row.name) };
+        let mut rows: Vec<&Row> = ROWS.iter().filter(is_wanted).collect();
+        rows.sort_by_key(|row| !row.only_reads());
+        rows
     }
 }
 
@@ -231,6 +241,7 @@ mod tests {
             "--etcd x --keys 10",
             "--etcd x --members 2",
             "--etcd x --seconds -1",
+            "--etcd x --server-threads 2 --members 3",
             "--etcd x --what 1",
             "--etcd x --keys many",
         ] {

@@ -197,8 +197,13 @@ async fn drive(mut client: impl Client, shared: Arc<Shared>) {
 pub fn run(cluster: &Cluster, row: &Row, settings: &Settings) -> Result<Round> {
     let (phase, watcher) = watch::channel(Phase::SetUp);
     let (signals, inbox) = channel();
-    // All writers of a fan wait for the same watchers, so they share a thread.
-    let threads = if matches!(row.work, Work::Fan { .. }) { 1 } else { settings.threads.clamp(1, row.clients) };
+    let threads = match row.work {
+        // All writers of a fan wait for the same watchers, so they share a thread.
+        Work::Fan { .. } => 1,
+        // A read in the process runs on its caller's thread. Over gRPC, generator and server have a core each.
+        Work::Get { .. } if cluster.direct.is_some() => (2 * settings.threads).min(row.clients),
+        _ => settings.threads.clamp(1, row.clients),
+    };
     let mut workers = Vec::new();
     for thread in 0..threads {
         let job = Job {

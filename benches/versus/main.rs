@@ -9,6 +9,7 @@
 //! cargo bench --bench versus -- --etcd etcd --rows put,get-64 --rounds 3    some rows
 //! cargo bench --bench versus -- --etcd etcd --quick                         does it work?
 //! cargo bench --bench versus -- --etcd etcd --growth                        10k to 5M keys, 1 to 100 versions
+//! cargo bench --bench versus -- --etcd etcd --server-threads 1,2,4,8 --connections 64
 //! cargo bench --bench versus -- --endpoints-a http://10.0.0.1:2379 --endpoints-b http://10.0.0.2:2379
 //! ```
 //!
@@ -19,6 +20,7 @@
 //! | `member`, `threads` | starting, stopping and measuring servers |
 //! | `wire`, `requests` | gRPC on bare HTTP/2; the requests and the expected responses |
 //! | `load`, `streams` | the generator: closed loops of clients |
+//! | `scaling` | the second server with different numbers of threads |
 //! | `embedded` | the library in the process, compared with itself over gRPC |
 //! | `users` | users with passwords, compared with the same server without |
 //! | `pause` | latency during compaction, defragmentation, snapshot, logins: an open load |
@@ -51,6 +53,7 @@ mod plot;
 mod report;
 mod requests;
 mod rows;
+mod scaling;
 mod stats;
 mod streams;
 mod threads;
@@ -67,14 +70,17 @@ use quorate::proto::etcdserverpb::{
 };
 use rustix::process::Signal;
 
-use crate::args::{Args, Growth, USAGE};
+use crate::args::{Args, Growth, Side, USAGE};
 use crate::embedded::Embedded;
 use crate::load::{Round, Settings};
 use crate::member::{Cluster, Program};
 use crate::pause::Event;
 use crate::report::{Finding, Measured, Report, Size, count, time, whole};
 use crate::requests::{COMPACT, DELETE_RANGE, PREFIX, PREFIX_END, RANGE, key};
-use crate::rows::{EMBEDDED_ROWS, LIMITS, MEMORY, MEMORY_AND_START, Metric, NULL_ROWS, PAUSES, ROWS, Row, START, USER_ROWS};
+use crate::rows::{
+    EMBEDDED_ROWS, GROWTH_ROWS, LIMITS, MEMORY, MEMORY_AND_START, Metric, NULL_ROWS, PAUSES, ROWS, Row, SCALING_ROWS, START, USER_ROWS,
+};
+use crate::scaling::Scaling;
 use crate::wire::{Channel, Result, block_on};
 
 /// The pause before memory is measured after it was filled, so that temporary data of the load can be freed. Go's garbage collector runs at
@@ -175,6 +181,9 @@ impl Run {
         if let Some(growth) = self.args.growth.clone() {
             return self.growth(&growth);
         }
+        if !self.args.server_threads.is_empty() {
+            return self.scaling();
+        }
         if self.args.wants(LIMITS) {
             self.limits()?;
         }
@@ -212,11 +221,14 @@ impl Run {
     }
 
     fn fresh_side(&self, side: usize, keys: u64, versions: u64) -> Result<Cluster> {
-        let (name, given) = (&self.report.names[side], &self.args.sides[side]);
+        self.fresh_as(&self.report.names[side], &self.args.sides[side], keys, versions)
+    }
+
+    fn fresh_as(&self, name: &str, given: &Side, keys: u64, versions: u64) -> Result<Cluster> {
         let began = Instant::now();
         let cluster = if given.endpoints.is_empty() {
             let binary = given.binary.clone().ok_or("neither binary nor endpoints")?;
-            let program = Program { name: name.clone(), binary, flags: given.flags.clone(), members: self.args.members };
+            let program = Program { name: name.into(), binary, flags: given.flags.clone(), members: self.args.members };
             Cluster::start(&program, &self.args.dir)?
         } else {
             let cluster = Cluster::join(name, &given.endpoints, &given.pids)?;
@@ -276,10 +288,16 @@ impl Run {
     }
 
     fn measure(&self, clusters: &[Cluster; 2], row: &Row) -> Result<Measured> {
-        let mut measured = Measured { row: *row, sides: [Vec::new(), Vec::new()] };
+        let sides = self.in_turn(clusters, row)?.try_into().map_err(|_| "there are not two sides")?;
+        Ok(Measured { row: *row, sides })
+    }
+
+    /// The rounds of each cluster.
+    fn in_turn(&self, clusters: &[Cluster], row: &Row) -> Result<Vec<Vec<Round>>> {
+        let mut measured = vec![Vec::new(); clusters.len()];
         for round in 0..self.args.rounds {
-            for ((cluster, other), rounds) in clusters.iter().zip(clusters.iter().rev()).zip(&mut measured.sides) {
-                let _still = other.still();
+            for (cluster, rounds) in clusters.iter().zip(&mut measured) {
+                let _still: Vec<_> = clusters.iter().filter(|other| !std::ptr::eq(*other, cluster)).map(Cluster::still).collect();
                 let result = load::run(cluster, row, &self.settings).map_err(|error| format!("{}, {}: {error}", row.name, cluster.name))?;
                 self.say_round(row.name, round, self.args.rounds, &cluster.name, &result);
                 rounds.push(result);
@@ -409,11 +427,24 @@ impl Run {
             let clusters = self.fresh(keys, versions)?;
             // Deferred work of the load is not part of a row's cost with this many keys.
             std::thread::sleep(if self.args.is_quick { Duration::ZERO } else { GROWTH_SETTLE });
-            let mut rows: Vec<&Row> = ROWS.iter().filter(|row| self.args.wants_growth_of(row.name)).collect();
-            // Rows that write come last, so that the others have the reported number of keys.
-            rows.sort_by_key(|row| !row.only_reads());
-            let rows = rows.into_iter().map(|row| self.measure(&clusters, row)).collect::<Result<Vec<_>>>()?;
+            let rows = self.args.rows_or(GROWTH_ROWS).into_iter().map(|row| self.measure(&clusters, row)).collect::<Result<Vec<_>>>()?;
             self.report.sizes.push(Size { keys, versions, rows });
+        }
+        Ok(())
+    }
+
+    fn scaling(&mut self) -> Result<()> {
+        let mut clusters = vec![self.fresh_side(0, self.settings.keys, 1)?];
+        for threads in &self.args.server_threads {
+            let mut side = self.args.sides[1].clone();
+            side.flags.push(format!("--threads={threads}"));
+            clusters.push(self.fresh_as(&format!("{threads} threads"), &side, self.settings.keys, 1)?);
+        }
+        for row in self.args.rows_or(SCALING_ROWS) {
+            let mut rounds = self.in_turn(&clusters, row)?;
+            let first = rounds.remove(0);
+            let measured = rounds.into_iter().map(|rounds| Measured { row: *row, sides: [first.clone(), rounds] });
+            self.report.scaling.push(Scaling(self.args.server_threads.iter().copied().zip(measured).collect()));
         }
         Ok(())
     }
@@ -427,6 +458,7 @@ impl Run {
             ("versus-clients.svg", plot::clients(&self.report)),
             ("versus-pauses.svg", plot::pauses(&self.report)),
             ("versus-growth.svg", plot::growth(&self.report)),
+            ("versus-threads.svg", plot::threads(&self.report)),
         ];
         for (name, plot) in plots {
             if let Some(plot) = plot {
@@ -435,7 +467,11 @@ impl Run {
             }
         }
         let text = self.report.markdown();
-        let file = if self.args.growth.is_some() { "growth" } else { "versus" };
+        let file = match &self.args {
+            Args { growth: Some(_), .. } => "growth",
+            args if !args.server_threads.is_empty() => "threads",
+            _ => "versus",
+        };
         fs::write(out.join(format!("{file}.md")), &text)?;
         fs::write(out.join(format!("{file}.json")), format!("{:#}\n", self.report.json()))?;
         print!("{text}");

@@ -375,8 +375,8 @@ pub fn usage_of(pid: &str) -> Option<Usage> {
     })
 }
 
-/// The CPU time in the file `stat` of a process or thread.
-pub fn cpu_time_us(stat: &str) -> Option<f64> {
+/// The CPU time in the file `stat` of a process.
+fn cpu_time_us(stat: &str) -> Option<f64> {
     // The name, in brackets, may contain anything; the fields after it are numbers. User and system time are the 14th and 15th of all.
     let mut times = stat.rsplit_once(") ")?.1.split(' ').skip(11).map(str::parse::<f64>);
     Some((times.next()?.ok()? + times.next()?.ok()?) * TICK_US)

@@ -6,6 +6,7 @@ use crate::load::Round;
 use crate::pause::{Event, Phase};
 use crate::report::{Report, time, whole};
 use crate::rows::{Metric, Work};
+use crate::scaling::{Scaling, ThreadCosts};
 
 const PANEL_WIDTH: f64 = 380.0;
 const PANEL_HEIGHT: f64 = 250.0;
@@ -107,6 +108,24 @@ pub fn growth(report: &Report) -> Option<String> {
         }
     });
     Some(document("Throughput over the number of keys", &report.names, &panels.collect::<Vec<_>>(), 3))
+}
+
+/// The second server's throughput over its threads: as measured, and its ceiling.
+pub fn threads(report: &Report) -> Option<String> {
+    let panels = report.scaling.iter().filter_map(|Scaling(row)| {
+        let measured = row.iter().filter_map(|(threads, row)| Some((*threads as f64, row.median(1, Metric::Throughput)?)));
+        let ceiling = row.iter().map(|(threads, row)| (*threads as f64, ThreadCosts::of(&row.sides[1]).ceiling()));
+        Some(Panel {
+            title: row.first()?.1.row.title.to_string(),
+            x: Axis { title: "threads", scale: Scale::Log, show: brief_count },
+            y: Axis { title: "operations/s", scale: Scale::Linear, show: brief_count },
+            lines: [vec![measured.collect()], vec![ceiling.collect()]],
+            marks: [None, None],
+        })
+    });
+    let (panels, names): (Vec<_>, _) =
+        (panels.collect(), ["measured on this machine".into(), "ceiling, with a core for each thread".into()]);
+    (!panels.is_empty()).then(|| document("Throughput over the server's threads", &names, &panels, 2))
 }
 
 fn document(title: &str, names: &[String; 2], panels: &[Panel], columns: usize) -> String {

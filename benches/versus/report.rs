@@ -11,6 +11,7 @@ use crate::limits::Syncs;
 use crate::load::Round;
 use crate::pause::Phase;
 use crate::rows::{Bound, Metric, Row};
+use crate::scaling::{self, Scaling, ThreadCosts};
 use crate::stats::{Spread, median};
 use crate::threads::{CORES, ceiling};
 
@@ -57,7 +58,7 @@ impl Measured {
         Spread::of(&self.values(side, metric)).map(|spread| spread.median)
     }
 
-    fn errors(&self) -> u64 {
+    pub fn errors(&self) -> u64 {
         self.sides.iter().flatten().map(|round| round.errors).sum()
     }
 
@@ -205,6 +206,7 @@ pub struct Report {
     pub syncs: Option<Syncs>,
     pub transport: Vec<(Row, Round)>,
     pub sizes: Vec<Size>,
+    pub scaling: Vec<Scaling>,
     /// The files of the plots, for links.
     pub plots: Vec<&'static str>,
 }
@@ -259,6 +261,9 @@ impl Report {
         self.pause_table(&mut text);
         self.limits(&mut text);
         self.growth(&mut text);
+        if !self.scaling.is_empty() {
+            text += &scaling::markdown(&self.scaling, &self.names);
+        }
         for plot in &self.plots {
             let _ = writeln!(text, "\n![{}]({plot})", plot.trim_end_matches(".svg"));
         }
@@ -320,10 +325,7 @@ impl Report {
             "| workload | all threads | the busiest | all, in the last round | {cores} |\n|---|---|---|---|---|---|---|---|"
         );
         for measured in weighed {
-            let [all, busiest] = [usize::MAX, 1].map(|count| {
-                let used = |round: &Round| round.per_operation(round.threads.iter().take(count).map(|thread| thread.cpu_us).sum());
-                median(&measured.sides[1].iter().map(used).collect::<Vec<_>>())
-            });
+            let ThreadCosts { all, busiest, .. } = ThreadCosts::of(&measured.sides[1]);
             let last = measured.sides[1].last().map_or(String::new(), |round| {
                 let threads = round.threads.iter().map(|thread| (round.per_operation(thread.cpu_us), &thread.name));
                 threads
@@ -492,6 +494,7 @@ impl Report {
                 "transport": self.transport.iter().map(|(row, round)| json!({ "name": row.name, "title": row.title, "round": round_json(round) })).collect::<Vec<_>>(),
                 "fdatasync": self.syncs.map(|syncs| json!({ "per_s": syncs.per_second, "p50_us": syncs.p50_us, "p99_us": syncs.p99_us })),
             },
+            "threads": self.scaling.iter().flat_map(|row| &row.0).map(|(threads, row)| json!({ "threads": threads, "row": measured(row) })).collect::<Vec<_>>(),
             "growth": self.sizes.iter().map(|size| json!({ "keys": size.keys, "versions": size.versions, "rows": rows(&size.rows) })).collect::<Vec<_>>(),
         })
     }

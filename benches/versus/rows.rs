@@ -138,7 +138,7 @@ const SERIALIZABLE: Work = Work::Get { serializable: true };
 
 /// Every row that is a load of several seconds.
 pub const ROWS: &[Row] = &[
-    row("put-1", "put, 1 client", Work::Put, 1, &[faster(1.3, 2.0)]),
+    row("put-1", "put, 1 client", Work::Put, 1, &[faster(1.4, 2.0)]),
     row(
         "put-64",
         "put, 64 clients",
@@ -181,7 +181,7 @@ pub const NULL_ROWS: &[Row] = &[
 
 /// A server called directly in the same process, compared with the same server over gRPC.
 pub const EMBEDDED_ROWS: &[Row] = &[
-    row("embedded-sget", "serializable get in the process, 64 tasks", SERIALIZABLE, 64, &[faster(20.0, 50.0)]),
+    row("embedded-sget", "serializable get in the process, 64 tasks", SERIALIZABLE, 64, &[faster(10.0, 20.0)]),
     row("embedded-put", "put in the process, 64 tasks", Work::Put, 64, &[faster(1.5, 2.0)]),
     row("embedded-sget-1", "serializable get in the process, 1 task", SERIALIZABLE, 1, &[]),
     row("embedded-put-1", "put in the process, 1 task", Work::Put, 1, &[]),
@@ -209,6 +209,9 @@ pub const PAUSES: [&str; 4] = ["pause-compaction", "pause-defragmentation", "pau
 /// The rows that are measured by default while the data grows.
 pub const GROWTH_ROWS: &[&str] = &["put-64", "get-64", "sget-64", "range-16", "txn-64", "mixed-64"];
 
+/// The same for different numbers of threads.
+pub const SCALING_ROWS: &[&str] = &["get-64", "get-1000", "sget-64", "sget-1000", "put-64", "put-1000"];
+
 #[cfg(test)]
 #[allow(unused)] // See main.rs.
 mod tests {
@@ -223,7 +226,7 @@ mod tests {
                 assert!(bound.metric.higher_is_better() == (bound.aim > bound.must), "{}: the aim is easier than the must", row.name);
             }
         }
-        assert!(GROWTH_ROWS.iter().all(|name| ROWS.iter().any(|row| row.name == *name)));
+        assert!(GROWTH_ROWS.iter().chain(SCALING_ROWS).all(|name| ROWS.iter().any(|row| row.name == *name)));
         assert_eq!(FAN_STREAMS * (100 / FAN_STREAMS), 100);
         assert_eq!(MIXED_STREAMS * (MIXED_WATCHES / MIXED_STREAMS), MIXED_WATCHES);
     }

@@ -6,8 +6,6 @@
 use std::collections::BTreeMap;
 use std::fs;
 
-use crate::member::cpu_time_us;
-
 /// The cores for which the report predicts a rate.
 pub const CORES: [f64; 4] = [2.0, 4.0, 8.0, 16.0];
 
@@ -28,8 +26,9 @@ impl ThreadTimes {
         let times = threads.filter_map(|thread| {
             let path = thread.path();
             let name = fs::read_to_string(path.join("comm")).ok()?.trim().to_string();
-            let time = cpu_time_us(&fs::read_to_string(path.join("stat")).ok()?)?;
-            Some((path.display().to_string(), (name, time)))
+            // Not `stat`, whose ticks of 10 ms are too coarse for one of many threads.
+            let nanoseconds: f64 = fs::read_to_string(path.join("schedstat")).ok()?.split(' ').next()?.parse().ok()?;
+            Some((path.display().to_string(), (name, nanoseconds / 1e3)))
         });
         Self(times.collect())
     }

@@ -1,0 +1,78 @@
+//! What members cost that have nothing to do: threads, memory and wake-ups of a process that runs many.
+//!
+//! ```text
+//! cargo bench --bench idle -- 200 1        200 single members; each reserves some 80 MB of the disk
+//! cargo bench --bench idle -- 1 3          one cluster of three
+//! ```
+//!
+//! It uses only what the first release had, so that a copy of this file measures that one.
+#![forbid(unsafe_code)]
+
+use std::error::Error;
+use std::net::TcpListener;
+use std::path::Path;
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use quorate::{Config, Server};
+
+type Result<T> = std::result::Result<T, Box<dyn Error>>;
+
+/// Until the state is synced, and the threads for blocking work have ended.
+const SETTLE: Duration = Duration::from_secs(15);
+const MEASURED: Duration = Duration::from_secs(10);
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Result<()> {
+    let numbers: Vec<usize> = std::env::args().skip(1).filter(|arg| arg != "--bench").map(|arg| arg.parse().unwrap_or(0)).collect();
+    let [clusters @ (1..), members @ (1..)] = numbers[..] else {
+        println!("usage: cargo bench --bench idle -- CLUSTERS MEMBERS");
+        return Ok(());
+    };
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR"))?;
+    let mut servers = Vec::new();
+    for cluster in 0..clusters {
+        servers.extend(start(&dir.path().join(cluster.to_string()), members).await?);
+    }
+    tokio::time::sleep(SETTLE).await;
+    let before = wake_ups()?;
+    tokio::time::sleep(MEASURED).await;
+    let each = (wake_ups()? - before) / MEASURED.as_secs_f64() / servers.len() as f64;
+    let process = Path::new("/proc/self");
+    let (threads, resident_mb) = (status(process, "Threads:"), status(process, "VmRSS:") * 1024.0 / 1e6);
+    println!("{} members: {threads} threads, {resident_mb:.0} MB resident, {each:.1} wake-ups a second each", servers.len());
+    try_join_all(servers.into_iter().map(Server::shutdown)).await?;
+    Ok(())
+}
+
+/// Starts a cluster without client ports, and writes a key.
+async fn start(dir: &Path, members: usize) -> Result<Vec<Server>> {
+    let listeners = (0..members).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<std::io::Result<Vec<_>>>()?;
+    let urls = listeners.into_iter().map(|listener| Ok(format!("http://{}", listener.local_addr()?))).collect::<Result<Vec<_>>>()?;
+    let all: Vec<_> = urls.iter().enumerate().map(|(number, url)| format!("m{number}={url}")).collect();
+    let mut starts = Vec::new();
+    for (number, url) in urls.iter().enumerate() {
+        let mut config = Config::default();
+        config.name = format!("m{number}");
+        config.data_dir = Some(dir.join(&config.name));
+        config.listen_client_urls.clear();
+        config.listen_peer_urls = vec![url.parse()?];
+        config.initial_advertise_peer_urls = vec![url.parse()?];
+        config.initial_cluster = all.join(",");
+        starts.push(Server::start(config));
+    }
+    let servers = try_join_all(starts).await?;
+    servers[0].client().put("key", "value").await?;
+    Ok(servers)
+}
+
+/// How often the threads of this process have gone to sleep.
+fn wake_ups() -> Result<f64> {
+    Ok(std::fs::read_dir("/proc/self/task")?.flatten().map(|thread| status(&thread.path(), "voluntary_ctxt_switches:")).sum())
+}
+
+/// A figure of a process or thread; 0 if that has ended.
+fn status(of: &Path, name: &str) -> f64 {
+    let text = std::fs::read_to_string(of.join("status")).unwrap_or_default();
+    text.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse().ok()).unwrap_or(0.0)
+}
