@@ -43,7 +43,6 @@
 #![allow(rustdoc::private_intra_doc_links)]
 #![forbid(unsafe_code)]
 
-#[cfg_attr(not(feature = "gateway"), expect(dead_code, unused_imports, reason = "pipes and streamed bodies serve the gateway alone"))]
 mod api;
 mod auth;
 mod background;

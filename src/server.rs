@@ -272,7 +272,7 @@ fn spawn(
             .thread_name(format!("quorate-read-{name}"))
             .build();
         let mut started = Some(started);
-        // The runtime is dropped before the result is sent, so that whoever gets it waits for nothing but the end of a thread.
+        // The runtime is dropped before the result is sent, so that its receiver waits for nothing but the end of a thread.
         let ended = match runtime {
             Ok(runtime) => runtime.block_on(run(config, bootstrap, &cancel, &origin, &mut started)),
             Err(err) => Err(Error::io("making the runtime of", &name, err)),

@@ -69,7 +69,7 @@ pub(crate) fn connector(names: FileNames, files: &TlsFiles) -> Result<Connector>
 ///
 /// # Errors
 /// As [`connector`].
-pub(crate) fn connector_to_any(names: FileNames, files: &TlsFiles) -> Result<Connector> {
+pub(crate) fn connector_without_verification(names: FileNames, files: &TlsFiles) -> Result<Connector> {
     Connector::open(Settings::of_client(names, files, true)?)
 }
 

@@ -55,7 +55,7 @@ pub(crate) trait Checks: Send + Sync + 'static {
     /// The alarms that are raised, as numbers of `AlarmType`, in the order etcd lists them: by type.
     fn alarms(&self) -> Vec<i32>;
 
-    /// Whether this member knows a leader.
+    /// Whether this member has lately heard from a leader, or as the leader from a quorum. Always true for a node without a server.
     fn has_leader(&self) -> bool;
 
     /// Whether this member is a learner.
@@ -175,7 +175,7 @@ impl Http {
         let origin = self.access.origin(request.headers());
         let gateway = self.gateway.as_ref().filter(|_| request.method() != Method::OPTIONS);
         let mut response = match gateway.and_then(|gateway| Some((gateway, Gateway::path(request.uri().path())?.into_owned()))) {
-            // The gateway's calls are made without the certificate. Whoever relies on it has to be told, and not to be taken for nobody.
+            // The gateway's calls are made without the certificate. A client that relies on it gets an error, rather than counting as anonymous.
             Some(_) if usage.certificate().is_some_and(|name| !name.is_empty()) && self.checks.knows_users_by_certificate() => {
                 let text = "CommonName of client sending a request against gateway will be ignored and not used as expected\n";
                 plain_text(StatusCode::BAD_REQUEST, text).map(ResponseBody::whole)

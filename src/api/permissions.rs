@@ -59,7 +59,7 @@ pub(super) async fn identify(node: &Arc<Node>, credentials: Credentials) -> Resu
     match identified {
         Ok(caller) => Ok(caller),
         Err(Unidentified::InvalidToken) => Ok(Caller::invalid()),
-        // Not on this thread, which serves everybody: whoever makes up tokens would keep it busy.
+        // Not on this thread, which serves all clients: one that makes up tokens would keep it busy.
         Err(Unidentified::NotVerified) => {
             let verifying = node.clone();
             Ok(node.blocking(move || credentials.identify(&verifying, true)).await?.unwrap_or_else(|_| Caller::invalid()))
@@ -110,7 +110,7 @@ impl Api {
         if request.keys { auth.check_lease_read(caller, request.id, &lock(&self.node.machine.lessor)) } else { Ok(()) }
     }
 
-    /// Whoever lists the leases may read the keys of all of them.
+    /// A caller that lists the leases must be permitted to read the keys of all of them.
     pub fn check_leases(&self, caller: &Caller, leases: &[i64]) -> Result<(), ApplyError> {
         let auth = self.node.auth();
         auth.check_known(caller)?;

@@ -221,21 +221,21 @@ impl WatchStream {
     fn encode(&mut self, answer: WatchAnswer) -> Result<Option<Frame>, Status> {
         if !answer.is_long() {
             let bodies = answer.bodies(self.session.store()).map_err(status)?;
-            return Ok(Some(self.node.frame(answer, bodies)));
+            return Ok(Some(Frame::new(&self.node, answer, bodies)));
         }
         let (node, store) = (self.node.clone(), self.session.store().clone());
         self.encoding = Some(Box::pin(async move {
             let (bodies, answer) = node.blocking(move || (answer.bodies(&store), answer)).await?;
-            Ok(node.frame(answer, bodies?))
+            Ok(Frame::new(&node, answer, bodies?))
         }));
         Ok(None)
     }
 }
 
-impl Node {
-    fn frame(&self, answer: WatchAnswer, bodies: Vec<Bytes>) -> Frame {
+impl Frame {
+    fn new(node: &Node, answer: WatchAnswer, bodies: Vec<Bytes>) -> Frame {
         let head = WatchResponse {
-            header: Some(self.header(answer.revision)),
+            header: Some(node.header(answer.revision)),
             watch_id: answer.watch_id,
             created: answer.created,
             canceled: answer.canceled,

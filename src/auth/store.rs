@@ -603,7 +603,7 @@ impl AuthStore {
         }
     }
 
-    /// Whether a caller may put a key. With a lease, the keys that the lease has are to be written, too: whoever may not revoke a lease may not
+    /// Whether a caller may put a key. With a lease, the keys that the lease has are to be written, too: a user who may not revoke a lease may not
     /// add keys to it.
     ///
     /// # Errors

@@ -52,7 +52,7 @@ impl InProcess {
 
     /// Whether it may manage the cluster.
     fn check_admin(&self) -> Result<()> {
-        // First, here and below: whoever holds `auth()` and reads the users again waits for ever if a change of them waits, too.
+        // First, here and below: a thread that holds `auth()` and reads the users again waits for ever if a change of them waits, too.
         let caller = self.caller();
         Ok(self.node.auth().check_admin(&caller)?)
     }

@@ -105,7 +105,8 @@ impl Report {
         lock(&self.facts).clone()
     }
 
-    pub fn peers(&self) -> Vec<Peer> {
+    /// What the last probe of each server found.
+    pub fn servers(&self) -> Vec<Peer> {
         self.peers.borrow().clone()
     }
 
@@ -252,12 +253,12 @@ mod tests {
             assert!(can_write || (ready.1.contains("no server answers") && health.1.contains("no server answers")), "{ready:?} {health:?}");
         }
         assert!(report.to_json()["role"].is_null() && report.to_json()["backups"].is_null());
-        let (founding, progress) = watch::channel(BootstrapProgress::Waiting("b:5707 is missing".into()));
+        let (bootstrap, progress) = watch::channel(BootstrapProgress::Waiting("b:5707 is missing".into()));
         report.set(|facts| facts.progress = Some(progress));
         assert_eq!((report.to_json()["bootstrap"].as_str(), get("/livez").await.0), (Some("b:5707 is missing"), 200));
         let ready = get("/readyz").await;
         assert!(ready.0 == 503 && ready.1.contains("b:5707 is missing"), "{ready:?}");
-        founding.send_replace(BootstrapProgress::Removed);
+        bootstrap.send_replace(BootstrapProgress::Removed);
         assert!(report.to_json()["bootstrap"].is_null() && report.to_json()["foreign_clusters"].as_array().is_some_and(Vec::is_empty));
         report.set(|facts| facts.role = Some(Role::Client));
         let health = report.to_json();

@@ -150,7 +150,7 @@ impl Node {
 
     /// The latency of each server but the one in this process. They are measured every other second; empty before the first answer.
     pub fn peers(&self) -> Vec<Peer> {
-        self.running.report.peers()
+        self.running.report.servers()
     }
 
     /// The metrics of this node's server, or of the client if it has none, to be read or added to the host's own registry.

@@ -288,8 +288,8 @@ impl Script {
     }
 }
 
-fn run_scripts(room: &str) {
-    crate::testing::run_scripts(room, |_| {
+fn run_scripts(area: &str) {
+    crate::testing::run_scripts(area, |_| {
         let mut script = Script::new();
         move |command: &[&str]| {
             let lines = script.run(command);

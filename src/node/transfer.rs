@@ -128,7 +128,7 @@ impl LeadershipTransfer {
     /// Has another voter lead, if this member does and one is ready, so that the cluster need not wait for an election timeout once this one has
     /// stopped. Takes at most `limit`.
     pub async fn leave(&self, limit: Duration) {
-        // One that has begun goes on by itself, and whoever began it has waited already, as the embedded mode does.
+        // One that has begun goes on by itself, and its caller has waited already, as the embedded mode does.
         if !self.ctx.leadership.is_leader() || self.ctx.leadership.is_transferring() {
             return;
         }

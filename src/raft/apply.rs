@@ -180,7 +180,7 @@ impl StateMachine {
         }
     }
 
-    /// Checks that whoever a command is from may do what it does, by the users and roles of this point of the log.
+    /// Checks that a command's user is permitted to do what it does, by the users and roles of this point of the log.
     fn check_permission(&self, command: &internal::Command) -> Result<(), ApplyError> {
         if !self.is_auth_enabled() {
             return Ok(());

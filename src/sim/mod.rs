@@ -139,8 +139,8 @@ struct SimState {
     wrong: Vec<String>,
     /// The leader of each term.
     leaders: BTreeMap<u64, u64>,
-    /// How long one that is enlisted may make no progress; none: nobody looks after those.
-    enlist_limit: Option<Duration>,
+    /// How long a member that is being promoted may make no progress; none: promotions are not supervised.
+    promote_timeout: Option<Duration>,
 }
 
 /// A member's place, whether it runs or not.
@@ -186,8 +186,14 @@ impl Cluster {
         // Not the numbers that the members draw.
         let mut rng = StdRng::seed_from_u64(seed ^ 0x5eed);
         let net = Net::new(StdRng::from_rng(&mut rng));
-        let inner =
-            SimState { rng, slots: Vec::new(), trace: Trace::default(), wrong: Vec::new(), leaders: BTreeMap::new(), enlist_limit: None };
+        let inner = SimState {
+            rng,
+            slots: Vec::new(),
+            trace: Trace::default(),
+            wrong: Vec::new(),
+            leaders: BTreeMap::new(),
+            promote_timeout: None,
+        };
         let cluster = Arc::new(Cluster { began: Instant::now(), dir: dir.to_owned(), net, inner: Mutex::new(inner) });
         let dialer = Arc::downgrade(&cluster);
         set_simulated_network(Some(Box::new(move |process, url| net::dial(dialer.clone(), process, url.to_owned()))));
@@ -485,13 +491,13 @@ impl Cluster {
         self.at_node(at, move |node| async move { node.membership.promote(id).await }).await
     }
 
-    /// Has every member look after those that are enlisted, as those of nodes do: from its next start on.
-    pub fn mind_enlisted(&self, limit: Duration) {
-        self.inner().enlist_limit = Some(limit);
+    /// Has every member supervise promotions, as the servers of nodes do: from its next start on.
+    pub fn supervise_promotions(&self, limit: Duration) {
+        self.inner().promote_timeout = Some(limit);
     }
 
-    /// Has a member enlist others, in the place of one or of nobody.
-    pub async fn member_enlist(&self, at: usize, members: &[usize], replaces: Option<u64>, even_alive: bool) -> Option<Result<()>> {
+    /// Has a member add servers in one change, which may replace one.
+    pub async fn add_servers(&self, at: usize, members: &[usize], replaces: Option<u64>, even_alive: bool) -> Option<Result<()>> {
         let node = |member: usize| (member as u128).to_be_bytes().to_vec().into();
         let members = members.iter().map(|&member| Enlisted { peer_urls: vec![Self::peer_url(member)], node: node(member) });
         let enlist = Enlist { members: members.collect(), replaces: replaces.into_iter().collect(), even_alive };
@@ -579,7 +585,7 @@ async fn open(cluster: Arc<Cluster>, member: usize) -> Result<Up> {
     let info = Info { client_urls: client_urls.clone(), watch_progress_interval: config.watch_progress_notify_interval };
     let api = Api { node: node.clone(), info: Arc::new(info), stop: CancellationToken::new(), snapshots: Arc::new(Semaphore::new(1)) };
     node.publish(client_urls);
-    let limit = cluster.inner().enlist_limit;
+    let limit = cluster.inner().promote_timeout;
     if let Some(limit) = limit {
         node.membership.set_promotion_timeout(limit);
     }

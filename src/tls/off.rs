@@ -21,7 +21,7 @@ pub(crate) fn connector(names: FileNames, _: &TlsFiles) -> Result<Connector> {
     Err(Error::Config(format!("{} is set, but this build has no TLS (the cargo feature `tls`)", names.ca)))
 }
 
-pub(crate) fn connector_to_any(names: FileNames, files: &TlsFiles) -> Result<Connector> {
+pub(crate) fn connector_without_verification(names: FileNames, files: &TlsFiles) -> Result<Connector> {
     connector(names, files)
 }
 

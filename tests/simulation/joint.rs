@@ -70,7 +70,7 @@ async fn until_voting(cluster: &Cluster, members: &[usize]) {
 
 async fn play(cluster: Arc<Cluster>, change: Change, when: When) {
     cluster.keep_lines();
-    cluster.mind_enlisted(ENLIST_LIMIT);
+    cluster.supervise_promotions(ENLIST_LIMIT);
     cluster.net().set(NetworkConditions { delay_ms: DELAY_MS, ..NetworkConditions::default() });
     let mut config = Config::default();
     config.listen_client_urls.clear();
@@ -92,7 +92,7 @@ async fn play(cluster: Arc<Cluster>, change: Change, when: When) {
     until(&cluster, "the members are promoted", async || {
         // It may be refused temporarily: a dead server must be detected first.
         let Some(leader) = cluster.leader() else { return false };
-        let done = cluster.member_enlist(leader, &new, replaces, change == Change::Replace).await;
+        let done = cluster.add_servers(leader, &new, replaces, change == Change::Replace).await;
         cluster.note(&format!("{new:?} are enlisted: {done:?}"));
         matches!(done, Some(Ok(())))
     })

@@ -167,7 +167,7 @@ mod tests {
             RangeRequest { key: b"\xfb\xff".as_slice().into(), limit: 7, sort_order: 2, serializable: true, ..Default::default() };
         for json in [
             r#"{"key":"+/8=","limit":"7","sort_order":"DESCEND","serializable":true}"#,
-            // Names as in JSON, numbers, URL-safe base64 without padding, and what nobody knows.
+            // Names as in JSON, numbers, URL-safe base64 without padding, and unknown fields.
             r#"{"key":"-_8","limit":7,"sortOrder":2,"serializable":true,"range_end":null,"unknown":{"a":[1]}}"#,
             r#" {"sort_order":"DESCEND","serializable":true,"limit":7.0,"key":"+/8","sort_target":"NOTHING"} "#,
         ] {

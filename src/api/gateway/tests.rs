@@ -133,7 +133,7 @@ async fn streams() {
 
 /// Requests are handled as they come, and responses sent as they are made.
 #[tokio::test]
-async fn a_conversation() {
+async fn a_bidirectional_stream() {
     let server = start(Access::default()).await;
     let mut stream = TcpStream::connect(server.addr).await.unwrap();
     stream.write_all(b"POST /v3/lease/keepalive HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n").await.unwrap();

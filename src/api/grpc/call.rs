@@ -53,7 +53,7 @@ pub(super) struct ServerCall {
     pub respond: SendResponse<Bytes>,
     pub body: RecvStream,
     pub headers: HeaderMap,
-    /// None: nobody in particular. In a box, because it is part of each call's future.
+    /// None: an anonymous caller. In a box, because it is part of each call's future.
     pub admitted: Option<Box<Admitted>>,
     /// Whether the message has not come with the headers.
     pub is_late: bool,

@@ -60,7 +60,9 @@ mod unary;
 
 pub(super) use call::{Failure, STREAM_STALL, send_all};
 use call::{ServerCall, deadline_exceeded};
+#[cfg(feature = "gateway")]
 pub(super) use format::PREFIX;
+#[cfg(any(feature = "gateway", feature = "internals"))]
 pub(crate) use format::frame;
 #[cfg(feature = "simulation")]
 pub(super) use format::undecodable;

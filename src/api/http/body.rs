@@ -21,10 +21,8 @@ pub(in crate::api) type RequestBody = UnsyncBoxBody<Bytes, Box<dyn std::error::E
 /// The body of a response.
 pub(in crate::api) enum ResponseBody {
     /// Either counted here, and handed out in pieces, or counted by who sends it.
-    Whole {
-        bytes: Bytes,
-        held: Option<HeldBytes>,
-    },
+    Whole { bytes: Bytes, held: Option<HeldBytes> },
+    #[cfg_attr(not(feature = "gateway"), expect(dead_code, reason = "for the gateway"))]
     Stream(BoxStream<'static, Bytes>),
 }
 

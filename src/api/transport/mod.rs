@@ -401,6 +401,7 @@ async fn connection(stream: SocketStream, security: Security, usage: Arc<Connect
 }
 
 /// Serves gRPC over a pipe within the process, until the other end is dropped. To drop the future is to end the connection.
+#[cfg_attr(not(feature = "gateway"), expect(dead_code, reason = "for the gateway"))]
 pub(super) async fn serve_pipe(pipe: DuplexStream, limits: Arc<Limits>, router: Arc<Router>) {
     let usage = ConnectionUsage::new(limits);
     let io = ConnectionIo::new(SocketStream::Pipe(pipe), usage.clone());
