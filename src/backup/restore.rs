@@ -382,6 +382,21 @@ mod tests {
     }
 
     #[test]
+    fn members_with_https_peers_are_restored_without_certificates() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("a backup");
+        let header = snapshot::Header { cluster_id: 7, revision: 1, ..snapshot::Header::default() };
+        snapshot::write(&header, [], &mut fs::File::create(&file).unwrap(), &file).unwrap();
+        let [a, b] = [("a", 1), ("b", 2)].map(|(name, port)| {
+            let mut options = RestoreOptions::new(dir.path().join(name));
+            (options.name, options.initial_cluster) = (name.into(), "a=https://127.0.0.1:1,b=https://127.0.0.1:2".into());
+            options.initial_advertise_peer_urls = vec![format!("https://127.0.0.1:{port}").parse().unwrap()];
+            restore(&file, &options).unwrap()
+        });
+        assert!(a.cluster_id == b.cluster_id && a.member_id != b.member_id);
+    }
+
+    #[test]
     fn a_restore_over_itself_needs_another_token() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("a backup");

@@ -289,7 +289,8 @@ impl RestoreOptions {
         config.initial_cluster.clone_from(&self.initial_cluster);
         config.initial_advertise_peer_urls.clone_from(&self.initial_advertise_peer_urls);
         config.initial_cluster_token.clone_from(&self.initial_cluster_token);
-        config.validate()?;
+        // A restore connects to no peer, and so needs no certificates for their https URLs.
+        config.validate_names_and_urls()?;
         config.validate_bootstrap()?;
         match (self.bump_revision > 0, self.mark_compacted) {
             (true, false) => Err(Error::Config("mark-compacted is required if bump-revision is greater than 0".into())),

@@ -26,13 +26,18 @@ impl Config {
     /// # Errors
     /// [`Error::Config`] for the first invalid setting.
     pub fn validate(&self) -> Result<()> {
-        self.validate_member()?;
-        self.validate_urls()?;
+        self.validate_names_and_urls()?;
         self.validate_tls()?;
         self.validate_access()?;
         self.validate_discovery()?;
         self.validate_limits()?;
         self.auto_compaction().map(drop)
+    }
+
+    /// The part of [`validate`](Self::validate) that holds for a member that is written to disk, but not started.
+    pub(super) fn validate_names_and_urls(&self) -> Result<()> {
+        self.validate_member()?;
+        self.validate_urls()
     }
 
     fn validate_member(&self) -> Result<()> {
