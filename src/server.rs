@@ -308,6 +308,7 @@ async fn run(
         "heartbeat-interval" = config.heartbeat_interval_ms,
         "election-timeout" = config.election_timeout_ms,
         "snapshot-catchup-entries" = config.snapshot_catchup_entries,
+        "threads" = config.threads(),
         "quota-backend-bytes" = config.quota_backend_bytes,
         "auto-compaction-retention" = config.auto_compaction_retention,
         "starting"
