@@ -8,7 +8,9 @@ use super::pb::*;
 use super::{Clients, Kind, Process, Reference};
 
 pub fn run(program: &Path, args: &[&str]) -> String {
-    let run = Command::new(program).args(args).output().unwrap();
+    // On a busy machine a login takes longer than etcdctl's two seconds.
+    let patience = [("ETCDCTL_DIAL_TIMEOUT", "60s"), ("ETCDCTL_COMMAND_TIMEOUT", "60s")];
+    let run = Command::new(program).args(args).envs(patience).output().unwrap();
     let (stdout, stderr) = (String::from_utf8_lossy(&run.stdout), String::from_utf8_lossy(&run.stderr));
     assert!(run.status.success(), "{} {args:?}: {stdout}{stderr}", program.display());
     stdout.into_owned()
