@@ -7,7 +7,7 @@
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
-use std::sync::{Arc, LazyLock, Mutex};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -79,13 +79,6 @@ const TURNS_MAX: usize = 8;
 /// Connections of one thread take turns: however many linger, it is that one thread that stays awake.
 const LINGER: Duration = Duration::from_micros(200);
 
-/// The same while the only call of such a client waits, if the one before it was done within this time: a write to a fast disk.
-/// One client's puts were 1.13 times as many, at 1.7 times the CPU for each.
-const LINGER_IN_CALL: Duration = Duration::from_micros(400);
-
-/// On a single processor, to linger in a call would keep the log's thread from writing it.
-static HAS_SPARE_PROCESSOR: LazyLock<bool> = LazyLock::new(|| std::thread::available_parallelism().is_ok_and(|count| count.get() > 1));
-
 /// How long a peer that speaks HTTP/2 may take to answer its first ping, if keepalive is off. It is sent at once, and distinguishes a
 /// client from something that has only sent the preface.
 const FIRST_PONG_TIMEOUT: Duration = Duration::from_secs(20);
@@ -121,8 +114,6 @@ struct Http2Connection {
     /// Since when there has been nothing to do, and whether the last request came within [`LINGER`] of that.
     idle_since: Instant,
     is_eager: bool,
-    /// Whether the last call that had to wait was done within [`LINGER_IN_CALL`].
-    is_prompt: bool,
 }
 
 /// Serves an HTTP/2 connection to its end.
@@ -172,7 +163,6 @@ pub(super) async fn serve(mut io: ConnectionIo, usage: Arc<ConnectionUsage>, app
         stopping: false,
         idle_since: now,
         is_eager: false,
-        is_prompt: false,
         is_tls,
         is_pipe,
         meter,
@@ -249,13 +239,9 @@ impl Http2Connection {
         if ended.is_ready() { ended } else { self.poll_time(cx) }
     }
 
-    /// Whether to look for the next request, or for the end of the only call, instead of going to sleep.
+    /// Whether to look for the next request instead of going to sleep.
     fn lingers(&mut self) -> bool {
-        self.is_eager &= match self.calls.len() {
-            0 => self.idle_since.elapsed() < LINGER,
-            1 => self.is_prompt && *HAS_SPARE_PROCESSOR && self.idle_since.elapsed() < LINGER_IN_CALL,
-            _ => false,
-        };
+        self.is_eager &= self.calls.is_empty() && self.idle_since.elapsed() < LINGER;
         self.is_eager
     }
 
@@ -308,7 +294,6 @@ impl Http2Connection {
             }
             while let Poll::Ready(Some(())) = self.calls.poll_next_unpin(cx) {
                 progress = true;
-                self.is_prompt = self.calls.is_empty() && self.idle_since.elapsed() < LINGER_IN_CALL;
             }
             // What waited for room has it now, and nothing else might wake the task for it.
             progress |= (!may_accept || !self.incoming.is_empty()) && self.usage.may_accept();
