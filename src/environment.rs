@@ -9,6 +9,8 @@
 //! process.enter(start a member) -> its tasks, their tasks, ...     process.pause(): none of them is polled, while time goes on
 //! ```
 //!
+//! In both, [`connection_runtime`] tells a request which further thread for connections it runs on, if any.
+//!
 //! # Caveats
 //! - A simulated task only stops at an `await`. A real thread can stop anywhere, but here nothing else runs between two awaits.
 

@@ -9,7 +9,7 @@
 //! ```
 //!
 //! # Invariants
-//! - Beside other threads the member's own serves one connection, the first: a lone client waits for no other thread to wake up, and with many
+//! - Beside other threads the member's own serves one connection at most: a lone client waits for no other thread to wake up, and with many
 //!   the one thread that all writes pass has little else to do.
 //! - When [`ConnectionThreads`] is dropped, its threads have ended. Their connections have to be over before, or are cut off.
 
