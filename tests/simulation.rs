@@ -38,7 +38,10 @@ use quorate::sim::Fault;
 use scenario::Report;
 
 /// Seeds that have found a bug, each with a short description. They run every time.
-const FAILED_BEFORE: &[(u64, &str)] = &[(1762, "one that was removed before it was sent anything went on for ever")];
+const FAILED_BEFORE: &[(u64, &str)] = &[
+    (1762, "one that was removed before it was sent anything went on for ever"),
+    (2_000_016_774, "a snapshot was installed over a longer log that had its last entry"),
+];
 
 /// Events that this many seeds must have seen in total; otherwise the simulation no longer covers them.
 const TO_BE_SEEN: &[&str] = &[

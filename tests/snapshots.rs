@@ -13,10 +13,11 @@ use quorate::proto::etcdserverpb::{AlarmRequest, AlarmType, RangeRequest, WatchC
 use quorate::proto::internal::{LogId, Vote};
 use quorate::proto::peer::install_snapshot_response::Outcome;
 use quorate::proto::peer::peer_client::PeerClient;
-use quorate::proto::peer::{InstallSnapshotRequest, PutSnapshotRequest};
+use quorate::proto::peer::{AppendRequest, GetSnapshotRequest, InstallSnapshotRequest, LogEntry, PutSnapshotRequest};
 use quorate::storage::wal;
 use quorate::{Client, Config, Server};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tonic::transport::Channel;
 
 use three::{insist, ports, start_all, stop_all, until};
 
@@ -243,6 +244,19 @@ async fn a_broken_connection_does_not_begin_the_snapshot_anew() {
     proxy.abort();
 }
 
+async fn connect(port: u16) -> PeerClient<Channel> {
+    PeerClient::new(Channel::from_shared(format!("http://127.0.0.1:{port}")).unwrap().connect().await.unwrap())
+}
+
+/// A request from a peer to this member of this cluster.
+fn to<T>(message: T, cluster: u64, member: u64) -> tonic::Request<T> {
+    let mut request = tonic::Request::new(message);
+    for (name, id) in [("quorate-cluster", cluster), ("quorate-from", 1), ("quorate-to", member)] {
+        request.metadata_mut().insert(name, format!("{id:016x}").parse().unwrap());
+    }
+    request
+}
+
 /// A member's responses to chunks that are repeated, damaged, out of order or from an old leader, and to invalid data.
 #[tokio::test(flavor = "multi_thread")]
 async fn pieces_are_taken_once_and_in_their_place() {
@@ -252,27 +266,16 @@ async fn pieces_are_taken_once_and_in_their_place() {
     let server = Server::start(config).await.unwrap();
     server.client().put("key", "value").await.unwrap();
     let (cluster, member) = (server.cluster_id(), server.member_id());
-    let connect = || async move {
-        let endpoint = tonic::transport::Endpoint::from_shared(format!("http://127.0.0.1:{}", ports[0])).unwrap();
-        PeerClient::new(endpoint.connect().await.unwrap())
-    };
-    fn to<T>(message: T, cluster: u64, member: u64) -> tonic::Request<T> {
-        let mut request = tonic::Request::new(message);
-        for (name, id) in [("quorate-cluster", cluster), ("quorate-from", 1), ("quorate-to", member)] {
-            request.metadata_mut().insert(name, format!("{id:016x}").parse().unwrap());
-        }
-        request
-    }
     let put = async |id: u64, term: u64, offset: u64, bytes: &'static [u8], crc32c: u32| {
         let request = PutSnapshotRequest { id, term, offset, bytes: bytes.into(), crc32c };
-        let answer = connect().await.put_snapshot(to(request, cluster, member)).await.unwrap().into_inner();
+        let answer = connect(ports[0]).await.put_snapshot(to(request, cluster, member)).await.unwrap().into_inner();
         (answer.have, !answer.refused.is_empty())
     };
     let install = async |id: u64, size: u64| {
         loop {
             let vote = Some(Vote { term: 9, node: 1, committed: true });
             let request = InstallSnapshotRequest { id, size, vote, last: Some(LogId { term: 9, index: 1000 }) };
-            match connect().await.install_snapshot(to(request, cluster, member)).await.unwrap().into_inner().outcome.unwrap() {
+            match connect(ports[0]).await.install_snapshot(to(request, cluster, member)).await.unwrap().into_inner().outcome.unwrap() {
                 Outcome::Refused(what) => return what,
                 Outcome::Vote(vote) => panic!("{vote:?}"),
                 Outcome::Pending(_) => {}
@@ -305,5 +308,49 @@ async fn pieces_are_taken_once_and_in_their_place() {
     config.initial_cluster = String::new();
     let server = Server::start(config).await.unwrap();
     assert_eq!(incoming(), 0);
+    server.shutdown().await.unwrap();
+}
+
+/// A new leader whose entries have arrived, but not the answer, may send a snapshot that ends before them.
+#[tokio::test(flavor = "multi_thread")]
+async fn entries_behind_a_needless_snapshot_are_applied() {
+    let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
+    let mut servers = start_all(|at| three::config(dir.path(), &ports, at)).await;
+    servers.pop().unwrap().shutdown().await.unwrap();
+    let (client, mut peer) = (servers[0].client(), connect(ports[0]).await);
+    let (cluster, leader) = (servers[0].cluster_id(), servers[0].member_id());
+    insist("a put", || client.put("key", "in the snapshot")).await;
+    let (mut pieces, mut size, mut last) = (Vec::new(), 0, None);
+    while last.is_none() {
+        let piece = peer.get_snapshot(to(GetSnapshotRequest { id: 1, offset: size }, cluster, leader)).await.unwrap().into_inner();
+        pieces.push(PutSnapshotRequest { id: 1, term: 99, offset: size, bytes: piece.bytes.clone(), crc32c: piece.crc32c });
+        (size, last) = (size + piece.bytes.len() as u64, piece.last.filter(|_| piece.end));
+    }
+    insist("a put", || client.put("key", "behind it")).await;
+    stop_all(servers).await;
+    let log = wal::dump(dir.path().join("a/member/wal")).unwrap().1.entries(0..u64::MAX, usize::MAX).unwrap();
+    let entry = |entry: wal::LogEntry| LogEntry { id: Some(LogId { term: entry.id.term, index: entry.id.index }), payload: entry.payload };
+    let entries: Vec<_> = log.into_iter().map(entry).collect();
+
+    // The third member starts alone, and this test plays its leader.
+    let server = Server::start(three::config(dir.path(), &ports, 2)).await.unwrap();
+    let (member, mut peer) = (server.member_id(), connect(ports[2]).await);
+    let (vote, newest) = (Some(Vote { term: 99, node: leader, committed: true }), entries.last().unwrap().id);
+    let append = AppendRequest { vote, previous: entries[0].id, entries: entries[1..].to_vec(), committed: None };
+    peer.append(to(append, cluster, member)).await.unwrap();
+    for piece in pieces {
+        peer.put_snapshot(to(piece, cluster, member)).await.unwrap();
+    }
+    let install = InstallSnapshotRequest { id: 1, size, vote, last };
+    loop {
+        match peer.install_snapshot(to(install, cluster, member)).await.unwrap().into_inner().outcome.unwrap() {
+            Outcome::Refused(what) => panic!("{what}"),
+            Outcome::Vote(answer) => break assert_eq!(Some(answer), vote),
+            Outcome::Pending(_) => {}
+        }
+    }
+    peer.append(to(AppendRequest { vote, previous: newest, entries: Vec::new(), committed: newest }, cluster, member)).await.unwrap();
+    until("the last entry is applied", || metric(&server, "etcd_server_proposals_applied_total") == newest.unwrap().index).await;
+    assert_eq!(own(&server.client(), 0).await[0].1, b"behind it");
     server.shutdown().await.unwrap();
 }

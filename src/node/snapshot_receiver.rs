@@ -20,6 +20,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use openraft::raft::AppendEntriesRequest;
 use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
 
@@ -205,6 +206,11 @@ impl SnapshotReceiver {
         let prepared = self.prepare(file.path().to_owned(), last).await?;
         let store = prepared.store().clone();
         let snapshot = openraft::storage::Snapshot { meta: prepared.meta(), snapshot: SnapshotHandle::Incoming(Box::new(prepared)) };
+        // First a heartbeat that commits the snapshot's last entry if the log has it: the log is applied then, and the snapshot is ignored.
+        // Else openraft would take the log to end with the snapshot, and not apply later entries until yet another one comes.
+        let commit = AppendEntriesRequest { vote, prev_log_id: Some(last), entries: Vec::new(), leader_commit: Some(last) };
+        // A refusal of the vote, or a Raft that has stopped, shows in the next answer too.
+        let _ = self.ctx.raft.append_entries(commit).await;
         let answer = self.ctx.raft.install_full_snapshot(vote, snapshot).await;
         if !machine.current.is(&store) {
             tracing::info!(entry = last.index, "a snapshot was not needed any more");
