@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::routes::{Route, routes};
 use super::values::Values;
 
-static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| routes().expect("the routes are built in").into_values().collect());
+static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| routes().expect("the routes are built in").values().cloned().collect());
 
 /// A body has the same values however it is cut, valid JSON is one of them, and any of them is converted or refused.
 pub fn json_gateway(input: &[u8]) {

@@ -86,7 +86,7 @@ const METADATA: (HeaderName, HeaderValue) =
 
 /// Answers the paths below `/v3/`.
 pub(crate) struct Gateway {
-    routes: BTreeMap<&'static str, Route>,
+    routes: &'static BTreeMap<&'static str, Route>,
     router: Arc<Router>,
     /// Bytes of a request's value.
     limit: usize,

@@ -9,6 +9,7 @@
 //! ```
 
 use std::collections::BTreeMap;
+use std::sync::LazyLock;
 
 use bytes::Bytes;
 use prost_reflect::{DescriptorPool, DeserializeOptions, DynamicMessage, MethodDescriptor, SerializeOptions};
@@ -79,17 +80,22 @@ pub(super) struct Route {
     method: MethodDescriptor,
 }
 
-/// The routes by their paths.
+/// The routes by their paths. All servers of a process share them.
 ///
 /// # Errors
 /// When a method is not described.
-pub(super) fn routes() -> Result<BTreeMap<&'static str, Route>> {
+pub(super) fn routes() -> Result<&'static BTreeMap<&'static str, Route>> {
+    static ROUTES: LazyLock<Result<BTreeMap<&str, Route>, String>> = LazyLock::new(describe);
+    ROUTES.as_ref().map_err(|why| Error::Failed(why.clone()))
+}
+
+fn describe() -> Result<BTreeMap<&'static str, Route>, String> {
     let pool = DescriptorPool::decode(FILE_DESCRIPTOR_SET);
-    let pool = pool.map_err(|err| Error::Failed(format!("describing the messages of the gateway: {err}")))?;
+    let pool = pool.map_err(|err| format!("describing the messages of the gateway: {err}"))?;
     let route = |(path, called): (&'static str, &str)| {
         let (service, name) = called.split_once('/').unwrap_or_default();
         let method = pool.get_service_by_name(service).and_then(|service| service.methods().find(|method| method.name() == name));
-        let method = method.ok_or_else(|| Error::Failed(format!("{called}, which the gateway calls, is not described")))?;
+        let method = method.ok_or_else(|| format!("{called}, which the gateway calls, is not described"))?;
         Ok((path, Route { method }))
     };
     PATHS.into_iter().map(route).collect()
