@@ -18,7 +18,7 @@
 //! |---|---|
 //! | [`context`], [`leadership`] | what the others share: identity, log, state, time limits; who leads |
 //! | [`proposal_queue`], [`proposer`], [`leader_client`], [`batcher`] | commands into the log, here or at the leader |
-//! | [`read_index`], [`leases`], [`requests`] | linearizable reads; leases; clients' requests |
+//! | [`read_index`], [`leases`], [`requests`], [`catch_up_queue`] | linearizable reads; leases; clients' requests; watches that are behind |
 //! | [`users`] | logins, changes of users and roles, who is behind a call |
 //! | [`membership`], [`peer_monitor`], [`peer_store`] | list, changes and health of the members |
 //! | [`transfer`], [`raft_service`], [`ticks`] | leadership transfer; Raft's messages; its heartbeats and election timer |
@@ -44,6 +44,7 @@ use crate::raft::network::Network;
 use crate::storage::dir::Identity;
 use crate::storage::wal::Wal;
 
+use catch_up_queue::CatchUpQueue;
 use context::MemberContext;
 use corruption::CorruptionChecker;
 use leader_client::LeaderClient;
@@ -68,6 +69,7 @@ pub(crate) use requests::RangeAnswer;
 pub(crate) use users::{Unidentified, UserOptions};
 
 mod batcher;
+mod catch_up_queue;
 mod context;
 mod corruption;
 mod leader_client;
@@ -114,6 +116,7 @@ pub(crate) struct Node {
     pub raft_service: RaftService,
     pub snapshot_receiver: Arc<SnapshotReceiver>,
     pub snapshot_server: Arc<SnapshotServer>,
+    catch_ups: CatchUpQueue,
     held_answers: Arc<Semaphore>,
 }
 
@@ -135,6 +138,8 @@ impl Node {
         let proposer = Proposer::new(ctx.clone(), leader.clone(), queue.clone());
         let reads = ReadIndex::new(ctx.clone(), leader.clone());
         let maintenance = Maintenance { ctx: ctx.clone(), proposer: proposer.clone(), background: background.clone() };
+        let (catch_ups, read_catch_ups) = CatchUpQueue::new(ctx.runtime.clone());
+        ctx.spawn(read_catch_ups);
         let node = Arc::new(Node {
             identity,
             options,
@@ -149,6 +154,7 @@ impl Node {
             raft_service: RaftService { ctx: ctx.clone() },
             snapshot_receiver: SnapshotReceiver::new(ctx.clone()),
             snapshot_server: SnapshotServer::new(ctx.clone()),
+            catch_ups,
             held_answers: Arc::new(Semaphore::new(requests::HELD_ANSWERS_MAX)),
             ctx,
             background,

@@ -43,7 +43,7 @@ use crate::proto::internal::command::Op;
 use crate::proto::{EncodedKv, KeyValue};
 use crate::storage::Revision;
 
-pub(super) mod both;
+pub(crate) mod both;
 mod source;
 
 use both::Both;

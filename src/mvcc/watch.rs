@@ -35,6 +35,7 @@
 //! records or 256 KiB: 1 or 2 ms when all of it comes from the disk. Only what must not be divided takes longer: one large value
 //! (5 ms per MiB), one revision of many records, and one more read for each previous pair that was asked for. A member's sessions
 //! read their steps on threads that may wait for the disk ([`Session::reading_elsewhere`]); the runtime only delivers the results.
+//! Sessions take turns at that, so that requests get in between: see `node/catch_up_queue.rs`.
 //!
 //! While a step is being read, its watches are behind and only its result moves them on: events published meanwhile are read by the
 //! next step. A watch that was canceled meanwhile, recognised by its serial number, gets nothing.
@@ -52,8 +53,9 @@ mod hub;
 mod queue;
 mod session;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
+pub(crate) use self::catch_up::PendingStep;
 pub(crate) use self::events::Batch;
 pub(crate) use self::hub::WatchHub;
 pub(crate) use self::session::{Session, WatchAnswer, encode_answer};
@@ -74,13 +76,13 @@ pub(crate) struct WatchLimits {
     /// disk. A single revision that is larger is a step of its own.
     pub catch_up_records: usize,
     pub catch_up_bytes: usize,
-    /// Events that one step collects for all groups of watches together. Beyond it all but one of the groups that match a revision leave
-    /// the rest of it, and everything later, to the next step.
+    /// Events that one step collects for all groups of watches together. Beyond it, or beyond `queue_bytes` of them, all but one of the
+    /// groups that match a revision leave the rest of it, and everything later, to the next step.
     pub catch_up_events: usize,
 }
 
 /// Only tests set other limits, to reach them.
-const LIMITS: WatchLimits = WatchLimits {
+pub(crate) const LIMITS: WatchLimits = WatchLimits {
     queue_bytes: 8 << 20,
     response_revisions: 1000,
     response_bytes: 1 << 20,

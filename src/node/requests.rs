@@ -20,7 +20,6 @@ use super::maintenance::{put_cost, txn_cost};
 use super::proposer::Pending;
 use crate::auth::Caller;
 use crate::auth::store::AuthStore;
-use crate::environment;
 use crate::error::{ApplyError, Error, Result};
 use crate::lock::{lock, read};
 use crate::mvcc::hash::KvHash;
@@ -273,9 +272,8 @@ impl Node {
 
     /// A new stream of watches.
     pub fn watch(&self) -> Session {
-        let runtime = self.ctx.runtime.clone();
-        let elsewhere = move |step: Box<dyn FnOnce() + Send>| drop(environment::spawn_blocking(&runtime, step));
-        Session::new(self.machine.hub.clone(), self.store()).reading_elsewhere(Arc::new(elsewhere))
+        let queue = self.catch_ups.clone();
+        Session::new(self.machine.hub.clone(), self.store()).reading_elsewhere(Arc::new(move |step| queue.push(step)))
     }
 }
 

@@ -15,7 +15,7 @@ use crate::error::{ApplyError, Error};
 use crate::lease::{Lease, Lessor, LessorOptions};
 use crate::lock::lock;
 use crate::mvcc::range::{self, RangeResult, RangeScan};
-use crate::mvcc::watch::{NO_WATCH, Session, WatchAnswer, WatchHub, WatchLimits, encode_answer};
+use crate::mvcc::watch::{NO_WATCH, PendingStep, Session, WatchAnswer, WatchHub, WatchLimits, encode_answer};
 use crate::mvcc::{Pin, Store, Writer, txn};
 use crate::proto::KeyValue;
 use crate::proto::etcdserverpb::watch_create_request::FilterType;
@@ -56,7 +56,7 @@ impl Stream {
 }
 
 /// Steps of catching up that a member would run on another thread.
-type Away = Arc<Mutex<Vec<Box<dyn FnOnce() + Send>>>>;
+type Away = Arc<Mutex<Vec<PendingStep>>>;
 
 fn session(hub: &Arc<WatchHub>, store: &Arc<Store>, away: Option<&Away>) -> Session {
     let session = Session::new(hub.clone(), store.clone());
@@ -123,7 +123,7 @@ impl Wake for Called {
 }
 
 /// The next response of a session, if it has one without further input.
-pub(in crate::mvcc) fn poll(session: &mut Session) -> Option<WatchAnswer> {
+pub(crate) fn poll(session: &mut Session) -> Option<WatchAnswer> {
     let called = Arc::new(Called::default());
     let waker = Waker::from(called.clone());
     loop {
@@ -189,7 +189,7 @@ impl Both {
     fn read_away(&self) -> bool {
         let steps = self.away.as_ref().map(|away| std::mem::take(&mut *lock(away))).unwrap_or_default();
         let any = !steps.is_empty();
-        steps.into_iter().for_each(|step| step());
+        steps.into_iter().for_each(PendingStep::read);
         any
     }
 

@@ -148,7 +148,8 @@ impl CatchUpStep {
                 if main < group_history.from || group_history.cut.is_some() || !filters.passes(lazy.tombstone) {
                     continue;
                 }
-                if events >= limits.catch_up_events && *first.get_or_insert(group) != group {
+                let is_full = events >= limits.catch_up_events || matched >= limits.queue_bytes;
+                if is_full && *first.get_or_insert(group) != group {
                     group_history.cut = Some(main);
                     group_history.batches.pop_if(|(begun, _)| *begun == main);
                     continue;
@@ -179,11 +180,9 @@ impl CatchUpStep {
         let mut done = Vec::with_capacity(histories.len());
         for (GroupHistory { from, batches, cut }, (_, prev_kv)) in histories.into_iter().zip(&watches_behind.options) {
             let batches: Vec<_> = batches.into_iter().map(|(main, events)| Batch::new(main, events)).collect();
-            if *prev_kv {
-                // Previous key-values are anywhere on the disk: read them here, not where the response is sent.
-                for batch in &batches {
-                    batch.body(true, &store)?;
-                }
+            // Here, not on the thread that sends the response: that serves other requests, and previous key-values are anywhere on the disk.
+            for batch in &batches {
+                batch.body(*prev_kv, &store)?;
             }
             done.push(GroupHistory { from, batches, cut });
         }
@@ -194,14 +193,42 @@ impl CatchUpStep {
 /// The result of a step that another thread reads, once it is there.
 pub(super) type PendingResult = Arc<Mutex<Option<Result<CatchUpResult>>>>;
 
-/// Wakes the session when the step is done. Also when it was dropped unread, as when the server stops, or has panicked: then the result is
-/// an error, so that the session never waits forever.
-pub(super) struct StepGuard {
+/// A step that a session hands to another thread.
+///
+/// Dropping it wakes the session. If it was not read, as when the server stops, or has panicked, the result is an error, so that the
+/// session never waits forever.
+pub(crate) struct PendingStep {
+    pub(super) step: Option<CatchUpStep>,
     pub(super) result: PendingResult,
     pub(super) queue: Arc<EventQueue>,
+    /// The step is overdue once the store has this revision: if it waited longer, its watches would fall further behind.
+    pub due_revision: i64,
+    /// The events of the session's last step. Freeing them takes as long as sending them, so the thread that reads does it.
+    pub(super) delivered_events: Vec<GroupHistory<Arc<Batch>>>,
 }
 
-impl Drop for StepGuard {
+impl PendingStep {
+    /// Reads the step, up to what is the newest revision by now.
+    pub fn read(mut self) {
+        self.delivered_events.clear();
+        let Some(mut step) = self.step.take() else { return };
+        step.upto = step.store.revision();
+        let found = step.read();
+        *lock(&self.result) = Some(found);
+    }
+
+    /// Whether the store has reached [`due_revision`](Self::due_revision).
+    pub fn is_overdue(&self) -> bool {
+        self.step.as_ref().is_some_and(|step| step.store.revision() >= self.due_revision)
+    }
+
+    /// Whether its session has ended.
+    pub fn is_abandoned(&self) -> bool {
+        Arc::strong_count(&self.result) == 1
+    }
+}
+
+impl Drop for PendingStep {
     fn drop(&mut self) {
         lock(&self.result).get_or_insert_with(|| Err(Error::Stopped));
         self.queue.waker.wake();

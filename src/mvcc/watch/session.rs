@@ -10,7 +10,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::task::AtomicWaker;
 use prost::Message;
 
-use super::catch_up::{BehindWatches, CatchUpResult, CatchUpStep, PendingResult, StepGuard};
+use super::catch_up::{BehindWatches, CatchUpResult, CatchUpStep, GroupHistory, PendingResult, PendingStep};
 use super::events::Batch;
 use super::hub::WatchHub;
 use super::queue::EventQueue;
@@ -87,11 +87,15 @@ pub(crate) struct Session {
     /// Watches created so far.
     created: u64,
     /// Runs a step of catching up on another thread; none: in `poll_next`.
-    executor: Option<BlockingExecutor>,
+    executor: Option<StepExecutor>,
     /// The step that another thread reads. Until its result is there its watches stay behind.
     step: Option<PendingResult>,
     /// The watches of the last step: the next one is mostly for the same.
     watches_behind: Option<Arc<BehindWatches>>,
+    /// How many revisions the last step has read, if it did not reach the newest.
+    last_step_revisions: Option<i64>,
+    /// The events of the last step, for the next one to free.
+    delivered_events: Vec<GroupHistory<Arc<Batch>>>,
     /// Responses that go before all queued events: creations, cancellations, fragments.
     answers: VecDeque<WatchAnswer>,
     /// A progress response was asked for when this was the newest revision; it goes out when nothing is queued before it.
@@ -109,8 +113,8 @@ impl Drop for Session {
     }
 }
 
-/// Runs a closure on a thread that may wait for the disk.
-pub(crate) type BlockingExecutor = Arc<dyn Fn(Box<dyn FnOnce() + Send>) + Send + Sync>;
+/// Runs a step on a thread that may wait for the disk.
+pub(crate) type StepExecutor = Arc<dyn Fn(PendingStep) + Send + Sync>;
 
 impl Session {
     pub fn new(hub: Arc<WatchHub>, store: Arc<Store>) -> Self {
@@ -135,6 +139,8 @@ impl Session {
             executor: None,
             step: None,
             watches_behind: None,
+            last_step_revisions: None,
+            delivered_events: Vec::new(),
             answers: VecDeque::new(),
             progress: None,
             turn: false,
@@ -142,7 +148,7 @@ impl Session {
     }
 
     /// Reads the history on threads that may wait for the disk, instead of in [`poll_next`](Self::poll_next).
-    pub fn reading_elsewhere(mut self, executor: BlockingExecutor) -> Self {
+    pub fn reading_elsewhere(mut self, executor: StepExecutor) -> Self {
         self.executor = Some(executor);
         self
     }
@@ -324,6 +330,10 @@ impl Session {
             Some(step) => lock(step).is_some(),
             None => !lock(&self.queue.state).behind.is_empty(),
         };
+        if !behind {
+            // No further step will free them.
+            self.delivered_events.clear();
+        }
         self.turn = !self.turn;
         let queued = if behind && self.turn { None } else { self.queue.pop() };
         if let Some((id, batches)) = queued {
@@ -416,18 +426,18 @@ impl Session {
             return self.deliver(found?);
         }
         self.sync_caught_up();
+        let delivered_events = std::mem::take(&mut self.delivered_events);
         let Some(step) = self.next_step() else { return Ok(()) };
         let Some(executor) = &self.executor else {
             let found = step.read()?;
             return self.deliver(found);
         };
         let result = PendingResult::default();
-        let guard = StepGuard { result: result.clone(), queue: self.queue.clone() };
-        self.step = Some(result);
-        executor(Box::new(move || {
-            let found = step.read();
-            *lock(&guard.result) = Some(found);
-        }));
+        self.step = Some(result.clone());
+        // A short step, as for a watch that follows a list, is due at once. Another waits while half as much is written as it will read.
+        let revisions = self.last_step_revisions.unwrap_or(self.hub.limits.catch_up_records as i64);
+        let due_revision = if step.upto - step.from < revisions / 4 { step.upto } else { step.upto + 1 + revisions / 2 };
+        executor(PendingStep { step: Some(step), result, queue: self.queue.clone(), due_revision, delivered_events });
         Ok(())
     }
 
@@ -504,6 +514,8 @@ impl Session {
         }
         self.hub.mark_synced(&self.queue, positions);
         self.watches_behind = Some(watches_behind);
+        self.last_step_revisions = nexts.iter().min().filter(|_| !whole).map(|from| position + 1 - from);
+        self.delivered_events = histories;
         Ok(())
     }
 }

@@ -9,7 +9,7 @@ use prost::Message;
 
 use super::events::Batch;
 use super::hub::COMMIT_QUEUES;
-use super::{LIMITS, Session, WatchHub, WatchLimits};
+use super::{LIMITS, PendingStep, Session, WatchHub, WatchLimits};
 use crate::error::Error;
 use crate::lock::lock;
 use crate::mvcc::Store;
@@ -18,23 +18,23 @@ use crate::proto::etcdserverpb::WatchCreateRequest;
 use crate::storage::history::HistoryOptions;
 use crate::storage::mem::Mem;
 
-fn furnished(limits: WatchLimits) -> (Arc<Mem>, Arc<Store>, Arc<WatchHub>) {
+pub(crate) fn furnished(limits: WatchLimits) -> (Arc<Mem>, Arc<Store>, Arc<WatchHub>) {
     let backend = Arc::new(Mem::new());
     let (store, _) = Store::open(backend.clone(), HistoryOptions { cache_bytes: 1, ..HistoryOptions::default() }, &mut |_, _| {}).unwrap();
     let hub = Arc::new(WatchHub::with_limits(store.revision(), limits));
     (backend, Arc::new(store), hub)
 }
 
-fn watch(key: String, range_end: &str) -> WatchCreateRequest {
+pub(crate) fn watch(key: String, range_end: &str) -> WatchCreateRequest {
     WatchCreateRequest { key: key.into(), range_end: range_end.to_owned().into(), ..WatchCreateRequest::default() }
 }
 
-fn from(start_revision: i64, watch: WatchCreateRequest) -> WatchCreateRequest {
+pub(crate) fn from(start_revision: i64, watch: WatchCreateRequest) -> WatchCreateRequest {
     WatchCreateRequest { start_revision, ..watch }
 }
 
 /// Puts keys in one revision, and tells the hub.
-fn put(store: &Store, hub: &WatchHub, keys: impl IntoIterator<Item = String>, value: &Bytes) {
+pub(crate) fn put(store: &Store, hub: &WatchHub, keys: impl IntoIterator<Item = String>, value: &Bytes) {
     let mut writer = store.begin();
     for key in keys {
         writer.put(&key.into(), value, 0);
@@ -110,7 +110,7 @@ fn whoever_polls_reads_nothing() {
         put(&store, &hub, [format!("k{}", number % 10)], &value);
     }
     store.history().sync().unwrap();
-    let away: Arc<Mutex<Vec<Box<dyn FnOnce() + Send>>>> = Arc::default();
+    let away: Arc<Mutex<Vec<PendingStep>>> = Arc::default();
     let to = away.clone();
     let mut session = Session::new(hub.clone(), store.clone()).reading_elsewhere(Arc::new(move |step| lock(&to).push(step)));
     let before = backend.calls().gets;
@@ -118,21 +118,21 @@ fn whoever_polls_reads_nothing() {
     session.create(&from(2, WatchCreateRequest { watch_id: 7, ..watch("k3".to_owned(), "") }));
     assert_eq!(told(&mut session), [(0, 0), (7, 0)].into());
     assert_eq!((backend.calls().gets - before, lock(&away).len()), (0, 1));
-    // It is read, and before it is handed over one watch gets another range, and all get news.
+    // While it is away one watch gets another range, and all get news: before it is read, and after.
     session.cancel(7);
     assert!(poll(&mut session).unwrap().canceled);
     session.create(&from(2, WatchCreateRequest { watch_id: 7, ..watch("k4".to_owned(), "") }));
     put(&store, &hub, ["k3".to_owned(), "k4".to_owned()], &value);
     let step = lock(&away).pop().unwrap();
-    step();
+    step.read();
     put(&store, &hub, ["k4".to_owned()], &value);
     let before = backend.calls().gets;
     let mut sum = told(&mut session);
-    assert_eq!(sum, [(0, 100), (7, 0)].into());
+    assert_eq!(sum, [(0, 102), (7, 0)].into());
     assert_eq!(backend.calls().gets, before);
     loop {
         let Some(step) = lock(&away).pop() else { break };
-        step();
+        step.read();
         for (id, events) in told(&mut session) {
             *sum.entry(id).or_default() += events;
         }
@@ -215,6 +215,21 @@ fn a_step_is_bounded_whoever_watches() {
     assert_eq!((found.histories.len(), found.nexts.len()), (RANGES, 2 * RANGES));
     let expected = (0..2 * RANGES).map(|id| (id as i64, KEYS - id / 2 + 1));
     assert_eq!(told(&mut session), expected.collect());
+}
+
+/// A step encodes the events for each range, so a large value must not be there for all of them at once.
+#[test]
+fn a_step_holds_a_large_value_for_few_ranges() {
+    const RANGES: usize = 20;
+    let (_, store, hub) = furnished(WatchLimits { queue_bytes: 25_000, ..LIMITS });
+    put(&store, &hub, ["k9".to_owned()], &Bytes::from(vec![0; 10_000]));
+    let mut session = Session::new(hub.clone(), store.clone());
+    for number in 0..RANGES {
+        session.create(&from(2, watch(format!("k{number:04}"), "l")));
+    }
+    let found = session.next_step().unwrap().read().unwrap();
+    assert_eq!(found.histories.iter().map(|history| history.batches.len()).sum::<usize>(), 3);
+    assert_eq!(told(&mut session), (0..RANGES).map(|id| (id as i64, 1)).collect());
 }
 
 #[test]

@@ -1,0 +1,151 @@
+//! Lets the streams whose watches are behind take turns at reading the history.
+//!
+//! Each step that was read has to be sent, by a thread that serves other requests too. If a hundred streams read at once, a put waits for a
+//! hundred responses at each of its stages. So one step is read at a time. Reading takes longer than sending, so responses do not pile up.
+//!
+//! ```text
+//! queue a b c     read a | send a, other requests | read b | send b, other requests | ...
+//! b is overdue    read a, b | send a, b, other requests | read c | ...
+//! ```
+//!
+//! # Invariants
+//! - Watches gain on the writers: a step that is [overdue](PendingStep::is_overdue) does not wait for its turn.
+//!   Only then does catching up take more than its share, and slow the writes that would outrun it.
+//! - The queue holds one step of each stream at most. That of a stream which has ended is dropped unread.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::Future;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::runtime::Handle;
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+
+use crate::environment;
+use crate::mvcc::watch::PendingStep;
+
+/// How long the next step waits for one that is slow, by a huge revision or the disk.
+const TURN_MAX: Duration = Duration::from_millis(5);
+
+/// See the module's head.
+#[derive(Clone)]
+pub(super) struct CatchUpQueue(UnboundedSender<PendingStep>);
+
+impl CatchUpQueue {
+    /// Returns the queue, and the task that runs its steps on the runtime's blocking pool.
+    pub fn new(runtime: Handle) -> (CatchUpQueue, impl Future<Output = ()>) {
+        let (queue, steps) = unbounded_channel();
+        (CatchUpQueue(queue), read_in_turn(steps, runtime))
+    }
+
+    pub fn push(&self, step: PendingStep) {
+        // The member has stopped: the step is dropped, which tells its session.
+        let _ = self.0.send(step);
+    }
+}
+
+async fn read_in_turn(mut arrivals: UnboundedReceiver<PendingStep>, runtime: Handle) {
+    let mut waiting = WaitingSteps::default();
+    loop {
+        if waiting.by_arrival.is_empty() {
+            let Some(step) = arrivals.recv().await else { return };
+            waiting.push(step);
+        }
+        while let Ok(step) = arrivals.try_recv() {
+            waiting.push(step);
+        }
+        let reads = waiting.next_turn().into_iter().map(|step| environment::spawn_blocking(&runtime, move || step.read()));
+        // Reads that take longer go on by themselves.
+        let _ = tokio::time::timeout(TURN_MAX, join_all(reads)).await;
+        // Back after this thread's other tasks have had their turn, and its sockets have been polled.
+        tokio::task::yield_now().await;
+    }
+}
+
+/// The steps by the number of their arrival, and these numbers by the revision at which the steps are due.
+#[derive(Default)]
+struct WaitingSteps {
+    by_arrival: BTreeMap<u64, PendingStep>,
+    by_due_revision: BTreeSet<(i64, u64)>,
+    arrived: u64,
+}
+
+impl WaitingSteps {
+    fn push(&mut self, step: PendingStep) {
+        self.arrived += 1;
+        self.by_due_revision.insert((step.due_revision, self.arrived));
+        self.by_arrival.insert(self.arrived, step);
+    }
+
+    /// Takes the oldest step that a stream still waits for, and all that are overdue.
+    fn next_turn(&mut self) -> Vec<PendingStep> {
+        let mut turn = Vec::new();
+        while turn.is_empty()
+            && let Some((number, step)) = self.by_arrival.pop_first()
+        {
+            self.by_due_revision.remove(&(step.due_revision, number));
+            turn.extend((!step.is_abandoned()).then_some(step));
+        }
+        while let Some(&(_, number)) = self.by_due_revision.first()
+            && self.by_arrival.get(&number).is_some_and(PendingStep::is_overdue)
+        {
+            self.by_due_revision.pop_first();
+            turn.extend(self.by_arrival.remove(&number).filter(|step| !step.is_abandoned()));
+        }
+        turn
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+    use std::sync::Arc;
+
+    use bytes::Bytes;
+    use futures_util::poll;
+
+    use super::*;
+    use crate::mvcc::model::both;
+    use crate::mvcc::watch::tests::{from, furnished, put, watch};
+    use crate::mvcc::watch::{LIMITS, Session};
+
+    #[test]
+    fn streams_read_in_turn_unless_the_writes_outrun_them() {
+        // With one thread for blocking work, all that was begun is done when one more closure is.
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().max_blocking_threads(1).build().unwrap();
+        let (_backend, store, hub) = furnished(LIMITS);
+        let write = |revisions| (0..revisions).for_each(|_| put(&store, &hub, ["key".to_owned()], &Bytes::new()));
+        write(200);
+        let (queue, reading) = CatchUpQueue::new(runtime.handle().clone());
+        let open = |start| {
+            let queue = queue.clone();
+            let mut session = Session::new(hub.clone(), store.clone()).reading_elsewhere(Arc::new(move |step| queue.push(step)));
+            session.create(&from(start, watch("key".to_owned(), "")));
+            assert!(both::poll(&mut session).unwrap().created && both::poll(&mut session).is_none());
+            session
+        };
+        let mut sessions: Vec<_> = [2; 7].map(open).into();
+        runtime.block_on(async {
+            let mut reading = pin!(reading);
+            // Which of the sessions get events in the next turn.
+            let mut turn = async |sessions: &mut [Session]| loop {
+                assert!(poll!(&mut reading).is_pending());
+                tokio::task::spawn_blocking(|| {}).await.unwrap();
+                let served: Vec<_> = sessions.iter_mut().map(|session| both::poll(session).is_some()).collect();
+                if served.contains(&true) {
+                    return served;
+                }
+            };
+            assert_eq!(turn(&mut sessions).await, [true, false, false, false, false, false, false]);
+            // A stream that has ended takes no turn.
+            sessions.drain(..2);
+            assert_eq!(turn(&mut sessions).await, [true, false, false, false, false]);
+            // One that is only a little behind waits for none.
+            sessions.remove(0);
+            sessions.push(open(190));
+            assert_eq!(turn(&mut sessions).await, [true, false, false, false, true]);
+            write(LIMITS.catch_up_records);
+            assert_eq!(turn(&mut sessions[1..4]).await, [true; 3]);
+        });
+    }
+}
