@@ -13,7 +13,7 @@ use quorate::proto::etcdserverpb::{AlarmRequest, AlarmType, RangeRequest, WatchC
 use quorate::proto::internal::{LogId, Vote};
 use quorate::proto::peer::install_snapshot_response::Outcome;
 use quorate::proto::peer::peer_client::PeerClient;
-use quorate::proto::peer::{AppendRequest, GetSnapshotRequest, InstallSnapshotRequest, LogEntry, PutSnapshotRequest};
+use quorate::proto::peer::{AppendRequest, GetSnapshotRequest, InstallSnapshotRequest, LogEntry, PutSnapshotRequest, append_response};
 use quorate::storage::wal;
 use quorate::{Client, Config, Server};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -313,7 +313,7 @@ async fn pieces_are_taken_once_and_in_their_place() {
 
 /// A new leader whose entries have arrived, but not the answer, may send a snapshot that ends before them.
 #[tokio::test(flavor = "multi_thread")]
-async fn entries_behind_a_needless_snapshot_are_applied() {
+async fn entries_after_a_redundant_snapshot_are_applied() {
     let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
     let mut servers = start_all(|at| three::config(dir.path(), &ports, at)).await;
     servers.pop().unwrap().shutdown().await.unwrap();
@@ -323,10 +323,11 @@ async fn entries_behind_a_needless_snapshot_are_applied() {
     let (mut pieces, mut size, mut last) = (Vec::new(), 0, None);
     while last.is_none() {
         let piece = peer.get_snapshot(to(GetSnapshotRequest { id: 1, offset: size }, cluster, leader)).await.unwrap().into_inner();
+        assert_eq!(piece.refused, "");
         pieces.push(PutSnapshotRequest { id: 1, term: 99, offset: size, bytes: piece.bytes.clone(), crc32c: piece.crc32c });
         (size, last) = (size + piece.bytes.len() as u64, piece.last.filter(|_| piece.end));
     }
-    insist("a put", || client.put("key", "behind it")).await;
+    insist("a put", || client.put("key", "after it")).await;
     stop_all(servers).await;
     let log = wal::dump(dir.path().join("a/member/wal")).unwrap().1.entries(0..u64::MAX, usize::MAX).unwrap();
     let entry = |entry: wal::LogEntry| LogEntry { id: Some(LogId { term: entry.id.term, index: entry.id.index }), payload: entry.payload };
@@ -337,7 +338,8 @@ async fn entries_behind_a_needless_snapshot_are_applied() {
     let (member, mut peer) = (server.member_id(), connect(ports[2]).await);
     let (vote, newest) = (Some(Vote { term: 99, node: leader, committed: true }), entries.last().unwrap().id);
     let append = AppendRequest { vote, previous: entries[0].id, entries: entries[1..].to_vec(), committed: None };
-    peer.append(to(append, cluster, member)).await.unwrap();
+    let appended = peer.append(to(append, cluster, member)).await.unwrap().into_inner().outcome;
+    assert!(matches!(appended, Some(append_response::Outcome::Success(_))), "{appended:?}");
     for piece in pieces {
         peer.put_snapshot(to(piece, cluster, member)).await.unwrap();
     }
@@ -351,6 +353,6 @@ async fn entries_behind_a_needless_snapshot_are_applied() {
     }
     peer.append(to(AppendRequest { vote, previous: newest, entries: Vec::new(), committed: newest }, cluster, member)).await.unwrap();
     until("the last entry is applied", || metric(&server, "etcd_server_proposals_applied_total") == newest.unwrap().index).await;
-    assert_eq!(own(&server.client(), 0).await[0].1, b"behind it");
+    assert_eq!(own(&server.client(), 0).await[0].1, b"after it");
     server.shutdown().await.unwrap();
 }

@@ -207,17 +207,18 @@ impl SnapshotReceiver {
         let store = prepared.store().clone();
         let snapshot = openraft::storage::Snapshot { meta: prepared.meta(), snapshot: SnapshotHandle::Incoming(Box::new(prepared)) };
         // First a heartbeat that commits the snapshot's last entry if the log has it: the log is applied then, and the snapshot is ignored.
-        // Else openraft would take the log to end with the snapshot, and not apply later entries until yet another one comes.
+        // Otherwise openraft (0.10.0-alpha.37) moves its log position back to the snapshot, and applies no later entry until a new one comes.
         let commit = AppendEntriesRequest { vote, prev_log_id: Some(last), entries: Vec::new(), leader_commit: Some(last) };
         // A refusal of the vote, or a Raft that has stopped, shows in the next answer too.
         let _ = self.ctx.raft.append_entries(commit).await;
         let answer = self.ctx.raft.install_full_snapshot(vote, snapshot).await;
-        if !machine.current.is(&store) {
+        if machine.current.is(&store) {
+            tracing::info!(entry = last.index, took = ?machine.now().saturating_sub(began), "installed a snapshot");
+        } else {
             tracing::info!(entry = last.index, "a snapshot was not needed any more");
             machine.retire(store);
         }
         let answer = answer.map_err(|err| Error::Failed(err.to_string()))?;
-        tracing::info!(entry = last.index, took = ?machine.now().saturating_sub(began), "installed a snapshot");
         Ok(vote_to_proto(&answer.vote))
     }
 
