@@ -106,15 +106,9 @@ pub use error::{ApplyError, Error, ErrorKind, Result};
 pub use mvcc::model;
 pub use server::Server;
 
-/// Fuzz targets of private parsers; no part of the API.
 #[cfg(fuzzing)]
 #[doc(hidden)]
-pub mod fuzz {
-    pub use super::api::gateway::fuzz::json_gateway;
-    pub use super::api::transport::fuzz::grpc_frames;
-    pub use super::auth::fuzz::token_parse;
-    pub use super::storage::history::fuzz::block_decode;
-}
+pub mod fuzz;
 
 /// Compiles and runs the Rust code of the README and of the pages under `docs/`.
 #[cfg(doctest)]

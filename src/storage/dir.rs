@@ -381,6 +381,20 @@ fn decode_identity(path: &Path, bytes: &[u8]) -> Result<Identity> {
     })
 }
 
+/// Any text with a valid checksum is refused, or round-trips.
+#[cfg(fuzzing)]
+pub(crate) fn fuzz(input: &[u8]) {
+    let (path, text) = (Path::new(IDENTITY), with_checksum(String::from_utf8_lossy(input).into_owned()));
+    let _ = verify_checksum(path, input);
+    if let Some(peers) = decode_peers(path, text.as_bytes()) {
+        assert_eq!(decode_peers(path, encode_peers(&peers).as_bytes()), Some(peers));
+    }
+    // `lines()` drops a trailing carriage return.
+    if let Some(identity) = decode_identity(path, text.as_bytes()).ok().filter(|identity| !identity.name.ends_with('\r')) {
+        assert_eq!(decode_identity(path, encode_identity(&identity).as_bytes()).ok(), Some(identity));
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -60,7 +60,7 @@ mod cache;
 mod current;
 mod generation;
 mod guard;
-mod log_check;
+pub(crate) mod log_check;
 mod retained;
 mod retired;
 mod rewrite;

@@ -275,6 +275,25 @@ fn nodes_from_json(value: &Value) -> Option<Vec<NodeInfo>> {
     value.as_array()?.iter().map(one).collect()
 }
 
+/// Any object with a valid checksum is refused, or round-trips. The input replaces a part of a valid state.
+#[cfg(fuzzing)]
+pub(crate) fn fuzz(input: &[u8]) {
+    let [kind, at, replaced, input @ ..] = input else { return };
+    let (nodes, ballot) = (json!([{ "node": "1", "name": "a", "peer_url": "b", "client_url": "c" }]), json!({ "round": 1, "by": "2" }));
+    let fields = json!({
+        "cluster": "1", "founders": nodes, "servers": nodes, "as_of": 1, "role": "server", "member": "1", "of": "2", "since": 3,
+        "list": "1", "join": ["a"], "promised": ballot, "accepted": { "ballot": ballot, "cluster": "1", "founders": [] }, "met": { "a": "1" },
+    });
+    let kind = ["unbound", "bound", "enlisted", "removed"][usize::from(*kind) % 4];
+    let mut text = json!({ "format": 1, "node": "1", "state": { kind: fields } }).to_string().into_bytes();
+    let at = usize::from(*at) * text.len() / 256;
+    text.splice(at..text.len().min(at + usize::from(*replaced)), input.iter().copied());
+    let (path, Ok(Value::Object(whole))) = (Path::new(FILE), serde_json::from_slice(&text)) else { return };
+    if let Ok((node, state)) = decode(path, seal(whole).as_bytes()) {
+        assert_eq!(decode(path, encode(node, &state).as_bytes()).ok(), Some((node, state)));
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::super::paxos::node_info;

@@ -250,3 +250,21 @@ fn token(bytes: &[u8]) -> Read<Token> {
     let secret = bytes.trim_ascii();
     if secret.is_empty() { Err("it is blank".into()) } else { Ok(Token::new(secret)) }
 }
+
+#[cfg(fuzzing)]
+impl EmbedConfig {
+    /// Reads the input as variables, one on each line, whose first byte chooses the setting; and as a file. Skips the `_FILE` settings.
+    pub(crate) fn fuzz(input: &[u8]) {
+        let variable = |line: &[u8]| {
+            let (choice, value) = line.split_first()?;
+            let name = SETTINGS.get(usize::from(*choice) % SETTINGS.len()).map(|setting| setting.name);
+            Some((name.filter(|name| !name.ends_with("_FILE"))?.to_owned(), String::from_utf8_lossy(value).into_owned()))
+        };
+        let _ = EmbedConfig::from_vars(input.split(|byte| *byte == b'\n').filter_map(variable));
+        let text = String::from_utf8_lossy(input);
+        // An escape could spell the name of such a setting.
+        if !text.to_ascii_lowercase().contains("file") && !text.contains('\\') {
+            let _ = EmbedConfig::default().read_text(&format!("kv-{text}"));
+        }
+    }
+}

@@ -187,6 +187,35 @@ fn integer(bytes: &[u8]) -> Option<(u64, &[u8])> {
     Some((value, rest))
 }
 
+/// Any log can be checked, and what is found lies within it. Checksums that begin with an even byte are corrected: a fuzzer rarely guesses them.
+#[cfg(fuzzing)]
+pub(crate) fn fuzz(input: &[u8]) {
+    const SEGMENT: usize = 128;
+    let correct = |crc: &mut [u8], of: &[u8]| {
+        if crc[0] % 2 == 0 {
+            crc[..4].copy_from_slice(&(!crc32fast::hash(of)).to_le_bytes());
+        }
+    };
+    let mut log = input.to_vec();
+    for segment in log.chunks_mut(SEGMENT).filter(|segment| segment.len() >= SEGMENT_HEAD) {
+        let position = i64::from(segment[4] % 4) * SEGMENT as i64;
+        segment[4..12].copy_from_slice(&(position ^ i64::MAX).to_le_bytes());
+        let (crc, head) = segment[..SEGMENT_HEAD].split_at_mut(4);
+        correct(crc, head);
+        let mut at = SEGMENT_HEAD;
+        while let Some((_, end, _)) = unverified_message(segment, at, number(position, SEGMENT)) {
+            let body = end - integer(&segment[at + 5..]).expect("the body's length").0 as usize;
+            let summed = [&segment[body..end], &segment[at + 4..body]].concat();
+            correct(&mut segment[at..], &summed);
+            at = end;
+        }
+    }
+    let file = tempfile::NamedTempFile::new().expect("a temporary file");
+    file.as_file().write_all_at(&log, 0).expect("it is written");
+    let findings = check_log(file.path(), SEGMENT).expect("it is read");
+    assert!(findings.suspect.map(|(at, _)| at).into_iter().chain(findings.damaged_end).all(|at| at < log.len() as u64));
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

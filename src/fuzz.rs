@@ -1,0 +1,54 @@
+//! Fuzz targets of private parsers; no part of the API.
+
+use bytes::Bytes;
+
+pub use crate::api::gateway::fuzz::json_gateway;
+pub use crate::api::transport::fuzz::grpc_frames;
+pub use crate::auth::fuzz::token_parse;
+pub use crate::storage::history::fuzz::block_decode;
+
+use crate::embed::bootstrap::node_dir;
+use crate::embed::config::EmbedConfig;
+use crate::lease::Lease;
+use crate::proto::{EncodedKv, leading_key};
+use crate::raft::{decode_payload, encode_payload};
+use crate::storage::dir;
+use crate::storage::keys::Key;
+use crate::storage::sled::log_check;
+
+/// The parsers that are too small for a target of their own. The first byte chooses one.
+pub fn small_parsers(input: &[u8]) {
+    const PARSERS: [fn(&[u8]); 8] = [dir::fuzz, node_dir::fuzz, EmbedConfig::fuzz, log_check::fuzz, payload, key_value, lease, storage_key];
+    if let Some((choice, input)) = input.split_first() {
+        PARSERS[usize::from(*choice) % PARSERS.len()](input);
+    }
+}
+
+/// A log entry is refused, or round-trips.
+fn payload(input: &[u8]) {
+    if let Ok(payload) = decode_payload(Bytes::copy_from_slice(input)) {
+        let encoded = encode_payload(&payload);
+        assert_eq!(decode_payload(encoded.clone()).map(|again| encode_payload(&again)), Ok(encoded));
+    }
+}
+
+/// Our parser of a key-value agrees with prost's.
+fn key_value(input: &[u8]) {
+    let bytes = Bytes::copy_from_slice(input);
+    let _ = leading_key(&bytes);
+    let encoded = EncodedKv::from_encoded(bytes);
+    let ours = encoded.view().ok().map(|kv| (kv.key, kv.value, [kv.create_revision, kv.mod_revision, kv.version, kv.lease]));
+    let theirs = encoded.decode().ok();
+    assert_eq!(ours, theirs.as_ref().map(|kv| (&kv.key[..], &kv.value[..], [kv.create_revision, kv.mod_revision, kv.version, kv.lease])));
+}
+
+/// A lease with a valid checksum has one encoding.
+fn lease(input: &[u8]) {
+    let bytes = [input, &crc32c::crc32c(input).to_le_bytes()].concat();
+    assert!(Lease::decode(&bytes).ok().is_none_or(|lease| lease.encode()[..] == bytes));
+}
+
+/// A key of the storage has one encoding.
+fn storage_key(input: &[u8]) {
+    assert!(Key::decode(input).is_none_or(|key| key.encode() == input));
+}
