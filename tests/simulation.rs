@@ -41,6 +41,7 @@ use scenario::Report;
 const FAILED_BEFORE: &[(u64, &str)] = &[
     (1762, "one that was removed before it was sent anything went on for ever"),
     (2_000_016_774, "a snapshot was installed over a longer log that had its last entry"),
+    (3_000_002_557, "the judge read at a member whose removal took effect late"),
 ];
 
 /// Events that this many seeds must have seen in total; otherwise the simulation no longer covers them.

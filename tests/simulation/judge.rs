@@ -104,21 +104,50 @@ async fn takes_writes(record: &Record, place: usize, id: u64, until: Duration) -
         if scenario::write_at(record, place, until.min(cluster.now() + PATIENCE)).await {
             return Some(true);
         }
-        if cluster.is_running(place) {
-            continue;
-        }
-        for other in (0..cluster.places()).filter(|other| *other != place) {
-            let members = faults::members(record, other).await;
-            if !members.is_empty() && members.iter().all(|(member, ..)| *member != id) {
-                return None;
-            }
+        if is_removed(record, place, id).await {
+            return None;
         }
     }
     Some(false)
 }
 
-/// Reads the final data, and checks everything.
+/// Whether a member has stopped, and another one confirms its removal.
+async fn is_removed(record: &Record, place: usize, id: u64) -> bool {
+    if record.cluster.is_running(place) {
+        return false;
+    }
+    for other in (0..record.cluster.places()).filter(|other| *other != place) {
+        let members = faults::members(record, other).await;
+        if !members.is_empty() && members.iter().all(|(member, ..)| *member != id) {
+            return true;
+        }
+    }
+    false
+}
+
+/// Reads the final data, and checks everything. A removal whose outcome was unknown may take effect as late as this: then all of it is
+/// done again with the members that are left.
 pub async fn gather(record: &Record, expected: &[usize], wrong: &mut Vec<String>) {
+    let ids: Vec<_> = expected.iter().map(|&place| (place, record.cluster.id(place))).collect();
+    let mut found = Vec::new();
+    gather_from(record, expected, &mut found).await;
+    if !found.is_empty() {
+        let mut left = Vec::new();
+        for (place, id) in ids {
+            match id {
+                Some(id) if is_removed(record, place, id).await => {}
+                _ => left.push(place),
+            }
+        }
+        if left != expected {
+            found.clear();
+            gather_from(record, &left, &mut found).await;
+        }
+    }
+    wrong.extend(found);
+}
+
+async fn gather_from(record: &Record, expected: &[usize], wrong: &mut Vec<String>) {
     let cluster = &record.cluster;
     let Some(&first) = expected.first() else {
         wrong.push("no member is left that could be judged".into());
