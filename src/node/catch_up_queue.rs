@@ -9,7 +9,7 @@
 //! ```
 //!
 //! # Invariants
-//! - Watches gain on the writers: a step that is [overdue](PendingStep::is_overdue) does not wait for its turn.
+//! - So that watches can gain on the writers, a step that is [overdue](PendingStep::is_overdue) does not wait for its turn.
 //!   Only then does catching up take more than its share, and slow the writes that would outrun it.
 //! - The queue holds one step of each stream at most. That of a stream which has ended is dropped unread.
 

@@ -436,7 +436,7 @@ impl Session {
         self.step = Some(result.clone());
         // A short step, as for a watch that follows a list, is due at once. Another waits while half as much is written as it will read.
         let revisions = self.last_step_revisions.unwrap_or(self.hub.limits.catch_up_records as i64);
-        let due_revision = if step.upto - step.from < revisions / 4 { step.upto } else { step.upto + 1 + revisions / 2 };
+        let due_revision = if step.upto - step.from < revisions / 4 { step.upto } else { step.upto + revisions / 2 };
         executor(PendingStep { step: Some(step), result, queue: self.queue.clone(), due_revision, delivered_events });
         Ok(())
     }
