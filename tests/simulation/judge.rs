@@ -140,7 +140,8 @@ pub async fn gather(record: &Record, expected: &[usize], wrong: &mut Vec<String>
             }
         }
         if left != expected {
-            found.clear();
+            // Only answers that were missing are excused, and are asked for again. Wrong ones count, also those of the removed member.
+            found.retain(|finding| !finding.starts_with("no "));
             gather_from(record, &left, &mut found).await;
         }
     }
@@ -215,9 +216,10 @@ async fn gather_from(record: &Record, expected: &[usize], wrong: &mut Vec<String
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     for &member in expected {
-        let alarms = record.ask(member, PATIENCE, |client| async move { client.last_alarms() }).await;
-        if alarms.as_ref().is_none_or(|alarms| !alarms.is_empty()) {
-            wrong.push(format!("the alarms of member {member} are {alarms:?}"));
+        match record.ask(member, PATIENCE, |client| async move { client.last_alarms() }).await {
+            None => wrong.push(format!("no list of alarms from member {member}")),
+            Some(alarms) if !alarms.is_empty() => wrong.push(format!("the alarms of member {member} are {alarms:?}")),
+            Some(_) => {}
         }
     }
     let mut log = Log { base: 1, start: BTreeMap::new(), revisions: BTreeMap::new(), end };
