@@ -23,7 +23,7 @@ const LAYERS: &[&[&str]] = &[
     &["server"],
     &["backup"],
     &["embed", "sim"],
-    &["lib", "main", "backups", "embedding", "logging", "systemd", "internals"],
+    &["lib", "main", "backups", "embedding", "logging", "systemd", "internals", "fuzz"],
 ];
 
 #[test]
