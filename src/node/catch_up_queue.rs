@@ -1,7 +1,7 @@
 //! Lets the streams whose watches are behind take turns at reading the history.
 //!
 //! Each step that was read has to be sent, by a thread that serves other requests too. If a hundred streams read at once, a put waits for a
-//! hundred responses at each of its stages. So one step is read at a time. Reading takes longer than sending, so responses do not pile up.
+//! hundred responses at each of its stages. So one step is read at a time. Only senders on the member's own thread are waited for.
 //!
 //! ```text
 //! queue a b c     read a | send a, other requests | read b | send b, other requests | ...
@@ -10,7 +10,7 @@
 //!
 //! # Invariants
 //! - So that watches can gain on the writers, a step that is [overdue](PendingStep::is_overdue) does not wait for its turn.
-//!   Only then does catching up take more than its share, and slow the writes that would outrun it.
+//!   Catching up then takes more than its share, and slows the writes that would outrun it. A short step is overdue from the start.
 //! - The queue holds one step of each stream at most. That of a stream which has ended is dropped unread.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,4 +1,5 @@
-//! The events of one revision on their way to the watchers: a [`Batch`], which all of them share. The first stream that sends it encodes it.
+//! The events of one revision on their way to the watchers: a [`Batch`], which all of them share. The first stream that sends it encodes it;
+//! one that comes from the history is encoded by the step that reads it.
 
 use std::sync::{Arc, OnceLock};
 
