@@ -33,7 +33,7 @@
 //! [`REWRITE_PAUSE`] has passed. Only damage that the copy finds is final, as damage always is; and if the live files themselves have
 //! failed, the next write reports it.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -120,6 +120,8 @@ struct Control {
     woken: Condvar,
     full: AtomicBool,
     rewriting: AtomicBool,
+    /// Incremented before and after each turn, so it is odd during one.
+    turns: AtomicU64,
     /// Stopping writes nothing any more.
     skip_last_write: AtomicBool,
     compacted: watch::Sender<i64>,
@@ -193,6 +195,11 @@ impl BackgroundWriter {
     /// Whether the disk was full at the last write.
     pub fn is_full(&self) -> bool {
         self.shared.full.load(Ordering::Relaxed)
+    }
+
+    /// The number of the turn that the thread is in; `None` between turns. Turns are bounded, so one that lasts means a stalled disk.
+    pub fn works_at(&self) -> Option<u64> {
+        Some(self.shared.turns.load(Ordering::Relaxed)).filter(|turns| turns % 2 == 1)
     }
 
     /// Whether the storage is being rewritten.
@@ -297,7 +304,9 @@ impl Worker {
                 let full = self.shared.full.load(Ordering::Relaxed);
                 let requests = self.wait(wait);
                 let throttle = !requests.stop && self.must_throttle();
+                self.shared.turns.fetch_add(1, Ordering::Relaxed);
                 pause = throttled(throttle, || self.turn(full, requests));
+                self.shared.turns.fetch_add(1, Ordering::Relaxed);
             }
         });
         if std::panic::catch_unwind(turns).is_err() {
@@ -315,7 +324,10 @@ impl Worker {
             let full = shared.full.load(Ordering::Relaxed);
             let _ = tokio::time::timeout(wait.max(Duration::from_millis(1)), shared.notified.notified()).await;
             let requests = self.wait(Duration::ZERO);
+            shared.turns.fetch_add(1, Ordering::Relaxed);
+            crate::environment::state_disk().await;
             pause = self.turn(full, requests);
+            shared.turns.fetch_add(1, Ordering::Relaxed);
         }
     }
 

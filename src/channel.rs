@@ -13,7 +13,7 @@
 
 use std::error::Error;
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -22,8 +22,9 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use http::Uri;
 use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::client::legacy::connect::dns::{GaiResolver, Name};
 use hyper_util::rt::TokioIo;
-use tokio::net::UnixStream;
+use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::watch;
 use tokio_util::either::Either;
 use tonic::codegen::Service;
@@ -33,7 +34,8 @@ use crate::config::Url;
 use crate::tls::Connector;
 
 use coalesce::CoalescedWrites;
-use greeting::{ByteStream, Greeting, GreetingCheck};
+pub(crate) use greeting::ByteStream;
+use greeting::{Greeting, GreetingCheck};
 
 mod coalesce;
 mod greeting;
@@ -73,7 +75,23 @@ pub(crate) struct ChannelConnector {
     pub tls_hint: &'static str,
 }
 
+/// How long a TCP connection to a peer port may take.
+const PEER_TCP_TIMEOUT: Duration = Duration::from_secs(1);
+
 impl ChannelConnector {
+    /// A connector for the peer ports of members, from an address if one is given. `tls` is for `https` URLs.
+    pub fn for_peers(tls: Option<Connector>, local_address: Option<IpAddr>) -> ChannelConnector {
+        ChannelConnector {
+            tls,
+            local_address,
+            tcp_timeout: PEER_TCP_TIMEOUT,
+            connect_timeout: peer::SILENCE,
+            keep_alive: None,
+            ca_setting: "peer-trusted-ca-file",
+            tls_hint: "its URL has to be https://",
+        }
+    }
+
     /// Checks whether a member with this URL could be connected to.
     ///
     /// # Errors
@@ -98,20 +116,12 @@ impl ChannelConnector {
     /// # Errors
     /// Why there is none. No request was sent then.
     pub fn connect(&self, url: &Url) -> BoxFuture<'static, Result<Channel, String>> {
-        self.open(url, true)
-    }
-
-    /// As [`connect`](Self::connect); the first byte is only awaited if `await_greeting` is set.
-    fn open(&self, url: &Url, await_greeting: bool) -> BoxFuture<'static, Result<Channel, String>> {
         let (greeted, mut greeting) = watch::channel(None);
         let (endpoint, connector, limit) = (self.endpoint(url), self.stream_connector(url, greeted), self.connect_timeout);
         // On top is a "transport error", which says nothing.
         let explain = |err: tonic::transport::Error| error_chain(err.source().unwrap_or(&err));
         let connecting = async move {
             let channel = endpoint?.connect_with_connector(connector).await.map_err(explain)?;
-            if !await_greeting {
-                return Ok(channel);
-            }
             let greeting = greeting.wait_for(Option::is_some).await.ok().and_then(|greeting| greeting.clone());
             greeting.unwrap_or_else(|| Err("the connection was closed".into())).map(|()| channel)
         };
@@ -137,15 +147,51 @@ impl ChannelConnector {
         })
     }
 
-    fn stream_connector(&self, url: &Url, greeted: watch::Sender<Greeting>) -> StreamConnector {
-        let mut tcp = HttpConnector::new();
+    /// A connection for HTTP/1.1, with the addresses that `resolver` finds.
+    ///
+    /// # Errors
+    /// As [`check`](Self::check); those of the lookup, of TCP and of TLS.
+    pub async fn connect_http1(&self, url: &Url, resolver: impl Resolve) -> io::Result<Box<dyn ByteStream>> {
+        self.check(url).map_err(io::Error::other)?;
+        let socket = connect_socket(self.tcp_connector(resolver), url).await?;
+        Ok(match self.tls.as_ref().filter(|_| url.is_tls()) {
+            Some(tls) => Box::new(tls.shake_http1(url.server_name(), socket).await?),
+            None => Box::new(socket),
+        })
+    }
+
+    fn tcp_connector<R>(&self, resolver: R) -> HttpConnector<R> {
+        let mut tcp = HttpConnector::new_with_resolver(resolver);
         tcp.enforce_http(false);
         tcp.set_nodelay(true);
         tcp.set_local_address(self.local_address);
         tcp.set_connect_timeout(Some(self.tcp_timeout));
-        let tls = self.tls.clone().filter(|_| url.is_tls());
+        tcp
+    }
+
+    fn stream_connector(&self, url: &Url, greeted: watch::Sender<Greeting>) -> StreamConnector {
+        let (tcp, tls) = (self.tcp_connector(GaiResolver::new()), self.tls.clone().filter(|_| url.is_tls()));
         StreamConnector { tcp, tls, url: url.clone(), tls_hint: self.tls_hint, greeted: Arc::new(greeted) }
     }
+}
+
+/// A name lookup, as hyper's connector takes it.
+pub(crate) trait Resolve:
+    Service<Name, Response: Iterator<Item = SocketAddr>, Error = io::Error, Future: Send> + Clone + Send + Sync + 'static
+{
+}
+
+impl<R> Resolve for R where
+    R: Service<Name, Response: Iterator<Item = SocketAddr>, Error = io::Error, Future: Send> + Clone + Send + Sync + 'static
+{
+}
+
+async fn connect_socket(mut tcp: HttpConnector<impl Resolve>, url: &Url) -> io::Result<Either<TcpStream, UnixStream>> {
+    if let Some(path) = url.socket_path() {
+        return Ok(Either::Right(UnixStream::connect(path).await?));
+    }
+    let uri: Uri = url.to_string().parse().map_err(io::Error::other)?;
+    Ok(Either::Left(tcp.call(uri).await.map_err(|err| io::Error::other(error_chain(&err)))?.into_inner()))
 }
 
 /// Makes the connections of one channel, one after the other.
@@ -166,15 +212,12 @@ impl Service<Uri> for StreamConnector {
         self.tcp.poll_ready(cx).map_err(io::Error::other)
     }
 
-    fn call(&mut self, uri: Uri) -> Self::Future {
+    fn call(&mut self, _: Uri) -> Self::Future {
         let (tls, url, greeted) = (self.tls.clone(), self.url.clone(), self.greeted.clone());
         let hint = if tls.is_some() { None } else { Some(self.tls_hint) };
-        let mut tcp = self.tcp.clone();
+        let tcp = self.tcp.clone();
         async move {
-            let stream = match url.socket_path() {
-                Some(path) => Either::Right(UnixStream::connect(path).await?),
-                None => Either::Left(tcp.call(uri).await.map_err(|err| io::Error::other(error_chain(&err)))?.into_inner()),
-            };
+            let stream = connect_socket(tcp, &url).await?;
             let stream: Box<dyn ByteStream> = match tls {
                 Some(tls) => Box::new(tls.shake(url.server_name(), stream).await?),
                 None => Box::new(stream),

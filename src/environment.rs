@@ -35,6 +35,12 @@ pub enum Fault {
     UnconfirmedReads,
     /// A leader renews leases without confirming its leadership.
     UnsureRenewals,
+    /// A leader without contact with a quorum goes on leading.
+    NoCheckQuorum,
+    /// A leader whose disk is full goes on leading.
+    NoHandoverOnFullDisk,
+    /// Replies to heartbeats count only within a heartbeat interval, and votes only within a fraction of an election timeout.
+    LateRepliesDropped,
 }
 
 thread_local! {
@@ -102,6 +108,7 @@ mod simulated {
     use rand::rngs::StdRng;
     use rand::{Rng, SeedableRng};
     use tokio::runtime::Handle;
+    use tokio::sync::watch;
     use tokio::task::JoinHandle;
 
     use crate::lock::lock;
@@ -167,10 +174,18 @@ mod simulated {
         PROCESS.with_borrow(|process| process.as_ref().map_or(0, |process| process.number))
     }
 
+    /// Waits while the disk of this process's state stalls.
+    pub(crate) async fn state_disk() {
+        if let Some(process) = PROCESS.with_borrow(Clone::clone) {
+            let _ = process.is_state_disk_stalled.subscribe().wait_for(|is_stalled| !is_stalled).await;
+        }
+    }
+
     /// A simulated process: one run of a member, with all its tasks.
     pub(crate) struct Process {
         number: u64,
         scheduling: Mutex<Scheduling>,
+        is_state_disk_stalled: watch::Sender<bool>,
     }
 
     enum Scheduling {
@@ -182,7 +197,12 @@ mod simulated {
 
     impl Process {
         pub fn new(number: u64) -> Arc<Process> {
-            Arc::new(Process { number, scheduling: Mutex::new(Scheduling::Running) })
+            Arc::new(Process { number, scheduling: Mutex::new(Scheduling::Running), is_state_disk_stalled: watch::Sender::new(false) })
+        }
+
+        /// Makes [`state_disk`] wait, or return again.
+        pub fn stall_state_disk(&self, is_stalled: bool) {
+            self.is_state_disk_stalled.send_replace(is_stalled);
         }
 
         /// Makes a task, and all that it spawns, part of this process.

@@ -65,6 +65,7 @@ mod member_ids;
 pub mod metrics;
 mod mvcc;
 mod node;
+mod peer;
 pub mod proto;
 mod raft;
 mod server;

@@ -159,9 +159,11 @@ fn serve(run: Run) -> ExitCode {
     }
     let served = watch_signals().and_then(|shutdown_signal| new_runtime("the main thread")?.block_on(run_server(run, shutdown_signal)));
     // As in etcd: a removed member need not be restarted.
-    let is_removed = matches!(served, Err(Error::Removed));
-    let code = ended(served, "the server failed");
-    if is_removed { ExitCode::SUCCESS } else { code }
+    if let Err(reason @ Error::Removed) = &served {
+        tracing::info!(%reason, "server stopped");
+        return ExitCode::SUCCESS;
+    }
+    ended(served, "the server failed")
 }
 
 fn ended(served: Result<(), Error>, what: &str) -> ExitCode {

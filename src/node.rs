@@ -21,7 +21,8 @@
 //! | [`read_index`], [`leases`], [`requests`], [`catch_up_queue`] | linearizable reads; leases; clients' requests; watches that are behind |
 //! | [`users`] | logins, changes of users and roles, who is behind a call |
 //! | [`membership`], [`peer_monitor`], [`peer_store`] | list, changes and health of the members |
-//! | [`transfer`], [`raft_service`], [`ticks`] | leadership transfer; Raft's messages; its heartbeats and election timer |
+//! | [`raft_service`], [`heartbeat`], [`election`] | a leader's messages; its heartbeats; candidacy and votes |
+//! | [`fitness`], [`transfer`], [`lost_entries`] | fitness to lead; handing over and stepping down; a log that was rolled back |
 //! | [`corruption`], [`maintenance`] | comparing states; the space quota, compaction, the log's purge |
 //! | [`snapshot_receiver`], [`snapshot_server`] | snapshots from the leader, and for members without a state |
 
@@ -37,6 +38,7 @@ use crate::error::{Error, Result};
 use crate::lock::lock;
 use crate::metrics::Counters;
 use crate::mvcc::Store;
+use crate::peer::Transport;
 use crate::proto::etcdserverpb::{AlarmType, ResponseHeader};
 use crate::raft::Raft;
 use crate::raft::machine::StateMachine;
@@ -47,6 +49,8 @@ use crate::storage::wal::Wal;
 use catch_up_queue::CatchUpQueue;
 use context::MemberContext;
 use corruption::CorruptionChecker;
+use election::Election;
+use fitness::Fitness;
 use leader_client::LeaderClient;
 use leadership::LeaderTracker;
 use leases::LeaseKeeper;
@@ -72,10 +76,14 @@ mod batcher;
 mod catch_up_queue;
 mod context;
 mod corruption;
+mod election;
+mod fitness;
+mod heartbeat;
 mod leader_client;
 mod leadership;
 mod leases;
 mod login_pacer;
+mod lost_entries;
 mod maintenance;
 pub(crate) mod membership;
 mod peer_monitor;
@@ -88,7 +96,6 @@ mod request_size;
 mod requests;
 mod snapshot_receiver;
 mod snapshot_server;
-mod ticks;
 mod transfer;
 mod users;
 
@@ -102,7 +109,6 @@ pub(crate) struct Node {
     pub machine: Arc<StateMachine>,
     ctx: Arc<MemberContext>,
     background: Arc<BackgroundWriter>,
-    network: Network,
     queue: Arc<ProposalQueue>,
     maintenance: Arc<Maintenance>,
     pub leadership: Arc<LeaderTracker>,
@@ -110,6 +116,8 @@ pub(crate) struct Node {
     pub reads: Arc<ReadIndex>,
     pub leases: Arc<LeaseKeeper>,
     pub membership: Arc<ClusterMembership>,
+    pub fitness: Arc<Fitness>,
+    pub election: Arc<Election>,
     pub transfer: Arc<LeadershipTransfer>,
     pub users: Arc<Users>,
     pub corruption: Arc<CorruptionChecker>,
@@ -131,13 +139,16 @@ impl Node {
         events: &StorageEvents,
         network: Network,
     ) -> Arc<Node> {
-        let identity = network.identity.clone();
-        let ctx = MemberContext::new(identity.clone(), options.clone(), machine.clone(), raft, wal, events.health.clone());
-        let leader = LeaderClient::new(ctx.clone(), network.clone());
+        let identity = network.transport.identity().clone();
+        let ctx = MemberContext::new(network, options.clone(), machine.clone(), raft, wal, events.health.clone());
+        let fitness = Fitness::new(ctx.clone(), background.clone());
+        let election = Election::new(ctx.clone(), fitness.clone());
+        let leader = LeaderClient::new(ctx.clone());
         let queue = ProposalQueue::new(ctx.clone(), background.clone());
         let proposer = Proposer::new(ctx.clone(), leader.clone(), queue.clone());
         let reads = ReadIndex::new(ctx.clone(), leader.clone());
-        let maintenance = Maintenance { ctx: ctx.clone(), proposer: proposer.clone(), background: background.clone() };
+        let maintenance =
+            Maintenance { ctx: ctx.clone(), proposer: proposer.clone(), background: background.clone(), fitness: fitness.clone() };
         let (catch_ups, read_catch_ups) = CatchUpQueue::new(ctx.runtime.clone());
         ctx.spawn(read_catch_ups);
         let node = Arc::new(Node {
@@ -147,18 +158,19 @@ impl Node {
             leadership: ctx.leadership.clone(),
             maintenance: Arc::new(maintenance),
             leases: LeaseKeeper::new(ctx.clone(), leader.clone(), queue.clone(), proposer.clone()),
-            membership: ClusterMembership::new(ctx.clone(), leader, network.clone(), reads.clone(), proposer.clone()),
-            transfer: Arc::new(LeadershipTransfer { ctx: ctx.clone() }),
-            users: Users::new(ctx.clone(), proposer.clone(), reads.clone(), network.clone()),
-            corruption: CorruptionChecker::new(ctx.clone(), proposer.clone(), network.clone()),
-            raft_service: RaftService { ctx: ctx.clone() },
-            snapshot_receiver: SnapshotReceiver::new(ctx.clone()),
+            membership: ClusterMembership::new(ctx.clone(), leader, reads.clone(), proposer.clone()),
+            transfer: Arc::new(LeadershipTransfer { ctx: ctx.clone(), fitness: fitness.clone(), election: election.clone() }),
+            users: Users::new(ctx.clone(), proposer.clone(), reads.clone()),
+            corruption: CorruptionChecker::new(ctx.clone(), proposer.clone()),
+            raft_service: RaftService { ctx: ctx.clone(), fitness: fitness.clone() },
+            snapshot_receiver: SnapshotReceiver::new(ctx.clone(), fitness.clone()),
             snapshot_server: SnapshotServer::new(ctx.clone()),
             catch_ups,
             held_answers: Arc::new(Semaphore::new(requests::HELD_ANSWERS_MAX)),
             ctx,
             background,
-            network,
+            fitness,
+            election,
             queue,
             proposer,
             reads,
@@ -182,9 +194,11 @@ impl Node {
         ctx.spawn(self.maintenance.clone().disarm_alarms());
         ctx.spawn(self.snapshot_receiver.clone().release_unused());
         ctx.spawn(self.snapshot_server.clone().release_unused());
-        ctx.spawn(peer_monitor::ping_members(ctx.clone(), self.network.clone()));
+        ctx.spawn(peer_monitor::ping_members(ctx.clone()));
         ctx.spawn(peer_monitor::report_silent_members(ctx.clone()));
-        ctx.spawn(ticks::run(ctx.clone()));
+        ctx.spawn(heartbeat::run(ctx.clone()));
+        ctx.spawn(self.election.clone().run());
+        ctx.spawn(self.fitness.clone().monitor());
         ctx.spawn(self.maintenance.clone().purge_log(durable));
         if !self.options.corrupt_check_time.is_zero() {
             ctx.spawn(self.corruption.clone().check_history());
@@ -201,7 +215,7 @@ impl Node {
     async fn follow_raft(self: Arc<Self>) {
         let ctx = &self.ctx;
         let peer_store = peer_store::PeerStore::new(self.options.member_dir.clone());
-        let (mut metrics, mut membership_at, mut is_removed) = (ctx.raft.metrics(), None, false);
+        let (mut metrics, mut membership_at, mut removals) = (ctx.raft.metrics(), None, 0);
         loop {
             {
                 let now = metrics.borrow_and_update();
@@ -212,13 +226,18 @@ impl Node {
                 }
                 if membership_at.as_ref() != Some(now.membership_config.log_id()) {
                     membership_at = Some(*now.membership_config.log_id());
-                    self.network.follow(now.membership_config.membership());
+                    ctx.network.follow(now.membership_config.membership());
                     peer_store.save(&ctx.runtime, now.membership_config.membership(), ctx.id());
                 }
-                if !is_removed && lock(&self.machine.members).is_removed(ctx.id()) {
-                    is_removed = true;
-                    ctx.spawn(peer_monitor::stop_removed(ctx.clone(), peer_monitor::REMOVED_GRACE));
+                let members = lock(&self.machine.members);
+                if std::mem::replace(&mut removals, members.removals()) != removals {
+                    // A removed member that is connected learns of it now.
+                    ctx.network.transport.check_admissions();
+                    if members.is_removed(ctx.id()) {
+                        ctx.spawn(peer_monitor::stop_removed(ctx.clone(), peer_monitor::REMOVED_GRACE));
+                    }
                 }
+                drop(members);
                 self.leadership.update(&now);
                 self.leases.update(&now);
             }
@@ -280,7 +299,7 @@ impl Node {
 
     /// Whether the disk of the state, or that of the log, has no room for puts.
     pub fn is_disk_full(&self) -> bool {
-        self.maintenance.is_disk_full()
+        self.fitness.is_disk_full()
     }
 
     /// Why a put would fail now, as far as this member knows by itself.
@@ -304,9 +323,18 @@ impl Node {
         self.queue.len()
     }
 
-    /// Takes a hint at which URL another member is: see [`Network::hint`]. Returns whether it is new.
+    /// Takes a hint at which URL another member is: see [`Link::hint`](crate::peer::Link::hint). Returns whether it is new.
     pub fn hint(&self, id: u64, url: &str) -> bool {
-        id != self.identity.member_id && self.network.hint(id, url)
+        self.transport().get(id).is_some_and(|link| link.hint(url))
+    }
+
+    pub fn transport(&self) -> &Arc<Transport> {
+        &self.ctx.network.transport
+    }
+
+    /// Handles another member's refusal of this one.
+    pub fn handle_refusal(&self, reason: &str) {
+        peer_monitor::handle_refusal(&self.ctx, reason);
     }
 
     /// A header with this member's ids and the given revision.

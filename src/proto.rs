@@ -102,6 +102,14 @@ mod quorate {
     }
 }
 
+/// The messages that manage a stream between members.
+#[allow(clippy::all, clippy::pedantic)]
+pub(crate) mod stream {
+    tonic::include_proto!("quorate.stream");
+}
+
+mod problem;
+
 #[doc(inline)]
 pub use self::grpc::health::v1 as health;
 #[doc(inline)]

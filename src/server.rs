@@ -16,7 +16,7 @@
 //! # Order
 //! Start: directory and lock, a check that the directory is not [another member's](misplaced), log, state
 //! (from another member, if it is damaged: see [`recovery`]), Raft, the peer listeners, a check that
-//! the state is the same as the others', the client listeners. Stop: listeners and connections, node and Raft, state, log, lock. What was
+//! the state is the same as the others', the client listeners. Stop: leadership, client connections, peer streams, node and Raft, state, log, lock. What was
 //! acknowledged is on disk at every point of both.
 
 use std::net::SocketAddr;

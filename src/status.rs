@@ -21,6 +21,7 @@ use tokio::time::Instant;
 use crate::metrics::backups::BackupState;
 use crate::metrics::node::WriteAccess;
 use crate::proto::etcdserverpb::{Member, StatusResponse};
+use crate::proto::stream::Problem;
 
 mod format;
 pub(crate) mod history;
@@ -84,6 +85,8 @@ pub(crate) struct ServerAnswer {
     pub round_trip: Option<Duration>,
     /// The newest log entry that it has applied; the first release does not tell its peers.
     pub applied: Option<u64>,
+    /// Why it is unfit, if this node knows it to be.
+    pub problem: Option<Problem>,
 }
 
 impl ServerStatus {

@@ -15,6 +15,7 @@ const LAYERS: &[&[&str]] = &[
     &["tls", "status"],
     &["auth", "mvcc", "snapshot", "cli"],
     &["channel"],
+    &["peer"],
     &["raft"],
     &["background", "log_dump"],
     &["node"],

@@ -15,6 +15,7 @@
 //!
 //! # Differences from etcd
 //! - etcd prints checks in random order; quorate always in the same.
+//! - `/health` also fails at a member whose disk is full or has stalled, or that has lost entries.
 //! - `/version` has one more field, `quorate`. Over HTTP/2 these paths work without TLS too.
 
 use std::collections::BTreeSet;
@@ -30,11 +31,14 @@ use super::gateway::{self, Gateway};
 use super::limits::ConnectionUsage;
 use crate::error::Error;
 use crate::metrics::{Metrics, TEXT_TYPE};
+use crate::peer::Transport;
 use crate::proto::etcdserverpb::AlarmType;
+use crate::proto::stream::Problem;
 
 mod access;
 pub(super) mod body;
 mod status;
+pub(super) mod upgrade;
 
 pub(crate) use access::Access;
 use body::{RequestBody, ResponseBody};
@@ -60,6 +64,11 @@ pub(crate) trait Checks: Send + Sync + 'static {
 
     /// Whether this member is a learner.
     fn is_learner(&self) -> bool;
+
+    /// The problem that keeps this member from serving, although the cluster may.
+    fn problem(&self) -> Option<Problem> {
+        None
+    }
 
     /// Whether a client may show who it is by its certificate.
     fn knows_users_by_certificate(&self) -> bool {
@@ -134,11 +143,12 @@ pub(crate) struct Http {
     access: Access,
     gateway: Option<Arc<Gateway>>,
     status: Option<StatusPage>,
+    transport: Option<Arc<Transport>>,
 }
 
 impl Http {
     pub fn new(checks: Arc<dyn Checks>, metrics: Arc<Metrics>, versions: Versions) -> Self {
-        Http { checks, metrics, versions, extra: None, access: Access::default(), gateway: None, status: None }
+        Http { checks, metrics, versions, extra: None, access: Access::default(), gateway: None, status: None, transport: None }
     }
 
     /// The same for some web pages and names only.
@@ -156,6 +166,11 @@ impl Http {
         Http { status: Some(status), ..self }
     }
 
+    /// The same for a peer port, where members open their streams.
+    pub fn with_streams(self, transport: Arc<Transport>) -> Self {
+        Http { transport: Some(transport), ..self }
+    }
+
     /// The same with further paths.
     pub fn with_paths(self, extra: ExtraPaths) -> Self {
         Http { extra: Some(extra), ..self }
@@ -168,6 +183,9 @@ impl Http {
         is_tls: bool,
         usage: &Arc<ConnectionUsage>,
     ) -> Response<ResponseBody> {
+        if let Some(response) = self.transport.as_ref().and_then(|transport| upgrade::to_peer_stream(transport, &mut request)) {
+            return response;
+        }
         if !is_tls && let Some(host) = self.access.foreign_host(&request) {
             let text = format!("this server is not to be called {host:?}: use TLS, or a name that --host-whitelist has\n");
             return plain_text(StatusCode::MISDIRECTED_REQUEST, text).map(ResponseBody::whole);
@@ -260,14 +278,17 @@ impl Http {
         respond(StatusCode::OK, JSON, body)
     }
 
-    /// The older health check: alarms, then the leader, then a read.
+    /// The older health check: alarms, then this member's own problem, then the leader, then a read.
     async fn health(&self, query: &str) -> Response<Bytes> {
         let excluded: BTreeSet<String> = values(query, "exclude").collect();
         let serializable = values(query, "serializable").next().is_some_and(|value| value == "true");
         let alarms = self.checks.alarms();
         let alarm = alarms.iter().map(|alarm| alarm_name(*alarm)).find(|name| !excluded.contains(name));
+        // Liveness probes ask for `serializable`, and a restart would not help.
+        let is_counted = |problem: &Problem| !serializable && (*problem != Problem::DiskFull || !excluded.contains("NOSPACE"));
         let reason = match alarm {
             Some(name) => Some(format!("ALARM {name}")),
+            None if let Some(problem) = self.checks.problem().filter(is_counted) => Some(format!("UNFIT {}", problem.label())),
             None if !serializable && !self.checks.has_leader() => Some("RAFT NO LEADER".into()),
             None => self.checks.read(serializable).await.err().map(|err| format!("RANGE ERROR:{err}")),
         };

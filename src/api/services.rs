@@ -10,13 +10,13 @@ use tonic::service::Routes;
 use crate::error::{ApplyError, Error, Result};
 use crate::metrics::Metrics;
 use crate::node::membership::checked_urls;
+use crate::peer::unary::CLUSTER;
 use crate::proto::FILE_DESCRIPTOR_SET;
 use crate::proto::etcdserverpb::{
     DefragmentRequest, DefragmentResponse, HashKvRequest, HashRequest, LeaseLeasesRequest, MemberAddRequest, MoveLeaderRequest,
     MoveLeaderResponse, SnapshotRequest, StatusRequest,
 };
 use crate::proto::health::{HealthCheckRequest, HealthListRequest};
-use crate::raft::network::CLUSTER;
 
 use super::cluster::check_learner;
 use super::grpc::{MESSAGE_OVERHEAD, Router, STREAM_STALL};

@@ -15,7 +15,7 @@ const HTTP_1: u8 = b'H';
 /// What the server's first byte has shown; none before it has come.
 pub(super) type Greeting = Option<Result<(), String>>;
 
-pub(super) trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
+pub(crate) trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for S {}
 

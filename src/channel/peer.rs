@@ -1,6 +1,6 @@
 //! A channel to the peer port of another member or node. It connects when it is first needed, and anew after it has failed.
 //!
-//! Everything that members and nodes say to each other goes through one: Raft messages, forwarded requests, snapshots, bootstrap messages.
+//! It carries the bootstrap messages of nodes, and the unary calls of members that have no stream.
 //!
 //! ```ignore
 //! let mut peer = PeerChannel::new(connector);
@@ -38,7 +38,6 @@ pub(crate) const SILENCE: Duration = Duration::from_secs(2);
 #[derive(Clone)]
 pub(crate) struct PeerChannel {
     connector: ChannelConnector,
-    await_greeting: bool,
     state: ConnectionState,
     /// When the peer last responded, or the connection was made.
     heard: Instant,
@@ -53,13 +52,7 @@ enum ConnectionState {
 
 impl PeerChannel {
     pub fn new(connector: ChannelConnector) -> PeerChannel {
-        PeerChannel { connector, await_greeting: true, state: ConnectionState::Closed, heard: Instant::now() }
-    }
-
-    /// Has the next connection be open before the peer's first byte, a round trip earlier: for a call that needs a connection of its own and
-    /// has little time. It may be sent in vain, and its error may not say why there is no peer.
-    pub fn skip_greeting(&mut self) {
-        self.await_greeting = false;
+        PeerChannel { connector, state: ConnectionState::Closed, heard: Instant::now() }
     }
 
     pub fn is_open(&self) -> bool {
@@ -75,7 +68,7 @@ impl PeerChannel {
             ConnectionState::Open(_) => return Ok(()),
             ConnectionState::Connecting(connecting) => connecting.clone(),
             ConnectionState::Closed => {
-                let connecting = transport::connect(&self.connector, url()?, self.await_greeting).shared();
+                let connecting = transport::connect(&self.connector, url()?).shared();
                 self.state = ConnectionState::Connecting(connecting.clone());
                 connecting
             }
@@ -142,14 +135,6 @@ mod tests {
         let (mut server, _) = listener.accept().await.unwrap();
         server.write_all(SETTINGS).await.unwrap();
         peer.connect(|| panic!("it is connecting already")).await.unwrap();
-        assert!(peer.is_open());
-    }
-
-    #[tokio::test]
-    async fn a_connection_need_not_wait_for_the_first_byte() {
-        let (_listener, url, mut peer) = listen().await;
-        peer.skip_greeting();
-        peer.connect(|| Ok(url)).await.unwrap();
         assert!(peer.is_open());
     }
 

@@ -14,22 +14,18 @@ pub(crate) use tonic::transport::Channel as PeerTransport;
 #[cfg(feature = "simulation")]
 pub(crate) use simulated::*;
 
-/// Connects to the peer port at a URL, and waits for the peer's first byte if `await_greeting` is set.
+/// Connects to the peer port at a URL, and waits for the peer's first byte.
 ///
 /// # Errors
 /// `Unavailable`, with the URL and the reason.
-pub(super) fn connect(
-    connector: &ChannelConnector,
-    url: String,
-    await_greeting: bool,
-) -> BoxFuture<'static, Result<PeerTransport, Status>> {
+pub(super) fn connect(connector: &ChannelConnector, url: String) -> BoxFuture<'static, Result<PeerTransport, Status>> {
     #[cfg(feature = "simulation")]
     if crate::environment::is_simulated() {
         let limit = connector.tcp_timeout;
         let late = |_| Err(Status::unavailable("no connection"));
         return async move { tokio::time::timeout(limit, simulated_connection(&url)).await.unwrap_or_else(late) }.boxed();
     }
-    let connecting = url.parse::<Url>().map(|url| connector.open(&url, await_greeting));
+    let connecting = url.parse::<Url>().map(|url| connector.connect(&url));
     async move {
         let connected = match connecting {
             Ok(connecting) => connecting.await,
@@ -44,6 +40,8 @@ pub(super) fn connect(
 mod simulated {
     use std::cell::RefCell;
     use std::future::ready;
+    use std::io;
+    use std::net::IpAddr;
     use std::sync::Arc;
     use std::task::{Context, Poll};
 
@@ -55,6 +53,9 @@ mod simulated {
     use tonic::body::Body;
     use tonic::codegen::{Service, StdError};
     use tonic::transport::Channel;
+
+    use crate::channel::ByteStream;
+    use crate::environment::process;
 
     /// A message's prefix: one byte of flags, four of length.
     const PREFIX: usize = 5;
@@ -71,24 +72,36 @@ mod simulated {
         fn deliver(&self, call: SimulatedCall) -> BoxFuture<'static, Result<Bytes, Status>>;
     }
 
-    /// Connects a simulated process, by its number, to a URL.
-    pub(crate) type SimulatedNetwork = Box<dyn Fn(u64, &str) -> BoxFuture<'static, Result<PeerTransport, Status>>>;
-
-    thread_local! {
-        static NETWORK: RefCell<Option<SimulatedNetwork>> = const { RefCell::new(None) };
+    /// The network of a simulation. Each method takes the number of the process that uses it.
+    pub(crate) trait SimulatedNetwork {
+        fn channel(&self, process: u64, url: &str) -> BoxFuture<'static, Result<PeerTransport, Status>>;
+        fn lookup(&self, process: u64, name: &str) -> BoxFuture<'static, io::Result<Vec<IpAddr>>>;
+        /// A connection that is upgraded to a stream; `None` if the upgrade fails.
+        fn stream(&self, process: u64, addresses: &[IpAddr]) -> BoxFuture<'static, io::Result<Option<Box<dyn ByteStream>>>>;
     }
 
-    /// Sets what makes the connections of this thread's simulation; none at its end.
-    pub(crate) fn set_simulated_network(network: Option<SimulatedNetwork>) {
+    thread_local! {
+        static NETWORK: RefCell<Option<Box<dyn SimulatedNetwork>>> = const { RefCell::new(None) };
+    }
+
+    /// Sets the network of this thread's simulation; none at its end.
+    pub(crate) fn set_simulated_network(network: Option<Box<dyn SimulatedNetwork>>) {
         NETWORK.set(network);
     }
 
     pub(super) async fn simulated_connection(url: &str) -> Result<PeerTransport, Status> {
-        let connecting = NETWORK.with_borrow(|network| network.as_ref().map(|network| network(crate::environment::process(), url)));
-        match connecting {
-            Some(connecting) => connecting.await,
-            None => Err(Status::unavailable("the simulation has ended")),
-        }
+        let connecting = NETWORK.with_borrow(|network| Some(network.as_ref()?.channel(process(), url)));
+        connecting.ok_or_else(|| Status::unavailable("the simulation has ended"))?.await
+    }
+
+    /// `None` outside of a simulation.
+    pub(crate) fn simulated_lookup(name: &str) -> Option<BoxFuture<'static, io::Result<Vec<IpAddr>>>> {
+        NETWORK.with_borrow(|network| Some(network.as_ref()?.lookup(process(), name)))
+    }
+
+    pub(crate) async fn simulated_stream(addresses: Vec<IpAddr>) -> io::Result<Option<Box<dyn ByteStream>>> {
+        let connecting = NETWORK.with_borrow(|network| Some(network.as_ref()?.stream(process(), &addresses)));
+        connecting.ok_or_else(|| io::Error::other("the simulation has ended"))?.await
     }
 
     #[derive(Clone)]

@@ -142,26 +142,38 @@ impl PeerMetrics {
 
 /// All other members, by id.
 #[derive(Debug, Default)]
-pub struct Peers(Mutex<BTreeMap<u64, Arc<PeerMetrics>>>);
+pub struct Peers {
+    members: Mutex<BTreeMap<u64, Arc<PeerMetrics>>>,
+    /// The members that are unfit, this one too, each with the cause.
+    unfit: Mutex<Vec<(u64, &'static str)>>,
+}
 
 impl Peers {
     /// Sets the other members. Those that remain keep their metrics.
     pub fn follow(&self, ids: impl IntoIterator<Item = u64>) {
-        let mut known = lock(&self.0);
+        let mut known = lock(&self.members);
         *known = ids.into_iter().map(|id| (id, known.get(&id).cloned().unwrap_or_default())).collect();
+    }
+
+    pub(crate) fn set_unfit(&self, unfit: Vec<(u64, &'static str)>) {
+        *lock(&self.unfit) = unfit;
     }
 
     /// The metrics of a member; `None` for any other id.
     pub fn get(&self, id: u64) -> Option<Arc<PeerMetrics>> {
-        lock(&self.0).get(&id).cloned()
+        lock(&self.members).get(&id).cloned()
     }
 }
 
 /// Writes the families, if there are other members.
 pub(super) fn encode(page: &mut Page<'_>, peers: &Peers, local: u64) -> fmt::Result {
-    let all: Vec<(String, Arc<PeerMetrics>)> = lock(&peers.0).iter().map(|(id, peer)| (format!("{id:x}"), peer.clone())).collect();
+    let all: Vec<(String, Arc<PeerMetrics>)> = lock(&peers.members).iter().map(|(id, peer)| (format!("{id:x}"), peer.clone())).collect();
     if all.is_empty() {
         return Ok(());
+    }
+    let mut unfit = page.family("quorate_member_unfit", "Members that are known to be unfit to lead, by cause", MetricType::Gauge)?;
+    for (id, cause) in lock(&peers.unfit).iter() {
+        number(&mut unfit, &vec![("member".to_owned(), format!("{id:x}")), ("cause".to_owned(), (*cause).to_owned())], 1_u64)?;
     }
     let local = format!("{local:x}");
     let to = |id: &str| vec![("To".to_owned(), id.to_owned())];

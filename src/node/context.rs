@@ -29,6 +29,7 @@ use crate::metrics::Counters;
 use crate::mvcc::Store;
 use crate::raft::Raft;
 use crate::raft::machine::StateMachine;
+use crate::raft::network::Network;
 use crate::storage::dir::Identity;
 use crate::storage::history::HistoryOptions;
 use crate::storage::wal::Wal;
@@ -52,6 +53,10 @@ pub(crate) struct NodeOptions {
     pub max_txn_ops: usize,
     pub heartbeat: Duration,
     pub election_timeout: Duration,
+    /// Whether a member collects pre-votes before it stands for election.
+    pub pre_vote: bool,
+    /// The term and index that the log has to reach before this member votes; see [`lost_entries`](super::lost_entries).
+    pub lost_entries: Option<(u64, u64)>,
     pub auto_compaction: Option<AutoCompaction>,
     /// Log entries that are kept, at most, below the durable state, for members that lag.
     pub catchup_entries: u64,
@@ -87,8 +92,10 @@ impl Health {
         health.send_if_modified(|health| {
             let running = matches!(health, Health::Running);
             if running {
-                if let Health::Failed(err) = &end {
-                    tracing::error!(error = %err, "the member has failed and stops");
+                match &end {
+                    Health::Failed(Error::Removed) => tracing::info!("this member was removed from the cluster, and stops"),
+                    Health::Failed(err) => tracing::error!(error = %err, "the member has failed and stops"),
+                    Health::Running | Health::Stopped => {}
                 }
                 *health = end;
             }
@@ -109,6 +116,7 @@ pub(super) struct MemberContext {
     pub machine: Arc<StateMachine>,
     pub raft: Raft,
     pub wal: Arc<Wal>,
+    pub network: Network,
     pub leadership: Arc<LeaderTracker>,
     pub runtime: Handle,
     pub health: watch::Sender<Health>,
@@ -116,8 +124,6 @@ pub(super) struct MemberContext {
     ended: watch::Receiver<Health>,
     /// Whether this member's state is known to be wrong: it serves no client.
     pub quarantined: AtomicBool,
-    /// From where [ticks](Self::next_tick) are counted.
-    started: Instant,
     tasks: TaskTracker,
     stop: CancellationToken,
 }
@@ -125,14 +131,15 @@ pub(super) struct MemberContext {
 impl MemberContext {
     /// Call it on the server's runtime.
     pub fn new(
-        identity: Identity,
+        network: Network,
         options: NodeOptions,
         machine: Arc<StateMachine>,
         raft: Raft,
         wal: Arc<Wal>,
         health: watch::Sender<Health>,
     ) -> Arc<MemberContext> {
-        let leadership = LeaderTracker::new(identity.member_id, options.election_timeout, raft.clone(), machine.clone());
+        let identity = network.transport.identity().clone();
+        let leadership = LeaderTracker::new(identity.member_id, options.election_timeout, raft.clone(), machine.clone(), network.clone());
         let (runtime, quarantined) = (Handle::current(), AtomicBool::new(false));
         let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
         let mut ended = health.subscribe();
@@ -145,12 +152,12 @@ impl MemberContext {
             machine,
             raft,
             wal,
+            network,
             leadership,
             runtime,
             health,
             ended,
             quarantined,
-            started: Instant::now(),
             tasks,
             stop,
         })
@@ -191,6 +198,7 @@ impl MemberContext {
         self.stop.cancel();
         self.tasks.close();
         self.tasks.wait().await;
+        self.network.transport.stop().await;
         if let Err(err) = self.raft.shutdown().await {
             tracing::error!(error = %err, "stopping Raft");
         }
@@ -294,7 +302,7 @@ impl MemberContext {
     /// Sleeps until the next multiple of `period` since the start, so that periodic tasks wake the thread together and not one after the other.
     pub async fn next_tick(&self, period: Duration) {
         let now = Instant::now();
-        tokio::time::sleep_until(now + until_multiple(now - self.started, period)).await;
+        tokio::time::sleep_until(now + until_multiple(now - self.network.transport.epoch(), period)).await;
     }
 
     /// Waits before the leader is tried again: `pause`, and longer each time, but not after the leader has changed. During an election all requests

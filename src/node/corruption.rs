@@ -49,7 +49,6 @@ use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::{AlarmRequest, AlarmType};
 use crate::proto::internal::command::Op;
 use crate::proto::peer::{HashRequest, HashResponse};
-use crate::raft::network::Network;
 
 /// How long the comparison before serving may take. Members that have not answered by then are skipped: one with much history serves all the same.
 const INITIAL_LIMIT: Duration = Duration::from_secs(5);
@@ -127,14 +126,13 @@ struct Comparison {
 pub(crate) struct CorruptionChecker {
     ctx: Arc<MemberContext>,
     proposer: Arc<Proposer>,
-    network: Network,
     /// One hash over the history is computed at a time. Other requests for one wait, as long as their callers do.
     hashing: Mutex<()>,
 }
 
 impl CorruptionChecker {
-    pub(super) fn new(ctx: Arc<MemberContext>, proposer: Arc<Proposer>, network: Network) -> Arc<CorruptionChecker> {
-        Arc::new(CorruptionChecker { ctx, proposer, network, hashing: Mutex::new(()) })
+    pub(super) fn new(ctx: Arc<MemberContext>, proposer: Arc<Proposer>) -> Arc<CorruptionChecker> {
+        Arc::new(CorruptionChecker { ctx, proposer, hashing: Mutex::new(()) })
     }
 
     /// Quarantines this member while an alarm names it.
@@ -145,7 +143,6 @@ impl CorruptionChecker {
         if is_named == self.ctx.quarantined.swap(is_named, Ordering::Relaxed) {
             return;
         }
-        self.ctx.raft.runtime_config().elect(!is_named);
         if is_named {
             let state = self.ctx.store().history().backend().path();
             tracing::error!(state = %state.display(), "the state of this member differs from the majority's: it serves no client. {REMEDY}");
@@ -339,9 +336,9 @@ impl CorruptionChecker {
         let membership = self.ctx.machine.applied().membership;
         let others = membership.nodes().filter(|(id, _)| **id != self.ctx.id() && !self.ctx.machine.is_corrupt(**id));
         let asked = others.map(|(&id, member)| async move {
-            let mut client = self.network.client(id, member);
+            let client = self.ctx.network.client(id, member);
             let request = HashRequest { revision: own.hashed, of_compaction };
-            let answer = client.call(request, limit, |mut client, request| async move { client.hash(request).await }).await;
+            let answer = client.call(request, limit).await;
             let hash = match answer {
                 Err(status) => Err(status.message().to_owned()),
                 Ok(answer) if !answer.skipped.is_empty() => Err(answer.skipped),

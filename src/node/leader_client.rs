@@ -1,18 +1,14 @@
 //! Requests to the member that leads, if that is another one.
 
 use std::future::Future;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio_util::context::TokioContext;
-use tonic::{Code, Request, Response, Status};
 
 use super::context::MemberContext;
-use crate::channel::transport::PeerTransport;
 use crate::error::ApplyError;
-use crate::lock::lock;
-use crate::proto::peer::peer_client::PeerClient;
-use crate::raft::network::{MemberClient, Network};
+use crate::peer::{CallError, Link, Request};
 
 /// What came of a request to the leader.
 pub(super) enum Sent<T> {
@@ -25,63 +21,40 @@ pub(super) enum Sent<T> {
 
 pub(super) struct LeaderClient {
     ctx: Arc<MemberContext>,
-    network: Network,
-    /// The client of the last leader.
-    client: Mutex<Option<MemberClient>>,
 }
 
 impl LeaderClient {
-    pub fn new(ctx: Arc<MemberContext>, network: Network) -> Arc<LeaderClient> {
-        Arc::new(LeaderClient { ctx, network, client: Mutex::new(None) })
+    pub fn new(ctx: Arc<MemberContext>) -> Arc<LeaderClient> {
+        Arc::new(LeaderClient { ctx })
     }
 
-    /// A client of the leader; none when no leader is known, or it is this member.
-    fn client(&self) -> Option<MemberClient> {
-        let leader = self.ctx.leadership.leader();
-        if leader == 0 || self.ctx.leadership.is_leader() {
-            return None;
-        }
-        let mut client = lock(&self.client);
-        if client.as_ref().is_none_or(|client| client.id() != leader) {
-            let membership = self.ctx.machine.applied().membership;
-            let member = membership.membership().get_node(&leader)?.clone();
-            *client = Some(self.network.client(leader, &member));
-        }
-        client.clone()
+    /// The link to the leader; none when no leader is known, or it is this member.
+    fn link(&self) -> Option<Arc<Link>> {
+        self.ctx.network.transport.get(self.ctx.leadership.leader()).filter(|_| !self.ctx.leadership.is_leader())
     }
 
     /// Sends a request that must not be carried out twice.
-    pub async fn send<Req, Resp, F, Fut>(&self, request: Req, limit: Duration, method: F) -> Sent<Resp>
-    where
-        F: FnOnce(PeerClient<PeerTransport>, Request<Req>) -> Fut,
-        Fut: Future<Output = Result<Response<Resp>, Status>>,
-        Req: prost::Message,
-        Resp: prost::Message,
-    {
-        let Some(mut client) = self.client() else { return Sent::Refused };
+    pub async fn send<R: Request>(&self, request: R, limit: Duration) -> Sent<R::Response> {
+        let Some(link) = self.link() else { return Sent::Refused };
         let sending = async {
-            // The connection first: without one, nothing was sent.
-            match tokio::time::timeout(limit, client.connect()).await {
-                Ok(Ok(_)) => {}
-                _ => return Sent::Refused,
-            }
-            match client.call(request, limit, method).await {
+            // Without a connection nothing was sent, so the request may go to the next leader as soon as there is one.
+            let route = tokio::select! {
+                biased;
+                route = tokio::time::timeout(limit, link.connect(R::METHOD.lane())) => route,
+                () = self.ctx.leadership.until_deposed(link.id()) => return Sent::Refused,
+            };
+            let Ok(Ok(route)) = route else { return Sent::Refused };
+            match route.call(R::METHOD, request, limit).await {
                 Ok(response) => Sent::Done(response),
-                Err(status) if status.code() == Code::FailedPrecondition => Sent::Refused,
-                Err(status) => {
-                    tracing::debug!(peer = %format_args!("{:x}", client.id()), error = %status, "a request to the leader has an unknown outcome");
+                Err(CallError::Unserved(_)) => Sent::Refused,
+                Err(CallError::Failed(status)) => {
+                    tracing::debug!(peer = %format_args!("{:x}", link.id()), error = %status, "a request to the leader has an unknown outcome");
                     Sent::Unknown
                 }
             }
         };
         // It uses timers, and the caller may be on another executor.
-        let sent = TokioContext::new(sending, self.ctx.runtime.clone()).await;
-        // It may have found its connection broken.
-        let mut kept = lock(&self.client);
-        if kept.as_ref().is_some_and(|kept| kept.id() == client.id()) {
-            *kept = Some(client);
-        }
-        sent
+        TokioContext::new(sending, self.ctx.runtime.clone()).await
     }
 
     /// Waits for the response to a request that may be carried out twice. None when there is none, or another member leads before it has come: a

@@ -5,23 +5,27 @@
 //! |---|---|
 //! | [`leader`](LeaderTracker::leader) | the last leader that is known, also while it is gone and no other is elected |
 //! | [`has_leader`](LeaderTracker::has_leader) | whether that one was heard from lately: what clients are told |
-//! | [`has_recent_quorum`](LeaderTracker::has_recent_quorum) | whether no other member can lead now: what leases need |
+//! | [`leader_lost`](LeaderTracker::leader_lost) | whether that one is known to be gone, so that an election need not wait |
 //! | [`is_sole_voter`](LeaderTracker::is_sole_voter) | whether this member decides alone: it needs no other for a read or a write |
 //!
 //! # Invariants
 //! - A sole voter stops being one *before* another voter is appended to the log; see [`LeaderTracker::adding_voters`]. The other may elect
 //!   itself before this member's own tasks have seen that it exists.
 
-use std::sync::Arc;
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Instant as _, RaftMetrics, ServerState};
 use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
 
 use crate::error::{ApplyError, Result};
+use crate::lock::lock;
 use crate::raft::machine::StateMachine;
+use crate::raft::network::Network;
 use crate::raft::{Membership, Raft, TypeConfig};
 
 /// See the module's head.
@@ -30,11 +34,12 @@ pub(crate) struct LeaderTracker {
     election_timeout: Duration,
     raft: Raft,
     machine: Arc<StateMachine>,
+    network: Network,
     term: AtomicU64,
     leader: AtomicU64,
     leader_changed: Notify,
-    /// When the leader was last heard from, on the machine's clock.
-    heard_ms: AtomicU64,
+    /// When a leader's message was last accepted.
+    heard: Mutex<Option<Instant>>,
     is_sole_voter: AtomicBool,
     is_member: AtomicBool,
     is_learner: AtomicBool,
@@ -43,8 +48,8 @@ pub(crate) struct LeaderTracker {
     role: watch::Sender<Role>,
     /// Membership changes under way after which this member is not the only voter.
     adding_voters: AtomicUsize,
-    /// The term in which this member has begun to transfer its leadership.
-    transferring: AtomicU64,
+    /// The term in which this member has begun to transfer its leadership, and the successor.
+    transferring: Mutex<Option<(u64, u64)>>,
 }
 
 /// What a member does, as far as its timers depend on it.
@@ -63,6 +68,10 @@ pub(super) enum Role {
 }
 
 impl Role {
+    pub fn leads(self) -> bool {
+        self == Role::Alone || self.leads_peers()
+    }
+
     fn leads_peers(self) -> bool {
         matches!(self, Role::SoleVoter | Role::Leader)
     }
@@ -91,6 +100,16 @@ pub(crate) fn is_learner(membership: &Membership, id: u64) -> bool {
     membership.get_node(&id).is_some_and(|member| !member.voter_to_be) && !membership.voter_ids().any(|voter| voter == id)
 }
 
+/// The size of a quorum of so many voters.
+pub(super) fn quorum(voters: usize) -> usize {
+    voters / 2 + 1
+}
+
+/// Whether these members are a quorum of each set of voters.
+pub(super) fn is_quorum(members: &BTreeSet<u64>, voter_sets: &[BTreeSet<u64>]) -> bool {
+    voter_sets.iter().all(|voters| voters.intersection(members).count() >= quorum(voters.len()))
+}
+
 /// Whether a leader has applied an entry of its own term: only then does it know all that is committed.
 pub(super) fn has_applied_own_term(now: &RaftMetrics<TypeConfig>) -> bool {
     now.last_applied.is_some_and(|applied| *applied.leader_id == now.current_term)
@@ -98,23 +117,24 @@ pub(super) fn has_applied_own_term(now: &RaftMetrics<TypeConfig>) -> bool {
 
 impl LeaderTracker {
     /// For the member with this id.
-    pub(super) fn new(id: u64, election_timeout: Duration, raft: Raft, machine: Arc<StateMachine>) -> Arc<LeaderTracker> {
+    pub(super) fn new(id: u64, election_timeout: Duration, raft: Raft, machine: Arc<StateMachine>, network: Network) -> Arc<LeaderTracker> {
         Arc::new(LeaderTracker {
             id,
             election_timeout,
             raft,
             machine,
+            network,
             term: AtomicU64::new(0),
             leader: AtomicU64::new(0),
             leader_changed: Notify::new(),
-            heard_ms: AtomicU64::new(0),
+            heard: Mutex::default(),
             is_sole_voter: AtomicBool::new(false),
             is_member: AtomicBool::new(false),
             is_learner: AtomicBool::new(false),
             has_peers: watch::Sender::new(false),
             role: watch::Sender::new(Role::Leaderless),
             adding_voters: AtomicUsize::new(0),
-            transferring: AtomicU64::new(0),
+            transferring: Mutex::default(),
         })
     }
 
@@ -183,12 +203,6 @@ impl LeaderTracker {
         let _ = self.has_peers.subscribe().wait_for(|has_peers| *has_peers).await;
     }
 
-    /// Whether no other member can lead: a quorum has answered this leader so lately that none of it votes for another yet. While leadership
-    /// is transferred it may.
-    pub(super) fn has_recent_quorum(&self) -> bool {
-        self.is_sole_voter() || (!self.is_transferring() && self.has_quorum_within(self.election_timeout / 2))
-    }
-
     fn has_quorum_within(&self, limit: Duration) -> bool {
         let metrics = self.raft.metrics();
         let acknowledged = metrics.borrow_watched().last_quorum_acked.as_ref().map(|at| at.elapsed());
@@ -204,19 +218,24 @@ impl LeaderTracker {
         } else if self.is_leader() {
             self.has_quorum_within(recent)
         } else {
-            self.leader() != 0 && self.leader_silence() < recent
+            self.leader() != 0 && self.heard().unwrap_or_else(|| self.network.transport.epoch()).elapsed() < recent
         }
     }
 
-    /// How long ago a leader was last heard from, or this member started.
-    pub(super) fn leader_silence(&self) -> Duration {
-        self.machine.now().saturating_sub(Duration::from_millis(self.heard_ms.load(Ordering::Relaxed)))
+    /// When a leader was last heard from: by a message, or by the progress of a large append.
+    pub(super) fn heard(&self) -> Option<Instant> {
+        let transferred = self.network.transport.get(self.leader()).and_then(|link| link.entries_transferred());
+        (*lock(&self.heard)).max(transferred)
     }
 
     /// Notes that the leader has sent something.
     pub(super) fn hear_leader(&self) {
-        let now = u64::try_from(self.machine.now().as_millis()).unwrap_or(u64::MAX);
-        self.heard_ms.store(now, Ordering::Relaxed);
+        *lock(&self.heard) = Some(Instant::now());
+    }
+
+    /// When the transport lost the leader, if it has not been heard from since. That includes a leader whose removal was applied here.
+    pub(super) fn leader_lost(&self) -> Option<Instant> {
+        self.network.transport.get(self.leader())?.lost().filter(|lost| Some(*lost) >= *lock(&self.heard))
     }
 
     // ---- Changes
@@ -262,13 +281,13 @@ impl LeaderTracker {
         AddingVoters(self)
     }
 
-    /// Whether this member has begun to transfer its leadership, in this term.
-    pub(super) fn is_transferring(&self) -> bool {
-        self.transferring.load(Ordering::Acquire) == self.term()
+    /// The member to which this one has begun to transfer its leadership, in this term.
+    pub(super) fn transferring_to(&self) -> Option<u64> {
+        lock(&self.transferring).filter(|(term, _)| *term == self.term()).map(|(_, to)| to)
     }
 
-    pub(super) fn begin_transfer(&self) {
-        self.transferring.store(self.term(), Ordering::Release);
+    pub(super) fn begin_transfer(&self, to: u64) {
+        *lock(&self.transferring) = Some((self.term(), to));
     }
 
     /// Returns when another member leads, or none.
@@ -290,7 +309,7 @@ impl LeaderTracker {
         if id == self.id {
             return Contact { recent: true, ago: Some(Duration::ZERO) };
         }
-        let ago = now.heartbeat.as_ref().and_then(|all| all.get(&id)).and_then(|at| at.as_ref().map(|at| at.elapsed()));
+        let ago = self.network.last_contact(id, now.current_term).filter(|_| now.state == ServerState::Leader).map(|at| at.elapsed());
         Contact { recent: ago.is_some_and(|ago| ago < self.election_timeout), ago }
     }
 }
@@ -298,4 +317,22 @@ impl LeaderTracker {
 /// Up to which entry a member is known to have the leader's log.
 pub(super) fn matched(now: &RaftMetrics<TypeConfig>, id: u64) -> u64 {
     now.replication.as_ref().and_then(|all| all.get(&id)).and_then(|matched| matched.as_ref()).map_or(0, |at| at.index)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_quorum_is_one_of_each_set() {
+        let is = |up: &[u64], sets: &[&[u64]]| {
+            let sets: Vec<BTreeSet<u64>> = sets.iter().map(|set| set.iter().copied().collect()).collect();
+            is_quorum(&up.iter().copied().collect(), &sets)
+        };
+        assert!(is(&[1], &[&[1]]) && is(&[1, 2], &[&[1, 2, 3]]) && is(&[1, 2, 3], &[&[1, 2, 3, 4]]));
+        assert!(!is(&[1], &[&[1, 2]]) && !is(&[1], &[&[1, 2, 3]]) && !is(&[1, 2], &[&[1, 2, 3, 4]]));
+        // A learner is no voter, and both sets of a joint membership count.
+        assert!(!is(&[1, 9], &[&[1, 2, 3]]));
+        assert!(is(&[1, 2, 4], &[&[1, 2, 3], &[1, 2, 4]]) && !is(&[1, 3], &[&[1, 2, 3], &[1, 2, 4]]));
+    }
 }

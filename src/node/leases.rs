@@ -10,6 +10,7 @@
 //!
 //! # Invariants
 //! - A leader that may have been deposed renews nothing: the next leader may let the lease expire.
+//! - Leases do not age while there is no quorum: a leader that regains one counts anew, as a new leader does.
 //! - An expiry, and the remaining time of long leases, is applied only in the term in which the leader has found it: another leader may have
 //!   renewed the lease since.
 
@@ -17,7 +18,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use openraft::{RaftMetrics, ServerState};
+use openraft::{Instant as _, RaftMetrics, ServerState};
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::batcher::{BatchLimits, Batcher, answer_all};
@@ -33,7 +35,7 @@ use crate::proto::etcdserverpb::LeaseCheckpoint;
 use crate::proto::internal::command::Op;
 use crate::proto::internal::{Command, LeaseCheckpoints, LeaseExpiry};
 use crate::proto::peer::{RenewRequest, RenewResponse, TimeToLiveRequest, TimeToLiveResponse};
-use crate::raft::TypeConfig;
+use crate::raft::{RaftInstant, TypeConfig};
 
 /// Leases beyond which grants are refused with `database space exceeded`: the quota does not count leases, and each takes some 700 bytes of memory.
 const LEASES_MAX: usize = if cfg!(test) { 100 } else { 4_000_000 };
@@ -62,6 +64,8 @@ pub(crate) struct LeaseKeeper {
     renewals: Batcher<i64, i64>,
     /// The term in which this member's lessor counts time; 0 when it does not. Changed with the lessor locked.
     term: AtomicU64,
+    /// When the newest message that a quorum has acknowledged in that term was sent.
+    confirmed: watch::Sender<Option<RaftInstant>>,
     /// Begins at a random number with each start.
     next_id: OnceLock<AtomicU64>,
     refusals: LogLimiter,
@@ -81,6 +85,7 @@ impl LeaseKeeper {
             proposer,
             renewals: Batcher::new(RENEWALS),
             term: AtomicU64::new(0),
+            confirmed: watch::Sender::new(None),
             next_id: OnceLock::new(),
             refusals: LogLimiter::default(),
         })
@@ -91,11 +96,18 @@ impl LeaseKeeper {
         let before = self.term.load(Ordering::Relaxed);
         let leads = now.state == ServerState::Leader && (has_applied_own_term(now) || before == now.current_term);
         let term = if leads { now.current_term } else { 0 };
-        if term == before {
-            return;
+        let confirmed = now.last_quorum_acked.as_ref().map(|at| **at).filter(|_| leads && !self.ctx.leadership.is_sole_voter());
+        let gap = confirmed.zip(*self.confirmed.borrow()).map_or(Duration::ZERO, |(now, before)| now - before);
+        if term != before || gap > self.ctx.options.election_timeout {
+            self.restart_clocks(term);
         }
+        self.confirmed.send_if_modified(|before| std::mem::replace(before, confirmed) != confirmed);
+    }
+
+    /// Has the lessor count time from now, in a term; or not at all, for term 0.
+    fn restart_clocks(&self, term: u64) {
         let mut lessor = lock(&self.ctx.machine.lessor);
-        if leads {
+        if term != 0 {
             // Also after an earlier term of its own: leaders of terms between them, which were not seen here, may have renewed leases.
             lessor.promote(self.ctx.machine.now(), self.ctx.options.election_timeout);
             self.ctx.machine.leases_changed.notify_one();
@@ -105,15 +117,36 @@ impl LeaseKeeper {
         self.term.store(term, Ordering::Relaxed);
     }
 
+    /// Whether this member still led half an election timeout before `asked`. A later leader adds a whole one to every lease.
+    fn is_confirmed(&self, asked: RaftInstant) -> bool {
+        let is_recent = |confirmed: RaftInstant| confirmed + self.ctx.options.election_timeout / 2 > asked;
+        self.ctx.leadership.is_sole_voter()
+            || (self.ctx.leadership.transferring_to().is_none() && self.confirmed.borrow().is_some_and(is_recent))
+    }
+
+    /// Waits until [`is_confirmed`](Self::is_confirmed) holds, as it does a round trip later. Returns false if this member stops leading.
+    async fn confirm(&self, asked: RaftInstant) -> bool {
+        let mut changes = self.confirmed.subscribe();
+        while self.term.load(Ordering::Relaxed) != 0 && self.ctx.leadership.transferring_to().is_none() {
+            if self.is_confirmed(asked) {
+                return true;
+            }
+            if matches!(self.ctx.within(self.ctx.options.heartbeat, changes.changed()).await, Err(Error::Stopped)) {
+                break;
+            }
+        }
+        false
+    }
+
     // ---- Renewals
 
     /// Renews a lease and returns its TTL in seconds; 0 when there is no such lease.
     pub async fn renew(&self, id: i64) -> Result<i64> {
         self.ctx.check_running()?;
         self.ctx.check_not_quarantined()?;
-        let (deadline, mut pause) = (self.ctx.deadline(), LEADER_RETRY);
+        let (asked, deadline, mut pause) = (RaftInstant::now(), self.ctx.deadline(), LEADER_RETRY);
         loop {
-            match self.try_renew(id) {
+            match self.try_renew(id, asked) {
                 Ok(Renewal::Renewed { ttl, clear_checkpoint: false }) => return Ok(ttl),
                 Ok(Renewal::Renewed { .. }) => {
                     let checkpoint = LeaseCheckpoint { id, remaining_ttl: 0 };
@@ -139,9 +172,9 @@ impl LeaseKeeper {
     ///
     /// # Errors
     /// `NotLeader`; `TimeoutLeaderFail` when it may have been deposed; `LeaseNotFound`.
-    fn try_renew(&self, id: i64) -> Result<Renewal, ApplyError> {
+    fn try_renew(&self, id: i64, asked: RaftInstant) -> Result<Renewal, ApplyError> {
         let mut lessor = lock(&self.ctx.machine.lessor);
-        if lessor.is_primary() && !self.ctx.leadership.has_recent_quorum() && !environment::has_fault(environment::Fault::UnsureRenewals) {
+        if lessor.is_primary() && !self.is_confirmed(asked) && !environment::has_fault(environment::Fault::UnsureRenewals) {
             return Err(ApplyError::TimeoutLeaderFail);
         }
         let renewal = lessor.renew(id, self.ctx.machine.now());
@@ -172,21 +205,21 @@ impl LeaseKeeper {
 
     async fn ask_leader(&self, request: RenewRequest) -> Option<RenewResponse> {
         let limit = self.ctx.request_timeout();
-        let sending = self.leader.send(request, limit, |mut client, request| async move { client.renew(request).await });
+        let sending = self.leader.send(request, limit);
         self.leader.response(sending).await.filter(|response| !response.not_leader)
     }
 
     /// The remaining time of a lease, in seconds; -1 when there is no such lease.
     pub async fn remaining(&self, id: i64) -> Result<i64> {
         self.ctx.check_not_quarantined()?;
-        let (deadline, mut pause) = (self.ctx.deadline(), LEADER_RETRY);
+        let (asked, deadline, mut pause) = (RaftInstant::now(), self.ctx.deadline(), LEADER_RETRY);
         loop {
-            if let Some(remaining) = self.remaining_here(id) {
+            if let Some(remaining) = self.remaining_here(id, asked) {
                 return Ok(remaining);
             }
             let limit = deadline.saturating_duration_since(Instant::now());
             let request = TimeToLiveRequest { id };
-            let sending = self.leader.send(request, limit, |mut client, request| async move { client.time_to_live(request).await });
+            let sending = self.leader.send(request, limit);
             if let Some(response) = self.leader.response(sending).await.filter(|response| !response.not_leader) {
                 return Ok(response.remaining);
             }
@@ -198,9 +231,9 @@ impl LeaseKeeper {
     }
 
     /// The same, if this member certainly leads.
-    fn remaining_here(&self, id: i64) -> Option<i64> {
+    fn remaining_here(&self, id: i64, asked: RaftInstant) -> Option<i64> {
         let lessor = lock(&self.ctx.machine.lessor);
-        let leads = lessor.is_primary() && self.ctx.leadership.has_recent_quorum();
+        let leads = lessor.is_primary() && self.is_confirmed(asked);
         leads.then(|| lessor.time_to_live(id, self.ctx.machine.now(), false).map_or(-1, |found| found.remaining))
     }
 
@@ -208,16 +241,14 @@ impl LeaseKeeper {
 
     /// Renews leases of another member's clients.
     pub async fn serve_renewals(&self, request: RenewRequest) -> Result<RenewResponse> {
-        let is_primary = lock(&self.ctx.machine.lessor).is_primary() && !self.ctx.is_quarantined();
-        let is_single = request.ids.is_empty();
-        // Many are not kept waiting here until it is certain who leads.
-        if !is_primary || (!is_single && !self.ctx.leadership.has_recent_quorum()) {
+        let asked = RaftInstant::now();
+        if self.ctx.is_quarantined() || !self.confirm(asked).await {
             return Ok(RenewResponse { not_leader: true, ..RenewResponse::default() });
         }
-        if is_single {
+        if request.ids.is_empty() {
             return Ok(RenewResponse { ttl: self.renew(request.id).await?, ..RenewResponse::default() });
         }
-        let ttls = request.ids.iter().map(|id| match self.try_renew(*id) {
+        let ttls = request.ids.iter().map(|id| match self.try_renew(*id, asked) {
             Ok(Renewal::Renewed { ttl, clear_checkpoint: false }) => ttl,
             Err(ApplyError::LeaseNotFound) => 0,
             _ => ASK_ALONE,
@@ -226,7 +257,9 @@ impl LeaseKeeper {
     }
 
     pub async fn serve_time_to_live(&self, request: TimeToLiveRequest) -> Result<TimeToLiveResponse> {
-        let remaining = self.remaining_here(request.id).filter(|_| !self.ctx.is_quarantined());
+        let asked = RaftInstant::now();
+        let leads = !self.ctx.is_quarantined() && self.confirm(asked).await;
+        let remaining = self.remaining_here(request.id, asked).filter(|_| leads);
         Ok(TimeToLiveResponse { remaining: remaining.unwrap_or(-1), not_leader: remaining.is_none() })
     }
 
@@ -273,6 +306,11 @@ impl LeaseKeeper {
             if self.ctx.is_quarantined() {
                 // Its leases may be wrong, too.
                 tokio::time::sleep(QUARANTINE_LOOK).await;
+                continue;
+            }
+            // Without a quorum no renewal could have arrived.
+            if !self.confirm(RaftInstant::now()).await {
+                tokio::time::sleep(EXPIRED_RETRY).await;
                 continue;
             }
             let (expired, stored, term) = {

@@ -19,6 +19,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::context::MemberContext;
+use super::fitness::Fitness;
 use super::proposer::{Proposer, costlier_branch};
 use crate::background::BackgroundWriter;
 use crate::config::AutoCompaction;
@@ -54,6 +55,7 @@ pub(super) struct Maintenance {
     pub ctx: Arc<MemberContext>,
     pub proposer: Arc<Proposer>,
     pub background: Arc<BackgroundWriter>,
+    pub fitness: Arc<Fitness>,
 }
 
 impl Maintenance {
@@ -63,7 +65,7 @@ impl Maintenance {
     /// it refuses.
     pub fn check_space(&self, cost: u64) -> Result<Option<BoxFuture<'_, Result<Reply>>>> {
         self.ctx.check_not_corrupt()?;
-        if self.ctx.machine.has_alarm(AlarmType::Nospace) || self.is_disk_full() {
+        if self.ctx.machine.has_alarm(AlarmType::Nospace) || self.fitness.is_disk_full() {
             return Err(ApplyError::NoSpace.into());
         }
         let Some(quota) = self.ctx.options.quota_bytes else { return Ok(None) };
@@ -76,10 +78,6 @@ impl Maintenance {
             self.propose_alarm(self.ctx.id(), AlarmAction::Activate, Some(in_use)).await?;
             Err(ApplyError::NoSpace.into())
         })))
-    }
-
-    pub fn is_disk_full(&self) -> bool {
-        self.background.is_full() || self.ctx.wal.space_low()
     }
 
     async fn propose_alarm(&self, member_id: u64, action: AlarmAction, in_use: Option<u64>) -> Result<Reply> {

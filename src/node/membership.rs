@@ -39,7 +39,6 @@ use crate::proto::peer::change_request::Change;
 use crate::proto::peer::change_response::Outcome;
 use crate::proto::peer::{AddMember, ChangeRequest, ChangeResponse, Enlist, Ineligible, Nothing, UpdateMember};
 use crate::raft::LogId;
-use crate::raft::network::Network;
 pub(crate) use plan::checked_urls;
 use plan::{MemberStatus, MembershipView, Plan};
 
@@ -55,7 +54,6 @@ const ADDED_ID_TRIES: usize = 1000;
 pub(crate) struct ClusterMembership {
     ctx: Arc<MemberContext>,
     leader: Arc<LeaderClient>,
-    network: Network,
     reads: Arc<ReadIndex>,
     proposer: Arc<Proposer>,
     one_change: Mutex<()>,
@@ -90,12 +88,11 @@ impl ClusterMembership {
     pub(super) fn new(
         ctx: Arc<MemberContext>,
         leader: Arc<LeaderClient>,
-        network: Network,
         reads: Arc<ReadIndex>,
         proposer: Arc<Proposer>,
     ) -> Arc<ClusterMembership> {
         let (one_change, promotion_timeout) = (Mutex::new(()), OnceLock::new());
-        Arc::new(ClusterMembership { ctx, leader, network, reads, proposer, one_change, promotion_timeout })
+        Arc::new(ClusterMembership { ctx, leader, reads, proposer, one_change, promotion_timeout })
     }
 
     /// Adds a member, as a voter or a learner. Returns its id.
@@ -191,7 +188,7 @@ impl ClusterMembership {
             let response = if self.ctx.leadership.is_leader() {
                 self.serve_change(request).await?
             } else {
-                let sending = self.leader.send(request, left, |mut client, request| async move { client.change(request).await });
+                let sending = self.leader.send(request, left);
                 match sending.await {
                     Sent::Done(response) => response,
                     Sent::Refused => ChangeResponse { index: 0, outcome: Some(Outcome::NotLeader(Nothing {})) },

@@ -7,13 +7,13 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{Instant, sleep};
-use tonic::Code;
 
 use super::context::MemberContext;
 use crate::error::Error;
 use crate::lock::lock;
+use crate::peer::unary::members_at;
 use crate::proto::peer::MembersRequest;
-use crate::raft::network::Network;
+use crate::proto::stream::Lane;
 
 /// How often a member asks another one whether it still belongs to the cluster.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
@@ -91,11 +91,20 @@ pub(super) async fn stop_removed(ctx: Arc<MemberContext>, grace: Duration) {
     ctx.fail(Error::Removed);
 }
 
-/// Pings the other members in turn: whether they are up, how long they take to answer, what their clocks say, and whether this
-/// member was removed while it was not connected, or has lost its data, which the others then refuse it for.
-pub(super) async fn ping_members(ctx: Arc<MemberContext>, network: Network) {
+/// Stops this member if another one refuses it because it was removed, or has lost its data.
+pub(super) fn handle_refusal(ctx: &Arc<MemberContext>, reason: &str) {
+    if reason == REMOVED {
+        let has_applied = lock(&ctx.machine.members).is_removed(ctx.id());
+        ctx.spawn(stop_removed(ctx.clone(), if has_applied { REMOVED_GRACE } else { TOLD_GRACE }));
+    } else if is_without_data(ctx.id(), reason) {
+        // It may vote, and be elected, by members that know as little as it does: the sooner it stops, the better.
+        ctx.fail(Error::Failed(reason.to_owned()));
+    }
+}
+
+/// Pings the other members in turn: whether they are up, how long they take to answer, and what their clocks say.
+pub(super) async fn ping_members(ctx: Arc<MemberContext>) {
     let mut last = 0;
-    let mut clients = BTreeMap::new();
     let mut drift_warnings = DriftWarnings::default();
     let mut initial_peers = ctx.options.initial_peers.iter().cycle();
     loop {
@@ -113,21 +122,20 @@ pub(super) async fn ping_members(ctx: Arc<MemberContext>, network: Network) {
             if ctx.identity.joined
                 && membership.get_node(&ctx.id()).is_none()
                 && let Some(url) = initial_peers.next()
-                && is_removed_at(&ctx, &network, url).await
+                && is_removed_at(&ctx, url).await
             {
                 return ctx.fail(Error::Removed);
             }
             continue;
         };
         last = id;
-        clients.retain(|id, _| membership.get_node(id).is_some());
-        let client = clients.entry(id).or_insert_with(|| network.client(id, member));
+        let client = ctx.network.client(id, member);
         // Making a connection is no part of a round trip.
-        let _ = tokio::time::timeout(PING_INTERVAL, client.connect()).await;
+        let _ = tokio::time::timeout(PING_INTERVAL, client.link.connect(Lane::Control)).await;
         let (began, peer) = (Instant::now(), ctx.counters().peers.get(id));
         let request = MembersRequest { newest: false, ..MembersRequest::default() };
         let asked = wall_clock_ms();
-        let answer = client.members(request, PING_INTERVAL).await;
+        let answer = client.call(request, PING_INTERVAL).await;
         let theirs = answer.as_ref().ok().and_then(|answer| answer.unix_ms);
         if let (Some(asked), Some(theirs), Some(answered)) = (asked, theirs, wall_clock_ms()) {
             drift_warnings.report(id, drift_ms(asked, theirs, answered));
@@ -137,22 +145,15 @@ pub(super) async fn ping_members(ctx: Arc<MemberContext>, network: Network) {
             (Err(_), Some(peer)) => peer.lost(),
             _ => {}
         }
-        match answer {
-            Err(status) if status.code() != Code::FailedPrecondition => {}
-            Err(status) if status.message() == REMOVED => {
-                let has_applied = lock(&ctx.machine.members).is_removed(ctx.id());
-                return stop_removed(ctx.clone(), if has_applied { REMOVED_GRACE } else { TOLD_GRACE }).await;
-            }
-            // It may vote, and be elected, by members that know as little as it does: the sooner it stops, the better.
-            Err(status) if is_without_data(ctx.id(), status.message()) => return ctx.fail(Error::Failed(status.message().to_owned())),
-            _ => {}
-        }
     }
 }
 
 /// Whether the node at this URL belongs to this cluster, knows its members at this moment, and this one is none of them.
-async fn is_removed_at(ctx: &MemberContext, network: &Network, url: &str) -> bool {
-    let answer = network.members_at(url).await.ok().filter(|answer| answer.newest && answer.cluster_id == ctx.identity.cluster_id);
+async fn is_removed_at(ctx: &MemberContext, url: &str) -> bool {
+    let answer = members_at(url, ctx.network.transport.connector())
+        .await
+        .ok()
+        .filter(|answer| answer.newest && answer.cluster_id == ctx.identity.cluster_id);
     answer.is_some_and(|answer| answer.members.iter().all(|member| member.id != ctx.id()))
 }
 

@@ -28,12 +28,12 @@ use super::request_size::request_bytes;
 use crate::auth::Caller;
 use crate::error::{ApplyError, Error, Result};
 use crate::mvcc::txn;
+use crate::peer::MESSAGE_BYTES_MAX;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{RequestOp, TxnRequest};
 use crate::proto::internal::command::{Op, Users};
 use crate::proto::internal::{AuthChange, Command};
 use crate::proto::peer::{Nothing, ProposeRequest, ProposeResponse, Proposed};
-use crate::raft::network::MESSAGE_BYTES_MAX;
 use crate::raft::{Outcome, Reply};
 
 /// The answers to one message, in bytes, as far as they can be estimated before. A command whose answer may be larger goes alone.
@@ -189,8 +189,7 @@ impl Proposer {
         let leader = self.ctx.leadership.leader();
         let request = ProposeRequest { commands };
         let limit = self.ctx.request_timeout();
-        let mut sending =
-            std::pin::pin!(self.leader.send(request, limit, |mut client, request| async move { client.propose(request).await }));
+        let mut sending = std::pin::pin!(self.leader.send(request, limit));
         let sent = tokio::select! {
             biased;
             sent = &mut sending => sent,

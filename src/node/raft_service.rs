@@ -1,28 +1,37 @@
-//! Raft's messages from other members, handed to openraft: entries, requests for votes and pre-votes, leadership transfers.
+//! A leader's messages, handed to openraft: entries, heartbeats and leadership transfers.
 
+use std::pin::pin;
 use std::sync::Arc;
 
 use openraft::raft::AppendEntriesResponse;
 use prost::Message;
+use tonic::Code;
 
 use super::context::MemberContext;
+use super::fitness::Fitness;
 use crate::error::{ApplyError, Error, Result};
-use crate::proto::peer::{AppendRequest, AppendResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse};
-use crate::raft::{log_id_from_proto, log_id_to_proto, rpc, vote_from_proto, vote_to_proto};
+use crate::proto::peer::append_response::Outcome;
+use crate::proto::peer::{AppendRequest, AppendResponse, TransferLeaderRequest, TransferLeaderResponse};
+use crate::raft::{log_id_from_proto, rpc, vote_from_proto};
 
 pub(crate) struct RaftService {
     pub(super) ctx: Arc<MemberContext>,
+    pub(super) fitness: Arc<Fitness>,
 }
 
 impl RaftService {
-    /// Takes entries, or a heartbeat.
+    /// Takes entries, and answers when they are on disk.
     ///
     /// # Errors
-    /// That there is no room for the entries on the disk: the leader tries again, and this member goes on when there is. If openraft were given
-    /// them, the member would stop.
+    /// A disk is full or has stalled. The leader tries again; given the entries, this member would stop, or run out of memory.
     pub async fn append(&self, request: AppendRequest) -> Result<AppendResponse> {
-        if !request.entries.is_empty() && !self.ctx.has_log_room(request.encoded_len()) {
-            return Err(ApplyError::NoSpace.into());
+        if !request.entries.is_empty() {
+            if !self.ctx.has_log_room(request.encoded_len()) {
+                return Err(ApplyError::NoSpace.into());
+            }
+            if let Some(problem) = self.fitness.backlog() {
+                return Err(Error::Refused { code: Code::ResourceExhausted as i32, message: problem.description().into() });
+            }
         }
         let request = rpc::append_from_proto(request).map_err(Error::Failed)?;
         let answer = self.ctx.raft.append_entries(request).await.map_err(|err| Error::Failed(err.to_string()))?;
@@ -33,25 +42,40 @@ impl RaftService {
         Ok(rpc::append_answer(answer))
     }
 
-    /// Answers a candidate's request for a vote, or for a pre-vote (`ask_only`), which changes nothing here.
-    pub async fn vote(&self, request: VoteRequest) -> Result<VoteResponse> {
-        let vote = vote_from_proto(request.vote.unwrap_or_default());
-        let mut rpc = openraft::raft::VoteRequest::new(vote, request.last.map(log_id_from_proto));
-        rpc.leadership_transfer = request.transfer;
-        let answer = if request.ask_only { self.ctx.raft.pre_vote(rpc).await } else { self.ctx.raft.vote(rpc).await };
-        let answer = answer.map_err(|err| Error::Failed(err.to_string()))?;
-        let (vote, last) = (Some(vote_to_proto(&answer.vote)), answer.last_log_id.map(log_id_to_proto));
-        Ok(VoteResponse { vote, granted: answer.vote_granted, last })
+    /// Takes a heartbeat, whose `previous` is an entry that this member has acknowledged.
+    pub async fn heartbeat(&self, request: AppendRequest) -> Result<AppendResponse> {
+        let (vote, previous) = (request.vote.map(vote_from_proto), request.previous.map(log_id_from_proto));
+        let is_disk_busy = request.entries.is_empty() && self.ctx.wal.waits_at().is_some();
+        let mut answer = pin!(self.append(request));
+        // openraft answers only when all earlier entries are on disk. A heartbeat confirms no more than the vote, so it need not wait.
+        let accepted = self.ctx.raft.with_raft_state(move |state| {
+            Some(*state.vote_ref()) == vote && previous.is_none_or(|previous| state.log_ids.get(previous.index) == Some(previous))
+        });
+        let answer = tokio::select! {
+            biased;
+            answer = &mut answer => answer?,
+            Ok(true) = accepted, if is_disk_busy => {
+                self.ctx.leadership.hear_leader();
+                rpc::append_answer(AppendEntriesResponse::Success)
+            }
+        };
+        if let (Some(Outcome::Conflict(_)), Some(acknowledged)) = (&answer.outcome, previous) {
+            self.fitness.lost_entries.record(acknowledged).await?;
+        }
+        Ok(answer)
     }
 
     /// Stands for election because the leader transfers its leadership.
     pub async fn transfer_leader(&self, request: TransferLeaderRequest) -> Result<TransferLeaderResponse> {
-        if self.ctx.is_quarantined() {
-            return Ok(TransferLeaderResponse { refused: "its state is known to be wrong".into() });
+        let problem = self.fitness.problem();
+        if request.to == self.ctx.id() && !problem.may_lead() {
+            return Ok(TransferLeaderResponse { refused: problem.description().into() });
         }
         let vote = vote_from_proto(request.vote.unwrap_or_default());
         let request = openraft::raft::TransferLeaderRequest::new(vote, request.to, request.last.map(log_id_from_proto));
-        let answer = self.ctx.raft.handle_transfer_leader(request).await.map_err(|err| Error::Failed(err.to_string()))?;
+        // The successor waits until it has the leader's log, which may never come.
+        let answer = self.ctx.within(self.fitness.patience(), self.ctx.raft.handle_transfer_leader(request)).await?;
+        let answer = answer.map_err(|err| Error::Failed(err.to_string()))?;
         Ok(TransferLeaderResponse { refused: answer.err().map_or_else(String::new, |err| err.to_string()) })
     }
 }

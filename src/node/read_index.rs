@@ -10,7 +10,9 @@
 //! - One confirmation serves all reads that wait when it begins, and none that come later.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use openraft::LinearizerOption;
 use tokio::time::Instant;
 
 use super::batcher::{BatchLimits, Batcher, answer_all};
@@ -96,14 +98,14 @@ impl ReadIndex {
             return self.confirm_as_leader().await;
         }
         let limit = 2 * self.ctx.options.election_timeout;
-        let sending = self.leader.send(ReadIndexRequest {}, limit, |mut client, request| async move { client.read_index(request).await });
+        let sending = self.leader.send(ReadIndexRequest {}, limit);
         self.leader.response(sending).await.filter(|response| !response.not_leader).map(|response| response.index)
     }
 
     async fn confirm_as_leader(&self) -> Option<u64> {
-        let confirmed = self.ctx.raft.get_read_log_id(openraft::ReadPolicy::ReadIndex);
-        let (read, _) = tokio::time::timeout(2 * self.ctx.options.election_timeout, confirmed).await.ok()?.ok()?;
-        Some(read.index())
+        let limit = 2 * self.ctx.options.election_timeout;
+        let confirmed = self.ctx.raft.get_read_linearizer(LinearizerOption::new(Some(Duration::ZERO), true).with_wait_timeout(limit));
+        Some(tokio::time::timeout(limit, confirmed).await.ok()?.ok()?.read_log_id().index())
     }
 
     /// Answers another member.

@@ -25,11 +25,13 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
 
 use super::context::MemberContext;
+use super::fitness::Fitness;
 use crate::error::{Error, Result};
 use crate::metrics::peers::Transfer;
 use crate::proto::internal::Vote as VoteMessage;
 use crate::proto::peer::install_snapshot_response::Outcome;
 use crate::proto::peer::{InstallSnapshotRequest, InstallSnapshotResponse, Nothing, PutSnapshotRequest, PutSnapshotResponse};
+use crate::proto::stream::Problem;
 use crate::raft::apply::SnapshotHandle;
 use crate::raft::machine::PreparedState;
 use crate::raft::transfer::SnapshotFile;
@@ -48,6 +50,7 @@ const RELEASE_INTERVAL: Duration = Duration::from_millis(500);
 /// See the module's head.
 pub(crate) struct SnapshotReceiver {
     ctx: Arc<MemberContext>,
+    fitness: Arc<Fitness>,
     incoming: Mutex<Option<IncomingSnapshot>>,
 }
 
@@ -78,8 +81,8 @@ impl IncomingSnapshot {
 }
 
 impl SnapshotReceiver {
-    pub(super) fn new(ctx: Arc<MemberContext>) -> Arc<SnapshotReceiver> {
-        Arc::new(SnapshotReceiver { ctx, incoming: Mutex::new(None) })
+    pub(super) fn new(ctx: Arc<MemberContext>, fitness: Arc<Fitness>) -> Arc<SnapshotReceiver> {
+        Arc::new(SnapshotReceiver { ctx, fitness, incoming: Mutex::new(None) })
     }
 
     /// Whether a snapshot is being installed.
@@ -91,6 +94,9 @@ impl SnapshotReceiver {
     pub async fn put(&self, request: PutSnapshotRequest) -> Result<PutSnapshotResponse> {
         self.ctx.check_running()?;
         let refused = |reason: String| Ok(PutSnapshotResponse { have: 0, refused: reason });
+        if let Some(problem @ (Problem::LogStalled | Problem::StateStalled)) = self.fitness.serious_problem() {
+            return refused(problem.description().into());
+        }
         let mut slot = self.incoming.lock().await;
         let is_installing = slot.as_ref().is_some_and(IncomingSnapshot::is_installing);
         if self.ctx.wal.space_low() && !is_installing {

@@ -37,7 +37,6 @@ use crate::proto::internal::auth_change::Change;
 use crate::proto::internal::command::Users as Command;
 use crate::proto::internal::{AuthChange, Login, Member};
 use crate::proto::peer::MembersRequest;
-use crate::raft::network::Network;
 use crate::storage::dir;
 
 /// How long a member may take to say whether it knows users.
@@ -66,7 +65,6 @@ pub(crate) struct Users {
     ctx: Arc<MemberContext>,
     proposer: Arc<Proposer>,
     reads: Arc<ReadIndex>,
-    network: Network,
     passwords: PasswordPool,
     pacer: LoginPacer,
     /// Whether other nodes depend on requests without a user.
@@ -74,13 +72,13 @@ pub(crate) struct Users {
 }
 
 impl Users {
-    pub(super) fn new(ctx: Arc<MemberContext>, proposer: Arc<Proposer>, reads: Arc<ReadIndex>, network: Network) -> Arc<Users> {
+    pub(super) fn new(ctx: Arc<MemberContext>, proposer: Arc<Proposer>, reads: Arc<ReadIndex>) -> Arc<Users> {
         if let TokenProvider::Simple { ttl } = &*ctx.options.users.tokens {
             ctx.machine.tokens.set_ttl(*ttl);
         }
         let runtime = ctx.runtime.clone();
         let passwords = PasswordPool::new(move |work| environment::spawn_blocking(&runtime, work));
-        Arc::new(Users { ctx, proposer, reads, network, passwords, pacer: LoginPacer::default(), serves_nodes: AtomicBool::new(false) })
+        Arc::new(Users { ctx, proposer, reads, passwords, pacer: LoginPacer::default(), serves_nodes: AtomicBool::new(false) })
     }
 
     // ---- Who calls
@@ -305,9 +303,9 @@ impl Users {
     }
 
     async fn check_member(&self, id: u64, member: &Member) -> Result<()> {
-        let mut client = self.network.client(id, member);
+        let client = self.ctx.network.client(id, member);
         let request = MembersRequest { users_follow: true, ..MembersRequest::default() };
-        let answer = client.members(request, MEMBER_TIMEOUT).await;
+        let answer = client.call(request, MEMBER_TIMEOUT).await;
         let why = match answer {
             Ok(answer) if answer.knows_users => return Ok(()),
             Ok(_) => "runs a release without users and roles: upgrade it first".to_owned(),

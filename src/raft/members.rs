@@ -79,6 +79,11 @@ impl Members {
         self.removed.contains(&id)
     }
 
+    /// The number of members that were ever removed.
+    pub fn removals(&self) -> usize {
+        self.removed.len()
+    }
+
     /// The incarnation of a member's data directory, once it is known.
     pub fn incarnation(&self, id: u64) -> Option<u64> {
         self.attributes.get(&id).map(|attributes| attributes.incarnation).filter(|incarnation| *incarnation != 0)

@@ -7,7 +7,8 @@
 //! | [`log`] | stores openraft's log in the segments of the write-ahead log |
 //! | [`machine`], [`alarms`], [`members`] | the applied state |
 //! | [`apply`] | changes it, entry by entry |
-//! | [`network`], [`rpc`] | calls to the other members; Raft's messages |
+//! | [`config`] | openraft's settings |
+//! | [`network`], [`rpc`], [`replication`] | clients of the other members; Raft's messages; pipelined appends |
 //! | [`transfer`] | snapshots from one member to another |
 //! | [`restored`] | the beginning of a cluster that is restored from a backup |
 //!
@@ -38,10 +39,12 @@ use crate::proto::internal;
 
 pub(crate) mod alarms;
 pub(crate) mod apply;
+pub(crate) mod config;
 pub(crate) mod log;
 pub(crate) mod machine;
 pub(crate) mod members;
 pub(crate) mod network;
+mod replication;
 pub(crate) mod restored;
 pub(crate) mod rpc;
 pub(crate) mod transfer;
@@ -74,6 +77,7 @@ impl openraft::RaftTypeConfig for TypeConfig {
 }
 
 pub(crate) type LogId = openraft::alias::LogIdOf<TypeConfig>;
+pub(crate) type RaftInstant = openraft::alias::InstantOf<TypeConfig>;
 pub(crate) type Vote = openraft::alias::VoteOf<TypeConfig>;
 pub(crate) type RaftEntry = openraft::alias::EntryOf<TypeConfig>;
 pub(crate) type Membership = openraft::Membership<u64, internal::Member>;

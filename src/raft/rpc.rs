@@ -5,29 +5,36 @@
 use std::future::Future;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
+use futures_util::stream::BoxStream;
+use futures_util::{FutureExt, Stream, StreamExt};
 use openraft::error::{RPCError, ReplicationClosed, StreamingError, Unreachable};
-use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
+use openraft::network::{Backoff, NetBackoff, NetSnapshot, NetStreamAppend, NetTransferLeader, NetVote, RPCOption, RaftNetworkFactory};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult, TransferLeaderError,
+    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{AnyError, OptionalSend};
-use tonic::{Code, Status};
+use tonic::Status;
 
+use crate::environment::{self, Fault};
+use crate::peer::{Method, Route};
 use crate::proto::internal;
 use crate::proto::peer::append_response::Outcome;
 use crate::proto::peer::{self, AppendRequest, AppendResponse, LogEntry};
 
 use super::apply::SnapshotHandle;
 use super::network::{MemberClient, Network};
+use super::replication::pipeline;
 use super::{
     RaftEntry, TypeConfig, Vote, decode_payload, encode_payload, log_id_from_proto, log_id_to_proto, vote_from_proto, vote_to_proto,
 };
 
-/// What an append with entries may take: heartbeats for syncing them at the other member, and the bytes a second that a slow connection
-/// carries. An append that takes longer is given up, and tried again.
-const SYNC_HEARTBEATS: u32 = 5;
-const SLOW_BYTES_PER_SECOND: f64 = (1 << 20) as f64;
+/// Election timeouts that a member may take to answer once it has the message, as when its disk is slow. A late reply still counts; a
+/// member that is gone is detected much sooner, by the silence of its streams.
+const REPLY_TIMEOUTS: u32 = 10;
+
+type AppendReply = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
 
 impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = MemberClient;
@@ -35,56 +42,60 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     async fn new_client(&mut self, id: u64, member: &internal::Member) -> MemberClient {
         self.client(id, member)
     }
+
+    async fn new_heartbeat_client(&mut self, id: u64, member: &internal::Member) -> MemberClient {
+        MemberClient { sends_heartbeats: true, ..self.client(id, member) }
+    }
 }
 
-impl RaftNetworkV2<TypeConfig> for MemberClient {
-    type SnapshotData = SnapshotHandle;
-
-    async fn append_entries(
-        &mut self,
-        rpc: AppendEntriesRequest<TypeConfig>,
-        option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let request = append_to_proto(&rpc);
-        let limit = append_limit(option.hard_ttl(), request.entries.len(), prost::Message::encoded_len(&request));
-        let response = self.call(request, limit, |mut client, request| async move { client.append(request).await }).await;
-        let response = response.map_err(|status| self.unreachable(&status))?;
-        match response.outcome {
-            Some(Outcome::Success(_)) => Ok(AppendEntriesResponse::Success),
-            Some(Outcome::Partial(upto)) => Ok(AppendEntriesResponse::PartialSuccess(upto.id.map(log_id_from_proto))),
-            Some(Outcome::Conflict(_)) => Ok(AppendEntriesResponse::Conflict),
-            Some(Outcome::HigherVote(vote)) => Ok(AppendEntriesResponse::HigherVote(vote_from_proto(vote))),
-            None => Err(self.unreachable(&Status::internal("a response without an outcome"))),
-        }
+impl NetBackoff<TypeConfig> for MemberClient {
+    fn backoff(&self) -> Option<Backoff> {
+        None
     }
+}
 
-    async fn vote(&mut self, rpc: VoteRequest<TypeConfig>, option: RPCOption) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.request_vote(rpc, option.hard_ttl(), false).await
+impl NetStreamAppend<TypeConfig> for MemberClient {
+    fn stream_append<'s, S>(
+        &'s mut self,
+        requests: S,
+        _: RPCOption,
+    ) -> BoxFuture<'s, Result<BoxStream<'s, AppendReply>, RPCError<TypeConfig>>>
+    where
+        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
+    {
+        Box::pin(async move {
+            let method = if self.sends_heartbeats { Method::Heartbeat } else { Method::Append };
+            if !self.sends_heartbeats {
+                // openraft repeats a failed start without a pause. It has to fail now and then, or the log would never be purged.
+                self.link.wait_until_connected(method.lane()).await;
+            }
+            let route = self.link.connect(method.lane()).await.map_err(|status| unreachable(self.id(), &status))?;
+            Ok(pipeline(requests, route.keeps_order(), move |request| self.append(&route, method, request)).boxed())
+        })
     }
+}
 
-    async fn pre_vote(
-        &mut self,
-        rpc: VoteRequest<TypeConfig>,
-        option: RPCOption,
-    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.request_vote(rpc, option.hard_ttl(), true).await
+impl NetVote<TypeConfig> for MemberClient {
+    async fn vote(&mut self, rpc: VoteRequest<TypeConfig>, _: RPCOption) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        let (vote, last) = (Some(vote_to_proto(&rpc.vote)), rpc.last_log_id.map(log_id_to_proto));
+        let request = peer::VoteRequest { vote, last, transfer: rpc.leadership_transfer, ask_only: false };
+        let response = self.call(request, self.vote_limit()).await.map_err(|status| unreachable(self.id(), &status))?;
+        Ok(VoteResponse::new(vote_from_proto(response.vote.unwrap_or_default()), response.last.map(log_id_from_proto), response.granted))
     }
+}
 
+impl NetTransferLeader<TypeConfig> for MemberClient {
     async fn transfer_leader(
         &mut self,
         rpc: TransferLeaderRequest<TypeConfig>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
         let request = peer::TransferLeaderRequest {
             vote: Some(vote_to_proto(rpc.from_leader())),
             to: *rpc.to_node_id(),
             last: rpc.last_log_id().copied().map(log_id_to_proto),
         };
-        let limit = option.hard_ttl();
-        // As for a vote.
-        self.channel.skip_greeting();
-        let response = self.call(request, limit, |mut client, request| async move { client.transfer_leader(request).await }).await;
-        let response = response.map_err(|status| self.unreachable(&status))?;
+        let response = self.call(request, self.reply_limit()).await.map_err(|status| unreachable(self.id(), &status))?;
         if response.refused.is_empty() {
             return Ok(Ok(()));
         }
@@ -92,6 +103,10 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
         // What it lacks is known there; openraft only logs it here.
         Ok(Err(TransferLeaderError::LogNotFlushed { expected: rpc.last_log_id().copied(), actual: None }))
     }
+}
+
+impl NetSnapshot<TypeConfig> for MemberClient {
+    type SnapshotData = SnapshotHandle;
 
     async fn full_snapshot(
         &mut self,
@@ -104,7 +119,7 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
         let SnapshotHandle::Outgoing(start) = snapshot.snapshot else {
             return Err(failed(format!("the snapshot for member {:x} has no content", self.id())));
         };
-        let own = self.network.identity.member_id;
+        let own = self.network.transport.identity().member_id;
         if self.network.machine.as_ref().is_some_and(|machine| machine.is_corrupt(own)) {
             // It leads until another member does.
             return Err(failed("this member's state is corrupt, and is sent to no other".into()));
@@ -122,42 +137,42 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
 }
 
 impl MemberClient {
-    fn unreachable(&self, status: &Status) -> RPCError<TypeConfig> {
-        if status.code() == Code::FailedPrecondition
-            && let Some(unreported) = self.network.refusals.admit()
-        {
-            tracing::warn!(peer = %format_args!("{:x}", self.id()), error = status.message(), unreported, "a member refuses this one");
-        }
-        RPCError::Unreachable(Unreachable::new(&AnyError::error(format!("member {:x}: {}", self.id(), status.message()))))
+    fn reply_limit(&self) -> Duration {
+        REPLY_TIMEOUTS * self.network.election_timeout
     }
 
-    async fn request_vote(
-        &mut self,
-        rpc: VoteRequest<TypeConfig>,
-        limit: Duration,
-        ask_only: bool,
-    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let request = peer::VoteRequest {
-            vote: Some(vote_to_proto(&rpc.vote)),
-            last: rpc.last_log_id.map(log_id_to_proto),
-            transfer: rpc.leadership_transfer,
-            ask_only,
-        };
-        // openraft makes a client for each vote, and the limit includes its connection: between distant members each round trip counts.
-        self.channel.skip_greeting();
-        let response = self.call(request, limit, |mut client, request| async move { client.vote(request).await }).await;
-        let response = response.map_err(|status| self.unreachable(&status))?;
-        Ok(VoteResponse::new(vote_from_proto(response.vote.unwrap_or_default()), response.last.map(log_id_from_proto), response.granted))
+    /// The limit of a request for a vote or a pre-vote.
+    pub fn vote_limit(&self) -> Duration {
+        if environment::has_fault(Fault::LateRepliesDropped) { self.network.election_timeout * 3 / 8 } else { self.reply_limit() }
+    }
+
+    /// Sends an append or a heartbeat now, and returns its reply.
+    fn append(&self, route: &Route, method: Method, request: AppendRequest) -> BoxFuture<'static, AppendReply> {
+        let (network, id, term) = (self.network.clone(), self.id(), request.vote.map_or(0, |vote| vote.term));
+        let previous = request.previous.map(log_id_from_proto);
+        let last = request.entries.last().and_then(|entry| entry.id).map(log_id_from_proto).or(previous);
+        let drops_late = self.sends_heartbeats && environment::has_fault(Fault::LateRepliesDropped);
+        let response = route.call(method, request, if drops_late { network.election_timeout / 10 } else { self.reply_limit() });
+        let reply = response.map(move |response| {
+            let result = match (response.map_err(|err| unreachable(id, &err.into()))?.outcome, previous) {
+                (Some(Outcome::HigherVote(vote)), _) => return Ok(Err(StreamAppendError::HigherVote(vote_from_proto(vote)))),
+                (Some(Outcome::Success(_)), _) => Ok(last),
+                (Some(Outcome::Partial(upto)), _) => Ok(upto.id.map(log_id_from_proto).min(last)),
+                (Some(Outcome::Conflict(_)), Some(previous)) => Err(StreamAppendError::Conflict(previous)),
+                _ => return Err(unreachable(id, &Status::internal("the response has no valid outcome"))),
+            };
+            network.record_contact(id, term);
+            Ok(result)
+        });
+        reply.boxed()
     }
 }
 
-/// How long an append may take, when a heartbeat may take `heartbeat`. Entries have to be sent, and synced there: with too short a limit the same
-/// ones would be sent again and again, and a member with a slow network or disk would never get any.
-fn append_limit(heartbeat: Duration, entries: usize, bytes: usize) -> Duration {
-    if entries == 0 { heartbeat } else { SYNC_HEARTBEATS * heartbeat + Duration::from_secs_f64(bytes as f64 / SLOW_BYTES_PER_SECOND) }
+fn unreachable(id: u64, status: &Status) -> RPCError<TypeConfig> {
+    RPCError::Unreachable(Unreachable::new(&AnyError::error(format!("member {id:x}: {}", status.message()))))
 }
 
-fn append_to_proto(rpc: &AppendEntriesRequest<TypeConfig>) -> AppendRequest {
+pub(super) fn append_to_proto(rpc: &AppendEntriesRequest<TypeConfig>) -> AppendRequest {
     let entries =
         rpc.entries.iter().map(|entry| LogEntry { id: Some(log_id_to_proto(entry.log_id)), payload: encode_payload(&entry.payload) });
     AppendRequest {

@@ -41,7 +41,7 @@ pub(crate) mod write;
 /// Bytes from which on a piece is complete. It is at most a [step](write) longer.
 const PIECE_BYTES: usize = 512 << 10;
 
-/// How long one piece may take to be in a file at the other end. Beyond it, it is sent again.
+/// How long one piece may take to be in a file once it has arrived. Beyond it, it is sent again.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long after a transfer the log is still kept for the member that has got the snapshot, as in etcd: it still needs what was written

@@ -25,8 +25,8 @@ use crate::channel::ChannelConnector;
 use crate::config::{Config, Url};
 use crate::error::{Error, Result};
 use crate::member_ids;
+use crate::peer::unary;
 use crate::proto::peer::{ListedMember, MembersResponse};
-use crate::raft::network;
 use crate::storage::dir::Identity;
 
 /// Election timeouts for which a joining member waits for its cluster to have a leader, and the pause between two attempts. After that its
@@ -149,7 +149,7 @@ pub(super) fn members_at_each(
     connector: &ChannelConnector,
 ) -> FuturesOrdered<impl Future<Output = (String, Result<MembersResponse, Status>)>> {
     let ask = |url: String| async move {
-        let answer = network::members_at(&url, connector).await;
+        let answer = unary::members_at(&url, connector).await;
         (url, answer)
     };
     urls.into_iter().map(ask).collect()

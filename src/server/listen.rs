@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::{BoxFuture, join_all};
 use tokio::sync::Semaphore;
+use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use super::gauges::{alarms, gauges};
@@ -20,6 +21,7 @@ use crate::config::{Config, ETCD_VERSION, STORAGE_VERSION, Url};
 use crate::error::{Error, Result};
 use crate::metrics::Metrics;
 use crate::node::Node;
+use crate::proto::stream::Problem;
 use crate::status::NodeRole;
 use crate::tls::Acceptor;
 
@@ -30,6 +32,7 @@ pub(super) struct Listeners {
     pub client_addrs: Vec<SocketAddr>,
     pub peer_addrs: Vec<SocketAddr>,
     serving: Vec<Serving>,
+    serving_peers: Vec<Serving>,
     metrics: Arc<Metrics>,
     /// To be kept until the member is closed: they end when they are dropped, which waits for what they still read.
     pub threads: Arc<ConnectionThreads>,
@@ -37,8 +40,14 @@ pub(super) struct Listeners {
 
 impl Listeners {
     /// Closes the listeners, and their connections when their calls are done, or after `limit`. Returns whether any had to be cut off.
+    ///
+    /// Clients come first: their requests need the other members until they are answered.
     pub async fn drain(self, limit: Duration) -> bool {
-        let cut = join_all(self.serving.iter().map(|serving| serving.stop(limit))).await;
+        let deadline = Instant::now() + limit;
+        let mut cut = join_all(self.serving.iter().map(|serving| serving.stop(limit))).await;
+        let peers = join_all(self.serving_peers.iter().map(|serving| serving.stop(deadline.saturating_duration_since(Instant::now()))));
+        let (streams, peers) = tokio::join!(timeout_at(deadline, self.api.node.transport().drain()), peers);
+        cut.extend(peers.into_iter().chain([streams.is_err()]));
         // The source holds the node, which must not live as long as a host keeps the metrics.
         self.metrics.set_source(None);
         cut.contains(&true)
@@ -107,20 +116,19 @@ impl Member {
         // With a port for HTTP alone, the client port speaks gRPC alone, as etcd's does.
         let client = App { grpc: Some(grpc), http: client_http.http.clone().filter(|_| config.listen_client_http_urls.is_empty()) };
         let plain = App { grpc: None, http: Some(Arc::new(http(&[]).with_status(StatusPage::new(status.clone(), None)))) };
-        let mut serving = Vec::new();
         let router = Arc::new(api::peer::router(&self.node, bootstrap, config.warning_unary_request_duration, &metrics));
-        let peer = App { grpc: Some(router), http: Some(Arc::new(http(&[]))) };
-        for listener in peers {
-            serving.push(Serving::start(listener, peer_limits.clone(), peer.clone()));
-        }
+        let peer = App { grpc: Some(router), http: Some(Arc::new(http(&[]).with_streams(self.node.transport().clone()))) };
+        let serving_peers: Vec<_> = peers.into_iter().map(|listener| Serving::start(listener, peer_limits.clone(), peer.clone())).collect();
         // Before the first client is served: this member's state may be wrong.
         if config.initial_corrupt_check
             && let Err(err) = self.node.corruption.check_initially().await
         {
-            join_all(serving.iter().map(|serving| serving.stop(DRAIN))).await;
+            self.node.transport().stop().await;
+            join_all(serving_peers.iter().map(|serving| serving.stop(DRAIN))).await;
             metrics.set_source(None);
             return Err(err);
         }
+        let mut serving = Vec::new();
         for (url, listener) in config.listen_client_urls.iter().zip(clients) {
             let how = if url.is_tls() { "securely" } else { "without TLS" };
             tracing::info!(%url, "serving client traffic {how}");
@@ -130,7 +138,7 @@ impl Member {
         // Not counted among the threads' connections: a scraper's would take the place of the first client's for good.
         serving.extend(metrics_only.into_iter().map(|listener| Serving::start(listener, metrics_limits.clone(), plain.clone())));
         self.node.publish(client_urls);
-        Ok(Listeners { api, status, client_addrs, peer_addrs, serving, metrics, threads })
+        Ok(Listeners { api, status, client_addrs, peer_addrs, serving, serving_peers, metrics, threads })
     }
 }
 
@@ -174,6 +182,10 @@ impl Checks for Node {
 
     fn is_learner(&self) -> bool {
         self.leadership.is_learner()
+    }
+
+    fn problem(&self) -> Option<Problem> {
+        self.fitness.serious_problem()
     }
 
     fn knows_users_by_certificate(&self) -> bool {

@@ -6,30 +6,30 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::watch;
 
 use super::bootstrap::{self, IdScheme, Origin, initial_identity, initial_members_with, join_cluster, join_promoted};
 use super::discovery::discover;
 use super::recovery;
 use super::state::{OpenError, StateOpener};
+use crate::api::peer::StreamHandler;
 use crate::auth::TokenProvider;
 use crate::background::BackgroundWriter;
 use crate::channel::ChannelConnector;
 use crate::config::{ClusterState, Config, ETCD_VERSION, Url};
-use crate::environment;
 use crate::error::{Error, Result};
 use crate::lock::lock;
 use crate::metrics::Metrics;
 use crate::node::{Health, Node, NodeOptions, StorageEvents, UserOptions};
+use crate::peer::Transport;
 use crate::proto::internal;
 use crate::raft::Raft;
 use crate::raft::apply::Applier;
 use crate::raft::log::{LogStore, newest_membership};
 use crate::raft::machine::{Clock, StateMachine};
 use crate::raft::members::can_be_stored;
-use crate::raft::network::{self, Network};
-use crate::storage::dir::{DataDir, Identity};
+use crate::raft::network::Network;
+use crate::storage::dir::{DataDir, Identity, lost_entries};
 use crate::storage::history::{HistoryOptions, LogBarrier};
 use crate::storage::wal::{Wal, WalOptions};
 use crate::tls::Tls;
@@ -72,7 +72,7 @@ impl Member {
         let path = config.effective_data_dir();
         let mut dir = DataDir::open(&path, config.wal_dir.as_deref())?;
         tls.open_generated(config)?;
-        let connector = network::connector(tls.connector.clone(), config.member_address());
+        let connector = ChannelConnector::for_peers(tls.connector.clone(), config.member_address());
         let mut discovered = None;
         if dir.identity().is_none() {
             if matches!(origin, Origin::Configured) {
@@ -177,35 +177,33 @@ impl Member {
             return Err(Error::Removed);
         }
 
+        let lost_entries = lost_entries(&member_dir)?;
         let compacted_at = Arc::new(AtomicU64::new(0));
         let (health, durable) = (watch::Sender::new(Health::Running), watch::Sender::new(0));
         let events = StorageEvents { machine: machine.clone(), health, durable, compacted_at: compacted_at.clone() };
         let background = Arc::new(BackgroundWriter::start(machine.current.clone(), events.clone(), &config.name, clock, counters.clone())?);
 
-        let network = Network::new(
-            identity.clone(),
-            counters,
-            Some(machine.clone()),
-            network::connector(tls.connector.clone(), config.member_address()),
-        );
+        let election_timeout = Duration::from_millis(config.election_timeout_ms);
+        let connector = ChannelConnector::for_peers(tls.connector.clone(), config.member_address());
+        let transport = Transport::new(identity.clone(), counters, connector, election_timeout);
+        let network = Network::new(transport.clone(), Some(machine.clone()), election_timeout);
         let log_store = LogStore::new(wal.clone());
-        let (raft_config, applier) = (Arc::new(raft_config(config, identity.cluster_id)?), Applier { machine: machine.clone() });
+        let (raft_config, applier) = (Arc::new(crate::raft::config::config(identity.cluster_id)?), Applier { machine: machine.clone() });
         let raft = Raft::new(identity.member_id, raft_config, network.clone(), log_store, applier).await;
         let raft = raft.map_err(|err| wal.failed().unwrap_or(Error::Failed(err.to_string())))?;
         let initialized = raft.is_initialized().await.map_err(|err| Error::Failed(err.to_string()))?;
         if !initialized && !identity.joined {
             let members = initial_membership(config, &identity)?;
             raft.initialize(members).await.map_err(|err| Error::Failed(err.to_string()))?;
-        } else if initialized && raft.metrics().borrow_watched().membership_config.membership().voter_ids().eq([identity.member_id]) {
-            // The only voter need not wait for the leader that it may have.
-            raft.trigger().elect(false).await.map_err(|err| Error::Failed(err.to_string()))?;
         }
         let options = NodeOptions {
             quota_bytes: config.quota(),
             max_request_bytes: config.max_request_bytes,
             max_txn_ops: config.max_txn_ops,
             heartbeat: Duration::from_millis(config.heartbeat_interval_ms),
-            election_timeout: Duration::from_millis(config.election_timeout_ms),
+            election_timeout,
+            pre_vote: config.pre_vote,
+            lost_entries,
             auto_compaction: config.auto_compaction()?,
             catchup_entries: config.snapshot_catchup_entries,
             history,
@@ -222,6 +220,7 @@ impl Member {
             },
         };
         let node = Node::start(options, machine, raft, wal.clone(), background.clone(), &events, network);
+        transport.start(StreamHandler::new(&node));
         let member = Member { node, background, wal, metrics, compacted_at, tls, dir };
         match member.node.ready().await {
             Ok(()) => Ok(member),
@@ -253,29 +252,6 @@ impl Member {
         self.node.machine.close();
         self.wal.close()
     }
-}
-
-fn raft_config(config: &Config, cluster_id: u64) -> Result<openraft::Config> {
-    let raft_config = openraft::Config {
-        cluster_name: format!("{cluster_id:x}"),
-        heartbeat_interval: config.heartbeat_interval_ms,
-        // A member stands for election when it has had no message of a leader for the greater of these (so long it supports a leader) and a
-        // random time between them: in all after one to one and a quarter election timeouts, which is never earlier than the flag says, and
-        // sooner than etcd's one to two. The lesser is also the limit of a vote, with its connection and the voter's fsync.
-        election_timeout_min: config.election_timeout_ms * 3 / 8,
-        election_timeout_max: config.election_timeout_ms * 5 / 8,
-        // Snapshots follow the background writer's syncs, not the number of entries.
-        snapshot_policy: openraft::SnapshotPolicy::Never,
-        // The node decides how much of the log is purged, see `node::maintenance`.
-        max_in_snapshot_log_to_keep: u64::MAX,
-        purge_batch_size: 1,
-        // A leader that is restarted in its own term would confirm reads by the first entry of that term, without knowing what was committed
-        // since: it has to be elected again, and commit an entry of a new term, before it serves reads.
-        enable_leader_restore: Some(environment::has_fault(environment::Fault::RestoredLeader)),
-        enable_pre_vote: Some(config.pre_vote),
-        ..openraft::Config::default()
-    };
-    raft_config.validate().map_err(|err| Error::Config(err.to_string()))
 }
 
 /// The membership that a new cluster begins with.

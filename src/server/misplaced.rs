@@ -26,8 +26,8 @@ use super::bootstrap::{IdScheme, initial_members, initial_peer_urls};
 use crate::channel::ChannelConnector;
 use crate::config::{Config, Url};
 use crate::error::{Error, Result};
+use crate::peer::unary::known_members_at;
 use crate::raft::Membership;
-use crate::raft::network::known_members_at;
 use crate::storage::dir::Identity;
 
 /// How long a start waits for members that neither answer nor refuse the connection.

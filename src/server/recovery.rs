@@ -39,6 +39,7 @@ use super::state::{OpenError, StateOpener};
 use crate::config::Config;
 use crate::error::{Error, Result};
 use crate::node::REMOVED;
+use crate::peer::Transport;
 use crate::proto::internal::Member;
 use crate::raft::LogId;
 use crate::raft::machine::StateMachine;
@@ -140,13 +141,14 @@ async fn fetch(
     purged: u64,
     given_up: &(dyn Fn() -> bool + Sync),
 ) -> Result<()> {
-    let network = Network::new(identity.clone(), opener.counters.clone(), None, opener.connector.clone());
+    let transport = Transport::without_streams(identity.clone(), opener.counters.clone(), opener.connector.clone());
+    let network = Network::new(transport, None, Duration::from_millis(opener.config.election_timeout_ms));
     let mut logged: Option<Instant> = None;
     loop {
         let mut failures = Vec::new();
         for (id, member) in members(peers, identity, opener, &mut failures).await {
-            let mut client = network.client(id, &member);
-            match fetch_from(&mut client, dir, identity, opener, purged, given_up).await {
+            let client = network.client(id, &member);
+            match fetch_from(&client, dir, identity, opener, purged, given_up).await {
                 Ok(()) => return Ok(()),
                 Err(FetchError::Local(err)) => return Err(err),
                 Err(FetchError::Remote(why)) if why == REMOVED => {
@@ -189,7 +191,7 @@ async fn members(peers: &[String], identity: &Identity, opener: &StateOpener<'_>
 
 /// Fetches a snapshot from one member, and replaces the empty state with it.
 async fn fetch_from(
-    client: &mut MemberClient,
+    client: &MemberClient,
     dir: &DataDir,
     identity: &Identity,
     opener: &StateOpener<'_>,

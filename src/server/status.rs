@@ -57,9 +57,10 @@ impl StatusSource for MemberStatus {
             let node = &self.api.node;
             let servers = self.api.members().into_iter().map(|member| async move {
                 let answer = match member.id == node.identity.member_id {
-                    true => Ok(ServerAnswer { round_trip: None, applied: node.machine.applied_log_id().map(|id| id.index) }),
+                    true => Ok(ServerAnswer { round_trip: None, applied: node.machine.applied_log_id().map(|id| id.index), problem: None }),
                     false => node.membership.ask_applied(member.id, SERVER_TIMEOUT).await,
                 };
+                let answer = answer.map(|answer| ServerAnswer { problem: node.fitness.problem_of(member.id), ..answer });
                 ServerStatus { member, answer }
             });
             let mut servers = join_all(servers).await;

@@ -8,7 +8,8 @@
 //! | randomness, threads | [`environment`]: a seeded generator, tasks |
 //! | the log's disk | [`SimDisk`], under the log's own code: at a power cut each sector that was not synced is there or not |
 //! | the state's storage | [`Mem`]: at a power cut a prefix of the batches that were not synced is there |
-//! | peer connections | [`net`]: the calls' bytes, delayed, held back, or lost with their connection |
+//! | faults of the disks | [`DiskFault`]: slow, stalled or full |
+//! | peer connections, name lookups | [`net`]: the bytes of streams and unary calls, delayed, held back, or lost with their connection |
 //! | the system's clock | for leases, one that goes somewhat fast or slow at each member |
 //!
 //! ```text
@@ -24,7 +25,7 @@
 //! `--cfg tokio_unstable`; without it the simulation is as good, but a seed may not repeat it.
 //!
 //! # What is not simulated
-//! HTTP/2 and TCP below the calls, sled, the files of snapshots that are received (they are real ones), full or broken disks, and clocks
+//! HTTP, TLS and TCP below the transport, sled, the files of snapshots that are received (they are real ones), broken disks, and clocks
 //! that jump. Election timers go at the same rate everywhere.
 
 use std::collections::hash_map::DefaultHasher;
@@ -38,13 +39,14 @@ use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::api::{Api, Info};
 use crate::auth::TokenProvider;
+use crate::channel::ChannelConnector;
 use crate::channel::transport::set_simulated_network;
 use crate::client::Client;
 use crate::config::{ClusterState, Config, ETCD_VERSION};
@@ -55,7 +57,6 @@ use crate::metrics::Metrics;
 use crate::node::{Health, Node};
 use crate::proto::peer::{Enlist, Enlisted};
 use crate::raft::machine::Clock;
-use crate::raft::network::connector;
 use crate::server::{IdScheme, Member, MemberParts, OpenError, check_log_matches, load_state_machine};
 use crate::storage::dir::Identity;
 use crate::storage::history::{HistoryOptions, LogBarrier};
@@ -67,9 +68,11 @@ use crate::tls::Tls;
 
 pub use crate::environment::Fault;
 
+mod disks;
 mod net;
 
-pub use net::{Net, NetworkConditions};
+pub use disks::DiskFault;
+pub use net::{HostNetwork, Net, NetworkConditions};
 
 /// The size of the log's segments, small enough that a run goes through several.
 const SEGMENT_BYTES: u64 = 128 << 10;
@@ -149,6 +152,9 @@ struct Slot {
     surroundings: HostConditions,
     disk: Arc<SimDisk>,
     mem: Mem,
+    disk_fault: watch::Sender<DiskFault>,
+    /// It has lost power, and was not started since.
+    is_powered_off: bool,
     /// Known once it has been started for the first time.
     identity: Option<Identity>,
     starts: u64,
@@ -195,8 +201,7 @@ impl Cluster {
             promote_timeout: None,
         };
         let cluster = Arc::new(Cluster { began: Instant::now(), dir: dir.to_owned(), net, inner: Mutex::new(inner) });
-        let dialer = Arc::downgrade(&cluster);
-        set_simulated_network(Some(Box::new(move |process, url| net::dial(dialer.clone(), process, url.to_owned()))));
+        set_simulated_network(Some(Box::new(net::Dialer(Arc::downgrade(&cluster)))));
         cluster
     }
 
@@ -295,6 +300,8 @@ impl Cluster {
             surroundings: HostConditions::default(),
             disk,
             mem: Mem::new(),
+            disk_fault: watch::Sender::default(),
+            is_powered_off: false,
             identity: None,
             starts: 0,
             running: None,
@@ -322,6 +329,8 @@ impl Cluster {
             slot.starts += 1;
             let process = Process::new(member as u64 * STARTS_MAX + slot.starts);
             let gone = CancellationToken::new();
+            process.stall_state_disk(slot.disk_fault.borrow().stalls_state());
+            slot.is_powered_off = false;
             slot.disk.power_on();
             slot.mem = slot.mem.reopened();
             slot.running = Some(RunningMember { process: process.clone(), gone: gone.clone(), stepper: None, up: None });
@@ -382,6 +391,7 @@ impl Cluster {
         let SimState { rng, slots, .. } = &mut *inner;
         let Some(slot) = slots.get_mut(member) else { return };
         let Some(running) = slot.running.take() else { return };
+        slot.is_powered_off = how == End::PowerLoss;
         running.process.kill();
         running.gone.cancel();
         match how {
@@ -440,6 +450,15 @@ impl Cluster {
     /// A member's id, once it has one.
     pub fn id(&self, member: usize) -> Option<u64> {
         self.inner().slots.get(member)?.identity.as_ref().map(|identity| identity.member_id)
+    }
+
+    fn is_powered_off(&self, member: usize) -> bool {
+        self.inner().slots.get(member).is_some_and(|slot| slot.is_powered_off)
+    }
+
+    /// The token that is cancelled when a running member ends.
+    fn gone(&self, member: usize) -> Option<CancellationToken> {
+        Some(self.inner().slots.get(member)?.running.as_ref()?.gone.clone())
     }
 
     fn up(&self, member: usize) -> Option<(Up, Arc<Process>, CancellationToken)> {
@@ -547,7 +566,7 @@ async fn open(cluster: Arc<Cluster>, member: usize) -> Result<Up> {
     let identity = match identity {
         Some(identity) => identity,
         None => {
-            let identity = Member::identify(&config, IdScheme::Sha1, &connector(None, None), &|| false).await?;
+            let identity = Member::identify(&config, IdScheme::Sha1, &ChannelConnector::for_peers(None, None), &|| false).await?;
             Identity { incarnation: environment::random().max(1), ..identity }
         }
     };
@@ -557,15 +576,16 @@ async fn open(cluster: Arc<Cluster>, member: usize) -> Result<Up> {
     if recovered.torn.is_some() {
         cluster.note(&format!("member {member} finds a torn write"));
     }
-    {
+    let disk_faults = {
         let mut inner = cluster.inner();
         let slot = inner.slots.get_mut(member).ok_or_else(missing)?;
         slot.identity = Some(identity.clone());
         slot.running.as_mut().ok_or(Error::Stopped)?.stepper = Some(stepper.clone());
-    }
+        slot.disk_fault.subscribe()
+    };
     let (from, to) = surroundings.sync_ms;
     let mut rng = StdRng::seed_from_u64(seed);
-    let disk_time = move || Duration::from_millis(rng.random_range(from..=to));
+    let disk_time = move || disks::sync(disk_faults.clone(), Duration::from_millis(rng.random_range(from..=to)));
     tokio::spawn(environment::owned(stepper.clone().drive(disk_time)));
     let (began, rate) = (Instant::now(), surroundings.rate);
     let clock: Clock = Arc::new(move || began.elapsed().mul_f64(rate));

@@ -1,33 +1,37 @@
-//! The network between simulated members: requests and responses as bytes, each with a delay of its own.
+//! The network between simulated members: links with delay and bandwidth, partitions, firewalls and name lookups.
 //!
-//! A connection leads to one start of one member, as TCP's do. What is sent while the network is partitioned is delayed until some time after
-//! the partition has healed, as by TCP's retransmissions. Now and then a connection breaks, before a call has arrived or after, and the caller
-//! cannot know which. Calls overtake each other. Nothing arrives twice, as with TCP.
+//! Members talk over [streams](stream) and, where one of them has no streams, by [unary] calls. A connection leads to one start of one
+//! member, as TCP's do. Bytes that are sent into a partition arrive some time after it has healed, as with TCP's retransmissions.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, Weak};
+use std::io;
+use std::net::IpAddr;
+use std::sync::{Mutex, Weak};
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use prost::Message;
 use rand::RngExt;
 use rand::rngs::StdRng;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, sleep_until};
 use tonic::Status;
 
 use super::{Cluster, STARTS_MAX};
-use crate::api::peer;
-use crate::channel::transport::{PeerTransport, SimulatedCall, SimulatedConnection};
+use crate::channel::ByteStream;
+use crate::channel::transport::{PeerTransport, SimulatedNetwork};
 use crate::lock::lock;
+use crate::peer::Method;
 use crate::proto::peer::AppendRequest;
-use crate::raft::network::MESSAGE_BYTES_MAX;
 
-/// The conditions of the network between all members that are not partitioned.
+mod stream;
+mod unary;
+
+/// The conditions of one direction between two members.
 #[derive(Clone, Debug)]
 pub struct NetworkConditions {
-    /// How long a message is under way, from and to, in milliseconds.
+    /// How long a message is in flight, from and to, in milliseconds.
     pub delay_ms: (u64, u64),
     /// Of a thousand messages, how many take much longer,
     pub late: u32,
@@ -35,7 +39,7 @@ pub struct NetworkConditions {
     pub late_ms: u64,
     /// Of a thousand calls, how many end with a broken connection.
     pub broken: u32,
-    /// How much a line carries: what is long takes longer.
+    /// The bandwidth, which all connections in that direction share.
     pub bytes_per_ms: u64,
 }
 
@@ -43,6 +47,19 @@ impl Default for NetworkConditions {
     fn default() -> Self {
         NetworkConditions { delay_ms: (0, 2), late: 0, late_ms: 1, broken: 0, bytes_per_ms: 100_000 }
     }
+}
+
+/// The network faults of one member's host.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct HostNetwork {
+    /// How long a name lookup takes.
+    pub lookup_ms: u64,
+    /// Whether lookups fail.
+    pub lookups_fail: bool,
+    /// Whether a firewall drops the connections that others make to it.
+    pub is_inbound_blocked: bool,
+    /// Whether streams to and from it fail, as with a release that has none.
+    pub is_unary_only: bool,
 }
 
 /// See the [module](self).
@@ -54,23 +71,58 @@ pub struct Net {
 struct NetworkState {
     rng: StdRng,
     weather: NetworkConditions,
+    /// Links whose conditions differ from the others', from and to.
+    links: BTreeMap<(usize, usize), NetworkConditions>,
     /// Partitioned pairs, from and to.
     cut: BTreeSet<(usize, usize)>,
+    hosts: BTreeMap<usize, HostNetwork>,
+    /// Until when each link is busy sending.
+    busy: BTreeMap<(usize, usize), Instant>,
     calls: BTreeMap<String, u64>,
+}
+
+/// One direction of a connection.
+#[derive(Clone, Copy)]
+struct Path {
+    from: usize,
+    to: usize,
+    /// The member that has accepted the connection.
+    listener: usize,
+}
+
+impl Path {
+    fn dialed(from: usize, to: usize) -> Path {
+        Path { from, to, listener: to }
+    }
+
+    fn back(self) -> Path {
+        Path { from: self.to, to: self.from, ..self }
+    }
 }
 
 impl Net {
     pub(super) fn new(rng: StdRng) -> Net {
-        let inner = NetworkState { rng, weather: NetworkConditions::default(), cut: BTreeSet::new(), calls: BTreeMap::new() };
+        let (links, cut, hosts, busy, calls) = Default::default();
+        let inner = NetworkState { rng, weather: NetworkConditions::default(), links, cut, hosts, busy, calls };
         Net { inner: Mutex::new(inner), changed: Notify::new() }
     }
 
-    /// Changes the conditions.
+    /// Changes the conditions of all links.
     pub fn set(&self, weather: NetworkConditions) {
-        lock(&self.inner).weather = weather;
+        let mut inner = lock(&self.inner);
+        inner.weather = weather;
+        inner.links.clear();
     }
 
-    /// Drops what one member sends to another, but not the other direction.
+    /// Changes the conditions of one direction of one link, and ends its partition.
+    pub fn set_link(&self, from: usize, to: usize, conditions: NetworkConditions) {
+        let mut inner = lock(&self.inner);
+        inner.links.insert((from, to), conditions);
+        inner.cut.remove(&(from, to));
+        self.changed.notify_waiters();
+    }
+
+    /// Drops the bytes that one member sends to another, but not the other direction.
     pub fn cut(&self, from: usize, to: usize) {
         lock(&self.inner).cut.insert((from, to));
     }
@@ -81,45 +133,65 @@ impl Net {
         self.changed.notify_waiters();
     }
 
+    /// The faults of a member's host.
+    pub fn host(&self, member: usize) -> HostNetwork {
+        lock(&self.inner).hosts.get(&member).copied().unwrap_or_default()
+    }
+
+    /// Changes them.
+    pub fn set_host(&self, member: usize, host: HostNetwork) {
+        lock(&self.inner).hosts.insert(member, host);
+        self.changed.notify_waiters();
+    }
+
     /// How often each method was called.
     pub fn calls(&self) -> BTreeMap<String, u64> {
         lock(&self.inner).calls.clone()
     }
 
-    /// The time that a message takes.
-    async fn travel(&self, from: usize, to: usize, bytes: usize) {
-        loop {
-            let (cut, delay) = {
-                let mut inner = lock(&self.inner);
-                let NetworkState { rng, weather, cut, .. } = &mut *inner;
-                let (least, most) = weather.delay_ms;
-                let mut delay = rng.random_range(least..=most);
-                if rng.random_ratio(weather.late.min(1000), 1000) {
-                    delay += rng.random_range(0..=weather.late_ms);
-                }
-                delay += bytes as u64 / weather.bytes_per_ms.max(1);
-                (cut.contains(&(from, to)), delay)
-            };
-            if cut {
-                self.changed.notified().await;
-                // It is sent again with some distance.
-                let again = lock(&self.inner).rng.random_range(1..=400);
-                tokio::time::sleep(Duration::from_millis(again)).await;
-                continue;
+    fn conditions(&self, path: Path) -> NetworkConditions {
+        let inner = lock(&self.inner);
+        inner.links.get(&(path.from, path.to)).unwrap_or(&inner.weather).clone()
+    }
+
+    /// Waits until the link has sent these bytes. Returns when they arrive, unless the path is cut.
+    async fn send(&self, path: Path, bytes: usize) -> Instant {
+        let conditions = self.conditions(path);
+        let (sent, delay_ms) = {
+            let mut inner = lock(&self.inner);
+            let mut delay_ms = inner.rng.random_range(conditions.delay_ms.0..=conditions.delay_ms.1);
+            if inner.rng.random_ratio(conditions.late.min(1000), 1000) {
+                delay_ms += inner.rng.random_range(0..=conditions.late_ms);
             }
-            if delay == 0 {
-                tokio::task::yield_now().await;
-            } else {
-                tokio::time::sleep(Duration::from_millis(delay)).await;
-            }
-            return;
+            let busy = inner.busy.entry((path.from, path.to)).or_insert_with(Instant::now);
+            *busy = Instant::now().max(*busy) + Duration::from_millis(bytes as u64 / conditions.bytes_per_ms.max(1));
+            (*busy, delay_ms)
+        };
+        reach(sent).await;
+        sent + Duration::from_millis(delay_ms)
+    }
+
+    /// Waits for the arrival of bytes that were sent.
+    async fn arrive(&self, path: Path, at: Instant) {
+        reach(at).await;
+        let is_cut = || self.host(path.listener).is_inbound_blocked || lock(&self.inner).cut.contains(&(path.from, path.to));
+        while is_cut() {
+            self.changed.notified().await;
+            // They are sent again after a while.
+            let again = lock(&self.inner).rng.random_range(1..=400);
+            sleep(Duration::from_millis(again)).await;
         }
     }
 
-    fn breaks(&self) -> bool {
-        let mut inner = lock(&self.inner);
-        let broken = inner.weather.broken.min(1000);
-        broken > 0 && inner.rng.random_ratio(broken, 1000)
+    async fn travel(&self, path: Path, bytes: usize) {
+        let at = self.send(path, bytes).await;
+        self.arrive(path, at).await;
+    }
+
+    /// Whether a connection breaks, with the probability for a call divided by `share`.
+    fn breaks(&self, path: Path, share: u32) -> bool {
+        let broken = self.conditions(path).broken.min(1000);
+        broken > 0 && lock(&self.inner).rng.random_ratio(broken, 1000 * share)
     }
 
     fn coin(&self) -> bool {
@@ -127,100 +199,63 @@ impl Net {
     }
 }
 
-/// A connection from one member to one start of another.
-struct Connection {
-    cluster: Weak<Cluster>,
-    from: usize,
-    to: usize,
-    start: u64,
+/// Sleeps until an instant; a timer for one that has come would still take a millisecond.
+async fn reach(at: Instant) {
+    if at > Instant::now() { sleep_until(at).await } else { tokio::task::yield_now().await }
 }
 
-fn broken() -> Status {
-    Status::unavailable("the connection is broken")
+/// The members' side of the network.
+pub(super) struct Dialer(pub Weak<Cluster>);
+
+fn member_of(process: u64) -> usize {
+    (process / STARTS_MAX) as usize
 }
 
-/// Connects to the member with the URL.
-pub(super) fn dial(cluster: Weak<Cluster>, process: u64, url: String) -> BoxFuture<'static, Result<PeerTransport, Status>> {
-    let from = (process / STARTS_MAX) as usize;
-    // As for calls: what is under way does not stand still with who has sent it.
-    let connecting = tokio::spawn(connect(cluster, from, url));
-    async move { connecting.await.unwrap_or_else(|_| Err(broken())) }.boxed()
+impl SimulatedNetwork for Dialer {
+    fn channel(&self, process: u64, url: &str) -> BoxFuture<'static, Result<PeerTransport, Status>> {
+        // Packets in flight do not stand still with their sender, so they are tasks of no process.
+        let connecting = tokio::spawn(unary::connect(self.0.clone(), member_of(process), url.to_owned()));
+        async move { connecting.await.unwrap_or_else(|_| Err(unary::broken())) }.boxed()
+    }
+
+    fn lookup(&self, process: u64, name: &str) -> BoxFuture<'static, io::Result<Vec<IpAddr>>> {
+        let host = self.0.upgrade().map(|cluster| cluster.net.host(member_of(process))).unwrap_or_default();
+        let address = name.parse().ok().filter(|_| !host.lookups_fail);
+        Box::pin(async move {
+            reach(Instant::now() + Duration::from_millis(host.lookup_ms)).await;
+            address.map(|address| vec![address]).ok_or_else(|| io::Error::other("the name server does not answer"))
+        })
+    }
+
+    fn stream(&self, process: u64, addresses: &[IpAddr]) -> BoxFuture<'static, io::Result<Option<Box<dyn ByteStream>>>> {
+        let url = addresses.first().map_or_else(String::new, |address| format!("http://{address}:2380"));
+        let connecting = tokio_util::task::AbortOnDropHandle::new(tokio::spawn(stream::connect(self.0.clone(), member_of(process), url)));
+        async move { connecting.await? }.boxed()
+    }
 }
 
-async fn connect(weak: Weak<Cluster>, from: usize, url: String) -> Result<PeerTransport, Status> {
-    let cluster = weak.upgrade().ok_or_else(broken)?;
+/// Makes a TCP connection to a URL. Returns its path, and the start of the member that has accepted it.
+async fn connect(cluster: &Cluster, from: usize, url: &str) -> io::Result<(Path, u64)> {
     let to = (0..cluster.places()).find(|member| Cluster::peer_url(*member) == url);
-    let to = to.ok_or_else(|| Status::unavailable(format!("no member has the URL {url}")))?;
-    cluster.net.travel(from, to, 0).await;
-    let start = cluster.up(to).map(|_| cluster.starts(to));
-    cluster.net.travel(to, from, 0).await;
-    let start = start.ok_or_else(|| Status::unavailable("tcp connect error"))?;
-    Ok(PeerTransport::Simulated(Arc::new(Connection { cluster: weak, from, to, start })))
+    let path = Path::dialed(from, to.ok_or_else(|| io::Error::other(format!("no member has the URL {url}")))?);
+    cluster.net.travel(path, 0).await;
+    if cluster.is_powered_off(path.to) {
+        // The dialer gives up before this.
+        sleep(Duration::from_secs(10)).await;
+        return Err(io::ErrorKind::TimedOut.into());
+    }
+    let start = cluster.up(path.to).map(|_| cluster.starts(path.to));
+    cluster.net.travel(path.back(), 0).await;
+    Ok((path, start.ok_or(io::ErrorKind::ConnectionRefused)?))
 }
 
-impl SimulatedConnection for Connection {
-    fn deliver(&self, call: SimulatedCall) -> BoxFuture<'static, Result<Bytes, Status>> {
-        let (tell, told) = oneshot::channel();
-        let Some(cluster) = self.cluster.upgrade() else { return async { Err(broken()) }.boxed() };
-        tokio::spawn(journey(cluster, (self.from, self.to, self.start), call, tell));
-        async move { told.await.unwrap_or_else(|_| Err(broken())) }.boxed()
+/// Counts a call. Two members that send entries or heartbeats in one term have both been elected in it.
+fn observe_call(cluster: &Cluster, from: usize, method: Method, message: &[u8]) {
+    *lock(&cluster.net.inner).calls.entry(format!("{method:?}")).or_default() += 1;
+    if !matches!(method, Method::Append | Method::Heartbeat) {
+        return;
     }
-}
-
-/// Transports a call to the other member, and its response back.
-async fn journey(cluster: Arc<Cluster>, way: (usize, usize, u64), call: SimulatedCall, mut tell: oneshot::Sender<Result<Bytes, Status>>) {
-    let (from, to, start) = way;
-    let method = call.path.rsplit('/').next().unwrap_or_default().to_owned();
-    let sum = |bytes: &[u8]| crc32c::crc32c(bytes);
-    cluster.note(&format!("{from}->{to} {method} {:x}", sum(&call.message)));
-    *lock(&cluster.net.inner).calls.entry(method.clone()).or_default() += 1;
-    if method == "Append" {
-        look_at_leader(&cluster, from, &call.message);
-    }
-    if call.message.len() > MESSAGE_BYTES_MAX {
-        cluster.blame(format!("member {from} sends {method} of {} bytes, more than one is let in with", call.message.len()));
-    }
-    let breaks = cluster.net.breaks();
-    let arrives = !breaks || cluster.net.coin();
-    cluster.net.travel(from, to, call.message.len()).await;
-    let answer = async {
-        if !arrives {
-            return Err(broken());
-        }
-        let (up, process, gone) = cluster.up(to).filter(|_| cluster.starts(to) == start).ok_or_else(broken)?;
-        cluster.note(&format!("{from}->{to} {method} arrives"));
-        let mut handled = tokio::spawn(process.enter(async move { peer::serve(&up.node, call).await }));
-        let given_up = async {
-            tell.closed().await;
-            // The other end is notified, perhaps before it is done.
-            if !cluster.net.coin() {
-                std::future::pending::<()>().await;
-            }
-            cluster.net.travel(from, to, 0).await;
-        };
-        tokio::select! {
-            biased;
-            answer = &mut handled => answer.unwrap_or_else(|_| Err(broken())),
-            () = gone.cancelled() => Err(broken()),
-            () = given_up => {
-                handled.abort();
-                Err(broken())
-            }
-        }
-    };
-    let answer = answer.await;
-    cluster.net.travel(to, from, answer.as_ref().map_or(0, Bytes::len)).await;
-    match &answer {
-        Ok(bytes) => cluster.note(&format!("{from}<-{to} {method} {:x}", sum(bytes))),
-        Err(status) => cluster.note(&format!("{from}<-{to} {method} {:?}", status.code())),
-    }
-    // The caller may have given up.
-    let _ = tell.send(if breaks { Err(broken()) } else { answer });
-}
-
-/// Two members that send entries in one term, or heartbeats, have both been elected in it.
-fn look_at_leader(cluster: &Cluster, from: usize, message: &Bytes) {
-    let Ok(AppendRequest { vote: Some(vote), .. }) = AppendRequest::decode(message.clone()) else { return };
+    let Ok(AppendRequest { vote: Some(vote), .. }) = AppendRequest::decode(message) else { return };
     let other = *cluster.inner().leaders.entry(vote.term).or_insert(vote.node);
     if other != vote.node || cluster.id(from).is_some_and(|id| id != vote.node) {
         cluster.blame(format!("term {} has two leaders, {other:x} and {:x}, sent by member {from}", vote.term, vote.node));

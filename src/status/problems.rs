@@ -4,6 +4,7 @@
 
 use super::format::{bytes, past, percent};
 use super::{NodeRole, ServerStatus, Status};
+use crate::proto::stream::Problem as Cause;
 
 /// From this share of the quota on there is a warning.
 pub(super) const SPACE_WARNING_PERCENT: u64 = 80;
@@ -102,6 +103,18 @@ impl Status {
 
     fn server_problem(&self, server: &ServerStatus) -> Option<Problem> {
         let name = server.name();
+        if let Some(cause) = server.answer.as_ref().ok().and_then(|answer| answer.problem) {
+            let detail = format!("The reason: {}. It does not lead while the others can do without it.", cause.description());
+            let action = match cause {
+                Cause::DiskFull => "Free space on its disk; it goes on by itself.",
+                Cause::LogStalled | Cause::StateStalled => "Check its disk, and the other programs that use it.",
+                Cause::LostEntries => {
+                    "It catches up by itself, and does not vote until then. Do not restore one member from a copy of its files."
+                }
+                _ => "Read its log, and check its disk, its processor and its network.",
+            };
+            return Some(warning("server-unfit", format!("Server {name} is unfit"), detail, action));
+        }
         if server.answer.is_ok() {
             let lag = self.lag_of(server).filter(|lag| *lag > LAG_MAX)?;
             let detail = format!("It is {lag} log entries behind, so reads from it wait or are out of date.");

@@ -7,7 +7,7 @@ use crate::proto::etcdserverpb::ResponseHeader;
 fn healthy() -> Status {
     let server = |id| ServerStatus {
         member: Member { id, name: format!("n{id}"), ..Member::default() },
-        answer: Ok(ServerAnswer { round_trip: None, applied: Some(5000) }),
+        answer: Ok(ServerAnswer { round_trip: None, applied: Some(5000), problem: None }),
     };
     let header = Some(ResponseHeader::default());
     let store = StatusResponse { header, leader: 1, db_size: 900, db_size_in_use: 799, db_size_quota: 1000, ..StatusResponse::default() };
@@ -32,13 +32,23 @@ fn problems(change: impl FnOnce(&mut Status)) -> Vec<&'static str> {
 
 #[test]
 fn problems_begin_at_their_thresholds() {
-    let applied = |index| move |status: &mut Status| status.servers[1].answer = Ok(ServerAnswer { round_trip: None, applied: index });
+    let applied =
+        |index| move |status: &mut Status| status.servers[1].answer = Ok(ServerAnswer { round_trip: None, applied: index, problem: None });
     assert!(problems(applied(Some(4000))).is_empty() && problems(applied(None)).is_empty());
     assert_eq!(problems(applied(Some(3999))), ["server-lags"]);
     assert_eq!(problems(|status| status.store.as_mut().unwrap().db_size_in_use = 800), ["low-space"]);
     assert_eq!(problems(|status| status.role = NodeRole::EtcdClient), ["low-space"], "etcd counts its whole file");
     assert!(problems(|status| status.store.as_mut().unwrap().db_size_quota = -1).is_empty());
     assert_eq!(problems(|status| status.foreign_nodes.push("a:1".into())), ["foreign-cluster"]);
+}
+
+#[test]
+fn unfit_server_is_named_with_its_cause() {
+    let mut status = healthy();
+    status.servers[1].answer = Ok(ServerAnswer { round_trip: None, applied: Some(0), problem: Some(Problem::NotReplicating) });
+    let [problem] = &status.problems()[..] else { panic!("its lag is no second problem") };
+    assert_eq!((problem.id, &problem.title), ("server-unfit", &format!("Server {} is unfit", status.servers[1].name())));
+    assert!(problem.detail.contains("takes no entries"), "{}", problem.detail);
 }
 
 #[test]

@@ -7,6 +7,7 @@
 //!     identity                format version, cluster id, member id and name; written once
 //!     removed                 the member was removed from its cluster
 //!     peers                   the last known addresses of the other members
+//!     lost-entries            the term and index of an acknowledged entry that the log lacks; the member does not vote until it has it
 //!     wal/                    the Raft log (elsewhere with --wal-dir)
 //!     wal-dir                 where it is then; see `log_dir`
 //!     state/                  the applied state
@@ -55,6 +56,7 @@ const IDENTITY: &str = "identity";
 const REMOVED: &str = "removed";
 const FORCED: &str = "forced";
 const PEERS: &str = "peers";
+const LOST_ENTRIES: &str = "lost-entries";
 const REBUILDING: &str = "rebuilding";
 
 /// Prefix of the names of damaged states that were set aside; a number follows.
@@ -324,6 +326,30 @@ fn encode_identity(identity: &Identity) -> String {
     with_checksum(format!(
         "quorate {FORMAT_VERSION}\ncluster {cluster_id:016x}\nmember {member_id:016x}\nname {name}\n{joined}{incarnation}"
     ))
+}
+
+/// The term and index that [`set_lost_entries`] has stored.
+///
+/// # Errors
+/// `Io`; `Corrupt`.
+pub(crate) fn lost_entries(member: &Path) -> Result<Option<(u64, u64)>> {
+    let path = member.join(LOST_ENTRIES);
+    let Some(bytes) = read_existing(&path).map_err(|err| Error::io("reading", &path, err))? else { return Ok(None) };
+    let id = verify_checksum(&path, &bytes)?.trim_end().split_once(' ');
+    let id = id.and_then(|(term, index)| Some((term.parse().ok()?, index.parse().ok()?)));
+    id.map(Some).ok_or_else(|| damaged(&path, 0, "it is not a term and an index"))
+}
+
+/// Stores the term and index of an acknowledged entry that the log lacks, or removes them.
+///
+/// # Errors
+/// `Io`.
+pub(crate) fn set_lost_entries(member: &Path, id: Option<(u64, u64)>) -> Result<()> {
+    let path = member.join(LOST_ENTRIES);
+    match id {
+        Some((term, index)) => write_whole(member, LOST_ENTRIES, with_checksum(format!("{term} {index}\n")).as_bytes()),
+        None => super::files::if_existing(fs::remove_file(&path)).map_err(|err| Error::io("removing", &path, err)),
+    }
 }
 
 fn encode_peers(peers: &[(u64, Vec<String>)]) -> String {

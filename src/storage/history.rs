@@ -388,6 +388,11 @@ impl History {
         lock(&self.tail).bytes_without_dead_records() > self.limits.behind_bytes
     }
 
+    /// Whether twice as much waits. A follower then takes no more entries, since its disk does not slow down the leader's proposers.
+    pub fn is_far_behind(&self) -> bool {
+        lock(&self.tail).bytes_without_dead_records() > 2 * self.limits.behind_bytes
+    }
+
     /// How many records were marked dead in memory, but in no batch yet.
     pub fn pending_dead_records(&self) -> usize {
         lock(&self.tail).dead_records()

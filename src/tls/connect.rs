@@ -31,10 +31,21 @@ impl Connector {
     /// # Errors
     /// Those of the connection; and what is wrong with the other's certificate, or what it says is wrong with ours.
     pub async fn shake<S: AsyncRead + AsyncWrite + Unpin>(&self, host: &str, stream: S) -> io::Result<ClientStream<S>> {
-        let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
-        let stream = TlsConnector::from(self.0.current().await).connect(name, stream).await;
-        stream.map(|stream| ClientStream(Box::new(stream))).map_err(describe)
+        handshake(self.0.current().await, host, stream).await
     }
+
+    /// As [`shake`](Self::shake), for a connection that speaks HTTP/1.1 instead of HTTP/2.
+    pub async fn shake_http1<S: AsyncRead + AsyncWrite + Unpin>(&self, host: &str, stream: S) -> io::Result<ClientStream<S>> {
+        let mut config = ClientConfig::clone(&*self.0.current().await);
+        config.alpn_protocols = vec![b"http/1.1".to_vec()];
+        handshake(Arc::new(config), host, stream).await
+    }
+}
+
+async fn handshake<S: AsyncRead + AsyncWrite + Unpin>(config: Arc<ClientConfig>, host: &str, stream: S) -> io::Result<ClientStream<S>> {
+    let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
+    let stream = TlsConnector::from(config).connect(name, stream).await;
+    stream.map(|stream| ClientStream(Box::new(stream))).map_err(describe)
 }
 
 /// A connection after its handshake. With TLS 1.3 a server that refuses the client's certificate says so only now, to the first read.

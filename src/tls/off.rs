@@ -69,4 +69,10 @@ impl Connector {
     pub async fn shake<S>(&self, _: &str, _: S) -> io::Result<S> {
         match *self {}
     }
+
+    /// # Errors
+    /// None.
+    pub async fn shake_http1<S>(&self, _: &str, _: S) -> io::Result<S> {
+        match *self {}
+    }
 }

@@ -67,7 +67,7 @@ mod websocket;
 use call::{Call, Reply};
 use requests::Requests;
 use routes::Route;
-pub(super) use websocket::{Session, upgrade};
+pub(super) use websocket::upgrade;
 
 /// What JSON may add to a message besides base64: names, numbers, space.
 const JSON_OVERHEAD: usize = 64 << 10;

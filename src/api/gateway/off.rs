@@ -3,7 +3,6 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use futures_util::future::BoxFuture;
 use http::{Request, Response};
 
 use super::http::body::{RequestBody, ResponseBody};
@@ -23,14 +22,6 @@ impl Gateway {
 }
 
 /// Nor is there a WebSocket.
-pub(super) enum Session {}
-
-impl Session {
-    pub fn take(&self) -> Option<BoxFuture<'static, ()>> {
-        match *self {}
-    }
-}
-
 pub(super) fn upgrade<B>(_: &Arc<Gateway>, _: &str, _: &mut Request<B>, _: &Arc<ConnectionUsage>) -> Option<Response<ResponseBody>> {
     None
 }

@@ -12,7 +12,7 @@
 //! # Invariants
 //! - The session is a part of its connection's task, and ends with it, with the call, or when the client closes it.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
@@ -23,7 +23,7 @@ use futures_util::{SinkExt, StreamExt, stream};
 use http::header::{
     AUTHORIZATION, CONNECTION, COOKIE, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL, SEC_WEBSOCKET_VERSION, UPGRADE,
 };
-use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response};
 use http_body_util::{BodyExt, StreamBody};
 use hyper_util::rt::TokioIo;
 use sha1::{Digest, Sha1};
@@ -36,7 +36,7 @@ use tokio_tungstenite::tungstenite::{Error, Message};
 
 use super::super::limits::ConnectionUsage;
 use super::{Gateway, PIECE, ResponseBody};
-use crate::lock::lock;
+use crate::api::http::upgrade::{Session, switching_to};
 
 /// The largest message of a client: it is gathered before it can be counted. Larger requests go by plain HTTP.
 const MESSAGE_BYTES_MAX: usize = 64 << 10;
@@ -48,17 +48,6 @@ const READ_BUFFER_BYTES: usize = 4 << 10;
 const PROTOCOL_ID: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 
 const BEARER: &str = "Bearer";
-
-/// What goes on over a connection after its response, which carries it to the connection's task.
-#[derive(Clone)]
-pub(in crate::api) struct Session(Arc<Mutex<Option<BoxFuture<'static, ()>>>>);
-
-impl Session {
-    /// The session, the first time.
-    pub fn take(&self) -> Option<BoxFuture<'static, ()>> {
-        lock(&self.0).take()
-    }
-}
 
 /// The key of a request that asks for a WebSocket.
 fn key(headers: &HeaderMap) -> Option<&HeaderValue> {
@@ -91,11 +80,8 @@ pub(in crate::api) fn upgrade<B>(
 ) -> Option<Response<ResponseBody>> {
     let key = key(request.headers()).filter(|_| request.method() == Method::GET)?;
     let accepted = BASE64_STANDARD.encode(Sha1::new().chain_update(key.as_bytes()).chain_update(PROTOCOL_ID).finalize());
-    let mut response = Response::new(ResponseBody::whole(Bytes::new()));
-    *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
+    let mut response = switching_to("websocket");
     let headers = response.headers_mut();
-    headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
-    headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
     headers.insert(SEC_WEBSOCKET_ACCEPT, HeaderValue::try_from(accepted).ok()?);
     if request.headers().get(SEC_WEBSOCKET_PROTOCOL).is_some_and(|protocol| protocol.as_bytes().starts_with(BEARER.as_bytes())) {
         headers.insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(BEARER));
@@ -113,7 +99,7 @@ pub(in crate::api) fn upgrade<B>(
         let socket = WebSocketStream::from_raw_socket(TokioIo::new(upgraded), Role::Server, Some(config)).await;
         run(&gateway, &path, call, &usage, socket).await;
     });
-    response.extensions_mut().insert(Session(Arc::new(Mutex::new(Some(session)))));
+    response.extensions_mut().insert(Session::new(session));
     Some(response)
 }
 

@@ -64,7 +64,6 @@ use call::{ServerCall, deadline_exceeded};
 pub(super) use format::PREFIX;
 #[cfg(any(feature = "gateway", feature = "internals"))]
 pub(crate) use format::frame;
-#[cfg(feature = "simulation")]
 pub(super) use format::undecodable;
 use format::{is_grpc, refuse, timeout};
 pub(crate) use stream::Responses;

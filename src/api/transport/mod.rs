@@ -67,9 +67,9 @@ use tokio_util::either::Either;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::gateway;
 use super::grpc::Router;
 use super::http::Http;
+use super::http::upgrade::Session;
 use super::limits::{ConnectionUsage, Limits, WRITE_STALL};
 use crate::error::{Error, Result};
 use crate::tls::Acceptor;
@@ -413,7 +413,7 @@ async fn http1(io: ConnectionIo, usage: Arc<ConnectionUsage>, app: App, stop: Ca
     let Some(http) = app.http else { return };
     let (is_tls, used) = (io.is_tls(), usage.clone());
     // What goes on over the connection after its last response.
-    let upgraded: Arc<OnceLock<gateway::Session>> = Arc::default();
+    let upgraded: Arc<OnceLock<Session>> = Arc::default();
     let session = upgraded.clone();
     let service = hyper::service::service_fn(move |request: Request<Incoming>| {
         let (http, used, session) = (http.clone(), used.clone(), session.clone());
@@ -421,7 +421,7 @@ async fn http1(io: ConnectionIo, usage: Arc<ConnectionUsage>, app: App, stop: Ca
         let request = request.map(|body| body.map_err(Into::into).boxed_unsync());
         async move {
             let mut response = http.serve(request, is_tls, &used).await;
-            if let Some(upgraded) = response.extensions_mut().remove::<gateway::Session>() {
+            if let Some(upgraded) = response.extensions_mut().remove::<Session>() {
                 let _ = session.set(upgraded);
             }
             Ok::<_, Infallible>(response)
@@ -457,7 +457,7 @@ async fn http1(io: ConnectionIo, usage: Arc<ConnectionUsage>, app: App, stop: Ca
             }
         }
     }
-    let Some(session) = upgraded.get().and_then(gateway::Session::take) else { return };
+    let Some(session) = upgraded.get().and_then(Session::take) else { return };
     let stalled = async {
         while !usage.is_stalled() {
             tokio::time::sleep(WRITE_STALL / 4).await;

@@ -16,7 +16,7 @@ use super::options::FILE_NAMES;
 use crate::channel::ChannelConnector;
 use crate::config::Url;
 use crate::error::Result;
-use crate::raft::network::CLUSTER;
+use crate::peer::unary::CLUSTER;
 use crate::tls::{self, Connector};
 
 /// The header with a user's token.

@@ -48,7 +48,9 @@ impl ClientStatus {
             let listed = members.iter().find(|member| id.map_or(member.client_urls.contains(&connection.endpoint), |id| member.id == id));
             let member = listed.cloned().unwrap_or_else(|| Member { id: id.unwrap_or(0), ..Member::default() });
             let answer = match answer {
-                Ok((took, status, _)) => Ok(ServerAnswer { round_trip: Some(*took), applied: id.map(|_| status.raft_applied_index) }),
+                Ok((took, status, _)) => {
+                    Ok(ServerAnswer { round_trip: Some(*took), applied: id.map(|_| status.raft_applied_index), problem: None })
+                }
                 Err(why) => Err(why.clone()),
             };
             ServerStatus { member: Member { client_urls: vec![connection.endpoint.clone()], ..member }, answer }

@@ -17,6 +17,7 @@ use crate::node::peer_monitor::wall_clock_ms;
 use crate::proto::internal::command::Op;
 use crate::proto::internal::{Command, Member, MemberAttributes};
 use crate::proto::peer::{ListedMember, MembersRequest, MembersResponse};
+use crate::proto::stream::Lane;
 use crate::status::ServerAnswer;
 use crate::storage::dir;
 
@@ -78,12 +79,12 @@ impl ClusterMembership {
     /// Why it has not answered within the limit.
     pub async fn ask_applied(&self, id: u64, limit: Duration) -> Result<ServerAnswer, String> {
         let known = self.members().1.remove(&id).ok_or("it was just removed")?;
-        let mut client = self.network.client(id, &known.member);
+        let client = self.ctx.network.client(id, &known.member);
         let ask = async {
-            client.connect().await?;
+            client.link.connect(Lane::Control).await?;
             let began = Instant::now();
-            let answer = client.members(MembersRequest::default(), limit).await;
-            answer.map(|answer| ServerAnswer { round_trip: Some(began.elapsed()), applied: answer.applied })
+            let answer = client.call(MembersRequest::default(), limit).await;
+            answer.map(|answer| ServerAnswer { round_trip: Some(began.elapsed()), applied: answer.applied, problem: None })
         };
         let answer = tokio::time::timeout(limit, ask).await.map_err(|_| format!("no answer within {limit:?}"))?;
         answer.map_err(|status| status.message().to_owned())

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::super::leadership::quorum;
 use crate::config::Url;
 use crate::error::{ApplyError, Error, Result};
 use crate::proto::internal::Member;
@@ -41,10 +42,6 @@ pub(super) struct MembershipView {
 pub(super) enum Plan {
     Replace(Membership),
     Update(u64, Member),
-}
-
-pub(super) fn quorum(voters: usize) -> usize {
-    voters / 2 + 1
 }
 
 impl MembershipView {

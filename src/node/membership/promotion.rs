@@ -50,8 +50,9 @@ use std::time::Duration;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::Instant;
 
+use super::super::leadership::quorum;
 use super::ClusterMembership;
-use super::plan::{MembershipView, Plan, checked_urls, quorum};
+use super::plan::{MembershipView, Plan, checked_urls};
 use crate::error::{ApplyError, Error, Result};
 use crate::node::hex_list;
 use crate::proto::internal::Member;

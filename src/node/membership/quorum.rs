@@ -16,18 +16,13 @@ use futures_util::future::join_all;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio_util::context::TokioContext;
 
+use super::super::leadership::is_quorum;
 use super::ClusterMembership;
-use super::plan::quorum;
 use crate::error::{ApplyError, Result};
 use crate::proto::peer::MembersRequest;
 
 /// How long a member may take to answer. One that is down refuses the connection at once, unless its whole machine is.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Whether those who are up can elect a leader: they are a quorum of each set of voters.
-fn is_quorum(up: &BTreeSet<u64>, voter_sets: &[BTreeSet<u64>]) -> bool {
-    voter_sets.iter().all(|voters| voters.intersection(up).count() >= quorum(voters.len()))
-}
 
 impl ClusterMembership {
     /// # Errors
@@ -36,12 +31,9 @@ impl ClusterMembership {
         let (own, membership) = (self.ctx.id(), self.ctx.raft.metrics().borrow_watched().membership_config.membership().clone());
         let others = membership.nodes().filter(|(id, _)| **id != own && membership.voter_ids().any(|voter| voter == **id));
         let answers = others.map(|(&id, member)| {
-            let mut client = self.network.client(id, member);
+            let client = self.ctx.network.client(id, member);
             let request = MembersRequest { newest: false, ..MembersRequest::default() };
-            async move {
-                let answer = client.members(request, ANSWER_TIMEOUT);
-                answer.await.is_ok().then_some(id)
-            }
+            async move { client.call(request, ANSWER_TIMEOUT).await.is_ok().then_some(id) }
         });
         // It uses timers, and the caller may be on another executor.
         let answers = TokioContext::new(join_all(answers), self.ctx.runtime.clone()).await;
@@ -55,23 +47,5 @@ impl ClusterMembership {
         // Not in the error, which etcd's clients recognise by its exact text.
         tracing::warn!(error = %refusal, absent, "refused a change of the members");
         Err(refusal.into())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_quorum_is_one_of_each_set() {
-        let is = |up: &[u64], sets: &[&[u64]]| {
-            let sets: Vec<BTreeSet<u64>> = sets.iter().map(|set| set.iter().copied().collect()).collect();
-            is_quorum(&up.iter().copied().collect(), &sets)
-        };
-        assert!(is(&[1], &[&[1]]) && is(&[1, 2], &[&[1, 2, 3]]) && is(&[1, 2, 3], &[&[1, 2, 3, 4]]));
-        assert!(!is(&[1], &[&[1, 2]]) && !is(&[1], &[&[1, 2, 3]]) && !is(&[1, 2], &[&[1, 2, 3, 4]]));
-        // A learner is no voter, and both sets of a joint membership count.
-        assert!(!is(&[1, 9], &[&[1, 2, 3]]));
-        assert!(is(&[1, 2, 4], &[&[1, 2, 3], &[1, 2, 4]]) && !is(&[1, 3], &[&[1, 2, 3], &[1, 2, 4]]));
     }
 }

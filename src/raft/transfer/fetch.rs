@@ -39,7 +39,7 @@ impl MemberClient {
     /// # Errors
     /// See [`FetchError`]; `Stopped` when the start was given up.
     pub async fn fetch_snapshot(
-        &mut self,
+        &self,
         member_dir: &Path,
         least: u64,
         given_up: &(dyn Fn() -> bool + Sync),
@@ -52,7 +52,7 @@ impl MemberClient {
                 return Err(Error::Stopped.into());
             }
             let request = GetSnapshotRequest { id, offset };
-            let response = self.call(request, PIECE_TIMEOUT, |mut client, request| async move { client.get_snapshot(request).await }).await;
+            let response = self.call(request, PIECE_TIMEOUT).await;
             let (why, is_final) = match response {
                 Ok(piece) if !piece.refused.is_empty() => (piece.refused, true),
                 Ok(piece) if crc32c::crc32c(&piece.bytes) == piece.crc32c => {
@@ -66,7 +66,7 @@ impl MemberClient {
                         tracing::info!(from = %format_args!("{:x}", self.id()), entry = last.index, "fetching the state of another member");
                     }
                     file.write(offset, &piece.bytes)?;
-                    self.network.counters.snapshot_received_bytes.add(piece.bytes.len() as u64);
+                    self.network.transport.counters().snapshot_received_bytes.add(piece.bytes.len() as u64);
                     (offset, failures) = (offset + piece.bytes.len() as u64, 0);
                     if piece.end {
                         return Ok((file, last));

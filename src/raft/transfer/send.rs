@@ -33,7 +33,7 @@ impl MemberClient {
     /// # Errors
     /// What went wrong; another attempt needs another snapshot. For a member that is down it is returned when the member is up again, however
     /// long that takes.
-    pub(in crate::raft) async fn send_snapshot(&mut self, vote: &Vote, start: SnapshotStart) -> Result<Vote, Status> {
+    pub(in crate::raft) async fn send_snapshot(&self, vote: &Vote, start: SnapshotStart) -> Result<Vote, Status> {
         if let Err(status) = self.check_accepts_snapshots().await {
             drop(start);
             let peer = format!("{:x}", self.id());
@@ -45,11 +45,11 @@ impl MemberClient {
                 }
             }
         }
-        let counters = self.network.counters.clone();
+        let counters = self.network.transport.counters().clone();
         let transfer = counters.peers.get(self.id()).map(|peer| peer.begin_sending());
         let (peer, id, revision) = (format!("{:x}", self.id()), environment::random(), start.pin.at());
         let failed = |err: Error| Status::internal(err.to_string());
-        let identity = &self.network.identity;
+        let identity = self.network.transport.identity();
         let mut snapshot = OutgoingSnapshot::new(identity.cluster_id, identity.member_id, start).map_err(failed)?;
         let index = snapshot.last.map_or(0, |id| id.index);
         tracing::info!(peer, id = %format_args!("{id:x}"), index, revision, "sending a snapshot");
@@ -69,20 +69,20 @@ impl MemberClient {
     }
 
     /// Whether the member is up, and accepts snapshots.
-    async fn check_accepts_snapshots(&mut self) -> Result<(), Status> {
+    async fn check_accepts_snapshots(&self) -> Result<(), Status> {
         // A piece at this offset belongs to no snapshot, so the call has no effect.
         let request = PutSnapshotRequest { offset: u64::MAX, ..PutSnapshotRequest::default() };
-        let response = self.call(request, PIECE_TIMEOUT, |mut client, request| async move { client.put_snapshot(request).await }).await?;
+        let response = self.call(request, PIECE_TIMEOUT).await?;
         if response.refused.is_empty() { Ok(()) } else { Err(Status::unavailable(response.refused)) }
     }
 
     /// Sends a snapshot's newest piece until the member has it.
-    async fn put_piece(&mut self, id: u64, term: u64, snapshot: &OutgoingSnapshot) -> Result<(), Status> {
+    async fn put_piece(&self, id: u64, term: u64, snapshot: &OutgoingSnapshot) -> Result<(), Status> {
         let (offset, bytes, crc32c) = (snapshot.offset, &snapshot.piece, crc32c::crc32c(&snapshot.piece));
         let began = Instant::now();
         loop {
             let request = PutSnapshotRequest { id, term, offset, bytes: bytes.clone(), crc32c };
-            let response = self.call(request, PIECE_TIMEOUT, |mut client, request| async move { client.put_snapshot(request).await }).await;
+            let response = self.call(request, PIECE_TIMEOUT).await;
             let failed = match response {
                 Ok(response) if !response.refused.is_empty() => Status::unavailable(response.refused),
                 Ok(response) if response.have == snapshot.next_offset() => return Ok(()),
@@ -101,13 +101,12 @@ impl MemberClient {
     }
 
     /// Has a snapshot that was sent installed, and waits until it is.
-    async fn install(&mut self, id: u64, vote: &Vote, snapshot: &OutgoingSnapshot) -> Result<Vote, Status> {
+    async fn install(&self, id: u64, vote: &Vote, snapshot: &OutgoingSnapshot) -> Result<Vote, Status> {
         let (size, vote, last) = (snapshot.next_offset(), Some(vote_to_proto(vote)), snapshot.last.map(log_id_to_proto));
         let mut responded = Instant::now();
         loop {
             let request = InstallSnapshotRequest { id, size, vote, last };
-            let response =
-                self.call(request, PIECE_TIMEOUT, |mut client, request| async move { client.install_snapshot(request).await }).await;
+            let response = self.call(request, PIECE_TIMEOUT).await;
             match response.map(|response| response.outcome) {
                 Ok(Some(Outcome::Vote(vote))) => return Ok(vote_from_proto(vote)),
                 Ok(Some(Outcome::Refused(why))) => return Err(Status::aborted(why)),

@@ -188,6 +188,10 @@ impl SimDisk {
         inner.off = true;
     }
 
+    pub fn set_free(&self, bytes: u64) {
+        self.inner().free = bytes;
+    }
+
     pub fn is_off(&self) -> bool {
         self.inner().off
     }
@@ -228,10 +232,6 @@ impl SimDisk {
 
     pub fn fail_write_in(&self, writes: u64) {
         self.inner().fail_write_in = Some(writes);
-    }
-
-    pub fn set_free(&self, bytes: u64) {
-        self.inner().free = bytes;
     }
 
     pub fn hold_syncs(&self, hold: bool) {

@@ -104,7 +104,7 @@ pub(super) fn step(shared: &WalShared) -> bool {
     };
     let Some(task) = task else { return false };
     carry_out(shared, task, &mut paused);
-    true
+    !paused.discard && !paused.prepare
 }
 
 /// Kinds of tasks that have failed: they pause until the retry, or until the other kind has freed space.

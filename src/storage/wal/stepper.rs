@@ -11,7 +11,6 @@ use super::{Recovered, Wal, WalOptions, space};
 use crate::error::Result;
 use crate::lock::lock;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 /// Does the work of a log's threads.
 pub(crate) struct Stepper {
@@ -39,7 +38,7 @@ pub(crate) fn open(disk: Arc<SimDisk>, options: WalOptions) -> Result<(Wal, Reco
 
 impl Stepper {
     /// Writes the queued requests, each frame after a `delay`. Ends when the log has failed or was closed.
-    pub async fn drive(self: Arc<Self>, mut delay: impl FnMut() -> Duration) {
+    pub async fn drive<F: Future<Output = ()>>(self: Arc<Self>, mut delay: impl FnMut() -> F) {
         let Some(wanted) = &self.shared.stepper else { return };
         let mut napped = false;
         loop {
@@ -47,7 +46,7 @@ impl Stepper {
             let due = lock(&self.writer).take_task(napped);
             match due {
                 Ok(Some(WriterTask::Flush)) => {
-                    tokio::time::sleep(delay()).await;
+                    delay().await;
                     if lock(&self.writer).step(WriterTask::Flush).is_err() {
                         return;
                     }
@@ -59,6 +58,11 @@ impl Stepper {
                     }
                 }
                 Ok(Some(WriterTask::Close)) | Err(_) => return,
+                // Each failed attempt to find space notifies this task.
+                Ok(None) if self.shared.lock().low.is_some() => {
+                    tokio::time::sleep(MARK_DELAY).await;
+                    napped = true;
+                }
                 Ok(None) if napped => {
                     wanted.notified().await;
                     napped = false;

@@ -1,0 +1,52 @@
+//! Connections that leave HTTP/1.1 for another protocol: WebSockets of the gateway, and streams between members.
+
+use std::sync::{Arc, Mutex};
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use http::header::{CONNECTION, UPGRADE};
+use http::{HeaderValue, Method, Request, Response, StatusCode};
+use hyper_util::rt::TokioIo;
+
+use super::body::ResponseBody;
+use crate::lock::lock;
+use crate::peer::{Transport, UPGRADE_PATH, UPGRADE_PROTOCOL};
+
+/// The future that serves a connection after its upgrade. The response's extensions carry it to the connection's task.
+#[derive(Clone)]
+pub(in crate::api) struct Session(Arc<Mutex<Option<BoxFuture<'static, ()>>>>);
+
+impl Session {
+    pub fn new(session: BoxFuture<'static, ()>) -> Session {
+        Session(Arc::new(Mutex::new(Some(session))))
+    }
+
+    /// The session, the first time.
+    pub fn take(&self) -> Option<BoxFuture<'static, ()>> {
+        lock(&self.0).take()
+    }
+}
+
+/// The response that accepts an upgrade to a protocol.
+pub(in crate::api) fn switching_to(protocol: &'static str) -> Response<ResponseBody> {
+    let mut response = Response::new(ResponseBody::whole(Bytes::new()));
+    *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
+    response.headers_mut().extend([(CONNECTION, HeaderValue::from_static("Upgrade")), (UPGRADE, HeaderValue::from_static(protocol))]);
+    response
+}
+
+/// Answers a member's request for a stream; `None` for any other request.
+pub(super) fn to_peer_stream<B>(transport: &Arc<Transport>, request: &mut Request<B>) -> Option<Response<ResponseBody>> {
+    let protocol = request.headers().get(UPGRADE)?;
+    if request.method() != Method::GET || request.uri().path() != UPGRADE_PATH || protocol != UPGRADE_PROTOCOL {
+        return None;
+    }
+    let (transport, upgraded) = (transport.clone(), hyper::upgrade::on(request));
+    let mut response = switching_to(UPGRADE_PROTOCOL);
+    response.extensions_mut().insert(Session::new(Box::pin(async move {
+        if let Ok(upgraded) = upgraded.await {
+            transport.accept(Box::new(TokioIo::new(upgraded))).await;
+        }
+    })));
+    Some(response)
+}

@@ -1,0 +1,281 @@
+//! Elections: when this member stands, and whom it supports.
+//!
+//! A voter stands after one to 1.25 election timeouts without a leader, or at once if the transport has lost the leader's process. It first
+//! collects pre-votes, which change nothing, so a member that is wrong about the leader disturbs no other. openraft then runs the election.
+//!
+//! ```text
+//! leader silent or lost -> pre-votes of a quorum -> openraft: new term, votes -> leader
+//! ```
+//!
+//! - A member refuses its vote while it has a live leader, unless that leader hands over.
+//! - Of two members that collect pre-votes at once, the one with the longer log, or else the lower id, goes on. So votes are rarely split.
+//! - An election takes three syncs in a row, so all waits grow with the [delay of the disk](Fitness::patience). Late replies count.
+//! - An unfit member stands only after the others have had time to, for it may be the only one that can win.
+//!
+//! # Invariants
+//! - Timers decide only how soon there is a leader. Reads are confirmed by a quorum, and a new leader extends all leases by an election
+//!   timeout, which covers the renewals that the old one may still accept.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::future::pending;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use openraft::async_runtime::watch::WatchReceiver;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::context::MemberContext;
+use super::fitness::Fitness;
+use super::leadership::is_quorum;
+use crate::environment;
+use crate::error::{Error, Result};
+use crate::lock::lock;
+use crate::proto::peer::{VoteRequest, VoteResponse};
+use crate::proto::stream::Problem;
+use crate::raft::network::MemberClient;
+use crate::raft::{LogId, Vote, log_id, log_id_from_proto, log_id_to_proto, vote_from_proto, vote_to_proto};
+
+/// The first pause before a member that has refused its pre-vote is asked again. It doubles up to a quarter of an election timeout.
+const PRE_VOTE_RETRY: Duration = Duration::from_millis(5);
+
+/// Election timeouts that an unfit member waits longer than the others.
+const UNFIT_TIMEOUTS: u32 = 2;
+
+/// See the [module](self).
+pub(crate) struct Election {
+    ctx: Arc<MemberContext>,
+    fitness: Arc<Fitness>,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    /// When this member last voted, for itself or another, or stopped leading.
+    voted: Option<Instant>,
+    /// It has granted a pre-vote, and lets that candidate go first until then.
+    yields_until: Option<Instant>,
+    is_pre_voting: bool,
+}
+
+/// A random duration below `most`.
+fn jitter(most: Duration) -> Duration {
+    most.mul_f64((environment::random() % 1024) as f64 / 1024.0)
+}
+
+impl Election {
+    pub(super) fn new(ctx: Arc<MemberContext>, fitness: Arc<Fitness>) -> Arc<Election> {
+        Arc::new(Election { ctx, fitness, state: Mutex::default() })
+    }
+
+    // ---- As a candidate
+
+    /// Stands for election whenever it is time.
+    pub(super) async fn run(self: Arc<Self>) {
+        let (timeout, started) = (self.ctx.options.election_timeout, Instant::now());
+        let (mut roles, mut links) = (self.ctx.leadership.roles(), self.ctx.network.transport.changes());
+        let mut spread = jitter(timeout / 4);
+        // A new cluster of one member has begun its first election by itself.
+        let has_begun = self
+            .ctx
+            .raft
+            .with_raft_state(|state| state.membership_state.effective().voter_ids().count() == 1 && !state.server_state.is_follower());
+        if has_begun.await.unwrap_or(false) {
+            lock(&self.state).voted = Some(started);
+        }
+        loop {
+            if roles.borrow_and_update().leads() {
+                let _ = roles.wait_for(|role| !role.leads()).await;
+                lock(&self.state).voted = Some(Instant::now());
+                continue;
+            }
+            let due = self.due(started, spread);
+            if due.is_some_and(|due| due <= Instant::now()) {
+                if let Err(err) = self.stand(|| self.due(started, spread).is_some_and(|due| due <= Instant::now())).await {
+                    // Raft has ended; the node reports why.
+                    return tracing::debug!(error = %err, "failed to stand for election");
+                }
+                spread = jitter(timeout / 4);
+                continue;
+            }
+            // A wait may shrink with this member's condition, and a learner may be promoted.
+            let recheck = Instant::now() + timeout;
+            tokio::select! {
+                biased;
+                _ = roles.changed() => {}
+                _ = links.changed() => {}
+                () = sleep_until(due.map_or(recheck, |due| due.min(recheck))) => {}
+            }
+        }
+    }
+
+    /// When this member is to stand; `None` while it must not.
+    fn due(&self, started: Instant, spread: Duration) -> Option<Instant> {
+        let (own, timeout) = (self.ctx.id(), self.ctx.options.election_timeout);
+        let (is_voter, is_alone) = {
+            let metrics = self.ctx.raft.metrics();
+            let now = metrics.borrow_watched();
+            // One whose removal is not committed may be needed to commit it.
+            let is_voter = now.membership_config.voter_ids().chain(now.committed_membership_config.voter_ids()).any(|id| id == own);
+            (is_voter, now.membership_config.voter_ids().eq([own]))
+        };
+        let problem = self.fitness.problem();
+        if !is_voter || self.ctx.leadership.is_leader() || !problem.may_lead() {
+            return None;
+        }
+        let (voted, yields_until) = {
+            let state = lock(&self.state);
+            (state.voted, state.yields_until)
+        };
+        let (heard, wait) = (self.ctx.leadership.heard(), self.fitness.patience() + spread);
+        let due = match self.ctx.leadership.leader_lost().filter(|lost| Some(*lost) >= voted) {
+            Some(lost) => lost,
+            None if is_alone => voted.map_or(started, |voted| voted + wait),
+            // After a start there may be no leader to wait for.
+            None => heard.max(voted).map_or(started + timeout * 3 / 8 + spread, |last| last + wait),
+        };
+        let penalty = if problem == Problem::None || is_alone { Duration::ZERO } else { UNFIT_TIMEOUTS * timeout };
+        Some(due + penalty).max(yields_until)
+    }
+
+    /// Collects pre-votes while `is_due` holds, and starts an election if a quorum grants them.
+    async fn stand(&self, is_due: impl Fn() -> bool) -> Result<()> {
+        // A lost connection proves little, so a quorum has to agree even without `pre-vote`.
+        if self.ctx.options.pre_vote || self.ctx.leadership.leader_lost().is_some() {
+            lock(&self.state).is_pre_voting = true;
+            let term = self.pre_vote(&is_due).await?;
+            // After the pre-votes of others that have arrived meanwhile, which wait for Raft in the same way.
+            let (vote, _) = self.position().await?;
+            lock(&self.state).is_pre_voting = false;
+            let Some(term) = term.filter(|_| is_due()) else { return Ok(()) };
+            if term > vote.leader_id.term {
+                self.abstain(term).await?;
+            }
+        }
+        tracing::info!(term = self.ctx.leadership.term() + 1, "standing for election");
+        lock(&self.state).voted = Some(Instant::now());
+        self.ctx.raft.trigger().elect(false).await.map_err(failed)?;
+        // The others are asked once this member's vote is on disk.
+        self.position().await?;
+        lock(&self.state).voted = Some(Instant::now());
+        Ok(())
+    }
+
+    /// Asks the voters until a quorum would vote for this member. Returns the highest term among them; `None` if it gives up.
+    async fn pre_vote(&self, is_due: impl Fn() -> bool) -> Result<Option<u64>> {
+        let (vote, last) = self.position().await?;
+        let membership = self.ctx.raft.metrics().borrow_watched().membership_config.membership().clone();
+        let (own, term) = (self.ctx.id(), AtomicU64::new(vote.leader_id.term));
+        let others = membership.nodes().filter(|(id, _)| **id != own && membership.voter_ids().any(|voter| voter == **id));
+        let mut grants: FuturesUnordered<_> =
+            others.map(|(&id, member)| self.until_granted(self.ctx.network.client(id, member), last, &term)).collect();
+        // Pre-votes go stale, and the membership may change.
+        let expiry = Instant::now() + 2 * self.fitness.patience();
+        let mut granted = BTreeSet::from([own]);
+        while !is_quorum(&granted, membership.get_joint_config()) {
+            tokio::select! {
+                biased;
+                Some(id) = grants.next() => drop(granted.insert(id)),
+                () = self.ctx.next_tick(self.ctx.options.heartbeat) => {}
+            }
+            if !is_due() || Instant::now() >= expiry {
+                return Ok(None);
+            }
+        }
+        Ok(Some(term.load(Ordering::Relaxed)))
+    }
+
+    /// Asks one voter for its pre-vote until it is granted, and returns its id.
+    async fn until_granted(&self, client: MemberClient, last: Option<LogId>, term: &AtomicU64) -> u64 {
+        let mut pause = PRE_VOTE_RETRY;
+        loop {
+            let vote = vote_to_proto(&Vote::new(term.load(Ordering::Relaxed).saturating_add(1), self.ctx.id()));
+            let request = VoteRequest { vote: Some(vote), last: last.map(log_id_to_proto), transfer: false, ask_only: true };
+            if let Ok(response) = client.call(request, client.vote_limit()).await {
+                term.fetch_max(response.vote.map_or(0, |vote| vote.term), Ordering::Relaxed);
+                if response.granted {
+                    return client.id();
+                }
+            }
+            sleep(pause).await;
+            pause = (2 * pause).min(self.ctx.options.election_timeout / 4);
+        }
+    }
+
+    /// Stops leading in a term, without a successor.
+    pub(super) async fn step_down(&self, term: u64) {
+        if self.abstain(term + 1).await.is_err() {
+            pending().await
+        }
+    }
+
+    /// Moves on to a term with a vote for no member, unless this member has reached that term. openraft has no other way to leave a term.
+    async fn abstain(&self, term: u64) -> Result<()> {
+        let mut request = openraft::raft::VoteRequest::new(Vote::new(term, 0), Some(log_id(u64::MAX, 0)));
+        request.leadership_transfer = true;
+        self.ctx.raft.vote(request).await.map(drop).map_err(failed)
+    }
+
+    /// This member's vote and last entry. It waits while Raft writes a vote to disk.
+    async fn position(&self) -> Result<(Vote, Option<LogId>)> {
+        self.ctx.raft.with_raft_state(|state| (*state.vote_ref(), state.log_ids.last().copied())).await.map_err(failed)
+    }
+
+    // ---- As a voter
+
+    /// Answers a request for a vote, or for a pre-vote (`ask_only`).
+    pub async fn serve(&self, request: VoteRequest) -> Result<VoteResponse> {
+        let (vote, their_last) = (vote_from_proto(request.vote.unwrap_or_default()), request.last.map(log_id_from_proto));
+        let candidate = vote.leader_id.voted_for;
+        let (own_vote, last) = self.position().await?;
+        let respond = |vote, last: Option<LogId>, granted| {
+            Ok(VoteResponse { vote: Some(vote_to_proto(&vote)), granted, last: last.map(log_id_to_proto) })
+        };
+        if self.fitness.lost_entries.is_missing(last) || (!request.transfer && self.supports_leader(candidate)) {
+            return respond(own_vote, last, false);
+        }
+        if request.ask_only {
+            let goes_first = (last, Reverse(self.ctx.id())) > (their_last, Reverse(candidate));
+            return respond(own_vote, last, their_last >= last && self.grant_pre_vote(goes_first));
+        }
+        // The flag skips openraft's leader lease, which `supports_leader` replaces.
+        let mut rpc = openraft::raft::VoteRequest::new(vote, their_last);
+        rpc.leadership_transfer = true;
+        let response = self.ctx.raft.vote(rpc).await.map_err(failed)?;
+        if response.vote_granted {
+            lock(&self.state).voted = Some(Instant::now());
+        }
+        respond(response.vote, response.last_log_id, response.vote_granted)
+    }
+
+    /// How long a leader, or a candidate with this member's vote, is supported after its last sign of life.
+    fn support(&self) -> Duration {
+        self.fitness.patience() * 3 / 4
+    }
+
+    /// Whether this member has a live leader other than the candidate. A leader steps down by itself when it has lost its quorum.
+    fn supports_leader(&self, candidate: u64) -> bool {
+        let leadership = &self.ctx.leadership;
+        let is_live = || leadership.leader_lost().is_none() && leadership.heard().is_some_and(|heard| heard.elapsed() < self.support());
+        leadership.is_leader() || (![0, candidate].contains(&leadership.leader()) && is_live())
+    }
+
+    fn grant_pre_vote(&self, goes_first: bool) -> bool {
+        let (mut state, timeout) = (lock(&self.state), self.ctx.options.election_timeout);
+        // The election in which it has voted may still succeed.
+        if self.ctx.leadership.leader() == 0 && state.voted.is_some_and(|voted| voted.elapsed() < self.support()) {
+            return false;
+        }
+        if !(state.is_pre_voting && goes_first) {
+            state.yields_until = Some(Instant::now() + timeout / 4 + jitter(timeout / 4));
+        }
+        true
+    }
+}
+
+fn failed(err: impl std::fmt::Display) -> Error {
+    Error::Failed(err.to_string())
+}

@@ -1,0 +1,273 @@
+//! Fitness to lead: this member's own [`Condition`], and the leader's judgement of the cluster.
+//!
+//! Each member polls its disks and links, and sends the result in its pings. The leader compares its own condition with those of its
+//! followers ([`verdict`]), and [hands over or steps down](super::transfer) when another member would serve better. The same findings
+//! delay an unfit member's [candidacy](super::election), and appear in the log, the metrics, `/health` and the status page.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::{RaftMetrics, ServerState};
+
+use super::context::MemberContext;
+use super::leadership::{is_quorum, matched};
+use super::lost_entries::LostEntries;
+use crate::background::BackgroundWriter;
+use crate::lock::lock;
+use crate::proto::stream::{Condition, Problem};
+use crate::raft::TypeConfig;
+
+use stall::StallDetector;
+pub(super) use verdict::{Follower, LeaderView, Reason, Verdict};
+
+mod stall;
+mod verdict;
+
+/// Polls in an election timeout: at a leader, or while a disk is busy; and at an idle follower.
+pub(super) const POLLS: u32 = 10;
+const IDLE_POLLS: u32 = 2;
+
+/// Election timeouts without progress after which a stall is certain. A shorter one may be a slow sync.
+const STALL_TIMEOUTS: u32 = 3;
+
+/// Election timeouts by which a slow disk may lengthen the waits of elections.
+const PATIENCE_TIMEOUTS_MAX: u32 = 10;
+
+/// Committed entries that may wait to be applied, as in etcd.
+const APPLY_BACKLOG_MAX: u64 = 5000;
+
+/// Entries that a voter may lack to take over leadership: nothing is proposed until it has them.
+const LAG_MAX: u64 = 1000;
+
+/// Election timeouts for which a follower that answers may acknowledge no entry before it counts as not replicating.
+const REPLICATION_TIMEOUTS: u32 = 5;
+
+/// See the [module](self).
+pub(crate) struct Fitness {
+    ctx: Arc<MemberContext>,
+    background: Arc<BackgroundWriter>,
+    pub(super) lost_entries: LostEntries,
+    is_stopping: AtomicBool,
+    disks: Mutex<Disks>,
+    /// The members with a problem, as of the last poll.
+    problems: Mutex<BTreeMap<u64, Problem>>,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Disks {
+    log: StallDetector,
+    state: StallDetector,
+}
+
+impl Fitness {
+    pub(super) fn new(ctx: Arc<MemberContext>, background: Arc<BackgroundWriter>) -> Arc<Fitness> {
+        let (lost_entries, is_stopping) = (LostEntries::new(ctx.clone()), AtomicBool::new(false));
+        Arc::new(Fitness { ctx, background, lost_entries, is_stopping, disks: Mutex::default(), problems: Mutex::default() })
+    }
+
+    // ---- This member
+
+    /// Marks this member as stopping, so that it is not made the leader.
+    pub fn set_stopping(&self) {
+        self.is_stopping.store(true, Ordering::Relaxed);
+        self.announce();
+    }
+
+    /// Whether the disk of the state, or that of the log, has no room for puts.
+    pub fn is_disk_full(&self) -> bool {
+        self.background.is_full() || self.ctx.wal.space_low()
+    }
+
+    /// The worst reason why this member should not lead. A stall is remembered for a while after it has ended.
+    pub fn problem(&self) -> Problem {
+        let (Disks { log, state }, timeout) = (*lock(&self.disks), self.ctx.options.election_timeout);
+        let applied = self.ctx.machine.applied_log_id().map_or(0, |id| id.index);
+        let committed = self.ctx.raft.metrics().borrow_watched().local_committed.map_or(0, |id| id.index);
+        // No client waits for the state's disk until much has piled up.
+        let state_limit = if self.ctx.store().history().is_behind() { timeout } else { STALL_TIMEOUTS * timeout };
+        let problems = [
+            (self.is_stopping.load(Ordering::Relaxed), Problem::Stopping),
+            (self.ctx.is_quarantined(), Problem::Corrupt),
+            (self.lost_entries.is_catching_up(), Problem::LostEntries),
+            (self.is_disk_full(), Problem::DiskFull),
+            (log.recent() >= timeout, Problem::LogStalled),
+            (state.recent() >= state_limit, Problem::StateStalled),
+            (committed > applied + APPLY_BACKLOG_MAX, Problem::ApplyBacklog),
+        ];
+        problems.into_iter().find_map(|(holds, problem)| holds.then_some(problem)).unwrap_or(Problem::None)
+    }
+
+    /// This member's problem if it keeps it from serving now, unlike a disk that is slow but makes progress.
+    pub fn serious_problem(&self) -> Option<Problem> {
+        let (Disks { log, state }, limit) = (*lock(&self.disks), STALL_TIMEOUTS * self.ctx.options.election_timeout);
+        match self.problem() {
+            problem @ (Problem::DiskFull | Problem::LostEntries) => Some(problem),
+            _ if log.current() >= limit => Some(Problem::LogStalled),
+            _ if state.current() >= limit => Some(Problem::StateStalled),
+            _ => None,
+        }
+    }
+
+    /// The reason why further entries, or a snapshot, would only pile up in memory.
+    pub(super) fn backlog(&self) -> Option<Problem> {
+        if self.ctx.store().history().is_far_behind() {
+            return Some(Problem::StateStalled);
+        }
+        (lock(&self.disks).log.current() >= self.ctx.request_timeout()).then_some(Problem::LogStalled)
+    }
+
+    /// An election timeout, and time for two syncs of this member's log.
+    pub(super) fn patience(&self) -> Duration {
+        self.patience_for(lock(&self.disks).log.recent())
+    }
+
+    /// The same for another member's log, or this one's if that is slower.
+    pub(super) fn patience_with(&self, id: u64) -> Duration {
+        let delay_ms = self.reported(id).map_or(0, |condition| condition.log_delay_ms);
+        self.patience().max(self.patience_for(Duration::from_millis(delay_ms)))
+    }
+
+    fn patience_for(&self, log_delay: Duration) -> Duration {
+        let timeout = self.ctx.options.election_timeout;
+        timeout + log_delay.saturating_mul(2).min(PATIENCE_TIMEOUTS_MAX * timeout)
+    }
+
+    fn condition(&self) -> Condition {
+        let (problem, Disks { log, state }) = (self.problem(), *lock(&self.disks));
+        let voters: Vec<u64> = self.ctx.raft.metrics().borrow_watched().membership_config.voter_ids().collect();
+        let is_reached = |id: &u64| match self.ctx.network.transport.get(*id) {
+            Some(link) => link.is_connected() && link.condition().is_none_or(|condition| condition.problem() == Problem::None),
+            None => *id == self.ctx.id() && problem == Problem::None,
+        };
+        Condition {
+            problem: problem.into(),
+            log_delay_ms: log.recent().as_millis() as u64,
+            state_delay_ms: state.recent().as_millis() as u64,
+            reaches: voters.into_iter().filter(is_reached).collect(),
+        }
+    }
+
+    fn announce(&self) {
+        self.ctx.network.transport.announce(self.condition());
+    }
+
+    // ---- The other members
+
+    fn reported(&self, id: u64) -> Option<Condition> {
+        self.ctx.network.transport.get(id)?.condition()
+    }
+
+    /// The problem of any member, as of the last poll.
+    pub fn problem_of(&self, id: u64) -> Option<Problem> {
+        lock(&self.problems).get(&id).copied()
+    }
+
+    /// The cluster as this member sees it, which has led for `tenure`.
+    pub(super) fn leader_view(&self, tenure: Duration) -> LeaderView {
+        let own = self.condition();
+        let metrics = self.ctx.raft.metrics();
+        let now = metrics.borrow_watched();
+        let (id, membership) = (self.ctx.id(), now.membership_config.membership());
+        let in_contact = |voter: &u64| self.ctx.leadership.contact(&now, *voter).ago.unwrap_or(tenure) < self.patience_with(*voter);
+        let in_contact: BTreeSet<u64> = membership.voter_ids().filter(in_contact).collect();
+        let followers = membership.voter_ids().filter(|voter| *voter != id && self.is_ready(&now, *voter)).map(|voter| {
+            // A release without streams reports nothing: it is taken to be fit, and to reach the same members.
+            let others = own.reaches.iter().copied().filter(|other| in_contact.contains(other));
+            let condition = self.reported(voter).unwrap_or_else(|| Condition { reaches: others.collect(), ..Condition::default() });
+            Follower { id: voter, matched: matched(&now, voter), condition }
+        });
+        let followers = followers.filter(|follower| !self.ctx.machine.is_corrupt(follower.id)).collect();
+        let is_listed = |membership: &crate::raft::StoredMembership| membership.membership().get_node(&id).is_some();
+        let Disks { log, state } = *lock(&self.disks);
+        LeaderView {
+            id,
+            is_removed: !is_listed(&now.membership_config) && !is_listed(&now.committed_membership_config),
+            has_quorum: is_quorum(&in_contact, membership.get_joint_config()),
+            log_wait: log.current(),
+            state_wait: state.current(),
+            condition: own,
+            followers,
+            voter_sets: membership.get_joint_config().clone(),
+        }
+    }
+
+    /// Whether a follower was heard from lately, and has most of the log.
+    pub(super) fn is_ready(&self, now: &RaftMetrics<TypeConfig>, id: u64) -> bool {
+        self.ctx.leadership.contact(now, id).recent && matched(now, id) + LAG_MAX >= now.last_log_index.unwrap_or(0)
+    }
+
+    // ---- Polling
+
+    /// Polls while there are other members.
+    pub(super) async fn monitor(self: Arc<Self>) {
+        let (timeout, mut links) = (self.ctx.options.election_timeout, self.ctx.network.transport.changes());
+        let (mut period, mut replication) = (timeout / POLLS, BTreeMap::new());
+        loop {
+            self.lost_entries.clear_if_caught_up().await;
+            self.announce();
+            if !self.ctx.leadership.has_peers() {
+                *lock(&self.disks) = Disks::default();
+                self.publish(BTreeMap::new());
+                self.ctx.leadership.peers().await;
+            }
+            let mut tick = std::pin::pin!(self.ctx.next_tick(period));
+            while tokio::select! { biased; () = &mut tick => false, _ = links.changed() => true } {
+                self.announce();
+            }
+            let (log_at, state_at) = (self.ctx.wal.waits_at(), self.background.works_at());
+            {
+                let mut disks = lock(&self.disks);
+                disks.log.poll(log_at, period, timeout);
+                disks.state.poll(state_at, period, timeout);
+            }
+            self.publish(self.find_problems(&mut replication, period));
+            let is_busy = log_at.is_some() || state_at.is_some() || self.lost_entries.is_catching_up();
+            period = timeout / if is_busy || self.ctx.leadership.is_leader() { POLLS } else { IDLE_POLLS };
+        }
+    }
+
+    /// The problems that the members report, and at a leader the followers whose replication has stalled.
+    fn find_problems(&self, replication: &mut BTreeMap<u64, StallDetector>, period: Duration) -> BTreeMap<u64, Problem> {
+        let (own, timeout) = (self.problem(), self.ctx.options.election_timeout);
+        let metrics = self.ctx.raft.metrics();
+        let now = metrics.borrow_watched();
+        let membership = now.membership_config.membership();
+        replication.retain(|id, _| membership.get_node(id).is_some());
+        let problems = membership.nodes().map(|(&id, _)| {
+            if id == self.ctx.id() {
+                return (id, own);
+            }
+            let is_receiving = self.ctx.counters().peers.get(id).is_some_and(|peer| peer.is_sent_snapshot())
+                || self.ctx.network.transport.get(id).and_then(|link| link.entries_transferred()).is_some_and(|at| at.elapsed() < timeout);
+            let lags = now.state == ServerState::Leader && matched(&now, id) < now.last_log_index.unwrap_or(0);
+            let waits = lags && !is_receiving && self.ctx.leadership.contact(&now, id).recent;
+            let stall = replication.entry(id).or_default();
+            stall.poll(waits.then(|| matched(&now, id)), period, timeout);
+            match self.reported(id).map_or(Problem::None, |condition| condition.problem()) {
+                Problem::None if stall.current() >= REPLICATION_TIMEOUTS * timeout => (id, Problem::NotReplicating),
+                reported => (id, reported),
+            }
+        });
+        // A corrupt member has its alarm, and one that stops is no fault.
+        problems.filter(|(_, problem)| ![Problem::None, Problem::Stopping, Problem::Corrupt].contains(problem)).collect()
+    }
+
+    /// Logs the problems that have begun or ended, and updates the metrics.
+    fn publish(&self, problems: BTreeMap<u64, Problem>) {
+        let mut known = lock(&self.problems);
+        if *known == problems {
+            return;
+        }
+        for (id, problem) in problems.iter().filter(|(id, problem)| known.get(id) != Some(problem)) {
+            tracing::warn!(member = %format_args!("{id:x}"), cause = problem.label(), "a member is unfit: {}", problem.description());
+        }
+        for (id, problem) in known.iter().filter(|(id, _)| !problems.contains_key(id)) {
+            tracing::info!(member = %format_args!("{id:x}"), cause = problem.label(), "a member is no longer known to be unfit");
+        }
+        self.ctx.counters().peers.set_unfit(problems.iter().map(|(id, problem)| (*id, problem.label())).collect());
+        *known = problems;
+    }
+}

@@ -1,0 +1,181 @@
+//! Whether a leader should go on leading. No I/O and no clock.
+//!
+//! A leader hands over only to a follower that is fit and reaches a quorum of fit voters, so leadership moves to a strictly better member
+//! or not at all. It does not flap when all members are equally slow or full. Only a leader without a quorum, or one that was removed,
+//! steps down without a successor.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::super::leadership::is_quorum;
+use crate::environment::{self, Fault};
+use crate::proto::stream::{Condition, Problem};
+
+/// How many times as long as a follower's disk the leader's must have taken. The follower's report is older, and coarser.
+const SLOWER_BY: u32 = 4;
+
+/// A voter that was heard from lately and has most of the log.
+#[derive(Clone, Debug)]
+pub(in crate::node) struct Follower {
+    pub id: u64,
+    pub matched: u64,
+    pub condition: Condition,
+}
+
+#[derive(Clone, Debug)]
+pub(in crate::node) struct LeaderView {
+    pub id: u64,
+    /// Its removal is committed.
+    pub is_removed: bool,
+    /// A quorum has answered it lately (CheckQuorum).
+    pub has_quorum: bool,
+    /// How long it has been waiting for each disk.
+    pub log_wait: Duration,
+    pub state_wait: Duration,
+    pub condition: Condition,
+    pub followers: Vec<Follower>,
+    pub voter_sets: Vec<BTreeSet<u64>>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::node) enum Reason {
+    Removed,
+    NoQuorum,
+    Unfit(Problem),
+    /// Some voter is cut off from the leader, but not from the successor.
+    FewerReached,
+}
+
+impl Reason {
+    pub fn description(self) -> &'static str {
+        match self {
+            Reason::Removed => "it was removed from the cluster",
+            Reason::NoQuorum => "it has no contact with a quorum",
+            Reason::Unfit(problem) => problem.description(),
+            Reason::FewerReached => "another member reaches more voters",
+        }
+    }
+}
+
+/// The decision to stop leading.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::node) struct Verdict {
+    pub reason: Reason,
+    pub successor: Option<u64>,
+}
+
+impl LeaderView {
+    /// `None`: go on leading.
+    pub fn verdict(&self) -> Option<Verdict> {
+        if self.is_removed {
+            return Some(Verdict { reason: Reason::Removed, successor: None });
+        }
+        if !self.has_quorum {
+            let verdict = Verdict { reason: Reason::NoQuorum, successor: self.best(|follower| self.can_replace(follower)) };
+            return Some(verdict).filter(|_| !environment::has_fault(Fault::NoCheckQuorum));
+        }
+        let problem = self.condition.problem();
+        let is_faster = |delay_ms, own_wait| Duration::from_millis(delay_ms).saturating_mul(SLOWER_BY) < own_wait;
+        let successor = self.best(|follower| match problem {
+            Problem::None => follower.condition.reaches.len() > self.condition.reaches.len() && self.can_replace(follower),
+            Problem::LogStalled => is_faster(follower.condition.log_delay_ms, self.log_wait) && self.can_replace(follower),
+            Problem::StateStalled => is_faster(follower.condition.state_delay_ms, self.state_wait) && self.can_replace(follower),
+            Problem::DiskFull => self.can_replace(follower) && !environment::has_fault(Fault::NoHandoverOnFullDisk),
+            Problem::ApplyBacklog | Problem::NotReplicating => self.can_replace(follower),
+            // Any member is better than none.
+            Problem::Corrupt | Problem::Stopping | Problem::LostEntries => true,
+        });
+        let reason = if problem == Problem::None { Reason::FewerReached } else { Reason::Unfit(problem) };
+        successor.map(|_| Verdict { reason, successor })
+    }
+
+    /// Whether a follower is fit, and reaches a quorum of fit voters. Its report may be older than this leader's problem.
+    fn can_replace(&self, follower: &Follower) -> bool {
+        let reached = follower.condition.reaches.iter().copied();
+        let reached = reached.filter(|id| *id != self.id || self.condition.problem() == Problem::None).collect();
+        follower.condition.problem() == Problem::None && is_quorum(&reached, &self.voter_sets)
+    }
+
+    /// Of the eligible followers that may lead: a fit one, that reaches most voters, and has most of the log.
+    fn best(&self, is_eligible: impl Fn(&Follower) -> bool) -> Option<u64> {
+        let eligible = self.followers.iter().filter(|follower| follower.condition.problem().may_lead() && is_eligible(follower));
+        let rank = |follower: &&Follower| {
+            (follower.condition.problem() == Problem::None, follower.condition.reaches.len(), follower.matched, follower.id)
+        };
+        eligible.max_by_key(rank).map(|follower| follower.id)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn condition(problem: Problem, reaches: &[u64]) -> Condition {
+        Condition { problem: problem.into(), reaches: reaches.to_vec(), ..Condition::default() }
+    }
+
+    /// Member 1 leads; followers 2 and 3 are fit, and 3 has more of the log.
+    fn view(problem: Problem, reaches: &[u64]) -> LeaderView {
+        LeaderView {
+            id: 1,
+            is_removed: false,
+            has_quorum: true,
+            log_wait: Duration::ZERO,
+            state_wait: Duration::ZERO,
+            condition: condition(problem, reaches),
+            followers: [2, 3].map(|id| Follower { id, matched: id, condition: condition(Problem::None, &[1, 2, 3]) }).into(),
+            voter_sets: vec![[1, 2, 3].into()],
+        }
+    }
+
+    fn successor(view: &LeaderView) -> Option<u64> {
+        view.verdict()?.successor
+    }
+
+    #[test]
+    fn fit_leader_stays_unless_a_follower_reaches_more() {
+        assert_eq!(view(Problem::None, &[1, 2, 3]).verdict(), None);
+        let mut cut = view(Problem::None, &[1, 2]);
+        cut.followers.pop();
+        assert_eq!(cut.verdict(), Some(Verdict { reason: Reason::FewerReached, successor: Some(2) }));
+        // The third member is down for both.
+        cut.followers[0].condition.reaches = vec![1, 2];
+        assert_eq!(cut.verdict(), None);
+    }
+
+    #[test]
+    fn leader_without_quorum_steps_down() {
+        let isolated = LeaderView { has_quorum: false, followers: Vec::new(), ..view(Problem::None, &[1]) };
+        assert_eq!(isolated.verdict(), Some(Verdict { reason: Reason::NoQuorum, successor: None }));
+    }
+
+    #[test]
+    fn full_leader_hands_over_only_to_a_fit_quorum() {
+        let mut full = view(Problem::DiskFull, &[2, 3]);
+        assert_eq!(full.verdict(), Some(Verdict { reason: Reason::Unfit(Problem::DiskFull), successor: Some(3) }));
+        full.followers[1].condition = condition(Problem::DiskFull, &[1, 2]);
+        full.followers[0].condition.reaches = vec![1, 2];
+        assert_eq!(full.verdict(), None);
+    }
+
+    #[test]
+    fn stalled_leader_hands_over_only_to_a_much_faster_disk() {
+        let mut stalled = LeaderView { log_wait: Duration::from_millis(1200), ..view(Problem::LogStalled, &[2, 3]) };
+        assert_eq!(successor(&stalled), Some(3));
+        stalled.followers[1].condition.log_delay_ms = 600;
+        assert_eq!(successor(&stalled), Some(2));
+        stalled.followers[0].condition.log_delay_ms = 600;
+        assert_eq!(successor(&stalled), None);
+    }
+
+    #[test]
+    fn stopping_leader_takes_any_successor_that_may_lead() {
+        let mut stopping = view(Problem::Stopping, &[]);
+        stopping.followers[1].condition = condition(Problem::DiskFull, &[]);
+        assert_eq!(successor(&stopping), Some(2));
+        stopping.followers[0].condition = condition(Problem::Stopping, &[]);
+        assert_eq!(successor(&stopping), Some(3));
+        stopping.followers[1].condition = condition(Problem::LostEntries, &[]);
+        assert_eq!(successor(&stopping), None);
+    }
+}

@@ -1,0 +1,62 @@
+//! A leader's heartbeats.
+//!
+//! openraft's own timers are off (see `raft::config`), so that a quiet member sleeps between heartbeats. openraft keeps one heartbeat in
+//! flight to each member, and sends the next when the reply has come, however late that is.
+
+use std::future::pending;
+use std::sync::Arc;
+
+use openraft::LinearizerOption;
+use tokio::time::{Duration, Instant};
+
+use super::context::MemberContext;
+use super::leadership::Role;
+
+/// Sends heartbeats whenever this member leads others.
+pub(super) async fn run(ctx: Arc<MemberContext>) {
+    let mut roles = ctx.leadership.roles();
+    loop {
+        let role = *roles.borrow_and_update();
+        let heartbeats = async {
+            match role {
+                Role::Leader => send_to_voters(&ctx).await,
+                Role::SoleVoter => send_to_learners(&ctx).await,
+                Role::Alone | Role::Follower | Role::Leaderless => pending().await,
+            }
+        };
+        tokio::select! {
+            biased;
+            _ = roles.changed() => {}
+            () = heartbeats => {}
+        }
+    }
+}
+
+/// Sends heartbeats as read index rounds, which openraft does not log, and counts the late ones.
+async fn send_to_voters(ctx: &MemberContext) {
+    let every = ctx.options.heartbeat;
+    loop {
+        let last = Instant::now();
+        let round = async {
+            let _ = ctx.raft.get_read_linearizer(LinearizerOption::new(Some(Duration::ZERO), true).with_wait_timeout(2 * every)).await;
+            pending().await
+        };
+        tokio::select! {
+            biased;
+            () = round => {}
+            () = ctx.next_tick(every) => {}
+        }
+        // As in etcd: late by more than the interval itself.
+        if last.elapsed() > 2 * every {
+            ctx.counters().heartbeat_send_failures.add(ctx.leadership.peer_count() as u64);
+        }
+    }
+}
+
+/// A sole voter confirms reads without a round, so its heartbeats have to be triggered.
+async fn send_to_learners(ctx: &MemberContext) {
+    while ctx.raft.trigger().heartbeat().await.is_ok() {
+        ctx.next_tick(ctx.options.heartbeat).await;
+    }
+    pending().await
+}

@@ -1,0 +1,81 @@
+//! A member that has lost entries which it had acknowledged, as after its directory was replaced with an older copy.
+//!
+//! Each heartbeat names the last entry that the member has acknowledged to that leader. If the log lacks it, the member records that in its
+//! data directory, and neither votes nor stands until its log has caught up: its vote could elect a leader without acknowledged writes. The
+//! leader sends the entries again.
+//!
+//! # Caveats
+//! - Only the leader to which the entries were acknowledged can tell, and only once its first heartbeat has arrived.
+
+use std::sync::{Arc, Mutex};
+
+use super::context::MemberContext;
+use crate::error::Result;
+use crate::lock::lock;
+use crate::raft::{LogId, log_id};
+use crate::storage::dir;
+
+pub(super) struct LostEntries {
+    ctx: Arc<MemberContext>,
+    /// The entry that the log has to reach.
+    required: Mutex<Option<LogId>>,
+    /// Held while the file is changed.
+    file: tokio::sync::Mutex<()>,
+}
+
+impl LostEntries {
+    pub fn new(ctx: Arc<MemberContext>) -> LostEntries {
+        let required = ctx.options.lost_entries.map(|(term, index)| log_id(term, index));
+        LostEntries { ctx, required: Mutex::new(required), file: tokio::sync::Mutex::default() }
+    }
+
+    /// Whether a log that ends at `last` lacks acknowledged entries.
+    pub fn is_missing(&self, last: Option<LogId>) -> bool {
+        *lock(&self.required) > last
+    }
+
+    /// Whether entries were lost, and are not known to be back on disk.
+    pub fn is_catching_up(&self) -> bool {
+        lock(&self.required).is_some()
+    }
+
+    /// Records that the log lacks an acknowledged entry. The leader forgets the acknowledgement when it gets the reply, so this comes first.
+    pub async fn record(&self, acknowledged: LogId) -> Result<()> {
+        let _file = self.file.lock().await;
+        let required = {
+            let mut required = lock(&self.required);
+            if required.is_none() {
+                tracing::error!(
+                    index = acknowledged.index,
+                    "this member has lost log entries that it had acknowledged; its data directory may be an older copy. \
+                     It does not vote until it has caught up"
+                );
+            }
+            *required = (*required).max(Some(acknowledged));
+            *required
+        };
+        self.store(required).await
+    }
+
+    /// Clears the record if the log on disk has caught up.
+    pub async fn clear_if_caught_up(&self) {
+        if !self.is_catching_up() {
+            return;
+        }
+        let _file = self.file.lock().await;
+        let durable = self.ctx.raft.watch_log_progress().get().and_then(|flushed| flushed.last_log_id);
+        if self.is_missing(durable) {
+            return;
+        }
+        *lock(&self.required) = None;
+        tracing::info!("this member has caught up with the entries that it had lost, and votes again");
+        if let Err(err) = self.store(None).await {
+            tracing::warn!(error = %err, "failed to remove the record of lost entries");
+        }
+    }
+
+    async fn store(&self, required: Option<LogId>) -> Result<()> {
+        let member_dir = self.ctx.options.member_dir.clone();
+        self.ctx.blocking(move || dir::set_lost_entries(&member_dir, required.map(|id| (*id.leader_id, id.index)))).await?
+    }
+}

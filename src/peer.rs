@@ -1,0 +1,301 @@
+//! The transport between members: standing streams that carry calls in both directions.
+//!
+//! Each pair of members keeps one stream for each [`Lane`], so votes and heartbeats never queue behind entries or snapshots. Either side
+//! dials a missing stream and both use it, so a member that can only dial out still works.
+//!
+//! ```text
+//! a ── control ── b    votes, heartbeats, read confirmations, renewals, pings
+//! a ── log ────── b    pipelined appends
+//! a ── bulk ───── b    forwarded writes, snapshots
+//! ```
+//!
+//! | module | job |
+//! |---|---|
+//! | [`method`] | the methods, and their lanes |
+//! | [`frame`], [`stream`] | the bytes of a stream; its calls, pings and end |
+//! | [`link`] | the streams to one member, and the task that dials them |
+//! | [`handshake`], [`address`], [`resolver`] | opening a stream; a member's URLs; cached name lookups |
+//! | [`unary`] | one gRPC call per message, for releases without streams |
+//!
+//! # Invariants
+//! - A call fails when the other side is silent or its handler is late, never because the message is large or the link is slow.
+//! - [`CallError::Unserved`] means that the call had no effect. A stream that is closed in order leaves no outcome open.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tonic::Status;
+
+use crate::channel::{ByteStream, ChannelConnector};
+use crate::environment;
+use crate::lock::lock;
+use crate::metrics::Counters;
+use crate::proto::stream::{Condition, Hello, Lane};
+use crate::storage::dir::Identity;
+
+pub(crate) use handshake::{UPGRADE_PATH, UPGRADE_PROTOCOL};
+pub(crate) use link::{Link, Route};
+pub(crate) use method::{Method, Request};
+
+mod address;
+pub(crate) mod frame;
+mod handshake;
+mod link;
+mod method;
+mod resolver;
+mod stream;
+#[cfg(test)]
+mod tests;
+pub(crate) mod unary;
+
+/// The largest message between members: entries as they go into the log's frames, and their envelope.
+pub(crate) const MESSAGE_BYTES_MAX: usize = 64 << 20;
+
+/// The shortest interval between pings; it is half an election timeout if that is longer.
+const PING_INTERVAL_MIN: Duration = Duration::from_millis(500);
+
+/// Links of callers that are not in this member's membership, as new members are for a moment. Further callers are refused.
+const UNLISTED_LINKS_MAX: usize = 64;
+
+/// The failure of a call.
+#[derive(Debug)]
+pub(crate) enum CallError {
+    /// The call was not sent, or was refused before it had any effect.
+    Unserved(Status),
+    /// The call may have had an effect.
+    Failed(Status),
+}
+
+impl From<CallError> for Status {
+    fn from(err: CallError) -> Status {
+        let (CallError::Unserved(status) | CallError::Failed(status)) = err;
+        status
+    }
+}
+
+/// The member behind a transport.
+pub(crate) trait Handler: Send + Sync + 'static {
+    /// Checks that the sender may call this member. It is asked again for each call, since membership changes while a stream stands.
+    fn admit(&self, hello: &Hello) -> Result<(), Status>;
+
+    /// The incarnation that another member has published.
+    fn incarnation(&self, id: u64) -> Option<u64>;
+
+    /// Serves a call. The futures of one stream are first polled in the order of their calls.
+    fn serve(&self, method: Method, request: Bytes) -> BoxFuture<'static, Result<Bytes, Status>>;
+
+    /// Reports that another member has refused this one.
+    fn refused(&self, by: u64, reason: &str);
+}
+
+/// This member's end of all links.
+struct Local {
+    identity: Identity,
+    session: u64,
+    counters: Arc<Counters>,
+    connector: ChannelConnector,
+    /// Pings are due at multiples of the interval since the epoch, so that they share a wake-up.
+    ping_interval: Duration,
+    epoch: Instant,
+    /// Whether to dial streams; otherwise all calls are unary.
+    has_streams: bool,
+    handler: OnceLock<Box<dyn Handler>>,
+    started: CancellationToken,
+    /// The condition in this member's pings. Each change also makes the streams check their admission.
+    condition: watch::Sender<Condition>,
+    /// Changes when a member is connected or lost.
+    changes: watch::Sender<()>,
+    /// Cancelled when the streams are to be closed in order, and when they are to be dropped.
+    draining: CancellationToken,
+    stop: CancellationToken,
+    runtime: Handle,
+    tasks: TaskTracker,
+}
+
+impl Local {
+    fn hello(&self, to: u64, lane: Lane) -> Hello {
+        let Identity { cluster_id: cluster, member_id: from, incarnation: from_incarnation, .. } = self.identity;
+        let to_incarnation = self.handler.get().and_then(|handler| handler.incarnation(to)).unwrap_or(0);
+        Hello { cluster, from, to, from_incarnation, to_incarnation, session: self.session, lane: lane.into() }
+    }
+
+    fn handler(&self) -> Result<&dyn Handler, Status> {
+        self.handler.get().map(AsRef::as_ref).ok_or_else(|| Status::unavailable("the member is starting"))
+    }
+
+    /// Runs a task until the transport stops.
+    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        let task = self.stop.clone().run_until_cancelled_owned(task);
+        self.tasks.spawn_on(environment::owned(task), &self.runtime);
+    }
+}
+
+/// The links to all other members. See the [module](self).
+pub(crate) struct Transport {
+    local: Arc<Local>,
+    links: Mutex<BTreeMap<u64, Arc<Link>>>,
+}
+
+impl Transport {
+    /// A transport that dials once it is [started](Self::start). Call it on the member's runtime.
+    pub fn new(identity: Identity, counters: Arc<Counters>, connector: ChannelConnector, election_timeout: Duration) -> Arc<Transport> {
+        Transport::build(identity, counters, connector, PING_INTERVAL_MIN.max(election_timeout / 2), true)
+    }
+
+    /// A transport for a process that calls members but cannot serve them yet.
+    pub fn without_streams(identity: Identity, counters: Arc<Counters>, connector: ChannelConnector) -> Arc<Transport> {
+        Transport::build(identity, counters, connector, PING_INTERVAL_MIN, false)
+    }
+
+    fn build(
+        identity: Identity,
+        counters: Arc<Counters>,
+        mut connector: ChannelConnector,
+        ping_interval: Duration,
+        has_streams: bool,
+    ) -> Arc<Transport> {
+        // An election timeout that is set for distant members gives their connections more time too.
+        connector.tcp_timeout = connector.tcp_timeout.max(2 * ping_interval);
+        connector.connect_timeout = connector.connect_timeout.max(4 * ping_interval);
+        let local = Local {
+            identity,
+            session: environment::random(),
+            counters,
+            connector,
+            ping_interval,
+            epoch: Instant::now(),
+            has_streams,
+            handler: OnceLock::new(),
+            started: CancellationToken::new(),
+            condition: watch::Sender::default(),
+            changes: watch::Sender::default(),
+            draining: CancellationToken::new(),
+            stop: CancellationToken::new(),
+            runtime: Handle::current(),
+            tasks: TaskTracker::new(),
+        };
+        Arc::new(Transport { local: Arc::new(local), links: Mutex::default() })
+    }
+
+    /// Begins to dial and to serve.
+    pub fn start(&self, handler: impl Handler) {
+        if self.local.handler.set(Box::new(handler)).is_ok() {
+            self.local.started.cancel();
+        }
+    }
+
+    pub fn identity(&self) -> &Identity {
+        &self.local.identity
+    }
+
+    pub fn counters(&self) -> &Arc<Counters> {
+        &self.local.counters
+    }
+
+    pub fn connector(&self) -> &ChannelConnector {
+        &self.local.connector
+    }
+
+    /// The instant from which pings are timed. Timers that count from it share their wake-ups.
+    pub fn epoch(&self) -> Instant {
+        self.local.epoch
+    }
+
+    /// The link to a member, if there is one.
+    pub fn get(&self, id: u64) -> Option<Arc<Link>> {
+        lock(&self.links).get(&id).cloned()
+    }
+
+    /// The link to a member. The URLs count only while the [membership](Self::follow) does not list it.
+    pub fn link(&self, id: u64, urls: &[String]) -> Arc<Link> {
+        let link = lock(&self.links).entry(id).or_insert_with(|| Link::start(id, self.local.clone())).clone();
+        link.suggest_urls(urls);
+        link
+    }
+
+    /// Keeps links to these members, at these URLs. Streams that work are kept.
+    pub fn follow(&self, members: &BTreeMap<u64, Vec<String>>) {
+        let others = || members.iter().filter(|(id, _)| **id != self.local.identity.member_id);
+        self.local.counters.peers.follow(others().map(|(id, _)| *id));
+        for (id, _) in others() {
+            self.link(*id, &[]);
+        }
+        let mut links = lock(&self.links);
+        links.iter().for_each(|(id, link)| link.set_listed(members.get(id)));
+        links.retain(|_, link| !link.close_if_unused());
+    }
+
+    /// Serves a connection that another member has dialed and upgraded, until it ends.
+    pub async fn accept(&self, socket: Box<dyn ByteStream>) {
+        let serve = async {
+            let admit = |hello: &Hello| {
+                if self.local.draining.is_cancelled() {
+                    return Err(stopping());
+                }
+                self.local.handler()?.admit(hello)?;
+                self.caller_link(hello.from)
+            };
+            match handshake::accept(socket, &self.local, admit).await {
+                Ok((link, opened)) => link.attach(opened, false).await,
+                Err(status) => tracing::debug!(error = status.message(), "failed to accept a peer stream"),
+            }
+        };
+        self.local.tasks.track_future(self.local.stop.run_until_cancelled(serve)).await;
+    }
+
+    fn caller_link(&self, id: u64) -> Result<Arc<Link>, Status> {
+        let mut links = lock(&self.links);
+        links.retain(|_, link| !link.close_if_unused());
+        if !links.contains_key(&id) && links.values().filter(|link| !link.is_listed()).count() >= UNLISTED_LINKS_MAX {
+            return Err(Status::resource_exhausted("too many callers that are not members"));
+        }
+        drop(links);
+        Ok(self.link(id, &[]))
+    }
+
+    /// Sets the condition that the other members are sent.
+    pub fn announce(&self, condition: Condition) {
+        self.local.condition.send_if_modified(|before| std::mem::replace(before, condition) != *before);
+    }
+
+    /// Has every stream check now whether its member is still admitted.
+    pub fn check_admissions(&self) {
+        self.local.condition.send_modify(|_| ());
+    }
+
+    /// Changes whenever a member is connected or lost.
+    pub fn changes(&self) -> watch::Receiver<()> {
+        self.local.changes.subscribe()
+    }
+
+    /// Closes the streams in order: no new call is taken, and calls in flight in either direction finish first.
+    pub async fn drain(&self) {
+        self.local.draining.cancel();
+        self.local.tasks.close();
+        self.local.tasks.wait().await;
+    }
+
+    /// Drops all streams, and waits for their tasks.
+    pub async fn stop(&self) {
+        self.local.stop.cancel();
+        self.drain().await;
+    }
+}
+
+impl Drop for Transport {
+    fn drop(&mut self) {
+        self.local.stop.cancel();
+    }
+}
+
+fn stopping() -> Status {
+    Status::unavailable("the member is stopping")
+}

@@ -1,0 +1,468 @@
+//! The link to one member: its streams, and the task that dials the missing ones.
+//!
+//! A lane has at most one stream of each origin, and calls use the newer one. If the member accepts connections but no streams, the link
+//! falls back to [unary] calls, and tries again for streams now and then.
+//!
+//! A member is *lost* when its control lane has closed and the next dial has failed. When a process dies, that takes two round trips.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures_util::future::{BoxFuture, join_all};
+use prost::Message;
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio_util::sync::CancellationToken;
+use tonic::{Code, Status};
+
+use super::address::Addresses;
+use super::handshake::{self, DialError, Opened};
+use super::resolver::Resolver;
+use super::stream::{self, Stream};
+use super::{CallError, Local, Method, Request, stopping, unary};
+use crate::channel::peer::PeerChannel;
+use crate::config::Url;
+use crate::lock::lock;
+use crate::metrics::peers::PeerMetrics;
+use crate::proto::peer::MembersRequest;
+use crate::proto::stream::{Condition, Lane};
+
+const LANES: [Lane; 3] = [Lane::Control, Lane::Log, Lane::Bulk];
+
+/// The shortest time between two dials, however many calls wait for one.
+const DIAL_PAUSE: Duration = Duration::from_millis(20);
+
+/// How often a member that takes unary calls is asked for streams again. An upgraded member does not wait for that: it dials itself.
+const UPGRADE_RETRY: Duration = Duration::from_secs(5);
+
+/// See the [module](self).
+pub(crate) struct Link {
+    id: u64,
+    pub(super) local: Arc<Local>,
+    resolver: Resolver,
+    state: Mutex<State>,
+    /// Changes with the routes, and after each dial.
+    changed: watch::Sender<()>,
+    /// Has the member dialed without the usual pause.
+    demand: Notify,
+    /// Ends the task that dials.
+    unused: CancellationToken,
+}
+
+#[derive(Default)]
+struct State {
+    addresses: Addresses,
+    /// The streams that take calls, oldest first.
+    streams: Vec<Arc<Stream>>,
+    /// A channel for each lane, while the member takes unary calls only.
+    unary: Option<[PeerChannel; 3]>,
+    /// The number of dials that have failed, and the last error.
+    failures: u64,
+    error: Option<Status>,
+    /// When the member last dialed this one.
+    accepted: Option<Instant>,
+    /// The control lane has closed since the last dial.
+    is_suspect: bool,
+    lost: Option<Instant>,
+    condition: Option<Condition>,
+}
+
+impl State {
+    fn stream(&self, lane: Lane) -> Option<&Arc<Stream>> {
+        self.streams.iter().rev().find(|stream| stream.lane() == lane)
+    }
+
+    fn missing_lanes(&self) -> Vec<Lane> {
+        LANES.into_iter().filter(|lane| self.stream(*lane).is_none()).collect()
+    }
+}
+
+/// A connected way to a member, for the methods of one lane.
+pub(crate) struct Route {
+    link: Arc<Link>,
+    carrier: Carrier,
+}
+
+enum Carrier {
+    Stream(Arc<Stream>),
+    Unary(PeerChannel),
+}
+
+impl Link {
+    pub(super) fn start(id: u64, local: Arc<Local>) -> Arc<Link> {
+        let unary = (!local.has_streams).then(|| LANES.map(|_| PeerChannel::new(local.connector.clone())));
+        let link = Arc::new(Link {
+            id,
+            resolver: Resolver::new(local.clone()),
+            state: Mutex::new(State { unary, ..State::default() }),
+            changed: watch::Sender::default(),
+            demand: Notify::new(),
+            unused: local.draining.child_token(),
+            local,
+        });
+        let dialer = link.clone();
+        link.local.spawn(async move {
+            dialer.unused.run_until_cancelled(dialer.keep_connected()).await;
+        });
+        link
+    }
+
+    pub fn id(&self) -> u64 {
+        self.id
+    }
+
+    pub(super) fn metrics(&self) -> Option<Arc<PeerMetrics>> {
+        self.local.counters.peers.get(self.id)
+    }
+
+    // ---- Addresses
+
+    pub(super) fn is_listed(&self) -> bool {
+        lock(&self.state).addresses.is_listed()
+    }
+
+    pub(super) fn set_listed(&self, urls: Option<&Vec<String>>) {
+        self.change_addresses(|addresses| addresses.set_listed(urls));
+        self.changed.send_replace(());
+    }
+
+    pub(super) fn suggest_urls(&self, urls: &[String]) {
+        lock(&self.state).addresses.suggest(urls);
+    }
+
+    /// Adds a URL at which the member may be found: see [`Addresses`]. Returns whether it is new.
+    pub fn hint(&self, url: &str) -> bool {
+        self.change_addresses(|addresses| addresses.hint(url))
+    }
+
+    /// Names are looked up at once, even if the member has dialed: the name server may be down when they are needed.
+    fn change_addresses<T>(&self, change: impl FnOnce(&mut Addresses) -> T) -> T {
+        let mut state = lock(&self.state);
+        let changed = change(&mut state.addresses);
+        let urls: Vec<Url> = state.addresses.all().filter_map(|url| url.parse().ok()).collect();
+        self.resolver.follow(&urls.iter().filter(|url| url.socket_path().is_none()).map(Url::server_name).collect::<Vec<_>>());
+        changed
+    }
+
+    /// Ends the link if the membership does not list it, and only the transport and its own task hold it.
+    pub(super) fn close_if_unused(self: &Arc<Self>) -> bool {
+        let is_unused = Arc::strong_count(self) <= 2 && !self.is_listed();
+        if is_unused {
+            self.unused.cancel();
+        }
+        is_unused
+    }
+
+    // ---- The member's state
+
+    /// Whether the member is connected, as far as pings show; or answered its last unary probe.
+    pub fn is_connected(&self) -> bool {
+        let state = lock(&self.state);
+        state.stream(Lane::Control).is_some() || state.unary.is_some()
+    }
+
+    /// When the member was lost, unless it has been connected since.
+    pub fn lost(&self) -> Option<Instant> {
+        lock(&self.state).lost
+    }
+
+    /// The member's last report; `None` without a control stream.
+    pub fn condition(&self) -> Option<Condition> {
+        lock(&self.state).condition.clone()
+    }
+
+    pub(super) fn set_condition(&self, condition: Condition) {
+        let mut state = lock(&self.state);
+        state.condition = state.stream(Lane::Control).is_some().then_some(condition);
+    }
+
+    /// When a large append last made progress, to the member or from it. On a slow link heartbeats may be late meanwhile.
+    pub fn entries_transferred(&self) -> Option<Instant> {
+        lock(&self.state).stream(Lane::Log)?.transferred()
+    }
+
+    pub(super) fn report_refusal(&self, status: &Status) {
+        if let (Code::FailedPrecondition, Ok(handler)) = (status.code(), self.local.handler()) {
+            handler.refused(self.id, status.message());
+        }
+    }
+
+    // ---- Calls
+
+    /// A route for a lane. If there is none, the member is dialed now.
+    ///
+    /// # Errors
+    /// The error of that dial.
+    pub async fn connect(self: &Arc<Self>, lane: Lane) -> Result<Route, Status> {
+        let mut waiting: Option<(watch::Receiver<()>, u64)> = None;
+        loop {
+            let channel = {
+                let state = lock(&self.state);
+                if let Some(stream) = state.stream(lane) {
+                    return Ok(Route { link: self.clone(), carrier: Carrier::Stream(stream.clone()) });
+                }
+                let (_, failures) = waiting.get_or_insert_with(|| (self.changed.subscribe(), state.failures));
+                if let Some(error) = state.error.as_ref().filter(|_| state.failures != *failures) {
+                    return Err(error.clone());
+                }
+                state.unary.as_ref().map(|channels| channels[lane as usize].clone())
+            };
+            if let Some(channel) = channel {
+                return Box::pin(self.connect_unary(lane, channel)).await;
+            }
+            self.demand.notify_one();
+            if let Some((changed, _)) = &mut waiting {
+                self.unused.run_until_cancelled(changed.changed()).await.ok_or_else(stopping)?.map_err(|_| stopping())?;
+            }
+        }
+    }
+
+    async fn connect_unary(self: &Arc<Self>, lane: Lane, mut channel: PeerChannel) -> Result<Route, Status> {
+        let connected = channel.connect(|| self.url()).await;
+        self.keep_channel(lane, &channel);
+        connected.map(|()| Route { link: self.clone(), carrier: Carrier::Unary(channel) })
+    }
+
+    /// Keeps a unary channel for the next call. One that has failed is followed by a new dial, at the next URL.
+    fn keep_channel(&self, lane: Lane, channel: &PeerChannel) {
+        let mut state = lock(&self.state);
+        if let Some(channels) = &mut state.unary {
+            channels[lane as usize] = channel.clone();
+            if !channel.is_open() {
+                state.addresses.advance();
+                self.demand.notify_one();
+            }
+        }
+    }
+
+    /// Waits until the member is connected on a lane, for at most a ping interval. It causes no dial.
+    pub async fn wait_until_connected(&self, lane: Lane) {
+        let mut changed = self.changed.subscribe();
+        let is_connected = || {
+            let state = lock(&self.state);
+            state.stream(lane).is_some() || state.unary.is_some()
+        };
+        let connected = async { while !is_connected() && changed.changed().await.is_ok() {} };
+        let _ = timeout(self.local.ping_interval, connected).await;
+    }
+
+    /// Connects and calls the member. The limit applies to each of the two.
+    pub async fn call<R: Request>(self: &Arc<Self>, method: Method, request: R, limit: Duration) -> Result<R::Response, CallError> {
+        let connected = timeout(limit, self.connect(method.lane())).await;
+        match connected.unwrap_or_else(|_| Err(Status::unavailable(format!("no connection within {limit:?}")))) {
+            Ok(route) => route.call(method, request, limit).await,
+            Err(status) => {
+                self.metrics().inspect(|metrics| metrics.sent_failures.inc());
+                Err(CallError::Unserved(status))
+            }
+        }
+    }
+
+    // ---- Streams
+
+    /// Makes a new stream available for calls. The returned future runs it.
+    pub(super) fn attach(self: &Arc<Self>, opened: Opened, is_outbound: bool) -> impl Future<Output = ()> + use<> {
+        let stream = Stream::new(opened.hello, is_outbound);
+        let mut state = lock(&self.state);
+        state.streams.retain(|old| {
+            let has_restarted = old.hello.session != stream.hello.session;
+            let is_replaced = (old.lane(), old.is_outbound) == (stream.lane(), is_outbound);
+            if has_restarted || is_replaced {
+                old.close();
+            }
+            !has_restarted && !is_replaced
+        });
+        state.streams.push(stream.clone());
+        (state.unary, state.is_suspect, state.lost) = (None, false, None);
+        if !is_outbound {
+            state.accepted = Some(Instant::now());
+        }
+        drop(state);
+        self.changed.send_replace(());
+        self.local.changes.send_replace(());
+        let attached = Attached { link: self.clone(), stream };
+        async move {
+            let Attached { link, stream } = &attached;
+            if let Err(err) = stream::run(link, stream, opened).await {
+                tracing::debug!(peer = %format_args!("{:x}", link.id), lane = ?stream.lane(), error = %err, "a peer stream failed");
+                if err.kind() == std::io::ErrorKind::TimedOut && stream.lane() == Lane::Control {
+                    link.replace_quiet_streams();
+                }
+            }
+        }
+    }
+
+    /// An idle lane does not notice that the path has failed; the control lane does.
+    fn replace_quiet_streams(&self) {
+        let streams = lock(&self.state).streams.clone();
+        for stream in streams.iter().filter(|stream| stream.is_quiet()) {
+            self.retire(stream, Status::unavailable("the stream is closing"));
+            // Appends can be repeated on a new stream; forwarded writes wait for their outcome.
+            if stream.lane() != Lane::Bulk {
+                stream.close();
+            }
+        }
+    }
+
+    /// Takes a stream out of use, and begins to close it in order.
+    pub(super) fn retire(&self, stream: &Stream, reason: Status) {
+        stream.say_goodbye(reason);
+        self.detach(stream);
+    }
+
+    fn detach(&self, stream: &Stream) {
+        let mut state = lock(&self.state);
+        let Some(at) = state.streams.iter().position(|other| std::ptr::eq(&**other, stream)) else { return };
+        state.streams.remove(at);
+        if stream.lane() == Lane::Control && state.stream(Lane::Control).is_none() {
+            (state.is_suspect, state.condition, state.accepted) = (true, None, None);
+            self.demand.notify_one();
+        }
+        self.changed.send_replace(());
+    }
+
+    // ---- Dialing
+
+    fn url(&self) -> Result<String, Status> {
+        lock(&self.state).addresses.current().cloned().ok_or_else(|| Status::unavailable("the member has no peer URL"))
+    }
+
+    async fn keep_connected(self: &Arc<Self>) {
+        self.local.started.cancelled().await;
+        let mut changed = self.changed.subscribe();
+        let mut due = Instant::now();
+        loop {
+            changed.mark_unchanged();
+            let (is_complete, is_listed, accepted) = {
+                let state = lock(&self.state);
+                (state.missing_lanes().is_empty(), state.addresses.is_listed(), state.accepted)
+            };
+            // A member that has just dialed one lane is about to dial the others.
+            let is_being_dialed = accepted.map(|at| at + self.local.ping_interval).filter(|until| *until > Instant::now());
+            tokio::select! {
+                biased;
+                _ = changed.changed() => continue,
+                () = self.demand.notified(), if !is_complete && is_being_dialed.is_none() => {}
+                () = sleep_until(is_being_dialed.unwrap_or(due)), if !is_complete && (is_listed || is_being_dialed.is_some()) => {}
+            }
+            let dialed = self.dial().await;
+            due = Instant::now()
+                + match dialed {
+                    Err(error) => {
+                        self.record_failure(error);
+                        self.local.ping_interval
+                    }
+                    Ok(()) if lock(&self.state).unary.is_some() => UPGRADE_RETRY,
+                    Ok(()) => Duration::ZERO,
+                };
+            self.changed.send_replace(());
+            sleep(DIAL_PAUSE).await;
+        }
+    }
+
+    fn record_failure(&self, error: Status) {
+        self.report_refusal(&error);
+        let mut state = lock(&self.state);
+        (state.failures, state.error, state.unary) = (state.failures + 1, Some(error), None);
+        state.addresses.advance();
+        if std::mem::take(&mut state.is_suspect) {
+            state.lost = Some(Instant::now());
+            self.local.changes.send_replace(());
+        }
+    }
+
+    /// Dials the missing lanes: one first, so that a member that is down costs one connection.
+    async fn dial(self: &Arc<Self>) -> Result<(), Status> {
+        let Some(&first) = lock(&self.state).missing_lanes().first() else { return Ok(()) };
+        let url = self.url()?;
+        let open = async |lane| {
+            let opened = handshake::dial(&self.local, &self.resolver, &url, self.id, lane).await?;
+            self.local.handler().and_then(|handler| handler.admit(&opened.hello)).map_err(|refusal| {
+                // This member refuses the other one, not the reverse.
+                DialError::Failed(Status::unavailable(refusal.message()))
+            })?;
+            self.local.spawn(self.attach(opened, true));
+            Ok(())
+        };
+        let mut opened = open(first).await;
+        if opened.is_ok() {
+            let rest = lock(&self.state).missing_lanes();
+            opened = join_all(rest.into_iter().map(&open)).await.into_iter().collect();
+        }
+        match opened {
+            Ok(()) => Ok(()),
+            Err(DialError::Failed(status)) => Err(status),
+            Err(DialError::NoUpgrade) => self.probe_unary(url).await,
+        }
+    }
+
+    /// Falls back to unary calls if the member answers one.
+    async fn probe_unary(&self, url: String) -> Result<(), Status> {
+        let mut channel = PeerChannel::new(self.local.connector.clone());
+        channel.connect(|| Ok(url)).await?;
+        let (hello, limit) = (self.local.hello(self.id, Lane::Control), self.local.connector.connect_timeout);
+        unary::call(&mut channel, Some(&hello), Method::Members, MembersRequest::default(), limit).await?;
+        let mut state = lock(&self.state);
+        (state.is_suspect, state.lost) = (false, None);
+        if state.unary.is_none() {
+            tracing::info!(peer = %format_args!("{:x}", self.id), "a member accepts no streams; falling back to unary calls");
+            state.unary = Some([channel, PeerChannel::new(self.local.connector.clone()), PeerChannel::new(self.local.connector.clone())]);
+            self.local.changes.send_replace(());
+        }
+        Ok(())
+    }
+}
+
+/// Closes a stream when its task ends or is dropped.
+struct Attached {
+    link: Arc<Link>,
+    stream: Arc<Stream>,
+}
+
+impl Drop for Attached {
+    fn drop(&mut self) {
+        self.link.detach(&self.stream);
+        self.stream.close();
+    }
+}
+
+impl Route {
+    /// Whether several calls may be in flight and still arrive in order.
+    pub fn keeps_order(&self) -> bool {
+        matches!(self.carrier, Carrier::Stream(_))
+    }
+
+    /// Calls the member. On a stream the request is queued now, not when the future is first polled.
+    pub fn call<R: Request>(&self, method: Method, request: R, limit: Duration) -> BoxFuture<'static, Result<R::Response, CallError>> {
+        let metrics = self.link.metrics();
+        metrics.as_ref().inspect(|metrics| metrics.sent_bytes.add(request.encoded_len() as u64));
+        let count = move |response: &Result<R::Response, CallError>| match (&metrics, response) {
+            (Some(metrics), Ok(response)) => metrics.received_bytes.add(response.encoded_len() as u64),
+            (Some(metrics), Err(_)) => metrics.sent_failures.inc(),
+            (None, _) => {}
+        };
+        match &self.carrier {
+            Carrier::Stream(stream) => {
+                let pending = stream.call(method, &request, limit);
+                Box::pin(async move {
+                    let undecodable = |err| CallError::Failed(Status::internal(format!("failed to decode the response: {err}")));
+                    let response = async { R::Response::decode(pending?.reply().await?).map_err(undecodable) }.await;
+                    count(&response);
+                    response
+                })
+            }
+            Carrier::Unary(channel) => {
+                let (link, mut channel) = (self.link.clone(), channel.clone());
+                Box::pin(async move {
+                    let response = unary::call(&mut channel, Some(&link.local.hello(link.id, method.lane())), method, request, limit).await;
+                    link.keep_channel(method.lane(), &channel);
+                    if let Err(CallError::Unserved(status)) = &response {
+                        link.report_refusal(status);
+                    }
+                    count(&response);
+                    response
+                })
+            }
+        }
+    }
+}

@@ -1,0 +1,406 @@
+//! One standing stream: calls in both directions, pings, and its end.
+//!
+//! A [`Stream`] is the handle through which calls are made; [`run`] is the task that reads, serves and writes.
+//!
+//! # Liveness
+//! The control lane always pings. The other lanes ping only while they serve a call or receive a large frame. A side that expects bytes
+//! and gets none for some ping intervals closes the stream. Intervals are counted, not timed, so a paused process blames no other.
+//!
+//! # Closing in order
+//! Each side sends a goodbye, after which it makes no calls and refuses those that still arrive. The stream closes when both goodbyes were
+//! sent and every call is answered.
+
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::io;
+use std::sync::{Arc, Mutex};
+use std::task::{Poll, Waker};
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
+use prost::Message;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, MissedTickBehavior, timeout, timeout_at};
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+
+use super::frame::{self, Decoder, Header, kind};
+use super::handshake::Opened;
+use super::{CallError, Link, MESSAGE_BYTES_MAX, Method, stopping};
+use crate::lock::lock;
+use crate::proto::stream::{Failure, Hello, Lane, Ping};
+
+/// Ping intervals of silence after which the control lane is closed. The other lanes of that member are then replaced if they were as quiet.
+const SILENCE_INTERVALS: u32 = 4;
+
+/// The same for a log lane that waits for a reply. It shares its path with much data, so it loses more packets.
+const LOG_SILENCE_INTERVALS: u32 = 8;
+
+/// The same for a bulk lane. Closing it leaves the outcome of writes open, so it waits as long as a client's request does.
+const BULK_SILENCE_INTERVALS: u32 = 14;
+
+/// Calls that one stream serves at a time. Further ones are refused.
+const SERVED_MAX: usize = 4096;
+
+/// Bytes that wait for the socket. Beyond it calls fail instead of being queued.
+const OUTPUT_BYTES_MAX: usize = 4 * MESSAGE_BYTES_MAX;
+
+/// An output buffer that has grown beyond this is freed once it is written.
+const KEPT_BUFFER_BYTES: usize = 256 << 10;
+
+type Reply = Result<Bytes, CallError>;
+
+pub(crate) struct Stream {
+    /// The other side's hello.
+    pub(super) hello: Hello,
+    /// Whether this member dialed it.
+    pub(super) is_outbound: bool,
+    state: Mutex<State>,
+    closed: CancellationToken,
+}
+
+#[derive(Default)]
+struct State {
+    output: BytesMut,
+    writer: Option<Waker>,
+    next_id: u32,
+    /// This member's calls in flight.
+    pending: BTreeMap<u32, oneshot::Sender<Reply>>,
+    /// The number of the other member's calls in flight.
+    served: usize,
+    /// The reason of this side's goodbye, once it is sent.
+    goodbye: Option<Status>,
+    has_peer_goodbye: bool,
+    is_closed: bool,
+    /// Ping intervals since the last byte; and how many of them this side has spent expecting one.
+    quiet: u32,
+    waited: u32,
+    /// A large frame has made progress in this interval.
+    is_receiving: bool,
+    /// When a large frame last made progress, in either direction.
+    transferred: Option<Instant>,
+}
+
+impl State {
+    /// The buffer for frames to be sent.
+    fn output(&mut self) -> &mut BytesMut {
+        self.wake_writer();
+        &mut self.output
+    }
+
+    fn wake_writer(&mut self) {
+        if let Some(writer) = self.writer.take() {
+            writer.wake();
+        }
+    }
+
+    fn is_drained(&self) -> bool {
+        self.has_peer_goodbye && self.pending.is_empty() && self.served == 0
+    }
+
+    fn finish_call(&mut self, id: u32) -> Option<oneshot::Sender<Reply>> {
+        if self.has_peer_goodbye {
+            self.wake_writer();
+        }
+        self.pending.remove(&id)
+    }
+}
+
+/// A call in flight. Dropping it discards the reply.
+pub(super) struct PendingCall {
+    stream: Arc<Stream>,
+    id: u32,
+    reply: oneshot::Receiver<Reply>,
+    limit: Duration,
+    sent: Instant,
+}
+
+impl PendingCall {
+    /// Waits for the reply. The limit counts from the last progress of a large frame, which may be this call's or one ahead of it.
+    pub async fn reply(mut self) -> Reply {
+        let mut since = self.sent;
+        loop {
+            if let Ok(reply) = timeout_at(since + self.limit, &mut self.reply).await {
+                return reply.unwrap_or_else(|_| Err(CallError::Failed(Status::unavailable("the stream was closed"))));
+            }
+            match self.stream.transferred() {
+                Some(transferred) if transferred > since => since = transferred,
+                _ => return Err(CallError::Failed(late(self.limit))),
+            }
+        }
+    }
+}
+
+impl Drop for PendingCall {
+    fn drop(&mut self) {
+        lock(&self.stream.state).finish_call(self.id);
+    }
+}
+
+fn late(limit: Duration) -> Status {
+    Status::deadline_exceeded(format!("no response within {limit:?}"))
+}
+
+impl Stream {
+    pub(super) fn new(hello: Hello, is_outbound: bool) -> Arc<Stream> {
+        Arc::new(Stream { hello, is_outbound, state: Mutex::default(), closed: CancellationToken::new() })
+    }
+
+    pub(super) fn lane(&self) -> Lane {
+        self.hello.lane()
+    }
+
+    /// Queues a call. Calls are sent in the order in which they are queued.
+    pub(super) fn call(self: &Arc<Self>, method: Method, request: &impl Message, limit: Duration) -> Result<PendingCall, CallError> {
+        let mut state = lock(&self.state);
+        if state.is_closed || state.goodbye.is_some() {
+            return Err(CallError::Unserved(Status::unavailable("the stream was closed")));
+        }
+        if state.output.len() > OUTPUT_BYTES_MAX || request.encoded_len() > MESSAGE_BYTES_MAX {
+            return Err(CallError::Unserved(Status::resource_exhausted("the request does not fit into the stream's buffer")));
+        }
+        let (id, (sender, reply)) = (state.next_id, oneshot::channel());
+        state.next_id = id.wrapping_add(1);
+        state.pending.insert(id, sender);
+        let timeout_ms = u32::try_from(limit.as_millis()).unwrap_or(u32::MAX);
+        Header { kind: kind::CALL, method: method as u8, id, timeout_ms }.put(request, state.output());
+        Ok(PendingCall { stream: self.clone(), id, reply, limit, sent: Instant::now() })
+    }
+
+    /// When a large frame last made progress, in either direction.
+    pub(super) fn transferred(&self) -> Option<Instant> {
+        lock(&self.state).transferred
+    }
+
+    /// Whether nothing has arrived for as long as closes a control lane.
+    pub(super) fn is_quiet(&self) -> bool {
+        lock(&self.state).quiet >= SILENCE_INTERVALS
+    }
+
+    /// Begins to close the stream in order.
+    pub(super) fn say_goodbye(&self, reason: Status) {
+        let mut state = lock(&self.state);
+        if state.goodbye.is_none() {
+            Header::of(kind::GOODBYE).put(&frame::failure(&reason, true), state.output());
+            state.goodbye = Some(reason);
+        }
+    }
+
+    /// Closes the stream at once, and fails its calls.
+    pub(super) fn close(&self) {
+        let mut state = lock(&self.state);
+        state.is_closed = true;
+        state.pending.clear();
+        self.closed.cancel();
+    }
+}
+
+/// Runs a stream until it ends. `TimedOut` means that the other side fell silent.
+pub(super) async fn run(link: &Link, stream: &Stream, Opened { socket, decoder, .. }: Opened) -> io::Result<()> {
+    let (reader, writer) = tokio::io::split(socket);
+    let driver = Driver { link, stream };
+    tokio::select! {
+        biased;
+        ended = driver.read(reader, decoder) => ended,
+        ended = driver.write(writer) => ended,
+        ended = driver.monitor() => ended,
+        () = stream.closed.cancelled() => Ok(()),
+    }
+}
+
+struct Driver<'a> {
+    link: &'a Link,
+    stream: &'a Stream,
+}
+
+impl Driver<'_> {
+    /// Reads frames, and serves the calls among them.
+    async fn read(&self, mut reader: impl AsyncRead + Unpin, mut decoder: Decoder) -> io::Result<()> {
+        let mut calls = FuturesUnordered::new();
+        loop {
+            while let Some((header, message)) = decoder.next(MESSAGE_BYTES_MAX)? {
+                if header.kind != kind::CALL {
+                    self.receive(header, message)?;
+                    continue;
+                }
+                let mut call = Box::pin(self.serve(header, message));
+                // Polled now, and whatever the task's budget, so that appends reach Raft in the order in which they were sent.
+                if tokio::task::unconstrained(&mut call).now_or_never().is_none() {
+                    calls.push(call);
+                }
+            }
+            if decoder.is_mid_frame() {
+                let mut state = lock(&self.stream.state);
+                (state.is_receiving, state.transferred) = (true, Some(Instant::now()));
+            }
+            let read = loop {
+                tokio::select! {
+                    biased;
+                    Some(()) = calls.next() => {}
+                    read = reader.read_buf(decoder.buffer()) => break read?,
+                }
+            };
+            let mut state = lock(&self.stream.state);
+            if read == 0 {
+                return if state.has_peer_goodbye { Ok(()) } else { Err(io::ErrorKind::UnexpectedEof.into()) };
+            }
+            (state.quiet, state.waited) = (0, 0);
+        }
+    }
+
+    /// Handles a frame that is not a call.
+    fn receive(&self, header: Header, message: Bytes) -> io::Result<()> {
+        let reply = match header.kind {
+            kind::REPLY => Ok(message),
+            kind::FAILURE => {
+                let failure: Failure = frame::decode(message)?;
+                Err(if failure.unserved { CallError::Unserved(frame::status(failure)) } else { CallError::Failed(frame::status(failure)) })
+            }
+            kind::PING => {
+                let ping: Ping = frame::decode(message)?;
+                if ping.receiving {
+                    lock(&self.stream.state).transferred = Some(Instant::now());
+                }
+                if let Some(condition) = ping.condition {
+                    self.link.set_condition(condition);
+                }
+                return Ok(());
+            }
+            kind::GOODBYE => {
+                self.link.report_refusal(&frame::status(frame::decode(message)?));
+                self.link.retire(self.stream, Status::unavailable("the stream is closing"));
+                let mut state = lock(&self.stream.state);
+                state.has_peer_goodbye = true;
+                state.wake_writer();
+                return Ok(());
+            }
+            _ => return Ok(()),
+        };
+        if let Some(caller) = lock(&self.stream.state).finish_call(header.id) {
+            // The caller may have given up just now.
+            let _ = caller.send(reply);
+        }
+        Ok(())
+    }
+
+    /// Serves one call, and queues its reply.
+    async fn serve(&self, Header { method, id, timeout_ms, .. }: Header, request: Bytes) {
+        let metrics = self.link.metrics();
+        if let Some(metrics) = &metrics {
+            metrics.received_bytes.add(request.len() as u64);
+        }
+        let reply = |kind| Header { id, ..Header::of(kind) };
+        let handling = self.admit_call(method).and_then(|method| Ok(self.link.local.handler()?.serve(method, request)));
+        let handling = match handling {
+            Ok(handling) => handling,
+            Err(refusal) => return reply(kind::FAILURE).put(&frame::failure(&refusal, true), lock(&self.stream.state).output()),
+        };
+        lock(&self.stream.state).served += 1;
+        let limit = Duration::from_millis(timeout_ms.into());
+        let response = timeout(limit, handling).await.unwrap_or_else(|_| Err(late(limit))).and_then(|response| match response.len() {
+            ..=MESSAGE_BYTES_MAX => Ok(response),
+            len => Err(Status::resource_exhausted(format!("a response of {len} bytes exceeds the limit of {MESSAGE_BYTES_MAX}"))),
+        });
+        let mut state = lock(&self.stream.state);
+        state.served -= 1;
+        match response {
+            Ok(response) => {
+                if let Some(metrics) = &metrics {
+                    metrics.sent_bytes.add(response.len() as u64);
+                }
+                reply(kind::REPLY).put_encoded(&response, state.output());
+            }
+            Err(status) => reply(kind::FAILURE).put(&frame::failure(&status, false), state.output()),
+        }
+    }
+
+    fn admit_call(&self, tag: u8) -> Result<Method, Status> {
+        self.check_admission();
+        let state = lock(&self.stream.state);
+        if let Some(reason) = &state.goodbye {
+            return Err(reason.clone());
+        }
+        if state.served >= SERVED_MAX || state.output.len() > OUTPUT_BYTES_MAX {
+            return Err(Status::resource_exhausted("too many calls are in flight on the stream"));
+        }
+        Method::from_tag(tag).ok_or_else(|| Status::unimplemented(format!("unknown peer method {tag}")))
+    }
+
+    /// Closes the stream in order if its member is no longer admitted.
+    fn check_admission(&self) {
+        if let Err(refusal) = self.link.local.handler().and_then(|handler| handler.admit(&self.stream.hello)) {
+            self.link.retire(self.stream, refusal);
+        }
+    }
+
+    /// Writes queued frames; all that have gathered leave in one write.
+    async fn write(&self, mut writer: impl AsyncWrite + Unpin) -> io::Result<()> {
+        let mut buffer = BytesMut::new();
+        loop {
+            poll_fn(|cx| {
+                let mut state = lock(&self.stream.state);
+                if state.output.is_empty() && !state.is_drained() {
+                    state.writer = Some(cx.waker().clone());
+                    return Poll::Pending;
+                }
+                std::mem::swap(&mut state.output, &mut buffer);
+                Poll::Ready(())
+            })
+            .await;
+            if buffer.is_empty() {
+                // The reader ends the stream. Closing a socket with unread bytes would reset it, and could discard the last replies.
+                writer.shutdown().await?;
+                return std::future::pending().await;
+            }
+            writer.write_all(&buffer).await?;
+            writer.flush().await?;
+            buffer.clear();
+            if buffer.capacity() > KEPT_BUFFER_BYTES {
+                buffer = BytesMut::new();
+            }
+        }
+    }
+
+    /// Sends pings, and ends the stream when the other side is silent, is no longer admitted, or this member stops.
+    async fn monitor(&self) -> io::Result<()> {
+        let local = &self.link.local;
+        let mut conditions = local.condition.subscribe();
+        let mut intervals = tokio::time::interval_at(local.epoch, local.ping_interval);
+        intervals.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        let mut is_draining = false;
+        loop {
+            tokio::select! {
+                biased;
+                () = local.draining.cancelled(), if !is_draining => {
+                    is_draining = true;
+                    self.link.retire(self.stream, stopping());
+                }
+                _ = conditions.changed() => {}
+                _ = intervals.tick() => self.count_silence()?,
+            }
+            self.check_admission();
+            let condition = (self.stream.lane() == Lane::Control).then(|| conditions.borrow_and_update().clone());
+            let mut state = lock(&self.stream.state);
+            let receiving = std::mem::take(&mut state.is_receiving);
+            if (condition.is_some() || receiving || state.served > 0) && !state.is_drained() {
+                Header::of(kind::PING).put(&Ping { condition, receiving }, state.output());
+            }
+        }
+    }
+
+    fn count_silence(&self) -> io::Result<()> {
+        let (lane, mut state) = (self.stream.lane(), lock(&self.stream.state));
+        let expects_bytes = lane == Lane::Control || !state.pending.is_empty() || state.goodbye.is_some();
+        state.quiet = state.quiet.saturating_add(1);
+        state.waited = if expects_bytes { state.waited + 1 } else { 0 };
+        let limit = match lane {
+            Lane::Control => SILENCE_INTERVALS,
+            Lane::Log => LOG_SILENCE_INTERVALS,
+            Lane::Bulk => BULK_SILENCE_INTERVALS,
+        };
+        if state.waited > limit { Err(io::Error::new(io::ErrorKind::TimedOut, "the member is silent")) } else { Ok(()) }
+    }
+}

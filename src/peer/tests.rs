@@ -1,0 +1,189 @@
+//! Two transports over in-memory pipes, in paused time.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use futures_util::FutureExt;
+use prost::Message;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
+use tokio::time::sleep;
+use tonic::Code;
+
+use super::frame::{Decoder, Header, kind};
+use super::handshake::Opened;
+use super::*;
+use crate::proto::peer::{PutSnapshotRequest, PutSnapshotResponse, ReadIndexRequest};
+
+const LIMIT: Duration = Duration::from_secs(3);
+
+/// Answers a piece of a snapshot with its size, after `offset` milliseconds, and all other calls with an empty message.
+#[derive(Clone, Default)]
+struct Member {
+    refuses: Arc<AtomicBool>,
+    refusals: Arc<Mutex<Vec<String>>>,
+}
+
+impl Handler for Member {
+    fn admit(&self, _: &Hello) -> Result<(), Status> {
+        if self.refuses.load(Ordering::Relaxed) { Err(Status::failed_precondition("removed")) } else { Ok(()) }
+    }
+
+    fn incarnation(&self, _: u64) -> Option<u64> {
+        None
+    }
+
+    fn serve(&self, _: Method, request: Bytes) -> BoxFuture<'static, Result<Bytes, Status>> {
+        Box::pin(async move {
+            let request = PutSnapshotRequest::decode(request).unwrap();
+            sleep(Duration::from_millis(request.offset)).await;
+            Ok(PutSnapshotResponse { have: request.bytes.len() as u64, refused: String::new() }.encode_to_vec().into())
+        })
+    }
+
+    fn refused(&self, _: u64, reason: &str) {
+        lock(&self.refusals).push(reason.to_owned());
+    }
+}
+
+struct Pair {
+    transports: [Arc<Transport>; 2],
+    members: [Member; 2],
+    /// Member 0's link to member 1, and the reverse.
+    links: [Arc<Link>; 2],
+    is_cut: Arc<AtomicBool>,
+}
+
+fn transport(id: u64, member: &Member) -> Arc<Transport> {
+    let identity = Identity { cluster_id: 9, member_id: id, name: String::new(), joined: false, incarnation: 0 };
+    let transport = Transport::new(identity, Arc::default(), ChannelConnector::for_peers(None, None), Duration::from_secs(1));
+    transport.start(member.clone());
+    transport
+}
+
+/// A pipe that carries 10 kB in 100 ms each way, and nothing while it is cut.
+fn slow_pipe(is_cut: &Arc<AtomicBool>) -> [DuplexStream; 2] {
+    let ((a, near), (b, far)) = (duplex(10_000), duplex(10_000));
+    let (near, far) = (tokio::io::split(near), tokio::io::split(far));
+    for (mut from, mut to) in [(near.0, far.1), (far.0, near.1)] {
+        let is_cut = is_cut.clone();
+        tokio::spawn(async move {
+            let mut chunk = vec![0; 10_000];
+            while let Ok(len @ 1..) = from.read(&mut chunk).await {
+                sleep(Duration::from_micros(10 * len as u64)).await;
+                if !is_cut.load(Ordering::Relaxed) && to.write_all(&chunk[..len]).await.is_err() {
+                    break;
+                }
+            }
+            let _ = to.shutdown().await;
+        });
+    }
+    [a, b]
+}
+
+/// Two members with a stream in each lane, all dialed by the first.
+fn pair() -> Pair {
+    let (members, is_cut) = ([Member::default(), Member::default()], Arc::default());
+    let transports = [transport(0, &members[0]), transport(1, &members[1])];
+    let links = [transports[0].link(1, &[]), transports[1].link(0, &[])];
+    for lane in [Lane::Control, Lane::Log, Lane::Bulk] {
+        for (own, socket) in slow_pipe(&is_cut).into_iter().enumerate() {
+            let hello = transports[1 - own].local.hello(own as u64, lane);
+            let opened = Opened { socket: Box::new(socket), decoder: Decoder::default(), hello };
+            transports[own].local.spawn(links[own].attach(opened, own == 0));
+        }
+    }
+    Pair { transports, members, links, is_cut }
+}
+
+/// Starts a call on the bulk lane.
+async fn start(link: &Arc<Link>, bytes: usize, handled_after_ms: u64) -> BoxFuture<'static, Result<u64, CallError>> {
+    let request = PutSnapshotRequest { offset: handled_after_ms, bytes: vec![0; bytes].into(), ..PutSnapshotRequest::default() };
+    let route = link.connect(Lane::Bulk).await.unwrap();
+    route.call(Method::PutSnapshot, request, LIMIT).map(|response| Ok(response?.have)).boxed()
+}
+
+#[tokio::test(start_paused = true)]
+async fn both_sides_call_over_the_same_stream() {
+    let pair = pair();
+    let (forth, back) = (start(&pair.links[0], 3, 0).await, start(&pair.links[1], 5, 0).await);
+    assert_eq!((forth.await.unwrap(), back.await.unwrap()), (3, 5));
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_transfer_outlasts_its_limit_and_delays_no_control_call() {
+    let (pair, began) = (pair(), Instant::now());
+    let large = tokio::spawn(start(&pair.links[0], 2_000_000, 0).await);
+    sleep(LIMIT).await;
+    pair.links[0].call(Method::ReadIndex, ReadIndexRequest {}, Duration::from_millis(50)).await.unwrap();
+    assert_eq!(large.await.unwrap().unwrap(), 2_000_000);
+    assert!(began.elapsed() > 5 * LIMIT);
+}
+
+#[tokio::test(start_paused = true)]
+async fn late_handler_fails_its_call_but_not_the_stream() {
+    let pair = pair();
+    let late = start(&pair.links[0], 1, 60_000).await.await;
+    assert!(matches!(late, Err(CallError::Failed(status)) if status.code() == Code::DeadlineExceeded));
+    assert_eq!(start(&pair.links[0], 1, 2000).await.await.unwrap(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn idle_streams_stand_and_silent_ones_close() {
+    let pair = pair();
+    sleep(Duration::from_secs(60)).await;
+    assert!(pair.links.iter().all(|link| link.is_connected() && link.lost().is_none() && link.condition().is_some()));
+    pair.is_cut.store(true, Ordering::Relaxed);
+    sleep(LIMIT).await;
+    assert!(pair.links.iter().all(|link| !link.is_connected() && link.lost().is_some() && link.condition().is_none()));
+    assert!(pair.links[0].connect(Lane::Bulk).await.is_err(), "the idle lanes are closed too");
+}
+
+#[tokio::test(start_paused = true)]
+async fn closed_connection_is_noticed_at_once() {
+    let pair = pair();
+    let in_flight = start(&pair.links[0], 1, 1000).await;
+    sleep(Duration::from_millis(10)).await;
+    pair.transports[1].stop().await;
+    assert!(matches!(in_flight.await, Err(CallError::Failed(_))));
+    sleep(Duration::from_millis(10)).await;
+    assert!(pair.links[0].lost().is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn drain_leaves_no_outcome_open() {
+    let pair = pair();
+    let (served, own) = (start(&pair.links[0], 1, 1000).await, start(&pair.links[1], 2, 1500).await);
+    sleep(Duration::from_millis(10)).await;
+    // It arrives after the goodbye was sent.
+    let crossing = start(&pair.links[0], 5000, 0).await;
+    let ((), served, own, crossing) = tokio::join!(pair.transports[1].drain(), served, own, crossing);
+    assert_eq!((served.unwrap(), own.unwrap()), (1, 2));
+    assert!(matches!(crossing, Err(CallError::Unserved(_))), "{crossing:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn member_that_is_no_longer_admitted_is_told_at_once() {
+    let pair = pair();
+    sleep(Duration::from_millis(10)).await;
+    pair.members[1].refuses.store(true, Ordering::Relaxed);
+    pair.transports[1].check_admissions();
+    sleep(Duration::from_millis(10)).await;
+    assert_eq!(lock(&pair.members[0].refusals).first().map(String::as_str), Some("removed"));
+    assert!(!pair.links[1].is_connected());
+}
+
+#[tokio::test(start_paused = true)]
+async fn bad_handshakes_end_without_a_link() {
+    let transport = transport(1, &Member::default());
+    let frame = |kind, message: &[u8]| {
+        let mut bytes = bytes::BytesMut::new();
+        Header::of(kind).put_encoded(message, &mut bytes);
+        bytes.to_vec()
+    };
+    let unknown_lane = Hello { from: 7, lane: 99, ..Hello::default() }.encode_to_vec();
+    for bytes in [vec![], vec![0xff; 100], frame(kind::CALL, b""), frame(kind::HELLO, b"\xff"), frame(kind::HELLO, &unknown_lane)] {
+        let (mut ours, theirs) = duplex(1000);
+        ours.write_all(&bytes).await.unwrap();
+        transport.accept(Box::new(theirs)).await;
+        assert!(lock(&transport.links).is_empty(), "{bytes:?}");
+    }
+}

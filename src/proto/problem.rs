@@ -1,0 +1,40 @@
+//! Names and descriptions of the reasons why a member is unfit to lead.
+
+use super::stream::Problem;
+
+impl Problem {
+    /// The name in metrics and log fields. Frozen.
+    pub(crate) fn label(self) -> &'static str {
+        match self {
+            Problem::None => "none",
+            Problem::DiskFull => "disk_full",
+            Problem::LogStalled => "log_disk_stalled",
+            Problem::StateStalled => "state_disk_stalled",
+            Problem::ApplyBacklog => "apply_backlog",
+            Problem::LostEntries => "lost_entries",
+            Problem::Corrupt => "corrupt",
+            Problem::Stopping => "stopping",
+            Problem::NotReplicating => "not_replicating",
+        }
+    }
+
+    /// A clause about the member.
+    pub(crate) fn description(self) -> &'static str {
+        match self {
+            Problem::None => "it is fit",
+            Problem::DiskFull => "its disk is full",
+            Problem::LogStalled => "the disk of its log has stalled",
+            Problem::StateStalled => "the disk of its state has stalled",
+            Problem::ApplyBacklog => "it is far behind in applying its log",
+            Problem::LostEntries => "it has lost entries that it had acknowledged, and is catching up",
+            Problem::Corrupt => "its state is known to be wrong",
+            Problem::Stopping => "it is stopping",
+            Problem::NotReplicating => "it answers the leader but takes no entries",
+        }
+    }
+
+    /// Whether a member with this problem may still lead if no other one does.
+    pub(crate) fn may_lead(self) -> bool {
+        !matches!(self, Problem::LostEntries | Problem::Corrupt | Problem::Stopping)
+    }
+}

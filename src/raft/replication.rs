@@ -1,0 +1,89 @@
+//! Pipelined appends to one member.
+//!
+//! openraft yields requests as fast as they are polled. They are sent without waiting for replies until [`WINDOW_BYTES`] are in flight, and
+//! the replies are yielded in the order of the requests. Unary calls may overtake each other, so they go one at a time.
+
+use std::collections::VecDeque;
+use std::task::{Poll, ready};
+
+use futures_util::future::BoxFuture;
+use futures_util::{FutureExt, Stream, StreamExt, stream};
+use openraft::raft::AppendEntriesRequest;
+use prost::Message;
+
+use super::TypeConfig;
+use super::rpc::append_to_proto;
+use crate::proto::peer::AppendRequest;
+
+/// The bytes and the number of appends in flight to one member. Beyond either, the next append waits for a reply.
+const WINDOW_BYTES: usize = 8 << 20;
+const WINDOW_APPENDS: usize = 256;
+
+/// Sends each request with `send`, and yields the replies.
+pub(super) fn pipeline<T>(
+    requests: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
+    keeps_order: bool,
+    mut send: impl FnMut(AppendRequest) -> BoxFuture<'static, T>,
+) -> impl Stream<Item = T> {
+    let (mut requests, appends_max) = (requests.fuse(), if keeps_order { WINDOW_APPENDS } else { 1 });
+    let (mut in_flight, mut bytes) = (VecDeque::new(), 0);
+    stream::poll_fn(move |cx| {
+        while bytes < WINDOW_BYTES
+            && in_flight.len() < appends_max
+            && let Poll::Ready(Some(request)) = requests.poll_next_unpin(cx)
+        {
+            let request = append_to_proto(&request);
+            let len = request.encoded_len();
+            bytes += len;
+            in_flight.push_back((send(request), len));
+        }
+        let Some((reply, len)) = in_flight.front_mut() else { return if requests.is_done() { Poll::Ready(None) } else { Poll::Pending } };
+        let reply = ready!(reply.poll_unpin(cx));
+        bytes -= *len;
+        in_flight.pop_front();
+        Poll::Ready(Some(reply))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+    use std::sync::Arc;
+
+    use openraft::EntryPayload;
+    use tokio::sync::oneshot;
+
+    use super::*;
+    use crate::proto::etcdserverpb::PutRequest;
+    use crate::proto::internal::{Command, command::Op};
+    use crate::raft::{Proposal, RaftEntry, Vote, log_id};
+
+    fn appends(value_bytes: usize) -> impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin {
+        let put =
+            Command { op: Some(Op::Put(PutRequest { value: vec![0; value_bytes].into(), ..Default::default() })), ..Default::default() };
+        let entry = RaftEntry { log_id: log_id(1, 1), payload: EntryPayload::Normal(Proposal { commands: Arc::new(vec![put]) }) };
+        stream::repeat(AppendEntriesRequest {
+            vote: Vote::new_committed(1, 1),
+            prev_log_id: None,
+            entries: vec![entry],
+            leader_commit: None,
+        })
+    }
+
+    #[test]
+    fn window_bounds_the_appends_in_flight_and_replies_keep_their_order() {
+        for (value_bytes, keeps_order, window) in [(WINDOW_BYTES / 4, true, 4), (1, true, WINDOW_APPENDS), (1, false, 1)] {
+            let sent = RefCell::new(Vec::new());
+            let mut replies = pipeline(appends(value_bytes), keeps_order, |_| {
+                let (reply, receiver) = oneshot::channel::<usize>();
+                sent.borrow_mut().push(reply);
+                receiver.map(Result::unwrap).boxed()
+            });
+            assert_eq!((replies.next().now_or_never(), sent.borrow().len()), (None, window));
+            sent.take().into_iter().enumerate().rev().for_each(|(at, reply)| reply.send(at).unwrap());
+            assert!((0..window).all(|at| replies.next().now_or_never() == Some(Some(at))));
+            // Each reply has made room for another append.
+            assert_eq!((replies.next().now_or_never(), sent.borrow().len()), (None, window));
+        }
+    }
+}

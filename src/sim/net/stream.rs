@@ -1,0 +1,106 @@
+//! Simulated streams: the bytes of the real transport, in order, in chunks that each have their delay.
+//!
+//! A member that is killed closes its connections. One that loses power says nothing, until it is back and resets them.
+
+use std::io;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::{BufMut, Bytes};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream};
+use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
+
+use super::{Cluster, Path, observe_call};
+use crate::channel::ByteStream;
+use crate::peer::Method;
+use crate::peer::frame::{Decoder, kind};
+
+/// The buffer of a socket.
+const SOCKET_BYTES: usize = 64 << 10;
+
+/// The time for which a chunk occupies its link, at most, before other connections get their turn.
+const CHUNK_MS: u64 = 10;
+
+/// Chunks in flight in one direction. Beyond it the sender waits, as for TCP's window.
+const CHUNKS_MAX: usize = 1024;
+
+/// A stream breaks this many times less often for a chunk than a unary connection does for a call, since it takes all its calls with it.
+const BREAK_SHARE: u32 = 8;
+
+/// Connects to the member with the URL; `None` if either of the two has no streams.
+pub(super) async fn connect(cluster: Weak<Cluster>, from: usize, url: String) -> io::Result<Option<Box<dyn ByteStream>>> {
+    let cluster = cluster.upgrade().ok_or(io::ErrorKind::NotConnected)?;
+    let dialer_gone = cluster.gone(from).ok_or(io::ErrorKind::NotConnected)?;
+    let (path, start) = super::connect(&cluster, from, &url).await?;
+    let (up, process, gone) = cluster.up(path.to).filter(|_| cluster.starts(path.to) == start).ok_or(io::ErrorKind::ConnectionReset)?;
+    if cluster.net.host(from).is_unary_only || cluster.net.host(path.to).is_unary_only {
+        return Ok(None);
+    }
+    cluster.note(&format!("{from}->{} stream", path.to));
+    let ((dialer, near), (listener, far)) = (tokio::io::duplex(SOCKET_BYTES), tokio::io::duplex(SOCKET_BYTES));
+    tokio::spawn(process.enter(async move { up.node.transport().accept(Box::new(listener)).await }));
+    tokio::spawn(carry(cluster, path, (near, dialer_gone), (far, gone)));
+    Ok(Some(Box::new(dialer)))
+}
+
+/// The network's end of a socket, and the token that is cancelled when its process is gone.
+type Socket = (DuplexStream, CancellationToken);
+
+/// Carries both directions until the connection has ended.
+async fn carry(cluster: Arc<Cluster>, path: Path, (near, near_gone): Socket, (far, far_gone): Socket) {
+    let ((near_reader, near_writer), (far_reader, far_writer)) = (tokio::io::split(near), tokio::io::split(far));
+    let forth = forward(&cluster, path, near_reader, &near_gone, far_writer, &far_gone);
+    let back = forward(&cluster, path.back(), far_reader, &far_gone, near_writer, &near_gone);
+    // A break ends both directions.
+    let _ = futures_util::future::try_join(forth, back).await;
+}
+
+/// Carries one direction, and then its end. Fails when the connection breaks.
+async fn forward(
+    cluster: &Cluster,
+    path: Path,
+    mut reader: impl AsyncRead + Unpin,
+    sender_gone: &CancellationToken,
+    mut writer: impl AsyncWrite + Unpin,
+    receiver_gone: &CancellationToken,
+) -> io::Result<()> {
+    let (net, (chunks, mut in_flight)) = (&cluster.net, mpsc::channel(CHUNKS_MAX));
+    let send = async move {
+        let mut decoder = Decoder::default();
+        loop {
+            let limit = (net.conditions(path).bytes_per_ms * CHUNK_MS).clamp(1, SOCKET_BYTES as u64) as usize;
+            let mut chunk = Vec::new().limit(limit);
+            chunk.get_mut().reserve(limit.min(4096));
+            let Some(Ok(1..)) = sender_gone.run_until_cancelled(reader.read_buf(&mut chunk)).await else { break };
+            let chunk = Bytes::from(chunk.into_inner());
+            cluster.note(&format!("{}->{} {:x}", path.from, path.to, crc32c::crc32c(&chunk)));
+            decoder.buffer().put_slice(&chunk);
+            while let Some((header, message)) = decoder.next(usize::MAX)? {
+                if let Some(method) = Method::from_tag(header.method).filter(|_| header.kind == kind::CALL) {
+                    cluster.note(&format!("{}->{} {method:?}", path.from, path.to));
+                    observe_call(cluster, path.from, method, &message);
+                }
+            }
+            let _ = chunks.send((net.send(path, chunk.len()).await, chunk)).await;
+        }
+        while sender_gone.is_cancelled() && cluster.is_powered_off(path.from) {
+            tokio::time::sleep(Duration::from_millis(250)).await;
+        }
+        // An empty chunk is the end.
+        let _ = chunks.send((net.send(path, 0).await, Bytes::new())).await;
+        io::Result::Ok(())
+    };
+    let deliver = async move {
+        while let Some((at, chunk)) = in_flight.recv().await {
+            net.arrive(path, at).await;
+            if net.breaks(path, BREAK_SHARE) {
+                return Err(io::ErrorKind::ConnectionReset.into());
+            }
+            // The receiver may have closed its socket.
+            receiver_gone.run_until_cancelled(writer.write_all(&chunk)).await;
+        }
+        writer.shutdown().await
+    };
+    futures_util::future::try_join(send, deliver).await.map(drop)
+}

@@ -1,0 +1,94 @@
+//! Simulated unary calls: requests and responses as bytes, each with a delay of its own.
+//!
+//! Now and then a connection breaks, before a call has arrived or after, and the caller cannot know which. Calls overtake each other.
+//! Nothing arrives twice, as with TCP.
+
+use std::sync::{Arc, Weak};
+
+use bytes::Bytes;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use tokio::sync::oneshot;
+use tonic::Status;
+
+use super::{Cluster, Path, observe_call};
+use crate::api::peer;
+use crate::channel::transport::{PeerTransport, SimulatedCall, SimulatedConnection};
+use crate::peer::{MESSAGE_BYTES_MAX, Method};
+
+/// A connection from one member to one start of another.
+struct Connection {
+    cluster: Weak<Cluster>,
+    path: Path,
+    start: u64,
+}
+
+pub(super) fn broken() -> Status {
+    Status::unavailable("the connection is broken")
+}
+
+/// Connects to the member with the URL.
+pub(super) async fn connect(weak: Weak<Cluster>, from: usize, url: String) -> Result<PeerTransport, Status> {
+    let cluster = weak.upgrade().ok_or_else(broken)?;
+    let (path, start) = super::connect(&cluster, from, &url).await.map_err(|err| Status::unavailable(err.to_string()))?;
+    Ok(PeerTransport::Simulated(Arc::new(Connection { cluster: weak, path, start })))
+}
+
+impl SimulatedConnection for Connection {
+    fn deliver(&self, call: SimulatedCall) -> BoxFuture<'static, Result<Bytes, Status>> {
+        let (tell, told) = oneshot::channel();
+        let Some(cluster) = self.cluster.upgrade() else { return async { Err(broken()) }.boxed() };
+        tokio::spawn(journey(cluster, self.path, self.start, call, tell));
+        async move { told.await.unwrap_or_else(|_| Err(broken())) }.boxed()
+    }
+}
+
+/// Transports a call to the other member, and its response back.
+async fn journey(cluster: Arc<Cluster>, path: Path, start: u64, call: SimulatedCall, mut tell: oneshot::Sender<Result<Bytes, Status>>) {
+    let Path { from, to, .. } = path;
+    let method = call.path.rsplit('/').next().unwrap_or_default().to_owned();
+    let sum = |bytes: &[u8]| crc32c::crc32c(bytes);
+    cluster.note(&format!("{from}->{to} {method} {:x}", sum(&call.message)));
+    if let Some(method) = Method::from_path(&call.path) {
+        observe_call(&cluster, from, method, &call.message);
+    }
+    if call.message.len() > MESSAGE_BYTES_MAX {
+        cluster.blame(format!("member {from} sends {method} of {} bytes, more than one is let in with", call.message.len()));
+    }
+    let breaks = cluster.net.breaks(path, 1);
+    let arrives = !breaks || cluster.net.coin();
+    cluster.net.travel(path, call.message.len()).await;
+    let answer = async {
+        if !arrives {
+            return Err(broken());
+        }
+        let (up, process, gone) = cluster.up(to).filter(|_| cluster.starts(to) == start).ok_or_else(broken)?;
+        cluster.note(&format!("{from}->{to} {method} arrives"));
+        let mut handled = tokio::spawn(process.enter(async move { peer::serve(&up.node, call).await }));
+        let given_up = async {
+            tell.closed().await;
+            // The other end is notified, perhaps before it is done.
+            if !cluster.net.coin() {
+                std::future::pending::<()>().await;
+            }
+            cluster.net.travel(path, 0).await;
+        };
+        tokio::select! {
+            biased;
+            answer = &mut handled => answer.unwrap_or_else(|_| Err(broken())),
+            () = gone.cancelled() => Err(broken()),
+            () = given_up => {
+                handled.abort();
+                Err(broken())
+            }
+        }
+    };
+    let answer = answer.await;
+    cluster.net.travel(path.back(), answer.as_ref().map_or(0, Bytes::len)).await;
+    match &answer {
+        Ok(bytes) => cluster.note(&format!("{from}<-{to} {method} {:x}", sum(bytes))),
+        Err(status) => cluster.note(&format!("{from}<-{to} {method} {:?}", status.code())),
+    }
+    // The caller may have given up.
+    let _ = tell.send(if breaks { Err(broken()) } else { answer });
+}
