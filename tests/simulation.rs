@@ -1,7 +1,8 @@
 //! Whole clusters in simulated time, from seeds: the members run the real code, and the seed decides the delay of each message and each disk
 //! write, which members crash and lose unsynced data, which are paused or disconnected, and which join and leave.
 //!
-//! After each run all faults are healed and the result is checked (see `simulation/judge.rs`). The same seed gives the same run if tokio is
+//! A healthy majority then has to serve while the faults of the other members last (see `simulation/liveness.rs`).
+//! After that all faults are healed and the result is checked (see `simulation/judge.rs`). The same seed gives the same run if tokio is
 //! built for it; the alias `cargo sim` does that, optimised and with its own target directory.
 //!
 //! ```text
@@ -21,6 +22,8 @@ mod faults;
 mod joint;
 #[path = "simulation/judge.rs"]
 mod judge;
+#[path = "simulation/liveness.rs"]
+mod liveness;
 #[path = "simulation/load.rs"]
 mod load;
 #[path = "common/requests.rs"]
@@ -47,6 +50,7 @@ const FAILED_BEFORE: &[(u64, &str)] = &[
 /// Events that this many seeds must have seen in total; otherwise the simulation no longer covers them.
 const TO_BE_SEEN: &[&str] = &[
     "bookmarks",
+    "calls of Heartbeat",
     "calls of InstallSnapshot",
     "calls of Propose",
     "calls of PutSnapshot",
@@ -59,6 +63,7 @@ const TO_BE_SEEN: &[&str] = &[
     "guards that held",
     "leases",
     "leases whose end was timed",
+    "liveness rounds",
     "members joined",
     "members removed",
     "moves of the lead",
@@ -69,11 +74,14 @@ const TO_BE_SEEN: &[&str] = &[
 const ENOUGH: u64 = 200;
 
 /// The bugs that can be built in, each with a word from the error of the checker that finds it.
-const MISTAKES: [(Fault, &str); 4] = [
+const MISTAKES: [(Fault, &str); 7] = [
     (Fault::RestoredLeader, "stale: "),
     (Fault::EarlyAcknowledgement, ""),
     (Fault::UnconfirmedReads, "stale: "),
     (Fault::UnsureRenewals, "lease"),
+    (Fault::NoCheckQuorum, "liveness: "),
+    (Fault::NoHandoverOnFullDisk, "liveness: "),
+    (Fault::LateRepliesDropped, "liveness: "),
 ];
 
 /// The number of seeds within which a bug must be found: several times as many as it takes.

@@ -128,6 +128,11 @@ pub async fn cuts(record: Arc<Record>, mut rng: StdRng, until: Duration) {
     }
 }
 
+/// Whether a built-in bug stops a healthy majority, without making it give wrong answers.
+pub fn concerns_liveness(fault: Fault) -> bool {
+    matches!(fault, Fault::NoCheckQuorum | Fault::NoHandoverOnFullDisk | Fault::LateRepliesDropped)
+}
+
 /// Repeats the faults that reveal a built-in bug, so that a few seeds are enough.
 pub async fn aimed(cluster: Arc<Cluster>, fault: Fault, mut rng: StdRng, until: Duration) {
     while cluster.now() < until {
@@ -152,6 +157,8 @@ pub async fn aimed(cluster: Arc<Cluster>, fault: Fault, mut rng: StdRng, until: 
                 rest(&mut rng, 2000, 4000).await;
                 cluster.resume(leader);
             }
+            // The liveness phase has their faults.
+            Fault::NoCheckQuorum | Fault::NoHandoverOnFullDisk | Fault::LateRepliesDropped => {}
         }
     }
 }

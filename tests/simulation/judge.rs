@@ -2,6 +2,7 @@
 //!
 //! | promise | check |
 //! |---|---|
+//! | liveness | `liveness.rs`: a healthy majority serves while the faults of the other members last |
 //! | progress | each member accepts a write within [`RECOVERY`] after all faults are healed; a removed one has stopped |
 //! | linearizable, nothing lost, invented or duplicated | `checkers/log.rs` and, by search, `checkers/kv.rs`, with the log as the witnesses received it |
 //! | watches | `checkers/watch.rs`: each witness received every matching event, once, in order, although it moved from member to member |

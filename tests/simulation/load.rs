@@ -23,7 +23,7 @@ const IMPATIENCE: Duration = Duration::from_millis(300);
 
 /// A client's pauses: the longest one after a response, and the one after an error.
 const REST_MS: u64 = 120;
-const REST_AFTER_ERROR: Duration = Duration::from_millis(50);
+pub const REST_AFTER_ERROR: Duration = Duration::from_millis(50);
 
 /// The number of witnesses, and how many of them watch all keys.
 pub const WITNESSES: usize = ALL_SEEING + SCOPES.len();
@@ -336,18 +336,25 @@ pub async fn bulk(record: Arc<Record>, mut rng: StdRng, rest_ms: u64) {
     while !record.stop.load(SeqCst) {
         let member = rng.random_range(0..record.cluster.places());
         let key = format!("bulk-{}", rng.random_range(0..20));
-        let (value, start, call) = (record.value(), record.cluster.starts(member) as u32, record.now());
-        let request = Request::put(&key, value);
-        let put = PutRequest {
-            key: key.into(),
-            value: format!("{value} {}", "x".repeat(rng.random_range(0..3000))).into(),
-            ..Default::default()
-        };
-        let answer = record.ask(member, PATIENCE, move |client| async move { client.put_with(put).await }).await;
-        let outcome = record.outcome_of_put(answer);
-        lock(&record.ops).push(Op { client: number, member, start, call, request, outcome });
+        put_padded(&record, number, member, &key, rng.random_range(0..3000), PATIENCE).await;
         tokio::time::sleep(Duration::from_millis(rng.random_range(0..=rest_ms))).await;
     }
+}
+
+/// Puts a new value, followed by so many bytes. Returns whether the put was acknowledged.
+pub async fn put_padded(record: &Record, client: usize, member: usize, key: &str, padding: usize, limit: Duration) -> bool {
+    let (value, start, call) = (record.value(), record.cluster.starts(member) as u32, record.now());
+    let put = PutRequest { key: key.to_owned().into(), value: format!("{value} {}", "x".repeat(padding)).into(), ..Default::default() };
+    // Recorded first, since the caller may give up before the answer.
+    let at = {
+        let mut ops = lock(&record.ops);
+        ops.push(Op { client, member, start, call, request: Request::put(key, value), outcome: Outcome::Unknown });
+        ops.len() - 1
+    };
+    let answer = record.ask(member, limit, move |client| async move { client.put_with(put).await }).await;
+    let is_acknowledged = matches!(answer, Some(Ok(_)));
+    lock(&record.ops)[at].outcome = record.outcome_of_put(answer);
+    is_acknowledged
 }
 
 /// A client that holds leases for some time, each with a key.

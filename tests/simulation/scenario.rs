@@ -1,4 +1,4 @@
-//! One run: a cluster is bootstrapped, works while it suffers faults, is healed, continues, and is checked.
+//! One run: a cluster is bootstrapped, works while it suffers faults, has to serve with lasting ones, is healed, continues, and is checked.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,13 +6,13 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use quorate::Config;
-use quorate::sim::{Cluster, Fault, HostConditions, NetworkConditions};
+use quorate::sim::{Cluster, DiskFault, Fault, HostConditions, HostNetwork, NetworkConditions};
 use rand::prelude::*;
 use rand::rngs::StdRng;
 
 use crate::checkers::history::Request;
 use crate::load::{self, Record, WITNESSES};
-use crate::{faults, judge};
+use crate::{faults, judge, liveness};
 
 /// The range of the phase with load and faults, in milliseconds.
 const WORK_MS: std::ops::Range<u64> = 4_000..14_000;
@@ -42,8 +42,8 @@ pub async fn play(cluster: Arc<Cluster>, seed: u64, aim: Option<Fault>, keep_lin
     config.listen_peer_urls.clear();
     config.snapshot_catchup_entries = *[0, 5, 50, 5000].choose(rng).expect("not empty");
     config.watch_progress_notify_interval = Duration::from_millis(500);
-    let founders = *[1, 2, 3, 3, 3, 3, 3, 3, 3, 5].choose(rng).expect("not empty");
-    let founders = if aim.is_some() { 3 } else { founders };
+    let founders = *[1, 2, 3, 3, 3, 3, 3, 3, 5, 5].choose(rng).expect("not empty");
+    let founders = aim.map_or(founders, |aim| if aim == Fault::NoCheckQuorum { 5 } else { 3 });
     cluster.found(founders, &config);
     let is_calm = rng.random_ratio(1, 4) || aim.is_some();
     for member in 0..founders {
@@ -52,6 +52,9 @@ pub async fn play(cluster: Arc<Cluster>, seed: u64, aim: Option<Fault>, keep_lin
             surroundings.sync_ms = (50, 200);
         }
         cluster.surround(member, surroundings);
+    }
+    if aim.is_none() && rng.random_ratio(1, 8) {
+        cluster.net().set_host(rng.random_range(0..founders), HostNetwork { is_unary_only: true, ..HostNetwork::default() });
     }
     if !is_calm {
         cluster.net().set(faults::weather(rng));
@@ -85,7 +88,7 @@ pub async fn play(cluster: Arc<Cluster>, seed: u64, aim: Option<Fault>, keep_lin
     }
     let until = cluster.now() + Duration::from_millis(rng.random_range(WORK_MS));
     let mut adversaries = Vec::new();
-    if let Some(fault) = aim {
+    if let Some(fault) = aim.filter(|aim| !faults::concerns_liveness(*aim)) {
         adversaries.push(tokio::spawn(faults::aimed(cluster.clone(), fault, StdRng::from_rng(rng), until)));
     }
     let any = aim.is_none();
@@ -104,6 +107,9 @@ pub async fn play(cluster: Arc<Cluster>, seed: u64, aim: Option<Fault>, keep_lin
         if let Err(err) = adversary.await {
             record.blame(format!("an adversary has ended: {err}"));
         }
+    }
+    if aim.is_none_or(faults::concerns_liveness) {
+        liveness::check(&record, rng, aim).await;
     }
     heal(&cluster);
     let mut wrong = Vec::new();
@@ -140,6 +146,8 @@ fn heal(cluster: &Arc<Cluster>) {
     cluster.net().set(NetworkConditions::default());
     for member in 0..cluster.places() {
         cluster.resume(member);
+        cluster.net().set_host(member, HostNetwork::default());
+        cluster.set_disk_fault(member, DiskFault::None);
         cluster.surround(member, HostConditions { sync_ms: (0, 5), ..HostConditions::default() });
         cluster.start(member);
     }

@@ -1,0 +1,219 @@
+//! The liveness phase: a healthy majority must serve while the faults of all other members last.
+//!
+//! Faults are injected anywhere. Then a majority is picked, and only the faults among its members are healed. It keeps conditions that the
+//! default settings tolerate, such as long round trips and slow syncs. Writes, reads and renewals must then succeed at each of its members
+//! within [`RECOVERY`], and go on succeeding.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use quorate::sim::{Cluster, DiskFault, End, Fault, HostNetwork, NetworkConditions};
+use rand::prelude::*;
+use rand::rngs::StdRng;
+use tokio::time::{sleep, timeout};
+
+use crate::checkers::history::Request;
+use crate::load::{self, Record};
+
+/// The bound for each round of requests. It allows for two elections with slow syncs over long round trips, and a request that times out.
+const RECOVERY: Duration = Duration::from_secs(30);
+
+/// Rounds of requests. The later ones show that the majority goes on serving.
+const ROUNDS: usize = 3;
+
+/// The limit of one request, after which the client tries again.
+const REQUEST_LIMIT: Duration = Duration::from_secs(5);
+
+/// Large puts in each round while a disk is full: all rounds together use up the space that its log has reserved.
+const FILLERS: usize = 4;
+const FILLER_BYTES: usize = 48 << 10;
+
+/// The faults outside the majority and the conditions within it, as the seed has them; with an aim, those that reveal this bug.
+pub async fn check(record: &Arc<Record>, rng: &mut StdRng, aim: Option<Fault>) {
+    let cluster = &record.cluster;
+    let Some(majority) = pick_majority(cluster, rng, aim) else { return };
+    let began = cluster.now();
+    let fills = match aim {
+        Some(aim) => inject_aimed(cluster, &majority, aim),
+        None => inject_random(cluster, &majority, rng),
+    };
+    sleep(Duration::from_millis(rng.random_range(0..3000))).await;
+    heal_majority(cluster, &majority, rng, aim);
+    cluster.note(&format!("the faults among {majority:?} are healed; all others last"));
+    for round in 0..ROUNDS {
+        let started = cluster.now();
+        let served = serving_members(record, &majority, fills).await;
+        if !majority.is_subset(&served) && !is_excused(record, &majority, &served) {
+            record.blame(format!(
+                "liveness: of the healthy majority {majority:?}, only {served:?} served within {RECOVERY:?} in round {round}"
+            ));
+            break;
+        }
+        record.count("liveness rounds", 1);
+        record.count("liveness rounds of more than 10 s", usize::from(cluster.now() - started > Duration::from_secs(10)));
+    }
+    record.has_befallen(began);
+}
+
+/// Every set of voters that the log of one of these members has.
+fn voter_sets(cluster: &Cluster, members: impl IntoIterator<Item = usize>) -> BTreeSet<BTreeSet<u64>> {
+    members.into_iter().filter_map(|member| cluster.voting(member)).flat_map(|(sets, _)| sets).collect()
+}
+
+fn is_quorum(cluster: &Cluster, members: &BTreeSet<usize>, sets: &BTreeSet<BTreeSet<u64>>) -> bool {
+    let ids: BTreeSet<u64> = members.iter().filter_map(|member| cluster.id(*member)).collect();
+    !sets.is_empty() && sets.iter().all(|voters| 2 * voters.intersection(&ids).count() > voters.len())
+}
+
+/// A smallest quorum of voters. Unless the aim needs it, the leader is left out more often than not. `None` while the members disagree on
+/// the voters too much.
+fn pick_majority(cluster: &Cluster, rng: &mut StdRng, aim: Option<Fault>) -> Option<BTreeSet<usize>> {
+    let sets = voter_sets(cluster, 0..cluster.places());
+    let votes =
+        |member: &usize| cluster.is_running(*member) && sets.iter().all(|set| cluster.id(*member).is_some_and(|id| set.contains(&id)));
+    let mut voters: Vec<usize> = (0..cluster.places()).filter(votes).collect();
+    voters.shuffle(rng);
+    if aim.is_some() || rng.random_ratio(2, 3) {
+        voters.sort_by_key(|member| Some(*member) == cluster.leader());
+    }
+    (1..=voters.len()).map(|len| voters[..len].iter().copied().collect()).find(|members| is_quorum(cluster, members, &sets))
+}
+
+fn cut_both_ways(cluster: &Cluster, a: usize, b: usize) {
+    cluster.net().cut(a, b);
+    cluster.net().cut(b, a);
+}
+
+/// Injects some faults, most of them outside the majority. Returns whether a disk is full.
+fn inject_random(cluster: &Cluster, majority: &BTreeSet<usize>, rng: &mut StdRng) -> bool {
+    let (net, all, mut fills) = (cluster.net(), cluster.places(), false);
+    for member in 0..all {
+        let faults = if majority.contains(&member) { usize::from(rng.random_ratio(1, 4)) } else { rng.random_range(1..3) };
+        for _ in 0..faults {
+            let (kind, some): (u32, Vec<usize>) =
+                (rng.random_range(0..14), (0..all).filter(|other| *other != member && rng.random()).collect());
+            cluster.note(&format!("lasting fault {kind} at member {member}, with {some:?}"));
+            match kind {
+                0 => cluster.end(member, End::Killed),
+                1 => cluster.end(member, End::PowerLoss),
+                2 => cluster.pause(member),
+                3 => (0..all).for_each(|other| cut_both_ways(cluster, member, other)),
+                4 | 5 => some.into_iter().for_each(|other| cut_both_ways(cluster, member, other)),
+                6 => some.into_iter().for_each(|other| net.cut(member, other)),
+                7 => some.into_iter().for_each(|other| net.cut(other, member)),
+                8 => {
+                    let delay_ms = rng.random_range(100..2000);
+                    let slow = NetworkConditions { delay_ms: (delay_ms, delay_ms), bytes_per_ms: 500, ..NetworkConditions::default() };
+                    (0..all).for_each(|other| net.set_link(member, other, slow.clone()));
+                }
+                9 => net.set_host(member, HostNetwork { is_inbound_blocked: true, ..net.host(member) }),
+                10 => cluster.set_disk_fault(member, DiskFault::Slow(rng.random_range(200..5000))),
+                11 => cluster.set_disk_fault(member, DiskFault::LogStalled),
+                12 => cluster.set_disk_fault(member, DiskFault::StateStalled),
+                _ => {
+                    cluster.set_disk_fault(member, DiskFault::Full);
+                    fills = true;
+                }
+            }
+        }
+    }
+    fills
+}
+
+/// Injects the fault that a built-in bug cannot cope with. Returns whether a disk is full.
+fn inject_aimed(cluster: &Cluster, majority: &BTreeSet<usize>, aim: Fault) -> bool {
+    let Some(leader) = cluster.leader() else { return false };
+    match aim {
+        // The leader reaches one follower, which the majority needs.
+        Fault::NoCheckQuorum => {
+            (0..cluster.places()).filter(|other| Some(other) != majority.first()).for_each(|other| cut_both_ways(cluster, leader, other));
+        }
+        Fault::NoHandoverOnFullDisk => cluster.set_disk_fault(leader, DiskFault::Full),
+        _ => cluster.end(leader, End::Killed),
+    }
+    aim == Fault::NoHandoverOnFullDisk
+}
+
+/// Heals the majority's members and the links between them, and gives them conditions that are hard but tolerated.
+fn heal_majority(cluster: &Arc<Cluster>, majority: &BTreeSet<usize>, rng: &mut StdRng, aim: Option<Fault>) {
+    let net = cluster.net();
+    let (delay_ms, sync_ms) = match aim {
+        Some(Fault::LateRepliesDropped) => (150, 0),
+        Some(_) => (0, 0),
+        None => (*[0, 0, 10, 50, 150].choose(rng).expect("not empty"), *[0, 0, 0, 100, 400].choose(rng).expect("not empty")),
+    };
+    let bytes_per_ms = *[500, 100_000].choose(rng).expect("not empty");
+    // A name that was never resolved cannot be dialed: that of a member that has joined, or any at a member that starts now.
+    let has_resolved = voter_sets(cluster, 0..cluster.places()).iter().all(|set| set.len() == cluster.places())
+        && majority.iter().all(|member| cluster.voting(*member).is_some());
+    let (lookups_fail, lookup_ms) = (has_resolved && rng.random_ratio(1, 4), *[0, 0, 500].choose(rng).expect("not empty"));
+    let has_streams = majority.iter().all(|member| !net.host(*member).is_unary_only);
+    let behind_firewall = majority.first().filter(|_| has_streams && rng.random_ratio(1, 6));
+    for &member in majority {
+        for &other in majority {
+            net.set_link(
+                member,
+                other,
+                NetworkConditions { delay_ms: (delay_ms, delay_ms + 2), bytes_per_ms, ..NetworkConditions::default() },
+            );
+        }
+        let is_inbound_blocked = behind_firewall == Some(&member);
+        net.set_host(member, HostNetwork { lookup_ms, lookups_fail, is_inbound_blocked, ..net.host(member) });
+        cluster.set_disk_fault(member, DiskFault::Slow(sync_ms));
+        cluster.resume(member);
+        cluster.start(member);
+    }
+}
+
+/// The members at which a round of requests succeeds in time. It waits for those of the majority only.
+async fn serving_members(record: &Record, majority: &BTreeSet<usize>, fills: bool) -> BTreeSet<usize> {
+    let served = std::sync::Mutex::new(BTreeSet::new());
+    let serve = async |member: usize| {
+        make_requests(record, member, fills && majority.first() == Some(&member)).await;
+        load::lock(&served).insert(member);
+    };
+    let until = record.cluster.now() + RECOVERY;
+    let _ = timeout(RECOVERY, join_all(majority.iter().map(|member| serve(*member)))).await;
+    if record.cluster.now() >= until {
+        let others = (0..record.cluster.places()).filter(|member| !majority.contains(member));
+        let _ = timeout(RECOVERY / 2, join_all(others.map(serve))).await;
+    }
+    load::lock(&served).clone()
+}
+
+/// Repeats each request until it succeeds: a write, a linearizable read, and the renewal of a new lease.
+async fn make_requests(record: &Record, member: usize, fills: bool) {
+    let (client, key) = (record.client(), format!("live-{member}"));
+    for padding in std::iter::repeat_n(FILLER_BYTES, if fills { FILLERS } else { 0 }).chain([0]) {
+        while !load::put_padded(record, client, member, &key, padding, REQUEST_LIMIT).await {
+            sleep(load::REST_AFTER_ERROR).await;
+        }
+    }
+    while record.send(client, member, Request::get(&key), REQUEST_LIMIT).await.answer().is_none() {
+        sleep(load::REST_AFTER_ERROR).await;
+    }
+    // It has no key and outlives the run, so the checks of leases do not concern it.
+    let renews = |client: quorate::Client| async move { client.lease_keep_alive(client.lease_grant(0, 3600).await?.id).await };
+    while !matches!(record.ask(member, REQUEST_LIMIT, renews).await, Some(Ok(ttl)) if ttl > 0) {
+        sleep(load::REST_AFTER_ERROR).await;
+    }
+}
+
+/// Whether members of the majority may fail to serve.
+fn is_excused(record: &Record, majority: &BTreeSet<usize>, served: &BTreeSet<usize>) -> bool {
+    let cluster = &record.cluster;
+    let sets = voter_sets(cluster, majority.iter().copied());
+    // A membership change whose outcome was unknown has taken effect.
+    let is_voter = |member: &usize| cluster.id(*member).is_some_and(|id| sets.iter().all(|set| set.contains(&id)));
+    if !is_quorum(cluster, majority, &sets) || !majority.iter().all(|member| is_voter(member) && !cluster.is_removed(*member)) {
+        record.count("liveness rounds excused by a membership change", 1);
+        return true;
+    }
+    // From four members on, two majorities may be healthy while no member reaches both. Without streams, members do not know who reaches whom.
+    let may_differ = sets.iter().any(|set| set.len() > 3) || (0..cluster.places()).any(|member| cluster.net().host(member).is_unary_only);
+    let has_other_served = may_differ && is_quorum(cluster, served, &sets);
+    record.count("liveness rounds served by another majority", usize::from(has_other_served));
+    has_other_served
+}
