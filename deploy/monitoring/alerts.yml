@@ -169,6 +169,15 @@ groups:
           summary: The disk of {{ $labels.instance }} is full.
           description: Grow the disk, or remove other files from it. The member needs no restart. See docs/recovery.md.
 
+      # Each member reports the others too, so a member that cannot be scraped is still named.
+      - alert: quorateMemberUnfit
+        expr: max by (job, cluster, member, cause) (quorate_member_unfit{job=~".*quorate.*"}) == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: Member {{ $labels.member }} of {{ or $labels.cluster $labels.job }} is unfit ({{ $labels.cause }}).
+          description: The others serve without it as long as they are a majority. See "Unfit members" in docs/clusters.md.
+
       - alert: quorateMembersDiffer
         expr: max by (job, cluster) (quorate_alarm_corrupt{job=~".*quorate.*"}) == 1
         labels: {severity: critical}

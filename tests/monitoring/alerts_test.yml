@@ -486,6 +486,25 @@ tests:
         exp_samples:
           - {labels: '{alertname="quorateDiskFull", severity="critical", cluster="x", instance="a"}', value: 1}
 
+  - name: An unfit member, reported by two others; and one that recovers
+    interval: 1m
+    input_series:
+      - *target
+      - series: quorate_member_unfit{job="quorate", cluster="x", instance="a", member="c", cause="disk_full"}
+        values: _ 1+0x60
+      - series: quorate_member_unfit{job="quorate", cluster="x", instance="b", member="c", cause="disk_full"}
+        values: _ 1+0x60
+      - series: quorate_member_unfit{job="quorate", cluster="y", instance="a", member="b", cause="log_disk_stalled"}
+        values: _ 1 1 stale
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 2m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 3m
+        exp_samples:
+          - {labels: '{alertname="quorateMemberUnfit", severity="warning", cluster="x", member="c", cause="disk_full"}', value: 1}
+
   - name: A CORRUPT alarm
     interval: 1m
     input_series:

@@ -132,13 +132,14 @@ def quota(cluster):
 
 @scenario
 def full_disk(cluster):
-    [node] = members(cluster.name, 1, "--quota-backend-bytes=-1")
+    node, other = members(cluster.name, 2, *RELAXED, "--quota-backend-bytes=-1")
     node.directory.mkdir()
     faults.mount_memory(node.directory, "size=256m,mode=700")
-    cluster.start([node])
+    cluster.start([node, other])
     cluster.is_healthy()
     with faults.full_disk(node.directory), repeating(lambda: node.put(size=200_000), 0.2):
         cluster.fires("quorateDiskFull", node)
+        cluster.fires("quorateMemberUnfit", cause="disk_full")
     cluster.is_silent()
 
 
