@@ -52,6 +52,7 @@ pub(crate) mod intervals;
 #[cfg(any(test, fuzzing))]
 pub mod model;
 pub(crate) mod range;
+pub(crate) mod read_txn;
 pub(crate) mod tree;
 pub(crate) mod txn;
 pub(crate) mod watch;
@@ -336,8 +337,13 @@ impl Store {
         let state = read(&self.state);
         let at = if at <= 0 { state.revision } else { at };
         state.check(at)?;
+        Ok(self.pin_locked(&state, at))
+    }
+
+    /// Pins a revision that the caller has checked against `_state`, whose lock it still holds.
+    fn pin_locked(self: &Arc<Self>, _state: &StoreState, at: i64) -> Pin {
         *lock(&self.pins).entry(at).or_default() += 1;
-        Ok(Pin { store: self.clone(), at })
+        Pin { store: self.clone(), at }
     }
 
     fn unpin(&self, at: i64) {
@@ -413,7 +419,7 @@ impl Store {
     }
 
     /// Begins a request that writes nothing, beside others that read.
-    pub fn begin_reading(&self) -> Writer<'_> {
+    fn begin_reading(&self) -> Writer<'_> {
         self.begin_with(LockedState::Shared(read(&self.state)))
     }
 

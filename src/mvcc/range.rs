@@ -22,10 +22,11 @@ use crate::error::{ApplyError, Error, Result};
 use crate::proto::etcdserverpb::RangeRequest;
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::proto::{EncodedKv, KeyValue};
+use crate::storage::history::Reader;
 use crate::storage::{Record, Revision};
 
 use super::index::{KeyIndex, KeyState, Meta};
-use super::txn::{Budget, READ_COST};
+use super::txn::{Budget, PAIR_OVERHEAD_BYTES, READ_COST, VISIT_COST};
 use super::{KeyRange, Pin, STEP_KEYS, Store, StoreState, Writer};
 
 /// Bytes of values that one Range holds before its response is written; values beyond it are fetched a second time then.
@@ -44,6 +45,59 @@ pub(crate) const INLINE_KEYS: usize = STEP_KEYS;
 /// thread that may wait for the disk. One read takes some 0.1 ms; large values, which take up to 10 ms, are read there from the start.
 const INLINE_READS: usize = 2;
 const INLINE_BYTES: usize = 1 << 20;
+
+/// The remainder of the inline limits, which all reads of one Txn share.
+pub(super) struct InlineBudget<'a> {
+    state: &'a StoreState,
+    reader: Reader<'a>,
+    keys: usize,
+    reads: usize,
+    bytes: usize,
+}
+
+impl<'a> InlineBudget<'a> {
+    pub fn new(store: &'a Store, state: &'a StoreState) -> Self {
+        InlineBudget { state, reader: store.history().reader(), keys: INLINE_KEYS, reads: INLINE_READS, bytes: INLINE_BYTES }
+    }
+
+    /// Charges a walk that collects `wanted` keys at revision `at`, and the records for which `is_read` holds. Returns whether they fit.
+    pub fn visit(&mut self, range: &KeyRange, at: i64, mut wanted: usize, is_read: impl Fn(KeyState) -> bool) -> bool {
+        let state = self.state;
+        let Some((start, end)) = range.span() else {
+            let found = state.index.get(range.start()).and_then(|entry| entry.at(at));
+            return take(&mut self.keys, 1) && found.is_none_or(|found| wanted == 0 || !is_read(found) || self.read(found.revision));
+        };
+        for (_, entry) in state.index.range(start, end) {
+            if wanted == 0 && at == state.revision {
+                // The index counts the other keys without visiting them.
+                break;
+            }
+            if !take(&mut self.keys, 1) {
+                return false;
+            }
+            if let Some(found) = entry.at(at)
+                && take(&mut wanted, 1)
+                && is_read(found)
+                && !self.read(found.revision)
+            {
+                return false;
+            }
+        }
+        true
+    }
+
+    fn read(&mut self, revision: Revision) -> bool {
+        match self.reader.get_cached(revision) {
+            Some(record) => take(&mut self.bytes, record.bytes.len()),
+            None => !self.reader.is_large(revision) && take(&mut self.reads, 1),
+        }
+    }
+}
+
+/// Subtracts `amount` from `left`, unless it is larger.
+fn take(left: &mut usize, amount: usize) -> bool {
+    left.checked_sub(amount).map(|rest| *left = rest).is_some()
+}
 
 /// Checks a Range as far as possible without the store.
 pub(crate) fn check(request: &RangeRequest) -> Result<(), ApplyError> {
@@ -209,6 +263,24 @@ impl RangeScan {
         (self.sort.is_some() && !self.sort_what_fits) || self.filter != Filter::default()
     }
 
+    /// The number of keys that the walk collects.
+    fn wanted(&self) -> usize {
+        if self.count_only {
+            0
+        } else if self.limit == 0 || self.selects() {
+            usize::MAX
+        } else {
+            // One more than the limit, to find out whether there are more.
+            self.limit.saturating_add(1)
+        }
+    }
+
+    /// Whether the Range stays within the budget, which is charged for it.
+    pub(super) fn fits(&self, budget: &mut InlineBudget<'_>) -> bool {
+        let needs_values = !self.keys_only || matches!(self.sort, Some((SortTarget::Value, _)));
+        budget.visit(&self.range, self.at, self.wanted(), |found| needs_values || found.meta.is_none())
+    }
+
     /// Visits at most `max` keys. `newest` is the revision at which the index counts. Returns whether there are more.
     fn walk(&mut self, state: &StoreState, newest: i64, max: usize) -> bool {
         let Some((start, end)) = self.range.span() else {
@@ -221,14 +293,7 @@ impl RangeScan {
             }
             return false;
         };
-        let wanted = if self.count_only {
-            0
-        } else if self.limit == 0 || self.selects() {
-            usize::MAX
-        } else {
-            // One more than the limit, to find out whether there are more.
-            self.limit.saturating_add(1)
-        };
+        let wanted = self.wanted();
         let from = self.cursor.take();
         for (looked_at, (key, entry)) in state.index.range(from.as_deref().unwrap_or(start), end).enumerate() {
             if self.hits.len() >= wanted && self.at == newest {
@@ -254,8 +319,7 @@ impl RangeScan {
     fn choose(&mut self, store: &Store) -> Result<bool> {
         if self.sort.is_some() || self.selects() {
             for hit in self.hits.iter_mut().filter(|hit| hit.meta.is_none()) {
-                let kv = decode(store, hit.revision)?;
-                hit.meta = Some(Meta { created: kv.create_revision, version: kv.version, lease: kv.lease });
+                hit.meta = Some(read_meta(store, hit.revision)?);
             }
             let filter = &self.filter;
             self.hits.retain(|hit| filter.passes(hit.revision.main, hit.meta.map_or(0, |meta| meta.created)));
@@ -373,7 +437,8 @@ impl RangeScan {
     /// Whether `choose` must read records, of which each may be large.
     fn is_long_choice(&self) -> bool {
         let by_value = matches!(self.sort, Some((SortTarget::Value, _)));
-        self.hits.len() > 1 && (by_value || (self.selects() && self.hits.iter().any(|hit| hit.meta.is_none())))
+        let needs_metas = self.sort.is_some() || self.selects();
+        self.hits.len() > 1 && (by_value || (needs_metas && self.hits.iter().any(|hit| hit.meta.is_none())))
     }
 
     /// Runs within a request that writes, in one step: the writer holds the lock anyway.
@@ -407,10 +472,24 @@ impl RangeScan {
                     answer(writer.store, hit.revision, self.keys_only)?.encoded_len()
                 }
             };
-            // A pair takes some memory in addition to its bytes.
-            budget.answer(len + std::mem::size_of::<Hit>())?;
+            budget.answer(len + PAIR_OVERHEAD_BYTES)?;
         }
         Ok(())
+    }
+
+    /// Walks in steps and chooses the keys, within a Txn's budget. The caller has pinned the revision, and fetches the pairs.
+    pub(super) fn select(mut self, store: &Store, budget: &mut Budget) -> Result<RangeResult> {
+        // As in apply, neither a single key nor the key beyond the limit costs work.
+        let mut free = usize::from(self.range.span().is_none() || self.wanted() != usize::MAX);
+        while self.walking {
+            let (state, before) = (store.state(), self.hits.len());
+            self.walking = self.walk(&state, state.revision, STEP_KEYS);
+            let found = self.hits.len() - before;
+            budget.work(VISIT_COST * found.saturating_sub(free))?;
+            free = free.saturating_sub(found);
+        }
+        let more = self.choose(store)?;
+        Ok(RangeResult { at: self.at, hits: self.hits, more, count: self.count, held: false })
     }
 
     /// Takes the first step on the calling thread. `Ok` is the whole result; `Err` returns the scan if it needs more, so that the caller
@@ -451,8 +530,13 @@ impl RangeScan {
 }
 
 /// The record at `revision`, decoded; its key and value share the stored bytes.
-fn decode(store: &Store, revision: Revision) -> Result<KeyValue> {
+pub(super) fn decode(store: &Store, revision: Revision) -> Result<KeyValue> {
     EncodedKv::from_encoded(store.fetch(revision)?.bytes).decode().map_err(|_| store.history().missing(revision))
+}
+
+/// The fields of the record at `revision`, except its key and value.
+pub(super) fn read_meta(store: &Store, revision: Revision) -> Result<Meta> {
+    decode(store, revision).map(|kv| Meta { created: kv.create_revision, version: kv.version, lease: kv.lease })
 }
 
 /// The key-value pair of the record at `revision`, as the response contains it.

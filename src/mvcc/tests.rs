@@ -19,6 +19,7 @@ use crate::storage::mem::Mem;
 
 mod commands;
 mod interleavings;
+mod read_txns;
 
 /// Nested Txns multiply them: without a bound, one request of a megabyte would stop all members for minutes.
 #[test]

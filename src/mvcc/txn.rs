@@ -33,7 +33,7 @@ use crate::proto::etcdserverpb::{
 };
 
 use super::index::{KeyState, Meta};
-use super::range::{self, RangeScan};
+use super::range::{self, INLINE_KEYS, RangeScan};
 use super::tree::Bound;
 use super::{KeyRange, Store, Writer};
 
@@ -46,7 +46,10 @@ pub(crate) const NESTING_MAX: usize = 32;
 pub(crate) const ANSWER_BYTES_MAX: usize = 48 << 20;
 
 /// Pairs that a response may have without being measured beforehand: each is at most as large as a request.
-const PAIRS_UNMEASURED: usize = 32;
+pub(super) const PAIRS_UNMEASURED: usize = 32;
+
+/// Bytes that each pair of a response counts in addition to its encoding, for the memory that it takes. Frozen: it decides outcomes of apply.
+pub(super) const PAIR_OVERHEAD_BYTES: usize = 96;
 
 /// The maximum cost of evaluating one Txn: visiting a key costs 1, reading a record [`READ_COST`]. This is about a second of work; a Txn
 /// that needs more is refused as having too many operations before it has changed anything. As all members evaluate it at the same place in
@@ -56,6 +59,9 @@ const WORK_MAX: usize = 8 << 20;
 /// The cost of reading a record, in addition to that of visiting its key.
 pub(super) const READ_COST: usize = 8;
 
+/// The cost of a key that a range finds: `count`, `measure` and `execute` each visit it.
+pub(super) const VISIT_COST: usize = 3;
+
 /// The remainder of the bounds on one Txn.
 pub(super) struct Budget {
     work: usize,
@@ -63,7 +69,7 @@ pub(super) struct Budget {
 }
 
 impl Budget {
-    fn new() -> Budget {
+    pub(super) fn new() -> Budget {
         Budget { work: WORK_MAX, bytes: ANSWER_BYTES_MAX }
     }
 
@@ -269,6 +275,11 @@ pub(crate) fn check_walks(txn: &TxnRequest, store: &Store) -> Result<(), ApplyEr
     subtract_walks(txn, store, WORK_MAX).map(drop).ok_or(ApplyError::TooManyOps)
 }
 
+/// Whether such ranges visit so few keys that [`check_walks`] is not needed. This takes one step at most.
+pub(crate) fn has_short_walks(txn: &TxnRequest, store: &Store) -> bool {
+    subtract_walks(txn, store, INLINE_KEYS).is_some()
+}
+
 /// Whether a Txn has such ranges.
 pub(crate) fn has_walks(txn: &TxnRequest) -> bool {
     txn.success.iter().chain(&txn.failure).any(|op| match &op.request {
@@ -306,7 +317,7 @@ pub(crate) fn is_serializable(txn: &TxnRequest) -> bool {
     may_be_old && ops.all(|op| matches!(&op.request, Some(Request::RequestRange(range)) if range.serializable))
 }
 
-fn header(revision: i64) -> Option<ResponseHeader> {
+pub(super) fn header(revision: i64) -> Option<ResponseHeader> {
     Some(ResponseHeader { revision, ..ResponseHeader::default() })
 }
 
@@ -405,7 +416,7 @@ fn txn_within(
     }
     for op in &taken.ops {
         if let Request::RequestRange(range) = op {
-            writer.check_in_txn(range.revision)?;
+            check_revision(range.revision, writer.state.revision, writer.state.compacted)?;
         }
     }
     if !is_read_only(request) {
@@ -449,25 +460,13 @@ fn compare<'a>(writer: &mut Writer<'_>, txn: &'a TxnRequest, taken: &mut TakenBr
     Ok(())
 }
 
-fn branch(txn: &TxnRequest, holds: bool) -> &[RequestOp] {
+pub(super) fn branch(txn: &TxnRequest, holds: bool) -> &[RequestOp] {
     if holds { &txn.success } else { &txn.failure }
 }
 
 /// Whether a compare holds: for every key of its range, or, if the range is empty, for the values that stand for a missing key.
 fn compare_one(writer: &Writer<'_>, compare: &Compare, budget: &mut Budget) -> Result<bool> {
-    let target = CompareTarget::try_from(compare.target);
-    let mut check = |found: KeyState| {
-        if target != Ok(CompareTarget::Value) {
-            return Ok(found.meta.is_some_and(|meta| holds(compare, target, meta, found.revision.main)));
-        }
-        budget.work(READ_COST)?;
-        let kv = writer.fetch(found)?.decode().map_err(|_| writer.damaged(&compare.key))?;
-        let wanted = match &compare.target_union {
-            Some(TargetUnion::Value(value)) => value.as_ref(),
-            _ => b"",
-        };
-        Ok(ordering(compare, kv.value.as_ref().cmp(wanted)))
-    };
+    let mut check = |found| holds_for_key(writer.store, compare, found, budget);
     let range = KeyRange::new(&compare.key, &compare.range_end);
     if let KeyRange::Key(key) = &range
         && let Some(found) = writer.current(key)
@@ -485,10 +484,31 @@ fn compare_one(writer: &Writer<'_>, compare: &Compare, budget: &mut Budget) -> R
         }
     }
     budget.work(looked_at)?;
-    let is_empty = looked_at == 0;
-    // A compare of values never holds for a missing key; the numbers of a missing key are all 0.
-    let missing = Meta { created: 0, version: 0, lease: 0 };
-    Ok(if is_empty { target != Ok(CompareTarget::Value) && holds(compare, target, missing, 0) } else { all_hold })
+    Ok(if looked_at == 0 { holds_for_missing_key(compare) } else { all_hold })
+}
+
+/// Whether a compare holds for one key. It reads the record for the value, and for the numbers of a state that is not the current one.
+pub(super) fn holds_for_key(store: &Store, compare: &Compare, found: KeyState, budget: &mut Budget) -> Result<bool> {
+    let target = CompareTarget::try_from(compare.target);
+    if target != Ok(CompareTarget::Value) {
+        let meta = match found.meta {
+            Some(meta) => meta,
+            None => range::read_meta(store, found.revision)?,
+        };
+        return Ok(holds(compare, target, meta, found.revision.main));
+    }
+    budget.work(READ_COST)?;
+    let wanted = match &compare.target_union {
+        Some(TargetUnion::Value(value)) => value.as_ref(),
+        _ => b"",
+    };
+    Ok(ordering(compare, range::decode(store, found.revision)?.value.as_ref().cmp(wanted)))
+}
+
+/// A compare of values never holds for a missing key; the numbers of a missing key are all 0.
+pub(super) fn holds_for_missing_key(compare: &Compare) -> bool {
+    let target = CompareTarget::try_from(compare.target);
+    target != Ok(CompareTarget::Value) && holds(compare, target, Meta { created: 0, version: 0, lease: 0 }, 0)
 }
 
 /// Compares a number of a key with the requested one; a union of another kind than the target counts as 0.
@@ -577,8 +597,7 @@ fn count_range(writer: &Writer<'_>, range: &KeyRange, limit: usize, at: i64, bud
     let Some((start, end)) = range.span() else { return Ok(1) };
     let found = writer.state.index.range(start, end).filter(|(_, entry)| entry.at(at).is_some());
     let count = found.take(limit.min(WORK_MAX)).count();
-    // Each key is visited here, by `measure` and by `execute`.
-    budget.work(3 * count)?;
+    budget.work(VISIT_COST * count)?;
     Ok(count)
 }
 
@@ -621,6 +640,19 @@ fn execute(writer: &mut Writer<'_>, txn: &TxnRequest, path: &mut std::slice::Ite
     Ok(TxnResponse { header: Some(ResponseHeader::default()), succeeded, responses })
 }
 
+/// Checks that a Range in a Txn may read at revision `at`. Unlike a Range alone, a Txn accepts only 0 for the newest.
+pub(super) fn check_revision(at: i64, newest: i64, compacted: i64) -> Result<(), ApplyError> {
+    if at == 0 {
+        Ok(())
+    } else if at > newest {
+        Err(ApplyError::FutureRevision)
+    } else if at < compacted {
+        Err(ApplyError::Compacted)
+    } else {
+        Ok(())
+    }
+}
+
 impl Writer<'_> {
     /// The live keys of a range, including this request's own writes.
     fn find(&self, range: &KeyRange) -> Vec<(Bytes, KeyState)> {
@@ -629,19 +661,6 @@ impl Writer<'_> {
         };
         let live = self.state.index.range(start, end).filter_map(|(key, entry)| Some((key, entry.current()?)));
         live.map(|(key, found)| (key.to_vec().into(), found)).collect()
-    }
-
-    /// Checks that a Range in a Txn may read at a revision. Unlike a Range alone, a Txn accepts only 0 for the newest.
-    fn check_in_txn(&self, at: i64) -> Result<(), ApplyError> {
-        if at == 0 {
-            Ok(())
-        } else if at > self.state.revision {
-            Err(ApplyError::FutureRevision)
-        } else if at < self.state.compacted {
-            Err(ApplyError::Compacted)
-        } else {
-            Ok(())
-        }
     }
 
     fn damaged(&self, key: &[u8]) -> crate::error::Error {

@@ -3,10 +3,12 @@
 //! ```text
 //! put    checked, quota  ->  one command in an entry of the log  ->  the applier's reply, with this member's header
 //! range  read index, if linearizable  ->  read at a pinned revision  ->  large results are read elsewhere, part by part
+//! txn    if it only reads, as a range; otherwise as a put
 //! ```
 //!
 //! # Invariants
 //! - A request that is refused here has changed nothing. What depends on the state is decided by the applier, the same at every member.
+//! - Reads and checks that exceed the inline limits of a Range run on the threads for long reads: the calling thread may be Raft's.
 //! - A request waits no longer than its limit, whatever it waits for.
 
 use std::sync::{Arc, RwLockReadGuard};
@@ -24,6 +26,7 @@ use crate::error::{ApplyError, Error, Result};
 use crate::lock::{lock, read};
 use crate::mvcc::hash::KvHash;
 use crate::mvcc::range::{self, HOLD_BYTES, RangeResult, RangeScan};
+use crate::mvcc::read_txn::{self, Evaluated, Started};
 use crate::mvcc::watch::Session;
 use crate::mvcc::{Pin, txn};
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
@@ -83,7 +86,7 @@ impl Node {
         response!(self, DeleteRange, self.proposer.propose_as(caller, Op::DeleteRange(request)).await?)
     }
 
-    pub async fn txn(&self, caller: Caller, request: TxnRequest) -> Result<TxnResponse> {
+    pub async fn txn(&self, caller: Caller, mut request: TxnRequest) -> Result<TxnResponse> {
         if txn::is_read_only(&request) {
             return self.read_only_txn(&caller, &request).await;
         }
@@ -92,7 +95,10 @@ impl Node {
         if txn::has_walks(&request) {
             // To count the keys takes time, which is not for those who may not read them.
             self.users.check(|auth| auth.check_txn(&caller, &request, &lock(&self.machine.lessor))).await?;
-            txn::check_walks(&request, &self.store())?;
+            let store = self.store();
+            if !txn::has_short_walks(&request, &store) {
+                request = self.blocking(move || txn::check_walks(&request, &store).map(|()| request)).await??;
+            }
         }
         let cost = txn_cost(&request);
         if cost > 0
@@ -112,12 +118,16 @@ impl Node {
         }
         self.ctx.check_running()?;
         self.machine.check_access(|auth| auth.check_txn(caller, request, &lock(&self.machine.lessor)))?;
-        let store = self.store();
-        txn::check_walks(request, &store)?;
-        let mut reader = store.begin_reading();
-        let response = txn::txn(&mut reader, request, &|_| false);
-        reader.tally.end_txn();
-        reader.tally.count(self.counters());
+        let long = match read_txn::start(&self.store(), request) {
+            Started::Done(evaluated) => return self.finish_read_only_txn(caller, request, evaluated),
+            Started::Long(long) => long,
+        };
+        let evaluated = Box::pin(self.blocking(move || long.run())).await?;
+        self.finish_read_only_txn(caller, request, evaluated)
+    }
+
+    fn finish_read_only_txn(&self, caller: &Caller, request: &TxnRequest, (response, tally): Evaluated) -> Result<TxnResponse> {
+        tally.count(self.counters());
         // Again: it may have been enabled since, for which somebody without credentials has no older revision.
         self.machine.check_access(|auth| {
             auth.check_txn(caller, request, &lock(&self.machine.lessor))?;

@@ -1,0 +1,160 @@
+//! Read-only Txns: short ones run on the calling thread, long ones in steps on a thread that may block.
+//!
+//! [`start`] estimates the cost of a Txn under the store's shared lock. Within the inline limits of a Range it evaluates the Txn under that
+//! same lock, with the code that apply uses. Otherwise it pins the revision and returns a [`LongTxn`].
+//!
+//! # Invariants
+//! - A long Txn holds the lock for one step of [`STEP_KEYS`] keys at a time, and reads records without it. Another thread alone would not
+//!   be enough: apply runs on Raft's thread and would wait there for the lock.
+//! - All compares and ranges see the revision and the compaction mark of the call to [`start`], whatever is applied later.
+//! - A long Txn is never refused for a limit that [`txn::txn`] would let it pass.
+
+use std::sync::Arc;
+
+use crate::error::{ApplyError, Result};
+use crate::proto::etcdserverpb::compare::CompareTarget;
+use crate::proto::etcdserverpb::request_op::Request;
+use crate::proto::etcdserverpb::response_op::Response;
+use crate::proto::etcdserverpb::{Compare, RangeRequest, RangeResponse, RequestOp, ResponseOp, TxnRequest, TxnResponse};
+
+use super::index::KeyState;
+use super::range::{InlineBudget, RangeScan};
+use super::txn::{self, ANSWER_BYTES_MAX, Budget, PAIR_OVERHEAD_BYTES, PAIRS_UNMEASURED, Tally};
+use super::{KeyRange, Pin, STEP_KEYS, Store, StoreState};
+
+/// The outcome of a read-only Txn, and its operations for the metrics.
+pub(crate) type Evaluated = (Result<TxnResponse>, Tally);
+
+/// The result of [`start`].
+pub(crate) enum Started {
+    Done(Evaluated),
+    Long(LongTxn),
+}
+
+/// Evaluates a [read-only](txn::is_read_only) Txn if it is short, and otherwise pins the revisions that it may read.
+pub(crate) fn start(store: &Arc<Store>, request: &TxnRequest) -> Started {
+    let mut reader = store.begin_reading();
+    if is_short(store, &reader.state, request) {
+        let response = txn::txn(&mut reader, request, &|_| false);
+        reader.tally.end_txn();
+        return Started::Done((response, reader.tally));
+    }
+    Started::Long(LongTxn::new(store, &reader.state, request))
+}
+
+/// Whether the compares and both branches together stay within the inline limits.
+fn is_short(store: &Store, state: &StoreState, request: &TxnRequest) -> bool {
+    let mut budget = InlineBudget::new(store, state);
+    let compares_fit = request.compare.iter().all(|compare| {
+        let reads_values = compare.target == CompareTarget::Value as i32;
+        budget.visit(&KeyRange::new(&compare.key, &compare.range_end), state.revision, usize::MAX, |_| reads_values)
+    });
+    compares_fit && all_ranges(request).all(|range| scan(range, state.revision).fits(&mut budget))
+}
+
+fn ranges(ops: &[RequestOp]) -> impl Iterator<Item = &RangeRequest> {
+    ops.iter().filter_map(|op| match &op.request {
+        Some(Request::RequestRange(range)) => Some(range),
+        _ => None,
+    })
+}
+
+fn all_ranges(request: &TxnRequest) -> impl Iterator<Item = &RangeRequest> {
+    ranges(&request.success).chain(ranges(&request.failure))
+}
+
+fn scan(range: &RangeRequest, newest: i64) -> RangeScan {
+    RangeScan::new(range, if range.revision <= 0 { newest } else { range.revision }, 0)
+}
+
+/// A read-only Txn that exceeds the inline limits.
+pub(crate) struct LongTxn {
+    request: TxnRequest,
+    /// The store's revision and compaction mark when the Txn started.
+    revision: i64,
+    compacted: i64,
+    /// The oldest revision that the Txn may read. It protects all later ones too.
+    pin: Pin,
+}
+
+impl LongTxn {
+    pub(super) fn new(store: &Arc<Store>, state: &StoreState, request: &TxnRequest) -> LongTxn {
+        let readable = all_ranges(request).map(|range| range.revision).filter(|at| *at > 0 && *at >= state.compacted);
+        let pin = store.pin_locked(state, readable.fold(state.revision, i64::min));
+        LongTxn { request: request.clone(), revision: state.revision, compacted: state.compacted, pin }
+    }
+
+    /// Evaluates the Txn. This may take seconds.
+    pub fn run(self) -> Evaluated {
+        let mut tally = Tally::default();
+        let response = self.evaluate(&mut tally);
+        tally.end_txn();
+        (response, tally)
+    }
+
+    fn evaluate(&self, tally: &mut Tally) -> Result<TxnResponse> {
+        let store = self.pin.store();
+        txn::check_walks(&self.request, store)?;
+        let mut budget = Budget::new();
+        let mut succeeded = true;
+        for compare in &self.request.compare {
+            tally.ranges += 1;
+            if !self.holds(compare, &mut budget)? {
+                succeeded = false;
+                break;
+            }
+        }
+        let ops = txn::branch(&self.request, succeeded);
+        ranges(ops).try_for_each(|range| txn::check_revision(range.revision, self.revision, self.compacted))?;
+
+        let header = txn::header(self.revision);
+        let (mut pairs, mut bytes) = (0, 0);
+        let mut responses = Vec::with_capacity(ops.len());
+        for range in ranges(ops) {
+            tally.ranges += 1;
+            let result = scan(range, self.revision).select(store, &mut budget)?;
+            let mut kvs = Vec::new();
+            for hit in result.hits {
+                let kv = hit.fetch(Some(&self.pin), range.keys_only)?;
+                pairs += 1;
+                bytes += prost::Message::encoded_len(&kv) + PAIR_OVERHEAD_BYTES;
+                if pairs > PAIRS_UNMEASURED && bytes > ANSWER_BYTES_MAX {
+                    return Err(ApplyError::ResponseTooLarge.into());
+                }
+                kvs.push(kv);
+            }
+            let response = RangeResponse { header, kvs, more: result.more, count: result.count };
+            responses.push(ResponseOp { response: Some(Response::ResponseRange(response)) });
+        }
+        Ok(TxnResponse { header, succeeded, responses })
+    }
+
+    /// Whether a compare holds for every key of its range.
+    fn holds(&self, compare: &Compare, budget: &mut Budget) -> Result<bool> {
+        let range = KeyRange::new(&compare.key, &compare.range_end);
+        let (mut from, mut is_empty) = (Some(range.start().to_vec()), true);
+        while let Some(key) = from {
+            let keys;
+            (keys, from) = self.step(&range, &key);
+            for found in keys {
+                is_empty = false;
+                budget.work(usize::from(range.span().is_some()))?;
+                if !txn::holds_for_key(self.pin.store(), compare, found, budget)? {
+                    return Ok(false);
+                }
+            }
+        }
+        Ok(!is_empty || txn::holds_for_missing_key(compare))
+    }
+
+    /// The live keys among the next [`STEP_KEYS`] index entries of a range, and the key to continue from.
+    fn step(&self, range: &KeyRange, from: &[u8]) -> (Vec<KeyState>, Option<Vec<u8>>) {
+        let state = self.pin.store().state();
+        let Some((_, end)) = range.span() else {
+            return (state.index.get(from).and_then(|entry| entry.at(self.revision)).into_iter().collect(), None);
+        };
+        let mut entries = state.index.range(from, end);
+        let keys = entries.by_ref().take(STEP_KEYS).filter_map(|(_, entry)| entry.at(self.revision)).collect();
+        (keys, entries.next().map(|(key, _)| key.to_vec()))
+    }
+}
