@@ -50,7 +50,8 @@
 //!
 //! # Caveats
 //!
-//! - `min_ttl` changes the outcome of a grant, so it must be the same on all members (it follows from the election timeout).
+//! - `min_ttl` follows from the election timeout and may differ between members, so `grant` does not use it. The member that proposes a
+//!   grant calls [`raised_ttl`](Lessor::raised_ttl) first.
 //! - The number of leases is not limited here: the node refuses grants before it proposes them.
 //! - etcd spreads expiries on promotion where more than 750 fall into one second, because it revokes one lease per log entry. Here one
 //!   entry revokes many leases and each call of `expired` has a `max`, so the only delay after an expiry is that of the proposals.
@@ -75,7 +76,7 @@ pub const MAX_CHECKPOINTS: usize = 1000;
 /// The settings of a [`Lessor`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LessorOptions {
-    /// Shorter TTLs are raised to this many seconds. etcd: 1.5 election timeouts, rounded up. Default 2; at least 1.
+    /// The minimum of [`Lessor::raised_ttl`], in seconds. etcd: 1.5 election timeouts, rounded up. Default 2; at least 1.
     pub min_ttl: i64,
     /// How often the remaining time of a long lease is checkpointed; leases with no more than this remaining are not. Default 300 s, `None`
     /// (or zero) for never.
@@ -261,6 +262,11 @@ impl Lessor {
         Lessor::new(self.options)
     }
 
+    /// The TTL to propose for a requested one, in seconds: at least this member's minimum.
+    pub fn raised_ttl(&self, ttl: i64) -> i64 {
+        ttl.max(self.options.min_ttl)
+    }
+
     // Replicated state.
 
     /// Whether a grant would succeed, and the TTL in seconds that it would give. This is the part of [`grant`](Lessor::grant) on which all
@@ -278,11 +284,10 @@ impl Lessor {
         if self.leases.contains_key(&id) {
             return Err(ApplyError::LeaseExists);
         }
-        Ok(ttl.max(self.options.min_ttl))
+        Ok(ttl.max(1))
     }
 
-    /// Creates a lease and returns its TTL in seconds; a TTL below the minimum, also zero or a negative one, is raised. Only the primary
-    /// uses `now`.
+    /// Creates a lease and returns its TTL in seconds; zero or a negative TTL is raised to 1. Only the primary uses `now`.
     ///
     /// # Errors
     /// Those of [`check_grant`](Lessor::check_grant); the state is then unchanged.

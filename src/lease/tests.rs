@@ -52,7 +52,7 @@ impl Script {
             }
             "promote" => lessor.promote(time("now")?, time("extend").unwrap_or_default()),
             "demote" => lessor.demote(),
-            "grant" => match lessor.grant(id()?, number("ttl")?, time("now")?) {
+            "grant" => match lessor.grant(id()?, lessor.raised_ttl(number("ttl")?), time("now")?) {
                 Ok(ttl) => writeln!(out, "ttl={ttl}").unwrap(),
                 Err(e) => writeln!(out, "error: {e}").unwrap(),
             },
@@ -258,7 +258,7 @@ proptest! {
                         Some(_) => Err(ApplyError::LeaseExists),
                         None => Ok(ttl.max(2)),
                     };
-                    prop_assert_eq!(lessor.grant(id, ttl, now), expected);
+                    prop_assert_eq!(lessor.grant(id, lessor.raised_ttl(ttl), now), expected);
                     if let Ok(ttl) = expected {
                         let expiry = now + Duration::from_secs(ttl as u64);
                         let (retry, offered, keys) = (None, false, vec![]);

@@ -9,6 +9,7 @@
 //! # Invariants
 //! - A request that is refused here has changed nothing. What depends on the state is decided by the applier, the same at every member.
 //! - Reads and checks that exceed the inline limits of a Range run on the threads for long reads: the calling thread may be Raft's.
+//! - Local settings enter a command before it is proposed, never in apply.
 //! - A request waits no longer than its limit, whatever it waits for.
 
 use std::sync::{Arc, RwLockReadGuard};
@@ -35,9 +36,10 @@ use crate::proto::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest, LeaseRevokeResponse, PutRequest, PutResponse, RangeRequest, ResponseHeader,
     TxnRequest, TxnResponse, WatchCreateRequest,
 };
-use crate::proto::internal::ClusterVersion;
 use crate::proto::internal::command::Op;
+use crate::proto::internal::{ClusterVersion, Command};
 use crate::raft::Reply;
+use crate::raft::apply::TTL_IS_FINAL;
 use crate::raft::transfer::write::SnapshotStart;
 
 /// Long reads that may hold [`HOLD_BYTES`] each until their clients have taken them. Further ones hold [`HOLD_BYTES_MIN`], and read what is more a
@@ -148,7 +150,10 @@ impl Node {
         if request.id == 0 {
             request.id = self.leases.unused_id();
         }
-        response!(self, LeaseGrant, self.proposer.propose(Op::LeaseGrant(request)).await?)
+        self.ctx.leadership.check_voter()?;
+        request.ttl = lock(&self.machine.lessor).raised_ttl(request.ttl);
+        let command = Command { id: TTL_IS_FINAL, op: Some(Op::LeaseGrant(request)), ..Command::default() };
+        response!(self, LeaseGrant, self.proposer.propose_command(command).await?)
     }
 
     pub async fn lease_revoke(&self, caller: Caller, request: LeaseRevokeRequest) -> Result<LeaseRevokeResponse> {

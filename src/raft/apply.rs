@@ -14,6 +14,7 @@
 //! # Invariants
 //! - The outcome of a command depends on the state and the command alone. What is not an outcome ([`ApplyError`]) but a
 //!   fault, such as a record that cannot be read, stops the member: to go on would make it differ from the others.
+//!   The one exception is a lease grant that a released version proposed: see [`TTL_IS_FINAL`].
 //! - The store calls neither watchers nor lessor; they are joined here, after the commit, before the response.
 //! - The lessor's lock is a leaf: it is taken while the store's writer is held, never the other way round.
 
@@ -55,6 +56,10 @@ use super::{
 
 /// The command id of an alarm that the space quota raises, and not a client.
 pub(crate) const BY_QUOTA: u64 = 1;
+
+/// The command id of a lease grant whose proposer has already raised the TTL to its minimum. Releases up to b69908e do not set it, and raise
+/// the TTL in apply, each member to its own minimum. Their grants are still applied that way, so that their logs replay unchanged.
+pub(crate) const TTL_IS_FINAL: u64 = 2;
 
 /// Bytes of pairs that the responses to one entry's commands may have, all together, before a further command that reads is refused
 /// with `too many requests`: without a trace, so that its client may try again. The last one may go beyond it by its own bound.
@@ -147,7 +152,11 @@ impl StateMachine {
                 .compact(request.revision)
                 .map(|()| Reply::Compaction(CompactionResponse { header: self.header() }))
                 .map_err(Error::from),
-            Some(command::Op::LeaseGrant(request)) => self.grant(request.id, request.ttl),
+            Some(command::Op::LeaseGrant(request)) if command.id == TTL_IS_FINAL => self.grant(request.id, request.ttl),
+            Some(command::Op::LeaseGrant(request)) => {
+                let ttl = lock(&self.lessor).raised_ttl(request.ttl);
+                self.grant(request.id, ttl)
+            }
             Some(command::Op::LeaseRevoke(request)) => self.revoke(request.id, tally),
             Some(command::Op::LeaseExpiry(expiry)) if expiry.term == term => self.revoke(expiry.id, tally),
             Some(command::Op::LeaseExpiry(_)) => Err(ApplyError::NotLeader.into()),
