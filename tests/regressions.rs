@@ -20,6 +20,8 @@
 //! | 20271 | a defragmentation during the installation of a snapshot: later writes are lost | here |
 //! | 20418 | a member that was paused serves stale reads | `faults.rs`, `a_paused_leader_says_nothing_stale` |
 //!
+//! The last section has tests for bugs that released versions of quorate had.
+//!
 //! The clusters run in this process, over loopback. One test runs at a time, because three members are enough for a small machine.
 
 use std::collections::BTreeMap;
@@ -578,4 +580,113 @@ async fn issue_20271_what_comes_after_a_snapshot_is_kept() {
     }
     are_equal(&servers).await;
     stop_all(servers).await;
+}
+
+// ---- Bugs of released versions
+
+fn large_put_op(key: &str) -> RequestOp {
+    put_op(key, &"x".repeat(1_000_000))
+}
+
+fn get_ops(key: &str, times: usize) -> Vec<RequestOp> {
+    vec![op(Request::RequestRange(RangeRequest { key: key.to_owned().into(), ..Default::default() })); times]
+}
+
+/// Such a Txn used to succeed at the leader, and to time out at a follower although it was applied.
+#[tokio::test(flavor = "multi_thread")]
+async fn all_members_answer_a_txn_that_reads_its_own_put_alike() {
+    let _one = ONE_AT_A_TIME.lock().await;
+    let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
+    let servers = start_all(|at| three::config(dir.path(), &ports, at)).await;
+    put(&servers[0].client(), "stored", &"x".repeat(1_000_000)).await;
+    for (at, server) in servers.iter().enumerate() {
+        let (client, key) = (server.client(), format!("own/{at}"));
+        let txn = |key: &str, own, stored| TxnRequest {
+            success: [vec![large_put_op(key)], get_ops(key, own), get_ops("stored", stored)].concat(),
+            ..Default::default()
+        };
+        let refused = client.txn(txn(&key, 70, 0)).await.map(drop);
+        assert!(matches!(refused, Err(Error::Apply(ApplyError::ResponseTooLarge))), "{refused:?}");
+        assert!(insist("a read", || client.get(key.clone())).await.is_none());
+
+        // Each part is within its limit, and together they exceed a peer message. A retry needs a key that is not stored yet.
+        let mut attempts = 0;
+        let response = insist("a large response", || {
+            attempts += 1;
+            assert!(attempts <= ROUNDS_MAX, "member {at} returns no large response");
+            client.txn(txn(&format!("{key}/{attempts}"), 40, 30))
+        });
+        let response = response.await;
+        assert!(prost::Message::encoded_len(&response) > 70_000_000);
+        assert_eq!(response.header.unwrap().member_id, server.member_id());
+    }
+    are_equal(&servers).await;
+    stop_all(servers).await;
+}
+
+/// Each member used to raise the TTL to its own minimum of 1.5 election timeouts.
+#[tokio::test(flavor = "multi_thread")]
+async fn members_with_different_election_timeouts_store_the_same_ttl() {
+    let _one = ONE_AT_A_TIME.lock().await;
+    let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
+    let servers = start_all(|at| {
+        let mut config = three::config(dir.path(), &ports, at);
+        if at == 2 {
+            config.election_timeout_ms = 50_000;
+        }
+        config
+    })
+    .await;
+    for (at, expected) in [(0, 70), (2, 75)] {
+        let client = servers[at].client();
+        let granted = insist("a grant", || client.lease_grant(0, 70)).await;
+        assert_eq!(granted.ttl, expected);
+        for server in &servers {
+            let client = server.client();
+            let time = insist("the lease's time", || client.lease_time_to_live(granted.id)).await;
+            assert_eq!(time.expect("the lease exists").granted, expected);
+        }
+    }
+    stop_all(servers).await;
+}
+
+/// Such a Txn used to occupy Raft's thread and the store's lock until it was done, which caused elections.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_put_completes_during_a_long_read_only_txn() {
+    let _one = ONE_AT_A_TIME.lock().await;
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = Config::default();
+    (config.data_dir, config.listen_client_urls, config.listen_peer_urls) = (Some(dir.path().join("data")), Vec::new(), Vec::new());
+    (config.max_txn_ops, config.unsafe_no_fsync) = (5000, true);
+    let server = Server::start(config).await.unwrap();
+    let client = server.client();
+    let success = (0..5000).map(|number| put_op(&format!("many/{number:04}"), &number.to_string())).collect();
+    client.txn(TxnRequest { success, ..Default::default() }).await.unwrap();
+
+    let greatest = RangeRequest {
+        key: "many/".into(),
+        range_end: "many0".into(),
+        sort_target: range_request::SortTarget::Value.into(),
+        sort_order: range_request::SortOrder::Descend.into(),
+        limit: 1,
+        ..Default::default()
+    };
+    let is_reading = || server.metrics().text().lines().any(|line| line == "etcd_mvcc_db_open_read_transactions 1");
+    // The Txn may end before the test observes it.
+    for round in 1.. {
+        assert!(round <= ROUNDS_MAX, "no put completed during a Txn");
+        let request = TxnRequest { success: vec![op(Request::RequestRange(greatest.clone())); 20 * round], ..Default::default() };
+        let reader = server.client();
+        let reading = tokio::spawn(async move { reader.txn(request).await.unwrap() });
+        until("the Txn starts", || is_reading() || reading.is_finished()).await;
+        let written = put(&client, "many/0000", &format!("z{round}")).await;
+        let has_overlapped = is_reading();
+        let response = reading.await.unwrap();
+        assert!(response.header.unwrap().revision < written);
+        assert!(response.responses.iter().all(|one| *one == response.responses[0]), "the ranges saw different revisions");
+        if has_overlapped {
+            break;
+        }
+    }
+    server.shutdown().await.unwrap();
 }

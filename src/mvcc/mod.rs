@@ -46,17 +46,20 @@ use crate::throttle::sort_yielding;
 
 #[cfg(any(test, fuzzing))]
 mod check;
+pub(crate) mod claims;
 pub(crate) mod hash;
 pub(crate) mod index;
 pub(crate) mod intervals;
 #[cfg(any(test, fuzzing))]
 pub mod model;
+mod own_reads;
 pub(crate) mod range;
 pub(crate) mod read_txn;
 pub(crate) mod tree;
 pub(crate) mod txn;
 pub(crate) mod watch;
 
+use claims::Claims;
 use hash::{HashScan, KvHash};
 use index::{KeyIndex, KeyState, Meta};
 use tree::{Bound, Edit, Tree};
@@ -184,6 +187,8 @@ pub(crate) struct Store {
     compaction: Mutex<Compaction>,
     /// The hashes of the last compactions.
     hashes: Mutex<VecDeque<KvHash>>,
+    /// Responses that requests at this member have asked apply to keep.
+    pub claims: Claims,
 }
 
 /// The store that holds a member's current state. Installing a snapshot replaces it: a caller that reads in several steps keeps the store
@@ -279,6 +284,7 @@ impl Store {
             // A crash may have interrupted a compaction: one more pass removes the rest, if there is any.
             compaction: Mutex::new(Compaction { done: -1, hashed: -1, pass: None }),
             hashes: Mutex::default(),
+            claims: Claims::default(),
         };
         Ok((store, saved))
     }

@@ -35,7 +35,7 @@ use crate::proto::etcdserverpb::{
 use super::index::{KeyState, Meta};
 use super::range::{self, INLINE_KEYS, RangeScan};
 use super::tree::Bound;
-use super::{KeyRange, Store, Writer};
+use super::{KeyRange, Store, Writer, own_reads};
 
 /// The maximum depth of nested Txns; a deeper one is refused as having too many operations. Decoding a message stops at a depth of 100, at
 /// two levels for each Txn and some for the log entry around it, and every entry in the log must be decodable.
@@ -163,7 +163,7 @@ pub(crate) fn check_txn(txn: &TxnRequest, max_ops: usize) -> Result<(), ApplyErr
     check_ops(txn, max_ops, NESTING_MAX)?;
     writes(&txn.success)?;
     writes(&txn.failure)?;
-    Ok(())
+    own_reads::check(txn)
 }
 
 fn check_ops(txn: &TxnRequest, max_ops: usize, depth: usize) -> Result<(), ApplyError> {
@@ -568,7 +568,7 @@ fn check_puts(writer: &mut Writer<'_>, ops: &[&Request], lease_exists: &dyn Fn(i
 }
 
 /// The maximum number of pairs in the responses of the branches taken, by the state before the Txn. The writes of the Txn itself are not
-/// counted, here and in [`measure`]: they came in one request, and are small against the bound.
+/// counted, here and in [`measure`]: [`own_reads`] bounds them before the Txn is proposed.
 fn count(writer: &Writer<'_>, ops: &[&Request], budget: &mut Budget) -> Result<usize> {
     let mut pairs = 0;
     for op in ops {

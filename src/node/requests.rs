@@ -20,9 +20,10 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::Node;
 use super::maintenance::{put_cost, txn_cost};
-use super::proposer::Pending;
+use super::proposer::{Pending, costlier_branch};
 use crate::auth::Caller;
 use crate::auth::store::AuthStore;
+use crate::environment;
 use crate::error::{ApplyError, Error, Result};
 use crate::lock::{lock, read};
 use crate::mvcc::hash::KvHash;
@@ -31,6 +32,8 @@ use crate::mvcc::read_txn::{self, Evaluated, Started};
 use crate::mvcc::watch::Session;
 use crate::mvcc::{Pin, txn};
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
+use crate::proto::etcdserverpb::request_op::Request;
+use crate::proto::etcdserverpb::response_op::Response;
 use crate::proto::etcdserverpb::{
     AlarmRequest, AlarmResponse, AlarmType, CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse,
     LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest, LeaseRevokeResponse, PutRequest, PutResponse, RangeRequest, ResponseHeader,
@@ -85,7 +88,7 @@ impl Node {
     pub async fn delete_range(&self, caller: Caller, request: DeleteRangeRequest) -> Result<DeleteRangeResponse> {
         txn::check_delete(&request)?;
         self.ctx.check_not_corrupt()?;
-        response!(self, DeleteRange, self.proposer.propose_as(caller, Op::DeleteRange(request)).await?)
+        response!(self, DeleteRange, self.propose_reading(caller, Op::DeleteRange(request)).await?)
     }
 
     pub async fn txn(&self, caller: Caller, mut request: TxnRequest) -> Result<TxnResponse> {
@@ -108,7 +111,32 @@ impl Node {
         {
             exceeded.await?;
         }
-        response!(self, Txn, self.proposer.propose_as(caller, Op::Txn(request)).await?)
+        response!(self, Txn, self.propose_reading(caller, Op::Txn(request)).await?)
+    }
+
+    /// Proposes a Txn or a DeleteRange. If the leader may be unable to send the response, this member [claims](crate::mvcc::claims) its own.
+    async fn propose_reading(&self, caller: Caller, op: Op) -> Result<Reply> {
+        if self.ctx.leadership.is_sole_voter() || !may_have_large_response(&op, self.options.max_request_bytes) {
+            return self.proposer.propose_as(caller, op).await;
+        }
+        // Boxed, to keep the future of the common case small.
+        Box::pin(self.propose_claimed(caller, op)).await
+    }
+
+    async fn propose_claimed(&self, caller: Caller, op: Op) -> Result<Reply> {
+        self.ctx.leadership.check_voter()?;
+        caller.check_token()?;
+        let id = environment::random().max(1);
+        let claim = self.store().claims.claim(id);
+        let caller = (caller != Caller::default()).then_some(caller);
+        match self.proposer.propose_command(Command { id, caller, op: Some(op), ..Command::default() }).await {
+            Err(unknown @ (Error::Timeout | Error::Apply(ApplyError::TimeoutLeaderFail))) => match claim.take() {
+                Some(Response::ResponseTxn(response)) => Ok(Reply::Txn(response)),
+                Some(Response::ResponseDeleteRange(response)) => Ok(Reply::DeleteRange(response)),
+                _ => Err(unknown),
+            },
+            outcome => outcome,
+        }
     }
 
     /// As [`txn`](Self::txn), of one that [only reads](txn::is_read_only).
@@ -290,6 +318,25 @@ impl Node {
         let queue = self.catch_ups.clone();
         Session::new(self.machine.hub.clone(), self.store()).reading_elsewhere(Arc::new(move |step| queue.push(step)))
     }
+}
+
+/// Whether the response to a command may exceed [`txn::ANSWER_BYTES_MAX`], if no pair has more than `pair_bytes`.
+fn may_have_large_response(op: &Op, pair_bytes: usize) -> bool {
+    let bytes = |range_end: &[u8]| if range_end.is_empty() { pair_bytes } else { usize::MAX };
+    let bytes_max = match op {
+        Op::DeleteRange(delete) if delete.prev_kv => bytes(&delete.range_end),
+        Op::Txn(txn) => costlier_branch(txn, &|op| match op {
+            Request::RequestRange(range) if !range.count_only => {
+                let limit = usize::try_from(range.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
+                bytes(&range.range_end).min(limit.saturating_mul(pair_bytes))
+            }
+            Request::RequestPut(put) if put.prev_kv => pair_bytes,
+            Request::RequestDeleteRange(delete) if delete.prev_kv => bytes(&delete.range_end),
+            _ => 0,
+        }),
+        _ => 0,
+    };
+    bytes_max > txn::ANSWER_BYTES_MAX
 }
 
 #[cfg(test)]

@@ -90,6 +90,9 @@ impl StateMachine {
                         self.apply(command, *entry.log_id.leader_id, &mut tally)?
                     };
                     response_bytes += outcome.as_ref().map_or(0, pairs_bytes);
+                    if let (1.., Ok(reply)) = (command.id, &outcome) {
+                        self.store().claims.offer(command.id, || claimable(reply));
+                    }
                     if wants_outcomes {
                         outcomes.push(outcome);
                     }
@@ -346,6 +349,15 @@ fn reads(command: &internal::Command) -> bool {
     }
 }
 
+/// A copy of a reply of the kinds that a request may [claim](crate::mvcc::claims).
+fn claimable(reply: &Reply) -> Option<Response> {
+    match reply {
+        Reply::Txn(response) => Some(Response::ResponseTxn(response.clone())),
+        Reply::DeleteRange(response) => Some(Response::ResponseDeleteRange(response.clone())),
+        _ => None,
+    }
+}
+
 /// Bytes of the pairs in an answer.
 fn pairs_bytes(reply: &Reply) -> usize {
     match reply {
@@ -449,5 +461,53 @@ impl RaftStateMachine<TypeConfig> for Applier {
         let start = self.machine.begin_snapshot().map_err(to_io)?;
         let meta = SnapshotMeta { last_log_id: Some(log_id), last_membership: membership };
         Ok(Some(Snapshot { meta, snapshot: SnapshotHandle::Outgoing(Box::new(start)) }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::lease::{Lessor, LessorOptions};
+    use crate::mvcc::Store;
+    use crate::proto::etcdserverpb::request_op::Request;
+    use crate::proto::etcdserverpb::{LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
+    use crate::raft::log_id;
+    use crate::storage::history::HistoryOptions;
+    use crate::storage::mem::Mem;
+
+    /// Applies one command at a new member with this minimum TTL.
+    fn apply(min_ttl: i64, id: u64, op: command::Op) -> Outcome {
+        let (store, saved) = Store::open(Arc::new(Mem::new()), HistoryOptions::default(), &mut |_, _| {}).unwrap();
+        let lessor = Lessor::new(LessorOptions { min_ttl, ..LessorOptions::default() });
+        let clock = Arc::new(|| Duration::ZERO);
+        let machine = StateMachine::new(Arc::new(store), saved, Vec::new(), lessor, clock, Duration::MAX, Arc::default()).unwrap();
+        let commands = Arc::new(vec![internal::Command { id, op: Some(op), ..Default::default() }]);
+        let entry = RaftEntry { log_id: log_id(1, 1), payload: EntryPayload::Normal(Proposal { commands }) };
+        machine.apply_entry(&entry, true).unwrap().remove(0)
+    }
+
+    #[test]
+    fn only_grants_of_released_versions_use_the_local_minimum_ttl() {
+        let granted = |min_ttl, id, ttl| match apply(min_ttl, id, command::Op::LeaseGrant(LeaseGrantRequest { id: 7, ttl })) {
+            Ok(Reply::LeaseGrant(response)) => response.ttl,
+            other => panic!("{other:?}"),
+        };
+        assert_eq!([2, 8].map(|min_ttl| granted(min_ttl, TTL_IS_FINAL, 3)), [3, 3]);
+        assert_eq!([2, 8].map(|min_ttl| granted(min_ttl, TTL_IS_FINAL, -1)), [1, 1]);
+        assert_eq!([2, 8].map(|min_ttl| granted(min_ttl, 0, 3)), [3, 8]);
+    }
+
+    /// Released versions have acknowledged such Txns, so their logs hold them.
+    #[test]
+    fn a_logged_txn_may_read_its_own_put_beyond_the_limit() {
+        let op = |request| RequestOp { request: Some(request) };
+        let mut success = vec![op(Request::RequestRange(RangeRequest { key: "k".into(), ..Default::default() })); 71];
+        success[0] = op(Request::RequestPut(PutRequest { key: "k".into(), value: vec![0; 1 << 20].into(), ..Default::default() }));
+        let request = TxnRequest { success, ..Default::default() };
+        assert_eq!(txn::check_txn(&request, 128), Err(ApplyError::ResponseTooLarge));
+        let reply = apply(2, 0, command::Op::Txn(request)).unwrap();
+        assert!(pairs_bytes(&reply) > 70 << 20);
     }
 }

@@ -1,0 +1,73 @@
+//! Responses that a member keeps from its own apply, for commands that it has forwarded to the leader.
+//!
+//! The leader cannot send a response that exceeds the size of a peer message, and reports the outcome as unknown. Every member computes
+//! the same response, however. So the proposing member claims it by the command's id, and apply leaves a copy here.
+//!
+//! # Invariants
+//! - A response is kept only while its [`Claim`] exists, so the requests in flight bound the memory.
+//! - Claims never change the outcome of a command.
+//!
+//! # Caveats
+//! A member that receives the command's effect in a snapshot never applies the command, and its claim stays empty.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+
+use crate::lock::lock;
+use crate::proto::etcdserverpb::response_op::Response;
+
+/// The claimed responses of one store, by command id.
+#[derive(Clone, Default)]
+pub(crate) struct Claims(Arc<Mutex<BTreeMap<u64, Option<Response>>>>);
+
+impl Claims {
+    /// Claims the response to the command with this id, which must be unique in the cluster.
+    pub fn claim(&self, id: u64) -> Claim {
+        lock(&self.0).insert(id, None);
+        Claim { claims: self.clone(), id }
+    }
+
+    /// Keeps the response to a command if it is claimed.
+    pub fn offer(&self, id: u64, response: impl FnOnce() -> Option<Response>) {
+        if let Some(slot) = lock(&self.0).get_mut(&id) {
+            *slot = response();
+        }
+    }
+}
+
+/// A claim to one response. Dropping it frees the response.
+pub(crate) struct Claim {
+    claims: Claims,
+    id: u64,
+}
+
+impl Claim {
+    /// The response, if this member has applied the command successfully.
+    pub fn take(self) -> Option<Response> {
+        lock(&self.claims.0).get_mut(&self.id)?.take()
+    }
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        lock(&self.claims.0).remove(&self.id);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn responses_are_kept_only_while_claimed() {
+        let claims = Claims::default();
+        let response = || Some(Response::ResponseTxn(Default::default()));
+        let (applied, pending, cancelled) = (claims.claim(1), claims.claim(2), claims.claim(3));
+        drop(cancelled);
+        for id in [1, 3, 4] {
+            claims.offer(id, response);
+        }
+        assert_eq!((applied.take(), pending.take()), (response(), None));
+        assert!(lock(&claims.0).is_empty());
+    }
+}

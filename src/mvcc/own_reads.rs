@@ -1,0 +1,203 @@
+//! Bounds the bytes that a Txn reads back from its own puts, before the Txn is proposed.
+//!
+//! Apply measures a response against the state before the Txn, so it misses these bytes: one put of 1 MB and 4000 ranges of its key make
+//! a response of 4 GB. Apply cannot start to count them, because released versions have accepted such Txns: replay would drop
+//! acknowledged writes, and a mixed cluster would diverge.
+//!
+//! The bound depends on the request alone. It assumes the costlier branch of every Txn, and ignores revision filters.
+
+use std::collections::BTreeMap;
+use std::ops::Bound::{Excluded, Included, Unbounded};
+
+use crate::error::ApplyError;
+use crate::proto::etcdserverpb::request_op::Request;
+use crate::proto::etcdserverpb::{RangeRequest, RequestOp, TxnRequest};
+
+use super::txn::{ANSWER_BYTES_MAX, PAIR_OVERHEAD_BYTES};
+
+/// Matches between ranges and puts that one check visits; a Txn with more has too many operations. One path through a Txn exceeds
+/// [`ANSWER_BYTES_MAX`] sooner, so only many alternative branches reach this.
+const MATCHES_MAX: usize = 1 << 20;
+
+/// Refuses a Txn that may read more than [`ANSWER_BYTES_MAX`] from its own puts. No path through the Txn may put a key twice.
+pub(super) fn check(txn: &TxnRequest) -> Result<(), ApplyError> {
+    let (put_bytes, ranges) = totals(txn);
+    if put_bytes.saturating_mul(ranges) <= ANSWER_BYTES_MAX {
+        return Ok(());
+    }
+    OwnPuts::default().read_by_txn(txn).map(drop)
+}
+
+/// The bytes of all puts and the number of all ranges, in all branches.
+fn totals(txn: &TxnRequest) -> (usize, usize) {
+    txn.success.iter().chain(&txn.failure).fold((0, 0), |(bytes, ranges), op| match &op.request {
+        Some(Request::RequestPut(put)) => (bytes + pair_bytes(&put.key, put.value.len()), ranges),
+        Some(Request::RequestRange(_)) => (bytes, ranges + 1),
+        Some(Request::RequestTxn(nested)) => {
+            let nested = totals(nested);
+            (bytes + nested.0, ranges + nested.1)
+        }
+        _ => (bytes, ranges),
+    })
+}
+
+fn pair_bytes(key: &[u8], value_bytes: usize) -> usize {
+    key.len() + value_bytes + PAIR_OVERHEAD_BYTES
+}
+
+/// The puts that may precede the current operation.
+#[derive(Default)]
+struct OwnPuts<'a> {
+    /// The size of each key's value.
+    values: BTreeMap<&'a [u8], usize>,
+    /// The same in the order of the operations, to undo a branch.
+    order: Vec<(&'a [u8], usize)>,
+    /// The size of the largest pair.
+    largest: usize,
+    matches: usize,
+}
+
+impl<'a> OwnPuts<'a> {
+    fn add(&mut self, key: &'a [u8], value_bytes: usize) {
+        let known = self.values.entry(key).or_default();
+        *known = value_bytes.max(*known);
+        self.order.push((key, value_bytes));
+        self.largest = self.largest.max(pair_bytes(key, value_bytes));
+    }
+
+    fn read_by_txn(&mut self, txn: &'a TxnRequest) -> Result<usize, ApplyError> {
+        let before = self.order.len();
+        let success = self.read_by_ops(&txn.success)?;
+        // The other branch does not see these puts, but operations after the Txn may.
+        let puts = self.order.split_off(before);
+        for (key, _) in &puts {
+            self.values.remove(key);
+        }
+        let failure = self.read_by_ops(&txn.failure)?;
+        for (key, value_bytes) in puts {
+            self.add(key, value_bytes);
+        }
+        Ok(success.max(failure))
+    }
+
+    fn read_by_ops(&mut self, ops: &'a [RequestOp]) -> Result<usize, ApplyError> {
+        let mut bytes = 0;
+        for op in ops {
+            match &op.request {
+                Some(Request::RequestPut(put)) => self.add(&put.key, put.value.len()),
+                Some(Request::RequestRange(range)) => bytes += self.read_by_range(range)?,
+                Some(Request::RequestTxn(nested)) => bytes += self.read_by_txn(nested)?,
+                _ => {}
+            }
+            if bytes > ANSWER_BYTES_MAX {
+                return Err(ApplyError::ResponseTooLarge);
+            }
+        }
+        Ok(bytes)
+    }
+
+    fn read_by_range(&mut self, range: &RangeRequest) -> Result<usize, ApplyError> {
+        if range.count_only || range.revision > 0 {
+            return Ok(0);
+        }
+        let start = &range.key[..];
+        let end = match &range.range_end[..] {
+            [] => Included(start),
+            [0] => Unbounded,
+            end if end <= start => return Ok(0),
+            end => Excluded(end),
+        };
+        // With a limit, a sort may select any of the pairs.
+        let limit = usize::try_from(range.limit).ok().filter(|limit| *limit > 0);
+        let bytes_max = limit.map_or(usize::MAX, |limit| limit.saturating_mul(self.largest));
+        let mut bytes = 0;
+        for (key, value_bytes) in self.values.range::<[u8], _>((Included(start), end)) {
+            self.matches += 1;
+            if self.matches > MATCHES_MAX {
+                return Err(ApplyError::TooManyOps);
+            }
+            bytes += pair_bytes(key, if range.keys_only { 0 } else { *value_bytes });
+            if bytes >= bytes_max {
+                return Ok(bytes_max);
+            }
+        }
+        Ok(bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::proto::etcdserverpb::PutRequest;
+
+    const TOO_LARGE: Result<(), ApplyError> = Err(ApplyError::ResponseTooLarge);
+
+    fn op(request: Request) -> Vec<RequestOp> {
+        vec![RequestOp { request: Some(request) }]
+    }
+
+    fn put(key: &str, bytes: usize) -> Vec<RequestOp> {
+        op(Request::RequestPut(PutRequest { key: key.to_owned().into(), value: vec![0; bytes].into(), ..PutRequest::default() }))
+    }
+
+    fn span(key: &'static str, end: &'static str) -> RangeRequest {
+        RangeRequest { key: key.into(), range_end: end.into(), ..RangeRequest::default() }
+    }
+
+    fn reads(range: RangeRequest, times: usize) -> Vec<RequestOp> {
+        vec![RequestOp { request: Some(Request::RequestRange(range)) }; times]
+    }
+
+    fn nested(success: Vec<RequestOp>, failure: Vec<RequestOp>) -> Vec<RequestOp> {
+        op(Request::RequestTxn(TxnRequest { compare: Vec::new(), success, failure }))
+    }
+
+    fn checked(ops: &[Vec<RequestOp>]) -> Result<(), ApplyError> {
+        check(&TxnRequest { success: ops.concat(), ..TxnRequest::default() })
+    }
+
+    #[test]
+    fn only_ranges_that_return_an_earlier_put_count() {
+        let after_put = |range, times| checked(&[put("k", 1 << 20), reads(range, times)]);
+        assert_eq!(after_put(span("k", ""), 47), Ok(()));
+        for range in [span("k", ""), span("a", "z"), span("a", "\0"), RangeRequest { limit: 1, revision: -1, ..span("a", "z") }] {
+            assert_eq!(after_put(range.clone(), 48), TOO_LARGE, "{range:?}");
+        }
+        for range in [
+            span("j", ""),
+            span("a", "k"),
+            span("z", "a"),
+            RangeRequest { count_only: true, ..span("k", "") },
+            RangeRequest { keys_only: true, ..span("k", "") },
+            RangeRequest { revision: 1, ..span("k", "") },
+        ] {
+            assert_eq!(after_put(range.clone(), 100), Ok(()), "{range:?}");
+        }
+        assert_eq!(checked(&[reads(span("k", ""), 100), put("k", 1 << 20)]), Ok(()));
+    }
+
+    #[test]
+    fn a_limit_bounds_the_pairs() {
+        let puts: Vec<_> = (0..10).flat_map(|number| put(&format!("k{number}"), 100_000)).collect();
+        let with_limit = |limit| checked(&[puts.clone(), reads(RangeRequest { limit, ..span("k", "l") }, 100)]);
+        assert_eq!((with_limit(5), with_limit(6), with_limit(0)), (Ok(()), TOO_LARGE, TOO_LARGE));
+    }
+
+    #[test]
+    fn branches_exclude_each_other() {
+        let (large, get) = (|| put("k", 1 << 20), |times| reads(span("k", ""), times));
+        assert_eq!(checked(&[nested(large(), get(100))]), Ok(()));
+        assert_eq!(checked(&[large(), nested(get(40), get(40))]), Ok(()));
+        assert_eq!(checked(&[large(), nested(get(40), vec![]), nested(vec![], get(40))]), TOO_LARGE);
+        assert_eq!(checked(&[nested(large(), put("k", 1)), get(100)]), TOO_LARGE);
+        assert_eq!(checked(&[nested(put("k", 1), large()), get(100)]), TOO_LARGE);
+    }
+
+    #[test]
+    fn the_cost_of_the_check_is_bounded() {
+        let puts: Vec<_> = (0..1000).flat_map(|number| put(&format!("k{number}"), 0)).collect();
+        let pair = || nested(reads(span("k", "l"), 400), reads(span("k", "l"), 400));
+        assert_eq!(checked(&[puts.clone(), pair()]), Ok(()));
+        assert_eq!(checked(&[puts, nested(pair(), pair())]), Err(ApplyError::TooManyOps));
+    }
+}
