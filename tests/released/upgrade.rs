@@ -1,7 +1,7 @@
-//! A cluster of the released version is upgraded one member at a time, while clients write and read.
+//! A cluster of each released version is upgraded one member at a time, while clients write and read.
 //!
-//! `QUORATE_RELEASED_BIN` names a binary of that version; `released/build` makes one. Without it these tests print one line and pass,
-//! unless `CI` is `true`.
+//! `QUORATE_RELEASED_BIN` names a binary of 8161826, and `QUORATE_RELEASED_B69908E_BIN` one of b69908e; `released/build` builds them.
+//! Without its binary a test prints one line and passes, unless `CI` is `true`.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -20,21 +20,43 @@ const CALL: Duration = Duration::from_secs(5);
 /// Entries that members keep for one that lags: one that was down for a moment is sent a snapshot.
 const CATCHUP: usize = 20;
 
-fn released() -> Option<PathBuf> {
-    let path = std::env::var_os("QUORATE_RELEASED_BIN").map(PathBuf::from);
-    assert!(path.is_some() || !on_ci(), "QUORATE_RELEASED_BIN must be set when CI=true");
+const BIN_8161826: &str = "QUORATE_RELEASED_BIN";
+const BIN_B69908E: &str = "QUORATE_RELEASED_B69908E_BIN";
+
+fn released(variable: &str) -> Option<PathBuf> {
+    let path = std::env::var_os(variable).map(PathBuf::from);
+    assert!(path.is_some() || !on_ci(), "{variable} must be set when CI=true");
     if path.is_none() {
-        println!("skipped: QUORATE_RELEASED_BIN is not set");
+        println!("skipped: {variable} is not set");
     }
     path
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_members() {
-    let Some(released) = released() else { return };
+async fn three_members_from_8161826() {
+    three_members(BIN_8161826, "127.83.1").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn three_members_from_b69908e() {
+    three_members(BIN_B69908E, "127.83.6").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn three_nodes_from_8161826() {
+    three_nodes(BIN_8161826, "127.83.2").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn three_nodes_from_b69908e() {
+    three_nodes(BIN_B69908E, "127.83.7").await;
+}
+
+async fn three_members(variable: &str, subnet: &str) {
+    let Some(released) = released(variable) else { return };
     let dir = tempfile::Builder::new().prefix("quorate-upgrade-").tempdir().unwrap();
     let start = |program: &Path, at: usize| {
-        let url = |at: usize, port: u16| format!("http://127.83.1.{}:{port}", at + 1);
+        let url = |at: usize, port: u16| format!("http://{subnet}.{}:{port}", at + 1);
         let all: Vec<String> = (0..3).map(|at| format!("m{at}={}", url(at, 2380))).collect();
         let (client, peer) = (url(at, 2379), url(at, 2380));
         let args = [
@@ -53,12 +75,11 @@ async fn three_members() {
     upgrade(&released, start, Some(&member_dir)).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_nodes_of_the_embedded_mode() {
-    let Some(released) = released() else { return };
+async fn three_nodes(variable: &str, subnet: &str) {
+    let Some(released) = released(variable) else { return };
     let dir = tempfile::Builder::new().prefix("quorate-upgrade-").tempdir().unwrap();
     let start = |program: &Path, at: usize| {
-        let ip = |at: usize| format!("127.83.2.{}", at + 1);
+        let ip = |at: usize| format!("{subnet}.{}", at + 1);
         let join: Vec<String> = (0..3).map(|at| format!("{}:2380", ip(at))).collect();
         let variables = [
             ("JOIN", join.join(",")),
@@ -110,11 +131,14 @@ async fn upgrade(released: &Path, start: impl Fn(&Path, usize) -> Member, member
             for leader in [0, 2] {
                 make_leader(&mut clients, leader).await;
                 load.goes_on(50).await;
+                check_minimum_ttl(&mut clients).await;
             }
         }
         // An old member falls behind, and a new one leads.
         if let (0, Some(member_dir)) = (at, member_dir) {
             assert!(generations(&member_dir(0)) > 1, "the new member was not sent a snapshot");
+            // An old member leads.
+            check_large_response(&mut clients[0]).await;
             make_leader(&mut clients, 0).await;
             let before = generations(&member_dir(2));
             members[2].take().unwrap().kill();
@@ -137,6 +161,43 @@ async fn upgrade(released: &Path, start: impl Fn(&Path, usize) -> Member, member
         }
     }
     println!("{} writes were acknowledged, and are there", written.len());
+}
+
+/// Old and new members raise a short TTL alike, whichever of them proposes the grant and whichever leads.
+async fn check_minimum_ttl(clients: &mut [Clients]) {
+    let began = Instant::now();
+    for clients in clients {
+        loop {
+            match clients.lease.lease_grant(pb::LeaseGrantRequest { id: 0, ttl: 1 }).await {
+                Ok(granted) => break assert_eq!(granted.get_ref().ttl, 2, "at {}", clients.url),
+                Err(err) => assert!(began.elapsed() < PATIENCE, "{} grants no lease: {err}", clients.url),
+            }
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    }
+}
+
+/// A new follower returns a response that is too large for the leader to send: 40 MB of the Txn's own put, and 30 MB of a stored key.
+async fn check_large_response(follower: &mut Clients) {
+    use pb::request_op::Request::{RequestPut, RequestRange};
+    let put = |key: &str| pb::PutRequest { key: key.to_owned().into(), value: vec![0; 1_000_000].into(), ..Default::default() };
+    let get = |key: &str| RequestRange(pb::RangeRequest { key: key.to_owned().into(), ..Default::default() });
+    let mut kv = follower.kv.clone().max_decoding_message_size(usize::MAX);
+    let began = Instant::now();
+    for attempt in 0.. {
+        let own = format!("large/{attempt}");
+        let ops = [vec![RequestPut(put(&own))], vec![get(&own); 40], vec![get("large/stored"); 30]].concat();
+        let success = ops.into_iter().map(|op| pb::RequestOp { request: Some(op) }).collect();
+        let response = async {
+            kv.put(put("large/stored")).await?;
+            kv.txn(pb::TxnRequest { success, ..Default::default() }).await
+        };
+        match response.await {
+            Ok(response) => return assert!(prost::Message::encoded_len(response.get_ref()) > 70_000_000),
+            Err(err) => assert!(began.elapsed() < PATIENCE, "no large response at {}: {err}", follower.url),
+        }
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
 }
 
 /// Waits until all members have what one of them has now, and compares their hashes at that revision.
