@@ -1,10 +1,13 @@
-//! What the released version promised: its data opens, programs written against it still compile and run, and a cluster of it can be
+//! Promises of the released versions: their data opens, programs written against them still compile and run, and their clusters can be
 //! upgraded one member at a time. `released/README.md` says more.
 #![cfg(all(feature = "cli", feature = "tls"))]
 
 #[path = "released/api.rs"]
 #[rustfmt::skip]
 mod api;
+#[path = "released/b69908e/api.rs"]
+#[rustfmt::skip]
+mod api_b69908e;
 #[path = "released/api_proto.rs"]
 #[rustfmt::skip]
 mod api_proto;
@@ -19,3 +22,6 @@ mod samples;
 mod surface;
 #[path = "released/upgrade.rs"]
 mod upgrade;
+#[allow(dead_code, reason = "the auth tests use the rest")]
+#[path = "common/users.rs"]
+mod users;

@@ -1,4 +1,4 @@
-//! Directories that the released version left behind are opened, found whole, written on, and opened again.
+//! Directories that the released versions left behind are opened, found whole, written on, and opened again.
 //!
 //! `samples.json` has what that version said of each when it was made. HashKV covers every revision that is not compacted.
 //! Members find each other at the addresses that are in the samples, in a part of loopback that nothing else uses.
@@ -9,18 +9,26 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use tonic::Code;
+use tonic::transport::Channel;
 
-use crate::common::{Clients, pb};
+use crate::common::pb;
 use crate::member::{Member, PATIENCE, current};
+use crate::users::User;
 
 /// Seconds between two checkpoints of the time that a lease has left: by so much a lease may live longer after a restart.
 const CHECKPOINTS: i64 = 300;
 
-/// Unpacks a sample into a directory of its own, and returns what has to be found in it.
+/// Unpacks a sample of 8161826 into a directory of its own, and returns its expected state.
 pub fn unpack(sample: &str) -> (TempDir, Value) {
-    let released = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released");
+    unpack_from("", sample, sample)
+}
+
+/// Unpacks an archive from a subdirectory of `tests/released`, and returns the expected state of a sample there.
+pub fn unpack_from(release: &str, archive: &str, sample: &str) -> (TempDir, Value) {
+    let released = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released").join(release);
     let dir = tempfile::Builder::new().prefix("quorate-released-").tempdir().unwrap();
-    let archive = released.join(format!("{sample}.tar.gz"));
+    let archive = released.join(format!("{archive}.tar.gz"));
     let unpacked = Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(dir.path()).status().expect("tar runs");
     assert!(unpacked.success());
     let samples: Value = serde_json::from_slice(&std::fs::read(released.join("samples.json")).unwrap()).unwrap();
@@ -58,27 +66,53 @@ pub fn node_variables(data_dir: &Path, address: &str) -> [(&'static str, String)
     ]
 }
 
+/// Waits until a member without authentication is ready.
+async fn anonymous(member: &mut Member) -> User {
+    User::nobody(&member.ready().await.channel)
+}
+
+fn channel(address: &str) -> Channel {
+    Channel::from_shared(format!("http://{address}:2379")).unwrap().timeout(PATIENCE).connect_lazy()
+}
+
+/// Logs in as soon as the member at an address serves linearizable reads.
+async fn log_in(address: &str, name: &str, password: &str) -> User {
+    let channel = channel(address);
+    let began = Instant::now();
+    loop {
+        let attempt = async {
+            let user = User::log_in(&channel, name, password).await?;
+            user.get("key/1").await.map(|_| user)
+        };
+        match attempt.await {
+            Ok(user) => return user,
+            Err(err) => assert!(began.elapsed() < PATIENCE, "{name} cannot log in at {address}: {err}"),
+        }
+        tokio::time::sleep(Duration::from_millis(30)).await;
+    }
+}
+
 /// Revision, compacted revision and hash of all that a member has.
-async fn hash(clients: &mut Clients) -> Value {
-    let hash = clients.maintenance.hash_kv(pb::HashKvRequest { revision: 0 }).await.unwrap().into_inner();
+async fn hash(user: &User) -> Value {
+    let hash = user.maintenance().hash_kv(pb::HashKvRequest { revision: 0 }).await.unwrap().into_inner();
     json!({ "revision": hash.header.unwrap().revision, "compact_revision": hash.compact_revision, "hash": hash.hash })
 }
 
 /// Finds the keys, leases and alarms that were there.
-async fn check_data(clients: &mut Clients, expected: &Value) {
-    let found = hash(clients).await;
+async fn check_data(user: &User, expected: &Value) {
+    let found = hash(user).await;
     for what in ["revision", "compact_revision", "hash"] {
         assert_eq!(found[what], expected[what], "{what}: {found}");
     }
     let all = pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), count_only: true, ..Default::default() };
-    assert_eq!(clients.kv.range(all).await.unwrap().into_inner().count, expected["keys"]);
+    assert_eq!(user.kv().range(all).await.unwrap().into_inner().count, expected["keys"]);
 
-    let leases = clients.lease.lease_leases(pb::LeaseLeasesRequest {}).await.unwrap().into_inner().leases;
+    let leases = user.lease().lease_leases(pb::LeaseLeasesRequest {}).await.unwrap().into_inner().leases;
     let expected_leases = expected["leases"].as_array().unwrap();
     assert_eq!(leases.len(), expected_leases.len());
     for expected in expected_leases {
         let id = i64::from_str_radix(expected["id"].as_str().unwrap(), 16).unwrap();
-        let lease = clients.lease.lease_time_to_live(pb::LeaseTimeToLiveRequest { id, keys: true }).await.unwrap().into_inner();
+        let lease = user.lease().lease_time_to_live(pb::LeaseTimeToLiveRequest { id, keys: true }).await.unwrap().into_inner();
         assert_eq!(lease.granted_ttl, expected["granted"]);
         let keys: Vec<&str> = lease.keys.iter().map(|key| std::str::from_utf8(key).unwrap()).collect();
         assert_eq!(json!(keys), expected["keys"]);
@@ -86,47 +120,47 @@ async fn check_data(clients: &mut Clients, expected: &Value) {
         assert!((left - 60..=left + CHECKPOINTS).contains(&lease.ttl), "{} seconds are left of {expected}", lease.ttl);
     }
 
-    let alarms = clients.maintenance.alarm(pb::AlarmRequest::default()).await.unwrap().into_inner().alarms;
+    let alarms = user.maintenance().alarm(pb::AlarmRequest::default()).await.unwrap().into_inner().alarms;
     let alarms: Vec<i32> = alarms.iter().map(|alarm| alarm.alarm).collect();
     assert_eq!(json!(alarms), expected["alarms"]);
 }
 
-async fn check_members(clients: &mut Clients, expected: &Value) {
-    let list = clients.cluster.member_list(pb::MemberListRequest { linearizable: true }).await.unwrap().into_inner();
+async fn check_members(user: &User, expected: &Value) {
+    let list = user.cluster().member_list(pb::MemberListRequest { linearizable: true }).await.unwrap().into_inner();
     let mut members: Vec<_> = list.members.iter().map(|it| format!("{:x} {} {}", it.id, it.name, it.peer_urls[0])).collect();
     members.sort();
     assert_eq!(json!(members), expected["members"]);
 }
 
-async fn put(clients: &mut Clients, key: &str) -> Result<(), tonic::Status> {
+async fn put(user: &User, key: &str) -> Result<(), tonic::Status> {
     let put = pb::PutRequest { key: key.to_owned().into(), value: "of today".into(), ..Default::default() };
-    clients.kv.put(put).await.map(|_| ())
+    user.kv().put(put).await.map(|_| ())
 }
 
 #[tokio::test]
 async fn a_member_alone_with_compacted_history_leases_and_an_alarm() {
     let (dir, expected) = unpack("single");
     let mut member = start(dir.path(), "single", "127.83.0.1", &["--quota-backend-bytes=1000000"]);
-    let mut clients = member.ready().await;
-    check_data(&mut clients, &expected).await;
-    check_members(&mut clients, &expected).await;
-    let refused = put(&mut clients, "new").await.unwrap_err();
+    let user = anonymous(&mut member).await;
+    check_data(&user, &expected).await;
+    check_members(&user, &expected).await;
+    let refused = put(&user, "new").await.unwrap_err();
     assert_eq!(refused.message(), "etcdserver: mvcc: database space exceeded");
     member.kill();
 
     // With a larger quota there is room again, and the alarm is taken back.
     let mut member = start(dir.path(), "single", "127.83.0.1", &[]);
-    let mut clients = member.ready().await;
+    let user = anonymous(&mut member).await;
     let began = Instant::now();
-    while let Err(err) = put(&mut clients, "new").await {
+    while let Err(err) = put(&user, "new").await {
         assert!(began.elapsed() < PATIENCE, "{err}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    let written = hash(&mut clients).await;
+    let written = hash(&user).await;
     member.kill();
 
     let mut member = start(dir.path(), "single", "127.83.0.1", &[]);
-    assert_eq!(hash(&mut member.ready().await).await, written);
+    assert_eq!(hash(&anonymous(&mut member).await).await, written);
 }
 
 #[tokio::test]
@@ -136,19 +170,19 @@ async fn three_members_whose_log_was_cut_and_one_of_which_was_sent_a_snapshot() 
     let mut members = start_all();
     let mut all = Vec::new();
     for member in &mut members {
-        all.push(member.ready().await);
+        all.push(anonymous(member).await);
     }
-    for clients in &mut all {
-        check_data(clients, &expected).await;
-        check_members(clients, &expected).await;
+    for user in &all {
+        check_data(user, &expected).await;
+        check_members(user, &expected).await;
     }
-    put(&mut all[0], "new").await.unwrap();
-    let written = hash(&mut all[0]).await;
+    put(&all[0], "new").await.unwrap();
+    let written = hash(&all[0]).await;
     for member in members {
         member.stop().await;
     }
     for member in &mut start_all() {
-        assert_eq!(hash(&mut member.ready().await).await, written);
+        assert_eq!(hash(&anonymous(member).await).await, written);
     }
 }
 
@@ -158,31 +192,111 @@ async fn a_node_of_the_embedded_mode() {
     let variables = node_variables(&dir.path().join("node"), "127.83.0.5");
     let start = || Member::spawn(&current(), &["embed".into()], &variables, "http://127.83.0.5:2379", dir.path().join("log"));
     let mut member = start();
-    let mut clients = member.ready().await;
-    check_data(&mut clients, &expected).await;
-    check_members(&mut clients, &expected).await;
-    put(&mut clients, "new").await.unwrap();
-    let written = hash(&mut clients).await;
+    let user = anonymous(&mut member).await;
+    check_data(&user, &expected).await;
+    check_members(&user, &expected).await;
+    put(&user, "new").await.unwrap();
+    let written = hash(&user).await;
     member.stop().await;
-    assert_eq!(hash(&mut start().ready().await).await, written);
+    assert_eq!(hash(&anonymous(&mut start()).await).await, written);
+}
+
+/// Restores the file with this extension from an unpacked backup sample, and starts the new member.
+fn restore(dir: &Path, extension: &str, address: &str) -> Member {
+    let files = std::fs::read_dir(dir.join("backup")).unwrap().map(|file| file.unwrap().path());
+    let backup = files.into_iter().find(|path| path.extension().is_some_and(|it| it == extension)).expect("a backup");
+    let peer = format!("http://{address}:2380");
+    let restored = Command::new(current())
+        .env_clear()
+        .args(["restore", backup.to_str().unwrap(), "--name=restored", "--bump-revision=0", "--data-dir"])
+        .arg(dir.join("restored"))
+        .args([format!("--initial-cluster=restored={peer}"), format!("--initial-advertise-peer-urls={peer}")])
+        .output()
+        .unwrap();
+    assert!(restored.status.success(), "{restored:?}");
+    start(dir, "restored", address, &[])
 }
 
 #[tokio::test]
 async fn a_backup() {
     let (dir, expected) = unpack("backup");
-    let files = std::fs::read_dir(dir.path().join("backup")).unwrap().map(|file| file.unwrap().path());
-    let backup = files.into_iter().find(|path| path.extension().is_some_and(|it| it == "backup")).expect("a backup");
-    let peer = "http://127.83.0.6:2380";
-    let restored = Command::new(current())
-        .env_clear()
-        .args(["restore", backup.to_str().unwrap(), "--name=restored", "--bump-revision=0", "--data-dir"])
-        .arg(dir.path().join("restored"))
-        .args([format!("--initial-cluster=restored={peer}"), format!("--initial-advertise-peer-urls={peer}")])
-        .output()
-        .unwrap();
-    assert!(restored.status.success(), "{restored:?}");
-    let mut member = start(dir.path(), "restored", "127.83.0.6", &[]);
-    let mut clients = member.ready().await;
-    check_data(&mut clients, &expected).await;
-    put(&mut clients, "new").await.unwrap();
+    let mut member = restore(dir.path(), "backup", "127.83.0.6");
+    let user = anonymous(&mut member).await;
+    check_data(&user, &expected).await;
+    put(&user, "new").await.unwrap();
+}
+
+// ---- b69908e
+
+/// Checks the data, users and permissions of the sample `users` at one member. Returns a client of root.
+async fn check_users(address: &str, expected: &Value) -> User {
+    let root = log_in(address, "root", "secret").await;
+    check_data(&root, expected).await;
+    let users = root.auth().user_list(pb::AuthUserListRequest {}).await.unwrap().into_inner().users;
+    assert_eq!(users, ["certified", "reader", "root"]);
+
+    let reader = log_in(address, "reader", "second").await;
+    assert_eq!(reader.get("key/1").await.unwrap().as_deref(), Some("after the purge 1"));
+    assert_eq!(reader.get("own").await.unwrap().as_deref(), Some("by reader"));
+    assert_eq!(reader.get("leased").await.unwrap_err().code(), Code::PermissionDenied);
+    assert_eq!(reader.put("key/1", "not permitted").await.unwrap_err().code(), Code::PermissionDenied);
+
+    let channel = channel(address);
+    assert_eq!(User::nobody(&channel).get("key/1").await.unwrap_err().message(), "etcdserver: user name is empty");
+    for (name, password) in [("reader", "first"), ("deleted", "secret"), ("certified", "")] {
+        assert!(User::log_in(&channel, name, password).await.is_err(), "{name} has logged in");
+    }
+    root
+}
+
+#[tokio::test]
+async fn three_members_with_users_and_a_separate_log_directory() {
+    const MEMBERS: [(&str, &str); 3] = [("a", "127.83.0.11"), ("b", "127.83.0.12"), ("c", "127.83.0.13")];
+    let (dir, expected) = unpack_from("b69908e", "users", "users");
+    let identity = std::fs::read_to_string(dir.path().join("c/member/identity")).unwrap();
+    assert!(identity.starts_with("quorate 2\n"), "{identity}");
+    let wal_dir = format!("--wal-dir={}", dir.path().join("a-wal").display());
+    let wal_dir = [wal_dir.as_str()];
+    let start_all = || MEMBERS.map(|(name, at)| start(dir.path(), name, at, if name == "a" { &wal_dir } else { &[] }));
+    let members = start_all();
+    for (_, at) in MEMBERS {
+        check_members(&check_users(at, &expected).await, &expected).await;
+    }
+    let root = log_in(MEMBERS[0].1, "root", "secret").await;
+    put(&root, "new").await.unwrap();
+    let written = hash(&root).await;
+    for member in members {
+        member.stop().await;
+    }
+    let _members = start_all();
+    for (_, at) in MEMBERS {
+        assert_eq!(hash(&log_in(at, "root", "secret").await).await, written);
+    }
+}
+
+#[tokio::test]
+async fn a_backup_and_an_etcd_snapshot_with_users() {
+    for (extension, address) in [("backup", "127.83.0.14"), ("db", "127.83.0.15")] {
+        let (dir, expected) = unpack_from("b69908e", "backup", "users");
+        let _member = restore(dir.path(), extension, address);
+        put(&check_users(address, &expected).await, "new").await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn three_nodes_of_which_two_were_promoted() {
+    let (dir, expected) = unpack_from("b69908e", "promoted", "promoted");
+    let mut nodes = [21, 22, 23].map(|number| {
+        let (name, address) = (format!("node-{number}"), format!("127.83.0.{number}"));
+        // The later value of a variable counts.
+        let mut variables = node_variables(&dir.path().join(&name), &address).to_vec();
+        variables.extend([("JOIN", "127.83.0.21:2380".into()), ("HOSTNAME", name.clone())]);
+        Member::spawn(&current(), &["embed".into()], &variables, &format!("http://{address}:2379"), dir.path().join(format!("{name}.log")))
+    });
+    for node in &mut nodes {
+        let user = anonymous(node).await;
+        check_data(&user, &expected).await;
+        check_members(&user, &expected).await;
+    }
+    put(&anonymous(&mut nodes[2]).await, "new").await.unwrap();
 }

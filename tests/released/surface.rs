@@ -1,20 +1,27 @@
 //! What users and their tools have from the binary: flags and variables (`settings.txt`); HTTP paths, metrics and the keys of JSON
-//! (`outputs.txt`). What the released version had is there still.
+//! (`outputs.txt`). Everything that a released version had is still there.
 //!
-//! `outputs.txt` was recorded by these tests: with `QUORATE_BIN` set to that version's binary, and `RECORD=1`.
+//! The files in `b69908e/` list the additions of that release. These tests recorded its `outputs.txt`, with `QUORATE_BIN` set to its binary
+//! and `RECORD=1`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::path::Path;
 use std::process::Command;
+use std::time::{Duration, Instant};
 
 use quorate::cli::{self, Action};
 use quorate::embed::EmbedConfig;
 use serde_json::Value;
 
 use crate::common::raw::http_get;
-use crate::member::{Member, current};
-use crate::samples::{node_variables, start, unpack};
+use crate::member::{Member, PATIENCE, current};
+use crate::samples::{node_variables, start, unpack, unpack_from};
+
+const SETTINGS: &str = concat!(include_str!("settings.txt"), include_str!("b69908e/settings.txt"));
+
+/// Time for which a recording collects the metrics of a cluster.
+const RECORDING: Duration = Duration::from_secs(10);
 
 /// The lines of a listing by their section's `[name]`.
 fn sections(text: &str) -> BTreeMap<&str, Vec<&str>> {
@@ -39,7 +46,7 @@ fn parsed(args: Vec<OsString>, variables: Vec<(OsString, OsString)>) -> String {
 
 #[test]
 fn flags_and_their_variables() {
-    let sections = sections(include_str!("settings.txt"));
+    let sections = sections(SETTINGS);
     let default = parsed(vec![], vec![]);
     for (section, has_effect) in [("flags", true), ("taken for etcd's sake", false)] {
         for line in &sections[section] {
@@ -61,7 +68,7 @@ fn variables_of_the_embedded_mode() {
         line.split(' ').map(|pair| pair.split_once('=').unwrap()).map(|(name, value)| (name.into(), value.into())).collect()
     };
     let config = |variables| EmbedConfig::from_vars(variables);
-    for line in &sections(include_str!("settings.txt"))["variables"] {
+    for line in &sections(SETTINGS)["variables"] {
         let all = variables(line);
         let whole = config(all.clone()).unwrap_or_else(|err| panic!("{line}: {err}"));
         // Without the last variable it is another configuration, or none.
@@ -122,7 +129,13 @@ async fn paths_metrics_and_json() {
     for path in ["/health", "/livez", "/readyz", "/readyz/data_corruption", "/readyz/serializable_read", "/version", "/metrics"] {
         get("http://127.83.0.7:2379", path, &mut found);
     }
+    for path in ["/livez/serializable_read", "/readyz/linearizable_read", "/readyz/non_learner", "/debug/vars", "/status", "/status.json"] {
+        get("http://127.83.0.7:2379", path, &mut found);
+    }
     drop(member);
+
+    let (dir, _) = unpack_from("b69908e", "users", "users");
+    run(&["log", "--json", "--data-dir"], &dir.path().join("b"), &mut found);
 
     let (dir, _) = unpack("backup");
     run(&["backup", "list", "--json"], &dir.path().join("backup"), &mut found);
@@ -132,16 +145,36 @@ async fn paths_metrics_and_json() {
     variables.push(("KV_BACKUP_STORE", dir.path().join("backups").display().to_string()));
     let mut node = Member::spawn(&current(), &["embed".into()], &variables, "http://127.83.0.8:2379", dir.path().join("log"));
     node.ready().await;
-    for path in ["/health", "/livez", "/readyz", "/metrics", "/v1/health"] {
+    for path in ["/health", "/livez", "/readyz", "/metrics", "/v1/health", "/status", "/status.json"] {
         get("http://127.83.0.8:2381", path, &mut found);
     }
 
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/outputs.txt");
-    if std::env::var_os("RECORD").is_some() {
-        let lines: String = found.iter().map(|line| format!("{line}\n")).collect();
-        return std::fs::write(path, lines).unwrap();
+    // Metrics of peers appear only in a cluster, some of them after its first probes.
+    let addresses = ["127.83.0.31", "127.83.0.32", "127.83.0.33"];
+    let cluster = format!("--initial-cluster={}", addresses.map(|at| format!("{at}=http://{at}:2380")).join(","));
+    let mut members = addresses.map(|at| start(dir.path(), at, at, &[&cluster]));
+    for member in &mut members {
+        member.ready().await;
     }
-    let recorded = std::fs::read_to_string(path).unwrap();
-    let missing: Vec<&str> = recorded.lines().filter(|line| !found.contains(*line)).collect();
+
+    let first = include_str!("outputs.txt");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/b69908e/outputs.txt");
+    let is_recording = std::env::var_os("RECORD").is_some();
+    let recorded = first.to_owned() + &std::fs::read_to_string(&path).unwrap();
+    let began = Instant::now();
+    let missing = loop {
+        for at in addresses {
+            get(&format!("http://{at}:2379"), "/metrics", &mut found);
+        }
+        let missing: Vec<&str> = recorded.lines().filter(|line| !found.contains(*line)).collect();
+        if began.elapsed() > if is_recording { RECORDING } else { PATIENCE } || (missing.is_empty() && !is_recording) {
+            break missing;
+        }
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    };
+    if is_recording {
+        let added = found.iter().filter(|line| !first.lines().any(|known| known == *line));
+        std::fs::write(path, added.map(|line| format!("{line}\n")).collect::<String>()).unwrap();
+    }
     assert!(missing.is_empty(), "no longer there:\n{}", missing.join("\n"));
 }
