@@ -1,0 +1,111 @@
+//! The network between isolated members.
+//!
+//! Each member's namespace has one TUN device, and a [`router`] thread forwards IP packets between the devices. Faults act on packets, so
+//! they are independent of the peer protocol and of the side that dialed, and TCP reacts as on a real network: it retransmits, backs off,
+//! and gets no reset from a cut. Unlike `tc netem`, this needs no optional kernel module.
+
+mod router;
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tun_rs::{DeviceBuilder, SyncDevice};
+
+use crate::host::Host;
+
+/// The first three bytes of all members' addresses: TEST-NET-1.
+const SUBNET: [u8; 3] = [192, 0, 2];
+const PEER_PORT: u16 = 2380;
+const DEVICE: &str = "peers";
+const MTU: usize = 1500;
+
+/// One direction between two members. The default has no fault.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Link {
+    /// One-way delay.
+    pub delay: Duration,
+    /// `None` is unlimited.
+    pub bits_per_second: Option<u64>,
+    /// The probability that a packet is dropped.
+    pub loss: f64,
+    /// Drops all packets.
+    pub cut: bool,
+}
+
+struct Faults {
+    /// By source, then destination.
+    links: Vec<Vec<Link>>,
+    peer_port_blocked: Vec<bool>,
+}
+
+impl Faults {
+    fn none(members: usize) -> Faults {
+        Faults { links: vec![vec![Link::default(); members]; members], peer_port_blocked: vec![false; members] }
+    }
+}
+
+/// Controls the links. Members are given by their index in the cluster.
+pub struct Network {
+    faults: Arc<Mutex<Faults>>,
+}
+
+impl Network {
+    /// Connects isolated hosts. The router stops when the network is dropped.
+    pub(crate) fn connect(hosts: &[Host]) -> Network {
+        let devices = hosts.iter().enumerate().map(|(member, host)| attach(member, host)).collect();
+        let faults = Arc::new(Mutex::new(Faults::none(hosts.len())));
+        router::spawn(devices, Arc::downgrade(&faults));
+        Network { faults }
+    }
+
+    /// Changes the link in one direction.
+    pub fn change(&self, from: usize, to: usize, change: impl FnOnce(&mut Link)) {
+        change(&mut self.faults.lock().unwrap().links[from][to]);
+    }
+
+    pub fn change_all(&self, change: impl FnMut(&mut Link)) {
+        self.faults.lock().unwrap().links.iter_mut().flatten().for_each(change);
+    }
+
+    /// Delays all links by half of `round_trip`.
+    pub fn set_round_trip(&self, round_trip: Duration) {
+        self.change_all(|link| link.delay = round_trip / 2);
+    }
+
+    /// Drops all packets between two members, in both directions.
+    pub fn cut(&self, a: usize, b: usize) {
+        self.change(a, b, |link| link.cut = true);
+        self.change(b, a, |link| link.cut = true);
+    }
+
+    /// Drops all packets to the member's peer port, as a stateless firewall does. Connections that the member dials still work.
+    pub fn block_peer_port(&self, member: usize) {
+        self.faults.lock().unwrap().peer_port_blocked[member] = true;
+    }
+
+    /// Removes all faults.
+    pub fn heal(&self) {
+        let mut faults = self.faults.lock().unwrap();
+        *faults = Faults::none(faults.links.len());
+    }
+}
+
+pub(crate) fn member_ip(member: usize) -> Ipv4Addr {
+    let [a, b, c] = SUBNET;
+    Ipv4Addr::new(a, b, c, member as u8 + 1)
+}
+
+pub(crate) fn peer_address(member: usize) -> SocketAddr {
+    (member_ip(member), PEER_PORT).into()
+}
+
+fn attach(member: usize, host: &Host) -> SyncDevice {
+    let device = host.run(|| DeviceBuilder::new().name(DEVICE).build_sync());
+    let device = device.unwrap_or_else(|error| panic!("failed to create a TUN device, which needs /dev/net/tun: {error}"));
+    device.set_nonblocking(true).expect("the device is open");
+    host.exec("ip", ["address", "add", &format!("{}/24", member_ip(member)), "dev", DEVICE]);
+    // The long queue prevents unintended loss while the router waits for a processor.
+    host.exec("ip", ["link", "set", DEVICE, "mtu", &MTU.to_string(), "txqueuelen", "10000", "up"]);
+    device
+}

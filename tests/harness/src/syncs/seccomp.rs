@@ -1,0 +1,70 @@
+//! A minimal binding of seccomp's user notifications; see seccomp_unotify(2).
+//!
+//! The filter injects faults and is no sandbox, so it does not check the architecture of a call.
+
+use std::io;
+use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::time::Duration;
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+
+/// A suspended system call.
+pub(super) struct Call {
+    id: u64,
+    pub thread: u32,
+    pub number: libc::c_long,
+    pub first_argument: u64,
+}
+
+/// Receives the calls that a filter suspends. After its drop they fail with `ENOSYS`.
+pub(super) struct Listener(OwnedFd);
+
+impl Listener {
+    /// Suspends the given system calls in the calling thread and its future children. This cannot be undone.
+    pub fn install(numbers: &[libc::c_long]) -> io::Result<Listener> {
+        let instruction = |code: u32, jump: usize, k: u32| libc::sock_filter { code: code as u16, jt: jump as u8, jf: 0, k };
+        // Load the call's number; each match jumps to the last instruction.
+        let mut filter = vec![instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, 0)];
+        for (index, &number) in numbers.iter().enumerate() {
+            filter.push(instruction(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, numbers.len() - index, number as u32));
+        }
+        filter.push(instruction(libc::BPF_RET | libc::BPF_K, 0, libc::SECCOMP_RET_ALLOW));
+        filter.push(instruction(libc::BPF_RET | libc::BPF_K, 0, libc::SECCOMP_RET_USER_NOTIF));
+        let program = libc::sock_fprog { len: filter.len() as u16, filter: filter.as_mut_ptr() };
+
+        // WAIT_KILLABLE_RECV: only a fatal signal interrupts a suspended call, as with a real disk.
+        // SPEC_ALLOW: the filter does not turn on CPU mitigations, which would distort benchmarks.
+        let flags =
+            libc::SECCOMP_FILTER_FLAG_NEW_LISTENER | libc::SECCOMP_FILTER_FLAG_WAIT_KILLABLE_RECV | libc::SECCOMP_FILTER_FLAG_SPEC_ALLOW;
+        rustix::thread::set_no_new_privs(true)?;
+        // SAFETY: `program` and `filter` outlive the call, and the kernel only reads them.
+        let fd = unsafe { libc::syscall(libc::SYS_seccomp, libc::SECCOMP_SET_MODE_FILTER, flags, &raw const program) };
+        if fd < 0 {
+            return Err(io::Error::last_os_error());
+        }
+        // SAFETY: the call returned a new descriptor, which has no other owner.
+        Ok(Listener(unsafe { OwnedFd::from_raw_fd(fd as RawFd) }))
+    }
+
+    /// The next suspended call, or `None` after `timeout` or if its thread was killed.
+    pub fn receive(&self, timeout: Duration) -> Option<Call> {
+        let mut fds = [PollFd::new(&self.0, PollFlags::IN)];
+        poll(&mut fds, Some(&Timespec::try_from(timeout).ok()?)).ok()?;
+        if !fds[0].revents().contains(PollFlags::IN) {
+            return None;
+        }
+        let data = libc::seccomp_data { nr: 0, arch: 0, instruction_pointer: 0, args: [0; 6] };
+        let mut notification = libc::seccomp_notif { id: 0, pid: 0, flags: 0, data };
+        // SAFETY: this request writes one `seccomp_notif`.
+        let result = unsafe { libc::ioctl(self.0.as_raw_fd(), libc::SECCOMP_IOCTL_NOTIF_RECV, &raw mut notification) };
+        let libc::seccomp_notif { id, pid, data, .. } = notification;
+        (result == 0).then(|| Call { id, thread: pid, number: data.nr.into(), first_argument: data.args[0] })
+    }
+
+    /// Lets the kernel execute the call. Does nothing if its thread was killed.
+    pub fn resume(&self, call: &Call) {
+        let mut response = libc::seccomp_notif_resp { id: call.id, val: 0, error: 0, flags: libc::SECCOMP_USER_NOTIF_FLAG_CONTINUE as u32 };
+        // SAFETY: this request reads one `seccomp_notif_resp`.
+        unsafe { libc::ioctl(self.0.as_raw_fd(), libc::SECCOMP_IOCTL_NOTIF_SEND, &raw mut response) };
+    }
+}
