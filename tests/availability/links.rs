@@ -1,0 +1,59 @@
+//! Slow links and name lookups.
+
+use std::time::Duration;
+
+use harness::{Dns, RenewedLease, eventually, load};
+use tokio::time::sleep;
+
+use crate::common::{LEASE_TTL, TIMEOUT, assert_lease_alive, assert_serving, builder};
+
+#[tokio::test]
+#[ignore = "needs root for network namespaces"]
+async fn round_trip_over_100_ms_allows_puts_reads_and_renewals() {
+    let cluster = builder().isolated().start().await;
+    let lease = RenewedLease::grant(cluster.clients(&cluster.all()), LEASE_TTL).await.unwrap();
+    // Clearly above the heartbeat interval: at exactly 100 ms, the rounding of timers decides whether a reply is late.
+    cluster.network().set_round_trip(Duration::from_millis(110));
+    // Only heartbeats keep the leader in contact during this pause, and only renewals keep the lease beyond it.
+    sleep(LEASE_TTL).await;
+    assert_serving(&cluster, &cluster.all()).await;
+    assert_lease_alive(&cluster, &lease).await;
+}
+
+#[tokio::test]
+#[ignore = "needs root for network namespaces"]
+async fn put_of_1_mb_crosses_links_of_4_mbit() {
+    let cluster = builder().isolated().start().await;
+    let (leader, followers) = cluster.roles().await;
+    cluster.network().change_all(|link| link.bits_per_second = Some(4_000_000));
+    let value = load::megabyte();
+    cluster[leader].client().put("large", value.clone()).await.expect("the large put succeeds");
+    assert_serving(&cluster, &cluster.all()).await;
+    for client in cluster.clients(&followers) {
+        let stored = eventually("a read succeeds", TIMEOUT, async || client.get("large").await).await;
+        assert!(stored.as_ref() == Some(&value), "a follower does not have the large value");
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root for network namespaces"]
+async fn election_succeeds_while_dns_fails() {
+    elect_with(Dns::Failing).await;
+}
+
+#[tokio::test]
+#[ignore = "needs root for network namespaces"]
+async fn election_succeeds_while_dns_is_slow() {
+    elect_with(Dns::Slow(Duration::from_millis(500))).await;
+}
+
+async fn elect_with(dns: Dns) {
+    let mut cluster = builder().peer_names().start().await;
+    // The followers get time to find each other while DNS works.
+    sleep(Duration::from_secs(2)).await;
+    cluster.set_dns(dns);
+    sleep(Duration::from_secs(3)).await;
+    let (leader, followers) = cluster.roles().await;
+    cluster[leader].kill();
+    assert_serving(&cluster, &followers).await;
+}
