@@ -26,7 +26,7 @@ use tonic::transport::Channel;
 use three::{Cluster, Member, Result};
 use usage::Usage;
 
-#[allow(dead_code, reason = "shared with the bench of the failover")]
+#[allow(dead_code, reason = "shared with the other benches")]
 #[path = "three/mod.rs"]
 mod three;
 #[allow(dead_code, reason = "shared with the other benches")]
