@@ -38,6 +38,7 @@ pub(crate) struct LeaderTracker {
     term: AtomicU64,
     leader: AtomicU64,
     leader_changed: Notify,
+    leader_since: Mutex<Instant>,
     /// When a leader's message was last accepted.
     heard: Mutex<Option<Instant>>,
     is_sole_voter: AtomicBool,
@@ -127,6 +128,7 @@ impl LeaderTracker {
             term: AtomicU64::new(0),
             leader: AtomicU64::new(0),
             leader_changed: Notify::new(),
+            leader_since: Mutex::new(Instant::now()),
             heard: Mutex::default(),
             is_sole_voter: AtomicBool::new(false),
             is_member: AtomicBool::new(false),
@@ -234,8 +236,13 @@ impl LeaderTracker {
     }
 
     /// When the transport lost the leader, if it has not been heard from since. That includes a leader whose removal was applied here.
+    ///
+    /// Without streams a leader may be heard although it cannot be reached. It is then lost with each failed dial.
     pub(super) fn leader_lost(&self) -> Option<Instant> {
-        self.network.transport.get(self.leader())?.lost().filter(|lost| Some(*lost) >= *lock(&self.heard))
+        let (link, heard) = (self.network.transport.get(self.leader())?, *lock(&self.heard));
+        let settled = *lock(&self.leader_since) + self.election_timeout;
+        let is_one_way = |failed: &Instant| *failed > settled && heard > Some(*failed);
+        link.lost().filter(|lost| Some(*lost) >= heard).or_else(|| link.unreachable().filter(is_one_way))
     }
 
     // ---- Changes
@@ -245,6 +252,7 @@ impl LeaderTracker {
         self.term.store(now.current_term, Ordering::Relaxed);
         let leader = now.current_leader.unwrap_or(0);
         if leader != self.leader.swap(leader, Ordering::Relaxed) {
+            *lock(&self.leader_since) = Instant::now();
             self.leader_changed.notify_waiters();
             if leader != 0 {
                 self.machine.counters.leader_changes_seen.inc();

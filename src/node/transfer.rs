@@ -44,7 +44,7 @@ impl LeadershipTransfer {
 
     async fn supervise(&self, term: u64) {
         let (leadership, began) = (&self.ctx.leadership, Instant::now());
-        let (mut held, mut transfer_began) = (None, None);
+        let (mut polls, mut transfer_began) = (0, None);
         loop {
             self.ctx.next_tick(self.ctx.options.election_timeout / POLLS).await;
             if !leadership.is_leading_peers() || leadership.term() != term {
@@ -58,11 +58,10 @@ impl LeadershipTransfer {
                 continue;
             }
             let Some(Verdict { reason, successor }) = self.fitness.leader_view(began.elapsed()).verdict() else {
-                held = None;
+                polls = 0;
                 continue;
             };
-            let polls = held.filter(|(before, _)| *before == reason).map_or(1, |(_, polls)| polls + 1);
-            held = Some((reason, polls));
+            polls += 1;
             if polls < if reason == Reason::FewerReached { CONFIRMING_POLLS_OF_REACH } else { CONFIRMING_POLLS } {
                 continue;
             }

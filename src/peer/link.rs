@@ -59,6 +59,7 @@ struct State {
     /// The number of dials that have failed, and the last error.
     failures: u64,
     error: Option<Status>,
+    failed: Option<Instant>,
     /// When the member last dialed this one.
     accepted: Option<Instant>,
     /// The control lane has closed since the last dial.
@@ -70,6 +71,10 @@ struct State {
 impl State {
     fn stream(&self, lane: Lane) -> Option<&Arc<Stream>> {
         self.streams.iter().rev().find(|stream| stream.lane() == lane)
+    }
+
+    fn is_connected(&self) -> bool {
+        self.stream(Lane::Control).is_some() || self.unary.is_some()
     }
 
     fn missing_lanes(&self) -> Vec<Lane> {
@@ -157,8 +162,21 @@ impl Link {
 
     /// Whether the member is connected, as far as pings show; or answered its last unary probe.
     pub fn is_connected(&self) -> bool {
+        lock(&self.state).is_connected()
+    }
+
+    /// When the last dial failed, unless the member has been connected since.
+    pub fn unreachable(&self) -> Option<Instant> {
         let state = lock(&self.state);
-        state.stream(Lane::Control).is_some() || state.unary.is_some()
+        state.failed.filter(|_| !state.is_connected())
+    }
+
+    /// Whether a ping's round trip has taken `limit`, and no large transfer explains that.
+    pub fn is_slower_than(&self, limit: Duration) -> bool {
+        let state = lock(&self.state);
+        let Some(round_trip) = state.stream(Lane::Control).and_then(|stream| stream.round_trip()) else { return false };
+        let is_recent = |transferred: Instant| transferred.elapsed() < 2 * round_trip;
+        round_trip >= limit && !state.streams.iter().filter_map(|stream| stream.transferred()).any(is_recent)
     }
 
     /// When the member was lost, unless it has been connected since.
@@ -273,7 +291,7 @@ impl Link {
             !has_restarted && !is_replaced
         });
         state.streams.push(stream.clone());
-        (state.unary, state.is_suspect, state.lost) = (None, false, None);
+        (state.unary, state.is_suspect, state.lost, state.failed) = (None, false, None, None);
         if !is_outbound {
             state.accepted = Some(Instant::now());
         }
@@ -286,17 +304,21 @@ impl Link {
             if let Err(err) = stream::run(link, stream, opened).await {
                 tracing::debug!(peer = %format_args!("{:x}", link.id), lane = ?stream.lane(), error = %err, "a peer stream failed");
                 if err.kind() == std::io::ErrorKind::TimedOut && stream.lane() == Lane::Control {
-                    link.replace_quiet_streams();
+                    link.replace_quiet_streams(LANES);
                 }
             }
         }
     }
 
-    /// An idle lane does not notice that the path has failed; the control lane does.
-    fn replace_quiet_streams(&self) {
-        let streams = lock(&self.state).streams.clone();
-        for stream in streams.iter().filter(|stream| stream.is_quiet()) {
-            self.retire(stream, Status::unavailable("the stream is closing"));
+    pub(super) fn missing_lanes(&self) -> Vec<Lane> {
+        lock(&self.state).missing_lanes()
+    }
+
+    /// An idle stream does not notice that its path has failed, or that the member has closed it. The control lane shows both.
+    pub(super) fn replace_quiet_streams(&self, lanes: impl IntoIterator<Item = Lane>) {
+        let of_lane = |lane| lock(&self.state).streams.iter().filter(|stream| stream.lane() == lane).cloned().collect::<Vec<_>>();
+        for stream in lanes.into_iter().flat_map(of_lane).filter(|stream| stream.is_quiet()) {
+            self.retire(&stream, Status::unavailable("the stream is closing"));
             // Appends can be repeated on a new stream; forwarded writes wait for their outcome.
             if stream.lane() != Lane::Bulk {
                 stream.close();
@@ -364,6 +386,7 @@ impl Link {
         self.report_refusal(&error);
         let mut state = lock(&self.state);
         (state.failures, state.error, state.unary) = (state.failures + 1, Some(error), None);
+        state.failed = Some(Instant::now());
         state.addresses.advance();
         if std::mem::take(&mut state.is_suspect) {
             state.lost = Some(Instant::now());
@@ -403,7 +426,7 @@ impl Link {
         let (hello, limit) = (self.local.hello(self.id, Lane::Control), self.local.connector.connect_timeout);
         unary::call(&mut channel, Some(&hello), Method::Members, MembersRequest::default(), limit).await?;
         let mut state = lock(&self.state);
-        (state.is_suspect, state.lost) = (false, None);
+        (state.is_suspect, state.lost, state.failed) = (false, None, None);
         if state.unary.is_none() {
             tracing::info!(peer = %format_args!("{:x}", self.id), "a member accepts no streams; falling back to unary calls");
             state.unary = Some([channel, PeerChannel::new(self.local.connector.clone()), PeerChannel::new(self.local.connector.clone())]);

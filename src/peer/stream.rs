@@ -82,6 +82,9 @@ struct State {
     is_receiving: bool,
     /// When a large frame last made progress, in either direction.
     transferred: Option<Instant>,
+    /// The other side's clock in its last ping, and the arrival of that.
+    last_ping: Option<(u64, Instant)>,
+    round_trip: Option<Duration>,
 }
 
 impl State {
@@ -175,6 +178,11 @@ impl Stream {
         lock(&self.state).transferred
     }
 
+    /// The last round trip of pings.
+    pub(super) fn round_trip(&self) -> Option<Duration> {
+        lock(&self.state).round_trip
+    }
+
     /// Whether nothing has arrived for as long as closes a control lane.
     pub(super) fn is_quiet(&self) -> bool {
         lock(&self.state).quiet >= SILENCE_INTERVALS
@@ -260,13 +268,7 @@ impl Driver<'_> {
                 Err(if failure.unserved { CallError::Unserved(frame::status(failure)) } else { CallError::Failed(frame::status(failure)) })
             }
             kind::PING => {
-                let ping: Ping = frame::decode(message)?;
-                if ping.receiving {
-                    lock(&self.stream.state).transferred = Some(Instant::now());
-                }
-                if let Some(condition) = ping.condition {
-                    self.link.set_condition(condition);
-                }
+                self.receive_ping(frame::decode(message)?);
                 return Ok(());
             }
             kind::GOODBYE => {
@@ -284,6 +286,20 @@ impl Driver<'_> {
             let _ = caller.send(reply);
         }
         Ok(())
+    }
+
+    fn receive_ping(&self, ping: Ping) {
+        let mut state = lock(&self.stream.state);
+        state.last_ping = Some((ping.clock_ms, Instant::now()));
+        state.round_trip = ping.echo_ms.map(|echo_ms| self.link.local.epoch.elapsed().saturating_sub(Duration::from_millis(echo_ms)));
+        if ping.receiving {
+            state.transferred = Some(Instant::now());
+        }
+        drop(state);
+        self.link.replace_quiet_streams(ping.missing());
+        if let Some(condition) = ping.condition {
+            self.link.set_condition(condition);
+        }
     }
 
     /// Serves one call, and queues its reply.
@@ -382,11 +398,15 @@ impl Driver<'_> {
                 _ = intervals.tick() => self.count_silence()?,
             }
             self.check_admission();
-            let condition = (self.stream.lane() == Lane::Control).then(|| conditions.borrow_and_update().clone());
+            let is_control = self.stream.lane() == Lane::Control;
+            let condition = is_control.then(|| conditions.borrow_and_update().clone());
+            let missing = if is_control { self.link.missing_lanes().into_iter().map(i32::from).collect() } else { Vec::new() };
             let mut state = lock(&self.stream.state);
             let receiving = std::mem::take(&mut state.is_receiving);
             if (condition.is_some() || receiving || state.served > 0) && !state.is_drained() {
-                Header::of(kind::PING).put(&Ping { condition, receiving }, state.output());
+                let clock_ms = local.epoch.elapsed().as_millis() as u64;
+                let echo_ms = state.last_ping.map(|(clock_ms, arrived)| clock_ms.saturating_add(arrived.elapsed().as_millis() as u64));
+                Header::of(kind::PING).put(&Ping { condition, receiving, missing, clock_ms, echo_ms }, state.output());
             }
         }
     }

@@ -138,6 +138,26 @@ async fn idle_streams_stand_and_silent_ones_close() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn idle_stream_that_only_this_side_has_is_closed() {
+    let pair = pair();
+    // The other side has closed its log lane, and the news of that was lost.
+    let (socket, _silent) = duplex(1000);
+    let hello = pair.transports[1].local.hello(0, Lane::Log);
+    pair.transports[0].local.spawn(pair.links[0].attach(Opened { socket: Box::new(socket), decoder: Decoder::default(), hello }, true));
+    sleep(Duration::from_secs(1)).await;
+    assert_eq!((pair.links[0].missing_lanes(), pair.links[1].missing_lanes()), (vec![], vec![Lane::Log]));
+    sleep(LIMIT).await;
+    assert_eq!(pair.links[0].missing_lanes(), [Lane::Log]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn pings_measure_the_round_trip() {
+    let pair = pair();
+    sleep(LIMIT).await;
+    assert!(pair.links.iter().all(|link| link.is_slower_than(Duration::from_millis(1)) && !link.is_slower_than(Duration::from_millis(10))));
+}
+
+#[tokio::test(start_paused = true)]
 async fn closed_connection_is_noticed_at_once() {
     let pair = pair();
     let in_flight = start(&pair.links[0], 1, 1000).await;

@@ -77,7 +77,7 @@ impl LeaderView {
         let problem = self.condition.problem();
         let is_faster = |delay_ms, own_wait| Duration::from_millis(delay_ms).saturating_mul(SLOWER_BY) < own_wait;
         let successor = self.best(|follower| match problem {
-            Problem::None => follower.condition.reaches.len() > self.condition.reaches.len() && self.can_replace(follower),
+            Problem::None => false,
             Problem::LogStalled => is_faster(follower.condition.log_delay_ms, self.log_wait) && self.can_replace(follower),
             Problem::StateStalled => is_faster(follower.condition.state_delay_ms, self.state_wait) && self.can_replace(follower),
             Problem::DiskFull => self.can_replace(follower) && !environment::has_fault(Fault::NoHandoverOnFullDisk),
@@ -85,8 +85,12 @@ impl LeaderView {
             // Any member is better than none.
             Problem::Corrupt | Problem::Stopping | Problem::LostEntries => true,
         });
-        let reason = if problem == Problem::None { Reason::FewerReached } else { Reason::Unfit(problem) };
-        successor.map(|_| Verdict { reason, successor })
+        if successor.is_some() {
+            return Some(Verdict { reason: Reason::Unfit(problem), successor });
+        }
+        let others = |condition: &Condition| condition.reaches.iter().filter(|id| **id != self.id).count();
+        let successor = self.best(|follower| others(&follower.condition) > others(&self.condition) && self.can_replace(follower));
+        successor.map(|_| Verdict { reason: Reason::FewerReached, successor })
     }
 
     /// Whether a follower is fit, and reaches a quorum of fit voters. Its report may be older than this leader's problem.
@@ -138,6 +142,9 @@ mod tests {
         let mut cut = view(Problem::None, &[1, 2]);
         cut.followers.pop();
         assert_eq!(cut.verdict(), Some(Verdict { reason: Reason::FewerReached, successor: Some(2) }));
+        // A stall that has ended is no reason by itself, and does not hide this one.
+        cut.condition = condition(Problem::LogStalled, &[2]);
+        assert_eq!(successor(&cut), Some(2));
         // The third member is down for both.
         cut.followers[0].condition.reaches = vec![1, 2];
         assert_eq!(cut.verdict(), None);
