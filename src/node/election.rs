@@ -9,7 +9,7 @@
 //!
 //! - A member refuses its vote while it has a live leader, unless that leader hands over.
 //! - Of two members that collect pre-votes at once, the one with the longer log, or else the lower id, goes on. So votes are rarely split.
-//! - An election takes three syncs in a row, so all waits grow with the [delay of the disk](Fitness::patience). Late replies count.
+//! - An election takes two syncs in a row, so all waits grow with the [delay of the disk](Fitness::patience). Late replies count.
 //! - An unfit member stands only after the others have had time to, for it may be the only one that can win.
 //!
 //! # Invariants

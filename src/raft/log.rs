@@ -226,6 +226,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
+        // The term and the candidate are on disk already. A crash may lose the news that it has won, which shortens an election by two syncs.
+        if self.wal.vote().map(decode_vote).transpose()?.is_some_and(|saved| saved.leader_id == vote.leader_id) {
+            return self.wal.save_vote(encode_vote(vote), Box::new(drop)).map_err(to_io);
+        }
         durable(|done| self.wal.save_vote(encode_vote(vote), done)).await.map_err(to_io)
     }
 
