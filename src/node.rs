@@ -162,7 +162,7 @@ impl Node {
             transfer: Arc::new(LeadershipTransfer { ctx: ctx.clone(), fitness: fitness.clone(), election: election.clone() }),
             users: Users::new(ctx.clone(), proposer.clone(), reads.clone()),
             corruption: CorruptionChecker::new(ctx.clone(), proposer.clone()),
-            raft_service: RaftService { ctx: ctx.clone(), fitness: fitness.clone() },
+            raft_service: RaftService::new(ctx.clone(), fitness.clone()),
             snapshot_receiver: SnapshotReceiver::new(ctx.clone(), fitness.clone()),
             snapshot_server: SnapshotServer::new(ctx.clone()),
             catch_ups,

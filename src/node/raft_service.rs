@@ -2,9 +2,11 @@
 
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use openraft::raft::AppendEntriesResponse;
 use prost::Message;
+use tokio::sync::RwLock;
 use tonic::Code;
 
 use super::context::MemberContext;
@@ -15,16 +17,46 @@ use crate::proto::peer::{AppendRequest, AppendResponse, TransferLeaderRequest, T
 use crate::raft::{log_id_from_proto, rpc, vote_from_proto};
 
 pub(crate) struct RaftService {
-    pub(super) ctx: Arc<MemberContext>,
-    pub(super) fitness: Arc<Fitness>,
+    ctx: Arc<MemberContext>,
+    fitness: Arc<Fitness>,
+    /// The size of the unanswered appends. They are pipelined, so the log may not have seen them when the next is admitted.
+    appending_bytes: AtomicUsize,
+    /// Held exclusively by an append that may need the next segment of the log: only then does a full disk show. It keeps their order.
+    segment_end: RwLock<()>,
+}
+
+/// Counts an append until it is answered or dropped.
+struct Appending<'a>(&'a AtomicUsize, usize);
+
+impl Drop for Appending<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(self.1, Ordering::Relaxed);
+    }
 }
 
 impl RaftService {
+    pub(super) fn new(ctx: Arc<MemberContext>, fitness: Arc<Fitness>) -> RaftService {
+        RaftService { ctx, fitness, appending_bytes: AtomicUsize::new(0), segment_end: RwLock::default() }
+    }
+
     /// Takes entries, and answers when they are on disk.
     ///
     /// # Errors
     /// A disk is full or has stalled. The leader tries again; given the entries, this member would stop, or run out of memory.
     pub async fn append(&self, request: AppendRequest) -> Result<AppendResponse> {
+        let len = request.encoded_len();
+        let earlier = self.appending_bytes.fetch_add(len, Ordering::Relaxed);
+        let _appending = Appending(&self.appending_bytes, len);
+        let (_shared, _exclusive);
+        if self.ctx.wal.room_bytes() >= 2 * (earlier + len) as u64 {
+            _shared = self.segment_end.read().await;
+        } else {
+            _exclusive = self.segment_end.write().await;
+        }
+        self.admit_and_append(request).await
+    }
+
+    async fn admit_and_append(&self, request: AppendRequest) -> Result<AppendResponse> {
         if !request.entries.is_empty() {
             if !self.ctx.has_log_room(request.encoded_len()) {
                 return Err(ApplyError::NoSpace.into());
@@ -46,7 +78,7 @@ impl RaftService {
     pub async fn heartbeat(&self, request: AppendRequest) -> Result<AppendResponse> {
         let (vote, previous) = (request.vote.map(vote_from_proto), request.previous.map(log_id_from_proto));
         let is_disk_busy = request.entries.is_empty() && self.ctx.wal.waits_at().is_some();
-        let mut answer = pin!(self.append(request));
+        let mut answer = pin!(self.admit_and_append(request));
         // openraft answers only when all earlier entries are on disk. A heartbeat confirms no more than the vote, so it need not wait.
         let accepted = self.ctx.raft.with_raft_state(move |state| {
             Some(*state.vote_ref()) == vote && previous.is_none_or(|previous| state.log_ids.get(previous.index) == Some(previous))

@@ -224,8 +224,10 @@ impl WalState {
         if bounded && self.queued_bytes > 0 && self.queued_bytes + bytes > MAX_QUEUED_BYTES {
             return Err(ApplyError::TooManyRequests.into());
         }
+        // Queued entries may be waiting for space. Purges overtake them, and the other requests without a floor need none.
+        let ahead = if floor == 0 { 0 } else { self.queued_bytes };
         match &self.low {
-            Some(low) if self.queued_bytes + bytes + floor > self.room => Err(low.clone()),
+            Some(low) if ahead + bytes + floor > self.room => Err(low.clone()),
             _ => Ok(()),
         }
     }

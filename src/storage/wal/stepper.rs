@@ -72,14 +72,20 @@ impl Stepper {
         }
     }
 
-    /// Writes and syncs all queued requests now.
+    /// Writes and syncs all queued requests now, unless the disk is full.
     ///
     /// # Errors
     /// The failure that ended the log.
     pub fn drain(&self) -> Result<()> {
         let mut writer = lock(&self.writer);
-        while let Some(WriterTask::Flush) = writer.take_task(false)? {
+        // One step may only reorder the requests.
+        let mut fruitless = 0;
+        while fruitless < 2
+            && let Some(WriterTask::Flush) = writer.take_task(false)?
+        {
+            let published = self.shared.lock().published;
             writer.step(WriterTask::Flush)?;
+            fruitless = if self.shared.lock().published == published { fruitless + 1 } else { 0 };
             while space::step(&self.shared) {}
         }
         Ok(())

@@ -352,8 +352,8 @@ impl LogWriter {
             if self.shared.is_stepped() {
                 drop(state);
                 if !space::step(&self.shared) {
-                    let error = Error::Failed("the simulated log has no room for the next segment".into());
-                    return Err(WriterStop { error, poison: true });
+                    // A step cannot block, so the next one tries again.
+                    return Ok(false);
                 }
                 state = self.shared.lock();
                 continue;
