@@ -399,6 +399,14 @@ impl Lessor {
             Queues { waiting: waiting.into_iter().collect(), revoking: BTreeSet::new(), checkpoints: checkpoints.into_iter().collect() };
     }
 
+    /// Postpones the expiry of all leases that [`expired`](Self::expired) has not returned yet. Costs O(n).
+    pub(crate) fn postpone(&mut self, by: Duration) {
+        for clock in self.leases.values_mut().filter_map(|entry| entry.clock.as_mut()).filter(|clock| clock.retry.is_none()) {
+            clock.expiry = clock.expiry.saturating_add(by);
+        }
+        self.queues.waiting = self.queues.waiting.iter().map(|(expiry, id)| (expiry.saturating_add(by), *id)).collect();
+    }
+
     /// Ends the role of primary, when this member has lost leadership: no lease expires here until the next promotion. Costs O(n).
     pub fn demote(&mut self) {
         self.primary = false;

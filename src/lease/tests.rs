@@ -51,6 +51,7 @@ impl Script {
                 }
             }
             "promote" => lessor.promote(time("now")?, time("extend").unwrap_or_default()),
+            "postpone" => lessor.postpone(time("by")?),
             "demote" => lessor.demote(),
             "grant" => match lessor.grant(id()?, lessor.raised_ttl(number("ttl")?), time("now")?) {
                 Ok(ttl) => writeln!(out, "ttl={ttl}").unwrap(),

@@ -111,6 +111,16 @@ pub(super) fn is_quorum(members: &BTreeSet<u64>, voter_sets: &[BTreeSet<u64>]) -
     voter_sets.iter().all(|voters| voters.intersection(members).count() >= quorum(voters.len()))
 }
 
+/// The greatest value that a quorum of each set of voters has reached.
+fn newest_of_quorum<T: Ord + Copy>(voter_sets: &[BTreeSet<u64>], value: impl Fn(&u64) -> Option<T>) -> Option<T> {
+    let of_set = |voters: &BTreeSet<u64>| {
+        let mut values: Vec<Option<T>> = voters.iter().map(&value).collect();
+        values.sort_unstable();
+        values.into_iter().nth_back(quorum(voters.len()) - 1).flatten()
+    };
+    voter_sets.iter().map(of_set).min().flatten()
+}
+
 /// Whether a leader has applied an entry of its own term: only then does it know all that is committed.
 pub(super) fn has_applied_own_term(now: &RaftMetrics<TypeConfig>) -> bool {
     now.last_applied.is_some_and(|applied| *applied.leader_id == now.current_term)
@@ -312,6 +322,14 @@ impl LeaderTracker {
 
     // ---- What a leader knows of the others
 
+    /// The last instant at which this member is known to have led in a term: a quorum has acknowledged messages that were sent since.
+    ///
+    /// openraft's own figure may be too late. It counts a reply for all pipelined appends that end at the same entry.
+    pub(super) fn confirmed(&self, now: &RaftMetrics<TypeConfig>, term: u64) -> Option<Instant> {
+        let sent = |id: &u64| if *id == self.id { Some(Instant::now()) } else { Some(self.network.acknowledged(*id, term)?.sent) };
+        newest_of_quorum(now.membership_config.membership().get_joint_config(), sent)
+    }
+
     /// When this leader last heard from a member; from itself always now.
     pub(super) fn contact(&self, now: &RaftMetrics<TypeConfig>, id: u64) -> Contact {
         if id == self.id {
@@ -330,6 +348,15 @@ pub(super) fn matched(now: &RaftMetrics<TypeConfig>, id: u64) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn newest_of_quorum_needs_a_quorum_of_each_set() {
+        let newest = |sets: &[BTreeSet<u64>]| newest_of_quorum(sets, |id| (*id < 10).then_some(*id));
+        assert_eq!(newest(&[[1, 2, 3].into()]), Some(2));
+        assert_eq!(newest(&[[1, 2, 3, 4].into()]), Some(2));
+        assert_eq!(newest(&[[1, 3, 10].into(), [4, 5, 6].into()]), Some(1));
+        assert_eq!(newest(&[[1, 2, 3].into(), [3, 10, 11].into()]), None);
+    }
 
     #[test]
     fn a_quorum_is_one_of_each_set() {

@@ -10,7 +10,7 @@
 //!
 //! # Invariants
 //! - A leader that may have been deposed renews nothing: the next leader may let the lease expire.
-//! - Leases do not age while there is no quorum: a leader that regains one counts anew, as a new leader does.
+//! - Leases do not age while there is no quorum: a leader that regains one postpones their expiry by the gap.
 //! - An expiry, and the remaining time of long leases, is applied only in the term in which the leader has found it: another leader may have
 //!   renewed the lease since.
 
@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use openraft::{Instant as _, RaftMetrics, ServerState};
+use openraft::{RaftMetrics, ServerState};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -35,7 +35,7 @@ use crate::proto::etcdserverpb::LeaseCheckpoint;
 use crate::proto::internal::command::Op;
 use crate::proto::internal::{Command, LeaseCheckpoints, LeaseExpiry};
 use crate::proto::peer::{RenewRequest, RenewResponse, TimeToLiveRequest, TimeToLiveResponse};
-use crate::raft::{RaftInstant, TypeConfig};
+use crate::raft::TypeConfig;
 
 /// Leases beyond which grants are refused with `database space exceeded`: the quota does not count leases, and each takes some 700 bytes of memory.
 const LEASES_MAX: usize = if cfg!(test) { 100 } else { 4_000_000 };
@@ -65,7 +65,7 @@ pub(crate) struct LeaseKeeper {
     /// The term in which this member's lessor counts time; 0 when it does not. Changed with the lessor locked.
     term: AtomicU64,
     /// When the newest message that a quorum has acknowledged in that term was sent.
-    confirmed: watch::Sender<Option<RaftInstant>>,
+    confirmed: watch::Sender<Option<Instant>>,
     /// Begins at a random number with each start.
     next_id: OnceLock<AtomicU64>,
     refusals: LogLimiter,
@@ -96,10 +96,12 @@ impl LeaseKeeper {
         let before = self.term.load(Ordering::Relaxed);
         let leads = now.state == ServerState::Leader && (has_applied_own_term(now) || before == now.current_term);
         let term = if leads { now.current_term } else { 0 };
-        let confirmed = now.last_quorum_acked.as_ref().map(|at| **at).filter(|_| leads && !self.ctx.leadership.is_sole_voter());
+        let confirmed = if leads && !self.ctx.leadership.is_sole_voter() { self.ctx.leadership.confirmed(now, term) } else { None };
         let gap = confirmed.zip(*self.confirmed.borrow()).map_or(Duration::ZERO, |(now, before)| now - before);
-        if term != before || gap > self.ctx.options.election_timeout {
+        if term != before {
             self.restart_clocks(term);
+        } else if gap > self.ctx.options.election_timeout {
+            lock(&self.ctx.machine.lessor).postpone(gap);
         }
         self.confirmed.send_if_modified(|before| std::mem::replace(before, confirmed) != confirmed);
     }
@@ -118,14 +120,14 @@ impl LeaseKeeper {
     }
 
     /// Whether this member still led half an election timeout before `asked`. A later leader adds a whole one to every lease.
-    fn is_confirmed(&self, asked: RaftInstant) -> bool {
-        let is_recent = |confirmed: RaftInstant| confirmed + self.ctx.options.election_timeout / 2 > asked;
+    fn is_confirmed(&self, asked: Instant) -> bool {
+        let is_recent = |confirmed: Instant| confirmed + self.ctx.options.election_timeout / 2 > asked;
         self.ctx.leadership.is_sole_voter()
             || (self.ctx.leadership.transferring_to().is_none() && self.confirmed.borrow().is_some_and(is_recent))
     }
 
     /// Waits until [`is_confirmed`](Self::is_confirmed) holds, as it does a round trip later. Returns false if this member stops leading.
-    async fn confirm(&self, asked: RaftInstant) -> bool {
+    async fn confirm(&self, asked: Instant) -> bool {
         let mut changes = self.confirmed.subscribe();
         while self.term.load(Ordering::Relaxed) != 0 && self.ctx.leadership.transferring_to().is_none() {
             if self.is_confirmed(asked) {
@@ -144,7 +146,7 @@ impl LeaseKeeper {
     pub async fn renew(&self, id: i64) -> Result<i64> {
         self.ctx.check_running()?;
         self.ctx.check_not_quarantined()?;
-        let (asked, deadline, mut pause) = (RaftInstant::now(), self.ctx.deadline(), LEADER_RETRY);
+        let (asked, deadline, mut pause) = (Instant::now(), self.ctx.deadline(), LEADER_RETRY);
         loop {
             match self.try_renew(id, asked) {
                 Ok(Renewal::Renewed { ttl, clear_checkpoint: false }) => return Ok(ttl),
@@ -172,7 +174,7 @@ impl LeaseKeeper {
     ///
     /// # Errors
     /// `NotLeader`; `TimeoutLeaderFail` when it may have been deposed; `LeaseNotFound`.
-    fn try_renew(&self, id: i64, asked: RaftInstant) -> Result<Renewal, ApplyError> {
+    fn try_renew(&self, id: i64, asked: Instant) -> Result<Renewal, ApplyError> {
         let mut lessor = lock(&self.ctx.machine.lessor);
         if lessor.is_primary() && !self.is_confirmed(asked) && !environment::has_fault(environment::Fault::UnsureRenewals) {
             return Err(ApplyError::TimeoutLeaderFail);
@@ -212,7 +214,7 @@ impl LeaseKeeper {
     /// The remaining time of a lease, in seconds; -1 when there is no such lease.
     pub async fn remaining(&self, id: i64) -> Result<i64> {
         self.ctx.check_not_quarantined()?;
-        let (asked, deadline, mut pause) = (RaftInstant::now(), self.ctx.deadline(), LEADER_RETRY);
+        let (asked, deadline, mut pause) = (Instant::now(), self.ctx.deadline(), LEADER_RETRY);
         loop {
             if let Some(remaining) = self.remaining_here(id, asked) {
                 return Ok(remaining);
@@ -231,7 +233,7 @@ impl LeaseKeeper {
     }
 
     /// The same, if this member certainly leads.
-    fn remaining_here(&self, id: i64, asked: RaftInstant) -> Option<i64> {
+    fn remaining_here(&self, id: i64, asked: Instant) -> Option<i64> {
         let lessor = lock(&self.ctx.machine.lessor);
         let leads = lessor.is_primary() && self.is_confirmed(asked);
         leads.then(|| lessor.time_to_live(id, self.ctx.machine.now(), false).map_or(-1, |found| found.remaining))
@@ -241,7 +243,7 @@ impl LeaseKeeper {
 
     /// Renews leases of another member's clients.
     pub async fn serve_renewals(&self, request: RenewRequest) -> Result<RenewResponse> {
-        let asked = RaftInstant::now();
+        let asked = Instant::now();
         if self.ctx.is_quarantined() || !self.confirm(asked).await {
             return Ok(RenewResponse { not_leader: true, ..RenewResponse::default() });
         }
@@ -257,7 +259,7 @@ impl LeaseKeeper {
     }
 
     pub async fn serve_time_to_live(&self, request: TimeToLiveRequest) -> Result<TimeToLiveResponse> {
-        let asked = RaftInstant::now();
+        let asked = Instant::now();
         let leads = !self.ctx.is_quarantined() && self.confirm(asked).await;
         let remaining = self.remaining_here(request.id, asked).filter(|_| leads);
         Ok(TimeToLiveResponse { remaining: remaining.unwrap_or(-1), not_leader: remaining.is_none() })
@@ -309,7 +311,7 @@ impl LeaseKeeper {
                 continue;
             }
             // Without a quorum no renewal could have arrived.
-            if !self.confirm(RaftInstant::now()).await {
+            if !self.confirm(Instant::now()).await {
                 tokio::time::sleep(EXPIRED_RETRY).await;
                 continue;
             }

@@ -6,6 +6,7 @@
 //!
 //! # Caveats
 //! - Only the leader to which the entries were acknowledged can tell, and only once its first heartbeat has arrived.
+//! - Over unary calls a heartbeat looks like any append, so the member catches up without knowing of the loss.
 
 use std::sync::{Arc, Mutex};
 

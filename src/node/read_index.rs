@@ -13,7 +13,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::LinearizerOption;
-use tokio::time::Instant;
+use openraft::async_runtime::watch::WatchReceiver;
+use tokio::time::{Instant, timeout_at};
 
 use super::batcher::{BatchLimits, Batcher, answer_all};
 use super::context::{LEADER_RETRY, MemberContext};
@@ -104,8 +105,15 @@ impl ReadIndex {
 
     async fn confirm_as_leader(&self) -> Option<u64> {
         let limit = 2 * self.ctx.options.election_timeout;
-        let confirmed = self.ctx.raft.get_read_linearizer(LinearizerOption::new(Some(Duration::ZERO), true).with_wait_timeout(limit));
-        Some(tokio::time::timeout(limit, confirmed).await.ok()?.ok()?.read_log_id().index())
+        let (asked, option) = (Instant::now(), || LinearizerOption::new(Some(Duration::ZERO), true).with_wait_timeout(limit));
+        loop {
+            let linearizer = timeout_at(asked + limit, self.ctx.raft.get_read_linearizer(option())).await.ok()?.ok()?;
+            let entry = linearizer.read_log_id();
+            // openraft may have counted a reply to an earlier message.
+            if self.ctx.leadership.confirmed(&self.ctx.raft.metrics().borrow_watched(), *entry.log_id().leader_id) >= Some(asked) {
+                return Some(entry.index());
+            }
+        }
     }
 
     /// Answers another member.

@@ -77,7 +77,6 @@ impl openraft::RaftTypeConfig for TypeConfig {
 }
 
 pub(crate) type LogId = openraft::alias::LogIdOf<TypeConfig>;
-pub(crate) type RaftInstant = openraft::alias::InstantOf<TypeConfig>;
 pub(crate) type Vote = openraft::alias::VoteOf<TypeConfig>;
 pub(crate) type RaftEntry = openraft::alias::EntryOf<TypeConfig>;
 pub(crate) type Membership = openraft::Membership<u64, internal::Member>;

@@ -8,8 +8,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::Membership;
 use super::machine::StateMachine;
+use super::{LogId, Membership};
 use crate::lock::lock;
 use crate::peer::{Link, Request, Transport};
 use crate::proto::internal;
@@ -21,8 +21,18 @@ pub(crate) struct Network {
     /// The applied state; `None` while a member only fetches one.
     pub(super) machine: Option<Arc<StateMachine>>,
     pub(super) election_timeout: Duration,
-    /// For each member, the term and the arrival of its last reply that accepted this member as the leader.
-    acknowledged: Arc<Mutex<BTreeMap<u64, (u64, Instant)>>>,
+    acknowledged: Arc<Mutex<BTreeMap<u64, Acknowledged>>>,
+}
+
+/// The replies of one member that have accepted this member as the leader of a term.
+#[derive(Clone, Copy)]
+pub(crate) struct Acknowledged {
+    pub term: u64,
+    /// When the newest of their requests was sent, and when the last reply arrived.
+    pub sent: Instant,
+    pub replied: Instant,
+    /// The highest entry that the member has had.
+    pub entry: Option<LogId>,
 }
 
 /// Calls one member.
@@ -52,14 +62,21 @@ impl Network {
 
     /// When a member last showed that it follows this one in a term: by a reply, or since then by receiving a large append.
     pub fn last_contact(&self, id: u64, term: u64) -> Option<Instant> {
-        let (_, replied) = *lock(&self.acknowledged).get(&id).filter(|(of, _)| *of == term)?;
-        Some(replied).max(self.transport.get(id).and_then(|link| link.entries_transferred()))
+        Some(self.acknowledged(id, term)?.replied).max(self.transport.get(id).and_then(|link| link.entries_transferred()))
     }
 
-    pub(super) fn record_contact(&self, id: u64, term: u64) {
+    pub fn acknowledged(&self, id: u64, term: u64) -> Option<Acknowledged> {
+        lock(&self.acknowledged).get(&id).copied().filter(|acknowledged| acknowledged.term == term)
+    }
+
+    pub(super) fn record_reply(&self, id: u64, reply: Acknowledged) {
         let mut acknowledged = lock(&self.acknowledged);
-        let last = acknowledged.entry(id).or_insert((term, Instant::now()));
-        *last = (term, Instant::now()).max(*last);
+        let known = acknowledged.entry(id).or_insert(reply);
+        if known.term == reply.term {
+            *known = Acknowledged { sent: known.sent.max(reply.sent), entry: known.entry.max(reply.entry), ..reply };
+        } else if known.term < reply.term {
+            *known = reply;
+        }
     }
 }
 

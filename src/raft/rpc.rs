@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
-use futures_util::{FutureExt, Stream, StreamExt};
+use futures_util::{Stream, StreamExt};
 use openraft::error::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{Backoff, NetBackoff, NetSnapshot, NetStreamAppend, NetTransferLeader, NetVote, RPCOption, RaftNetworkFactory};
 use openraft::raft::{
@@ -15,6 +15,7 @@ use openraft::raft::{
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{AnyError, OptionalSend};
+use tokio::time::Instant;
 use tonic::Status;
 
 use crate::environment::{self, Fault};
@@ -24,7 +25,7 @@ use crate::proto::peer::append_response::Outcome;
 use crate::proto::peer::{self, AppendRequest, AppendResponse, LogEntry};
 
 use super::apply::SnapshotHandle;
-use super::network::{MemberClient, Network};
+use super::network::{Acknowledged, MemberClient, Network};
 use super::replication::pipeline;
 use super::{
     RaftEntry, TypeConfig, Vote, decode_payload, encode_payload, log_id_from_proto, log_id_to_proto, vote_from_proto, vote_to_proto,
@@ -148,23 +149,32 @@ impl MemberClient {
 
     /// Sends an append or a heartbeat now, and returns its reply.
     fn append(&self, route: &Route, method: Method, request: AppendRequest) -> BoxFuture<'static, AppendReply> {
-        let (network, id, term) = (self.network.clone(), self.id(), request.vote.map_or(0, |vote| vote.term));
+        let (client, vote, sent) = (self.clone(), request.vote, Instant::now());
         let previous = request.previous.map(log_id_from_proto);
         let last = request.entries.last().and_then(|entry| entry.id).map(log_id_from_proto).or(previous);
         let drops_late = self.sends_heartbeats && environment::has_fault(Fault::LateRepliesDropped);
-        let response = route.call(method, request, if drops_late { network.election_timeout / 10 } else { self.reply_limit() });
-        let reply = response.map(move |response| {
-            let result = match (response.map_err(|err| unreachable(id, &err.into()))?.outcome, previous) {
+        let response = route.call(method, request, if drops_late { self.network.election_timeout / 10 } else { self.reply_limit() });
+        Box::pin(async move {
+            let (id, term) = (client.id(), vote.map_or(0, |vote| vote.term));
+            let result = match (response.await.map_err(|err| unreachable(id, &err.into()))?.outcome, previous) {
                 (Some(Outcome::HigherVote(vote)), _) => return Ok(Err(StreamAppendError::HigherVote(vote_from_proto(vote)))),
                 (Some(Outcome::Success(_)), _) => Ok(last),
                 (Some(Outcome::Partial(upto)), _) => Ok(upto.id.map(log_id_from_proto).min(last)),
                 (Some(Outcome::Conflict(_)), Some(previous)) => Err(StreamAppendError::Conflict(previous)),
                 _ => return Err(unreachable(id, &Status::internal("the response has no valid outcome"))),
             };
-            network.record_contact(id, term);
+            let entry = result.as_ref().ok().copied().flatten();
+            client.network.record_reply(id, Acknowledged { term, sent, replied: Instant::now(), entry });
+            if result.is_err()
+                && let Some(lost) = client.network.acknowledged(id, term).and_then(|known| known.entry).filter(|had| Some(*had) >= previous)
+            {
+                // The member has lost entries. Only a heartbeat tells it so, and after this reply openraft's will name none of them.
+                let heartbeat = AppendRequest { vote, previous: Some(log_id_to_proto(lost)), ..AppendRequest::default() };
+                let told = client.link.call(Method::Heartbeat, heartbeat, client.reply_limit());
+                Box::pin(told).await.map_err(|err| unreachable(id, &err.into()))?;
+            }
             Ok(result)
-        });
-        reply.boxed()
+        })
     }
 }
 

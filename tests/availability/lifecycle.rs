@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
-use harness::{Client, Cluster, eventually};
+use harness::{Client, Cluster, eventually, load};
 use tokio::task::JoinSet;
 
 use crate::common::{TIMEOUT, assert_serving, builder};
@@ -86,6 +87,34 @@ async fn member_with_an_older_copy_of_its_directory_catches_up() {
         let value = eventually("a read succeeds", TIMEOUT, async || client.get(key).await).await;
         assert!(value.is_some(), "{key} is missing");
     }
+}
+
+#[tokio::test]
+#[ignore = "needs root for network namespaces"]
+async fn member_that_lost_entries_elects_no_leader_without_them() {
+    // The leader has to outlast the restart of one follower while the other one is slow.
+    let mut cluster = builder().flag("--election-timeout=3000").isolated().start().await;
+    let (leader, followers) = cluster.roles().await;
+    let (restored, lagging) = (followers[0], followers[1]);
+    let throttle = |cluster: &Cluster, to| cluster.network().change(leader, to, |link| link.bits_per_second = Some(2_000_000));
+    assert_serving(&cluster, &cluster.all()).await;
+    cluster[restored].save_directory();
+    throttle(&cluster, lagging);
+    load::write_megabytes(cluster[leader].client(), 20, TIMEOUT).await;
+    eventually("a put succeeds", TIMEOUT, async || cluster[leader].client().put("acknowledged", "").await).await;
+    throttle(&cluster, restored);
+    cluster[restored].roll_back_directory();
+    let has_noticed = async || cluster[restored].log().contains("has lost log entries").then_some(()).ok_or("not logged");
+    eventually("the member notices its loss", TIMEOUT, has_noticed).await;
+
+    // Only the leader has the put now.
+    cluster[leader].kill();
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    assert_eq!(cluster.current_leader().await, None);
+    cluster.network().heal();
+    cluster[leader].start();
+    let value = eventually("a read succeeds", TIMEOUT, async || cluster[restored].client().get("acknowledged").await).await;
+    assert!(value.is_some(), "an acknowledged put was lost");
 }
 
 #[tokio::test]
