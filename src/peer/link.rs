@@ -196,7 +196,8 @@ impl Link {
 
     /// When a large append last made progress, to the member or from it. On a slow link heartbeats may be late meanwhile.
     pub fn entries_transferred(&self) -> Option<Instant> {
-        lock(&self.state).stream(Lane::Log)?.transferred()
+        // After both sides have dialed, each may use another stream.
+        lock(&self.state).streams.iter().filter(|stream| stream.lane() == Lane::Log).filter_map(|stream| stream.transferred()).max()
     }
 
     pub(super) fn report_refusal(&self, status: &Status) {
