@@ -107,7 +107,7 @@ impl Fitness {
             problem @ (Problem::DiskFull | Problem::LostEntries) => Some(problem),
             _ if log.current() >= limit => Some(Problem::LogStalled),
             _ if state.current() >= limit => Some(Problem::StateStalled),
-            _ => None,
+            _ => self.problem_of(self.ctx.id()).filter(|problem| *problem == Problem::NotReplicating),
         }
     }
 
@@ -143,7 +143,11 @@ impl Fitness {
             Some(link) => link.is_connected() && link.condition().is_none_or(|condition| condition.problem() == Problem::None),
             None => *id == self.ctx.id() && problem == Problem::None,
         };
+        let is_not_replicating = |(id, problem): (&u64, &Problem)| (*problem == Problem::NotReplicating).then_some(*id);
+        let not_replicating =
+            lock(&self.problems).iter().filter_map(is_not_replicating).filter(|_| self.ctx.leadership.is_leader()).collect();
         Condition {
+            not_replicating,
             problem: problem.into(),
             log_delay_ms: log.recent().as_millis() as u64,
             state_delay_ms: state.recent().as_millis() as u64,
@@ -230,27 +234,24 @@ impl Fitness {
         }
     }
 
-    /// The problems that the members report, and at a leader the followers whose replication has stalled.
+    /// The problems that the members report, and the followers whose replication has stalled.
     fn find_problems(&self, replication: &mut BTreeMap<u64, StallDetector>, period: Duration) -> BTreeMap<u64, Problem> {
         let (own, timeout) = (self.problem(), self.ctx.options.election_timeout);
         let metrics = self.ctx.raft.metrics();
         let now = metrics.borrow_watched();
         let membership = now.membership_config.membership();
         replication.retain(|id, _| membership.get_node(id).is_some());
+        let named_by_leader = self.reported(self.ctx.leadership.leader()).unwrap_or_default().not_replicating;
         let problems = membership.nodes().map(|(&id, _)| {
-            if id == self.ctx.id() {
-                return (id, own);
-            }
+            let reported = if id == self.ctx.id() { own } else { self.reported(id).map_or(Problem::None, |condition| condition.problem()) };
             let is_receiving = self.ctx.counters().peers.get(id).is_some_and(|peer| peer.is_sent_snapshot())
                 || self.ctx.network.transport.get(id).and_then(|link| link.entries_transferred()).is_some_and(|at| at.elapsed() < timeout);
-            let lags = now.state == ServerState::Leader && matched(&now, id) < now.last_log_index.unwrap_or(0);
+            let lags = now.state == ServerState::Leader && id != self.ctx.id() && matched(&now, id) < now.last_log_index.unwrap_or(0);
             let waits = lags && !is_receiving && self.ctx.leadership.contact(&now, id).recent;
             let stall = replication.entry(id).or_default();
             stall.poll(waits.then(|| matched(&now, id)), period, timeout);
-            match self.reported(id).map_or(Problem::None, |condition| condition.problem()) {
-                Problem::None if stall.current() >= REPLICATION_TIMEOUTS * timeout => (id, Problem::NotReplicating),
-                reported => (id, reported),
-            }
+            let is_stalled = stall.current() >= REPLICATION_TIMEOUTS * timeout || named_by_leader.contains(&id);
+            (id, if reported == Problem::None && is_stalled { Problem::NotReplicating } else { reported })
         });
         // A corrupt member has its alarm, and one that stops is no fault.
         problems.filter(|(_, problem)| ![Problem::None, Problem::Stopping, Problem::Corrupt].contains(problem)).collect()
