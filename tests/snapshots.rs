@@ -16,7 +16,7 @@ use quorate::proto::peer::peer_client::PeerClient;
 use quorate::proto::peer::{AppendRequest, GetSnapshotRequest, InstallSnapshotRequest, LogEntry, PutSnapshotRequest, append_response};
 use quorate::storage::wal;
 use quorate::{Client, Config, Server};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::AsyncReadExt;
 use tonic::transport::Channel;
 
 use three::{insist, ports, start_all, stop_all, until};
@@ -177,8 +177,8 @@ async fn who_lags_past_the_log_gets_a_snapshot() {
     stop_all(servers).await;
 }
 
-/// Forwards bytes from one port to another, and closes each connection after this many bytes.
-async fn cutting_proxy(listener: tokio::net::TcpListener, to: u16, after: usize, cuts: Arc<AtomicUsize>) {
+/// Forwards bytes from one port to another, and closes each connection after this many bytes in one direction.
+async fn cutting_proxy(listener: tokio::net::TcpListener, to: u16, after: u64, cuts: Arc<AtomicUsize>) {
     loop {
         let (mut from, _) = listener.accept().await.unwrap();
         let cuts = cuts.clone();
@@ -186,22 +186,13 @@ async fn cutting_proxy(listener: tokio::net::TcpListener, to: u16, after: usize,
             let Ok(mut to) = tokio::net::TcpStream::connect(("127.0.0.1", to)).await else { return };
             let (mut reader, mut writer) = to.split();
             let (mut ours, mut theirs) = from.split();
-            let there = async {
-                let (mut buffer, mut passed) = (vec![0; 16 << 10], 0);
-                while let Ok(read @ 1..) = ours.read(&mut buffer).await {
-                    passed += read;
-                    if passed > after {
-                        cuts.fetch_add(1, Ordering::Relaxed);
-                        return;
-                    }
-                    if writer.write_all(&buffer[..read]).await.is_err() {
-                        return;
-                    }
-                }
+            let (mut there, mut back) = ((&mut ours).take(after), (&mut reader).take(after));
+            let passed = tokio::select! {
+                passed = tokio::io::copy(&mut there, &mut writer) => passed,
+                passed = tokio::io::copy(&mut back, &mut theirs) => passed,
             };
-            tokio::select! {
-                () = there => {}
-                _ = tokio::io::copy(&mut reader, &mut theirs) => {}
+            if passed.is_ok_and(|passed| passed == after) {
+                cuts.fetch_add(1, Ordering::Relaxed);
             }
         });
     }
@@ -213,10 +204,13 @@ async fn a_broken_connection_does_not_begin_the_snapshot_anew() {
     const KEYS: usize = 300;
     const VALUE: usize = 12 << 10;
     let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
-    let through = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let advertised = [ports[0], ports[1], through.local_addr().unwrap().port()];
-    let cuts = Arc::new(AtomicUsize::new(0));
-    let proxy = tokio::spawn(cutting_proxy(through, ports[2], 900 << 10, cuts.clone()));
+    let (mut advertised, mut proxies, cuts) = (ports, tokio::task::JoinSet::new(), Arc::new(AtomicUsize::new(0)));
+    // Either side may dial the stream that carries the snapshot.
+    for port in &mut advertised {
+        let through = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let to = std::mem::replace(port, through.local_addr().unwrap().port());
+        proxies.spawn(cutting_proxy(through, to, 900 << 10, cuts.clone()));
+    }
     let config = |at: usize| {
         let mut config = config(dir.path(), &advertised, at);
         config.listen_peer_urls = vec![format!("http://127.0.0.1:{}", ports[at]).parse().unwrap()];
@@ -241,7 +235,6 @@ async fn a_broken_connection_does_not_begin_the_snapshot_anew() {
     let whole = (KEYS * VALUE) as u64;
     assert!((whole / 2..whole + whole / 2).contains(&sent), "{sent} bytes sent of a snapshot of about {whole}");
     stop_all(servers).await;
-    proxy.abort();
 }
 
 async fn connect(port: u16) -> PeerClient<Channel> {
