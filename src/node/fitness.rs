@@ -139,7 +139,7 @@ impl Fitness {
         let (problem, Disks { log, state }) = (self.problem(), *lock(&self.disks));
         let voters: Vec<u64> = self.ctx.raft.metrics().borrow_watched().membership_config.voter_ids().collect();
         let is_reached = |id: &u64| match self.ctx.network.transport.get(*id) {
-            Some(link) if link.is_slower_than(self.ctx.options.election_timeout) => false,
+            Some(link) if link.is_slower_than(self.ctx.options.election_timeout / 2) => false,
             Some(link) => link.is_connected() && link.condition().is_none_or(|condition| condition.problem() == Problem::None),
             None => *id == self.ctx.id() && problem == Problem::None,
         };

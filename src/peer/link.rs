@@ -171,10 +171,10 @@ impl Link {
         state.failed.filter(|_| !state.is_connected())
     }
 
-    /// Whether a ping's round trip has taken `limit`, and no large transfer explains that.
+    /// Whether the round trips of pings have taken `limit`, and no large transfer explains that.
     pub fn is_slower_than(&self, limit: Duration) -> bool {
         let state = lock(&self.state);
-        let Some(round_trip) = state.stream(Lane::Control).and_then(|stream| stream.round_trip()) else { return false };
+        let Some(round_trip) = state.stream(Lane::Control).map(|stream| stream.round_trip()) else { return false };
         let is_recent = |transferred: Instant| transferred.elapsed() < 2 * round_trip;
         round_trip >= limit && !state.streams.iter().filter_map(|stream| stream.transferred()).any(is_recent)
     }

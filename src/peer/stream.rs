@@ -42,6 +42,9 @@ const LOG_SILENCE_INTERVALS: u32 = 8;
 /// The same for a bulk lane. Closing it leaves the outcome of writes open, so it waits as long as a client's request does.
 const BULK_SILENCE_INTERVALS: u32 = 14;
 
+/// Pings whose round trips are remembered, so that a lost packet does not make a link look slow.
+const ROUND_TRIP_SAMPLES: usize = 4;
+
 /// Calls that one stream serves at a time. Further ones are refused.
 const SERVED_MAX: usize = 4096;
 
@@ -84,7 +87,7 @@ struct State {
     transferred: Option<Instant>,
     /// The other side's clock in its last ping, and the arrival of that.
     last_ping: Option<(u64, Instant)>,
-    round_trip: Option<Duration>,
+    round_trips: [Duration; ROUND_TRIP_SAMPLES],
 }
 
 impl State {
@@ -178,9 +181,9 @@ impl Stream {
         lock(&self.state).transferred
     }
 
-    /// The last round trip of pings.
-    pub(super) fn round_trip(&self) -> Option<Duration> {
-        lock(&self.state).round_trip
+    /// The shortest recent round trip of pings; zero while the stream is new.
+    pub(super) fn round_trip(&self) -> Duration {
+        lock(&self.state).round_trips.into_iter().min().unwrap_or_default()
     }
 
     /// Whether nothing has arrived for as long as closes a control lane.
@@ -291,7 +294,10 @@ impl Driver<'_> {
     fn receive_ping(&self, ping: Ping) {
         let mut state = lock(&self.stream.state);
         state.last_ping = Some((ping.clock_ms, Instant::now()));
-        state.round_trip = ping.echo_ms.map(|echo_ms| self.link.local.epoch.elapsed().saturating_sub(Duration::from_millis(echo_ms)));
+        if let Some(echo_ms) = ping.echo_ms {
+            state.round_trips.rotate_right(1);
+            state.round_trips[0] = self.link.local.epoch.elapsed().saturating_sub(Duration::from_millis(echo_ms));
+        }
         if ping.receiving {
             state.transferred = Some(Instant::now());
         }
