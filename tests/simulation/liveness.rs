@@ -112,6 +112,8 @@ fn inject_random(cluster: &Cluster, majority: &BTreeSet<usize>, rng: &mut StdRng
                 10 => cluster.set_disk_fault(member, DiskFault::Slow(rng.random_range(200..5000))),
                 11 => cluster.set_disk_fault(member, DiskFault::LogStalled),
                 12 => cluster.set_disk_fault(member, DiskFault::StateStalled),
+                // A member does not start on a full disk.
+                _ if cluster.voting(member).is_none() => {}
                 _ => {
                     cluster.set_disk_fault(member, DiskFault::Full);
                     fills = true;
@@ -126,9 +128,11 @@ fn inject_random(cluster: &Cluster, majority: &BTreeSet<usize>, rng: &mut StdRng
 fn inject_aimed(cluster: &Cluster, majority: &BTreeSet<usize>, aim: Fault) -> bool {
     let Some(leader) = cluster.leader() else { return false };
     match aim {
-        // The leader reaches one follower, which the majority needs.
+        // The leader reaches one follower, which the majority needs because the fifth member is down.
         Fault::NoCheckQuorum => {
             (0..cluster.places()).filter(|other| Some(other) != majority.first()).for_each(|other| cut_both_ways(cluster, leader, other));
+            let outsiders = (0..cluster.places()).filter(|other| *other != leader && !majority.contains(other));
+            outsiders.for_each(|other| cluster.end(other, End::Killed));
         }
         Fault::NoHandoverOnFullDisk => cluster.set_disk_fault(leader, DiskFault::Full),
         _ => cluster.end(leader, End::Killed),

@@ -80,7 +80,7 @@ pub async fn play(cluster: Arc<Cluster>, seed: u64, aim: Option<Fault>, keep_lin
     for witness in 0..WITNESSES {
         tokio::spawn(load::witness(record.clone(), witness, StdRng::from_rng(rng)));
     }
-    if aim.is_some() {
+    if aim.is_some_and(|aim| !faults::concerns_liveness(aim)) {
         for _ in 0..IMPATIENT {
             clients.push(tokio::spawn(load::impatient(record.clone(), StdRng::from_rng(rng))));
             clients.push(tokio::spawn(load::renewals(record.clone(), StdRng::from_rng(rng))));
