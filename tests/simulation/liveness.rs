@@ -39,7 +39,10 @@ pub async fn check(record: &Arc<Record>, rng: &mut StdRng, aim: Option<Fault>) {
         Some(aim) => inject_aimed(cluster, &majority, aim),
         None => inject_random(cluster, &majority, rng),
     };
-    sleep(Duration::from_millis(rng.random_range(0..3000))).await;
+    // The election that follows this aim's fault has to run under the majority's conditions.
+    if aim != Some(Fault::LateRepliesDropped) {
+        sleep(Duration::from_millis(rng.random_range(0..3000))).await;
+    }
     heal_majority(cluster, &majority, rng, aim);
     cluster.note(&format!("the faults among {majority:?} are healed; all others last"));
     for round in 0..ROUNDS {
@@ -144,7 +147,7 @@ fn inject_aimed(cluster: &Cluster, majority: &BTreeSet<usize>, aim: Fault) -> bo
 fn heal_majority(cluster: &Arc<Cluster>, majority: &BTreeSet<usize>, rng: &mut StdRng, aim: Option<Fault>) {
     let net = cluster.net();
     let (delay_ms, sync_ms) = match aim {
-        Some(Fault::LateRepliesDropped) => (150, 0),
+        Some(Fault::LateRepliesDropped) => (150, 400),
         Some(_) => (0, 0),
         None => (*[0, 0, 10, 50, 150].choose(rng).expect("not empty"), *[0, 0, 0, 100, 400].choose(rng).expect("not empty")),
     };
