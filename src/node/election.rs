@@ -146,11 +146,12 @@ impl Election {
         // A lost connection proves little, so a quorum has to agree even without `pre-vote`.
         if self.ctx.options.pre_vote || self.ctx.leadership.leader_lost().is_some() {
             lock(&self.state).is_pre_voting = true;
-            let term = self.pre_vote(&is_due).await?;
+            let (vote, last) = self.position().await?;
+            let term = self.pre_vote(vote, last, &is_due).await;
             // After the pre-votes of others that have arrived meanwhile, which wait for Raft in the same way.
-            let (vote, _) = self.position().await?;
+            let has_voted = self.position().await?.0 != vote;
             lock(&self.state).is_pre_voting = false;
-            let Some(term) = term.filter(|_| is_due()) else { return Ok(()) };
+            let Some(term) = term.filter(|_| !has_voted && is_due()) else { return Ok(()) };
             if term > vote.leader_id.term {
                 self.abstain(term).await?;
             }
@@ -165,8 +166,7 @@ impl Election {
     }
 
     /// Asks the voters until a quorum would vote for this member. Returns the highest term among them; `None` if it gives up.
-    async fn pre_vote(&self, is_due: impl Fn() -> bool) -> Result<Option<u64>> {
-        let (vote, last) = self.position().await?;
+    async fn pre_vote(&self, vote: Vote, last: Option<LogId>, is_due: impl Fn() -> bool) -> Option<u64> {
         let membership = self.ctx.raft.metrics().borrow_watched().membership_config.membership().clone();
         let (own, term) = (self.ctx.id(), AtomicU64::new(vote.leader_id.term));
         let others = membership.nodes().filter(|(id, _)| **id != own && membership.voter_ids().any(|voter| voter == **id));
@@ -182,10 +182,10 @@ impl Election {
                 () = self.ctx.next_tick(self.ctx.options.heartbeat) => {}
             }
             if !is_due() || Instant::now() >= expiry {
-                return Ok(None);
+                return None;
             }
         }
-        Ok(Some(term.load(Ordering::Relaxed)))
+        Some(term.load(Ordering::Relaxed))
     }
 
     /// Asks one voter for its pre-vote until it is granted, and returns its id.
@@ -239,7 +239,7 @@ impl Election {
         }
         if request.ask_only {
             let goes_first = (last, Reverse(self.ctx.id())) > (their_last, Reverse(candidate));
-            return respond(own_vote, last, their_last >= last && self.grant_pre_vote(goes_first));
+            return respond(own_vote, last, their_last >= last && self.grant_pre_vote(own_vote, goes_first));
         }
         // The flag skips openraft's leader lease, which `supports_leader` replaces.
         let mut rpc = openraft::raft::VoteRequest::new(vote, their_last);
@@ -263,10 +263,10 @@ impl Election {
         leadership.is_leader() || (![0, candidate].contains(&leadership.leader()) && is_live())
     }
 
-    fn grant_pre_vote(&self, goes_first: bool) -> bool {
+    fn grant_pre_vote(&self, own_vote: Vote, goes_first: bool) -> bool {
         let (mut state, timeout) = (lock(&self.state), self.ctx.options.election_timeout);
         // The election in which it has voted may still succeed.
-        if self.ctx.leadership.leader() == 0 && state.voted.is_some_and(|voted| voted.elapsed() < self.support()) {
+        if !own_vote.committed && state.voted.is_some_and(|voted| voted.elapsed() < self.support()) {
             return false;
         }
         if !(state.is_pre_voting && goes_first) {
