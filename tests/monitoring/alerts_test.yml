@@ -503,7 +503,11 @@ tests:
       - expr: *firing
         eval_time: 3m
         exp_samples:
-          - {labels: '{alertname="quorateMemberUnfit", severity="warning", cluster="x", member="c", cause="disk_full"}', value: 1}
+          - {labels: '{alertname="quorateMemberUnfit", severity="warning", cluster="x"}', value: 1}
+      - expr: count by (member, cause) (ALERTS{alertstate="firing"})
+        eval_time: 3m
+        exp_samples:
+          - {labels: '{member="c", cause="disk_full"}', value: 1}
 
   - name: A CORRUPT alarm
     interval: 1m
