@@ -353,13 +353,16 @@ impl Link {
     async fn keep_connected(self: &Arc<Self>) {
         self.local.started.cancelled().await;
         let mut changed = self.changed.subscribe();
-        let mut due = Instant::now();
+        let (mut due, mut has_dialed) = (Instant::now(), false);
         loop {
             changed.mark_unchanged();
             let (is_complete, is_listed, accepted) = {
                 let state = lock(&self.state);
                 (state.missing_lanes().is_empty(), state.addresses.is_listed(), state.accepted)
             };
+            if is_complete && is_listed && !std::mem::replace(&mut has_dialed, true) {
+                self.local.spawn(self.clone().check_outbound());
+            }
             // A member that has just dialed one lane is about to dial the others.
             let is_being_dialed = accepted.map(|at| at + self.local.ping_interval).filter(|until| *until > Instant::now());
             tokio::select! {
@@ -369,6 +372,7 @@ impl Link {
                 () = sleep_until(is_being_dialed.unwrap_or(due)), if !is_complete && (is_listed || is_being_dialed.is_some()) => {}
             }
             let dialed = self.dial().await;
+            has_dialed |= dialed.is_ok();
             due = Instant::now()
                 + match dialed {
                     Err(error) => {
@@ -420,12 +424,29 @@ impl Link {
         }
     }
 
-    /// Falls back to unary calls if the member answers one.
-    async fn probe_unary(&self, url: String) -> Result<(), Status> {
+    /// Calls a member that has dialed all lanes itself, so that a wrong URL, certificate or firewall rule does not stay hidden.
+    async fn check_outbound(self: Arc<Self>) {
+        let Ok(url) = self.url() else { return };
+        if let Some(Err(status)) = self.unused.run_until_cancelled(self.probe(url)).await
+            && self.is_connected()
+        {
+            let peer = format!("{:x}", self.id);
+            tracing::warn!(%peer, error = status.message(), "failed to dial a member; using the connections that it has made");
+        }
+    }
+
+    /// Makes one unary call on a new connection.
+    async fn probe(&self, url: String) -> Result<PeerChannel, Status> {
         let mut channel = PeerChannel::new(self.local.connector.clone());
         channel.connect(|| Ok(url)).await?;
         let (hello, limit) = (self.local.hello(self.id, Lane::Control), self.local.connector.connect_timeout);
         unary::call(&mut channel, Some(&hello), Method::Members, MembersRequest::default(), limit).await?;
+        Ok(channel)
+    }
+
+    /// Falls back to unary calls if the member answers one.
+    async fn probe_unary(&self, url: String) -> Result<(), Status> {
+        let channel = self.probe(url).await?;
         let mut state = lock(&self.state);
         (state.is_suspect, state.lost, state.failed) = (false, None, None);
         if state.unary.is_none() {
