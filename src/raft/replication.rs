@@ -2,6 +2,9 @@
 //!
 //! openraft yields requests as fast as they are polled. They are sent without waiting for replies until [`WINDOW_BYTES`] are in flight, and
 //! the replies are yielded in the order of the requests. Unary calls may overtake each other, so they go one at a time.
+//!
+//! The first append goes alone. openraft starts a new pipeline after each failure, and a member that keeps refusing, as with a full disk,
+//! would otherwise be sent a whole window each time.
 
 use std::collections::VecDeque;
 use std::task::{Poll, ready};
@@ -25,7 +28,7 @@ pub(super) fn pipeline<T>(
     keeps_order: bool,
     mut send: impl FnMut(AppendRequest) -> BoxFuture<'static, T>,
 ) -> impl Stream<Item = T> {
-    let (mut requests, appends_max) = (requests.fuse(), if keeps_order { WINDOW_APPENDS } else { 1 });
+    let (mut requests, mut appends_max) = (requests.fuse(), 1);
     let (mut in_flight, mut bytes) = (VecDeque::new(), 0);
     stream::poll_fn(move |cx| {
         while bytes < WINDOW_BYTES
@@ -41,6 +44,9 @@ pub(super) fn pipeline<T>(
         let reply = ready!(reply.poll_unpin(cx));
         bytes -= *len;
         in_flight.pop_front();
+        if keeps_order {
+            appends_max = WINDOW_APPENDS;
+        }
         Poll::Ready(Some(reply))
     })
 }
@@ -79,6 +85,9 @@ mod tests {
                 sent.borrow_mut().push(reply);
                 receiver.map(Result::unwrap).boxed()
             });
+            assert_eq!((replies.next().now_or_never(), sent.borrow().len()), (None, 1), "the first append goes alone");
+            sent.take().into_iter().for_each(|reply| reply.send(0).unwrap());
+            assert_eq!(replies.next().now_or_never(), Some(Some(0)));
             assert_eq!((replies.next().now_or_never(), sent.borrow().len()), (None, window));
             sent.take().into_iter().enumerate().rev().for_each(|(at, reply)| reply.send(at).unwrap());
             assert!((0..window).all(|at| replies.next().now_or_never() == Some(Some(at))));
