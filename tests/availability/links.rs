@@ -37,6 +37,31 @@ async fn put_of_1_mb_crosses_links_of_4_mbit() {
 
 #[tokio::test]
 #[ignore = "needs root for network namespaces"]
+async fn follower_that_gets_heartbeats_but_no_entries_is_unhealthy() {
+    let cluster = builder().isolated().start().await;
+    let (leader, followers) = cluster.roles().await;
+    let starved = followers[0];
+    let await_health = async |expected: u16| {
+        eventually(&format!("/health of the follower is {expected}"), TIMEOUT, async || match cluster[starved].client().health().await {
+            Ok(status) if status == expected => Ok(()),
+            other => Err(format!("{other:?}")),
+        })
+        .await
+    };
+    cluster.network().change(leader, starved, |link| link.packet_bytes_max = Some(600));
+    eventually("a put succeeds", TIMEOUT, async || cluster[leader].client().put("large", vec![b'x'; 2000]).await).await;
+    for member in [leader, starved] {
+        let names_cause = async || cluster[member].log().contains("not_replicating").then_some(()).ok_or("not logged");
+        eventually(&format!("m{member} logs the cause"), TIMEOUT, names_cause).await;
+    }
+    await_health(503).await;
+    assert_serving(&cluster, &cluster.all_except(starved)).await;
+    cluster.network().heal();
+    await_health(200).await;
+}
+
+#[tokio::test]
+#[ignore = "needs root for network namespaces"]
 async fn election_succeeds_while_dns_fails() {
     elect_with(Dns::Failing).await;
 }

@@ -29,6 +29,8 @@ pub struct Link {
     pub bits_per_second: Option<u64>,
     /// The probability that a packet is dropped.
     pub loss: f64,
+    /// Drops larger packets silently, as a path with a wrong MTU does.
+    pub packet_bytes_max: Option<usize>,
     /// Drops all packets.
     pub cut: bool,
 }

@@ -66,7 +66,8 @@ impl Router {
         let Some(to) = destination(packet).filter(|&to| to < self.devices.len()) else { return };
         let link = faults.links[from][to];
         let is_blocked = faults.peer_port_blocked[to] && tcp_destination_port(packet) == Some(PEER_PORT);
-        if link.cut || is_blocked || (link.loss > 0.0 && rand::random_bool(link.loss)) {
+        let is_too_large = link.packet_bytes_max.is_some_and(|max| packet.len() > max);
+        if link.cut || is_blocked || is_too_large || (link.loss > 0.0 && rand::random_bool(link.loss)) {
             return;
         }
         let now = Instant::now();
