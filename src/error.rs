@@ -183,6 +183,11 @@ impl Error {
         Error::Io { what, path: path.as_ref().to_owned(), source: std::sync::Arc::new(source) }
     }
 
+    /// An [`Error::Failed`] with the text of another error.
+    pub(crate) fn failed(cause: impl std::fmt::Display) -> Self {
+        Error::Failed(cause.to_string())
+    }
+
     /// Adds to an I/O error the setting that its file or address comes from.
     pub(crate) fn of_setting(self, setting: &str) -> Self {
         match self {

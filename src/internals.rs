@@ -120,7 +120,7 @@ impl Member {
         let entries = futures_util::stream::iter([Ok((entry.0, None))]);
         // It awaits the next entry and nothing else.
         let applied = self.state.apply(entries).now_or_never().ok_or(Error::Timeout)?;
-        applied.map_err(|err| Error::Failed(err.to_string()))
+        applied.map_err(Error::failed)
     }
 
     /// Runs a Txn on the store, without updating leases and watches.

@@ -144,7 +144,7 @@ impl Node {
         let fitness = Fitness::new(ctx.clone(), background.clone());
         let election = Election::new(ctx.clone(), fitness.clone());
         let leader = LeaderClient::new(ctx.clone());
-        let queue = ProposalQueue::new(ctx.clone(), background.clone());
+        let queue = ProposalQueue::new(ctx.clone(), background.clone(), fitness.clone());
         let proposer = Proposer::new(ctx.clone(), leader.clone(), queue.clone());
         let reads = ReadIndex::new(ctx.clone(), leader.clone());
         let maintenance =

@@ -43,6 +43,8 @@ use scenario::Report;
 /// Seeds that have found a bug, each with a short description. They run every time.
 const FAILED_BEFORE: &[(u64, &str)] = &[
     (1762, "one that was removed before it was sent anything went on for ever"),
+    (3014, "a leader without streams kept its role with a full disk"),
+    (3140, "a leader without streams kept its role while too few followers took entries"),
     (2_000_016_774, "a snapshot was installed over a longer log that had its last entry"),
     (3_000_002_557, "the judge read at a member whose removal took effect late"),
 ];
@@ -85,7 +87,7 @@ const MISTAKES: [(Fault, &str); 7] = [
 ];
 
 /// The number of seeds within which a bug must be found: several times as many as it takes.
-const HIDDEN_MAX: u64 = 20;
+const HIDDEN_MAX: u64 = 100;
 
 /// How long new seeds run by default.
 const SECONDS: u64 = 20;

@@ -9,7 +9,7 @@
 //!
 //! - A member refuses its vote while it has a live leader, unless that leader hands over.
 //! - Of two members that collect pre-votes at once, the one with the longer log, or else the lower id, goes on. So votes are rarely split.
-//! - An election takes two syncs in a row, so all waits grow with the [delay of the disk](Fitness::patience). Late replies count.
+//! - An election takes two syncs in a row, so all waits grow with the [delay of the disk](Fitness::election_timeout). Late replies count.
 //! - An unfit member stands only after the others have had time to, for it may be the only one that can win.
 //!
 //! # Invariants
@@ -130,7 +130,7 @@ impl Election {
             let state = lock(&self.state);
             (state.voted, state.yields_until)
         };
-        let (heard, wait) = (self.ctx.leadership.heard(), self.fitness.patience() + spread);
+        let (heard, wait) = (self.ctx.leadership.heard(), self.fitness.election_timeout() + spread);
         let due = match self.ctx.leadership.leader_lost().filter(|lost| Some(*lost) >= voted) {
             Some(lost) => lost,
             None if is_alone => voted.map_or(started, |voted| voted + wait),
@@ -158,7 +158,7 @@ impl Election {
         }
         tracing::info!(term = self.ctx.leadership.term() + 1, "standing for election");
         lock(&self.state).voted = Some(Instant::now());
-        self.ctx.raft.trigger().elect(false).await.map_err(failed)?;
+        self.ctx.raft.trigger().elect(false).await.map_err(Error::failed)?;
         // The others are asked once this member's vote is on disk.
         self.position().await?;
         lock(&self.state).voted = Some(Instant::now());
@@ -173,7 +173,7 @@ impl Election {
         let mut grants: FuturesUnordered<_> =
             others.map(|(&id, member)| self.until_granted(self.ctx.network.client(id, member), last, &term)).collect();
         // Pre-votes go stale, and the membership may change.
-        let expiry = Instant::now() + 2 * self.fitness.patience();
+        let expiry = Instant::now() + 2 * self.fitness.election_timeout();
         let mut granted = BTreeSet::from([own]);
         while !is_quorum(&granted, membership.get_joint_config()) {
             tokio::select! {
@@ -216,12 +216,12 @@ impl Election {
     async fn abstain(&self, term: u64) -> Result<()> {
         let mut request = openraft::raft::VoteRequest::new(Vote::new(term, 0), Some(log_id(u64::MAX, 0)));
         request.leadership_transfer = true;
-        self.ctx.raft.vote(request).await.map(drop).map_err(failed)
+        self.ctx.raft.vote(request).await.map(drop).map_err(Error::failed)
     }
 
     /// This member's vote and last entry. It waits while Raft writes a vote to disk.
     async fn position(&self) -> Result<(Vote, Option<LogId>)> {
-        self.ctx.raft.with_raft_state(|state| (*state.vote_ref(), state.log_ids.last().copied())).await.map_err(failed)
+        self.ctx.raft.with_raft_state(|state| (*state.vote_ref(), state.log_ids.last().copied())).await.map_err(Error::failed)
     }
 
     // ---- As a voter
@@ -244,7 +244,7 @@ impl Election {
         // The flag skips openraft's leader lease, which `supports_leader` replaces.
         let mut rpc = openraft::raft::VoteRequest::new(vote, their_last);
         rpc.leadership_transfer = true;
-        let response = self.ctx.raft.vote(rpc).await.map_err(failed)?;
+        let response = self.ctx.raft.vote(rpc).await.map_err(Error::failed)?;
         if response.vote_granted {
             lock(&self.state).voted = Some(Instant::now());
         }
@@ -253,7 +253,7 @@ impl Election {
 
     /// How long a leader, or a candidate with this member's vote, is supported after its last sign of life.
     fn support(&self) -> Duration {
-        self.fitness.patience() * 3 / 4
+        self.fitness.election_timeout() * 3 / 4
     }
 
     /// Whether this member has a live leader other than the candidate. A leader steps down by itself when it has lost its quorum.
@@ -274,8 +274,4 @@ impl Election {
         }
         true
     }
-}
-
-fn failed(err: impl std::fmt::Display) -> Error {
-    Error::Failed(err.to_string())
 }

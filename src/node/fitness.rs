@@ -18,7 +18,7 @@ use super::lost_entries::LostEntries;
 use crate::background::BackgroundWriter;
 use crate::lock::lock;
 use crate::proto::stream::{Condition, Problem};
-use crate::raft::TypeConfig;
+use crate::raft::{Membership, TypeConfig};
 
 use stall::StallDetector;
 pub(super) use verdict::{Follower, LeaderView, Reason, Verdict};
@@ -34,7 +34,7 @@ const IDLE_POLLS: u32 = 2;
 const STALL_TIMEOUTS: u32 = 3;
 
 /// Election timeouts by which a slow disk may lengthen the waits of elections.
-const PATIENCE_TIMEOUTS_MAX: u32 = 10;
+const EXTENSION_TIMEOUTS_MAX: u32 = 10;
 
 /// Committed entries that may wait to be applied, as in etcd.
 const APPLY_BACKLOG_MAX: u64 = 5000;
@@ -44,6 +44,10 @@ const LAG_MAX: u64 = 1000;
 
 /// Election timeouts for which a follower that answers may acknowledge no entry before it counts as not replicating.
 const REPLICATION_TIMEOUTS: u32 = 5;
+
+/// Election timeouts for which a leader keeps its role before it [guesses](Fitness::assumed_condition) that a follower would do better. If all
+/// guesses are wrong, leadership moves this often.
+const GUESS_TIMEOUTS: u32 = 5;
 
 /// See the [module](self).
 pub(crate) struct Fitness {
@@ -119,20 +123,20 @@ impl Fitness {
         (lock(&self.disks).log.current() >= self.ctx.request_timeout()).then_some(Problem::LogStalled)
     }
 
-    /// An election timeout, and time for two syncs of this member's log.
-    pub(super) fn patience(&self) -> Duration {
-        self.patience_for(lock(&self.disks).log.recent())
+    /// The configured election timeout, extended by two syncs of this member's log.
+    pub(super) fn election_timeout(&self) -> Duration {
+        self.extend_timeout(lock(&self.disks).log.recent())
     }
 
     /// The same for another member's log, or this one's if that is slower.
-    pub(super) fn patience_with(&self, id: u64) -> Duration {
+    pub(super) fn election_timeout_of(&self, id: u64) -> Duration {
         let delay_ms = self.reported(id).map_or(0, |condition| condition.log_delay_ms);
-        self.patience().max(self.patience_for(Duration::from_millis(delay_ms)))
+        self.election_timeout().max(self.extend_timeout(Duration::from_millis(delay_ms)))
     }
 
-    fn patience_for(&self, log_delay: Duration) -> Duration {
+    fn extend_timeout(&self, log_delay: Duration) -> Duration {
         let timeout = self.ctx.options.election_timeout;
-        timeout + log_delay.saturating_mul(2).min(PATIENCE_TIMEOUTS_MAX * timeout)
+        timeout + log_delay.saturating_mul(2).min(EXTENSION_TIMEOUTS_MAX * timeout)
     }
 
     fn condition(&self) -> Condition {
@@ -176,12 +180,10 @@ impl Fitness {
         let metrics = self.ctx.raft.metrics();
         let now = metrics.borrow_watched();
         let (id, membership) = (self.ctx.id(), now.membership_config.membership());
-        let in_contact = |voter: &u64| self.ctx.leadership.contact(&now, *voter).ago.unwrap_or(tenure) < self.patience_with(*voter);
+        let in_contact = |voter: &u64| self.ctx.leadership.contact(&now, *voter).ago.unwrap_or(tenure) < self.election_timeout_of(*voter);
         let in_contact: BTreeSet<u64> = membership.voter_ids().filter(in_contact).collect();
         let followers = membership.voter_ids().filter(|voter| *voter != id && self.is_ready(&now, *voter)).map(|voter| {
-            // A release without streams reports nothing: it is taken to be fit, and to reach the same members.
-            let others = own.reaches.iter().copied().filter(|other| in_contact.contains(other));
-            let condition = self.reported(voter).unwrap_or_else(|| Condition { reaches: others.collect(), ..Condition::default() });
+            let condition = self.reported(voter).unwrap_or_else(|| self.assumed_condition(voter, &own, &in_contact, membership, tenure));
             Follower { id: voter, matched: matched(&now, voter), condition }
         });
         let followers = followers.filter(|follower| !self.ctx.machine.is_corrupt(follower.id)).collect();
@@ -196,6 +198,28 @@ impl Fitness {
             condition: own,
             followers,
             voter_sets: membership.get_joint_config().clone(),
+        }
+    }
+
+    /// The condition of a follower without streams, which reports none. It is taken to reach the same voters as this leader. If those are
+    /// too few to commit, it is taken to reach all that are not known to be unfit: a wrong guess costs nothing then.
+    fn assumed_condition(
+        &self,
+        id: u64,
+        own: &Condition,
+        in_contact: &BTreeSet<u64>,
+        membership: &Membership,
+        tenure: Duration,
+    ) -> Condition {
+        let (problems, sets) = (lock(&self.problems), membership.get_joint_config());
+        let is_fit = |voter: &u64| !problems.contains_key(voter);
+        let reached: BTreeSet<u64> = own.reaches.iter().copied().filter(|voter| in_contact.contains(voter) && is_fit(voter)).collect();
+        let is_stuck = is_quorum(in_contact, sets) && !is_quorum(&reached, sets);
+        let may_guess = is_stuck && tenure >= GUESS_TIMEOUTS * self.ctx.options.election_timeout;
+        Condition {
+            problem: problems.get(&id).copied().unwrap_or(Problem::None).into(),
+            reaches: if may_guess { membership.voter_ids().filter(is_fit).collect() } else { reached.into_iter().collect() },
+            ..Condition::default()
         }
     }
 

@@ -344,7 +344,7 @@ impl ClusterMembership {
             Err(RaftError::APIError(
                 ClientWriteError::ChangeMembershipError(InProgress(_) | UncommittedLeaderLog(_)) | ClientWriteError::PreconditionFailed(_),
             )) => Ok(Appended::Again),
-            Err(err) => Err(Error::Failed(err.to_string())),
+            Err(err) => Err(Error::failed(err)),
         }
     }
 

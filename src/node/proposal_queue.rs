@@ -14,9 +14,11 @@ use tokio::time::Instant;
 
 use super::batcher::{BatchLimits, Batcher, answer_all};
 use super::context::MemberContext;
+use super::fitness::Fitness;
 use crate::background::BackgroundWriter;
 use crate::error::{ApplyError, Error, Result};
 use crate::proto::internal::Command;
+use crate::proto::stream::Problem;
 use crate::raft::{Callback, Outcome, Proposal, Reply, TypeConfig};
 use crate::storage::wal::MAX_QUEUED_BYTES;
 
@@ -35,12 +37,13 @@ const BEHIND_RETRY: Duration = Duration::from_millis(5);
 pub(super) struct ProposalQueue {
     ctx: Arc<MemberContext>,
     background: Arc<BackgroundWriter>,
+    fitness: Arc<Fitness>,
     commands: Batcher<Command, Outcome>,
 }
 
 impl ProposalQueue {
-    pub fn new(ctx: Arc<MemberContext>, background: Arc<BackgroundWriter>) -> Arc<ProposalQueue> {
-        Arc::new(ProposalQueue { ctx, background, commands: Batcher::new(COMMANDS) })
+    pub fn new(ctx: Arc<MemberContext>, background: Arc<BackgroundWriter>, fitness: Arc<Fitness>) -> Arc<ProposalQueue> {
+        Arc::new(ProposalQueue { ctx, background, fitness, commands: Batcher::new(COMMANDS) })
     }
 
     /// Commands that wait to be proposed.
@@ -94,7 +97,11 @@ impl ProposalQueue {
     /// Whether the disk does not keep up: with the state, or with the log, whose queue would be full in the end. Commits do not wait for this
     /// member's log when there are others.
     fn is_disk_backlogged(&self) -> bool {
-        self.ctx.store().history().is_behind() || self.ctx.wal.queued_bytes() > LOG_QUEUED_BYTES
+        let store = self.ctx.store();
+        let history = store.history();
+        // A leader whose disk has stalled is about to hand over. Until then it buffers as much as a follower, so that writes do not pause.
+        let may_buffer = || !history.is_far_behind() && self.fitness.problem() == Problem::StateStalled;
+        (history.is_behind() && !may_buffer()) || self.ctx.wal.queued_bytes() > LOG_QUEUED_BYTES
     }
 
     /// Waits until the storage has caught up and the queue has room.
@@ -152,7 +159,7 @@ impl ProposalQueue {
                 answer_all(callers.into_iter().map(|caller| (caller, Err(failed))));
             }));
             if let Err(err) = self.ctx.raft.client_write_ff(Proposal { commands: Arc::new(commands) }, Some(answer)).await {
-                self.ctx.fail(Error::Failed(err.to_string()));
+                self.ctx.fail(Error::failed(err));
                 return;
             }
             // Commits need not wait for this member's disk, and would fill its log's queue, at which a member stops.

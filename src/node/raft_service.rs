@@ -66,7 +66,7 @@ impl RaftService {
             }
         }
         let request = rpc::append_from_proto(request).map_err(Error::Failed)?;
-        let answer = self.ctx.raft.append_entries(request).await.map_err(|err| Error::Failed(err.to_string()))?;
+        let answer = self.ctx.raft.append_entries(request).await.map_err(Error::failed)?;
         if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
             // Only the leader appends.
             self.ctx.leadership.hear_leader();
@@ -106,8 +106,8 @@ impl RaftService {
         let vote = vote_from_proto(request.vote.unwrap_or_default());
         let request = openraft::raft::TransferLeaderRequest::new(vote, request.to, request.last.map(log_id_from_proto));
         // The successor waits until it has the leader's log, which may never come.
-        let answer = self.ctx.within(self.fitness.patience(), self.ctx.raft.handle_transfer_leader(request)).await?;
-        let answer = answer.map_err(|err| Error::Failed(err.to_string()))?;
+        let answer = self.ctx.within(self.fitness.election_timeout(), self.ctx.raft.handle_transfer_leader(request)).await?;
+        let answer = answer.map_err(Error::failed)?;
         Ok(TransferLeaderResponse { refused: answer.err().map_or_else(String::new, |err| err.to_string()) })
     }
 }

@@ -26,7 +26,12 @@ use crate::proto::peer::{ReadIndexRequest, ReadIndexResponse};
 /// All reads that wait share a confirmation. There are as many as requests, which connections bound.
 const LIMITS: BatchLimits = BatchLimits { queue_len: usize::MAX, queue_bytes: 0, batch_len: usize::MAX, batch_size: 0, in_flight: 1 };
 
-/// See the module's head.
+/// Has openraft confirm its leadership by a new round of heartbeats, without trusting a lease.
+pub(super) fn quorum_round(timeout: Duration) -> LinearizerOption {
+    LinearizerOption::new(Some(Duration::ZERO), true).with_wait_timeout(timeout)
+}
+
+/// Confirms linearizable reads in batches.
 pub(crate) struct ReadIndex {
     ctx: Arc<MemberContext>,
     leader: Arc<LeaderClient>,
@@ -105,9 +110,9 @@ impl ReadIndex {
 
     async fn confirm_as_leader(&self) -> Option<u64> {
         let limit = 2 * self.ctx.options.election_timeout;
-        let (asked, option) = (Instant::now(), || LinearizerOption::new(Some(Duration::ZERO), true).with_wait_timeout(limit));
+        let asked = Instant::now();
         loop {
-            let linearizer = timeout_at(asked + limit, self.ctx.raft.get_read_linearizer(option())).await.ok()?.ok()?;
+            let linearizer = timeout_at(asked + limit, self.ctx.raft.get_read_linearizer(quorum_round(limit))).await.ok()?.ok()?;
             let entry = linearizer.read_log_id();
             // openraft may have counted a reply to an earlier message.
             if self.ctx.leadership.confirmed(&self.ctx.raft.metrics().borrow_watched(), *entry.log_id().leader_id) >= Some(asked) {

@@ -224,7 +224,7 @@ impl SnapshotReceiver {
             tracing::info!(entry = last.index, "a snapshot was not needed any more");
             machine.retire(store);
         }
-        let answer = answer.map_err(|err| Error::Failed(err.to_string()))?;
+        let answer = answer.map_err(Error::failed)?;
         Ok(vote_to_proto(&answer.vote))
     }
 

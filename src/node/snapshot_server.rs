@@ -53,7 +53,7 @@ impl SnapshotServer {
     pub(super) async fn begin(&self) -> Result<SnapshotStart> {
         let machine = self.ctx.machine.clone();
         let taken = self.ctx.raft.with_state_machine(move |_| Box::pin(async move { machine.begin_snapshot() }));
-        taken.await.map_err(|err| Error::Failed(err.to_string()))?
+        taken.await.map_err(Error::failed)?
     }
 
     /// Serves a piece of a snapshot.

@@ -51,7 +51,7 @@ impl LeadershipTransfer {
                 return;
             }
             if let Some(to) = leadership.transferring_to() {
-                if transfer_began.get_or_insert_with(Instant::now).elapsed() >= self.fitness.patience_with(to) {
+                if transfer_began.get_or_insert_with(Instant::now).elapsed() >= self.fitness.election_timeout_of(to) {
                     tracing::warn!(to = %format_args!("{to:x}"), "the leadership transfer timed out; stepping down");
                     self.election.step_down(term).await;
                 }
@@ -84,7 +84,7 @@ impl LeadershipTransfer {
     /// Asks a voter to lead in this member's place.
     async fn transfer(&self, to: u64) -> Result<()> {
         self.ctx.leadership.begin_transfer(to);
-        self.ctx.raft.trigger().transfer_leader(to).await.map_err(|err| Error::Failed(err.to_string()))
+        self.ctx.raft.trigger().transfer_leader(to).await.map_err(Error::failed)
     }
 
     /// Prepares this member's stop: it will not lead again, and has another voter lead if one is ready, so that the cluster need not hold an

@@ -187,10 +187,10 @@ pub(crate) fn newest_membership(wal: &Wal, from: u64) -> Result<Option<Membershi
 /// As [`Wal::append`], and its failure.
 pub(crate) async fn append_forced(wal: &Wal, id: u64, member: internal::Member) -> Result<()> {
     let state = wal.log_state();
-    let voted = wal.vote().map(decode_vote).transpose().map_err(|err| Error::Failed(err.to_string()))?;
+    let voted = wal.vote().map(decode_vote).transpose().map_err(Error::failed)?;
     let term = 1 + voted.map_or(0, |vote| vote.leader_id.term).max(state.last.map_or(0, |last| last.term));
     durable(|done| wal.save_vote(encode_vote(&Vote::new_committed(term, id)), done)).await?;
-    let membership = Membership::new(vec![[id].into()], BTreeMap::from([(id, member)])).map_err(|err| Error::Failed(err.to_string()))?;
+    let membership = Membership::new(vec![[id].into()], BTreeMap::from([(id, member)])).map_err(Error::failed)?;
     let payload = encode_payload(&EntryPayload::Membership(membership));
     let entry = LogEntry { id: wal::LogId { term, node: 0, index: state.next() }, payload };
     durable(|done| wal.append(vec![entry], done)).await

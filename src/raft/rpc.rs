@@ -28,7 +28,7 @@ use super::apply::SnapshotHandle;
 use super::network::{Acknowledged, MemberClient, Network};
 use super::replication::pipeline;
 use super::{
-    RaftEntry, TypeConfig, Vote, decode_payload, encode_payload, log_id_from_proto, log_id_to_proto, vote_from_proto, vote_to_proto,
+    LogId, RaftEntry, TypeConfig, Vote, decode_payload, encode_payload, log_id_from_proto, log_id_to_proto, vote_from_proto, vote_to_proto,
 };
 
 /// Election timeouts that a member may take to answer once it has the message, as when its disk is slow. A late reply still counts; a
@@ -165,8 +165,10 @@ impl MemberClient {
             };
             let entry = result.as_ref().ok().copied().flatten();
             client.network.record_reply(id, Acknowledged { term, sent, replied: Instant::now(), entry });
+            // A heartbeat's own conflict has told the member of the entry that it names.
+            let is_untold = |had: &LogId| Some(*had) > previous || (Some(*had) == previous && method == Method::Append);
             if result.is_err()
-                && let Some(lost) = client.network.acknowledged(id, term).and_then(|known| known.entry).filter(|had| Some(*had) >= previous)
+                && let Some(lost) = client.network.acknowledged(id, term).and_then(|known| known.entry).filter(is_untold)
             {
                 // The member has lost entries. Only a heartbeat tells it so, and after this reply openraft's will name none of them.
                 let heartbeat = AppendRequest { vote, previous: Some(log_id_to_proto(lost)), ..AppendRequest::default() };

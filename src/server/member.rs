@@ -190,11 +190,11 @@ impl Member {
         let log_store = LogStore::new(wal.clone());
         let (raft_config, applier) = (Arc::new(crate::raft::config::config(identity.cluster_id)?), Applier { machine: machine.clone() });
         let raft = Raft::new(identity.member_id, raft_config, network.clone(), log_store, applier).await;
-        let raft = raft.map_err(|err| wal.failed().unwrap_or(Error::Failed(err.to_string())))?;
-        let initialized = raft.is_initialized().await.map_err(|err| Error::Failed(err.to_string()))?;
+        let raft = raft.map_err(|err| wal.failed().unwrap_or(Error::failed(err)))?;
+        let initialized = raft.is_initialized().await.map_err(Error::failed)?;
         if !initialized && !identity.joined {
             let members = initial_membership(config, &identity)?;
-            raft.initialize(members).await.map_err(|err| Error::Failed(err.to_string()))?;
+            raft.initialize(members).await.map_err(Error::failed)?;
         }
         let options = NodeOptions {
             quota_bytes: config.quota(),

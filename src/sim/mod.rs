@@ -344,7 +344,7 @@ impl Cluster {
             let opened = tokio::select! {
                 biased;
                 () = gone.cancelled() => return,
-                opened = starting => opened.unwrap_or_else(|err| Err(Error::Failed(err.to_string()))),
+                opened = starting => opened.unwrap_or_else(|err| Err(Error::failed(err))),
             };
             let err = match opened {
                 Ok(up) => {

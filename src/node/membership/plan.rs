@@ -88,7 +88,7 @@ impl MembershipView {
     pub fn with(&self, change: impl FnOnce(&mut BTreeSet<u64>, &mut BTreeMap<u64, Member>)) -> Result<Plan> {
         let (mut voters, mut members) = (self.voters(), self.nodes());
         change(&mut voters, &mut members);
-        Membership::new(vec![voters], members).map(Plan::Replace).map_err(|err| Error::Failed(err.to_string()))
+        Membership::new(vec![voters], members).map(Plan::Replace).map_err(Error::failed)
     }
 
     /// Checks a change. Returns the member that it is about, and what to append. New members get ids from `new_id`.

@@ -187,7 +187,7 @@ impl MembershipView {
         if !can_be_stored(members.values()) {
             return Err(ApplyError::RequestTooLarge.into());
         }
-        let membership = Membership::new(vec![voters], members).map_err(|err| Error::Failed(err.to_string()))?;
+        let membership = Membership::new(vec![voters], members).map_err(Error::failed)?;
         Ok((group, Plan::Replace(membership)))
     }
 
