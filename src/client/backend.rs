@@ -1,5 +1,4 @@
-//! The backends of a client. An enum and not a trait object, so that a read from the member in this process remains little more than a function
-//! call.
+//! The backends of a client. This is an enum rather than a trait object, so that an in-process read costs little more than a function call.
 
 use std::time::Duration;
 
@@ -21,7 +20,7 @@ pub(super) enum ClientBackend {
     Remote(RemoteBackend),
 }
 
-/// Defines calls that both backends have. The future of a remote one is many times as large, so it is boxed.
+/// Defines the calls that both backends support. Remote futures are many times larger, so they are boxed.
 macro_rules! calls {
     ($($(#[$doc:meta])* $call:ident($($arg:ident: $type:ty),*) -> $output:ty;)*) => {
         impl ClientBackend {
@@ -47,9 +46,9 @@ calls! {
     lease_revoke(request: LeaseRevokeRequest) -> LeaseRevokeResponse;
     /// Renews a lease, and returns its TTL; 0 if it does not exist.
     lease_renew(id: i64) -> i64;
-    /// As `lease_renew`, for a lease that expires soon: the current member has `patience` to answer before all others are asked, too. If an
-    /// earlier attempt failed, all are asked at once.
-    lease_renew_urgently(id: i64, patience: Duration, is_retry: bool) -> i64;
+    /// As `lease_renew`, for a lease that is about to expire: if the current member does not respond within `timeout`, all members are
+    /// tried. On a retry, all are tried immediately.
+    lease_renew_urgently(id: i64, timeout: Duration, is_retry: bool) -> i64;
     lease_time_to_live(id: i64) -> Option<LeaseTime>;
     leases() -> Vec<i64>;
     alarm(request: AlarmRequest) -> AlarmResponse;
@@ -61,7 +60,7 @@ calls! {
 
 impl ClientBackend {
     /// # Errors
-    /// `Stopped` if the member in this process stops, or the node that the client belongs to.
+    /// `Stopped` if the in-process member, or the node that owns the client, stops.
     pub async fn sleep(&self, duration: Duration) -> Result<()> {
         match self {
             ClientBackend::InProcess(member) => member.node.pause(duration).await,

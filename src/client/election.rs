@@ -1,4 +1,4 @@
-//! Elections: whoever is the first in a [queue](super::queue) leads. The value of its key is what it announces as the leader.
+//! Elections: the first session in a [queue](super::queue) is the leader, and the value of its key is the value that it proclaims.
 
 use std::collections::VecDeque;
 
@@ -11,7 +11,7 @@ use super::{Client, Result, prefix_end};
 use crate::proto::KeyValue;
 use crate::proto::etcdserverpb::{Compare, WatchCreateRequest};
 
-/// An election that a session can be a candidate in, from [`Session::election`].
+/// An election in which a session can campaign. Created by [`Session::election`].
 #[derive(Clone, Debug)]
 pub struct Election {
     session: Session,
@@ -19,15 +19,15 @@ pub struct Election {
 }
 
 impl Session {
-    /// The election of that name.
+    /// Returns the election with the given name.
     pub fn election(&self, name: impl Into<Bytes>) -> Election {
         Election { session: self.clone(), name: name.into() }
     }
 }
 
 impl Election {
-    /// Becomes a candidate with a value, and waits to be elected. If the future is dropped, the queue is left in the background, if possible. A
-    /// session with all its clones can be a candidate only once: a second call waits until the first has resigned.
+    /// Campaigns with the given value, and waits until elected. Dropping the future leaves the queue in the background, on a best-effort
+    /// basis. A session and its clones count as one candidate: a second call waits until the first has resigned.
     ///
     /// # Errors
     /// As [`Session::lock`].
@@ -44,7 +44,7 @@ impl Election {
     /// # let client = server.client();
     /// let session = client.session(10).await?;
     /// let lead = session.election("scheduler").campaign("node-1").await?;
-    /// assert_eq!(client.leader_of("scheduler").await?.expect("there is one").value, "node-1");
+    /// assert_eq!(client.leader_of("scheduler").await?.expect("a leader was elected").value, "node-1");
     /// lead.proclaim("node-1, ready").await?;
     /// lead.resign().await?;
     /// assert_eq!(client.leader_of("scheduler").await?, None);
@@ -58,7 +58,7 @@ impl Election {
     }
 }
 
-/// The leadership of an election. If it is dropped, it is given up in the background, if possible; [`resign`](Self::resign) does so at once.
+/// Leadership of an election. Dropping it resigns in the background, on a best-effort basis; [`resign`](Self::resign) does so immediately.
 #[derive(Debug)]
 pub struct Leadership(QueueEntry);
 
@@ -73,17 +73,17 @@ impl Leadership {
         self.0.own.revision
     }
 
-    /// The condition for a transaction that writes only while this is the leader.
+    /// A transaction condition that holds only while this is the leader.
     pub fn is_held(&self) -> Compare {
         self.0.own.is_held()
     }
 
-    /// The session that leads. When it is [lost](Session::lost), the leadership is, too.
+    /// The leader's session. Leadership is lost when the session is [lost](Session::lost).
     pub fn session(&self) -> &Session {
         &self.0.own.session
     }
 
-    /// Announces another value, without another election.
+    /// Announces a new value without a new election.
     ///
     /// # Errors
     /// `SessionLost` if this is no longer the leader; else as [`Client::txn`].
@@ -109,7 +109,7 @@ impl Client {
         Ok(head_of(self, election.as_ref()).await?.0)
     }
 
-    /// Observes the leaders of an election, and what they announce.
+    /// Observes the leaders of an election and the values that they proclaim.
     pub fn observe(&self, election: impl Into<Bytes>) -> Observer {
         Observer { client: self.clone(), name: election.into(), watcher: None, has_leader: false, events: VecDeque::new(), last: None }
     }
@@ -120,7 +120,7 @@ impl Client {
 pub struct Observer {
     client: Client,
     name: Bytes,
-    /// Reports changes of the leader's key or, while there is no leader, of the queue. `None`: the queue has to be read.
+    /// Watches the leader's key or, while there is no leader, the whole queue. `None` if the queue must be read first.
     watcher: Option<Watcher>,
     has_leader: bool,
     /// Events of the watcher's last message that were not handled yet.
@@ -130,8 +130,8 @@ pub struct Observer {
 }
 
 impl Observer {
-    /// Waits for a new leader, or a new value of the same one; the first call returns the current one. Leaders that were replaced quickly may be
-    /// skipped, and it is not reported that there is no leader.
+    /// Waits for a new leader, or for the leader to proclaim a new value; the first call returns the current leader. Short-lived leaders
+    /// may be skipped, and the absence of a leader is not reported.
     ///
     /// Cancel-safe.
     ///
@@ -141,7 +141,7 @@ impl Observer {
         Ok(self.next_at().await?.0)
     }
 
-    /// The same, with the revision of the store.
+    /// As [`next`](Self::next), but also returns the revision of the store.
     pub(crate) async fn next_at(&mut self) -> Result<(KeyValue, i64)> {
         loop {
             while let Some(event) = self.events.pop_front() {
@@ -151,11 +151,11 @@ impl Observer {
                 } else {
                     let revision = event.kv.mod_revision;
                     if !self.has_leader {
-                        // The first key in an empty queue is the leader's. Whatever else came with it is reported again.
+                        // The first key in an empty queue is the leader's. The new watch redelivers any later events of that key.
                         self.events.clear();
                         self.watch_leader(event.kv.key.clone(), revision)?;
                     }
-                    if self.is_news(&event.kv) {
+                    if self.is_new(&event.kv) {
                         return Ok((event.kv, revision));
                     }
                 }
@@ -170,7 +170,7 @@ impl Observer {
                     continue;
                 };
                 self.watch_leader(leader.key.clone(), revision)?;
-                if self.is_news(&leader) {
+                if self.is_new(&leader) {
                     return Ok((leader, revision));
                 }
                 continue;
@@ -194,8 +194,8 @@ impl Observer {
         Ok(())
     }
 
-    /// Notes what is about to be returned; false if it was returned before.
-    fn is_news(&mut self, leader: &KeyValue) -> bool {
+    /// Records the leader that is about to be returned; false if it was already returned.
+    fn is_new(&mut self, leader: &KeyValue) -> bool {
         let now = Some((leader.create_revision, leader.mod_revision));
         std::mem::replace(&mut self.last, now) != now
     }

@@ -1,4 +1,4 @@
-//! The member in this process as a backend: calls go directly to its node.
+//! The in-process backend: calls go directly to the member's node.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -30,14 +30,14 @@ pub(super) struct InProcess {
     pub identity: Identity,
 }
 
-/// On whose behalf a client in this process calls. What that may do is looked up with each call.
+/// The identity on whose behalf an in-process client acts. Its permissions are looked up on every call.
 #[derive(Clone)]
 pub(super) enum Identity {
     /// The program that runs the member.
     Host,
     /// A user, without any credentials.
     User(String),
-    /// A client of the member, which has called a service that is built on this client.
+    /// A client of the member that has called a service built on this client.
     Client(Arc<Credentials>),
 }
 
@@ -50,14 +50,14 @@ impl InProcess {
         }
     }
 
-    /// Whether it may manage the cluster.
+    /// Checks that the caller may administer the cluster.
     fn check_admin(&self) -> Result<()> {
-        // First, here and below: a thread that holds `auth()` and reads the users again waits for ever if a change of them waits, too.
+        // Get the caller first, here and below: locking the users again while holding `auth()` deadlocks if a writer is waiting.
         let caller = self.caller();
         Ok(self.node.auth().check_admin(&caller)?)
     }
 
-    /// Makes a request on behalf of the caller, and again if the users have changed while it waited: nothing was done then.
+    /// Makes a request on behalf of the caller. Retries if the users changed while it was queued, in which case it was not executed.
     async fn as_caller<Request: Clone, T, F: Future<Output = Result<T>>>(
         &self,
         request: Request,
@@ -122,7 +122,7 @@ impl InProcess {
     pub async fn lease_time_to_live(&self, id: i64) -> Result<Option<LeaseTime>> {
         self.node.reads.barrier().await?;
         let remaining = self.node.leases.remaining(id).await?;
-        // As late as this, because the lease may have got keys meanwhile.
+        // Checked this late because keys may have been attached to the lease in the meantime.
         let caller = self.caller();
         self.node.auth().check_lease_read(&caller, id, &lock(&self.node.machine.lessor))?;
         let found = lock(&self.node.machine.lessor).time_to_live(id, self.node.machine.now(), true);
@@ -174,12 +174,11 @@ impl InProcess {
         if self.is_running() { Ok(()) } else { Err(Error::Stopped) }
     }
 
-    /// The outcome of a write. If the member stopped while it was executed, the outcome is unknown, unlike a request that was rejected because the
-    /// member had stopped before.
+    /// Awaits a write. If the member stops during the write, the outcome is unknown; if it had already stopped, the write was rejected.
     async fn written<T>(&self, write: impl Future<Output = Result<T>>) -> Result<T> {
         let was_running = self.is_running();
         match write.await {
-            Err(Error::Stopped) if was_running => Err(Error::OutcomeUnknown("the member stopped before it had answered".into())),
+            Err(Error::Stopped) if was_running => Err(Error::OutcomeUnknown("the member stopped before it responded".into())),
             outcome => outcome,
         }
     }
@@ -219,11 +218,11 @@ impl InProcessWatch {
             if let Some(start) = self.start {
                 return Ok(start);
             }
-            // The first answer confirms the creation.
+            // The first response confirms the creation.
             let answer = self.answer().await?;
             if let Some(message) = self.take(answer)? {
-                // Even that the start revision was compacted is reported after the creation.
-                return Err(Error::Failed(format!("a watch began with {message:?}, not with its creation")));
+                // Even a compacted start revision is reported only after the creation.
+                return Err(Error::Failed(format!("received {message:?} before the watch was created")));
             }
         }
     }

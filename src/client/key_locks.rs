@@ -1,13 +1,13 @@
-//! Locks among the tasks that share a session, one for each of its keys.
+//! Per-key locks among the tasks that share a session.
 //!
-//! A session has one key in each queue (the queue's name and the lease), so the store cannot distinguish two tasks of it. The task that holds
-//! the [`KeyGuard`] may put the key, wait in the queue, hold what the key stands for, and delete it. The guard is kept until the deletion of
-//! the key is confirmed. Otherwise the session could find the old key, take it for a new one, and lose it to the deletion that is still in
-//! progress.
+//! A session has one key in each queue (the queue's name and the lease), so the store cannot distinguish two of its tasks. The task that
+//! holds the [`KeyGuard`] may put the key, wait in the queue, hold the lock or leadership, and delete the key. The guard is kept until the
+//! deletion of the key is confirmed. Otherwise the session could find the old key, mistake it for a new one, and lose it to the deletion
+//! that is still in progress.
 //!
 //! # Invariants
-//! - There is at most one guard of a key, and the map has exactly the keys with a guard.
-//! - Tasks get the guard in the order in which they asked for it. Those that stopped waiting are skipped.
+//! - There is at most one guard per key, and the map contains exactly the keys that have a guard.
+//! - Tasks acquire the guard in request order. Cancelled waiters are skipped.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -23,9 +23,9 @@ pub(super) struct KeyLocks(Mutex<BTreeMap<Bytes, KeyLock>>);
 
 #[derive(Default)]
 struct KeyLock {
-    /// The holder only waits for the deletion of its key.
+    /// The holder is only waiting for its key to be deleted.
     is_releasing: bool,
-    /// The tasks that come next, each with a future of its own.
+    /// The waiting tasks, in order.
     waiting: VecDeque<oneshot::Sender<KeyGuard>>,
 }
 
@@ -33,7 +33,7 @@ struct KeyLock {
 pub(super) struct KeyGuard {
     locks: Arc<KeyLocks>,
     key: Bytes,
-    /// It could not be handed over, and unlocks nothing.
+    /// Set if the handover failed; dropping the guard then unlocks nothing.
     is_void: bool,
 }
 
@@ -94,7 +94,7 @@ impl KeyLocks {
                     }
                 }
             };
-            // If the task stops waiting after this, the guard is dropped, and hands itself over.
+            // If the waiter is cancelled after this, dropping the guard passes the lock on.
             match next.send(self.guard(key)) {
                 Ok(()) => return,
                 Err(mut guard) => guard.is_void = true,
@@ -129,27 +129,27 @@ mod tests {
     #[test]
     fn tasks_lock_in_order() {
         let (locks, key) = (Arc::new(KeyLocks::default()), Bytes::from_static(b"l/1"));
-        let first = locks.lock(&key).now_or_never().flatten().expect("it is free");
-        assert!(locks.try_lock(&key).now_or_never().expect("at once").is_none());
+        let first = locks.lock(&key).now_or_never().flatten().expect("the key is unlocked");
+        assert!(locks.try_lock(&key).now_or_never().expect("should not wait").is_none());
         let mut second = Box::pin(locks.lock(&key));
         assert!(second.as_mut().now_or_never().is_none());
-        // Many tasks that stopped waiting, and one that has not.
+        // Many cancelled waiters, and one live waiter.
         for _ in 0..10_000 {
             assert!(locks.lock(&key).now_or_never().is_none());
         }
-        assert!(lock(&locks.0)[&key].waiting.len() <= 2, "tasks that stopped waiting are removed");
+        assert!(lock(&locks.0)[&key].waiting.len() <= 2, "cancelled waiters are removed");
         let mut last = Box::pin(locks.lock(&key));
         assert!(last.as_mut().now_or_never().is_none());
         drop(first);
-        let guard = second.now_or_never().flatten().expect("it is next");
+        let guard = second.now_or_never().flatten().expect("next in line");
         assert!(last.as_mut().now_or_never().is_none());
-        // A guard that is handed over to a task that stopped waiting goes on to the next.
+        // A guard handed to a cancelled waiter is passed on.
         let mut unread = Box::pin(locks.lock(&key));
         assert!(unread.as_mut().now_or_never().is_none());
         guard.releasing();
-        assert!(locks.try_lock(&key).now_or_never().expect("at once").is_none(), "another task waits");
+        assert!(locks.try_lock(&key).now_or_never().expect("should not wait").is_none(), "another task waits");
         drop(guard);
-        drop(last.now_or_never().flatten().expect("it is next"));
+        drop(last.now_or_never().flatten().expect("next in line"));
         drop(unread);
         assert!(lock(&locks.0).is_empty());
     }
@@ -157,13 +157,13 @@ mod tests {
     #[test]
     fn try_lock_waits_for_a_release() {
         let (locks, key) = (Arc::new(KeyLocks::default()), Bytes::from_static(b"l/1"));
-        let guard = locks.try_lock(&key).now_or_never().flatten().expect("it is free");
+        let guard = locks.try_lock(&key).now_or_never().flatten().expect("the key is unlocked");
         guard.releasing();
         let mut trying = Box::pin(locks.try_lock(&key));
         assert!(trying.as_mut().now_or_never().is_none());
         drop(guard);
-        let guard = trying.now_or_never().flatten().expect("it was released");
-        assert!(locks.try_lock(&key).now_or_never().expect("at once").is_none(), "it is held again");
+        let guard = trying.now_or_never().flatten().expect("the key was released");
+        assert!(locks.try_lock(&key).now_or_never().expect("should not wait").is_none(), "the key is locked again");
         drop(guard);
         assert!(lock(&locks.0).is_empty());
     }

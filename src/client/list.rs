@@ -12,14 +12,14 @@ use crate::proto::etcdserverpb::{RangeRequest, WatchCreateRequest};
 /// Keys per page, unless the request has a limit.
 const PAGE_KEYS: i64 = 1000;
 
-/// How often a list is started because its revision was compacted while it was read. Beyond it the call fails.
+/// Maximum attempts at a listing whose revision is compacted while it is being read. After that the call fails.
 const LIST_TRIES: u32 = 5;
 
 /// The keys in a range at one revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Listing {
-    /// The revision. A watch from the next one on misses no event.
+    /// The revision of the listing. A watch that starts at the next revision misses no event.
     pub revision: i64,
     /// The keys and values, sorted by key.
     pub kvs: Vec<KeyValue>,
@@ -72,8 +72,8 @@ fn successor(key: &[u8]) -> Bytes {
 }
 
 impl Client {
-    /// Reads a range page by page, sorted by key, all at the revision of the first page. The request's limit is the number of keys per page (1000 by
-    /// default).
+    /// Reads a range page by page, sorted by key, all at the revision of the first page. The request's limit is the number of keys per page
+    /// (1000 by default).
     ///
     /// # Errors
     /// `Config` if the request has another sort order.
@@ -89,7 +89,7 @@ impl Client {
 
     /// All keys with a prefix, and their values, at one revision. An empty prefix means all keys.
     ///
-    /// They are read in pages, and from the beginning if the revision is compacted meanwhile.
+    /// The keys are read in pages; the listing restarts if its revision is compacted in the meantime.
     ///
     /// # Errors
     /// As [`range`](Self::range).
@@ -144,8 +144,8 @@ impl Client {
         self.list_then_watch_with(WatchCreateRequest { key, range_end, progress_notify: true, ..WatchCreateRequest::default() })
     }
 
-    /// As [`list_then_watch`](Self::list_then_watch), with all options of a watch: range, filters, `prev_kv`, progress notifications. The request's
-    /// `start_revision` is ignored.
+    /// As [`list_then_watch`](Self::list_then_watch), with all options of a watch: range, filters, `prev_kv`, progress notifications. The
+    /// request's `start_revision` is ignored.
     pub fn list_then_watch_with(&self, request: WatchCreateRequest) -> ListWatch {
         ListWatch { client: self.clone(), request, watcher: None }
     }
@@ -155,7 +155,7 @@ impl Client {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ListUpdate {
-    /// All keys at a revision. They replace everything that was known before: keys that are not in it do not exist any more.
+    /// All keys at a revision. Replaces all earlier state: keys missing from the snapshot no longer exist.
     Snapshot(Listing),
     /// The changes since the last update.
     Events(Vec<WatchEvent>),
@@ -166,8 +166,8 @@ pub enum ListUpdate {
     },
 }
 
-/// Keys and their changes: first a [snapshot](ListUpdate::Snapshot), then all later events. If the watch needs history that was compacted, there is
-/// another snapshot, and the watch continues from there. From [`Client::list_then_watch`].
+/// Keys and their changes: first a [snapshot](ListUpdate::Snapshot), then all later events. If the watch needs history that was compacted,
+/// there is another snapshot, and the watch continues from there. From [`Client::list_then_watch`].
 ///
 /// ```
 /// # fn main() -> Result<(), Box<dyn std::error::Error>> {

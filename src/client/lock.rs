@@ -1,4 +1,4 @@
-//! Locks: whoever is the first in a [queue](super::queue) holds the lock.
+//! Locks: the first session in a [queue](super::queue) holds the lock.
 
 use bytes::Bytes;
 
@@ -7,15 +7,15 @@ use super::queue::{QueueEntry, SessionQueue};
 use super::session::Session;
 use crate::proto::etcdserverpb::Compare;
 
-/// A held lock, from [`Session::lock`]. If it is dropped, it is released in the background, if possible; [`unlock`](Self::unlock) releases it at
-/// once.
+/// A held lock, returned by [`Session::lock`]. Dropping it releases the lock in the background, on a best-effort basis;
+/// [`unlock`](Self::unlock) releases it immediately.
 #[derive(Debug)]
 pub struct Lock(QueueEntry);
 
 impl Session {
-    /// Takes a lock, and waits until it is free. If the future is dropped, the queue is left in the background, if possible.
+    /// Acquires a lock, waiting until it is free. Dropping the future leaves the queue in the background, on a best-effort basis.
     ///
-    /// A session with all its clones can hold a lock only once: a second call waits until the lock is released.
+    /// The lock is not reentrant: a second call on the session or one of its clones waits until the lock is released.
     ///
     /// # Errors
     /// `SessionLost` if the lease may have expired; else as [`Client::txn`](super::Client::txn).
@@ -37,7 +37,7 @@ impl Session {
     /// let lock = mine.lock("maintenance").await?;
     /// assert!(yours.try_lock("maintenance").await?.is_none());
     /// // This is written only if the lock is still held.
-    /// let put = PutRequest { key: "state".into(), value: "in work".into(), ..Default::default() };
+    /// let put = PutRequest { key: "state".into(), value: "in progress".into(), ..Default::default() };
     /// let write = RequestOp { request: Some(Request::RequestPut(put)) };
     /// let response = client.txn(TxnRequest { compare: vec![lock.is_held()], success: vec![write], failure: vec![] }).await?;
     /// assert!(response.succeeded);
@@ -52,7 +52,8 @@ impl Session {
         SessionQueue::new(self, name.as_ref()).lead(None).await.map(Lock)
     }
 
-    /// Takes a lock if it is free and nobody waits for it; `None` otherwise, also if another task with a clone of this session holds it.
+    /// Acquires a lock if it is free and has no waiters. Returns `None` otherwise, including when another task holds it through a clone of
+    /// this session.
     ///
     /// # Errors
     /// As [`lock`](Self::lock).
@@ -71,18 +72,18 @@ impl Lock {
         &self.0.own.key
     }
 
-    /// The fencing token: the create revision of the key. Every later holder has a higher one; a storage system that rejects lower tokens than it
-    /// has seen rejects holders that do not know yet that they have lost the lock.
+    /// The fencing token: the create revision of the key. Every later holder has a higher one; a storage system can fence off stale holders
+    /// by rejecting tokens below the highest that it has seen.
     pub fn revision(&self) -> i64 {
         self.0.own.revision
     }
 
-    /// The condition for a transaction that writes only while the lock is held.
+    /// A transaction condition that holds only while the lock is held.
     pub fn is_held(&self) -> Compare {
         self.0.own.is_held()
     }
 
-    /// The session that holds it. When the session is [lost](Session::lost), the lock is, too.
+    /// The session that holds the lock. The lock is lost when the session is [lost](Session::lost).
     pub fn session(&self) -> &Session {
         &self.0.own.session
     }
@@ -90,7 +91,8 @@ impl Lock {
     /// Releases the lock.
     ///
     /// # Errors
-    /// `SessionLost` if it was lost before: others may have held the lock meanwhile. Else as [`Client::txn`](super::Client::txn).
+    /// `SessionLost` if the lock was already lost: others may have held the lock meanwhile. Otherwise as
+    /// [`Client::txn`](super::Client::txn).
     pub async fn unlock(self) -> Result<()> {
         self.0.leave().await
     }

@@ -3,11 +3,11 @@
 //! | client | created by | its calls |
 //! |---|---|---|
 //! | in process | [`Server::client`](crate::Server::client) | are function calls: no socket, no encoding, and they work on any executor |
-//! | remote | [`Client::remote`] | go to the members of a quorate or etcd cluster over gRPC, and from a failed member to the next; with TLS for `https` endpoints, and authentication if the cluster has users |
+//! | remote | [`Client::remote`] | go to the members of a quorate or etcd cluster over gRPC, with failover; with TLS for `https` endpoints, and authentication if the cluster has users |
 //!
 //! Requests and responses are etcd's messages; [`Client::put`], [`Client::get`], [`Client::delete`] and others are shorthands. Errors have
-//! the same [kinds](crate::ErrorKind) everywhere. A client is cheap to clone. One in process may outlive its server: then its calls fail with
-//! [`Error::Stopped`].
+//! the same [kinds](crate::ErrorKind) everywhere. A client is cheap to clone. An in-process client may outlive its server; its calls then
+//! fail with [`Error::Stopped`].
 //!
 //! # Higher-level calls
 //! - [`Client::list`] and [`Client::pages`]: many keys, all at the same revision.
@@ -93,7 +93,7 @@ pub use session::Session;
 pub use swap::Swap;
 pub use watch::{EventKind, WatchEvent, WatchMessage, Watcher};
 
-/// A client of a store. See the [module](self).
+/// A client of the key-value store, either in process or remote. See the [module docs](self).
 #[derive(Clone)]
 pub struct Client {
     backend: ClientBackend,
@@ -101,7 +101,7 @@ pub struct Client {
     write_gate: Option<Arc<WriteGate>>,
 }
 
-/// Rejects writes without a request while it is known that the store is read-only.
+/// Rejects writes locally while the store is known to be read-only.
 #[derive(Debug, Default)]
 pub(crate) struct WriteGate {
     is_closed: AtomicBool,
@@ -109,7 +109,7 @@ pub(crate) struct WriteGate {
 }
 
 impl WriteGate {
-    /// Rejects writes for this reason, or accepts them.
+    /// Rejects writes with the given reason, or accepts them again if it is `None`.
     pub fn set(&self, reason: Option<&str>) {
         if let Some(reason) = reason {
             reason.clone_into(&mut crate::lock::lock(&self.reason));
@@ -140,8 +140,8 @@ impl std::fmt::Debug for Client {
     }
 }
 
-/// The `range_end` of a request for all keys with this prefix. For an empty prefix, or one with only bytes 255, it is `"\0"`: the end of the key
-/// space.
+/// The `range_end` of a request for all keys with this prefix. For an empty prefix, or one with only bytes 255, it is `"\0"`: the end of
+/// the key space.
 ///
 /// ```
 /// use quorate::client::prefix_end;
@@ -177,7 +177,7 @@ impl Client {
         Self::local_as(Identity::Host, node, api)
     }
 
-    /// A client in this process that may do what a client of the member may that has shown these credentials.
+    /// An in-process client with the permissions that the member grants to these credentials.
     pub(crate) fn local_for(credentials: Credentials, node: Arc<Node>, api: Api) -> Self {
         Self::local_as(Identity::Client(Arc::new(credentials)), node, api)
     }
@@ -186,16 +186,15 @@ impl Client {
         Client { backend: ClientBackend::InProcess(InProcess { node, api, identity }), namespace: None, write_gate: None }
     }
 
-    /// This client with the permissions of the member's own program, if it is in that process: to take back what was done for somebody whose credentials
-    /// have ended since.
+    /// This client with the host's permissions, if it is in process. Used to clean up after a caller whose credentials have since expired.
     fn as_host(&self) -> Client {
         let ClientBackend::InProcess(member) = &self.backend else { return self.clone() };
         let member = InProcess { identity: Identity::Host, ..member.clone() };
         Client { backend: ClientBackend::InProcess(member), ..self.clone() }
     }
 
-    /// This client with the permissions of a user, for a member in this process. Once authentication is enabled, each call may do what that user may;
-    /// the host's own client may do everything. The user need not exist yet, and no password is asked for.
+    /// Returns an in-process client that acts as the given user. Once authentication is enabled, each call is checked against that user's
+    /// permissions; the host's own client is unrestricted. The user need not exist yet, and no password is required.
     ///
     /// # Errors
     /// `Config` for a remote client, which logs in with [`RemoteOptions`], and for an empty name.
@@ -205,24 +204,25 @@ impl Client {
                 let member = InProcess { identity: Identity::User(name.into()), ..member.clone() };
                 Ok(Client { backend: ClientBackend::InProcess(member), ..self.clone() })
             }
-            ClientBackend::InProcess(_) => Err(Error::Config("the name of the user is empty".into())),
-            ClientBackend::Remote(_) => Err(Error::Config(format!("a remote client logs in as {name:?} with its options"))),
+            ClientBackend::InProcess(_) => Err(Error::Config("the user name is empty".into())),
+            ClientBackend::Remote(_) => Err(Error::Config(format!("a remote client cannot switch to user {name:?}; use RemoteOptions"))),
         }
     }
 
-    /// A client of a cluster of quorate or etcd in other processes. It connects with its first call to the first endpoint that accepts the
-    /// connection, and uses that one until it fails.
+    /// Creates a client of a remote quorate or etcd cluster. The first call connects to the first endpoint that accepts a connection, which
+    /// is then used until it fails.
     ///
     /// Call this on a tokio runtime, which runs its connections and timers. Its calls work on any executor as long as that runtime exists.
     ///
     /// # Errors
-    /// `Config` without a runtime, for an invalid option or TLS file, and for an `https` endpoint without TLS files. Whether the endpoints can be
-    /// reached shows only in the calls.
+    /// `Config` without a runtime, for an invalid option or TLS file, and for an `https` endpoint without TLS files. Unreachable endpoints
+    /// are reported only by later calls.
     pub fn remote(endpoints: impl Into<Endpoints>, options: RemoteOptions) -> Result<Client> {
         Self::remote_with_shutdown(endpoints, options, RuntimeShutdown::default())
     }
 
-    /// As [`remote`](Self::remote), on a runtime whose end is announced: calls then fail with [`Error::Stopped`], as those in process do.
+    /// As [`remote`](Self::remote), on a runtime whose shutdown is announced: calls then fail with [`Error::Stopped`], as in-process calls
+    /// do.
     pub(crate) fn remote_with_shutdown(
         endpoints: impl Into<Endpoints>,
         options: RemoteOptions,
@@ -244,8 +244,8 @@ impl Client {
         }
     }
 
-    /// A client that sees only the keys with a prefix, and sees them without it. That holds for keys, ranges, watches, transactions, locks and
-    /// elections, as in etcd's namespace package. Other clients see the whole keys.
+    /// Returns a client that sees only the keys under a prefix, with the prefix removed. This applies to keys, ranges, watches,
+    /// transactions, locks and elections, as in etcd's namespace package. Other clients see the full keys.
     ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -287,9 +287,9 @@ impl Client {
     /// Puts a key.
     ///
     /// # Errors
-    /// etcd's errors as [`Error::Apply`]. After an error of the kind [`OutcomeUnknown`](crate::ErrorKind::OutcomeUnknown) the key may have been written,
-    /// or may be written later; after any other error it was not, and will not be. A remote client retries a write only if it certainly was not
-    /// executed.
+    /// etcd's errors as [`Error::Apply`]. After an error of the kind [`OutcomeUnknown`](crate::ErrorKind::OutcomeUnknown) the key may have
+    /// been written, or may be written later; after any other error it was not, and will not be. A remote client retries a write only if it
+    /// certainly was not executed.
     pub async fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<PutResponse> {
         self.put_with(PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() }).await
     }
@@ -313,9 +313,10 @@ impl Client {
         response.kvs.first().map(decode).transpose()
     }
 
-    /// Reads keys. The response has [`EncodedKv`](crate::proto::EncodedKv)s; `decode` them.
+    /// Reads keys. The response contains [`EncodedKv`](crate::proto::EncodedKv)s; `decode` them.
     ///
-    /// A `serializable` read returns the data of one member, also without a leader; after a failover it may be older than that of an earlier read.
+    /// A `serializable` read returns the data of one member, also without a leader; after a failover it may be older than that of an
+    /// earlier read.
     ///
     /// # Errors
     /// etcd's errors as [`Error::Apply`].
@@ -364,17 +365,19 @@ impl Client {
         self.compact_with(CompactionRequest { revision, physical: false }).await
     }
 
-    /// As [`compact`](Self::compact), with all options of a request: with `physical` it returns only when the history is removed from the storage.
+    /// As [`compact`](Self::compact), with all options of a request: with `physical` it returns only when the history is removed from the
+    /// storage.
     ///
     /// # Errors
-    /// As [`compact`](Self::compact); with `physical`, `Timeout` if a long read still uses the history, which is removed when the read ends.
+    /// As [`compact`](Self::compact); with `physical`, `Timeout` if a long read still uses the history, which is removed when the read
+    /// ends.
     pub async fn compact_with(&self, request: CompactionRequest) -> Result<CompactionResponse> {
         self.check_writable().await?;
         self.backend.compact(request).await
     }
 
-    /// Watches keys from `start_revision` on, or if that is 0 from now on, which for a remote client is [a little later](Watcher::started). The
-    /// request's `watch_id` and `fragment` are ignored.
+    /// Watches keys from `start_revision` on, or if that is 0 from now on, which for a remote client is [a little later](Watcher::started).
+    /// The request's `watch_id` and `fragment` are ignored.
     ///
     /// # Errors
     /// None at present. [`Watcher::next`] reports an invalid request.
@@ -458,7 +461,8 @@ impl Client {
         Ok(self.alarm(AlarmRequest { action: AlarmAction::Get as i32, ..AlarmRequest::default() }).await?.alarms)
     }
 
-    /// Disarms an alarm, and returns the disarmed ones. A default `AlarmMember`, without member and type, stands for all raised alarms.
+    /// Disarms an alarm, and returns the alarms that were disarmed. A default `AlarmMember`, without member and type, stands for all raised
+    /// alarms.
     ///
     /// # Errors
     /// As [`put`](Self::put).
@@ -480,8 +484,8 @@ impl Client {
         self.backend.member_list().await
     }
 
-    /// The status of the member that this client is connected to: versions, leader, term, log indexes, alarms (`errors`), and sizes in bytes. It
-    /// involves no other member, so it works without a leader.
+    /// The status of the member that this client is connected to: versions, leader, term, log indexes, alarms (`errors`), and sizes in
+    /// bytes. It involves no other member, so it works without a leader.
     ///
     /// # Errors
     /// As [`get`](Self::get).
@@ -489,7 +493,7 @@ impl Client {
         self.backend.member_status().await
     }
 
-    // What is known without a request. In process it is current; a remote client returns the last response.
+    // Cached state, available without a request. It is current for an in-process client; a remote client returns the last response.
 
     /// The raised alarms without a request: the current ones of this member. A remote client returns the last result of
     /// [`alarm_list`](Self::alarm_list), and none before the first.
@@ -509,8 +513,8 @@ impl Client {
         }
     }
 
-    /// The status of this member without a request. A remote client returns the last result of [`member_status`](Self::member_status), and an empty
-    /// one before the first.
+    /// The status of this member without a request. A remote client returns the last result of [`member_status`](Self::member_status), and
+    /// an empty one before the first.
     pub fn last_status(&self) -> StatusResponse {
         match &self.backend {
             ClientBackend::InProcess(member) => member.api.status_now(),
@@ -518,8 +522,8 @@ impl Client {
         }
     }
 
-    /// The newest revision that this client knows without a request: the one that this member has applied. For a remote client it is the newest in
-    /// a response, and 0 before the first.
+    /// The newest revision that this client knows without a request: the one that this member has applied. For a remote client it is the
+    /// newest in a response, and 0 before the first.
     pub fn revision(&self) -> i64 {
         match &self.backend {
             ClientBackend::InProcess(member) => member.node.store().revision(),
@@ -527,8 +531,8 @@ impl Client {
         }
     }
 
-    /// The CRC-32C of the history up to a revision (0: the current one), as in etcd's HashKV. `hash` covers the revisions after `compact_revision`
-    /// (-1: from the first on) up to `hash_revision`. Members for which all three are equal have the same history.
+    /// The CRC-32C of the history up to a revision (0: the current one), as in etcd's HashKV. `hash` covers the revisions after
+    /// `compact_revision` (-1: from the first on) up to `hash_revision`. Members for which all three are equal have the same history.
     ///
     /// # Errors
     /// `Compacted` and `FutureRevision` as [`Error::Apply`].
@@ -536,8 +540,8 @@ impl Client {
         self.backend.hash_kv(HashKvRequest { revision }).await
     }
 
-    /// Begins a backup: a consistent copy of all keys with their history, leases, alarms and members, in this crate's own checksummed format (from an
-    /// etcd cluster: in etcd's). Compaction waits for it, so read its chunks promptly, or drop it.
+    /// Starts a backup: a consistent copy of all keys with their history, leases, alarms and members, in this crate's own checksummed
+    /// format (from an etcd cluster: in etcd's). Compaction waits for it, so read its chunks promptly, or drop it.
     ///
     /// # Errors
     /// As [`get`](Self::get).
@@ -548,8 +552,8 @@ impl Client {
         }))
     }
 
-    /// Writes a [backup](Self::backup), and returns its size in bytes. The writer is flushed, but not synced to disk. Writing blocks the thread that polls
-    /// the future; use a separate thread for a slow writer.
+    /// Writes a [backup](Self::backup), and returns its size in bytes. The writer is flushed, but not synced to disk. Writing blocks the
+    /// thread that polls the future; use a separate thread for a slow writer.
     ///
     /// # Errors
     /// As [`get`](Self::get), and `Io` if the writer fails; then the written data is not a backup.
@@ -594,7 +598,7 @@ impl Backup {
     /// Not cancel-safe: if the future is dropped before it is ready, the next call fails.
     ///
     /// # Errors
-    /// `Corrupt` and `Io` for the storage; `Stopped` if the member stops; `Unavailable` if the connection breaks. Then begin another backup.
+    /// `Corrupt` and `Io` for the storage; `Stopped` if the member stops; `Unavailable` if the connection breaks. Then start a new backup.
     pub async fn next(&mut self) -> Result<Option<Bytes>> {
         match &mut self.0 {
             BackupChunks::InProcess(backup) => backup.next().await,

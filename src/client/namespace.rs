@@ -1,7 +1,7 @@
 //! Namespaces: the keys with a prefix, as if they were the whole key space; as in etcd's namespace package.
 //!
-//! The prefix is added to the keys of requests and removed from those of responses; a range to the end of the key space ends with the prefix. Leases
-//! are shared by all namespaces, but only their keys in the namespace are shown.
+//! The prefix is added to the keys of requests and removed from those of responses; a range to the end of the key space stops at the end of
+//! the prefix. Leases are shared by all namespaces, but only their keys in the namespace are shown.
 //!
 //! ```text
 //! namespace a/:   put k          -> put a/k

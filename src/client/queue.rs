@@ -1,9 +1,9 @@
-//! The queues behind [locks](super::lock) and [elections](super::election): the session with the oldest key is the first.
+//! The queues underlying [locks](super::lock) and [elections](super::election): the session with the oldest key is first.
 //!
 //! # Layout
-//! As in etcd, the queue `n` has the keys `n/<lease in hexadecimal>`, each attached to its session's lease. A session puts its key unless it exists,
-//! and is the first once no key under `n/` has a lower create revision; until then it waits for the deletion of the key just before its own. So
-//! `etcdctl lock n`, `etcdctl elect n` and etcd's concurrency package use the same queues.
+//! As in etcd, the queue `n` has the keys `n/<lease in hexadecimal>`, each attached to its session's lease. A session puts its key unless
+//! it exists, and is the first once no key under `n/` has a lower create revision; until then it waits for the deletion of the key just
+//! before its own. So `etcdctl lock n`, `etcdctl elect n` and etcd's concurrency package use the same queues.
 //!
 //! ```text
 //! lock n with lease 7    put n/7, create revision 20: the first
@@ -11,21 +11,21 @@
 //! unlock                 delete n/7, if its create revision is still 20
 //! ```
 //!
-//! The Lock and Election services of a member [enter them](Client::lead_queue) for clients of other languages, whose leases are
-//! [foreign](super::session) to it.
+//! The Lock and Election services of a member [enter them](Client::lead_queue) for clients of other languages, which renew their own,
+//! [foreign](super::session) leases.
 //!
 //! # Invariants
-//! - Each attempt to enter is one transaction that does nothing the second time, so it may be repeated if its response is lost.
-//! - After the wait the own key is read again: it may have been deleted with its lease.
-//! - To leave the queue, the key is deleted only if it still has its create revision. Until that is confirmed, or the session is lost, the session
-//!   does not enter the same queue again ([`KeyLocks`](super::key_locks) ensure that).
-//! - A separate task enters the queue, and hands over the [`QueueEntry`]. If the caller has stopped waiting, the task deletes the key. Only what a
-//!   foreign lease held before the call, it keeps.
+//! - Entering is a single idempotent transaction, so it may be retried if its response is lost.
+//! - After waiting, the session reads its own key again: it may have been deleted with its lease.
+//! - To leave the queue, the key is deleted only if it still has its create revision. Until that is confirmed, or the session is lost, the
+//!   session does not enter the same queue again ([`KeyLocks`](super::key_locks) ensure that).
+//! - A separate task enters the queue, and hands over the [`QueueEntry`]. If the caller has stopped waiting, the task deletes the key. The
+//!   exception is a key with which a foreign lease was already first before the call.
 //!
 //! # Caveat
-//! A request whose response is lost is repeated. If the first one is executed only after the entry of the second was left, the session has a key that
-//! it does not know of, until it enters that queue again, or ends. A member executes a request within its request timeout, so this can happen only to
-//! a lock that is held for less.
+//! A request whose response is lost is retried. If the first attempt is executed only after the session has left the queue again, the
+//! session has a key that it does not know of, until it re-enters that queue or is closed. A member executes a request within its request
+//! timeout, so this can happen only to a lock that is held for less than that.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -55,7 +55,7 @@ pub(crate) struct QueueKey {
     pub revision: i64,
 }
 
-/// A queue, for a session that may enter it.
+/// A session's handle to a queue.
 pub(super) struct SessionQueue {
     session: Session,
     prefix: Bytes,
@@ -70,7 +70,7 @@ pub(super) struct QueueEntry {
     prefix: Bytes,
     /// The value of the key; not the requested one if the key existed already.
     value: Bytes,
-    /// The revision of the store when the queue was entered, and when this was found to be the first.
+    /// The store revisions at which the queue was entered, and at which this entry was seen to be first.
     entered_at: i64,
     first_at: i64,
     /// `None` if the key is not to be deleted when this is dropped.
@@ -107,7 +107,7 @@ fn op(request: Request) -> RequestOp {
     RequestOp { request: Some(request) }
 }
 
-/// A lease in a key, as Go prints it: an id that a client has chosen may be negative.
+/// Formats a lease ID for a key as Go does; an ID chosen by a client may be negative.
 fn lease_hex(lease: i64) -> String {
     format!("{}{:x}", if lease < 0 { "-" } else { "" }, lease.unsigned_abs())
 }
@@ -120,8 +120,8 @@ impl SessionQueue {
         SessionQueue { session: session.clone(), prefix, key: key.freeze() }
     }
 
-    /// Enters the queue, or finds the session's existing key, and waits until it is the first. The key gets a value, unless that is `None`. Another
-    /// task that shares the session and uses the queue is waited for.
+    /// Enters the queue, or finds the session's existing key, and waits until it is first. Sets the key's value unless `value` is `None`.
+    /// If another task of the session is using the queue, waits for that task.
     ///
     /// # Errors
     /// `SessionLost`; as [`Client::txn`].
@@ -175,11 +175,11 @@ impl SessionQueue {
             (entered_at, value)
         } else {
             let own = first_of(&response, 0)?;
-            let own = own.ok_or_else(|| Error::Failed("a transaction found no key although its create revision is not 0".into()))?;
+            let own = own.ok_or_else(|| Error::Failed("queue key is missing despite a non-zero create revision".into()))?;
             (own.create_revision, own.value)
         };
         let is_first = first_of(&response, 1)?.is_none_or(|first| first.create_revision >= revision);
-        // What a foreign lease held before, its owner has from an earlier call, which this one does not take back if it is cancelled.
+        // If a foreign lease already held the lock, an earlier call owns the key: do not delete it on cancellation.
         let is_new = response.succeeded || !is_first || !session.is_foreign();
         let own = QueueKey { session, key, revision };
         Ok((QueueEntry { own, prefix, value, entered_at, first_at: entered_at, guard: is_new.then_some(guard) }, is_first))
@@ -229,14 +229,15 @@ impl QueueKey {
 }
 
 impl QueueEntry {
-    /// Waits until it is the first. Returns the revision at which it was.
+    /// Waits until the entry is first, and returns the revision at which that was observed.
     ///
     /// # Errors
-    /// `SessionLost` if the key was deleted meanwhile, with its lease or by somebody; else as [`Client::range`] and [`Client::watch`].
+    /// `SessionLost` if the key was deleted meanwhile, with its lease or by another client; else as [`Client::range`] and
+    /// [`Client::watch`].
     async fn wait(&self) -> Result<i64> {
         let QueueKey { session, key, revision } = &self.own;
         let client = session.client();
-        // The key just before: of the older ones the newest.
+        // The predecessor: the newest key that is older than ours.
         let previous = RangeRequest {
             sort_order: SortOrder::Descend as i32,
             max_create_revision: revision - 1,
@@ -267,7 +268,7 @@ impl QueueEntry {
             guard.releasing();
         }
         let outcome = self.own.delete().await;
-        // With a response, whatever it is, there is nothing left to delete in the background.
+        // Whatever the outcome, there is nothing left to delete in the background.
         self.guard = None;
         if outcome?.1 { Ok(()) } else { Err(Error::SessionLost) }
     }
@@ -283,7 +284,7 @@ impl Drop for QueueEntry {
         let own = self.own.clone();
         let leave = async move {
             if let Err(err) = own.delete_with(&own.session.client().as_host()).await {
-                tracing::debug!(error = %err, "cannot delete a key in a queue; it is deleted with its lease");
+                tracing::debug!(error = %err, "failed to delete a queue key; it will be deleted with its lease");
             }
             drop(guard);
         };
@@ -300,15 +301,15 @@ pub(crate) struct FirstKey {
     pub first_at: i64,
 }
 
-/// The keys with which calls of a member's clients are entering or leaving queues. If a call is given up, and repeated with the same lease, the second
-/// must not take over the key that the first is about to delete.
+/// Locks on the keys that in-flight Lock and Election calls are using. If a call is cancelled and retried with the same lease, the retry
+/// must not take over the key that the first call is about to delete.
 #[derive(Clone, Default)]
 pub(crate) struct QueueCalls(Arc<KeyLocks>);
 
 /// For the Lock and Election services of a member, which act for clients that renew their leases themselves.
 impl Client {
-    /// Enters a queue with a foreign lease, and waits until its key is the first, which then stays until somebody deletes it or the lease ends. The
-    /// key gets a value, unless that is `None`. If the future is dropped, the queue is left in the background.
+    /// Enters a queue with a foreign lease, and waits until its key is first. The key then remains until it is deleted or the lease
+    /// expires. Sets the key's value unless `value` is `None`. Dropping the future leaves the queue in the background.
     ///
     /// # Errors
     /// `SessionLost` if the key was deleted while it waited; else as [`txn`](Self::txn).
@@ -319,7 +320,7 @@ impl Client {
         Ok(FirstKey { own: entry.own.clone(), entered_at: entry.entered_at, first_at: entry.first_at })
     }
 
-    /// A key that a foreign lease has in a queue, by its create revision.
+    /// A foreign lease's key in a queue, identified by its create revision.
     pub(crate) fn queue_key(&self, lease: i64, key: Bytes, revision: i64) -> QueueKey {
         QueueKey { session: Session::of_foreign_lease(self.clone(), lease, Arc::default()), key, revision }
     }
@@ -332,7 +333,8 @@ impl Client {
         head_of(self, name).await
     }
 
-    /// Runs a call that may wait for days, until the member in this process begins to stop, and only waits for its calls to end.
+    /// Runs a call that may wait indefinitely, and cancels it when the in-process member starts to shut down, because shutdown waits for
+    /// in-flight calls.
     ///
     /// # Errors
     /// `Stopped`; those of the call.
@@ -373,7 +375,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn leases_in_keys_are_those_of_etcd() {
+    fn lease_hex_matches_etcd() {
         let ids = [7, 0x2040_a292_54b0_b90d, -7, i64::MIN];
         assert_eq!(ids.map(lease_hex), ["7", "2040a29254b0b90d", "-7", "-8000000000000000"]);
     }

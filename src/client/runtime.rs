@@ -21,7 +21,7 @@ impl Task {
         Task(Some(runtime.spawn(task)))
     }
 
-    /// Lets it run to its end.
+    /// Lets the task run to completion.
     pub fn detach(mut self) {
         self.0 = None;
     }
@@ -35,7 +35,7 @@ impl Drop for Task {
     }
 }
 
-/// Announces the end of a runtime to clients that outlive it. tokio's timers panic if they are polled after that.
+/// Announces a runtime's shutdown to clients that outlive it. tokio's timers panic if they are polled after that.
 #[derive(Clone, Default)]
 pub(crate) struct RuntimeShutdown {
     announced: CancellationToken,
@@ -44,7 +44,7 @@ pub(crate) struct RuntimeShutdown {
 }
 
 impl RuntimeShutdown {
-    /// When this returns, no timer of the clients is being polled, and none will be: the runtime may end.
+    /// When this returns, no timer of the clients is being polled, and none will be: the runtime may shut down.
     pub fn announce(&self) {
         self.announced.cancel();
         // Waits for polls that have not seen the announcement.
@@ -52,7 +52,7 @@ impl RuntimeShutdown {
     }
 }
 
-/// The timers of a runtime, for any executor. Once the end of the runtime is announced, whatever waits with them ends with `Stopped`.
+/// A runtime's timers, usable from any executor. Once shutdown is announced, all waits fail with `Stopped`.
 #[derive(Clone)]
 pub(super) struct Timers {
     runtime: Handle,
@@ -69,13 +69,13 @@ impl Timers {
     }
 
     /// # Errors
-    /// `Stopped` if the end of the runtime is announced.
+    /// `Stopped` if shutdown has been announced.
     pub fn check(&self) -> Result<()> {
         if self.shutdown.announced.is_cancelled() { Err(Error::Stopped) } else { Ok(()) }
     }
 
     /// # Errors
-    /// `Stopped` if the end of the runtime is announced before the time is over.
+    /// `Stopped` if shutdown is announced before the duration has elapsed.
     pub async fn sleep(&self, duration: Duration) -> Result<()> {
         let timer = {
             let _entered = self.runtime.enter();
@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_timer_is_polled_after_its_runtime() {
+    fn timers_are_not_polled_after_shutdown() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let shutdown = RuntimeShutdown::default();
         let timers = Timers::new(runtime.handle().clone(), shutdown.clone());
@@ -142,7 +142,7 @@ mod tests {
             assert!(matches!(sleeping.await, Err(Error::Stopped)));
             assert!(matches!(timers.sleep(Duration::ZERO).await, Err(Error::Stopped)));
             assert!(matches!(timers.check(), Err(Error::Stopped)));
-            // What is ready needs no timer.
+            // A ready future needs no timer.
             assert!(matches!(timers.timeout(Some(long), std::future::ready(7)).await, Ok(7)));
         });
     }

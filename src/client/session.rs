@@ -1,19 +1,21 @@
 //! Sessions: a lease that is renewed, and a notification before it can expire.
 //!
 //! # Notification
-//! What depends on the lease (a lock, a leadership) is lost when the lease expires, and others may have it from then on. No member lets the lease
-//! expire before its TTL has passed since the last successful renewal was *sent*. The session is `lost` a *margin* before that: a quarter of the
-//! TTL, but from half a second to five seconds. This is the time to stop what relies on the lease. All times are of the monotonic clock.
+//! Locks and leaderships are lost when their lease expires, and others may then acquire them. No member lets the lease expire before its
+//! TTL has passed since the last successful renewal was *sent*. The session is `lost` a *margin* before that: a quarter of the TTL, clamped
+//! to between half a second and five seconds. The margin gives the caller time to stop work that relies on the lease. All times use the
+//! monotonic clock.
 //!
 //! # Elections
 //! The next renewal is sent a third of the TTL after the last one, and repeated until it succeeds, at all members at once if necessary (see
-//! [`renew`](super::remote)). So a session survives an election or any other failure if a member answers again before the margin, a tenth of a
-//! second and a round trip. With a TTL of 15 s, that is any failure of up to 6 s, and of up to 11 s if it begins with a renewal. A longer TTL
-//! survives longer ones.
+//! [`renew`](super::remote)). So a session survives an election or any other failure if a member responds again at least 100 ms plus a
+//! round trip before the margin begins. With a TTL of 15 s, that is any failure of up to 6 s, and of up to 11 s if it begins with a
+//! renewal. A longer TTL survives longer ones.
 //!
 //! # Foreign leases
-//! A member's Lock and Election services act for clients that renew their leases themselves. A [session of such a lease](Session::of_foreign_lease)
-//! renews nothing, is never lost, and sends each request once: the client sees every error, and decides what to do.
+//! A member's Lock and Election services act for clients that renew their leases themselves. A [session of such a
+//! lease](Session::of_foreign_lease) renews nothing, is never lost, and sends each request once: the client sees every error, and decides
+//! what to do.
 //!
 //! # Caveat
 //! A process that does not run (suspended, swapped out, stopped) is not notified in time. To be certain, pass the
@@ -41,13 +43,13 @@ const RENEWAL_RETRY: Duration = Duration::from_millis(100);
 /// The pause after a failed request that is repeated until the session is lost.
 const REQUEST_RETRY: Duration = Duration::from_millis(100);
 
-/// How long before the end of the TTL the session is lost.
+/// How long before the TTL expires the session counts as lost.
 fn margin(ttl: Duration) -> Duration {
     (ttl / 4).clamp(Duration::from_millis(500), Duration::from_secs(5))
 }
 
-/// A lease that is renewed as long as there is a clone of this, a [`Lock`](super::Lock) or a [`Leadership`](super::Leadership) of it. After that it
-/// expires; [`close`](Self::close) revokes it at once. From [`Client::session`].
+/// A lease that is kept alive while a clone of the session, or a [`Lock`](super::Lock) or [`Leadership`](super::Leadership) that uses it,
+/// exists. After that it expires; [`close`](Self::close) revokes it immediately. Created by [`Client::session`].
 #[derive(Clone)]
 pub struct Session(Arc<SharedSession>);
 
@@ -56,7 +58,7 @@ struct SharedSession {
     lease: i64,
     validity: Arc<LeaseValidity>,
     key_locks: Arc<KeyLocks>,
-    /// Renews the lease until this is dropped; `None` if somebody else does.
+    /// Renews the lease until this is dropped; `None` for a foreign lease.
     renewer: Option<Task>,
 }
 
@@ -67,7 +69,7 @@ impl std::fmt::Debug for Session {
     }
 }
 
-/// Until when the lease cannot expire, less the margin.
+/// The earliest time at which the lease can expire, minus the margin.
 struct LeaseValidity {
     began: Instant,
     /// Milliseconds since `began`.
@@ -98,7 +100,7 @@ impl Client {
         Ok(Session::new(self.clone(), granted.id, granted.ttl, sent))
     }
 
-    /// Renews an existing lease.
+    /// Creates a session that keeps an existing lease alive.
     ///
     /// # Errors
     /// `LeaseNotFound` if it does not exist.
@@ -115,16 +117,16 @@ impl Session {
         let ttl = seconds(ttl);
         validity.extend(sent + ttl - margin(ttl).min(ttl));
         let backend = client.backend.clone();
-        let renew = move |patience, is_retry| {
+        let renew = move |timeout, is_retry| {
             let backend = backend.clone();
-            async move { backend.lease_renew_urgently(lease, patience, is_retry).await }
+            async move { backend.lease_renew_urgently(lease, timeout, is_retry).await }
         };
         let renewer = Some(client.backend.spawn(keep_alive(renew, lease, ttl, sent, validity.clone())));
         Session(Arc::new(SharedSession { client, lease, validity, key_locks: Arc::default(), renewer }))
     }
 
-    /// A session of a lease that somebody else renews. Whether the lease exists shows when a key is attached to it. Several sessions may have the lease:
-    /// those that enter queues share `key_locks`.
+    /// A session for a lease that its owner renews. A missing lease is detected only when a key is attached to it. Several sessions may use
+    /// the same lease; those that enter queues share `key_locks`.
     pub(super) fn of_foreign_lease(client: Client, lease: i64, key_locks: Arc<KeyLocks>) -> Session {
         let validity = LeaseValidity { began: Instant::now(), until_ms: AtomicU64::new(u64::MAX), lost: CancellationToken::new() };
         Session(Arc::new(SharedSession { client, lease, validity: Arc::new(validity), key_locks, renewer: None }))
@@ -140,8 +142,8 @@ impl Session {
         &self.0.client
     }
 
-    /// Returns when the lease can no longer be relied on: a margin before it can expire (a quarter of the TTL, from 0.5 s to 5 s), or as soon as it
-    /// is known to be revoked.
+    /// Returns when the lease can no longer be relied on: a margin before it can expire (a quarter of the TTL, from 0.5 s to 5 s), or as
+    /// soon as it is known to be revoked.
     pub async fn lost(&self) {
         self.0.validity.lost.cancelled().await;
     }
@@ -163,7 +165,7 @@ impl Session {
         }
     }
 
-    /// Whether somebody else renews the lease.
+    /// Whether the lease is renewed by its owner rather than by this session.
     pub(super) fn is_foreign(&self) -> bool {
         self.0.renewer.is_none()
     }
@@ -173,7 +175,7 @@ impl Session {
         &self.0.key_locks
     }
 
-    /// The output of a future, unless the session is lost before.
+    /// Awaits a future, unless the session is lost first.
     ///
     /// # Errors
     /// `SessionLost`.
@@ -185,10 +187,10 @@ impl Session {
         }
     }
 
-    /// Repeats a request until it is answered or the session is lost. It must be idempotent. For a foreign lease it is sent once.
+    /// Retries an idempotent request until it gets a definitive response or the session is lost. With a foreign lease it is sent only once.
     ///
     /// # Errors
-    /// The answer, if it is an error; `SessionLost`.
+    /// The request's error; `SessionLost`.
     pub(super) async fn retry<T, F: Future<Output = Result<T>>>(&self, attempt: impl Fn() -> F) -> Result<T> {
         if self.is_foreign() {
             return attempt().await;
@@ -197,10 +199,10 @@ impl Session {
             loop {
                 match attempt().await {
                     Err(err) if err.kind().nothing_was_done() || err.kind() == ErrorKind::OutcomeUnknown => {
-                        tracing::debug!(error = %err, "repeating a request of a session");
+                        tracing::debug!(error = %err, "retrying a session request");
                         self.0.client.backend.sleep(REQUEST_RETRY).await?;
                     }
-                    // The lease of the key.
+                    // The key's lease is gone.
                     Err(Error::Apply(ApplyError::LeaseNotFound)) => return Err(Error::SessionLost),
                     outcome => return outcome,
                 }
@@ -217,8 +219,8 @@ fn seconds(ttl: i64) -> Duration {
     Duration::from_secs(u64::try_from(ttl).unwrap_or(0).min(TTL_MAX_SECS))
 }
 
-/// Renews a lease until the session is lost, and cancels `validity.lost` at the end. `renew` gets the time after which to ask other members, and
-/// whether the previous attempt failed.
+/// Renews a lease until the session is lost, and cancels `validity.lost` on exit. `renew` takes the timeout after which to try other
+/// members, and whether the previous attempt failed.
 async fn keep_alive<F: Future<Output = Result<i64>>>(
     renew: impl Fn(Duration, bool) -> F,
     lease: i64,
@@ -242,7 +244,7 @@ async fn keep_alive<F: Future<Output = Result<i64>>>(
                 tracing::warn!(lease = %format_args!("{lease:x}"), "session lost: its lease could not be renewed in time");
                 return;
             }
-            // If the member does not answer, there must be time to ask others.
+            // Leave time to try other members if this one does not respond.
             let renewing = renew(ttl / RENEWALS / 2, is_retry);
             is_retry = true;
             let outcome = tokio::select! {
@@ -262,7 +264,7 @@ async fn keep_alive<F: Future<Output = Result<i64>>>(
                     tracing::debug!(lease = %format_args!("{lease:x}"), error = %err, "failed to renew a lease");
                     tokio::time::sleep_until((sent + RENEWAL_RETRY).max(Instant::now()).min(until)).await;
                 }
-                // The time is over, which the loop checks.
+                // Timed out; the next iteration handles that.
                 Err(_) => {}
             }
         }
@@ -275,10 +277,10 @@ mod tests {
     use crate::client::remote::renew::{RETRY, renew_urgently};
     use crate::client::runtime::{RuntimeShutdown, Timers};
 
-    /// One member hangs, one is down, and one answers as soon as the cluster has recovered. If that is before the last possible moment, the session
-    /// survives; if it never recovers, the session is lost at that moment.
+    /// One member hangs, one is down, and one answers as soon as the cluster has recovered. If that is before the last possible moment, the
+    /// session survives; if it never recovers, the session is lost at that moment.
     #[tokio::test(start_paused = true)]
-    async fn a_session_survives_an_election() {
+    async fn session_survives_election() {
         const ROUND_TRIP: Duration = Duration::from_millis(10);
         #[derive(Clone)]
         enum Member {
@@ -306,10 +308,10 @@ mod tests {
                         Member::Down | Member::RecoversAt(_) => Err(Error::Unavailable("for the test".into())),
                     }
                 };
-                let renew = |patience, is_retry: bool| {
+                let renew = |timeout, is_retry: bool| {
                     let (timers, first) = (&timers, (!is_retry).then_some(Member::Hangs));
                     let all = move || vec![Member::Hangs, Member::Down, Member::RecoversAt(recovery)];
-                    async move { renew_urgently(timers, patience, first, all, ask).await }
+                    async move { renew_urgently(timers, timeout, first, all, ask).await }
                 };
                 let keeping = keep_alive(renew, 7, ttl, began, validity.clone());
                 let kept = tokio::time::timeout(3 * ttl, keeping).await.is_err();
@@ -323,14 +325,14 @@ mod tests {
     }
 
     #[test]
-    fn no_ttl_overflows_the_clock() {
+    fn extreme_ttls_do_not_overflow() {
         for ttl in [i64::MIN, -1, 0, 1, 9_000_000_000, i64::MAX] {
             assert!(Instant::now().checked_add(seconds(ttl)).is_some(), "{ttl} s");
         }
     }
 
     #[test]
-    fn the_margin_is_a_quarter_within_bounds() {
+    fn margin_is_clamped_quarter_of_ttl() {
         for (ttl, ms) in [(1, 500), (2, 500), (8, 2_000), (20, 5_000), (600, 5_000)] {
             assert_eq!(margin(Duration::from_secs(ttl)), Duration::from_millis(ms), "{ttl} s");
         }

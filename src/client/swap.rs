@@ -51,7 +51,7 @@ impl Client {
         self.swap(key.clone(), Compare::create_revision_is(key, 0), Request::RequestPut(request)).await
     }
 
-    /// Puts a key if its `mod_revision` is still this one; 0: if it does not exist.
+    /// Puts a key if its `mod_revision` equals the given one; 0 means that the key must not exist.
     ///
     /// # Errors
     /// As [`put`](Self::put). If the outcome is unknown, read the key again.
@@ -68,7 +68,7 @@ impl Client {
     /// # let client = server.client();
     /// use quorate::client::Swap;
     /// assert!(client.create("counter", "1").await?.is_done());
-    /// let read = client.get("counter").await?.expect("it was just made");
+    /// let read = client.get("counter").await?.expect("the key was just created");
     /// assert_eq!(client.compare_and_swap("counter", read.mod_revision, "2").await?, Swap::Done { revision: 3 });
     /// let late = client.compare_and_swap("counter", read.mod_revision, "2").await?;
     /// assert!(matches!(late, Swap::Differs { current: Some(kv) } if kv.value == "2"));
@@ -90,7 +90,7 @@ impl Client {
         self.swap(key.clone(), Compare::mod_revision_is(key, mod_revision), Request::RequestPut(request)).await
     }
 
-    /// Deletes a key if its `mod_revision` is still this one.
+    /// Deletes a key if its `mod_revision` equals the given one.
     ///
     /// # Errors
     /// As [`put`](Self::put).
@@ -111,7 +111,7 @@ impl Client {
     }
 }
 
-/// The first key and value in the response to a transaction's range operation, which has this index.
+/// The first key-value pair in the response to the range operation at `index` of a transaction.
 pub(super) fn first_of(response: &TxnResponse, index: usize) -> Result<Option<KeyValue>> {
     match response.responses.get(index).and_then(|op| op.response.as_ref()) {
         Some(Response::ResponseRange(range)) => range.kvs.first().map(decode).transpose(),
@@ -120,12 +120,12 @@ pub(super) fn first_of(response: &TxnResponse, index: usize) -> Result<Option<Ke
 }
 
 impl Compare {
-    /// That the key was created at this revision; 0: that it does not exist.
+    /// A condition that the key was created at this revision; 0 means that it does not exist.
     pub fn create_revision_is(key: impl Into<Bytes>, revision: i64) -> Compare {
         Compare::equal(key.into(), CompareTarget::Create, TargetUnion::CreateRevision(revision))
     }
 
-    /// That the key was last modified at this revision; 0: that it does not exist.
+    /// A condition that the key was last modified at this revision; 0 means that it does not exist.
     pub fn mod_revision_is(key: impl Into<Bytes>, revision: i64) -> Compare {
         Compare::equal(key.into(), CompareTarget::Mod, TargetUnion::ModRevision(revision))
     }

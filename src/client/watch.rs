@@ -2,9 +2,9 @@
 //!
 //! # Guarantees
 //! - Each matching event is delivered once, in the order of revisions; all events of a revision are in one message.
-//! - If a connection breaks or a member fails, a remote watch continues with the next member, after the last delivered revision; its user notices
-//!   only a delay. [Progress notifications](WatchMessage::Progress) count as delivered, so a watch of keys that rarely change does not fall behind
-//!   compaction.
+//! - If a connection breaks or a member fails, a remote watch continues with the next member, after the last delivered revision; the caller
+//!   sees only a delay. [Progress notifications](WatchMessage::Progress) count as delivered, so a watch of keys that rarely change does not
+//!   fall behind compaction.
 //! - If the next revision was compacted, the watch reports that, and ends. [`ListWatch`](super::ListWatch) then lists the keys again.
 
 use crate::client::in_process::InProcessWatch;
@@ -26,11 +26,11 @@ pub enum EventKind {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct WatchEvent {
-    /// What happened.
+    /// The kind of change.
     pub kind: EventKind,
-    /// The key and value after it.
+    /// The key and value after the change.
     pub kv: KeyValue,
-    /// The key and value before it, if they were requested, existed, and were not compacted.
+    /// The key and value before the change, if they were requested, existed, and were not compacted.
     pub prev_kv: Option<KeyValue>,
 }
 
@@ -53,12 +53,12 @@ pub enum WatchMessage {
 }
 
 pub(super) fn decode(kv: &EncodedKv) -> Result<KeyValue> {
-    kv.decode().map_err(|err| Error::Failed(format!("cannot decode a key-value pair: {err}")))
+    kv.decode().map_err(|err| Error::Failed(format!("failed to decode a key-value pair: {err}")))
 }
 
-/// The error for a watch that the server cancelled, but not because of a compaction: immediately because of the request, or later.
+/// The error for a watch that the server cancelled for a reason other than compaction. `immediately`: the request itself was rejected.
 pub(super) fn cancelled(immediately: bool, reason: String) -> Error {
-    // etcd's message may be part of one of gRPC.
+    // etcd's message may be wrapped in a gRPC error.
     match ApplyError::of_text(reason.rsplit_once(" desc = ").map_or(&*reason, |(_, text)| text)) {
         Some(err) => err.into(),
         None if immediately => Error::Config(reason),
@@ -68,10 +68,10 @@ pub(super) fn cancelled(immediately: bool, reason: String) -> Error {
     }
 }
 
-/// gRPC's status code for it.
+/// The gRPC status code `CANCELLED`.
 const CANCELLED: i32 = 1;
 
-/// A watch. It ends when it is dropped.
+/// A stream of changes to a key or range. Dropping it cancels the watch.
 pub struct Watcher {
     source: WatchSource,
     namespace: Option<Namespace>,
@@ -97,8 +97,8 @@ impl Watcher {
         Watcher { source, namespace }
     }
 
-    /// Waits until the watch is created, and returns its first revision. In this process that is immediately; a remote watch of current changes starts
-    /// when the member has received the request, which may be after a concurrent write.
+    /// Waits until the watch is created, and returns its first revision. An in-process watch is created immediately; a remote watch of
+    /// current changes starts when the member has received the request, which may be after a concurrent write.
     ///
     /// Cancel-safe.
     ///
@@ -118,9 +118,9 @@ impl Watcher {
     /// Cancel-safe: no message is lost if the future is dropped.
     ///
     /// # Errors
-    /// Each ends the watch. `Config` if the request is invalid; `Refused`, or one of etcd's errors as [`Error::Apply`], if the server cancelled it;
-    /// `ResponseTooLarge` if the events of one revision exceed the limit of a remote client (1 GiB); `Stopped`, from every call, if the member in
-    /// this process has stopped, or the node that the client belongs to.
+    /// Every error terminates the watch. `Config` if the request is invalid; `Refused`, or one of etcd's errors as [`Error::Apply`], if the
+    /// server cancelled it; `ResponseTooLarge` if the events of one revision exceed the limit of a remote client (1 GiB); `Stopped`, from
+    /// every call, if the in-process member, or the node that owns the client, has stopped.
     pub async fn next(&mut self) -> Result<Option<WatchMessage>> {
         let message = match &mut self.source {
             WatchSource::InProcess(watch) => watch.next().await?,
@@ -132,8 +132,8 @@ impl Watcher {
         })
     }
 
-    /// Requests a [`WatchMessage::Progress`] once all earlier events are delivered. As in etcd, there may be none while the watch catches up; then
-    /// request it again.
+    /// Requests a [`WatchMessage::Progress`] once all earlier events are delivered. As in etcd, there may be none while the watch catches
+    /// up; then request it again.
     pub fn request_progress(&mut self) {
         match &mut self.source {
             WatchSource::InProcess(watch) => watch.request_progress(),

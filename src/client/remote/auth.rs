@@ -9,9 +9,9 @@
 //!
 //! # Invariants
 //! - A call that was rejected because of its token was not executed, so even a write may be repeated.
-//! - Concurrent calls that need a token request only one. Each call remembers the [`TokenVersion`] that it was made with, so that a late rejection
-//!   does not discard a newer token.
-//! - Password and token are in no log line and no error.
+//! - Concurrent calls that need a token request only one. Each call remembers the [`TokenVersion`] that it was made with, so that a late
+//!   rejection does not discard a newer token.
+//! - The password and the token never appear in logs or errors.
 
 use std::sync::{Arc, Mutex};
 
@@ -28,8 +28,8 @@ use crate::lock::lock;
 use crate::proto::etcdserverpb::AuthenticateRequest;
 use crate::proto::etcdserverpb::auth_client::AuthClient;
 
-/// How often a call or a watch is repeated with a new token. Beyond it, it fails: users and roles change too fast, or the server does not accept its
-/// own tokens.
+/// Maximum retries of a call or watch with a new token. After that it fails: users and roles are changing too fast, or the server does not
+/// accept its own tokens.
 pub(super) const TOKEN_RETRIES_MAX: u32 = 3;
 
 /// A user, if there is one, and its token. Clones share the token.
@@ -62,9 +62,9 @@ enum UserToken {
 #[derive(Clone, Copy)]
 pub(crate) struct TokenVersion(u64);
 
-/// What a failed call means for its connection.
+/// The effect of a failed call on its connection.
 pub(crate) enum ConnectionFault {
-    /// The connection works: the member has answered.
+    /// The connection works: the member responded.
     None,
     /// The token was rejected, and is discarded. The call may succeed with another.
     Token,
@@ -107,7 +107,8 @@ impl AuthChannel {
             // There is a newer one already.
             return true;
         }
-        // With a token the user is known, and lacks the permission. Without one the member may have used the name in the client certificate.
+        // With a token the user is known, and lacks the permission. Without one the member may have used the name in the client
+        // certificate.
         if matches!(rejection, Error::Apply(ApplyError::PermissionDenied)) && !matches!(current.token, Some(UserToken::NotNeeded)) {
             return false;
         }
@@ -146,8 +147,8 @@ impl AuthChannel {
             }
             Err(status) if ApplyError::of_text(status.message()) == Some(ApplyError::AuthNotEnabled) => UserToken::NotNeeded,
             Err(status) if status.code() == Code::Unimplemented => {
-                let what = format!("cannot authenticate as {:?}, because this server has no users: {}", user.name, status.message());
-                return Err(Status::unimplemented(what));
+                let message = format!("cannot authenticate as {:?}, because this server has no users: {}", user.name, status.message());
+                return Err(Status::unimplemented(message));
             }
             Err(status) => return Err(status),
         };

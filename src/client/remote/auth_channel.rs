@@ -22,16 +22,16 @@ use crate::tls::{self, Connector};
 /// The header with a user's token.
 const TOKEN: HeaderName = HeaderName::from_static("token");
 
-/// Makes channels to any of the members. Clones share the certificates and the login.
+/// Creates channels to members. Clones share the certificates and the login.
 #[derive(Clone)]
 pub(crate) struct AuthConnector {
     connector: ChannelConnector,
     credentials: Credentials,
-    /// The cluster that the calls are for, in the form in which members name theirs to each other.
+    /// The ID of the expected cluster, in the format that members use with each other.
     cluster: Option<HeaderValue>,
 }
 
-/// A channel to a member that sends the user's token with each call. It reconnects by itself.
+/// A channel to a member that sends the user's token with each call. It reconnects automatically.
 #[derive(Clone)]
 pub(crate) struct AuthChannel {
     pub(super) channel: Channel,
@@ -40,10 +40,10 @@ pub(crate) struct AuthChannel {
 }
 
 impl AuthConnector {
-    /// Reads the files that the options name.
+    /// Reads the TLS files named in the options.
     ///
     /// # Errors
-    /// `Config`: a file is missing, cannot be read, or is not what it should be.
+    /// `Config`: a file is missing, unreadable or invalid.
     pub fn new(options: &RemoteOptions) -> Result<AuthConnector> {
         options.validate()?;
         let tls = match options {
@@ -54,7 +54,7 @@ impl AuthConnector {
         Ok(AuthConnector::with(tls, options))
     }
 
-    /// With TLS files that were read already, instead of those that the options name.
+    /// Uses an existing TLS connector instead of reading the files named in the options.
     pub fn with(tls: Option<Connector>, options: &RemoteOptions) -> AuthConnector {
         let connector = ChannelConnector {
             local_address: None,
@@ -69,13 +69,13 @@ impl AuthConnector {
         AuthConnector { connector, credentials, cluster: None }.of_cluster(options.cluster)
     }
 
-    /// The same with other limits: for TCP alone, and for a whole connection.
+    /// Sets the timeouts for the TCP handshake and for the whole connection setup.
     pub fn limited(mut self, tcp_timeout: Duration, connect_timeout: Duration) -> AuthConnector {
         (self.connector.tcp_timeout, self.connector.connect_timeout) = (tcp_timeout, connect_timeout);
         self
     }
 
-    /// The same for members of one cluster: those of another refuse the calls.
+    /// Restricts calls to one cluster: members of another cluster reject them.
     pub fn of_cluster(self, cluster: Option<u64>) -> AuthConnector {
         let cluster = cluster.and_then(|cluster| HeaderValue::try_from(format!("{cluster:016x}")).ok());
         AuthConnector { cluster, ..self }
@@ -91,7 +91,7 @@ impl AuthConnector {
         self.connector.lazy(url).map(|channel| self.authenticated(channel))
     }
 
-    /// As [`ChannelConnector::connect`]. The first login is the caller's: see [`AuthChannel::authenticate`].
+    /// As [`ChannelConnector::connect`]. The caller performs the first login: see [`AuthChannel::authenticate`].
     pub fn connect(&self, url: &Url) -> BoxFuture<'static, Result<AuthChannel, String>> {
         let (connecting, this) = (self.connector.connect(url), self.clone());
         async move { connecting.await.map(|channel| this.authenticated(channel)) }.boxed()

@@ -1,4 +1,4 @@
-//! The connections of a remote client: the current one, and the endpoints for the next.
+//! The connections of a remote client, and the endpoints that it fails over to.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -35,7 +35,7 @@ struct ConnectionState {
     /// The endpoints from the member list.
     discovered: Vec<Url>,
     current: Option<MemberConnection>,
-    /// Further connections while all members are asked at the same time, at most one for each endpoint.
+    /// Extra connections for sending a request to all members at once; at most one per endpoint.
     additional: Vec<MemberConnection>,
     /// The endpoint that failed last. The following one is tried next.
     failed: Option<Url>,
@@ -51,7 +51,7 @@ impl ConnectionState {
 
 impl Connections {
     /// # Errors
-    /// `Config` for an invalid option or file, or an endpoint that the options do not suffice for.
+    /// `Config` for an invalid option or file, or an endpoint that cannot be used with the options.
     pub fn new(configured: Receiver<Vec<Url>>, options: &RemoteOptions) -> Result<Self> {
         let connector = AuthConnector::new(options)?;
         for url in configured.borrow().iter() {
@@ -92,10 +92,10 @@ impl Connections {
         None
     }
 
-    /// The error that no endpoint accepted a connection in time.
+    /// The error for when no endpoint accepted a connection in time.
     pub fn timeout_error(&self) -> Error {
         let urls: Vec<String> = self.endpoints().iter().map(Url::to_string).collect();
-        Error::Unavailable(format!("no connection in time with {}", urls.join(", ")))
+        Error::Unavailable(format!("timed out connecting to {}", urls.join(", ")))
     }
 
     /// Stops using a connection. The next call connects to the following endpoint.
@@ -111,7 +111,7 @@ impl Connections {
     /// An additional connection to an endpoint, which is established by its first call.
     ///
     /// # Errors
-    /// `Unavailable` if the options do not suffice for the endpoint.
+    /// `Unavailable` if the endpoint cannot be used with the options.
     pub fn additional(&self, url: &Url, timers: &Timers) -> Result<MemberConnection> {
         let mut state = lock(&self.state);
         if let Some(existing) = state.additional.iter().find(|connection| connection.url == *url) {
@@ -126,7 +126,7 @@ impl Connections {
         Ok(connection)
     }
 
-    /// Closes the additional connections, and uses one that has just worked as the current one, if there is none.
+    /// Closes the additional connections. `connection`, which has just worked, becomes the current one if there is none.
     pub fn keep(&self, connection: MemberConnection) {
         let mut state = lock(&self.state);
         state.additional.clear();
@@ -181,7 +181,7 @@ impl Connections {
         let connecting = timers.runtime().spawn(self.connector.connect(url));
         match timers.timeout(Some(self.connect_timeout), connecting).await {
             Ok(connected) => connected.map_err(|err| err.to_string())?,
-            Err(Error::Timeout) => Err("no connection in time".into()),
+            Err(Error::Timeout) => Err("connection timed out".into()),
             Err(err) => Err(err.to_string()),
         }
     }

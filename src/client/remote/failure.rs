@@ -1,4 +1,4 @@
-//! What a failed attempt means: whether the request was executed, and whether to retry it.
+//! Classifies a failed attempt: whether the request was executed, and whether to retry it.
 
 use h2::Reason;
 use tonic::{Code, ConnectError, Status};
@@ -8,7 +8,7 @@ use crate::error::{ApplyError, Error};
 
 #[derive(Debug)]
 pub(super) enum CallFailure {
-    /// The answer of the cluster; another member would give the same.
+    /// The cluster's definitive response; another member would give the same.
     Final(Error),
     /// Rejected because of the token or the user, and not executed. It may succeed with another token.
     Unauthorized(Error),
@@ -36,7 +36,7 @@ pub(super) fn classify(status: &Status) -> CallFailure {
     }
     let text = status.message();
     match ApplyError::of_text(text) {
-        // The member rejects these without looking at the request.
+        // The member rejects these before it processes the request.
         Some(err @ (ApplyError::NoLeader | ApplyError::NotSupportedForLearner)) => return CallFailure::NotExecuted(err.into()),
         Some(err @ (ApplyError::InvalidAuthToken | ApplyError::AuthOldRevision | ApplyError::UserEmpty | ApplyError::PermissionDenied)) => {
             return CallFailure::Unauthorized(err.into());
@@ -75,12 +75,12 @@ fn never_sent(mut source: &(dyn std::error::Error + 'static)) -> bool {
         if source.is::<ConnectError>() {
             return true;
         }
-        // It was still queued here when the connection ended.
+        // It was still queued here when the connection closed.
         if source.downcast_ref::<hyper::Error>().is_some_and(hyper::Error::is_canceled) {
             return true;
         }
-        // The server says that it has not processed it: it exceeded the number of streams, or came after a GOAWAY. Streams that were accepted before
-        // the GOAWAY are not reset by it.
+        // The server says that it has not processed it: it exceeded the number of streams, or came after a GOAWAY. Streams that were
+        // accepted before the GOAWAY are not reset by it.
         if let Some(err) = source.downcast_ref::<h2::Error>()
             && err.is_remote()
             && (err.reason() == Some(Reason::REFUSED_STREAM) || (err.is_go_away() && err.reason() == Some(Reason::NO_ERROR)))
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_without_a_connection_was_not_sent() {
+    fn request_without_connection_was_not_sent() {
         let refused = std::io::Error::from(std::io::ErrorKind::ConnectionRefused);
         let status = Status::from_error(Box::new(ConnectError(refused.into())));
         assert!(matches!(classify(&status), CallFailure::NotExecuted(Error::Unavailable(_))));

@@ -1,4 +1,4 @@
-//! Members in other processes as a backend: calls over gRPC, with failover to the next member.
+//! The remote backend: calls over gRPC, with failover to the next member.
 //!
 //! ```text
 //! call ── the current connection, or a new one to the next endpoint that accepts it
@@ -9,13 +9,13 @@
 //! ```
 //!
 //! # Rules
-//! - A write is repeated only if the first attempt certainly was not executed: it was never sent, or the member rejected it without looking at it
-//!   because it has no leader or is a learner (see `failure.rs`). So the client never executes a write twice.
-//! - A read is repeated until it is answered or its time is over. A single member has at most half of that time.
+//! - A write is retried only if the first attempt certainly was not executed: it was never sent, or the member rejected it up front because
+//!   it has no leader or is a learner (see `failure.rs`). So the client never executes a write twice.
+//! - A read is retried until it succeeds or times out. A single member gets at most half of the request timeout.
 //! - Calls that need a leader carry `hasleader: true`: a member without a leader rejects them at once, and the next one is tried.
 //! - The URL of an endpoint determines whether TLS is used (`dial.rs`). Calls of a user carry a token (`auth.rs`).
-//! - All calls of a client share one connection. If it fails, all of them move to the next one. Only urgent lease renewals use several connections at
-//!   the same time (`renew.rs`).
+//! - All calls of a client share one connection. If it fails, all of them move to the next one. Only urgent lease renewals use several
+//!   connections at the same time (`renew.rs`).
 //!
 //! # Caveats
 //! - Host names are resolved by the system, within the connect timeout.
@@ -67,12 +67,12 @@ pub(crate) use auth::{ConnectionFault, TokenVersion};
 pub(crate) use auth_channel::{AuthChannel, AuthConnector};
 pub use options::{Endpoints, RemoteOptions, Secret};
 
-/// The pause after all endpoints have failed: the first one, and the maximum that it is doubled to. A random part is added, so that many clients do
-/// not return at the same time.
+/// The initial and maximum backoff after all endpoints have failed. It doubles each time, with jitter so that clients do not all retry at
+/// once.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
-/// How often a client that follows the members requests the member list; and after a failure.
+/// The interval between member list requests if `follow_members` is set, and the interval after a failed request.
 const MEMBER_LIST_INTERVAL: Duration = Duration::from_secs(30);
 const MEMBER_LIST_RETRY: Duration = Duration::from_secs(2);
 
@@ -189,7 +189,7 @@ impl RemoteBackend {
         self.timers.check()?;
         let deadline = Instant::now() + options.request_timeout;
         let (mut backoff, mut failures) = (Backoff::new(), 0);
-        // If there is no time for another connection, the error of the last attempt says more than the timeout.
+        // If there is no time for another connection, the error of the last attempt is more informative than the timeout.
         let mut last_error = None;
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
@@ -202,7 +202,7 @@ impl RemoteBackend {
                             continue;
                         }
                         match err {
-                            // The attempt ran out of time: the error of the one before says more.
+                            // The attempt timed out: the previous attempt's error is more informative.
                             Error::Timeout if kind.is_idempotent => last_error.take().unwrap_or(Error::Timeout),
                             err => err,
                         }
@@ -268,7 +268,8 @@ impl RemoteBackend {
         if may_retry { Ok(Err(err)) } else { Err(err) }
     }
 
-    /// Ensures that the connection has a token, if it needs one. After an inner error the next member may be tried, because the call was not sent.
+    /// Ensures that the connection has a token, if it needs one. After an inner error the next member may be tried, because the call was
+    /// not sent.
     ///
     /// # Errors
     /// The cluster rejects the user; `Stopped`.
@@ -279,7 +280,7 @@ impl RemoteBackend {
                 CallFailure::Final(err) | CallFailure::Unauthorized(err) => Err(err),
                 CallFailure::NotExecuted(err) | CallFailure::Unknown(err) if err.kind().nothing_was_done() => Ok(Err(err)),
                 // The outcome of the authentication is unknown, but that of the call is not.
-                failure => Ok(Err(Error::Unavailable(format!("authentication: {}", failure.into_error())))),
+                failure => Ok(Err(Error::Unavailable(format!("failed to authenticate: {}", failure.into_error())))),
             },
             Err(Error::Timeout) => Ok(Err(Error::Unavailable(format!("{}: authentication timed out", connection.url)))),
             Err(err) => Err(err),
@@ -297,7 +298,7 @@ impl RemoteBackend {
     }
 
     /// Renews a lease that expires soon: see [`renew`].
-    pub async fn lease_renew_urgently(&self, id: i64, patience: Duration, is_retry: bool) -> Result<i64> {
+    pub async fn lease_renew_urgently(&self, id: i64, timeout: Duration, is_retry: bool) -> Result<i64> {
         #[derive(Clone)]
         enum Target {
             Current(MemberConnection),
@@ -305,7 +306,7 @@ impl RemoteBackend {
         }
         self.timers.check()?;
         let connections = &self.shared.connections;
-        // In a retry another call may have returned to a member that hangs, so the current one gets no preference.
+        // In a retry another call may have reconnected to an unresponsive member, so the current one gets no preference.
         let current = connections.current().filter(|_| !is_retry);
         let all = || {
             if let Some(connection) = &current {
@@ -331,7 +332,7 @@ impl RemoteBackend {
             connections.keep(connection);
             Ok(response.into_inner().ttl.max(0))
         };
-        let renewed = renew::renew_urgently(&self.timers, patience, current.clone().map(Target::Current), all, ask).await;
+        let renewed = renew::renew_urgently(&self.timers, timeout, current.clone().map(Target::Current), all, ask).await;
         if renewed.is_err() {
             connections.discard_additional();
         }
@@ -399,7 +400,7 @@ impl RemoteBackend {
     }
 }
 
-/// Defines the calls that are sent as they are, each with its service and kind.
+/// Defines the calls that are sent unchanged, each with its service and kind.
 macro_rules! calls {
     ($($call:ident($type:ty) -> $response:ty: $service:ident, $kind:expr;)*) => {
         impl RemoteBackend {
@@ -427,7 +428,7 @@ calls! {
     hash_kv(HashKvRequest) -> HashKvResponse: maintenance, |_| CallKind::LOCAL_READ.unlimited();
 }
 
-// The responses may be as large as the user has requested, so their size is not limited.
+// A response is as large as the caller's request makes it, so its size is not limited.
 
 fn kv(connection: MemberConnection) -> KvClient<AuthChannel> {
     KvClient::new(connection.channel).max_decoding_message_size(usize::MAX)
@@ -475,7 +476,7 @@ async fn update_endpoints(shared: Weak<SharedRemote>, timers: Timers) {
                     MEMBER_LIST_INTERVAL
                 }
                 Err(err) => {
-                    tracing::debug!(error = %err, "cannot update the endpoints from the member list");
+                    tracing::debug!(error = %err, "failed to update the endpoints from the member list");
                     MEMBER_LIST_RETRY
                 }
             }

@@ -80,23 +80,24 @@ impl fmt::Debug for Secret {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct RemoteOptions {
-    /// Maximum time of a call with all its attempts: 10 s. The server's own limit for a request is 7 s by default. Physical compactions,
-    /// defragmentation, hashes and backups are not limited.
+    /// Timeout for a call, including all retries (default: 10 s). The server's own limit for a request is 7 s by default. Physical
+    /// compactions, defragmentation, hashes and backups have no timeout.
     pub request_timeout: Duration,
-    /// Maximum time to connect to one endpoint, including TLS and the first HTTP/2 frame: 2 s.
+    /// Timeout for connecting to one endpoint, including TLS and the first HTTP/2 frame (default: 2 s).
     pub connect_timeout: Duration,
-    /// The interval of keepalive pings while a call is in progress: 6 s. etcd closes connections that ping more often than every 5 s.
+    /// The interval of keepalive pings while a call is in progress (default: 6 s). etcd closes connections that ping more often than every
+    /// 5 s.
     pub keep_alive_interval: Duration,
-    /// Maximum time for the answer to a ping before the connection is closed: 3 s.
+    /// How long to wait for a ping response before closing the connection (default: 3 s).
     pub keep_alive_timeout: Duration,
-    /// Whether to get further endpoints from the member list, and keep them up to date. Off by default, because the advertised addresses may not be
-    /// reachable from here.
+    /// Whether to get further endpoints from the member list, and keep them up to date. Off by default, because the advertised addresses
+    /// may not be reachable from here.
     pub follow_members: bool,
     /// The files for `https` endpoints. `http` endpoints never use TLS.
     pub tls: TlsFiles,
     /// The user to authenticate as, if the cluster has users. Empty: no authentication.
     pub username: String,
-    /// Its password. It is sent in plain text, so use `https` endpoints unless the network is trusted.
+    /// The user's password. It is sent in plain text, so use `https` endpoints unless the network is trusted.
     pub password: Secret,
     /// Whether servers whose certificates cannot be verified are accepted.
     pub(crate) skip_verify: bool,
@@ -113,7 +114,7 @@ impl RemoteOptions {
     pub(super) fn validate(&self) -> Result<()> {
         for (name, value) in [("request_timeout", self.request_timeout), ("connect_timeout", self.connect_timeout)] {
             if value.is_zero() {
-                return Err(Error::Config(format!("{name} is 0; it must be greater")));
+                return Err(Error::Config(format!("{name} is 0; it must be positive")));
             }
         }
         if self.username.is_empty() && self.password != Secret::default() {

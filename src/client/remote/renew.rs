@@ -1,17 +1,17 @@
-//! Renewal of a lease that expires soon: that of a session.
+//! Urgent renewal of a session's lease.
 //!
 //! ```text
-//! current member ── answers within the patience ────> done
+//! current member ── answers within the timeout ─────> done
 //!                ── rejects, fails or hangs ────────> ask all members at the same time, and repeat that for each
 //!                                                       ── the first that answers becomes the current member
 //!                                                       ── none within the same time: the next attempt uses new connections
 //! ```
 //!
 //! # Purpose
-//! After the failure of a leader it is not known which member will answer first, and how long the others hang. If they were asked one after the
-//! other, each one that hangs would cost its timeout. Asked at the same time, none delays another: at the latest [`RETRY`] after a member is able to
-//! renew the lease, it does. Renewing a lease twice is harmless. So a session survives an election if the cluster has recovered that long, and a
-//! round trip, before the session is lost.
+//! After a leader fails, there is no way to know which member will respond first, or how long the others will hang. Trying them in turn
+//! would cost one timeout per unresponsive member. Tried concurrently, none delays another: the lease is renewed at most [`RETRY`] after
+//! any member is able to renew it. Renewing a lease twice is harmless. So a session survives an election if the cluster recovers at least
+//! [`RETRY`] plus a round trip before the session is lost.
 
 use std::time::Duration;
 
@@ -20,26 +20,26 @@ use futures_util::future::select_all;
 use super::Timers;
 use crate::error::{Error, Result};
 
-/// The pause before a member that has rejected the renewal or failed is asked again. It is short because the lease expires soon, but long enough not to
-/// overload members without a leader.
+/// The delay before retrying a member that rejected the renewal or failed. It is short because the lease is about to expire, but long
+/// enough not to overload members that have no leader.
 pub(in crate::client) const RETRY: Duration = Duration::from_millis(100);
 
-/// Asks the first member, and then all.
+/// Tries the first member, and then all members concurrently.
 ///
 /// # Errors
-/// `Timeout` without an answer within twice the patience; `Unavailable` without members; `Stopped`.
+/// `Timeout` if there is no response within twice `timeout`; `Unavailable` without members; `Stopped`.
 pub(in crate::client) async fn renew_urgently<M: Clone, T, F: Future<Output = Result<T>>>(
     timers: &Timers,
-    patience: Duration,
+    timeout: Duration,
     first: Option<M>,
     all: impl FnOnce() -> Vec<M>,
     ask: impl Fn(M) -> F,
 ) -> Result<T> {
     if let Some(first) = first {
-        match timers.timeout(Some(patience), ask(first)).await {
+        match timers.timeout(Some(timeout), ask(first)).await {
             Ok(Ok(done)) => return Ok(done),
             Err(Error::Stopped) => return Err(Error::Stopped),
-            Ok(Err(err)) | Err(err) => tracing::debug!(error = %err, "the current member does not renew a lease: asking all members"),
+            Ok(Err(err)) | Err(err) => tracing::debug!(error = %err, "the current member failed to renew a lease; trying all"),
         }
     }
     let ask = &ask;
@@ -47,8 +47,8 @@ pub(in crate::client) async fn renew_urgently<M: Clone, T, F: Future<Output = Re
         loop {
             match ask(member.clone()).await {
                 Ok(done) => return Ok::<T, Error>(done),
-                // Even if this is a final answer, another member may give a better one.
-                Err(err) => tracing::debug!(error = %err, "a member does not renew a lease"),
+                // Even after a definitive error, another member may succeed.
+                Err(err) => tracing::debug!(error = %err, "a member failed to renew a lease"),
             }
             timers.sleep(RETRY).await?;
         }
@@ -57,7 +57,7 @@ pub(in crate::client) async fn renew_urgently<M: Clone, T, F: Future<Output = Re
     if asked.is_empty() {
         return Err(Error::Unavailable("no endpoints are known".into()));
     }
-    timers.timeout(Some(patience), select_all(asked)).await?.0
+    timers.timeout(Some(timeout), select_all(asked)).await?.0
 }
 
 #[cfg(test)]
@@ -97,10 +97,10 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_first_answer_of_any_member_counts() {
+    async fn first_response_from_any_member_wins() {
         use Member::*;
         let timers = Timers::new(Handle::current(), RuntimeShutdown::default());
-        let patience = Duration::from_secs(2);
+        let timeout = Duration::from_secs(2);
         for first in [None, Some(Hangs), Some(Rejects), Some(Down), Some(Waits)] {
             for others in [vec![Hangs, Down, Rejects], vec![Hangs, Waits, Down], vec![Rejects], vec![Down, Down, Hangs, Waits]] {
                 for ms in (0..=3_800).step_by(37) {
@@ -110,19 +110,19 @@ mod tests {
                     let first = Cell::new(first);
                     let done = loop {
                         let outcome =
-                            renew_urgently(&timers, patience, first.take(), || others.clone(), |member| ask(member, recovery)).await;
+                            renew_urgently(&timers, timeout, first.take(), || others.clone(), |member| ask(member, recovery)).await;
                         if let Ok(ttl) = outcome {
                             break ttl;
                         }
                     };
                     assert_eq!(done, 12);
                     // Only the first member can delay the renewal.
-                    let latest = recovery.max(began + patience) + RETRY + 3 * ROUND_TRIP;
+                    let latest = recovery.max(began + timeout) + RETRY + 3 * ROUND_TRIP;
                     assert!(Instant::now() <= latest, "{first:?} and {others:?}, recovered after {ms} ms: {:?}", began.elapsed());
                 }
             }
         }
-        let no_members = renew_urgently(&timers, patience, None::<Member>, Vec::new, |member| ask(member, Instant::now())).await;
+        let no_members = renew_urgently(&timers, timeout, None::<Member>, Vec::new, |member| ask(member, Instant::now())).await;
         assert!(matches!(no_members, Err(Error::Unavailable(_))));
     }
 }

@@ -1,13 +1,13 @@
 //! A watch that survives the failure of connections and members.
 //!
-//! Each watch has a task that reads its stream, and knows the next revision to deliver. If the stream breaks, the task creates the watch again with
-//! the next member, from that revision on. Fragments are joined before they are delivered, so a failure between two of them neither loses nor repeats
-//! events.
+//! Each watch has a task that reads its stream, and knows the next revision to deliver. If the stream breaks, the task creates the watch
+//! again with the next member, from that revision on. Fragments are joined before they are delivered, so a failure between two of them
+//! neither loses nor repeats events.
 //!
 //! # Invariants
 //! - No event below `next` is delivered, and none from there on is skipped.
-//! - `next` advances with the last delivered event or progress notification. It does not follow the header of a message with events: that has the current
-//!   revision even if the member is still catching up.
+//! - `next` advances with the last delivered event or progress notification. It does not follow the header of a message with events: that
+//!   has the current revision even if the member is still catching up.
 
 use std::time::Duration;
 
@@ -29,24 +29,24 @@ use crate::proto::etcdserverpb::{WatchCreateRequest, WatchProgressRequest, Watch
 use crate::proto::mvccpb::Event;
 use crate::proto::mvccpb::event::EventType;
 
-/// Messages that wait for the user. Beyond it the stream is not read, and the member buffers events as for any slow client.
+/// Maximum messages buffered for the caller. When full, the stream is not read, and the member buffers events as for any slow client.
 const MESSAGES_MAX: usize = 16;
 
-/// Maximum size of the events of one revision, with the previous values. They are delivered in one message, so all of them are in memory: this is enough
-/// for the deletion of everything. Beyond it the watch ends with `ResponseTooLarge`.
+/// Maximum size of the events of one revision, with the previous values. They are delivered in one message, so all of them are in memory:
+/// this is enough for the deletion of everything. If it is exceeded, the watch fails with `ResponseTooLarge`.
 const REVISION_BYTES_MAX: usize = 1 << 30;
 
-/// Maximum time for a member to create a watch. Beyond it the next one is asked.
+/// Timeout for a member to create a watch. After that the next member is tried.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(in crate::client) struct RemoteWatch {
     messages: mpsc::Receiver<Result<WatchMessage>>,
-    /// Whether the last message was taken.
+    /// Whether the final message has been received.
     has_ended: bool,
     /// Requests for progress notifications. One in the channel stands for any number of them.
     progress_requests: mpsc::Sender<()>,
     started: watch::Receiver<Option<i64>>,
-    #[allow(dead_code, reason = "the task ends when this is dropped")]
+    #[allow(dead_code, reason = "the task is aborted when this is dropped")]
     task: Option<Task>,
 }
 
@@ -62,9 +62,9 @@ impl RemoteWatch {
         if let Ok(start) = self.started.wait_for(Option::is_some).await {
             return start.ok_or(Error::Stopped);
         }
-        // The task ended before the watch was created, and its message says why.
+        // The task exited before the watch was created; its last message has the reason.
         match self.next().await? {
-            Some(message) => Err(Error::Failed(format!("a watch began with {message:?}, not with its creation"))),
+            Some(message) => Err(Error::Failed(format!("received {message:?} before the watch was created"))),
             None => Err(Error::Stopped),
         }
     }
@@ -104,7 +104,7 @@ struct WatchTask {
     pending_bytes: usize,
     /// The token that the watch was created with.
     token_version: Option<TokenVersion>,
-    /// How often in a row it was rejected because of that.
+    /// Consecutive rejections of the token.
     token_retries: u32,
 }
 
@@ -181,7 +181,7 @@ impl WatchTask {
                     }
                 }
             };
-            tracing::debug!(error = %err, next = self.next, "creating a watch again");
+            tracing::debug!(error = %err, next = self.next, "recreating a watch");
             let pause = self.remote.timers.sleep(backoff.next());
             tokio::select! {
                 paused = pause => if paused.is_err() { return },
@@ -201,7 +201,7 @@ impl WatchTask {
             Ok(Ok(responses)) => responses,
             Ok(Err(status)) => return self.stream_error(&status).await,
             Err(Error::Timeout) => return StreamEnd::Broken(Error::Timeout),
-            // The runtime ends. Without a last message the user gets `Stopped`.
+            // The runtime is shutting down. Without a final message the caller gets `Stopped`.
             Err(_) => return StreamEnd::Finished,
         };
         loop {
@@ -216,7 +216,7 @@ impl WatchTask {
                     Ok(Some(response)) => if let Some(end) = self.handle(response, &requests).await {
                         return end;
                     },
-                    Ok(None) => return StreamEnd::Broken(Error::Unavailable("the stream has ended".into())),
+                    Ok(None) => return StreamEnd::Broken(Error::Unavailable("the watch stream was closed".into())),
                     Err(status) => return self.stream_error(&status).await,
                 }
             }
@@ -238,7 +238,7 @@ impl WatchTask {
         Ok(client.watch(with_leader(requests)).await?.into_inner())
     }
 
-    /// Ends the watch if the error is the cluster's answer; otherwise the connection has failed.
+    /// Ends the watch if the error is definitive; otherwise the connection has failed.
     async fn stream_error(&self, status: &Status) -> StreamEnd {
         match classify(status) {
             CallFailure::Final(err) => self.finish(Err(err)).await,
@@ -290,8 +290,8 @@ impl WatchTask {
         }
     }
 
-    /// Adds events that were not delivered yet, and returns those of complete revisions. If the message continues in another fragment, its last revision may
-    /// be incomplete.
+    /// Adds events that were not delivered yet, and returns those of complete revisions. If the message continues in another fragment, its
+    /// last revision may be incomplete.
     fn complete_revisions(&mut self, events: Vec<Event>, is_continued: bool) -> Result<Vec<WatchEvent>> {
         for event in events {
             let kv = event.kv.as_ref().ok_or_else(|| Error::Failed("received an event without a key".into()))?;
@@ -390,8 +390,8 @@ mod tests {
                 continue;
             }
             assert!(matches!(end, Some(StreamEnd::Finished)));
-            let said = format!("{:?}", watch.next().await.unwrap_err());
-            assert!(said.starts_with(expected), "{reason}: {said}");
+            let error = format!("{:?}", watch.next().await.unwrap_err());
+            assert!(error.starts_with(expected), "{reason}: {error}");
         }
     }
 }
