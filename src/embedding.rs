@@ -1,10 +1,12 @@
-//! `quorate embed`: a node of the embedded mode by itself, to try it from a shell; and `quorate node`, which changes which nodes are servers.
+//! `quorate embed`: a standalone embedded-mode node, for trying it out from a shell; and `quorate node`, which changes which nodes are
+//! servers.
 //!
-//! It is configured by variables (see [`quorate::embed::config`]; the log by `LOG_LEVEL`, `LOG_FORMAT` and `KV_LOG_FILTER`), and does what a host program
-//! does: it starts the node, retries for as long as there is no cluster, and logs its role and the availability of the store. When the node is promoted it
-//! is restarted in the same process, as a server. If it was removed in the meantime, it is restarted once more, as the client that it is then.
+//! It is configured by variables (see [`quorate::embed::config`]; the log by `LOG_LEVEL`, `LOG_FORMAT` and `KV_LOG_FILTER`), and does what
+//! a host program does: it starts the node, retries for as long as there is no cluster, and logs its role and the availability of the
+//! store. When the node is promoted it is restarted in the same process, as a server. If it was removed in the meantime, it is restarted
+//! once more, as a client.
 //!
-//! It ends on a signal, and when its server has stopped by itself. Exit codes are those of the server.
+//! It exits on a signal, or when its server stops on its own. Exit codes are those of the server.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -21,7 +23,7 @@ use super::systemd;
 /// How long to wait between two attempts to start.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// What `quorate embed --help` prints.
+/// The output of `quorate embed --help`.
 pub const HELP: &str = "Usage:\n\n  quorate embed\n    Run a node of the embedded mode. It is configured by environment variables.\n\n\
   JOIN             the nodes that may bootstrap the cluster: host[:port],... The same on all nodes.\n\
   ADVERTISE_IP     the address of this node. Default: the one from which it reaches the others.\n\
@@ -53,7 +55,7 @@ pub const HELP: &str = "Usage:\n\n  quorate embed\n    Run a node of the embedde
   LOG_FORMAT       json or console. Default: json\n\
   KV_LOG_FILTER, LOG_FILTER  instead of LOG_LEVEL: levels by module, such as info,quorate::embed=debug\n";
 
-/// What `quorate node --help` prints.
+/// The output of `quorate node --help`.
 pub const NODE_HELP: &str = "Usage:\n\n  quorate node grow NODE...\n    Promote clients to servers, so that there are three.\n\
   \n  quorate node replace SERVER NODE [--even-alive]\n    Promote a client in the place of a dead server, or of any server with --even-alive.\n\
   \n  quorate node remove SERVER\n    Remove a server. If two are left, neither may fail: prefer to replace it.\n\n\
@@ -64,7 +66,7 @@ pub const NODE_HELP: &str = "Usage:\n\n  quorate node grow NODE...\n    Promote 
 /// Parses the arguments of `quorate node`.
 ///
 /// # Errors
-/// [`Error::Config`] for a mistake.
+/// [`Error::Config`] for invalid arguments.
 pub fn parse_change(args: &[String]) -> Result<MembershipChange, Error> {
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
     if let Some(flag) = args.iter().find(|arg| arg.starts_with('-') && **arg != "--even-alive") {
@@ -92,18 +94,18 @@ pub fn parse_change(args: &[String]) -> Result<MembershipChange, Error> {
 pub fn log_config(check_filter: impl Fn(&str) -> Result<(), String>) -> Result<LogConfig, Error> {
     let mut log = LogConfig::default();
     let var = |name| std::env::var(name).unwrap_or_default();
-    let wrong = |name, value: &str, right| Err(Error::Config(format!("{name} is {value:?}; it must be {right}")));
+    let invalid = |name, value: &str, expected| Err(Error::Config(format!("{name} is {value:?}; it must be {expected}")));
     log.level = match var("LOG_LEVEL").as_str() {
         "debug" => LogLevel::Debug,
         "" | "info" => LogLevel::Info,
         "warn" => LogLevel::Warn,
         "error" => LogLevel::Error,
-        other => return wrong("LOG_LEVEL", other, "debug, info, warn or error"),
+        other => return invalid("LOG_LEVEL", other, "debug, info, warn or error"),
     };
     log.format = match var("LOG_FORMAT").as_str() {
         "" | "json" => LogFormat::Json,
         "console" => LogFormat::Console,
-        other => return wrong("LOG_FORMAT", other, "json or console"),
+        other => return invalid("LOG_FORMAT", other, "json or console"),
     };
     for name in ["KV_LOG_FILTER", "LOG_FILTER"] {
         let filter = var(name);
@@ -144,8 +146,8 @@ async fn promoted(node: &Node) {
     }
 }
 
-/// Starts the node, with as many attempts as necessary. None when a signal came first.
-async fn start(config: &EmbedConfig, mut asked: Pin<&mut impl Future<Output = &'static str>>) -> Result<Option<Node>, Error> {
+/// Starts the node, with as many attempts as necessary. Returns `None` if a signal arrives first.
+async fn start(config: &EmbedConfig, mut shutdown_signal: Pin<&mut impl Future<Output = &'static str>>) -> Result<Option<Node>, Error> {
     loop {
         let tried = async {
             let started = Node::start(config.clone()).await;
@@ -159,8 +161,8 @@ async fn start(config: &EmbedConfig, mut asked: Pin<&mut impl Future<Output = &'
         };
         tokio::select! {
             biased;
-            signal = &mut asked => {
-                tracing::info!(signal, "received signal before the node ran");
+            signal = &mut shutdown_signal => {
+                tracing::info!(signal, "received signal during startup");
                 return Ok(None);
             }
             // After a promotion the watchdog is running. Each attempt has a time limit of its own.
@@ -173,16 +175,16 @@ async fn start(config: &EmbedConfig, mut asked: Pin<&mut impl Future<Output = &'
     }
 }
 
-/// Runs until a signal comes.
+/// Runs until a signal arrives.
 ///
 /// # Errors
-/// Why it could not start, unless other nodes were missing; why its server has stopped by itself; or what went wrong when it stopped.
-pub async fn run(config: EmbedConfig, asked: impl Future<Output = &'static str>) -> Result<(), Error> {
-    let mut asked = std::pin::pin!(asked);
+/// The node failed to start (missing nodes are retried instead), its server stopped on its own, or shutdown failed.
+pub async fn run(config: EmbedConfig, shutdown_signal: impl Future<Output = &'static str>) -> Result<(), Error> {
+    let mut shutdown_signal = std::pin::pin!(shutdown_signal);
     // Whether the node was restarted because of its promotion.
     let mut was_promoted = false;
     loop {
-        let Some(node) = start(&config, asked.as_mut()).await? else { return Ok(()) };
+        let Some(node) = start(&config, shutdown_signal.as_mut()).await? else { return Ok(()) };
         tracing::info!(
             role = %node.role(),
             cluster = node.cluster_id().unwrap_or_default(),
@@ -197,12 +199,12 @@ pub async fn run(config: EmbedConfig, asked: impl Future<Output = &'static str>)
                 // If it was removed before it voted it is a client now; otherwise its next start returns the error.
                 if was_promoted && matches!(stopped, Err(Error::Removed)) {
                     was_promoted = false;
-                    tracing::warn!("the server was removed: restarting the node in its present role");
+                    tracing::warn!("the server was removed: restarting the node in its current role");
                     continue;
                 }
                 return stopped.and(closed);
             }
-            signal = asked.as_mut() => {
+            signal = shutdown_signal.as_mut() => {
                 tracing::info!(signal, "received signal, shutting down");
                 systemd::notify("STOPPING=1");
                 false
@@ -218,7 +220,7 @@ pub async fn run(config: EmbedConfig, asked: impl Future<Output = &'static str>)
             return Ok(());
         }
         if let Err(error) = closed {
-            tracing::warn!(%error, "stopping the client");
+            tracing::warn!(%error, "failed to stop the client cleanly");
         }
         tracing::info!("the node was promoted: restarting it as a server");
         was_promoted = true;

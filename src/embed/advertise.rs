@@ -1,11 +1,11 @@
-//! The address of a node for which none is set.
+//! Detects a node's address if none is configured.
 //!
-//! It is the source address that the system would use towards another node, so nothing is sent to detect it; but names have to be resolved first.
-//! That is done once, when the node starts, and without blocking its thread. The result counts until the node stops.
+//! It is the source address that the system would use towards another node, so nothing is sent to detect it; but names have to be resolved
+//! first. That is done once, when the node starts, and without blocking its thread. The result is used until the node stops.
 //!
 //! ```text
 //! ADVERTISE_IP, or towards an address in JOIN     no name is resolved
-//! else towards a name in JOIN                     the first that is not this machine itself, tried until the start's time is over
+//! else towards a name in JOIN                     the first that is not this machine itself, tried until the start timeout
 //! else, with data on disk                         the address that the node had
 //! else, when all names are of this machine        loopback, for nodes on one machine
 //! else, with data on disk                         the address towards the internet
@@ -24,13 +24,13 @@ use super::config::EmbedConfig;
 use crate::config::{INTERNET, Url, source_ip};
 use crate::error::{Error, Result};
 
-/// How long resolving one name may take. The system's resolver may go on after that, for as long as it likes.
+/// Timeout for resolving one name. The system resolver may keep running after that.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long to wait before the names are resolved again.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// Detects the node's address, if none is set, and stores it in `advertise_ip`. It gives up when `late` is cancelled.
+/// Detects the node's address, if none is set, and stores it in `advertise_ip`. Gives up when `late` is cancelled.
 ///
 /// # Errors
 /// `Founding` when the address was not detected in time; `Config` when it does not fit JOIN or the certificates.
@@ -53,7 +53,7 @@ pub(super) async fn detect(config: &mut EmbedConfig, state: &NodeState, node: No
     Ok(())
 }
 
-/// The address towards the first of these names. `before` is the address that the node had.
+/// The source address towards the first usable name. `before` is the node's previous address.
 async fn resolve(names: &[String], before: Option<IpAddr>, has_data: bool) -> IpAddr {
     let mut is_logged = false;
     loop {
@@ -63,14 +63,14 @@ async fn resolve(names: &[String], before: Option<IpAddr>, has_data: bool) -> Ip
             let addresses: Vec<SocketAddr> = addresses.ok().and_then(|found| found.ok()).into_iter().flatten().collect();
             all &= !addresses.is_empty();
             for own in addresses.into_iter().filter_map(source_ip) {
-                // Many machines resolve their own name to loopback: another node's name says more.
+                // Many machines resolve their own name to loopback: prefer another node's name.
                 if !own.is_loopback() {
                     return own;
                 }
                 loopback = Some(own);
             }
         }
-        // While a name cannot be resolved, it may be another machine's that starts later.
+        // A name that does not resolve may belong to another machine that starts later.
         let internet = || if has_data { source_ip(INTERNET) } else { None };
         if let Some(own) = before.or(loopback.filter(|_| all)).or_else(internet) {
             return own;
@@ -92,28 +92,28 @@ mod tests {
         NodeState::Unbound(Unbound::default())
     }
 
-    /// Not a valid name, so that no resolver is asked.
-    const NONE: &str = "a..b:1";
+    /// Not a valid name, so that no DNS query is sent.
+    const INVALID_NAME: &str = "a..b:1";
 
     #[tokio::test]
-    async fn a_name_leads_to_an_address() {
-        let (all, some) = (["localhost:1".to_owned()], [NONE.to_owned(), "localhost:1".to_owned()]);
+    async fn resolves_address_from_join_names() {
+        let (all, some) = (["localhost:1".to_owned()], [INVALID_NAME.to_owned(), "localhost:1".to_owned()]);
         assert!(resolve(&all, None, false).await.is_loopback());
         assert_eq!(resolve(&some, Some(INTERNET.ip()), true).await, INTERNET.ip());
         assert_eq!(resolve(&all, Some(INTERNET.ip()), true).await, INTERNET.ip());
-        // While other names are not known, a new node does not take itself for the only machine.
+        // While other names are unresolved, a new node does not assume that it is the only machine.
         let waited = tokio::time::timeout(Duration::from_millis(100), resolve(&some, None, false)).await;
         assert!(waited.is_err(), "{waited:?}");
     }
 
     #[tokio::test]
-    async fn a_new_node_waits_for_names_and_one_with_data_does_not() {
-        let mut config = EmbedConfig { join: vec![NONE.into()], ..EmbedConfig::default() };
+    async fn only_new_node_waits_for_names() {
+        let mut config = EmbedConfig { join: vec![INVALID_NAME.into()], ..EmbedConfig::default() };
         let late = CancellationToken::new();
-        let given_up = late.clone();
+        let cancel = late.clone();
         let timer = tokio::spawn(async move {
             tokio::time::sleep(Duration::from_millis(50)).await;
-            given_up.cancel();
+            cancel.cancel();
         });
         let waited = detect(&mut config, &unbound(), NodeId(1), &late).await;
         assert!(matches!(waited, Err(Error::Founding(_))), "{waited:?}");
@@ -122,8 +122,8 @@ mod tests {
         let decision = Decision { cluster: 1, founders: vec![own.clone()] };
         let state = NodeState::Bound { role: Role::Server, known: ClusterView { decision, servers: vec![own], as_of: 0 } };
         // With the detected address it would use plain text over a network.
-        let untold = detect(&mut config, &state, NodeId(1), &CancellationToken::new()).await;
-        assert!(matches!(&untold, Err(Error::Config(why)) if why.contains("KV_PLAINTEXT=true")), "{untold:?}");
+        let plaintext_refused = detect(&mut config, &state, NodeId(1), &CancellationToken::new()).await;
+        assert!(matches!(&plaintext_refused, Err(Error::Config(why)) if why.contains("KV_PLAINTEXT=true")), "{plaintext_refused:?}");
         config.plaintext = true;
         detect(&mut config, &state, NodeId(1), &CancellationToken::new()).await.unwrap();
         assert_eq!(config.advertise_ip, Some([10, 0, 0, 1].into()));

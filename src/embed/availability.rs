@@ -1,8 +1,8 @@
-//! Whether metadata can be written and read: one signal, made of many probes, that does not flap.
+//! Whether metadata can be written and read: a single signal, derived from many probes, that does not flap.
 //!
-//! Twice a second the node tries what its host would do: a linearizable read, which needs a quorum as a write does but changes nothing, and a
-//! check of the alarms. A serializable read beside it shows what can be read without a quorum. [`Tracker`] derives a state from the outcomes; it
-//! gets the time as an argument, so that its rules can be tested without waiting.
+//! Twice a second the node performs a linearizable read, which needs a quorum like a write but changes nothing, and checks the alarms. A
+//! concurrent serializable read shows whether data can be read without a quorum. [`Tracker`] derives a state from the outcomes; it takes
+//! the time as an argument, so that its rules can be tested without waiting.
 //!
 //! ```text
 //!              good                      bad                      no good one for 5 s
@@ -13,14 +13,15 @@
 //! ```
 //!
 //! - A change of leader takes less than [`PATIENCE`], so it is `Degraded` and never `ReadOnly`.
-//! - A flapping network leaves the state as it is: an occasional good probe keeps it from `ReadOnly`, an occasional bad one from `ReadWrite`.
+//! - A flapping network leaves the state as it is: an occasional good probe keeps it from `ReadOnly`, an occasional bad one from
+//!   `ReadWrite`.
 //! - Latency below the probe's timeout changes nothing; slow servers are logged.
 
 use std::time::{Duration, SystemTime};
 
 use crate::status::unix_ms;
 
-/// How long there must have been no good probe before the store counts as read-only.
+/// How long without a good probe before the store counts as read-only.
 pub const PATIENCE: Duration = Duration::from_secs(5);
 
 /// Good probes in a row after which the store counts as writable again.
@@ -28,26 +29,27 @@ pub const RECOVERED: u32 = 3;
 
 /// How often the store is probed.
 pub const PROBE_INTERVAL: Duration = Duration::from_millis(500);
-/// How long a probe may take.
+/// Timeout for a probe.
 pub const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The 99th percentile above which a server is slow.
+/// The 99th-percentile latency above which a server counts as slow.
 pub const SLOW: Duration = Duration::from_millis(10);
 
 /// The reason before the first probe.
 const NOT_PROBED: &str = "the store was not probed yet";
 
-/// What can be done with the store.
+/// The operations that the store currently supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Access {
-    /// It is not known yet.
+    /// Not known yet.
     Starting,
-    /// Everything.
+    /// Reads and writes succeed.
     ReadWrite,
-    /// A probe failed a moment ago. Requests may take longer, or fail and succeed when they are repeated.
+    /// A probe failed recently. Requests may take longer, or fail and succeed on retry.
     Degraded,
-    /// Writes by [`Node::client`](super::Node::client) fail at once: with [`Unavailable`](crate::ErrorKind::Unavailable) when no quorum answers, so
-    /// that nothing was done, or with the servers' own error. Serializable reads go on, if [`Availability::kv`] is true.
+    /// Writes through [`Node::client`](super::Node::client) fail immediately: with [`Unavailable`](crate::ErrorKind::Unavailable) if no
+    /// quorum responds, in which case nothing was done, or with the servers' own error. Serializable reads still work if
+    /// [`Availability::kv`] is true.
     ReadOnly,
 }
 
@@ -62,23 +64,23 @@ impl std::fmt::Display for Access {
     }
 }
 
-/// The signal. See the [module](self).
+/// Whether the store can be read and written from this node, and since when. See the [module docs](self).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Availability {
-    /// What can be done.
+    /// The current level of access.
     pub access: Access,
-    /// Why it is not `ReadWrite`; empty if it is.
+    /// Why `access` is not `ReadWrite`; empty if it is.
     pub reason: String,
-    /// Since when `access` has its value.
+    /// When `access` last changed.
     pub since: SystemTime,
     /// Whether the last probe could read, at least from one server.
     pub kv: bool,
-    /// Since when `kv` has its value.
+    /// When `kv` last changed.
     pub kv_since: SystemTime,
     /// Whether a write would have succeeded at the last probe.
     pub kv_write: bool,
-    /// Since when `kv_write` has its value.
+    /// When `kv_write` last changed.
     pub kv_write_since: SystemTime,
 }
 
@@ -138,7 +140,7 @@ pub(crate) enum Probe {
     Good,
     /// It failed; the next may succeed.
     Bad(String),
-    /// Writes are definitely refused, until an operator does something about it.
+    /// Writes are definitely refused, until an operator intervenes.
     Refused(String),
 }
 
@@ -148,7 +150,7 @@ pub(crate) struct Tracker {
     pub access: Access,
     pub reason: String,
     good: u32,
-    /// When the last good probe was; at first, when tracking began.
+    /// The time of the last good probe; initially, the start of tracking.
     last_good: Duration,
     /// The same for a probe with a definite answer, good or not.
     last_certain: Duration,
@@ -159,8 +161,8 @@ impl Tracker {
         Tracker { access: Access::Starting, reason: NOT_PROBED.into(), good: 0, last_good: now, last_certain: now }
     }
 
-    /// Whether no write can succeed, so that clients need not try. A store without space still accepts deletes, and refuses the rest itself; and one
-    /// that has just answered may accept writes before it counts as [recovered](RECOVERED).
+    /// Whether no write can succeed, so that clients need not try. A full store still accepts deletes and rejects other writes itself, and
+    /// a store that has just responded may accept writes before it counts as [recovered](RECOVERED).
     pub fn is_lost(&self, now: Duration) -> bool {
         self.access == Access::ReadOnly && now.saturating_sub(self.last_certain) >= PATIENCE
     }
@@ -194,7 +196,7 @@ impl Tracker {
         self.passed(now);
     }
 
-    /// Handles the passing of time without a probe.
+    /// Advances the time without a probe.
     pub fn passed(&mut self, now: Duration) {
         if matches!(self.access, Access::Starting | Access::Degraded) && now.saturating_sub(self.last_good) >= PATIENCE {
             self.access = Access::ReadOnly;
@@ -210,7 +212,7 @@ mod tests {
         Probe::Bad("no leader".into())
     }
 
-    /// Probes every half second, from `from` on; what the state was after each.
+    /// Feeds one probe every half second, starting at `from`, and returns the state after each.
     fn run(tracker: &mut Tracker, from: &mut u64, probes: impl IntoIterator<Item = Probe>) -> Vec<Access> {
         let step = |probe| {
             *from += 500;
@@ -221,10 +223,10 @@ mod tests {
     }
 
     #[test]
-    fn a_change_of_leader_is_never_read_only() {
+    fn leader_change_is_never_read_only() {
         let (mut tracker, mut now) = (Tracker::new(Duration::ZERO), 0);
         assert_eq!(run(&mut tracker, &mut now, [Probe::Good]), [Access::ReadWrite]);
-        // 4.5 seconds without.
+        // 4.5 seconds without a leader.
         assert_eq!(run(&mut tracker, &mut now, (0..9).map(|_| bad())), [Access::Degraded; 9]);
         assert_eq!(tracker.reason, "no leader");
         let recovering = run(&mut tracker, &mut now, (0..3).map(|_| Probe::Good));
@@ -233,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_quorum_is_read_only_after_five_seconds_and_until_it_is_surely_back() {
+    fn lost_quorum_is_read_only_until_recovered() {
         let (mut tracker, mut now) = (Tracker::new(Duration::ZERO), 0);
         run(&mut tracker, &mut now, [Probe::Good]);
         let seen = run(&mut tracker, &mut now, (0..10).map(|_| bad()));
@@ -250,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flapping_network_does_not_flap_the_state() {
+    fn flapping_network_does_not_flap_state() {
         let (mut tracker, mut now) = (Tracker::new(Duration::ZERO), 0);
         run(&mut tracker, &mut now, [Probe::Good, bad()]);
         let flapping = (0..1_000).map(|at| if at % 4 == 0 { bad() } else { Probe::Good });
@@ -265,9 +267,9 @@ mod tests {
         assert!(run(&mut tracker, &mut now, mostly_bad).iter().all(|access| *access == Access::Degraded));
     }
 
-    /// Writes fail without a request only where no server would answer.
+    /// Writes are rejected locally only if no server would respond.
     #[test]
-    fn writes_fail_at_once_only_while_no_server_answers() {
+    fn writes_fail_fast_only_while_no_server_responds() {
         let (mut tracker, mut now) = (Tracker::new(Duration::ZERO), 0);
         let is_lost = |tracker: &Tracker, now: u64| tracker.is_lost(Duration::from_millis(now));
         run(&mut tracker, &mut now, [Probe::Good, bad()]);
@@ -280,23 +282,23 @@ mod tests {
         // A store without space accepts deletes, also when a probe or two get lost.
         run(&mut tracker, &mut now, [Probe::Refused("no space".into()), bad()]);
         assert!(tracker.access == Access::ReadOnly && !is_lost(&tracker, now));
-        // One that never answered.
+        // A store that has never responded.
         let (mut tracker, mut now) = (Tracker::new(Duration::ZERO), 0);
         run(&mut tracker, &mut now, (0..10).map(|_| bad()));
         assert!(is_lost(&tracker, now));
     }
 
     #[test]
-    fn a_definite_refusal_needs_no_patience() {
+    fn definite_refusal_is_read_only_immediately() {
         let (mut tracker, mut now) = (Tracker::new(Duration::ZERO), 0);
         let full = Probe::Refused("no space".into());
         assert_eq!(run(&mut tracker, &mut now, [Probe::Good, full]), [Access::ReadWrite, Access::ReadOnly]);
         assert_eq!(tracker.reason, "no space");
     }
 
-    /// Each part has the time of its own change.
+    /// Each part records when it last changed.
     #[test]
-    fn health_shows_since_when() {
+    fn health_shows_change_times() {
         let at = |seconds: u64| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
         let mut now = Availability::default();
         assert!(now.set(at(1), Access::ReadWrite, "", true, true));
@@ -313,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn a_start_without_a_quorum_ends() {
+    fn start_without_quorum_becomes_read_only() {
         let (mut tracker, mut now) = (Tracker::new(Duration::ZERO), 0);
         let seen = run(&mut tracker, &mut now, (0..10).map(|_| bad()));
         assert_eq!((seen[0], seen[8], seen[9]), (Access::Starting, Access::Starting, Access::ReadOnly));

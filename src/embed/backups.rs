@@ -1,7 +1,7 @@
-//! The backups of a node: on request on any of them, on a schedule on the leader.
+//! A node's backups: on request on any node, and on a schedule on the leader.
 //!
-//! All nodes may have the same configuration: `KV_BACKUP_STORE=/mnt/backups`, `KV_BACKUP_SCHEDULE="0 */12 * * *"`. At noon each server checks whether it is
-//! the leader, and the leader makes a backup of its own state. Clients make none unless they are asked.
+//! All nodes may have the same configuration: `KV_BACKUP_STORE=/mnt/backups`, `KV_BACKUP_SCHEDULE="0 */12 * * *"`. At noon each server
+//! checks whether it is the leader, and the leader makes a backup of its own state. Clients back up only on request.
 //!
 //! ```text
 //! the store is shared: a network file system, or     each backup is made once, whichever server leads; all nodes see all of them
@@ -9,17 +9,17 @@
 //! each node has a directory of its own there         those that were made while it led; the last leader has the newest
 //! ```
 //!
-//! [`crate::backup`] makes, keeps and deletes them; this module decides which node does that, and when.
+//! [`crate::backup`] creates, retains and deletes backups; this module decides which node does that, and when.
 //!
 //! # Invariants
-//! - A store that is unreachable, full or slow costs a backup and a log line, and no more: it is not accessed when the node starts, access to it takes no
-//!   more than [`THREADS`] of the node's pool, and a node that stops waits for it no longer than [`END`].
+//! - An unreachable, full or slow store causes only a failed backup and a log line: it is not accessed at startup, it occupies at most
+//!   [`THREADS`] threads of the node's pool, and shutdown waits for it no longer than [`CANCEL_TIMEOUT`].
 //! - `newestAt` and the age are those of the node's own cluster: backups of a former one in the same store do not count.
-//! - A node misses only backups that should be in its own store: see [`Expected`].
+//! - A node reports a backup as missed only if it should be in the node's own store: see [`Expected`].
 //!
 //! # Caveats
-//! - When the leader changes at the very time of a backup, it may be made twice, or be left out until the next time.
-//! - A store that does not answer blocks the thread that has accessed it, also after the node has stopped: until it answers.
+//! - If the leader changes exactly when a backup is due, the backup may be made twice or skipped.
+//! - An unresponsive store blocks the thread that accessed it until it responds, even after the node has stopped.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
@@ -35,23 +35,23 @@ use crate::lock::lock;
 use crate::metrics::Counters;
 use crate::status::unix_ms;
 
-/// How often the store is listed, for backups of other nodes; an object store less often, where each request may cost money.
+/// How often the store is listed to find other nodes' backups. Object stores are listed less often, because each request may cost money.
 const LIST_INTERVAL: Duration = Duration::from_secs(30);
 const LIST_INTERVAL_REMOTE: Duration = Duration::from_secs(300);
 
-/// How long a node that stops waits for a backup to be cancelled. Beyond it the disk does not answer, and is not waited for.
-pub(super) const END: Duration = Duration::from_secs(2);
+/// Shutdown stops waiting for a cancelled backup after this, assuming that the disk is unresponsive.
+pub(super) const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Threads of the node's pool for the store: one for a backup, one for a listing, and one for what follows either.
+/// Threads of the node's pool for the store: one for a backup, one for a listing, and one for the follow-up work of either.
 pub(super) const THREADS: usize = 3;
 
-/// How long after its time and the jitter an attempt still counts as a scheduled one.
+/// How long after the scheduled time plus jitter an attempt still counts as a scheduled one.
 const START_TOLERANCE: Duration = Duration::from_secs(10);
 
 /// Which scheduled backups should be in a node's store. No setting says whether a directory is shared.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Expected {
-    /// They are left to another node, which may have a directory of its own.
+    /// None: they are made by another node, which may have a directory of its own.
     Nothing,
     /// Those of this node: it led at the last scheduled time, or is the only server.
     Own,
@@ -59,7 +59,7 @@ enum Expected {
     All,
 }
 
-/// Tells the counters which backups to expect, so that the status page shows those that are missing.
+/// Sets which backups the counters expect, so that the status page shows missing ones.
 struct Expectation {
     counters: Arc<Counters>,
     schedule: Option<Cron>,
@@ -73,7 +73,7 @@ struct Expectation {
 impl Expectation {
     fn set(&self, new: Expected, now: SystemTime) {
         let mut expected = lock(&self.expected);
-        // A new leader's directory lacks what the others have made meanwhile: its time counts from now.
+        // A new leader's directory lacks the backups that other leaders made, so its deadline counts from now.
         let excused = match (*expected, new) {
             (Expected::All, _) => return,
             (Expected::Nothing, Expected::Own) => Duration::from_secs(self.counters.backups.age(now)),
@@ -84,10 +84,11 @@ impl Expectation {
         *expected = new;
     }
 
-    /// Another process has begun a backup in this store. Only a scheduled one shows that it is shared: one by hand may go anywhere.
+    /// Handles a backup that another process started in this store. Only a scheduled backup shows that the store is shared: a manual one
+    /// may go anywhere.
     fn see_foreign_attempt(&self, begun: SystemTime, now: SystemTime) {
         let Some(schedule) = self.schedule.as_ref().filter(|_| begun <= now) else { return };
-        // What is older may be this node's own, from before a restart.
+        // An older attempt may be this node's own, from before a restart.
         let after = begun.checked_sub(self.jitter + START_TOLERANCE).map_or(self.started, |after| after.max(self.started));
         if schedule.find_next_occurrence(&DateTime::<Utc>::from(after), false).is_ok_and(|due| SystemTime::from(due) <= begun) {
             self.set(Expected::All, now);
@@ -105,7 +106,7 @@ pub(super) struct NodeBackups {
 }
 
 impl NodeBackups {
-    /// Starts the schedule, on the current runtime. `is_leader` is that of a server; without, the schedule is left to the servers.
+    /// Starts the schedule, on the current runtime. `is_leader` is `None` on a client, which leaves scheduled backups to the servers.
     ///
     /// # Errors
     /// `Config`.
@@ -134,11 +135,11 @@ impl NodeBackups {
         if is_leader.is_none() {
             config.schedule = None;
         }
-        let told = expectation.clone();
-        // It is called at each scheduled time.
+        let shared_expectation = expectation.clone();
+        // Called at each scheduled time.
         let runs_schedule: RunsSchedule = Arc::new(move || {
             let leads = is_leader.as_ref().is_some_and(|is_leader| is_leader());
-            told.set(if leads { Expected::Own } else { Expected::Nothing }, SystemTime::now());
+            shared_expectation.set(if leads { Expected::Own } else { Expected::Nothing }, SystemTime::now());
             leads
         });
         let backups = Backups::shared(client, config, counters.clone(), runs_schedule)?;
@@ -160,13 +161,13 @@ impl NodeBackups {
         Ok(status)
     }
 
-    /// Lists the store from time to time, until it is dropped.
+    /// Lists the store periodically, until the future is dropped.
     pub async fn watch(&self) {
         let mut ticks = tokio::time::interval(self.expectation.interval);
         loop {
             ticks.tick().await;
             if let Err(error) = self.status().await {
-                tracing::debug!(%error, "the store of backups cannot be listed");
+                tracing::debug!(%error, "failed to list the backup store");
             }
         }
     }
@@ -176,7 +177,7 @@ impl NodeBackups {
         self.backups.is_running()
     }
 
-    /// Ends the schedule, and cancels a backup that is being made.
+    /// Stops the schedule, and cancels any backup in progress.
     pub async fn close(&self) {
         self.backups.close().await;
     }
@@ -206,23 +207,23 @@ mod tests {
     use crate::config::Config;
     use crate::server::Server;
 
-    /// A test that waits longer has failed.
-    const PATIENCE: Duration = Duration::from_secs(60);
+    /// Timeout for each wait in a test.
+    const TIMEOUT: Duration = Duration::from_secs(60);
 
-    async fn until(what: &str, mut is_so: impl AsyncFnMut() -> bool) {
+    async fn until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
         let waiting = async {
-            while !is_so().await {
+            while !condition().await {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
-        assert!(tokio::time::timeout(PATIENCE, waiting).await.is_ok(), "{what}: not within {PATIENCE:?}");
+        assert!(tokio::time::timeout(TIMEOUT, waiting).await.is_ok(), "{description}: timed out after {TIMEOUT:?}");
     }
 
     fn at(day: u64, minute: u64) -> SystemTime {
         SystemTime::UNIX_EPOCH + Duration::from_secs(day * 86_400 + minute * 60)
     }
 
-    /// Of a node that starts at noon of day 10, with a backup of day 1 in its directory. One is due at each midnight.
+    /// A node that starts at noon of day 10, with a backup from day 1 in its directory. A backup is due every midnight.
     fn daily() -> Expectation {
         let counters = Arc::new(Counters::default());
         counters.backups.begin(at(10, 720), Some(at(1, 0)));
@@ -241,11 +242,11 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_misses_only_its_own_backups() {
+    fn leader_misses_only_its_own_backups() {
         let node = daily();
         node.set(Expected::Own, at(11, 0));
-        assert_eq!(missed(&node.counters, at(11, 60)), None, "its first is being made");
-        assert!(missed(&node.counters, at(13, 0)).is_some(), "its first hangs");
+        assert_eq!(missed(&node.counters, at(11, 60)), None, "the first backup is in progress");
+        assert!(missed(&node.counters, at(13, 0)).is_some(), "the first backup hangs");
         node.counters.backups.note(at(11, 0));
         node.set(Expected::Own, at(12, 0));
         assert_eq!((missed(&node.counters, at(12, 60)), missed(&node.counters, at(12, 61))), (None, Some(at(12, 0))));
@@ -254,9 +255,9 @@ mod tests {
     }
 
     #[test]
-    fn only_a_scheduled_attempt_shows_that_a_store_is_shared() {
+    fn only_scheduled_attempt_marks_store_shared() {
         let node = daily();
-        for (begun, why) in [(at(10, 0), "before the start"), (at(11, 1), "by hand"), (at(12, 0), "in the future")] {
+        for (begun, why) in [(at(10, 0), "before the start"), (at(11, 1), "manual"), (at(12, 0), "in the future")] {
             node.see_foreign_attempt(begun, at(11, 2));
             assert_eq!(missed(&node.counters, at(20, 0)), None, "{why}");
         }
@@ -287,7 +288,7 @@ mod tests {
             missed(&node.counters, SystemTime::now() + Duration::from_secs(1000 * 86_400)).is_some()
         };
         let only_server = start("only", "0 0 1 1 *", Some(true));
-        assert!(would_miss(&only_server).await, "it need not wait for a scheduled time");
+        assert!(would_miss(&only_server).await, "a sole server expects backups from the start");
 
         let often = "* * * * * *";
         let (leader, sharing) = (start("shared", often, Some(true)), start("shared", often, None));
@@ -304,14 +305,14 @@ mod tests {
 
     /// Only the leader makes scheduled backups; any node makes one on request; and an unreachable store costs only that backup.
     #[tokio::test]
-    async fn the_leader_makes_scheduled_backups() {
+    async fn leader_makes_scheduled_backups() {
         let home = tempfile::tempdir().unwrap();
         let mut config = Config { data_dir: Some(home.path().join("data")), ..Config::default() };
         config.listen_client_urls.clear();
         config.listen_peer_urls.clear();
         let server = Server::start(config).await.unwrap();
         server.client().put("a", "1").await.unwrap();
-        // It cannot be made where a file is.
+        // A file blocks the creation of the directory.
         let away = home.path().join("away");
         std::fs::write(&away, "").unwrap();
         let mut wanted = BackupConfig::new(away.join("backups"));
@@ -330,7 +331,7 @@ mod tests {
         let next = async || backups.status().await.unwrap().next;
         for _ in 0..2 {
             let due = next().await;
-            until("the next is due", async || next().await > due).await;
+            until("the next backup is due", async || next().await > due).await;
         }
         assert_eq!((counters.backups.made.get(), counters.backups.failed.get()), (0, 1));
         leads.store(true, Ordering::SeqCst);
@@ -339,7 +340,7 @@ mod tests {
         let made = backups.back_up().await.unwrap();
         assert_eq!((made.revision, backups.status().await.unwrap().backups.contains(&made)), (2, true));
         assert!(backups.to_json()["newestAt"].as_u64().is_some_and(|at| at > 1_700_000_000_000));
-        // A client, beside it, shares the store.
+        // A client shares the store.
         let client = NodeBackups::start(server.client(), &wanted, Arc::default(), Some(server.cluster_id()), None).unwrap();
         assert_eq!(client.status().await.unwrap().next, None);
         client.back_up().await.unwrap();

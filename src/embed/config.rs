@@ -25,14 +25,14 @@
 //! | `KV_SERVERS` | `auto` | `1`, `3`, or `auto`: three if `JOIN` has three entries or more, otherwise one |
 //! | `ADVERTISE_IP` | detected | the address at which the other nodes reach this one, and on which it listens |
 //! | `KV_CLIENT_PORT`, `KV_PEER_PORT` | 5706, 5707 | |
-//! | `HOSTNAME` | `node` | the node's name, for people; without commas, equals signs and surrounding whitespace |
+//! | `HOSTNAME` | `node` | the node's name, for display; without commas, equals signs and surrounding whitespace |
 //! | `KV_DATA_DIR` | `/var/lib/quorate` | the node's state, and a server's data |
 //! | `KV_WAL_DIR` | none | a directory on another disk for a server's log |
 //! | `KV_TOKEN`, `KV_TOKEN_FILE` | | a secret that all nodes share, or its file; it authenticates the messages of bootstrap. Surrounding whitespace is ignored |
 //! | `KV_TLS_CA`, `KV_TLS_CERT`, `KV_TLS_KEY` | | PEM files: the CA that the nodes and their clients trust, this node's certificate, and its key. Read again when they change |
-//! | `KV_PEER_TLS_CA`, `KV_PEER_TLS_CERT`, `KV_PEER_TLS_KEY` | the same | others for the peer port; the CA may be set alone |
+//! | `KV_PEER_TLS_CA`, `KV_PEER_TLS_CERT`, `KV_PEER_TLS_KEY` | the same | separate files for the peer port; the CA may be set alone |
 //! | `KV_PLAINTEXT` | `false` | `true` allows traffic in plain text. Required without certificates, except on loopback |
-//! | `KV_START_TIMEOUT` | `1m` | how long a start may take; it can be tried again |
+//! | `KV_START_TIMEOUT` | `1m` | how long a start may take; it can be retried |
 //! | `KV_QUOTA_BYTES` | 2 GiB | bytes of live data until writes are refused; -1: no quota |
 //! | `KV_THREADS` | 1 | how many threads of this node's server serve clients; see [`Config::threads`](crate::Config) |
 //! | `KV_HEALTH_PORT` | | serves `/health`, `/livez`, `/readyz`, `/metrics` and `/v1/health` at `ADVERTISE_IP`, in plain HTTP; with an external etcd and no such address, on all addresses |
@@ -47,9 +47,10 @@
 //!
 //! # Invariants
 //! - Every error names the setting, its value, and what it must be. The value of a secret is in no error, nor in `Debug`.
-//! - A validated configuration has a `JOIN` list of distinct `host:port`, all of them on loopback if this node is, and none if it is not.
-//! - A node with a known address has certificates, or `KV_PLAINTEXT`, or is on loopback; `security.rs` has the rules for certificates. A node that
-//!   detects its address when it starts is checked then.
+//! - A validated configuration has a `JOIN` list of distinct `host:port`, which are loopback addresses if and only if this node's address
+//!   is.
+//! - A node with a known address has certificates, or `KV_PLAINTEXT`, or is on loopback; `security.rs` has the rules for certificates. A
+//!   node that detects its address when it starts is checked then.
 //! - Nothing here uses the network: the node resolves the names in `JOIN` once it runs.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -72,9 +73,9 @@ use crate::client::{Secret, TlsFiles};
 use crate::config::{AutoCompactionMode, BackupConfig, BackupLocation, Config, Url, redacted_location, source_ip, without_user};
 use crate::error::{Error, Result};
 
-/// The port for clients of a node's server, unless another is set.
+/// The default client port of a node's server.
 pub const CLIENT_PORT: u16 = 5706;
-/// The port for other nodes, unless another is set.
+/// The default peer port.
 pub const PEER_PORT: u16 = 5707;
 
 /// How many revisions of history a node's server keeps by default: enough for a watch to resume on another server.
@@ -83,10 +84,11 @@ const REVISIONS_KEPT: &str = "1000";
 /// The default of [`EmbedConfig::promote_timeout`].
 const PROMOTE_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// The shortest [`EmbedConfig::replace_after`] that a file or the environment may set: a server, and its machine, may have to restart.
+/// The shortest [`EmbedConfig::replace_after`] that a file or the environment may set: a server, and its machine, must have time to
+/// restart.
 pub const REPLACE_AFTER_MIN: Duration = Duration::from_secs(30);
 
-/// Where the store is.
+/// Where the data is stored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Backend {
     /// In the nodes themselves.
@@ -108,11 +110,11 @@ pub enum Servers {
     Three,
 }
 
-/// The configuration of a node. See the [module](self); a program may set the fields itself.
+/// The configuration of a node. The [module docs](self) list the variables; a program may also set the fields directly.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct EmbedConfig {
-    /// Where the store is.
+    /// Where the data is stored.
     pub backend: Backend,
     /// The endpoints of the external etcd, one URL for each member.
     pub addr: Vec<Url>,
@@ -130,22 +132,22 @@ pub struct EmbedConfig {
     pub hostname: String,
     /// The directory for the node's state, and a server's data. A missing one is created with mode 0700.
     pub data_dir: PathBuf,
-    /// A directory for a server's log, best on a disk of its own. The log is in a subdirectory named by the node's id, so that a node that begins
-    /// anew never meets its old log. `None`: in the data directory.
+    /// A directory for a server's log, preferably on a disk of its own. The log is in a subdirectory named by the node's id, so that a
+    /// wiped node never reuses its old log. `None`: in the data directory.
     pub wal_dir: Option<PathBuf>,
     /// The secret that all nodes share.
     pub token: Token,
     /// How long [`Node::start`](super::Node::start) may wait for other nodes.
     pub start_timeout: Duration,
     /// How long a node that was promoted to server may take to start as one, or make no progress, before it is a client again; see
-    /// [`membership`](super::membership). The leader's value counts.
+    /// [`membership`](super::membership). The leader's value applies.
     pub promote_timeout: Duration,
-    /// The former name of [`promote_timeout`](Self::promote_timeout). It counts while that has its default.
+    /// The former name of [`promote_timeout`](Self::promote_timeout). It applies only while `promote_timeout` has its default value.
     #[deprecated(note = "use promote_timeout")]
     pub enlist_timeout: Duration,
-    /// How long a server may be silent before a client replaces it automatically; see [`membership`](super::membership). `None`: servers are
-    /// replaced by operators alone. The leader's value counts, and a client without a value is found by its `JOIN` entry only: set it on all
-    /// nodes. Three minutes are a good value. Less than [`REPLACE_AFTER_MIN`] is for tests: a server that restarts would be replaced.
+    /// How long a server may be silent before a client replaces it automatically; see [`membership`](super::membership). `None`: servers
+    /// are replaced only by operators. The leader's value applies, and a client without a value is found by its `JOIN` entry only: set it
+    /// on all nodes. Three minutes is a good value. Less than [`REPLACE_AFTER_MIN`] is for tests: a server that restarts would be replaced.
     pub replace_after: Option<Duration>,
     /// The certificates of the nodes and their clients. None: plain text.
     pub tls: TlsFiles,
@@ -161,13 +163,13 @@ pub struct EmbedConfig {
     pub password: Secret,
     /// A prefix for every key of [`Node::client`](super::Node::client), with either backend.
     pub namespace: String,
-    /// The port for health and metrics. `None`: there is none.
+    /// The port for health and metrics. `None`: disabled.
     pub health_port: Option<u16>,
-    /// Where backups go, and when the leader makes them. The same on all nodes. `None`: there are none.
+    /// Where backups are stored, and when the leader makes them. Should be the same on all nodes. `None`: no backups.
     pub backup: Option<BackupConfig>,
-    /// Limits and timeouts of this node's server, should it be one. Names, addresses, directories (also `wal_dir`), members and the files of
-    /// certificates are set by the node. The default differs from [`Config::default`] in that history is compacted: a thousand revisions are
-    /// kept. Defragmentation needs no schedule: the server returns space by itself.
+    /// Limits and timeouts of this node's server, if it runs one. Names, addresses, directories (also `wal_dir`), members and the files of
+    /// certificates are set by the node. The default differs from [`Config::default`] in that history is compacted: a thousand revisions
+    /// are kept. Defragmentation needs no schedule: the server reclaims space automatically.
     pub server: Config,
 }
 
@@ -208,7 +210,7 @@ impl Default for EmbedConfig {
     }
 }
 
-fn wrong<T>(text: impl Into<String>) -> Result<T> {
+fn invalid<T>(text: impl Into<String>) -> Result<T> {
     Err(Error::Config(text.into()))
 }
 
@@ -216,47 +218,47 @@ impl EmbedConfig {
     /// Checks every setting by itself and against the others, and normalizes the JOIN list.
     ///
     /// # Errors
-    /// [`Error::Config`] for the first mistake.
+    /// [`Error::Config`] for the first invalid setting.
     pub fn validate(&mut self) -> Result<()> {
         if self.promotion_limit().is_zero() {
-            return wrong("KV_PROMOTE_TIMEOUT is 0s; a node needs some time to restart and to fetch the data, such as 5m");
+            return invalid("KV_PROMOTE_TIMEOUT is 0s; a node needs some time to restart and to fetch the data, such as 5m");
         }
         if self.replace_after.is_some_and(|after| after.is_zero()) {
-            return wrong("KV_REPLACE_AFTER is 0s; a server needs some time to restart, such as 3m; leave it out for never");
+            return invalid("KV_REPLACE_AFTER is 0s; a server needs some time to restart, such as 3m; leave it out for never");
         }
         if self.start_timeout.is_zero() {
-            return wrong("KV_START_TIMEOUT is 0s; a start needs some time, such as 1m");
+            return invalid("KV_START_TIMEOUT is 0s; a start needs some time, such as 1m");
         }
         self.validate_backup()?;
         if self.backend == Backend::Etcd {
             if self.addr.is_empty() {
-                return wrong("KV_ADDR is not set; with KV_BACKEND=etcd it must name the endpoints of etcd");
+                return invalid("KV_ADDR is not set; with KV_BACKEND=etcd it must name the endpoints of etcd");
             }
             if self.replace_after.is_some() {
-                return wrong("KV_REPLACE_AFTER is set, but KV_BACKEND is etcd, which manages its own members; unset it");
+                return invalid("KV_REPLACE_AFTER is set, but KV_BACKEND is etcd, which manages its own members; unset it");
             }
             return tls::validate(self);
         }
         if !self.addr.is_empty() {
-            return wrong("KV_ADDR is set, but KV_BACKEND is embedded; unset it, or set KV_BACKEND=etcd");
+            return invalid("KV_ADDR is set, but KV_BACKEND is embedded; unset it, or set KV_BACKEND=etcd");
         }
         tls::validate(self)?;
         self.member().validate()?;
         if !is_name(&self.hostname) {
-            let right = "it must be a name without commas, equals signs and surrounding whitespace";
-            return wrong(format!("HOSTNAME is {:?}; {right}", self.hostname));
+            let hint = "it must be a name without commas, equals signs and surrounding whitespace";
+            return invalid(format!("HOSTNAME is {:?}; {hint}", self.hostname));
         }
         if self.client_port == self.peer_port {
-            return wrong(format!("KV_CLIENT_PORT and KV_PEER_PORT are both {}; change one of them", self.peer_port));
+            return invalid(format!("KV_CLIENT_PORT and KV_PEER_PORT are both {}; change one of them", self.peer_port));
         }
         if let Some(port) = self.health_port.filter(|port| [self.client_port, self.peer_port].contains(port)) {
-            return wrong(format!("KV_HEALTH_PORT is {port}, and so is another port of the node; change one of them"));
+            return invalid(format!("KV_HEALTH_PORT is {port}, and so is another port of the node; change one of them"));
         }
         if self.data_dir.as_os_str().is_empty() {
-            return wrong("KV_DATA_DIR is empty; name a directory");
+            return invalid("KV_DATA_DIR is empty; name a directory");
         }
         if self.wal_dir.as_ref().is_some_and(|dir| dir.as_os_str().is_empty()) {
-            return wrong("KV_WAL_DIR is empty; name a directory, or leave it out");
+            return invalid("KV_WAL_DIR is empty; name a directory, or leave it out");
         }
         self.validate_join()
     }
@@ -264,37 +266,37 @@ impl EmbedConfig {
     fn validate_backup(&self) -> Result<()> {
         let Some(backup) = &self.backup else { return Ok(()) };
         if backup.dir.as_os_str().is_empty() {
-            let right = "the other settings of backups need it: a directory, or a URL such as s3://bucket/prefix";
-            return wrong(format!("KV_BACKUP_STORE is not set; {right}"));
+            let hint = "the other settings of backups need it: a directory, or a URL such as s3://bucket/prefix";
+            return invalid(format!("KV_BACKUP_STORE is not set; {hint}"));
         }
-        if let Err(right) = BackupLocation::parse_text(&backup.dir) {
-            return wrong(format!("KV_BACKUP_STORE is {:?}; {right}", redacted_location(&backup.dir)));
+        if let Err(hint) = BackupLocation::parse_text(&backup.dir) {
+            return invalid(format!("KV_BACKUP_STORE is {:?}; {hint}", redacted_location(&backup.dir)));
         }
         if self.backend == Backend::Etcd {
-            return wrong("KV_BACKUP_STORE is set, but KV_BACKEND is etcd; unset it, and back etcd up with its own tools");
+            return invalid("KV_BACKUP_STORE is set, but KV_BACKEND is etcd; unset it, and back etcd up with its own tools");
         }
         backup.validate()
     }
 
     fn validate_join(&mut self) -> Result<()> {
         if self.join.iter().all(|entry| entry.trim().is_empty()) {
-            let right = "it must name the nodes that may bootstrap the cluster, also if this is the only one: JOIN=$ADVERTISE_IP";
-            return wrong(format!("JOIN is blank; {right}"));
+            let hint = "it must name the nodes that may bootstrap the cluster, also if this is the only one: JOIN=$ADVERTISE_IP";
+            return invalid(format!("JOIN is blank; {hint}"));
         }
         if self.join.len() > JOIN_MAX {
-            return wrong(format!("JOIN has {} entries; it may have {JOIN_MAX}, and three or five are enough", self.join.len()));
+            return invalid(format!("JOIN has {} entries; it may have {JOIN_MAX}, and three or five are enough", self.join.len()));
         }
         let mut join: Vec<String> = Vec::new();
         for entry in &self.join {
             let one = address(entry, self.peer_port).map_err(|why| Error::Config(format!("JOIN has {:?}; {why}", without_user(entry))))?;
             if join.contains(&one) {
-                return wrong(format!("JOIN has {one} twice; remove one"));
+                return invalid(format!("JOIN has {one} twice; remove one"));
             }
             join.push(one);
         }
         self.join = join;
         if self.servers == Servers::Three && self.join.len() < 3 {
-            return wrong(format!("KV_SERVERS is 3, but JOIN has {} entries; name three or more", self.join.len()));
+            return invalid(format!("KV_SERVERS is 3, but JOIN has {} entries; name three or more", self.join.len()));
         }
         match self.known_ip() {
             Some(own) => self.check_ip(own),
@@ -306,7 +308,7 @@ impl EmbedConfig {
     /// Checks this node's address against the JOIN list and the certificates.
     pub(super) fn check_ip(&self, own: IpAddr) -> Result<()> {
         if own.is_unspecified() {
-            return wrong(format!("ADVERTISE_IP is {own}; it must be the one address at which others reach this node"));
+            return invalid(format!("ADVERTISE_IP is {own}; it must be the one address at which others reach this node"));
         }
         for entry in &self.join {
             let host = entry.rsplit_once(':').map_or(entry.as_str(), |(host, _)| host).trim_matches(['[', ']']);
@@ -317,13 +319,13 @@ impl EmbedConfig {
                 } else {
                     ("ADVERTISE_IP", "no other node can reach it")
                 };
-                let right = "use addresses at which the nodes reach each other, or only loopback addresses for nodes on one machine";
-                return wrong(format!("JOIN has {entry} and ADVERTISE_IP is {own}: {named} is a loopback address, and {why}; {right}"));
+                let hint = "use addresses at which the nodes reach each other, or only loopback addresses for nodes on one machine";
+                return invalid(format!("JOIN has {entry} and ADVERTISE_IP is {own}: {named} is a loopback address, and {why}; {hint}"));
             }
         }
         if !own.is_loopback() && !self.is_tls() && !self.plaintext {
-            let right = "set KV_TLS_CA, KV_TLS_CERT and KV_TLS_KEY, or KV_PLAINTEXT=true if the network is trusted";
-            return wrong(format!("the nodes would use plain text: KV_TLS_CA is not set, and this node's address is {own}; {right}"));
+            let hint = "set KV_TLS_CA, KV_TLS_CERT and KV_TLS_KEY, or KV_PLAINTEXT=true if the network is trusted";
+            return invalid(format!("the nodes would use plain text: KV_TLS_CA is not set, and this node's address is {own}; {hint}"));
         }
         Ok(())
     }
@@ -336,7 +338,7 @@ impl EmbedConfig {
             client_transport_security,
             peer_transport_security,
             name: neutral.name,
-            // Any directory will do: without one, it would be derived from the name.
+            // Any directory will do; if unset, it would be derived from the name.
             data_dir: Some(self.data_dir.clone()),
             wal_dir: None,
             listen_client_urls: Vec::new(),
@@ -356,7 +358,7 @@ impl EmbedConfig {
     }
 
     /// [`promote_timeout`](Self::promote_timeout), or what a program has set by its former name.
-    #[allow(deprecated, reason = "it serves the old field")]
+    #[allow(deprecated, reason = "supports the old field")]
     pub(super) fn promotion_limit(&self) -> Duration {
         if self.promote_timeout == PROMOTE_TIMEOUT { self.enlist_timeout } else { self.promote_timeout }
     }
@@ -375,8 +377,8 @@ impl EmbedConfig {
         }
     }
 
-    /// The address of this node: as set, or the one from which it would send to the first address in the JOIN list. Nothing is sent, and no name
-    /// is resolved; a node whose JOIN list has only names detects its address when it starts.
+    /// The address of this node: as set, or the one from which it would send to the first address in the JOIN list. Nothing is sent, and no
+    /// name is resolved; a node whose JOIN list has only names detects its address when it starts.
     ///
     /// # Errors
     /// [`Error::Config`] when the address is not known.

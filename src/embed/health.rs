@@ -4,14 +4,14 @@
 //! |---|---|
 //! | `/livez` | whether the node answers; of a server, whether it can read its own data. It does not depend on a quorum |
 //! | `/readyz` | whether the store can be used from here: of a server as in etcd, of a client whether a write would have succeeded a moment ago |
-//! | `/health` | the same, as etcd's older check |
+//! | `/health` | the same, in the form of etcd's older check |
 //! | `/v1/health` | everything, as JSON: [`Node::health_json`](super::Node::health_json). Always 200 |
 //! | `/status`, `/status.json` | the [status page](crate::status) |
 //! | `/metrics`, `/version` | the server's metrics, or those of a client |
 //!
-//! A server answers there by the same code as on its client port. The port is open as soon as the node has its directory and knows its own address, while
-//! it still waits for other nodes: it is alive and not ready then, and `/readyz` and `bootstrap` in `/v1/health` say which nodes are missing, and why. It
-//! is closed while the node stops, and between a failed start and the next one.
+//! A server answers there with the same code as on its client port. The port is open as soon as the node has its directory and knows its
+//! own address, while it still waits for other nodes: it is alive and not ready then, and `/readyz` and `bootstrap` in `/v1/health` say
+//! which nodes are missing, and why. It is closed while the node stops, and between a failed start and the next one.
 //!
 //! # Caveats
 //! - It is plain HTTP without a login, also where all else uses TLS: it shows addresses, and no keys. By default there is no such port.
@@ -53,7 +53,7 @@ pub(super) struct Report {
     facts: Mutex<NodeFacts>,
 }
 
-/// What is known of a node, as far as it has started.
+/// Facts about a node, filled in as it starts.
 #[derive(Clone)]
 pub(super) struct NodeFacts {
     pub role: Option<Role>,
@@ -105,7 +105,7 @@ impl Report {
         lock(&self.facts).clone()
     }
 
-    /// What the last probe of each server found.
+    /// The result of the last probe of each server.
     pub fn servers(&self) -> Vec<Peer> {
         self.peers.borrow().clone()
     }
@@ -120,7 +120,7 @@ impl Report {
             insert("servers", self.peers.borrow().iter().map(Peer::to_json).collect());
             insert("backups", backups.map(|backups| backups.to_json()).into());
             insert("replacement", self.replacement.to_json());
-            // Each also by its name in the first release.
+            // Each value also appears under its name from the first release.
             for key in ["promoted", "enlisted"] {
                 insert(key, promoted.as_ref().is_some_and(|promoted| *promoted.borrow()).into());
             }
@@ -150,7 +150,7 @@ impl Report {
 
 impl Checks for Report {
     fn alarms(&self) -> Vec<i32> {
-        // For a client they are a reason why it cannot write.
+        // A client reports alarms as the reason that it cannot write.
         self.checks().map_or(Vec::new(), |server| server.alarms())
     }
 
@@ -234,8 +234,8 @@ mod tests {
 
     /// A client is alive whatever happens to the servers, and ready when it can write.
     #[tokio::test]
-    async fn a_client_lives_without_servers() {
-        let (tell, availability) = watch::channel(Availability::default());
+    async fn client_is_live_without_servers() {
+        let (publish, availability) = watch::channel(Availability::default());
         let report = Report::new(availability, watch::channel(Vec::new()).1, watch::channel(Vec::new()).1, &EmbedConfig::default());
         let versions = Versions { server: ETCD_VERSION, cluster: STORAGE_VERSION, storage: STORAGE_VERSION };
         let http = Http::new(report.clone(), Metrics::of_client(), versions);
@@ -244,7 +244,7 @@ mod tests {
             (answer.status().as_u16(), String::from_utf8(answer.body().to_vec()).unwrap())
         };
         for (access, can_write, code) in [(Access::Starting, false, 503), (Access::ReadWrite, true, 200), (Access::ReadOnly, false, 503)] {
-            tell.send_modify(|now| {
+            publish.send_modify(|now| {
                 now.set(SystemTime::now(), access, if can_write { "" } else { "no server answers" }, true, can_write);
             });
             assert_eq!(get("/livez").await, (200, "ok\n".into()));

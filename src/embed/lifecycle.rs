@@ -5,9 +5,9 @@
 //! ```
 //!
 //! # Invariants
-//! - Everything that was opened is closed, also when a start fails half-way: the backups and the server side by side, so that neither takes the other's
-//!   time; then the ports; then the driver of the bootstrap. The directory is unlocked last.
-//! - The peer port is never shared: while the node runs no server it serves bootstrap alone, and is closed before the server opens it.
+//! - Everything that was opened is closed, even if startup fails halfway: first the backups and the server, concurrently so that neither
+//!   uses up the other's time; then the ports; then the bootstrap driver. The directory is unlocked last.
+//! - The peer port is never shared: while the node runs no server it serves only bootstrap, and is closed before the server opens it.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex};
@@ -47,10 +47,10 @@ use crate::server::{Origin, Server};
 /// How long connections to the bootstrap port may take to finish when the server takes the port over.
 const DRAIN: Duration = Duration::from_millis(200);
 
-/// How long a leader that stops may take to transfer its leadership. Beyond it the others elect a leader, a little later.
+/// Timeout for the leadership transfer at shutdown. After that the others hold an election, which takes a little longer.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What the node's thread shares with its host.
+/// The state that the node's thread shares with its host.
 pub(super) struct RunningNode {
     pub role: Role,
     pub client: Client,
@@ -60,15 +60,16 @@ pub(super) struct RunningNode {
     pub endpoints: watch::Receiver<Vec<String>>,
     pub report: Arc<Report>,
     pub backups: Option<Arc<NodeBackups>>,
-    /// Why its server has stopped by itself.
+    /// The error with which the server stopped on its own.
     pub failed: watch::Receiver<Option<Error>>,
     pub promoted: watch::Receiver<bool>,
     pub requests: mpsc::Sender<HostRequest>,
-    /// The node's, and its server's.
+    /// The runtimes of the node and of its server.
     pub runtimes: Vec<Handle>,
 }
 
-/// Runs a node on its own runtime until it stops. `started` is used, and taken, when it runs; an error before that is returned.
+/// Runs a node on its own runtime until it stops. Takes and signals `started` once the node is running; an earlier error is returned
+/// instead.
 pub(super) async fn run(
     mut config: EmbedConfig,
     stop: CancellationToken,
@@ -79,7 +80,8 @@ pub(super) async fn run(
     let (peers_sender, peers) = watch::channel(Vec::new());
     let (foreign_sender, foreign_clusters) = watch::channel(Vec::new());
     let report = Report::new(availability.clone(), peers, foreign_clusters, &config);
-    // Once this is cancelled the start waits for no other node any more. It is not dropped instead, because what it has opened must be closed in order.
+    // Cancelling this stops startup from waiting for other nodes. The future is not simply dropped, because its resources must be closed in
+    // order.
     let late = stop.child_token();
     let start_timeout = config.start_timeout;
     let timer = async {
@@ -150,7 +152,7 @@ pub(super) async fn run(
         }
     };
     if let Err(err) = &result {
-        // The host goes on, and decides what to do; this node has no server any more.
+        // The host keeps running and decides what to do; this node no longer has a server.
         tracing::error!(error = %err, "this node's server has stopped");
         publisher.set(Access::ReadOnly, &err.to_string(), false, false, true);
         peers_sender.send_replace(Vec::new());
@@ -158,7 +160,7 @@ pub(super) async fn run(
         drop(host_requests);
         stop.cancelled().await;
     }
-    // From here on the client itself returns the error that the node has stopped.
+    // From here on the client itself reports that the node has stopped.
     publisher.gate.set(None);
     runtime_end.announce();
     let mut limit = ShutdownLimit { deadline: *lock(deadline), cut: Vec::new() };
@@ -167,7 +169,7 @@ pub(super) async fn run(
     result.and(closed).and(in_time)
 }
 
-/// How long a shutdown may wait for others, and what it has cut off for that.
+/// The deadline of a shutdown, and the operations that were cut off to meet it.
 #[derive(Default)]
 struct ShutdownLimit {
     deadline: Option<Instant>,
@@ -175,22 +177,22 @@ struct ShutdownLimit {
 }
 
 impl ShutdownLimit {
-    /// What is left of the time, at most `most`.
+    /// The remaining time, capped at `most`.
     fn left(&self, most: Duration) -> Duration {
         self.deadline.map_or(most, |deadline| deadline.saturating_duration_since(Instant::now()).min(most))
     }
 
-    /// Notes what was cut off. Without a deadline it is only logged.
+    /// Records an operation that was cut off. Without a deadline it is only logged.
     fn cut(&mut self, what: &'static str) {
         if self.deadline.is_some() {
             self.cut.push(what);
         } else {
-            tracing::warn!(what, "it took too long, and was cut off");
+            tracing::warn!(what, "a shutdown step timed out and was cut off");
         }
     }
 }
 
-/// A client of other servers, as they change. The node's runtime feeds it, so it ends with that.
+/// A client of the other servers that follows their endpoints. It runs on the node's runtime, and stops with it.
 fn remote_client(mut endpoints: watch::Receiver<Vec<String>>, options: RemoteOptions, end: RuntimeShutdown) -> Result<Client> {
     let urls_of = |urls: &[String]| urls.iter().filter_map(|url| url.parse().ok()).collect::<Vec<Url>>();
     let (sender, urls) = watch::channel(urls_of(&endpoints.borrow_and_update()));
@@ -233,7 +235,7 @@ impl NodeParts {
                 Ok(parts)
             }
             Err(err) => {
-                // The first error counts.
+                // The first error takes precedence.
                 let _ = parts.close(&mut ShutdownLimit::default()).await;
                 Err(err)
             }
@@ -255,7 +257,7 @@ impl NodeParts {
         self.known.as_ref().map_or_else(|| config.addr.iter().map(Url::to_string).collect(), |known| client_urls(known, &self.security))
     }
 
-    /// Reads the state on disk, and starts to look for the other nodes.
+    /// Reads the state on disk, and starts searching for the other nodes.
     async fn open(config: &mut EmbedConfig, security: Security, late: &CancellationToken, report: &Arc<Report>) -> Result<NodeParts> {
         let (dir, state) = NodeDir::open(&config.data_dir)?;
         if let NodeState::Removed { cluster } = &state {
@@ -299,7 +301,7 @@ impl NodeParts {
             }
             let member = server_config(config, dir, &driver.me, driver.promotion.as_ref(), &known)?;
             let started = match driver.promotion.as_ref() {
-                // A promotion by another cluster was not made by a server of this one.
+                // A grant with another cluster's ID did not come from a server of this cluster.
                 Some(grant) if raft_cluster_id(&known.decision) != Some(grant.cluster) => Err(Error::Removed),
                 grant => {
                     let promoted = |grant| Origin::Promoted(promotion(config, grant, &known, &peer_url));
@@ -365,10 +367,10 @@ impl NodeParts {
         self.server.as_ref().map(Server::client)
     }
 
-    /// Runs what the node does by itself, until it is dropped.
+    /// Runs the node's background tasks until the future is dropped.
     ///
     /// # Errors
-    /// Why its server has stopped by itself.
+    /// The error with which the server stopped on its own.
     async fn run_background_tasks(
         &self,
         config: &EmbedConfig,
@@ -401,7 +403,7 @@ impl NodeParts {
         }
     }
 
-    /// Passes on the servers' client URLs as they change.
+    /// Publishes the servers' client URLs as they change.
     async fn publish_endpoints(&self, driver: &Driver, endpoints: watch::Sender<Vec<String>>) {
         let mut progress = driver.progress();
         while progress.changed().await.is_ok() {
@@ -420,10 +422,10 @@ impl NodeParts {
         std::future::pending().await
     }
 
-    /// Closes everything in order, whatever fails.
+    /// Closes everything in order, even if a step fails.
     async fn close(self, limit: &mut ShutdownLimit) -> Result<()> {
-        // Beside the server, so that a store of backups that hangs does not delay it.
-        let (left, backups) = (limit.left(backups::END), self.backups);
+        // Runs concurrently with the server's shutdown, so that an unresponsive backup store does not delay it.
+        let (left, backups) = (limit.left(backups::CANCEL_TIMEOUT), self.backups);
         let close_backups = async move {
             let Some(backups) = backups else { return true };
             let was_running = backups.is_running();
@@ -436,7 +438,7 @@ impl NodeParts {
             let (closed, cut) = server.shutdown_by(limit.deadline).await;
             limit.cut.extend(cut);
             match closed {
-                // That was the reason to stop, and is on disk.
+                // The removal caused the shutdown, and is already on disk.
                 Err(Error::Removed) => Ok(()),
                 other => other,
             }
@@ -468,14 +470,14 @@ async fn transfer_leadership(server: &Server, limit: &mut ShutdownLimit) {
         }
         match tokio::time::timeout(limit.left(TRANSFER_TIMEOUT), node.transfer.move_leader(member.id)).await {
             Ok(Ok(())) => return,
-            Ok(Err(err)) => tracing::debug!(to = %member.name, error = %err, "the leadership could not be transferred"),
+            Ok(Err(err)) => tracing::debug!(to = %member.name, error = %err, "failed to transfer leadership"),
             Err(_) if limit.left(TRANSFER_TIMEOUT).is_zero() => return limit.cut("the transfer of leadership"),
-            Err(_) => tracing::debug!(to = %member.name, "transferring the leadership took too long"),
+            Err(_) => tracing::debug!(to = %member.name, "leadership transfer timed out"),
         }
     }
 }
 
-/// Waits until the node belongs to a cluster, or is late.
+/// Waits until the node belongs to a cluster, or `late` is cancelled.
 async fn bound(driver: &Driver, late: &CancellationToken) -> Result<(Role, ClusterView)> {
     let mut progress = driver.progress();
     let is_over = |progress: &BootstrapProgress| !matches!(progress, BootstrapProgress::Waiting(_));
@@ -496,7 +498,7 @@ async fn bound(driver: &Driver, late: &CancellationToken) -> Result<(Role, Clust
 /// Opens the peer port of a node that runs no server, or not yet.
 async fn serve_bootstrap(url: &Url, driver: &Driver, security: &Security) -> Result<Serving> {
     let (Some(ip), Some(port)) = (url.listen_ip(), url.port()) else {
-        return Err(Error::Config(format!("{url} is no address to listen on")));
+        return Err(Error::Config(format!("{url} is not a valid listen address")));
     };
     #[cfg_attr(not(feature = "tls"), expect(unused_mut, reason = "there is no acceptor to add"))]
     let mut listener = Listener::tcp(SocketAddr::new(ip, port), false).await.map_err(|error| error.of_setting("KV_PEER_PORT"))?;
@@ -510,7 +512,7 @@ async fn serve_bootstrap(url: &Url, driver: &Driver, security: &Security) -> Res
     Ok(Serving::start(listener, Limits::new(options), App { grpc: Some(Arc::new(router)), http: None }))
 }
 
-/// The client URLs of the servers. The nodes of a cluster all use TLS, or none does; an URL that differs is left out.
+/// The client URLs of the servers. The nodes of a cluster all use TLS, or none does; a URL that differs is left out.
 fn client_urls(known: &ClusterView, security: &Security) -> Vec<String> {
     let urls = known.servers.iter().map(|server| server.client_url.clone());
     urls.filter(|url| is_tls(url) == security.is_tls()).collect()
@@ -526,7 +528,7 @@ fn warn_of_changes(state: &NodeState, list: &JoinList) {
         NodeState::Bound { role: Role::Server, known } if known.servers.len() != list.servers => tracing::warn!(
             servers = known.servers.len(),
             configured = list.servers,
-            "KV_SERVERS or JOIN ask for another number of servers than the cluster has; that is changed by `quorate node`, not by them"
+            "KV_SERVERS or JOIN implies a different number of servers than the cluster has; use `quorate node` to change it"
         ),
         _ => {}
     }

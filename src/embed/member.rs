@@ -1,9 +1,9 @@
-//! The server of a node: its configuration and ids, as they follow from the bootstrap decision.
+//! The server of a node: its configuration and ids, derived from the bootstrap decision.
 //!
 //! Member and cluster ids are derived from the peer URLs and the cluster's token, by the scheme of the first release ([`IdScheme::Sha256`]
-//! says why); and the token is the id of the decision, which no other bootstrap has. So the ids are as unique as the decision, every
-//! founder computes those of all, and a node whose disk is new cannot get the old one's id at the same address: by its node id it is no
-//! founder, and becomes a client. A server that was promoted later has a random id; the membership says which node it is.
+//! explains why); and the token is the id of the decision, which no other bootstrap has. So the ids are as unique as the decision, every
+//! founder computes those of all, and a node whose disk is new cannot get the old one's id at the same address: its node id is not a
+//! founder's, so it becomes a client. A server that was promoted later has a random id; the membership maps it to its node.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,8 @@ use crate::node::MemberInfo;
 use crate::server::{IdScheme, Promotion};
 use crate::storage::dir::identity_in;
 
-/// The founders' names as members: their own, if those differ, otherwise with a part of their node id. All founders derive the same.
+/// The founders' member names: their host names if those are unique, otherwise suffixed with part of the node id. All founders derive the
+/// same names.
 fn names(decision: &Decision) -> Vec<(&NodeInfo, String)> {
     let is_unique = |name: &str| decision.founders.iter().filter(|founder| founder.name == name).count() == 1;
     let are_unique = decision.founders.iter().all(|founder| is_unique(&founder.name));
@@ -49,7 +50,8 @@ pub(super) fn promoted_node(listed: &MemberInfo) -> Option<NodeId> {
     <[u8; 16]>::try_from(&listed.member.node[..]).ok().map(|id| NodeId(u128::from_be_bytes(id)))
 }
 
-/// Which node each member is: founders by the decision, promoted nodes by the membership. A member that was added by hand is no node.
+/// Maps member ids to node ids: founders from the decision, promoted nodes from the membership. A member that was added manually has no
+/// node.
 pub(super) fn nodes_of(decision: &Decision, members: &BTreeMap<u64, MemberInfo>) -> BTreeMap<u64, NodeId> {
     let founders = decision.founders.iter().filter_map(|founder| Some((founder_id(decision, founder)?, founder.node)));
     let promoted = members.iter().filter_map(|(&id, listed)| Some((id, promoted_node(listed)?)));
@@ -68,7 +70,7 @@ pub(super) fn promotion(config: &EmbedConfig, grant: &PromotionGrant, known: &Cl
 /// The configuration of the node's server.
 ///
 /// # Errors
-/// `Format`, with what to do, when the server's data does not belong to the node's cluster; `Config` for an address.
+/// `Format`, with a remedy, when the server's data does not belong to the node's cluster; `Config` for an address.
 pub(super) fn server_config(
     config: &EmbedConfig,
     dir: &NodeDir,
@@ -84,8 +86,8 @@ pub(super) fn server_config(
     match (identity_in(&dir.server().join("member")), raft_cluster_id(&known.decision)) {
         (Ok(Some(found)), Some(cluster)) if found.cluster_id != cluster => {
             return wrong(format!(
-                "its data is of cluster {:x}, and the node of {cluster:x}: one of them was restored or copied without the other; restore the \
-                 node as a whole",
+                "its data belongs to cluster {:x}, but the node to {cluster:x}: one of them was restored or copied without the other; \
+                 restore the node as a whole",
                 found.cluster_id
             ));
         }
@@ -95,7 +97,7 @@ pub(super) fn server_config(
             return wrong(what.into());
         }
         (Err(err), _) if needs_data => return Err(err),
-        // The server reports other data that it cannot read.
+        // The server itself reports any other unreadable data.
         _ => {}
     }
     let (peer_url, client_url) = (config.peer_url()?, config.client_url()?);
@@ -109,12 +111,13 @@ pub(super) fn server_config(
     let initial_cluster;
     if let Some((own, name)) = names.iter().find(|(founder, _)| founder.node == me.node) {
         member.name.clone_from(name);
-        // As it was decided: a node that has moved since changes its address in the membership once it runs.
+        // The address from the decision: a node that has moved since changes its address in the membership once it runs.
         member.initial_advertise_peer_urls = vec![own.peer_url.parse()?];
         initial_cluster = names.iter().map(|(founder, name)| format!("{name}={}", founder.peer_url)).collect::<Vec<_>>();
         member.initial_cluster_state = ClusterState::New;
     } else {
-        // It was promoted, and bootstraps nothing. It has its id from the promotion or its data, and uses the others' addresses only if that is damaged.
+        // It was promoted, and bootstraps nothing. It has its id from the promotion or its data, and uses the others' addresses only if
+        // that is damaged.
         member.name = if others.iter().any(|other| other.name == me.name) { with_id(me) } else { me.name.clone() };
         let others = others.iter().map(|server| format!("{}={}", server.node, server.peer_url));
         initial_cluster = others.chain([format!("{}={peer_url}", member.name)]).collect();

@@ -1,4 +1,4 @@
-//! Changing which nodes are servers: from one server to three, another node for a dead server, one server less.
+//! Changing which nodes are servers: growing from one server to three, replacing a dead server, and removing a server.
 //!
 //! ```no_run
 //! # async fn change(node: &quorate::embed::Node) -> Result<(), quorate::Error> {
@@ -9,8 +9,8 @@
 //! # }
 //! ```
 //!
-//! Any node accepts such a change; a client forwards it to a server. The server checks whether it is possible (below), and writes it to the Raft log.
-//! From then on the current leader carries it out, whichever servers restart in between:
+//! Any node accepts such a change; a client forwards it to a server. The server checks whether it is possible (below), and writes it to the
+//! Raft log. From then on the current leader carries it out, whichever servers restart in between:
 //!
 //! ```text
 //! request       the Raft log                the nodes that are promoted
@@ -19,19 +19,20 @@
 //!               a, b, c vote, in one change servers; all other nodes learn of them
 //! ```
 //!
-//! A node's role does not change while it runs, so *the host restarts a promoted node*: [`Node::promoted`](super::Node::promoted) signals when, as do
-//! the health and a warning in the log. A node that does not start as a server, or makes no progress, within
-//! [`EmbedConfig::promote_timeout`](super::EmbedConfig::promote_timeout) is removed again, with those promoted beside it; it finds that out when it
-//! starts, and is a client then.
+//! A node's role does not change while it runs, so *the host restarts a promoted node*: [`Node::promoted`](super::Node::promoted) signals
+//! when, as do the health and a warning in the log. A node that does not start as a server, or makes no progress, within
+//! [`EmbedConfig::promote_timeout`](super::EmbedConfig::promote_timeout) is removed again, with those promoted together with it; it finds
+//! that out when it starts, and is a client then.
 //!
 //! # Automatic replacement
-//! With [`EmbedConfig::replace_after`](super::EmbedConfig::replace_after) the leader makes such a change itself, once one of three servers was silent for
-//! that long: it is replaced by a client that answers, and is eligible. For the host this is as any other promotion: the client's
-//! [`Node::promoted`](super::Node::promoted) turns true, *and the host restarts that node*. Otherwise the node is removed again after `promote_timeout`,
-//! and others are tried before it. `replacement.rs` has the rules; by default servers are replaced by operators alone.
+//! With [`EmbedConfig::replace_after`](super::EmbedConfig::replace_after) the leader makes such a change itself, once one of three servers
+//! has been silent for that long: it is replaced by a client that answers, and is eligible. For the host this is like any other promotion:
+//! the client's [`Node::promoted`](super::Node::promoted) turns true, *and the host restarts that node*. Otherwise the node is removed
+//! again after `promote_timeout`, and others are tried before it. `replacement.rs` has the rules; by default servers are replaced only by
+//! operators.
 //!
 //! # Which nodes are eligible
-//! All of it is checked before anything is changed. A refusal is an [`Error::Ineligible`] with one of these reasons:
+//! Eligibility is checked before anything is changed. A refusal is an [`Error::Ineligible`] with one of these reasons:
 //!
 //! | reason | |
 //! |---|---|
@@ -40,27 +41,27 @@
 //! | `NotAClient` | it is a server, or was one and was removed |
 //! | `SameNode`, `AlreadyMember`, `AddressTaken` | two addresses are one node; it was promoted already; its address is another server's |
 //! | `NotAServer`, `Ambiguous` | no server has this name; or several have it: use the address, or the id |
-//! | `StillAlive` | a server that is to be replaced is alive; [`replace_alive`](super::Node::replace_alive) replaces it all the same |
+//! | `StillAlive` | a server that is to be replaced is alive; [`replace_alive`](super::Node::replace_alive) replaces it anyway |
 //! | `ServerCount` | there would be neither one server nor three |
 //! | `QuorumAtRisk` | the servers that stay and are alive would be no quorum |
 //! | `Busy` | another change is not done yet |
 //! | `NotEmbedded` | the store is an external etcd |
-//! | `Failed` | it has failed; the text says why |
+//! | `Failed` | the change failed; the message has the cause |
 //!
 //! # Invariants
-//! - There are never two voting servers on the way from one to three, nor four on the way from a dead one to another.
+//! - There are never two voting servers on the way from one to three, nor four on the way from a dead server to its replacement.
 //! - Promotion bootstraps nothing: see [`bootstrap`](super::bootstrap).
-//! - A server that was replaced or removed finds that out when it is back, and starts no more; its host may remove its data directory, and start it as
-//!   a client.
+//! - A server that was replaced or removed finds that out when it is back, and refuses to start; its host may remove its data directory,
+//!   and start it as a client.
 //!
 //! # Caveats
 //! - Removing one server of three leaves two, and neither of them may fail; the log warns of it. Replacing it is better.
-//! - Once a client is promoted in its place, a server that is back is replaced all the same; [`remove`](super::Node::remove) of that client cancels the
-//!   replacement, until the client votes.
-//! - The first start of a promoted node as a server needs the other servers, and waits for them; later starts need none. Until it votes its own client
-//!   cannot read: restart all promoted nodes soon, and together.
-//! - A JOIN list of one entry relies on that node's disk, also when there are three servers by now: with its directory removed it bootstraps another
-//!   cluster. Give all nodes a `JOIN` with the others before that.
+//! - Once a client is promoted in its place, a server is replaced even if it comes back; [`remove`](super::Node::remove) on that client
+//!   cancels the replacement, until the client votes.
+//! - The first start of a promoted node as a server needs the other servers, and waits for them; later starts need none. Until it votes its
+//!   own client cannot read: restart all promoted nodes soon, and together.
+//! - A JOIN list of one entry relies on that node's disk, also when there are three servers by now: with its directory removed it
+//!   bootstraps another cluster. Give all nodes a `JOIN` with the others before that.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -81,13 +82,13 @@ pub(super) mod promote;
 pub(super) mod requests;
 pub(super) mod sync;
 
-/// How long a client waits for a server to carry out a change: longer than that may take.
+/// How long a client waits for a server to apply a change; longer than the change itself may take.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Changes that the host has requested, and that wait. The host waits with any beyond it.
+/// Maximum queued changes from the host. When full, the host waits.
 pub(super) const REQUESTS_MAX: usize = 4;
 
-/// Reasons that only nodes have, beside those of [`reason`]; see the module's head.
+/// Refusal reasons specific to nodes, in addition to those in [`reason`]; see the module docs.
 const UNREACHABLE: &str = "Unreachable";
 const NO_CLUSTER: &str = "NoCluster";
 const OTHER_CLUSTER: &str = "OtherCluster";
@@ -97,7 +98,7 @@ const AMBIGUOUS: &str = "Ambiguous";
 const FAILED: &str = "Failed";
 const NOT_EMBEDDED: &str = "NotEmbedded";
 
-/// A change that the host requests, and where its outcome goes.
+/// A change requested by the host, and the channel for its outcome.
 pub(super) type HostRequest = (MembershipChange, oneshot::Sender<Result<()>>);
 
 /// The error of a node whose store is an external etcd.
@@ -119,7 +120,8 @@ async fn forward(driver: &Driver, change: MembershipChange) -> Result<()> {
     send_to_server(|url| driver.client(url), servers.collect(), Some(known.decision.cluster), &change).await
 }
 
-/// Changes the servers without a node of one's own, as `quorate node` does. The nodes in the `JOIN` of the configuration know where the servers are.
+/// Changes the servers without running a node, as `quorate node` does. The nodes in the `JOIN` of the configuration know where the servers
+/// are.
 ///
 /// # Errors
 /// As [`Node::grow`](super::Node::grow).
@@ -132,7 +134,7 @@ pub async fn change_servers(config: &EmbedConfig, change: &MembershipChange) -> 
     send_to_server(client, config.join_urls(), None, change).await
 }
 
-/// Looks for a server, at these addresses and those that the nodes there name, and has it make the change.
+/// Finds a server at these addresses, or at the addresses that their nodes report, and sends it the change.
 async fn send_to_server(
     client: impl Fn(String) -> NodeClient,
     addresses: Vec<String>,
@@ -172,7 +174,7 @@ async fn send_to_server(
                 "" => return Err(Error::OutcomeUnknown(what)),
                 _ => return Err(Error::Ineligible { reason, what }),
             },
-            Ok(_) => tried.push(format!("{url}: it is no server any more")),
+            Ok(_) => tried.push(format!("{url}: it is no longer a server")),
             Err(status) => return Err(Error::OutcomeUnknown(format!("{url}: {}", status.message()))),
         }
     }

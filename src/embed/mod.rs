@@ -1,8 +1,8 @@
-//! Embedded mode: the same few lines in every node of a platform, and the platform has its metadata store.
+//! Embedded mode: gives a platform a metadata store, by running the same few lines of code in each of its nodes.
 //!
-//! No node is special. All are given one list of addresses, `JOIN`; the first one or three of the listed nodes that are up bootstrap the cluster and
-//! hold the data, all others are their clients. A host asks for the [client](Node::client), for its [role](Node::role), and for one signal that says
-//! whether metadata can be written, [`availability`](Node::availability).
+//! No node is special. All are given one list of addresses, `JOIN`; the first one or three of the listed nodes that are up bootstrap the
+//! cluster and hold the data, all others are their clients. A host gets a [client](Node::client), its [role](Node::role), and one signal
+//! for whether metadata can be written, [`availability`](Node::availability).
 //!
 //! ```
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -32,34 +32,35 @@
 //! | [`config`], `security`, `advertise` | the configuration, certificates, the node's own address |
 //! | [`bootstrap`] | how the nodes agree on a cluster and its servers |
 //! | `lifecycle`, `member` | how a node starts and stops, and runs its server |
-//! | `probe`, [`availability`] | what a node finds out about the store, the servers and other nodes |
+//! | `probe`, [`availability`] | probes of the store, the servers and other nodes |
 //! | [`membership`], `replacement` | changing which nodes are servers, by request or automatically |
 //! | `health`, `backups`, `restore` | the health page and metrics, backups, and a cluster from a backup |
 //!
 //! # Invariants
-//! - A node's role and cluster are on disk before it acts in that role, and do not change while it runs; [`bootstrap`] decides them. A client may be
-//!   promoted to a [server](membership), and is one from its next start on; nothing else ever changes.
-//! - A restart with data needs no network. A server that was removed remembers that, and starts no more.
-//! - [`Node::start`] waits for other nodes no longer than the configured time, and can be tried again; after an error nothing is left running or open.
-//!   The time for the node's own work, such as reading its data, is not limited. Everything runs on threads of the node's own: the host's runtime is
-//!   neither used nor blocked, and the process is never ended. Nor does a name lookup block anything; its thread may end a little after the node has.
+//! - A node's role and cluster are on disk before it acts in that role, and do not change while it runs; [`bootstrap`] decides them. A
+//!   client may be promoted to a [server](membership), and is one from its next start on; nothing else ever changes.
+//! - A restart with data needs no network. A server that was removed remembers that, and refuses to start.
+//! - [`Node::start`] waits for other nodes no longer than the configured time, and can be retried; after an error nothing is left running
+//!   or open. The time for the node's own work, such as reading its data, is not limited. Everything runs on the node's own threads: the
+//!   host's runtime is neither used nor blocked, and the process is never terminated. Nor does a name lookup block anything; its thread may
+//!   exit shortly after the node has stopped.
 //!
 //! # Operation
-//! The leader makes backups on a schedule, and any node on request; see [`Node::back_up`]. A backup becomes a new cluster with [`restore()`]. The state of
-//! a node is in [`Node::health_json`] and at `KV_HEALTH_PORT`; the latency of the servers in [`Node::peers`]. History is compacted and space returned
-//! automatically.
+//! The leader makes backups on a schedule, and any node on request; see [`Node::back_up`]. A backup becomes a new cluster with
+//! [`restore()`]. The state of a node is in [`Node::health_json`] and at `KV_HEALTH_PORT`; the latency of the servers in [`Node::peers`].
+//! History is compacted and space reclaimed automatically.
 //!
 //! # Addresses
-//! A node without a configured address detects it once, when it starts (`advertise`). A server that is back at another address changes it in the
-//! membership, which takes a quorum. When all have moved, they find each other at the entries of `JOIN` first (`probe`). Clients follow the servers by
-//! asking any of them; if none is where it was, they ask at the addresses in `JOIN`, too.
+//! A node without a configured address detects it once, when it starts (`advertise`). A server that is back at another address changes it
+//! in the membership, which takes a quorum. When all have moved, they find each other at the entries of `JOIN` first (`probe`). Clients
+//! follow the servers by asking any of them; if none is where it was, they ask at the addresses in `JOIN`, too.
 //!
 //! # TLS
-//! Nodes with certificates require one on every port; without, plain text has to be allowed, except on loopback (`security`). An external etcd has
-//! certificates and users of its own.
+//! Nodes with certificates require one on every port; without certificates, plain text has to be allowed, except on loopback (`security`).
+//! An external etcd has certificates and users of its own.
 //!
 //! # Caveats
-//! - A cluster keeps to what it was bootstrapped with, TLS or plain text.
+//! - A cluster cannot switch between TLS and plain text after bootstrap.
 //! - With certificates, a request for `/health` or `/metrics` at a server's port needs one, too.
 //! - A server that has moved is found by nodes that have one of the new addresses in their `JOIN`, or know a node that has.
 

@@ -1,4 +1,4 @@
-//! [`Node`]: what the host has of a running node. The node itself runs on a thread of its own; see `lifecycle`.
+//! [`Node`]: the host's handle to a running node. The node itself runs on a thread of its own; see `lifecycle`.
 
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
@@ -21,15 +21,15 @@ use crate::error::{Error, Result};
 use crate::lock::lock;
 use crate::metrics::Metrics;
 
-/// Threads that resolve names and check files of certificates. They are in one pool with those for [backups](backups::THREADS): work beyond both
-/// numbers together waits.
+/// Threads for resolving names and checking certificate files. They share a pool with the [backup threads](backups::THREADS); work waits
+/// when the whole pool is busy.
 const BLOCKING_THREADS: usize = 4;
 
 /// A running node. Dropping it stops it without waiting; [`shutdown`](Self::shutdown) waits. See the [module](super).
 pub struct Node {
     running: RunningNode,
     stop: CancellationToken,
-    /// When the shutdown stops to wait for others.
+    /// When shutdown stops waiting for others.
     deadline: Arc<Mutex<Option<Instant>>>,
     thread: Mutex<Option<JoinHandle<()>>>,
     done: Mutex<Option<oneshot::Receiver<Result<()>>>>,
@@ -42,20 +42,20 @@ impl std::fmt::Debug for Node {
 }
 
 impl Node {
-    /// Starts a node, and returns when its role is known and, if it is a server, that serves.
+    /// Starts a node, and returns when its role is known and, if it is a server, the server is serving.
     ///
-    /// It waits for other nodes no longer than [`EmbedConfig::start_timeout`]: for an existing cluster, or for enough nodes to found one; and, as a
-    /// server that has lost its state, for the others'. Then it gives up, and drops what it had received of that state.
+    /// It waits for other nodes no longer than [`EmbedConfig::start_timeout`]: for an existing cluster, or for enough nodes to bootstrap
+    /// one; and, as a server that has lost its state, for the others'. Then it gives up, and drops what it had received of that state.
     ///
     /// # Errors
-    /// `Config`; `Founding` when there is no cluster in time, with the missing nodes, and `Unavailable` when no other server has sent its state: try
-    /// again; `Removed` for a server that was removed from its cluster; `Locked`, `Format` or `Corrupt` for the data directory; `Io`. After an error
-    /// nothing is left running or open.
+    /// `Config`; `Founding` when there is no cluster in time, with the missing nodes, and `Unavailable` when no other server has sent its
+    /// state: try again; `Removed` for a server that was removed from its cluster; `Locked`, `Format` or `Corrupt` for the data directory;
+    /// `Io`. After an error nothing is left running or open.
     pub async fn start(config: EmbedConfig) -> Result<Node> {
         Node::start_boxed(config).await
     }
 
-    /// The body of an `async fn` is compiled again in each crate that awaits it, with all that it calls; behind a box it is compiled once.
+    /// The body of an `async fn` is compiled again in each crate that awaits it, with all that it calls; a boxed future is compiled once.
     #[inline(never)]
     fn start_boxed(config: EmbedConfig) -> futures_util::future::BoxFuture<'static, Result<Node>> {
         Box::pin(Node::start_thread(config))
@@ -64,7 +64,7 @@ impl Node {
     async fn start_thread(mut config: EmbedConfig) -> Result<Node> {
         config.validate()?;
         let stop = CancellationToken::new();
-        // A start that is given up is cancelled.
+        // Dropping this future cancels the start.
         let guard = stop.clone().drop_guard();
         let (started, wait) = oneshot::channel();
         let (finished, done) = oneshot::channel();
@@ -77,12 +77,12 @@ impl Node {
             let ended = match runtime {
                 Ok(runtime) => {
                     let ended = runtime.block_on(lifecycle::run(config, theirs, &shared, &mut started));
-                    // Before the result is sent, so that its receiver waits for nothing but the end of a thread. A name lookup, or an access to a
-                    // store of backups that does not answer, is not waited for: it holds nothing.
+                    // Shut down before sending the result, so that the receiver waits only for the thread to exit. Name lookups and
+                    // accesses to an unresponsive backup store are not awaited: they hold no resources.
                     runtime.shutdown_background();
                     ended
                 }
-                Err(err) => Err(Error::io("making the runtime of", "the node", err)),
+                Err(err) => Err(Error::io("creating the runtime of", "the node", err)),
             };
             // The receivers may be gone.
             match (started, ended) {
@@ -91,7 +91,7 @@ impl Node {
             }
         });
         let thread = thread.map_err(|err| Error::io("starting the thread of", "the node", err))?;
-        let running = match wait.await.unwrap_or_else(|_| Err(Error::Failed("the node's thread ended before it had started".into()))) {
+        let running = match wait.await.unwrap_or_else(|_| Err(Error::Failed("the node's thread exited during startup".into()))) {
             Ok(running) => running,
             Err(err) => {
                 join(thread);
@@ -158,17 +158,18 @@ impl Node {
         self.running.report.facts().metrics
     }
 
-    /// Makes a backup now, of the server that this node reads from, into [`EmbedConfig::backup`]'s directory. Any node can do that. The backup goes on
-    /// when the future is dropped.
+    /// Makes a backup now, of the server that this node reads from, into [`EmbedConfig::backup`]'s directory. Any node can do that. The
+    /// backup continues if the future is dropped.
     ///
     /// # Errors
-    /// As [`Backups::back_up`](crate::backup::Backups::back_up); `Config` when no directory is set; `Locked` while another node makes one there.
+    /// As [`Backups::back_up`](crate::backup::Backups::back_up); `Config` when no directory is set; `Locked` while another node makes one
+    /// there.
     pub async fn back_up(&self) -> Result<BackupInfo> {
         self.node_backups()?.back_up().await
     }
 
-    /// The backups in [`EmbedConfig::backup`]'s directory, of all nodes, and what is under way. On a server `next` is when the leader makes the next
-    /// one, by this server's own clock and jitter; on a client it is none.
+    /// The backups in [`EmbedConfig::backup`]'s directory, of all nodes, and any backup in progress. On a server `next` is when the leader
+    /// makes the next one, by this server's own clock and jitter; on a client it is none.
     ///
     /// # Errors
     /// `Io` for the directory; `Config` when none is set.
@@ -181,7 +182,8 @@ impl Node {
         self.running.backups.as_ref().ok_or_else(unset)
     }
 
-    /// Whether this client was promoted to a server. It is one from its next start on: the host [shuts it down](Self::shutdown), and starts it again.
+    /// Whether this client was promoted to a server. It is one from its next start on: the host [shuts it down](Self::shutdown), and starts
+    /// it again.
     pub fn promoted(&self) -> watch::Receiver<bool> {
         self.running.promoted.clone()
     }
@@ -192,9 +194,11 @@ impl Node {
         self.promoted()
     }
 
-    /// Promotes clients to servers, so that there are three: see [`membership`](super::membership). They are named by address, `host[:port]`.
+    /// Promotes clients to servers, so that there are three: see [`membership`](super::membership). They are named by address,
+    /// `host[:port]`.
     ///
-    /// Returns when the change is in the servers' log. The nodes are servers once they have restarted, and vote when all of them have the data.
+    /// Returns when the change is in the servers' log. The nodes are servers once they have restarted, and vote when all of them have the
+    /// data.
     ///
     /// # Errors
     /// `Ineligible`, and nothing was changed; `Unavailable`, when no server could be reached; those of a write.
@@ -210,7 +214,7 @@ impl Node {
         self.change_servers(MembershipChange::Replace { server: server.to_owned(), by: by.to_owned(), even_alive: false }).await
     }
 
-    /// As [`replace`](Self::replace), also if the server is alive.
+    /// As [`replace`](Self::replace), but even if the server is alive.
     ///
     /// # Errors
     /// As [`grow`](Self::grow).
@@ -242,11 +246,11 @@ impl Node {
         }
     }
 
-    /// Returns when the node's server has stopped by itself, or the node was shut down. A client node has no server that could stop.
+    /// Returns when the node's server has stopped on its own, or the node was shut down. A client node has no server that could stop.
     ///
     /// # Errors
-    /// Why the server has stopped by itself; [`Error::Removed`] among others. The [availability](Self::availability) shows it, too. The node is of no use
-    /// any more: call [`shutdown`](Self::shutdown), which releases what is left.
+    /// The error with which the server stopped; [`Error::Removed`] among others. The [availability](Self::availability) shows it, too. The
+    /// node is no longer usable: call [`shutdown`](Self::shutdown), which releases what is left.
     pub async fn stopped(&self) -> Result<()> {
         let mut failed = self.running.failed.clone();
         tokio::select! {
@@ -262,14 +266,14 @@ impl Node {
     /// Stops the node: transfers the leadership, if it has it, and releases ports, files, locks and threads.
     ///
     /// # Errors
-    /// What went wrong on the way, or had made its server stop before; everything is released all the same.
+    /// Any error during shutdown, or the error that had already stopped the server. All resources are released regardless.
     pub async fn shutdown(self) -> Result<()> {
         self.shutdown_by(None).await
     }
 
-    /// The same with a time limit. After it nothing that depends on others is waited for: the transfer of leadership, open connections, a backup. Nor is
-    /// the state written out then, because the log has it; the next start takes longer. Disk operations that are under way are always waited for, so
-    /// nothing is left behind.
+    /// As [`shutdown`](Self::shutdown), with a timeout. After the timeout the node stops waiting for anything that depends on others: the
+    /// leadership transfer, open connections, a backup. It also skips writing out the state, which the log has; the next start then takes
+    /// longer. In-flight disk operations are always awaited, so nothing is left running.
     ///
     /// # Errors
     /// As [`shutdown`](Self::shutdown); [`CutOff`](Error::CutOff) names what was cut off.
@@ -282,7 +286,7 @@ impl Node {
         self.stop.cancel();
         let done = lock(&self.done).take();
         let result = match done {
-            Some(done) => done.await.unwrap_or_else(|_| Err(Error::Failed("the node's thread ended early".into()))),
+            Some(done) => done.await.unwrap_or_else(|_| Err(Error::Failed("the node's thread exited unexpectedly".into()))),
             None => Ok(()),
         };
         let thread = lock(&self.thread).take();

@@ -1,4 +1,4 @@
-//! Probing: what a node finds out about the store, the servers and other nodes by asking them.
+//! Probes of the store, the servers and other nodes.
 //!
 //! There is one prober for each port of a node, because the two answer different questions:
 //!

@@ -1,7 +1,7 @@
 //! Automatic replacement of a dead server, after [`EmbedConfig::replace_after`]; it is off by default.
 //!
-//! The leader measures for how long each other server is silent. When that is long enough it asks the nodes that it knows, those in its `JOIN` first, and
-//! promotes the first eligible client, as [`Node::replace`](super::Node::replace) does:
+//! The leader measures how long each other server has been silent. When that is long enough it asks the nodes that it knows, those in its
+//! `JOIN` first, and promotes the first eligible client, as [`Node::replace`](super::Node::replace) does:
 //!
 //! ```text
 //! n3 is silent              n1, the leader, waits
@@ -10,21 +10,22 @@
 //! or n5 never starts        it is removed after promote_timeout; n3 is a server as before, and others are tried before n5
 //! ```
 //!
-//! A client that is not in the servers' `JOIN` announces itself to each of them from time to time, if it has a `replace_after`, too. A server that has
-//! restarted knows only the entries of its `JOIN` until then.
+//! A client that is not in the servers' `JOIN` announces itself to each of them from time to time, if it has a `replace_after`, too. A
+//! server that has restarted knows only the entries of its `JOIN` until then.
 //!
 //! # Invariants
-//! - [`decide`] decides. It begins a replacement only in a cluster of three servers, two of which are alive at that moment, one of them the leader; not
-//!   while the membership changes; and not sooner after another one than `replace_after`.
-//! - Silence is counted by one leader in one term, without a break: while it has no contact with a quorum, or was suspended itself, it counts nothing,
-//!   and begins anew afterwards. For then it may be the one that is cut off.
-//! - No server is removed before its replacement votes. The rules for every change of the membership apply: see [`membership`](super::membership).
-//! - A client that was promoted, by whatever request, and has not started as a server, is not tried for twice `replace_after`, then twice as long each
-//!   time, an hour at most. After that it is tried if there is no client that has failed less often: its host may have been down.
+//! - [`decide`] starts a replacement only in a cluster of three servers, two of which are alive at that moment, one of them the leader; not
+//!   while the membership changes; and no sooner than `replace_after` after the previous one.
+//! - Silence is counted by one leader in one term, without a break: while it has no contact with a quorum, or was suspended itself, it
+//!   counts nothing, and starts over afterwards, because it may itself be the partitioned server.
+//! - No server is removed before its replacement votes. The rules for every change of the membership apply: see
+//!   [`membership`](super::membership).
+//! - A client that was promoted, by whatever request, and has not started as a server, is not tried for twice `replace_after`, doubling
+//!   with each failure up to an hour. After that it is tried if there is no client that has failed less often: its host may have been down.
 //!
 //! # Caveats
 //! - Failures are known to the server that has seen them, until it stops: another leader may try the same client once more.
-//! - A server that is back after a client was promoted in its place is replaced all the same, if that client starts. Until then it votes.
+//! - A server that comes back after a client was promoted in its place is still replaced if that client starts. Until then it votes.
 //! - Clients are ordered by their addresses as text. That is the same for every server, and has no other meaning.
 
 use std::collections::BTreeMap;
@@ -106,13 +107,13 @@ impl ReplacementStatus {
     }
 }
 
-/// Replaces servers while this one leads, until it is dropped; see the module's head.
+/// Replaces dead servers while this server leads, until the future is dropped.
 pub(super) async fn run(server: &Server, driver: &Driver, config: &EmbedConfig, prober: &NodeProber, status: &ReplacementStatus) {
     let Some(after) = config.replace_after else { return std::future::pending().await };
     status.update(server, |_| {});
     let (mut timer, mut failures, mut attempt) = (LeadershipTimer::default(), FailedPromotions::default(), LastPromotion::default());
     let (mut last, mut tried_at, mut logged_at): (Option<Instant>, Option<Instant>, Option<Instant>) = Default::default();
-    // Beside the checks, because it may take longer than the time between two of them.
+    // Runs concurrently with the checks, because it may take longer than the check interval.
     let mut promoting = pin!(Fuse::terminated());
     loop {
         let outcome: Option<(NodeInfo, u64, Result<bool>)> = tokio::select! {
@@ -129,7 +130,7 @@ pub(super) async fn run(server: &Server, driver: &Driver, config: &EmbedConfig, 
             Some(PromotionEvent::Failed) => {
                 status.update(server, |counts| counts.failed += 1);
                 tracing::warn!(
-                    "a dead server is not replaced: the client that was promoted in its place has not started as a server, or was removed"
+                    "failed to replace a dead server: the client that was promoted in its place has not started as a server, or was removed"
                 );
             }
         }
@@ -143,24 +144,24 @@ pub(super) async fn run(server: &Server, driver: &Driver, config: &EmbedConfig, 
                 // Another server leads.
                 Ok(false) => {}
                 Err(Error::Ineligible { reason, what }) => {
-                    // A problem of the client itself lasts longer than one of the moment.
+                    // These problems are specific to the client and persist, unlike transient ones.
                     if [reason::ALREADY_MEMBER, reason::ADDRESS_TAKEN].contains(&&*reason) {
                         failures.note(now, after, who.node);
                     }
-                    tracing::debug!(server = name, by = %who.peer_url, reason, what, "a server cannot be replaced automatically");
+                    tracing::debug!(server = name, by = %who.peer_url, reason, what, "failed to replace a server automatically");
                     status.update(server, |counts| counts.wanted = Some((name, vec![format!("{reason}: {what}")])));
                 }
                 Err(err) => {
                     // If the change was made, the membership will show it.
                     (last, attempt) = (Some(now), LastPromotion(Some((who.node, false))));
-                    tracing::warn!(server = name, by = %who.peer_url, error = %err, "it is unknown whether a server is being replaced");
+                    tracing::warn!(server = name, by = %who.peer_url, error = %err, "the outcome of a server replacement is unknown");
                 }
             }
             continue;
         }
-        let hearing = server.node().membership.voter_contact();
-        let counted = timer.check(now, hearing.as_ref());
-        let (term, is_changing, voters) = hearing.map_or_else(Default::default, |now| (now.term, now.is_changing, now.voters));
+        let contact = server.node().membership.voter_contact();
+        let counted = timer.check(now, contact.as_ref());
+        let (term, is_changing, voters) = contact.map_or_else(Default::default, |now| (now.term, now.is_changing, now.voters));
         let ago = |at: Option<Instant>| at.map(|at| now.duration_since(at));
         let facts = ReplacementFacts { after, counted, is_changing, last: ago(last), voters: &voters, clients: None };
         let record = |node| failures.record(now, node);
@@ -200,7 +201,7 @@ pub(super) async fn run(server: &Server, driver: &Driver, config: &EmbedConfig, 
     }
 }
 
-/// A member's name and id, for people.
+/// A member's name and id, for display.
 fn member_name(server: &Server, id: u64) -> String {
     let members = server.client().last_members();
     let name = members.iter().find(|member| member.id == id).map_or("", |member| &member.name);
@@ -220,7 +221,7 @@ fn candidates(driver: &Driver, join: &[String], listed: &BTreeMap<u64, MemberInf
     candidate_addresses(join, &announced, driver.me.node, &taken, &members)
 }
 
-/// What the nodes at these addresses have answered to the prober, once all have.
+/// The prober's responses from the nodes at these addresses, once all are available.
 fn ask_clients(driver: &Driver, prober: &NodeProber, addresses: Vec<String>) -> Option<Vec<ClientAnswer>> {
     let urls: Vec<String> = addresses.iter().map(|address| node_url(address, driver.is_tls())).collect();
     let answers = prober.ask(&urls)?;

@@ -1,8 +1,8 @@
-//! Restores a backup, offline, into the directory of a node that has bootstrapped a new cluster with it.
+//! Restores a backup offline into a node's directory, as the only server of a new cluster.
 //!
-//! A node's directory has the node's state (`kv-state.json`) and, of a server, its data (`server/`). A restore creates both anew: the result of a bootstrap
-//! with one founder, this node, and a member of that cluster with the backup's data. So the node needs no other one when it starts: it is bound, as after
-//! any other bootstrap.
+//! A node's directory has the node's state (`kv-state.json`) and, of a server, its data (`server/`). A restore creates both anew: the
+//! result of a bootstrap with one founder, this node, and a member of that cluster with the backup's data. So the node needs no other one
+//! when it starts: it is bound, as after any other bootstrap.
 //!
 //! ```text
 //! the cluster is lost; all nodes are stopped
@@ -11,18 +11,19 @@
 //! it starts, and serves as the only server; then the others start, find it by JOIN, and are its clients
 //! ```
 //!
-//! The order matters: without their directories the others remember nothing, and where JOIN has four entries or more they are enough to bootstrap another
-//! cluster while the restored node is not up yet.
+//! The order matters: without their directories the others remember nothing, and where JOIN has four entries or more they are enough to
+//! bootstrap another cluster while the restored node is not up yet.
 //!
-//! The new cluster has another id, and this node another, so nodes that remember the old one are no part of it: their requests name the cluster that they
-//! are for, and are refused. Such a node reports a foreign cluster, and is read-only until its directory is removed; and its server, if it has one, is
-//! refused at the peer port. But old servers that are a quorum are the old cluster, and go on with it. The revision is far above the backup's, as
-//! [`crate::backup::restore()`] explains.
+//! The new cluster has another id, as does this node, so nodes that remember the old one are not part of it: their requests name the
+//! cluster that they are for, and are refused. Such a node reports a foreign cluster, and is read-only until its directory is removed; and
+//! its server, if it has one, is refused at the peer port. However, a quorum of old servers keeps running as the old cluster. The revision
+//! is far above the backup's, as [`crate::backup::restore()`] explains.
 //!
 //! # Invariants
-//! - A restore fails while a node runs in the directory; and the other way round.
-//! - Until everything new is on disk, the old content is untouched. Then it is moved aside, the state file first; and the new state file comes into place
-//!   last. When that is interrupted the directory has no state file, and no node starts there: the restore has to be repeated. Old content is never deleted.
+//! - A restore fails while a node runs in the directory, and vice versa.
+//! - Until everything new is on disk, the old content is untouched. Then it is moved aside, the state file first; and the new state file
+//!   comes into place last. When that is interrupted the directory has no state file, and no node starts there: the restore has to be
+//!   repeated. Old content is never deleted.
 //! - Data and state of two different clusters are never served: a node checks that they belong together when it starts.
 //!
 //! # Caveats
@@ -40,10 +41,10 @@ use crate::backup::{RestoreOptions, Restored, free_names, restore_as};
 use crate::error::{Error, Result};
 use crate::storage::files::{if_existing, lock_dir, sync_dir};
 
-/// Where the new content is until it is complete.
+/// The staging directory for the new content.
 const RESTORING: &str = "restoring";
 
-/// The content of a node's directory, in the order in which it is moved aside; the new one comes into place in reverse.
+/// The content of a node's directory, in the order in which it is moved aside; the new one is moved into place in reverse.
 const PARTS: [&str; 2] = [node_dir::FILE, node_dir::SERVER];
 
 /// The result of a restore.
@@ -56,18 +57,20 @@ pub struct RestoredNode {
     pub server: Restored,
 }
 
-/// Restores a backup as the server of a new cluster, in the directory of the node with this configuration. See the [module](self). It blocks on the disk.
-/// `file` may be the URL of a backup in an object store. The new revision is `bump_revision` above the backup's:
+/// Restores a backup as the server of a new cluster, in the directory of the node with this configuration. See the [module](self). It
+/// blocks on the disk. `file` may be the URL of a backup in an object store. The new revision is `bump_revision` above the backup's:
 /// [`BUMP_REVISION`](crate::backup::BUMP_REVISION), or 0 to keep it, for a store that no client has ever watched.
 ///
 /// # Errors
-/// `Config`, also when the node's address is not known; `Format` or `Corrupt` for a file that is not a backup, or a damaged one; `Locked` while a node runs
-/// there; `Io`. The directory is as it was then. Otherwise the error is `Failed`, and its text says where the old content is.
+/// `Config`, also when the node's address is not known; `Format` or `Corrupt` for a file that is not a backup, or a damaged one; `Locked`
+/// while a node runs there; `Io`. The directory is unchanged in these cases. Otherwise the error is `Failed`, and its text says where the
+/// old content is.
 pub fn restore(file: impl AsRef<Path>, config: &EmbedConfig, bump_revision: u64) -> Result<RestoredNode> {
     restore_with(file, config, &RestoreOptions { bump_revision, ..RestoreOptions::new("") })
 }
 
-/// As [`restore()`], with the options `bump_revision`, `skip_hash_check` and `etcd_wal_dir`. The others follow from the node's configuration.
+/// As [`restore()`], with the options `bump_revision`, `skip_hash_check` and `etcd_wal_dir`. The others follow from the node's
+/// configuration.
 ///
 /// # Errors
 /// As [`restore()`].
@@ -102,10 +105,10 @@ pub fn restore_with(file: impl AsRef<Path>, config: &EmbedConfig, options: &Rest
         let restored = restore_as(file.as_ref(), &options, true)?;
         let known = ClusterView { servers: decision.founders.clone(), decision: decision.clone(), as_of: 0 };
         node_dir::write(&working, founder.node, &NodeState::Bound { role: Role::Server, known })?;
-        Ok((restored, take_place(data_dir, &working)?))
+        Ok((restored, swap_in(data_dir, &working)?))
     };
     let (mut server, aside) = made().inspect_err(|_| {
-        // What cannot be removed now is removed by the next restore.
+        // Anything that cannot be removed now is removed by the next restore.
         let _ = fs::remove_dir_all(&working);
         if is_new {
             let _ = fs::remove_file(data_dir.join("LOCK"));
@@ -119,11 +122,11 @@ pub fn restore_with(file: impl AsRef<Path>, config: &EmbedConfig, options: &Rest
 }
 
 /// Replaces the old content by the new one. Returns where the old one is now.
-fn take_place(data_dir: &Path, working: &Path) -> Result<Option<PathBuf>> {
+fn swap_in(data_dir: &Path, working: &Path) -> Result<Option<PathBuf>> {
     let there: Vec<&str> = PARTS.into_iter().filter(|part| data_dir.join(part).exists()).collect();
     let aside = if there.is_empty() { None } else { Some(free_names(data_dir).1) };
     if let Some(aside) = &aside {
-        fs::create_dir(aside).map_err(|err| Error::io("making directory", aside, err))?;
+        fs::create_dir(aside).map_err(|err| Error::io("creating directory", aside, err))?;
     }
     let away = aside.iter().flat_map(|aside| there.iter().map(|part| (data_dir.join(part), aside.join(part))));
     let into = PARTS.into_iter().rev().map(|part| (working.join(part), data_dir.join(part)));
@@ -135,7 +138,7 @@ fn take_place(data_dir: &Path, working: &Path) -> Result<Option<PathBuf>> {
             .inspect(|()| done.push((from, to)))
             .and_then(|()| aside.iter().map(PathBuf::as_path).chain([data_dir]).try_for_each(sync_dir));
         if let Err(err) = moved {
-            put_back(&done, data_dir, &err)?;
+            roll_back(&done, data_dir, &err)?;
             if let Some(aside) = &aside {
                 // Empty again.
                 let _ = fs::remove_dir(aside);
@@ -149,8 +152,8 @@ fn take_place(data_dir: &Path, working: &Path) -> Result<Option<PathBuf>> {
 /// Undoes the steps, the last one first.
 ///
 /// # Errors
-/// `Failed`, with where everything is, if that fails, too.
-fn put_back(done: &[(PathBuf, PathBuf)], data_dir: &Path, why: &Error) -> Result<()> {
+/// `Failed`, with the location of the files, if the rollback fails too.
+fn roll_back(done: &[(PathBuf, PathBuf)], data_dir: &Path, why: &Error) -> Result<()> {
     for (from, to) in done.iter().rev() {
         if let Err(err) = fs::rename(to, from) {
             let (from, to) = (from.display(), to.display());
@@ -189,7 +192,7 @@ mod tests {
 
     /// State and data are of the same new cluster, as after a bootstrap; and the old content is kept.
     #[test]
-    fn a_restored_node_has_founded_its_cluster() {
+    fn restored_node_is_bound_to_new_cluster() {
         let dir = tempfile::tempdir().unwrap();
         let (file, data_dir) = (backup(dir.path()), dir.path().join("data"));
         let first = restore(&file, &config(&data_dir), 100).unwrap();
@@ -217,7 +220,7 @@ mod tests {
 
     /// Wherever a restore is interrupted, no node starts in the directory until it is repeated.
     #[test]
-    fn an_interrupted_restore_is_repeated() {
+    fn interrupted_restore_can_be_repeated() {
         let dir = tempfile::tempdir().unwrap();
         let (file, data_dir) = (backup(dir.path()), dir.path().join("data"));
         let aside = data_dir.join("old-before");
@@ -244,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_restore_leaves_nothing_behind() {
+    fn failed_restore_leaves_no_files() {
         let dir = tempfile::tempdir().unwrap();
         let (file, data_dir) = (dir.path().join("no backup"), dir.path().join("data"));
         fs::write(&file, "no backup").unwrap();
@@ -259,7 +262,7 @@ mod tests {
         let first = restore(&good, &config(&data_dir), 0).unwrap();
         let working = data_dir.join(RESTORING);
         fs::create_dir(&working).unwrap();
-        assert!(matches!(take_place(&data_dir, &working), Err(Error::Io { .. })));
+        assert!(matches!(swap_in(&data_dir, &working), Err(Error::Io { .. })));
         let (_, state) = NodeDir::open(&data_dir).unwrap();
         assert!(matches!(state, NodeState::Bound { known, .. } if token(&known.decision) == first.cluster));
         assert!(!names(&data_dir).iter().any(|name| name.starts_with("old-")), "{:?}", names(&data_dir));

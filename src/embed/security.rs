@@ -1,7 +1,7 @@
 //! TLS between the nodes, and towards an external etcd: certificates on both sides, or plain text, which has to be allowed.
 //!
 //! ```text
-//! KV_TLS_CA, KV_TLS_CERT, KV_TLS_KEY     every port of the node is https; clients have to show a certificate, and so does the node itself
+//! KV_TLS_CA, KV_TLS_CERT, KV_TLS_KEY     every port of the node is https; clients must present a certificate, and so must the node itself
 //! KV_PEER_TLS_CA, ..._CERT, ..._KEY      others for the peer port, which bootstraps the cluster and carries its data; default: the same
 //! KV_PLAINTEXT=true                      no certificates, on a trusted network
 //! none of them                           loopback only
@@ -9,13 +9,13 @@
 //! TLS_ETCD_CA, ETCD_USERNAME, ...        for an external etcd, and only for that
 //! ```
 //!
-//! A certificate names the addresses at which its node is called: `ADVERTISE_IP`, by which the nodes know each other, and the names and addresses
-//! of the node in `JOIN`, each as a subject alternative name. On the peer port a client's certificate has to match its address, too, unless it is
-//! for a wildcard name or has no name. It is used by servers and clients, so it allows both.
+//! A certificate names the addresses at which its node is called: `ADVERTISE_IP`, by which the nodes know each other, and the names and
+//! addresses of the node in `JOIN`, each as a subject alternative name. On the peer port a client's certificate has to match its address,
+//! too, unless it is for a wildcard name or has no name. It is used by servers and clients, so it allows both.
 //!
 //! # Invariants
-//! - A node with certificates talks to no other node in plain text, nor the other way round. A cluster keeps to what it was bootstrapped with, TLS or
-//!   plain text.
+//! - A node with certificates talks to no other node in plain text, nor the other way round. A cluster cannot switch between TLS and plain
+//!   text after bootstrap.
 //! - The files are read when the node starts, before anything else, and again when they change. Errors name the variable.
 
 use std::path::PathBuf;
@@ -32,10 +32,10 @@ use crate::config::tls::FileNames;
 use crate::error::{Error, Result};
 use crate::tls::{self, Acceptor};
 
-/// What to do when the other nodes use TLS, and this one does not.
+/// The advice given when the other nodes use TLS and this one does not.
 const HINT: &str = "this node needs KV_TLS_CA, KV_TLS_CERT and KV_TLS_KEY, too";
 
-/// How long TCP may take to another node's peer port. The rest of [`CONNECT_TIMEOUT`] is for TLS on a busy machine.
+/// Timeout for the TCP handshake with another node's peer port. The rest of [`CONNECT_TIMEOUT`] is for TLS on a busy machine.
 const TCP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How a node connects and accepts connections, with its certificates.
@@ -44,7 +44,7 @@ pub(super) struct Security {
     pub peers: ChannelConnector,
     /// Accepts connections on the node's own peer port, while it runs no server.
     pub acceptor: Option<Acceptor>,
-    /// For clients of the store; and the same for connections to a single server of it.
+    /// The options for clients of the store, and the connector for single servers.
     pub options: RemoteOptions,
     pub store: AuthConnector,
 }
@@ -119,13 +119,13 @@ impl Security {
         let Some(url) = servers.first().map(|server| &server.peer_url).filter(|_| differs) else { return Ok(()) };
         Err(Error::Config(if self.is_tls() {
             format!(
-                "KV_TLS_CA is set, but this node's cluster was bootstrapped in plain text ({url}), and keeps to that; unset KV_TLS_CA, KV_TLS_CERT and \
-                 KV_TLS_KEY, or bootstrap another cluster in empty directories"
+                "KV_TLS_CA is set, but this node's cluster was bootstrapped in plain text ({url}), and cannot switch; unset \
+                 KV_TLS_CA, KV_TLS_CERT and KV_TLS_KEY, or bootstrap another cluster in empty directories"
             )
         } else {
             format!(
-                "KV_TLS_CA is not set, but this node's cluster was bootstrapped in TLS ({url}), and keeps to that; set KV_TLS_CA, KV_TLS_CERT and \
-                 KV_TLS_KEY"
+                "KV_TLS_CA is not set, but this node's cluster was bootstrapped in TLS ({url}), and cannot switch; set KV_TLS_CA, \
+                 KV_TLS_CERT and KV_TLS_KEY"
             )
         }))
     }

@@ -1,4 +1,4 @@
-//! Changes of the membership that other nodes ask this node for, if it is a server.
+//! Membership changes that other nodes request from this node, if it is a server.
 //!
 //! ```text
 //! Present                 -> ..., ticket 4f...
@@ -7,8 +7,8 @@
 //! ```
 //!
 //! # Invariants
-//! - A ticket is good for one request, and until the node stops: a recorded request is useless a second time.
-//! - Requests are carried out one after the other.
+//! - A ticket is valid for one request, and only until the node stops, so a recorded request cannot be replayed.
+//! - Requests are executed one at a time.
 
 use std::sync::Mutex;
 
@@ -18,15 +18,16 @@ use super::paxos::{MembershipChange, Refusal};
 use crate::lock::lock;
 use crate::node::membership::promotion::reason;
 
-/// Requests that wait for the one that is carried out. More are refused: an operator should see what came of one change before the next.
+/// Maximum requests queued while one is executing. More are rejected: an operator should see the outcome of one change before making the
+/// next.
 const REQUESTS_MAX: usize = 1;
 
-/// A change, and where its outcome goes.
+/// A change, and the channel for its outcome.
 pub(crate) type AdminRequest = (MembershipChange, oneshot::Sender<Result<(), Refusal>>);
 
-/// See the module's head.
+/// The queue of membership changes requested by other nodes, guarded by single-use tickets.
 pub(crate) struct AdminRequests {
-    /// The ticket of the next request, and the server that carries requests out, if this node runs one.
+    /// The ticket for the next request, and the channel to this node's server, if it runs one.
     state: Mutex<(u128, Option<mpsc::Sender<AdminRequest>>)>,
 }
 
@@ -37,7 +38,7 @@ impl Default for AdminRequests {
 }
 
 impl AdminRequests {
-    /// Accepts requests from now on. They arrive at the receiver.
+    /// Starts accepting requests, and returns their receiver.
     pub fn open(&self) -> mpsc::Receiver<AdminRequest> {
         let (requests, queue) = mpsc::channel(REQUESTS_MAX);
         lock(&self.state).1 = Some(requests);
@@ -48,13 +49,13 @@ impl AdminRequests {
         lock(&self.state).0
     }
 
-    /// Queues a change, and waits until it is carried out.
+    /// Queues a change, and waits until it has been executed.
     ///
     /// # Errors
-    /// Why it was refused, or that its outcome is not known.
+    /// The change was refused, or its outcome is unknown.
     pub async fn submit(&self, ticket: u128, change: MembershipChange) -> Result<(), Refusal> {
         let outcome = self.enqueue(ticket, change)?.await;
-        let what = || "the server has stopped while it carried the change out".to_owned();
+        let what = || "the server stopped while applying the change".to_owned();
         outcome.unwrap_or_else(|_| Err(Refusal { reason: String::new(), what: what() }))
     }
 
@@ -64,15 +65,15 @@ impl AdminRequests {
         let mut state = lock(&self.state);
         let (expected, requests) = &mut *state;
         let Some(requests) = requests else {
-            return Err(refused(reason::NOT_READY, "this node is no server, and cannot change the membership"));
+            return Err(refused(reason::NOT_READY, "this node is not a server, and cannot change the membership"));
         };
         if ticket != *expected {
-            return Err(refused(reason::BUSY, "another change came first; check what it has changed, and try again"));
+            return Err(refused(reason::BUSY, "another change came first; check its result, and try again"));
         }
         *expected = rand::random();
         match requests.try_send((change, answer)) {
             Ok(()) => Ok(wait),
-            Err(mpsc::error::TrySendError::Full(_)) => Err(refused(reason::BUSY, "another change is being carried out; try again later")),
+            Err(mpsc::error::TrySendError::Full(_)) => Err(refused(reason::BUSY, "another change is in progress; try again later")),
             Err(mpsc::error::TrySendError::Closed(_)) => Err(refused(reason::NOT_READY, "the server of this node has stopped")),
         }
     }
@@ -83,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_ticket_is_good_for_one_request() {
+    fn ticket_is_single_use() {
         let admin = AdminRequests::default();
         let change = || MembershipChange::Remove { server: "n1".into() };
         let refusal = |ticket| admin.enqueue(ticket, change()).unwrap_err().reason;
@@ -92,7 +93,7 @@ mod tests {
         let ticket = admin.ticket();
         assert!(admin.enqueue(ticket, change()).is_ok());
         assert_eq!(refusal(ticket), reason::BUSY);
-        // One waits already.
+        // One request is already queued.
         assert_eq!(refusal(admin.ticket()), reason::BUSY);
         assert_eq!(queue.try_recv().unwrap().0, change());
         assert!(admin.enqueue(admin.ticket(), change()).is_ok());

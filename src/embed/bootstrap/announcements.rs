@@ -1,4 +1,5 @@
-//! Nodes of the cluster that have announced their address to this node: servers that look for the others, and clients that may be promoted.
+//! Nodes of the cluster that have announced their address to this node: servers that are searching for their peers, and clients that may be
+//! promoted.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -6,10 +7,10 @@ use std::sync::Mutex;
 use super::paxos::{JOIN_MAX, NodeId, NodeInfo};
 use crate::lock::lock;
 
-/// Nodes that are remembered. One beyond it replaces the one whose last announcement is the oldest.
+/// Maximum nodes remembered. When full, the node whose last announcement is oldest is evicted.
 const NODES_MAX: usize = JOIN_MAX;
 
-/// The last announcement of each node. They are numbered in the order in which they came.
+/// The last announcement of each node. They are numbered in order of arrival.
 #[derive(Default)]
 pub(crate) struct Announcements(Mutex<BTreeMap<NodeId, Announcement>>);
 
@@ -21,7 +22,7 @@ struct Announcement {
 }
 
 impl Announcements {
-    /// Notes that a node of a cluster has announced its address.
+    /// Records that a node of a cluster has announced its address.
     pub fn note(&self, cluster: u128, who: NodeInfo) {
         let mut nodes = lock(&self.0);
         let oldest = nodes.iter().min_by_key(|(_, one)| one.number).map(|(&node, _)| node);
@@ -54,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_to_announce_themselves_are_remembered() {
+    fn oldest_announcements_are_evicted() {
         let announcements = Announcements::default();
         let who = |node: u128| NodeInfo { node: NodeId(node), name: "n".into(), peer_url: String::new(), client_url: String::new() };
         let most = NODES_MAX as u128;

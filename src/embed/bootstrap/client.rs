@@ -11,13 +11,13 @@ use crate::channel::ChannelConnector;
 use crate::channel::peer::PeerChannel;
 use crate::proto::founding::founding_client::FoundingClient;
 
-/// How long connecting may take, with TLS and the first byte of the other side. Longer is given up, and tried again.
+/// Timeout for connecting, including TLS and the peer's first byte. After that the attempt is abandoned and retried.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a request may take over an open connection. Longer counts as lost; it is sent again.
+/// Timeout for a request over an open connection. After that the request counts as lost and is resent.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The largest message. A larger one is refused: a decision has some hundred bytes.
+/// Maximum message size. Larger messages are rejected: a decision takes a few hundred bytes.
 const MESSAGE_BYTES_MAX: usize = 256 << 10;
 
 /// The URL of a node's port, `host:port`.
@@ -26,12 +26,12 @@ pub(crate) fn node_url(address: &str, is_tls: bool) -> String {
     format!("{scheme}://{address}")
 }
 
-/// Whether a URL is one of TLS. The nodes of a cluster all use TLS, or none does.
+/// Whether a URL uses TLS. The nodes of a cluster all use TLS, or none does.
 pub(crate) fn is_tls(url: &str) -> bool {
     url.starts_with("https://")
 }
 
-/// A client of one node. Clones share what is there of a connection.
+/// A client of one node. Clones share the connection, if there is one.
 #[derive(Clone)]
 pub(crate) struct NodeClient {
     url: String,
@@ -50,7 +50,7 @@ impl NodeClient {
         &self.url
     }
 
-    /// Sends a request, for this node alone if `to` names one, and waits for the response.
+    /// Sends a request, addressed to a specific node if `to` is set, and waits for the response.
     ///
     /// # Errors
     /// There is no response, or it cannot be trusted.
@@ -58,7 +58,7 @@ impl NodeClient {
         self.request_within(REQUEST_TIMEOUT, to, request).await
     }
 
-    /// As [`request`](Self::request), for one that takes longer. Connecting has a limit of its own.
+    /// As [`request`](Self::request), with a custom timeout. Connecting has a separate timeout.
     ///
     /// # Errors
     /// As [`request`](Self::request).

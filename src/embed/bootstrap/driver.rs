@@ -1,9 +1,10 @@
 //! Runs a node's [`PaxosNode`]: its timer, its messages and its disk, and the log lines that name the missing nodes.
 //!
-//! One task owns the `PaxosNode` and carries out its effects in order: it saves the state, waits for the disk, and only then sends or answers. When
-//! the disk fails the driver ends with the error: the state in memory may be ahead of the disk, so the node must not go on with it.
+//! One task owns the `PaxosNode` and carries out its effects in order: it saves the state, waits for the disk, and only then sends or
+//! responds. When the disk fails the driver exits with the error: the state in memory may be ahead of the disk, so the node must not keep
+//! using it.
 //!
-//! The driver goes on when the node is bound: it answers the requests of nodes that look for the cluster.
+//! The driver keeps running once the node is bound, to respond to nodes that are searching for the cluster.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -35,24 +36,24 @@ use crate::proto::founding::Envelope;
 /// The time between two ticks of Paxos.
 const TICK: Duration = Duration::from_millis(100);
 
-/// Inputs that wait for the driver. Beyond it requests of other nodes are refused.
+/// Maximum inputs queued for the driver. When full, requests from other nodes are rejected.
 const INPUTS_MAX: usize = 64;
 
-/// Requests to an entry of the list that are not answered yet. One beyond it is dropped; it is sent again later.
+/// Maximum requests in flight to one entry of the list. Further requests are dropped, and resent later.
 const REQUESTS_MAX: usize = 4;
 
-/// How often the missing nodes are logged: while nothing changes, and at most.
+/// How often the missing nodes are logged: while nothing changes, and after a change.
 const REPORT: Duration = Duration::from_secs(10);
 const REPORT_CHANGED: Duration = Duration::from_secs(1);
 
-/// How far a node has come with its bootstrap.
+/// The progress of a node's bootstrap.
 #[derive(Clone, Debug)]
 pub(crate) enum BootstrapProgress {
     /// It belongs to no cluster yet. The text names the nodes it waits for.
     Waiting(String),
     Bound(Role, ClusterView),
     Removed,
-    /// The driver has ended.
+    /// The driver has failed.
     Failed(Error),
 }
 
@@ -75,7 +76,7 @@ enum Input {
     Removed(oneshot::Sender<()>),
 }
 
-/// A running driver. It ends when this is [stopped](Self::stop) or dropped.
+/// A running driver. Its task exits when this is [stopped](Self::stop) or dropped.
 pub(crate) struct Driver {
     inputs: mpsc::Sender<Input>,
     progress: watch::Receiver<BootstrapProgress>,
@@ -86,9 +87,9 @@ pub(crate) struct Driver {
     pub me: NodeInfo,
     token: Token,
     connector: ChannelConnector,
-    /// Changes of the membership that other nodes ask this server for.
+    /// Membership changes that other nodes request from this server.
     pub admin: Arc<AdminRequests>,
-    /// The nodes that have said where they are.
+    /// The nodes that have announced their addresses.
     pub announcements: Arc<Announcements>,
     stop: CancellationToken,
     running: Mutex<Option<(JoinHandle<()>, SaverThread)>>,
@@ -98,12 +99,12 @@ impl Driver {
     /// Starts the driver on the current runtime. It connects to other nodes with `connector`.
     ///
     /// # Errors
-    /// `Io` if the thread that writes cannot be started.
+    /// `Io` if the writer thread cannot be started.
     pub fn start(dir: Arc<NodeDir>, paxos: PaxosNode, token: Token, connector: ChannelConnector) -> Result<Driver> {
         let (saver, thread) = Saver::start(dir)?;
         let (inputs, queue) = mpsc::channel(INPUTS_MAX);
         let first = BootstrapProgress::of(paxos.state(), paxos.serves())
-            .unwrap_or_else(|| BootstrapProgress::Waiting("it has just started".into()));
+            .unwrap_or_else(|| BootstrapProgress::Waiting("the node has just started".into()));
         let (progress_sender, progress) = watch::channel(first);
         let (promoted_sender, promoted) = watch::channel(false);
         let (me, promotion) = (paxos.me().clone(), paxos.promotion().cloned());
@@ -192,18 +193,18 @@ impl Driver {
         })
     }
 
-    /// Passes on a newer view of the node's cluster.
+    /// Reports a newer view of the node's cluster.
     pub async fn learn(&self, known: ClusterView) {
-        // If the driver has ended, the node is stopping.
+        // If the driver has exited, the node is stopping.
         let _ = self.inputs.send(Input::Learn(known)).await;
     }
 
-    /// Passes on that this node's server votes, after its promotion.
+    /// Reports that this node's server has become a voter after its promotion.
     pub async fn votes(&self) {
         let _ = self.inputs.send(Input::Votes).await;
     }
 
-    /// Passes on that this node was removed from the cluster's servers; returns when that is on disk.
+    /// Reports that this node was removed from the cluster's servers; returns when that is on disk.
     pub async fn removed(&self) {
         let (done, wait) = oneshot::channel();
         if self.inputs.send(Input::Removed(done)).await.is_ok() {
@@ -216,7 +217,7 @@ impl Driver {
         self.stop.cancel();
         let running = lock(&self.running).take();
         if let Some((task, thread)) = running {
-            // The thread ends after the task, which sends it what to write.
+            // The thread exits after the task, which sends it the states to write.
             let _ = task.await;
             thread.join().await;
         }
@@ -232,10 +233,10 @@ impl Drop for Driver {
 /// An entry of the list.
 struct JoinEntry {
     client: NodeClient,
-    /// The node that has answered there last.
+    /// The node that last responded at this address.
     who: Option<NodeId>,
     pending: usize,
-    /// Why it does not answer.
+    /// The error of the last request, if it failed.
     error: Option<String>,
 }
 
@@ -250,7 +251,7 @@ struct Core {
     promoted: watch::Sender<bool>,
     entries: Vec<JoinEntry>,
     requests: FuturesUnordered<BoxFuture<'static, EntryResponse>>,
-    /// What was logged last of the missing nodes, and when.
+    /// The last log message about missing nodes, and its time.
     logged: String,
     logged_at: Option<Instant>,
 }
@@ -263,7 +264,7 @@ impl Core {
             let list = self.paxos.list();
             tracing::info!(
                 node = %self.paxos.me().node, join = ?list.entries, servers = list.servers, needed = self.paxos.needed(),
-                "bootstrap: looking for a cluster, or for enough nodes to found one"
+                "bootstrap: looking for a cluster, or for enough nodes to bootstrap one"
             );
         }
         loop {
@@ -280,7 +281,7 @@ impl Core {
                 }
             };
             if let Err(err) = step {
-                tracing::error!(error = %err, "bootstrap: the node's state cannot be written; it takes no further part");
+                tracing::error!(error = %err, "bootstrap: failed to save the node's state; the node stops participating");
                 self.progress.send_replace(BootstrapProgress::Failed(err));
                 return;
             }
@@ -305,7 +306,7 @@ impl Core {
         self.carry_out(effects, None).await
     }
 
-    /// Sends a request to an entry. All but `Hello` are for a certain node, which `Hello` finds out.
+    /// Sends a request to an entry. All requests except `Hello` are addressed to a specific node, whose ID `Hello` discovers.
     fn send(&mut self, at: usize, request: NodeRequest) {
         let Some(entry) = self.entries.get_mut(at) else { return };
         let is_hello = request == NodeRequest::Hello;
@@ -343,7 +344,7 @@ impl Core {
         }
     }
 
-    /// Carries out effects in order; nothing more after a failed save.
+    /// Executes effects in order, and stops at a failed save.
     async fn carry_out(&mut self, effects: Vec<Effect>, mut answer: Option<oneshot::Sender<NodeResponse>>) -> Result<()> {
         for effect in effects {
             match effect {
@@ -368,8 +369,8 @@ impl Core {
                 }
                 Effect::Conflict { ours, theirs } => tracing::error!(
                     ours = %format_args!("{ours:032x}"), theirs = %format_args!("{theirs:032x}"),
-                    "bootstrap: a node of another cluster was met; nothing is changed. Either the JOIN lists differ, or more disks were lost than \
-                     bootstrap tolerates"
+                    "bootstrap: found a node of another cluster; nothing was changed. Either the JOIN lists differ, or more disks \
+                     were lost than bootstrap tolerates"
                 ),
             }
         }
@@ -384,7 +385,7 @@ impl Core {
         let is_promoted = matches!(state, NodeState::Enlisted { .. }) && !self.paxos.serves();
         if is_promoted != *self.promoted.borrow() {
             if is_promoted {
-                tracing::warn!("this node was promoted: it is a client until it is started again, and a server then");
+                tracing::warn!("this node was promoted: it remains a client until it is restarted as a server");
             }
             self.promoted.send_replace(is_promoted);
         }
@@ -425,7 +426,7 @@ mod tests {
 
     /// A stopped driver has written the last state and unlocked the directory, at whatever moment it is stopped.
     #[tokio::test]
-    async fn a_stopped_driver_has_unlocked_the_directory() {
+    async fn stopped_driver_unlocks_directory() {
         let dir = tempfile::tempdir().unwrap();
         let limit = Duration::from_secs(1);
         let connector = ChannelConnector {
@@ -446,7 +447,7 @@ mod tests {
             let driver = Driver::start(held.clone(), PaxosNode::new(me, list, state), Token::default(), connector.clone()).unwrap();
             let (answer, _wait) = oneshot::channel();
             driver.inputs.try_send(Input::Request(prepare, answer)).map_err(|_| "full").unwrap();
-            // Sometimes before it has begun to write, sometimes while it writes.
+            // Stop sometimes before the write, and sometimes during it.
             for _ in 0..round {
                 tokio::task::yield_now().await;
             }

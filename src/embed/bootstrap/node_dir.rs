@@ -10,13 +10,14 @@
 //! ```
 //!
 //! A promoted node has `"format": 2`, and `"enlisted": { "member": "...", "of": "...", "since": 9, "cluster": ... }` in place of `bound`.
-//! Everything that the first release understands is still written in format 1. A node that has met two clusters has `"met"` in its `unbound`:
-//! the entries of JOIN, each with its cluster. The first release ignores that.
+//! Everything that the first release understands is still written in format 1. A node that has encountered two clusters has `"met"` in its
+//! `unbound`: the entries of JOIN, each with its cluster. The first release ignores that.
 //!
-//! The checksum covers the file without the checksum's own line. So people can read the file, and a change of any byte is noticed.
+//! The checksum covers the file without the checksum's own line. The file stays human-readable, and a change to any byte is detected.
 //!
 //! # Invariants
-//! - The file is replaced as a whole: written beside, synced, renamed, and the directory synced. After a crash it is the old one or the new one.
+//! - The file is replaced atomically: written to a temporary file, synced, renamed, and the directory synced. After a crash it is the old
+//!   one or the new one.
 //! - Each change that a message relies on is on disk before the message is sent; see [`paxos`](super::paxos).
 //! - A damaged file, or one of a newer format, is refused and left as it is; so is a server's data without the file.
 
@@ -50,7 +51,7 @@ pub(crate) struct NodeDir {
 }
 
 impl NodeDir {
-    /// Locks a directory and reads the node's state. A missing one is created, with a new node id, which is on disk on return.
+    /// Locks a directory and reads the node's state. A missing directory is created, with a new node id, which is on disk on return.
     ///
     /// # Errors
     /// `Locked`; `Corrupt` and `Format` for the file; `Io`.
@@ -85,20 +86,20 @@ impl NodeDir {
         self.path.join(SERVER)
     }
 
-    /// Removes the data of a server that this node no longer is: one that was promoted, and removed before it voted. A founder's data is never
-    /// removed. `log` is the directory of its log, if that is elsewhere.
+    /// Removes the server data of a node that was promoted, and then removed before it voted. A founder's data is never removed. `log` is
+    /// the directory of its log, if that is elsewhere.
     ///
     /// # Errors
     /// `Io`, and those of reading the server's identity.
     pub fn remove_server_data(&self, log: Option<&Path>) -> Result<()> {
         let server = self.server();
         if identity_in(&server.join("member"))?.is_some_and(|identity| !identity.joined) {
-            tracing::warn!(path = %server.display(), "this node is a client, but has the data of an initial server: the data is left as it is");
+            tracing::warn!(path = %server.display(), "this node is a client, but has the data of an initial server: keeping the data");
             return Ok(());
         }
         log.map_or(Ok(()), remove_tree)?;
         match fs::remove_dir_all(&server) {
-            Ok(()) => tracing::info!(path = %server.display(), "removed the data of the server that this node no longer is"),
+            Ok(()) => tracing::info!(path = %server.display(), "removed the data of this node's former server"),
             Err(err) if err.kind() == io::ErrorKind::NotFound => return Ok(()),
             Err(err) => return Err(Error::io("removing", &server, err)),
         }
@@ -108,7 +109,7 @@ impl NodeDir {
     /// Replaces the state on disk.
     ///
     /// # Errors
-    /// `Io`. Then the disk has the old state or the new one; only reading it again tells which.
+    /// `Io`. Then the disk has the old state or the new one; read it again to find out which.
     pub fn save(&self, state: &NodeState) -> Result<()> {
         write(&self.path, self.node, state)
     }
@@ -182,7 +183,7 @@ fn state_to_json(state: &NodeState) -> Value {
                     "founders": nodes_to_json(&decision.founders),
                 })),
             });
-            // Left out where it is empty, as nearly always.
+            // Omitted if empty, which it nearly always is.
             if let Some(unbound) = unbound.as_object_mut().filter(|_| !met.is_empty()) {
                 unbound.insert("met".into(), met.iter().map(|(entry, cluster)| (entry.clone(), hex(*cluster))).collect());
             }
@@ -190,7 +191,7 @@ fn state_to_json(state: &NodeState) -> Value {
         }
         NodeState::Bound { role, known } => json!({ "bound": known_to_json(known, [("role", role.to_string().into())]) }),
         NodeState::Enlisted { known, grant } => {
-            // As text: many readers of JSON lose bits of large numbers.
+            // As text, because many JSON readers lose precision in large numbers.
             let id = |id: u64| format!("{id:016x}").into();
             let grant = [("member", id(grant.member)), ("of", id(grant.cluster)), ("since", grant.since.into())];
             json!({ "enlisted": known_to_json(known, grant) })
@@ -318,9 +319,9 @@ mod tests {
         ]
     }
 
-    /// As the first release has written it.
+    /// The file as the first release wrote it.
     #[test]
-    fn the_first_releases_file_is_read() {
+    fn reads_first_release_file() {
         let old = Map::from_iter([
             ("format".to_owned(), 1.into()),
             ("node".to_owned(), hex(9)),
@@ -330,12 +331,12 @@ mod tests {
         let state = NodeState::Bound { role: Role::Client, known };
         let text = seal(old);
         assert!(matches!(decode(Path::new(FILE), text.as_bytes()), Ok((NodeId(9), read)) if read == state));
-        // And so it is written still.
+        // It is still written in the same form.
         assert_eq!(encode(NodeId(9), &state), text);
     }
 
     #[test]
-    fn what_is_saved_is_read() {
+    fn saved_state_round_trips() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("data");
         let (first, state) = NodeDir::open(&path).unwrap();
@@ -354,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_is_found() {
+    fn detects_every_bit_flip() {
         for state in states() {
             let good = encode(NodeId(9), &state).into_bytes();
             assert!(matches!(decode(Path::new(FILE), &good), Ok((NodeId(9), read)) if read == state));
@@ -364,7 +365,7 @@ mod tests {
                     bad[at] ^= 1 << bit;
                     assert!(matches!(decode(Path::new(FILE), &bad), Err(Error::Corrupt { .. })), "byte {at}, bit {bit}");
                 }
-                assert!(matches!(decode(Path::new(FILE), &good[..at]), Err(Error::Corrupt { .. })), "cut at {at}");
+                assert!(matches!(decode(Path::new(FILE), &good[..at]), Err(Error::Corrupt { .. })), "truncated at {at}");
             }
         }
     }

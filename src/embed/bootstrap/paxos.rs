@@ -1,23 +1,25 @@
-//! The consensus behind bootstrap: single-decree Paxos over the entries of the JOIN list. Pure logic, without a clock, a socket or a disk.
+//! The bootstrap consensus: single-decree Paxos over the entries of the JOIN list. Pure logic, without a clock, a socket or a disk.
 //!
 //! [`PaxosNode`] is one node's part in it: proposer, acceptor and learner in one. Its driver passes it events ([`handle_request`],
 //! [`handle_response`], [`tick`]), and it returns [`Effect`]s, which the driver carries out in order. The contract:
 //!
-//! - An effect begins when the one before it is done. [`Effect::Save`] is done when the state is on disk: the effects behind it rely on that.
-//! - A driver that cannot carry out a `Save` drops the effects behind it, and this `PaxosNode`, whose state is ahead of the disk.
+//! - An effect begins when the one before it is done. [`Effect::Save`] is done when the state is on disk: the effects after it rely on
+//!   that.
+//! - A driver that cannot carry out a `Save` drops the effects after it, and discards this `PaxosNode`, whose state is ahead of the disk.
 //! - Any other effect may fail. Messages may be lost, duplicated, delayed and reordered.
 //!
-//! So a crash is a list of effects cut off at any point, and the node restarts from the state that was saved last. Production, the exhaustive
-//! model and the simulation (`tests/founding.rs`) run this same code.
+//! So a crash is a list of effects cut off at any point, and the node restarts from the state that was saved last. Production, the
+//! exhaustive model and the simulation (`tests/founding.rs`) run this same code.
 //!
 //! # One decision
 //! The value decided is a [`Decision`]. The acceptors are the nodes that answer at the addresses of the JOIN list; any of them may propose.
-//! A node that belongs to a cluster answers every request with that cluster, and takes no part in bootstrapping another: joining beats bootstrapping.
+//! A node that belongs to a cluster answers every request with that cluster, and takes no part in bootstrapping another: joining takes
+//! precedence.
 //!
 //! ```text
 //! a: Prepare(ballot)          ->  b, c: Promise, with what each has accepted before
 //! a: Accept(ballot, decision) ->  b, c: Accepted                  (decision: the one accepted under the highest ballot, or a's own)
-//! a has a quorum: decided     ->  a is bound, tells b and c, who are bound, too, and from then on answer with the cluster
+//! a has a quorum: decided     ->  a is bound, notifies b and c, who are bound, too, and from then on answer with the cluster
 //! ```
 //!
 //! | file | |
@@ -53,22 +55,22 @@ pub use self::types::{
     Ballot, ClusterView, Decision, Effect, EntryStatus, JOIN_MAX, JoinList, NodeId, NodeInfo, NodeState, Role, Unbound, quorum,
 };
 
-/// Ticks between two `Hello` to every listed node. The unanswered messages of a proposal are sent again as often.
+/// Ticks between `Hello` messages to every listed node. The unanswered messages of a proposal are resent at the same interval.
 pub const HELLO_TICKS: u64 = 2;
 
 /// Ticks after which a node that does not answer no longer counts as ready.
 pub const FRESH_TICKS: u64 = 15;
 
-/// What an entry of the list has answered.
+/// The last response from an entry of the list.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct EntryAnswer {
     status: EntryStatus,
-    /// When this node was first seen there, and last.
+    /// When the node was first and last seen at this entry.
     first: u64,
     last: u64,
 }
 
-/// One node's part in the consensus. See the [module](self).
+/// One node's proposer, acceptor and learner in the bootstrap consensus. See the [module docs](self).
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct PaxosNode {
     me: NodeInfo,
@@ -76,18 +78,19 @@ pub struct PaxosNode {
     state: NodeState,
     /// The entry of the list that leads to this node: the one from which its own response came.
     own: Option<usize>,
-    /// Its own response came from two entries: either both addresses lead here, or there is a copy of its directory. It must not propose then.
+    /// Its own response came from two entries: either both addresses lead here, or there is a copy of its directory. It must not propose
+    /// then.
     own_twice: bool,
     entries: BTreeMap<usize, EntryAnswer>,
     clusters: KnownClusters,
     proposal: Option<ClusterProposal>,
     failed_proposals: u32,
-    /// The highest round heard of.
+    /// The highest round seen.
     round: u64,
     now: u64,
     /// Since when enough nodes have been ready to bootstrap.
     ready_since: Option<u64>,
-    /// It proposes nothing before.
+    /// The tick before which this node does not propose.
     quiet_until: u64,
     /// It was promoted before this start, and runs as a server.
     serves: bool,
@@ -96,8 +99,8 @@ pub struct PaxosNode {
 impl PaxosNode {
     /// A node with the state that its disk holds. A new directory is [`NodeState::Unbound`] with neither promise nor decision.
     ///
-    /// An acceptor that has accepted a decision under another list keeps that list until it is bound, because the decision may have been made.
-    /// [`list`](Self::list) says which list counts.
+    /// An acceptor that has accepted a decision under another list keeps that list until it is bound, because the decision may have been
+    /// made. [`list`](Self::list) returns the list in effect.
     pub fn new(me: NodeInfo, list: JoinList, state: NodeState) -> PaxosNode {
         let join = list.entries.clone();
         let (mut list, mut state) = (list, state);
@@ -136,7 +139,7 @@ impl PaxosNode {
         &self.me
     }
 
-    /// The list that counts.
+    /// The list in effect.
     pub fn list(&self) -> &JoinList {
         &self.list
     }
@@ -176,8 +179,8 @@ impl PaxosNode {
         self.own_twice
     }
 
-    /// All that the outcome can depend on. What is left out only decides when a step is tried; the exhaustive model tries every step at all
-    /// times.
+    /// The state that the outcome can depend on. The omitted fields affect only when a step is tried, and the exhaustive model tries every
+    /// step at all times.
     #[doc(hidden)]
     pub fn essence(&self) -> impl std::hash::Hash + '_ {
         (&self.me.node, &self.state, self.own, self.round, &self.proposal, self.serves, self.clusters.essence())
@@ -194,7 +197,7 @@ impl PaxosNode {
         }
     }
 
-    /// The entries of the list but for this node's own.
+    /// The entries of the list except this node's own.
     fn others(&self) -> impl Iterator<Item = usize> + use<> {
         let own = self.own;
         (0..self.list.entries.len()).filter(move |at| Some(*at) != own)
@@ -232,13 +235,13 @@ impl PaxosNode {
             NodeResponse::Refused { ballot, promised, .. } => self.refused(ballot, promised),
             NodeResponse::Promise { who, ballot, accepted } => return self.promised(at, who, ballot, accepted),
             NodeResponse::Accepted { who, ballot } => return self.accepted(at, who, ballot),
-            // Bootstrap sends no request that is answered so.
+            // Bootstrap sends no request that has these responses.
             NodeResponse::Present { .. } | NodeResponse::Enlisted { .. } | NodeResponse::Ordered { .. } => {}
         }
         Vec::new()
     }
 
-    /// Notes the status of an entry. A node that answers at two addresses counts once.
+    /// Records the status of an entry. A node that answers at two addresses counts once.
     fn note(&mut self, at: usize, status: EntryStatus) {
         let node = |status: &EntryStatus| match status {
             EntryStatus::Ready(who) => Some(who.node),
@@ -254,7 +257,7 @@ impl PaxosNode {
         self.entries.insert(at, EntryAnswer { status, first, last: self.now });
     }
 
-    /// Handles the passing of about a tenth of a second.
+    /// Advances the time by one tick, about 100 ms.
     pub fn tick(&mut self) -> Vec<Effect> {
         self.now += 1;
         if !matches!(self.state, NodeState::Unbound(_)) {
@@ -268,7 +271,7 @@ impl PaxosNode {
         if self.clusters.is_empty() {
             effects.extend(self.tick_proposer());
         } else {
-            // Joining beats bootstrapping.
+            // Joining takes precedence over bootstrapping.
             self.ready_since = None;
             if self.have_all_answered() {
                 effects.extend(self.join_only_cluster());
@@ -277,7 +280,7 @@ impl PaxosNode {
         effects
     }
 
-    /// Handles news of a cluster from one of its nodes.
+    /// Handles a view of a cluster from one of its nodes.
     pub fn learn(&mut self, known: ClusterView) -> Vec<Effect> {
         match &mut self.state {
             NodeState::Unbound(_) => self.bind(known),
@@ -305,7 +308,7 @@ impl PaxosNode {
         vec![Effect::Save(self.state.clone()), Effect::Bound]
     }
 
-    /// Handles the removal of this node from the cluster's servers. One that was promoted and has never voted is a client again.
+    /// Handles the removal of this node from the cluster's servers. A promoted node that has never voted becomes a client again.
     pub fn removed(&mut self) -> Vec<Effect> {
         self.serves = false;
         self.state = match &self.state {

@@ -1,9 +1,9 @@
-//! What a node that belongs to no cluster waits for, in words.
+//! Describes what a node without a cluster is waiting for.
 
 use super::paxos::{EntryStatus, PaxosNode};
 
-/// Which of the listed nodes are missing, and why: for the log, the health page, and the error of a start that was given up. `errors` says why
-/// an entry does not answer.
+/// Describes which of the listed nodes are missing, and why, for the log, the health page, and the error of a start that timed out.
+/// `errors` has the last error of each entry.
 pub(super) fn waiting_for(paxos: &PaxosNode, errors: &[Option<&str>]) -> String {
     if let Some(conflict) = conflict(paxos) {
         return conflict;
@@ -42,7 +42,7 @@ pub(super) fn waiting_for(paxos: &PaxosNode, errors: &[Option<&str>]) -> String 
     if paxos.is_twice() {
         text += "; two entries of JOIN lead to this node, or to a copy of its directory, so it does not propose a cluster";
     } else if paxos.is_listed() == Some(false) {
-        text += &format!("; this node itself, {at}, was reached at no entry of JOIN: it can join a cluster, but not found one");
+        text += &format!("; this node itself, {at}, was not reached at any entry of JOIN: it can join a cluster, but not bootstrap one");
     }
     text
 }
@@ -57,8 +57,8 @@ pub(super) fn conflict(paxos: &PaxosNode) -> Option<String> {
     let at = |places: &[usize]| places.iter().filter_map(|at| entries.get(*at)).map(String::as_str).collect::<Vec<_>>().join(", ");
     let each: Vec<_> = clusters.iter().map(|(cluster, places)| format!("{cluster:032x} at {}", at(places))).collect();
     Some(format!(
-        "nodes of different clusters have answered at the entries of JOIN: {}. This node joins none of them: leave the entries of one cluster alone \
-         in JOIN, or have the nodes of the others join it without their directories, and start this node again",
+        "nodes of different clusters have answered at the entries of JOIN: {}. This node joins none of them: keep the entries of only \
+         one cluster in JOIN, or have the other clusters' nodes join it with empty directories, and restart this node",
         each.join("; ")
     ))
 }

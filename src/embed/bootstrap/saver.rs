@@ -10,16 +10,16 @@ use super::node_dir::NodeDir;
 use super::paxos::NodeState;
 use crate::error::{Error, Result};
 
-/// States that wait to be written. There is never more than one: the driver waits for each.
+/// Maximum queued states. There is never more than one, because the driver waits for each save.
 const SAVES_MAX: usize = 1;
 
-/// A state, and where the result goes.
+/// A state, and the channel for the result.
 type Save = (NodeState, oneshot::Sender<Result<()>>);
 
-/// Sends states to the thread, which ends when this is dropped.
+/// Sends states to the thread, which exits when this is dropped.
 pub(super) struct Saver(blocking::SyncSender<Save>);
 
-/// The thread. It has the directory until it ends.
+/// The writer thread. It holds the directory until it exits.
 pub(super) struct SaverThread {
     thread: JoinHandle<()>,
     /// Receives nothing: it closes when the thread has dropped the directory.
@@ -47,9 +47,9 @@ impl Saver {
 
     /// Returns when the state is on disk.
     pub async fn save(&self, state: NodeState) -> Result<()> {
-        let gone = || Error::Failed("the thread that writes the node's state has ended".into());
+        let gone = || Error::Failed("the thread that writes the node's state has exited".into());
         let (done, saved) = oneshot::channel();
-        // It does not block: the save before was waited for.
+        // This does not block: the previous save has completed.
         self.0.send((state, done)).map_err(|_| gone())?;
         saved.await.unwrap_or_else(|_| Err(gone()))
     }

@@ -16,12 +16,12 @@ use crate::proto::founding::Envelope;
 pub struct Token(Vec<u8>);
 
 impl Token {
-    /// A token; an empty one is none.
+    /// Creates a token; an empty secret means no token.
     pub fn new(secret: impl Into<Vec<u8>>) -> Token {
         Token(secret.into())
     }
 
-    /// Whether there is one.
+    /// Whether a token is set.
     pub fn is_set(&self) -> bool {
         !self.0.is_empty()
     }
@@ -42,7 +42,7 @@ impl Token {
         self.mac(kind, envelope).map_or_else(Bytes::new, |mac| Bytes::copy_from_slice(&mac.finalize().into_bytes()))
     }
 
-    /// Checks the seal of a message, in constant time. Without a token every message is good.
+    /// Checks the seal of a message, in constant time. Without a token every message is accepted.
     pub(super) fn verify(&self, kind: Kind, envelope: &Envelope) -> Result<(), Status> {
         let Some(mac) = self.mac(kind, envelope) else { return Ok(()) };
         if envelope.seal.is_empty() {
@@ -61,7 +61,7 @@ impl std::fmt::Debug for Token {
     }
 }
 
-/// What a message is: a request that is sent back as a response is refused.
+/// The direction of a message, so that a request reflected as a response is rejected.
 #[derive(Clone, Copy)]
 pub(super) enum Kind {
     Request = 1,
@@ -73,13 +73,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_token_is_not_shown() {
+    fn debug_hides_token() {
         assert!(!format!("{:?}", Token::new("secret")).contains("secret"));
     }
 
-    /// As the first release seals them: nodes of both releases have to understand each other. The short and the long token are hashed differently.
+    /// Nodes must interoperate with the first release. The short and the long token are hashed differently.
     #[test]
-    fn seals_are_those_of_the_first_release() {
+    fn seals_match_first_release() {
         let envelope = Envelope {
             version: 1,
             to: Bytes::from_static(&[7; 16]),

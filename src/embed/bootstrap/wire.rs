@@ -1,10 +1,11 @@
-//! The requests and responses of nodes as protobuf messages, and who may send them.
+//! The requests and responses of nodes as protobuf messages, and their authentication.
 //!
-//! Each goes in an envelope. With a shared token the envelope is [sealed](super::token): a node with a token accepts only what is sealed with it,
-//! and a response only if it belongs to the request that was just sent, by its nonce. A node without a token accepts every message.
+//! Each goes in an envelope. With a shared token the envelope is [sealed](super::token): a node with a token accepts only messages sealed
+//! with it, and a response only if it belongs to the request that was just sent, by its nonce. A node without a token accepts every
+//! message.
 //!
-//! A message for a certain node names it, so that a recorded message is useless against a node whose disk is new: that has another id. Only
-//! `Hello` and `Present` are for any node. A request that must not take effect twice carries something that is good for one use: a change of the
+//! A message for a specific node names it, so that a recorded message is useless against a node whose disk is new: that has another id.
+//! Only `Hello` and `Present` are for any node. A request that must not take effect twice carries a single-use value: a change of the
 //! membership has a ticket, a promotion an index of the Raft log.
 
 use bytes::Bytes;
@@ -24,17 +25,17 @@ use crate::proto::founding::reply::Reply as ProtoResponse;
 /// Version of the messages.
 const VERSION: u32 = 1;
 
-/// Servers that a message may name: a cluster has three, and some more while its membership changes. A message with more is refused.
+/// Maximum servers in a message: a cluster has three, and a few more during a membership change. A message with more is rejected.
 const SERVERS_MAX: usize = 32;
 
-/// Bytes of a URL, or of a server's name. A message with a longer one is refused.
+/// Maximum bytes in a URL, or in a server's name. A message with a longer one is refused.
 const TEXT_MAX: usize = 1024;
 
-/// Bytes of a node's name. A longer one is refused, in the configuration and in a message.
+/// Maximum bytes in a node's name. A longer one is refused, in the configuration and in a message.
 const NAME_MAX: usize = 200;
 
-/// Whether a node may have this name. The founders are passed to the server as `name=url,name=url`, whose parts are trimmed: with a name that does
-/// not survive this, no founder could start its server.
+/// Whether a node may have this name. The founders are passed to the server as `name=url,name=url`, whose parts are trimmed: with a name
+/// that does not survive this, no founder could start its server.
 pub(crate) fn is_name(name: &str) -> bool {
     let fits = |c: char| !c.is_control() && c != ',' && c != '=';
     (1..=NAME_MAX).contains(&name.len()) && name.trim() == name && name.chars().all(fits)
@@ -47,11 +48,11 @@ fn check_version(envelope: &proto::Envelope) -> Result<(), Status> {
     Ok(())
 }
 
-fn senseless() -> Status {
+fn malformed() -> Status {
     Status::invalid_argument("a field of the message is missing, or has a wrong value")
 }
 
-/// Puts a request into an envelope. `to` is the node that it is for, if it is for a certain one.
+/// Puts a request into an envelope. `to` is the recipient, if the request is for a specific node.
 pub(crate) fn request(token: &Token, to: Option<NodeId>, request: &NodeRequest) -> proto::Envelope {
     let request = match request {
         NodeRequest::Hello => ProtoRequest::Hello(proto::Hello {}),
@@ -108,7 +109,7 @@ pub(crate) fn open_request(token: &Token, own: NodeId, envelope: &proto::Envelop
             ProtoRequest::Order(order) => NodeRequest::Order { ticket: from_id(&order.ticket)?, order: change_from(order.order?)? },
         })
     };
-    read().ok_or_else(senseless)
+    read().ok_or_else(malformed)
 }
 
 /// Puts the response to a request into an envelope.
@@ -207,7 +208,7 @@ pub(crate) fn open_response(token: &Token, request: &proto::Envelope, envelope: 
         };
         (message.who() == who).then_some(message)
     };
-    read().ok_or_else(senseless)
+    read().ok_or_else(malformed)
 }
 
 fn id(id: u128) -> Bytes {
@@ -237,7 +238,7 @@ fn founder_from(candidate: proto::Candidate) -> Option<NodeInfo> {
     server_from(candidate).filter(|candidate| is_name(&candidate.name))
 }
 
-/// A server as the membership has it, with any name: it may have been added in another way than by bootstrap.
+/// A server from the membership, with any name: it may have been added other than by bootstrap.
 fn server_from(candidate: proto::Candidate) -> Option<NodeInfo> {
     let proto::Candidate { node, name, peer_url, client_url } = candidate;
     let fits = [&name, &peer_url, &client_url].iter().all(|text| text.len() <= TEXT_MAX);
@@ -345,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_sent_is_received() {
+    fn messages_round_trip() {
         for token in [Token::default(), Token::new("secret")] {
             for asked in requests() {
                 let envelope = request(&token, Some(NodeId(2)), &asked);
@@ -360,7 +361,7 @@ mod tests {
 
     /// One node with such a name would keep all founders from starting their servers.
     #[test]
-    fn names_that_no_server_could_have_are_refused() {
+    fn invalid_server_names_are_rejected() {
         let token = Token::default();
         let envelope = request(&token, None, &NodeRequest::Hello);
         for (name, good) in [("a b", true), ("", false), (" a", false), ("a\t", false), ("a,b", false), ("a=b", false), ("a\u{a0}", false)]
@@ -369,7 +370,7 @@ mod tests {
             let sealed = response(&token, &envelope, &NodeResponse::Unbound { who, list: 5, listed: 3, servers: 1 });
             assert_eq!(open_response(&token, &envelope, &sealed).is_ok(), good, "{name:?}");
         }
-        // A server may have any name: it may have been added by hand, or have a part of its id behind a long name.
+        // A server may have any name: it may have been added by hand, or have part of its id appended to a long name.
         for (name, good) in [("a,b", true), (&*"n".repeat(NAME_MAX + 9), true), (&*"n".repeat(TEXT_MAX + 1), false)] {
             let servers = vec![NodeInfo { name: name.into(), ..node_info(4) }];
             let known = ClusterView { decision: decision(), servers, as_of: 12 };

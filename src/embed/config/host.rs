@@ -2,13 +2,14 @@
 
 use std::net::{IpAddr, Ipv6Addr};
 
-/// Normalizes the address of a node, so that equal addresses are equal texts.
+/// Normalizes the address of a node, so that equal addresses compare equal as strings.
 pub(in crate::embed) fn address(text: &str, default_port: u16) -> Result<String, String> {
     let (host, port) = host_and_port(text, default_port)?;
     Ok(if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") })
 }
 
-/// Splits `host`, `host:port`, `[v6]`, `[v6]:port`, or a bare IPv6 address. Names are in lower case then, IP addresses in their shortest form.
+/// Splits `host`, `host:port`, `[v6]`, `[v6]:port`, or a bare IPv6 address. Names are lowercased, and IP addresses are returned in their
+/// shortest form.
 pub(super) fn host_and_port(text: &str, default_port: u16) -> Result<(String, u16), String> {
     let text = text.trim();
     if text.is_empty() {

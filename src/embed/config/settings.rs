@@ -16,10 +16,10 @@ const CONFIG_FILE: &str = "KV_CONFIG_FILE";
 /// The port of an external etcd, unless one is given.
 const ETCD_PORT: u16 = 2379;
 
-/// The largest file with a token. A larger one is refused: it is some other file.
+/// Maximum size of a token file. A larger file is rejected, because it is probably the wrong file.
 const TOKEN_BYTES_MAX: u64 = 4096;
 
-/// What a reader returns: the error says what the value must be.
+/// The result of parsing a value. The error describes the expected value.
 type Read<T> = std::result::Result<T, String>;
 
 struct Setting {
@@ -82,7 +82,7 @@ const SETTINGS: &[Setting] = &[
     setting("ETCD_PASSWORD", |config, text| put(&mut config.password, Ok(Secret::new(text)))),
     setting("ETCD_NAMESPACE", |config, text| put(&mut config.namespace, Ok(text.into()))),
     setting("KV_THREADS", |config, text| {
-        put(&mut config.server.threads, text.parse().map_err(|_| "it must be a number of threads; 0 to go by the processors".into()))
+        put(&mut config.server.threads, text.parse().map_err(|_| "it must be a number of threads; 0 derives it from the CPU count".into()))
     }),
     setting("KV_QUOTA_BYTES", |config, text| {
         put(&mut config.server.quota_backend_bytes, text.parse().map_err(|_| "it must be a number of bytes; -1 for no quota".into()))
@@ -109,7 +109,7 @@ impl EmbedConfig {
     /// Reads the variables of this process, and the file that `KV_CONFIG_FILE` names, if it is set. The result is validated.
     ///
     /// # Errors
-    /// [`Error::Config`] for the first mistake.
+    /// [`Error::Config`] for the first invalid setting.
     pub fn from_env() -> Result<EmbedConfig> {
         // A value that is not UTF-8 is refused by its setting; other variables may have any value.
         let ours = std::env::vars_os().filter_map(|(name, value)| {
@@ -122,7 +122,7 @@ impl EmbedConfig {
     /// Reads the given variables. See [`from_env`](Self::from_env).
     ///
     /// # Errors
-    /// [`Error::Config`] for the first mistake.
+    /// [`Error::Config`] for the first invalid setting.
     pub fn from_vars(vars: impl IntoIterator<Item = (String, String)>) -> Result<EmbedConfig> {
         let mut vars: Vec<(String, String)> = vars.into_iter().filter(|(_, value)| !value.is_empty()).collect();
         // Aliases first, so that a setting's own name wins.
@@ -144,7 +144,7 @@ impl EmbedConfig {
     /// Reads a file, in YAML or JSON: `kv-backend: embedded`. The result is validated.
     ///
     /// # Errors
-    /// [`Error::Config`] for the first mistake, such as an unknown key.
+    /// [`Error::Config`] for the first invalid setting, such as an unknown key.
     pub fn from_file(path: impl AsRef<Path>) -> Result<EmbedConfig> {
         let mut config = EmbedConfig::default();
         config.read_file(path.as_ref())?;
@@ -175,7 +175,7 @@ impl EmbedConfig {
             let name = key.to_ascii_uppercase().replace('-', "_");
             let Some(setting) = find(&name) else { return Err(Error::Config(format!("there is no setting {key:?}"))) };
             if !seen.insert(setting.name) {
-                return Err(Error::Config(format!("{key} is there twice")));
+                return Err(Error::Config(format!("{key} is set twice")));
             }
             if let Some(value) = value.filter(|value| !value.is_empty()) {
                 given.push(setting.name);
@@ -185,12 +185,12 @@ impl EmbedConfig {
         check_tokens(given.into_iter())
     }
 
-    /// Sets one setting, which the operator has called `spelled`.
+    /// Applies one setting. `spelled` is its name as the operator wrote it.
     fn set(&mut self, setting: &Setting, spelled: &str, value: &str) -> Result<()> {
-        (setting.read)(self, value).map_err(|right| {
+        (setting.read)(self, value).map_err(|hint| {
             Error::Config(match SECRETS.contains(&setting.name) {
-                true => format!("{spelled} cannot be used; {right}"),
-                false => format!("{spelled} is {:?}; {right}", without_user(value)),
+                true => format!("{spelled} cannot be used; {hint}"),
+                false => format!("{spelled} is {:?}; {hint}", without_user(value)),
             })
         })
     }
@@ -200,16 +200,16 @@ fn backup(config: &mut EmbedConfig) -> &mut BackupConfig {
     config.backup.get_or_insert_with(|| BackupConfig::new(""))
 }
 
-/// A time, or a number of seconds; 0 for never.
+/// Parses a duration, or a number of seconds; 0 for never.
 fn replace_after(text: &str) -> Read<Option<Duration>> {
-    let right = || format!("it must be {REPLACE_AFTER_MIN:?} or more, such as 180 or 3m, or 0 for never");
+    let hint = || format!("it must be {REPLACE_AFTER_MIN:?} or more, such as 180 or 3m, or 0 for never");
     let after = match text.parse::<u32>() {
         Ok(seconds) => Duration::from_secs(seconds.into()),
-        Err(_) => parse_duration(text).map_err(|_| right())?,
+        Err(_) => parse_duration(text).map_err(|_| hint())?,
     };
     match after {
         Duration::ZERO => Ok(None),
-        after if after < REPLACE_AFTER_MIN => Err(right()),
+        after if after < REPLACE_AFTER_MIN => Err(hint()),
         after => Ok(Some(after)),
     }
 }
@@ -245,7 +245,7 @@ fn token_file(path: &Path) -> Read<Token> {
     token(&bytes)
 }
 
-/// Without surrounding whitespace: editors end a file with a newline, and the secret is the same from either source.
+/// Trims surrounding whitespace: editors end a file with a newline, and the secret must be the same from either source.
 fn token(bytes: &[u8]) -> Read<Token> {
     let secret = bytes.trim_ascii();
     if secret.is_empty() { Err("it is blank".into()) } else { Ok(Token::new(secret)) }

@@ -9,7 +9,7 @@ fn refused(vars: &[(&str, &str)]) -> String {
 }
 
 #[test]
-fn every_mistake_is_named() {
+fn errors_name_the_invalid_setting() {
     let here = ("ADVERTISE_IP", "10.0.0.1");
     for (vars, want) in [
         (&[][..], "JOIN is blank"),
@@ -33,12 +33,12 @@ fn every_mistake_is_named() {
         (&[("JOIN", "10.0.0.1"), here], "address is 10.0.0.1; set KV_TLS_CA, KV_TLS_CERT and KV_TLS_KEY, or KV_PLAINTEXT=true"),
         (&[("JOIN", "10.0.0.1"), here, ("KV_PLAINTEXT", "false")], "the nodes would use plain text"),
         (&[("JOIN", "10.0.0.1"), here, ("KV_PLAINTEXT", "yes")], "KV_PLAINTEXT is \"yes\"; it must be true or false"),
-        // One etcd.
+        // An external etcd.
         (&[("KV_BACKEND", "etcd"), ("KV_ADDR", "e"), ("ETCD_PASSWORD", "hunter2")], "ETCD_PASSWORD is set, and ETCD_USERNAME is not"),
         (&[("KV_BACKEND", "etcd"), ("KV_ADDR", "e"), ("ETCD_USERNAME", "root")], "ETCD_USERNAME is set, and ETCD_PASSWORD is not"),
         (&[("JOIN", "10.0.0.1"), here, ("ETCD_USERNAME", "root")], "ETCD_USERNAME is set, but KV_BACKEND is embedded"),
         (&[("JOIN", "10.0.0.1"), here, ("ETCD_PASSWORD", "hunter2")], "ETCD_PASSWORD is set, but KV_BACKEND is embedded"),
-        // What is before an @ may be a password, and is not shown.
+        // The part before an @ may be a password, and is redacted.
         (&[("KV_BACKEND", "etcd"), ("KV_ADDR", "http://root:hunter2@etcd:2379")], "KV_ADDR is \"http://...@etcd:2379\""),
         (&[("KV_BACKEND", "etcd"), ("KV_ADDR", "root:hunter2@etcd")], "KV_ADDR is \"...@etcd\""),
         (&[("KV_BACKEND", "etcd"), ("KV_ADDR", "http://root:hun,ter2@etcd")], "KV_ADDR is \"http://...@etcd\""),
@@ -87,7 +87,7 @@ fn every_mistake_is_named() {
 
 #[test]
 #[cfg(feature = "tls")]
-fn every_mistake_with_certificates_is_named() {
+fn errors_name_the_invalid_tls_setting() {
     let (join, here, etcd) = (("JOIN", "10.0.0.1"), ("ADVERTISE_IP", "10.0.0.1"), ("KV_BACKEND", "etcd"));
     let (ca, cert, key) = (("KV_TLS_CA", "ca"), ("KV_TLS_CERT", "cert"), ("KV_TLS_KEY", "key"));
     for (vars, want) in [
@@ -128,7 +128,7 @@ fn every_mistake_with_certificates_is_named() {
     assert!(member.client_transport_security.client_cert_auth && member.peer_transport_security.client_cert_auth);
     config.tls.key = Some("".into());
     assert!(config.validate().unwrap_err().to_string().contains("KV_TLS_KEY is empty"));
-    // Plain text is good on loopback, and where it is allowed.
+    // Plain text is accepted on loopback, and where it is allowed.
     from(&[("JOIN", "127.0.0.1")]).unwrap();
     let plain = from(&[join, here, ("KV_PLAINTEXT", "true")]).unwrap();
     assert!(!plain.is_tls() && plain.member().peer_transport_security.cert_file.is_none());
@@ -138,7 +138,7 @@ fn every_mistake_with_certificates_is_named() {
 }
 
 #[test]
-fn what_is_right_is_read() {
+fn valid_settings_are_parsed() {
     let from = |vars: &[(&str, &str)]| from(&[vars, &[("KV_PLAINTEXT", "true")]].concat());
     let config = from(&[("JOIN", "10.0.0.3, Node-B:1 ,[fd00::0:1]"), ("ADVERTISE_IP", "10.0.0.1"), ("KV_PEER_PORT", "7")]).unwrap();
     assert_eq!(config.join, ["10.0.0.3:7", "node-b:1", "[fd00::1]:7"]);
@@ -186,9 +186,9 @@ fn what_is_right_is_read() {
     assert!(token("KV_TOKEN", "hunter2 ") == token("KV_TOKEN_FILE", path.to_str().unwrap()));
 }
 
-/// Before a cluster is bootstrapped with them.
+/// Validation must happen before a cluster is bootstrapped with the settings.
 #[test]
-fn the_servers_settings_are_validated() {
+fn server_settings_are_validated() {
     let mut config = from(&[("JOIN", "127.0.0.1")]).unwrap();
     // History is compacted.
     assert_eq!(config.server.auto_compaction().unwrap(), Some(crate::config::AutoCompaction::Revision(1000)));
@@ -196,7 +196,7 @@ fn the_servers_settings_are_validated() {
     let got = config.validate().unwrap_err().to_string();
     assert!(got.contains("election-timeout"), "{got}");
     config.server = Config::default();
-    // What the node sets itself is not checked.
+    // Settings that the node overrides are not checked.
     config.server.listen_peer_urls = vec!["https://10.0.0.1:1".parse().unwrap()];
     (config.server.name, config.server.wal_dir) = ("a=b".into(), Some("elsewhere".into()));
     config.validate().unwrap();
@@ -214,7 +214,7 @@ fn secrets_are_not_shown() {
 
 #[cfg(feature = "cli")]
 #[test]
-fn a_file_says_the_same() {
+fn file_matches_variables() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("kv.yml");
     let write = |text: &str| std::fs::write(&path, text).unwrap();
@@ -231,7 +231,7 @@ fn a_file_says_the_same() {
     assert_eq!((both.peer_port, both.advertise_ip), (8, file.advertise_ip));
     for (text, want) in [
         ("joyn: a", "there is no setting \"joyn\""),
-        ("join: a\nJOIN: b", "is there twice"),
+        ("join: a\nJOIN: b", "is set twice"),
         ("kv-servers: 2", "kv-servers is \"2\""),
         ("join: {a: b}", "join"),
         ("[", "cannot parse the configuration file"),
@@ -244,8 +244,8 @@ fn a_file_says_the_same() {
 
 /// By variable and by field, as a program written for the first release sets it.
 #[test]
-#[allow(deprecated, reason = "it is what is tested")]
-fn the_former_name_of_the_promotion_timeout_counts() {
+#[allow(deprecated, reason = "tests the deprecated field")]
+fn former_name_of_promote_timeout_applies() {
     let limit = |vars: &[(&str, &str)]| from(&[&[("JOIN", "127.0.0.1")], vars].concat()).unwrap().promotion_limit().as_secs();
     assert_eq!((limit(&[]), limit(&[("KV_PROMOTE_TIMEOUT", "1m")]), limit(&[("KV_ENLIST_TIMEOUT", "2m")])), (300, 60, 120));
     assert_eq!(limit(&[("KV_PROMOTE_TIMEOUT", "1m"), ("KV_ENLIST_TIMEOUT", "2m")]), 60);

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use super::{Backend, EmbedConfig, wrong};
+use super::{Backend, EmbedConfig, invalid};
 use crate::client::TlsFiles;
 use crate::config::TransportSecurity;
 use crate::config::tls::FileNames;
@@ -21,8 +21,8 @@ fn set(names: FileNames, files: &TlsFiles) -> impl Iterator<Item = (&'static str
 /// Checks that a certificate and its key are both set, or neither.
 fn check_pair(names: FileNames, files: &TlsFiles) -> Result<()> {
     match (&files.cert, &files.key) {
-        (Some(_), None) => wrong(format!("{} is set, and {} is not; set both", names.cert, names.key)),
-        (None, Some(_)) => wrong(format!("{} is set, and {} is not; set both", names.key, names.cert)),
+        (Some(_), None) => invalid(format!("{} is set, and {} is not; set both", names.cert, names.key)),
+        (None, Some(_)) => invalid(format!("{} is set, and {} is not; set both", names.key, names.cert)),
         _ => Ok(()),
     }
 }
@@ -30,15 +30,15 @@ fn check_pair(names: FileNames, files: &TlsFiles) -> Result<()> {
 /// Checks the settings for certificates, plain text and users against each other. No file is read.
 ///
 /// # Errors
-/// `Config`, for the first mistake.
+/// `Config`, for the first invalid setting.
 pub(super) fn validate(config: &EmbedConfig) -> Result<()> {
     let all = set(ETCD, &config.etcd_tls).chain(set(NODES, &config.tls)).chain(set(PEERS, &config.peer_tls));
     for (name, file) in all {
         if file.as_os_str().is_empty() {
-            return wrong(format!("{name} is empty; name a file or leave it unset"));
+            return invalid(format!("{name} is empty; name a file or leave it unset"));
         }
         if !cfg!(feature = "tls") {
-            return wrong(format!("{name} is set, but this build has no TLS (the cargo feature `tls`)"));
+            return invalid(format!("{name} is set, but this build has no TLS (the cargo feature `tls`)"));
         }
     }
     match config.backend {
@@ -53,20 +53,20 @@ fn validate_etcd(config: &EmbedConfig) -> Result<()> {
     let (plain, secure) = (config.addr.iter().find(|url| !url.is_tls()), config.addr.iter().find(|url| url.is_tls()));
     let ca = "set it to the file of the CA that has issued etcd's certificate";
     match (&files.ca, plain, secure) {
-        (None, _, Some(url)) => return wrong(format!("KV_ADDR has {url}, and TLS_ETCD_CA is not set; {ca}")),
+        (None, _, Some(url)) => return invalid(format!("KV_ADDR has {url}, and TLS_ETCD_CA is not set; {ca}")),
         (None, ..) if files.cert.is_some() => {
-            return wrong(format!("TLS_ETCD_CLIENT_CERT is set, and TLS_ETCD_CA is not; {ca}, and use https:// in KV_ADDR"));
+            return invalid(format!("TLS_ETCD_CLIENT_CERT is set, and TLS_ETCD_CA is not; {ca}, and use https:// in KV_ADDR"));
         }
         (Some(_), Some(url), _) => {
-            let right = url.to_string().replacen("http", "https", 1);
-            return wrong(format!("KV_ADDR has {url}, and TLS_ETCD_CA is set; write {right}, or unset TLS_ETCD_CA"));
+            let hint = url.to_string().replacen("http", "https", 1);
+            return invalid(format!("KV_ADDR has {url}, and TLS_ETCD_CA is set; write {hint}, or unset TLS_ETCD_CA"));
         }
         _ => {}
     }
     let has_password = !config.password.reveal().is_empty();
     match (config.username.is_empty(), has_password) {
-        (true, true) => wrong("ETCD_PASSWORD is set, and ETCD_USERNAME is not; set both"),
-        (false, false) => wrong("ETCD_USERNAME is set, and ETCD_PASSWORD is not; set both"),
+        (true, true) => invalid("ETCD_PASSWORD is set, and ETCD_USERNAME is not; set both"),
+        (false, false) => invalid("ETCD_USERNAME is set, and ETCD_PASSWORD is not; set both"),
         _ => Ok(()),
     }
 }
@@ -74,33 +74,33 @@ fn validate_etcd(config: &EmbedConfig) -> Result<()> {
 fn validate_nodes(config: &EmbedConfig) -> Result<()> {
     let first = |names, files| set(names, files).next().map(|(name, _)| name);
     if let Some(name) = first(ETCD, &config.etcd_tls) {
-        let right = "unset it, or set KV_BACKEND=etcd; the nodes' own certificates are KV_TLS_CA, KV_TLS_CERT and KV_TLS_KEY";
-        return wrong(format!("{name} is set, but KV_BACKEND is embedded; {right}"));
+        let hint = "unset it, or set KV_BACKEND=etcd; the nodes' own certificates are KV_TLS_CA, KV_TLS_CERT and KV_TLS_KEY";
+        return invalid(format!("{name} is set, but KV_BACKEND is embedded; {hint}"));
     }
     let has_password = !config.password.reveal().is_empty();
     for (is_set, name) in [(!config.username.is_empty(), "ETCD_USERNAME"), (has_password, "ETCD_PASSWORD")] {
         if is_set {
-            return wrong(format!("{name} is set, but KV_BACKEND is embedded, which has no users; unset it, or set KV_BACKEND=etcd"));
+            return invalid(format!("{name} is set, but KV_BACKEND is embedded, which has no users; unset it, or set KV_BACKEND=etcd"));
         }
     }
     let files = &config.tls;
     if let Some(name) = first(NODES, files) {
         for (missing, file) in [(NODES.ca, &files.ca), (NODES.cert, &files.cert), (NODES.key, &files.key)] {
             if file.is_none() {
-                return wrong(format!("{name} is set, and {missing} is not; set KV_TLS_CA, KV_TLS_CERT and KV_TLS_KEY, or none of them"));
+                return invalid(format!("{name} is set, and {missing} is not; set KV_TLS_CA, KV_TLS_CERT and KV_TLS_KEY, or none of them"));
             }
         }
         if config.plaintext {
-            return wrong(format!("{name} is set, and KV_PLAINTEXT is true; unset one of them"));
+            return invalid(format!("{name} is set, and KV_PLAINTEXT is true; unset one of them"));
         }
     } else if let Some(name) = first(PEERS, &config.peer_tls) {
-        let right = "set KV_TLS_CA, KV_TLS_CERT and KV_TLS_KEY, too: they are for clients, and for peers where nothing else is set";
-        return wrong(format!("{name} is set, and KV_TLS_CA is not; {right}"));
+        let hint = "set KV_TLS_CA, KV_TLS_CERT and KV_TLS_KEY, too: they are for clients, and for peers where nothing else is set";
+        return invalid(format!("{name} is set, and KV_TLS_CA is not; {hint}"));
     }
     check_pair(PEERS, &config.peer_tls)
 }
 
-/// The TLS settings of the client port and the peer port of the node's server. Only the files are the node's; the host has set the rest.
+/// The TLS settings of the client port and the peer port of the node's server. The node sets only the files; the rest comes from the host.
 pub(super) fn planes(config: &EmbedConfig) -> (TransportSecurity, TransportSecurity) {
     let plane = |files: TlsFiles, set: &TransportSecurity| TransportSecurity {
         client_cert_auth: files.ca.is_some(),

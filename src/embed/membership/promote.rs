@@ -11,10 +11,10 @@ use crate::embed::member::promoted_node;
 use crate::node::MemberInfo;
 use crate::server::Server;
 
-/// How often the leader informs the nodes that have not answered.
+/// How often the leader retries nodes that have not responded.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Informs promoted nodes while this server leads, until it is dropped.
+/// Informs promoted nodes while this server leads, until the future is dropped.
 pub(in crate::embed) async fn run(server: &Server, driver: &Driver) {
     let mut informed = BTreeSet::new();
     loop {
@@ -46,8 +46,8 @@ pub(super) async fn inform(server: &Server, driver: &Driver, informed: &mut BTre
                 tracing::info!(%member, "a node was promoted, and has to be restarted");
                 informed.insert(id);
             }
-            Ok(response) => tracing::warn!(%member, ?response, "a node refuses its promotion"),
-            Err(status) => tracing::debug!(%member, error = status.message(), "a node cannot be informed of its promotion yet"),
+            Ok(response) => tracing::warn!(%member, ?response, "a node refused its promotion"),
+            Err(status) => tracing::debug!(%member, error = status.message(), "failed to inform a node of its promotion"),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! A server that carries out changes of the membership, for its own host and for other nodes.
+//! Executes membership changes on a server, for its own host and for other nodes.
 
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -18,7 +18,7 @@ use crate::proto::etcdserverpb::Member;
 use crate::proto::peer::{Enlist, Enlisted};
 use crate::server::Server;
 
-/// Carries out changes until it is dropped. `port` is that of addresses without one.
+/// Executes changes until the future is dropped. `port` is the default port for addresses.
 pub(in crate::embed) async fn serve(server: &Server, driver: &Driver, port: u16, host: &mut mpsc::Receiver<HostRequest>) {
     let mut others = driver.admin.open();
     // Either sender may have given up waiting for the outcome.
@@ -37,7 +37,7 @@ pub(in crate::embed) async fn serve(server: &Server, driver: &Driver, port: u16,
     }
 }
 
-/// An error in the form in which another node receives it.
+/// Converts an error into the form that is sent to another node.
 fn refusal(err: Error) -> Refusal {
     match err {
         Error::Ineligible { reason, what } => Refusal { reason, what },
@@ -60,8 +60,8 @@ async fn carry_out(server: &Server, driver: &Driver, port: u16, change: &Members
         MembershipChange::Remove { server: removed } => remove(server, port, removed).await,
     };
     match &done {
-        Ok(()) => tracing::info!(?change, "the change of the servers is in the log"),
-        Err(err) => tracing::warn!(?change, error = %err, "the change of the servers was refused, or its outcome is unknown"),
+        Ok(()) => tracing::info!(?change, "the membership change is in the log"),
+        Err(err) => tracing::warn!(?change, error = %err, "the membership change was refused, or its outcome is unknown"),
     }
     done
 }
@@ -81,7 +81,7 @@ fn find(server: &Server, port: u16, name: &str) -> Result<u64> {
             // A member that has not started yet has no name.
             let name_of = |member: &Member| if member.name.is_empty() { member.peer_urls.join(" ") } else { member.name.clone() };
             let all: Vec<String> = members.iter().map(|member| format!("{} ({:x})", name_of(member), member.id)).collect();
-            Err(ineligible(reason::NOT_A_SERVER, format!("{name:?} is no server; the servers are {}", all.join(", "))))
+            Err(ineligible(reason::NOT_A_SERVER, format!("{name:?} is not a server; the servers are {}", all.join(", "))))
         }
         _ => Err(ineligible(AMBIGUOUS, format!("{} servers have the name {name:?}; use the address, or the id", found.len()))),
     }
@@ -93,7 +93,7 @@ async fn remove(server: &Server, port: u16, name: &str) -> Result<()> {
         Error::Apply(ApplyError::UnhealthyCluster | ApplyError::NotEnoughStarted) => {
             ineligible(reason::QUORUM_AT_RISK, format!("without {name} too few live servers are left"))
         }
-        Error::Apply(ApplyError::MemberNotFound) => ineligible(reason::NOT_A_SERVER, format!("{name:?} is no server any more")),
+        Error::Apply(ApplyError::MemberNotFound) => ineligible(reason::NOT_A_SERVER, format!("{name:?} is no longer a server")),
         err => err,
     })?;
     if server.node().membership.members().1.values().filter(|listed| listed.votes).count() == 2 {
@@ -126,7 +126,7 @@ pub(in crate::embed) fn promotion(new: Vec<NodeInfo>, replaces: Vec<u64>, even_a
 
 /// The client at an address, if it can be promoted.
 async fn find_client(driver: &Driver, port: u16, node: &str) -> Result<NodeInfo> {
-    let address = address(node, port).map_err(|why| ineligible(UNREACHABLE, format!("{node:?} is no address of a node: {why}")))?;
+    let address = address(node, port).map_err(|why| ineligible(UNREACHABLE, format!("{node:?} is not a node address: {why}")))?;
     let answer = driver.client(node_url(&address, driver.is_tls())).request(None, &NodeRequest::Present { from: None }).await;
     eligible(driver, &address, answer.map_err(|status| status.message().to_owned()))
 }
@@ -155,6 +155,6 @@ pub(in crate::embed) fn eligible(driver: &Driver, address: &str, answer: PeerAns
         Ok(NodeResponse::Unbound { .. }) => {
             refuse(NO_CLUSTER, format_args!("belongs to no cluster yet; wait until it is a client of this one"))
         }
-        Ok(_) => refuse(UNREACHABLE, format_args!("does not say who it is")),
+        Ok(_) => refuse(UNREACHABLE, format_args!("did not identify itself")),
     }
 }

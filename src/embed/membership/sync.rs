@@ -10,7 +10,7 @@ use crate::server::Server;
 /// How often the membership is checked for changes.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Synchronizes until it is dropped.
+/// Synchronizes until the future is dropped.
 pub(in crate::embed) async fn run(server: &Server, driver: &Driver, mut known: ClusterView) {
     let client = server.client();
     let own = &driver.me.peer_url;
@@ -29,7 +29,7 @@ pub(in crate::embed) async fn run(server: &Server, driver: &Driver, mut known: C
         }
         let nodes = nodes_of(&known.decision, &listed);
         let founder = |id: u64| known.decision.founders.iter().find(|founder| founder_id(&known.decision, founder) == Some(id));
-        // A member that was added by hand is no node, and its id stands for one.
+        // A member that was added manually has no node id, so its member id is used instead.
         let node = |id: u64| nodes.get(&id).copied().unwrap_or(NodeId(id.into()));
         let before = |id: u64| known.servers.iter().find(|server| server.node == node(id)).or_else(|| founder(id));
         let servers = members.iter().filter(|member| !member.is_learner).filter_map(|member| {
@@ -54,9 +54,9 @@ pub(in crate::embed) async fn run(server: &Server, driver: &Driver, mut known: C
         if let Some(member) = moved {
             let before = &member.peer_urls;
             match server.node().membership.update(member.id, std::slice::from_ref(own)).await {
-                Ok(()) => tracing::info!(?before, now = %own, "this server has moved, and has changed its address in the membership"),
+                Ok(()) => tracing::info!(?before, now = %own, "this server has moved, and updated its address in the membership"),
                 Err(err) => {
-                    tracing::warn!(error = %err, ?before, now = %own, "this server has moved, and cannot change the membership yet")
+                    tracing::warn!(error = %err, ?before, now = %own, "this server has moved, but failed to update the membership")
                 }
             }
         }

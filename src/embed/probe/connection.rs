@@ -1,6 +1,6 @@
 //! The connection of the prober to one server's client port: with TLS and a login where the node's own client has them.
 //!
-//! Connecting and logging in go on beside the probes, because on a busy machine they take longer than a probe may:
+//! Connecting and logging in run in the background, because on a busy machine they take longer than the probe timeout:
 //!
 //! ```text
 //! closed ── a probe ──> opening ── connected, and logged in ──> open ── the token is refused ──> opening, over the same channel
@@ -9,7 +9,7 @@
 //! ```
 //!
 //! # Invariants
-//! - A probe that is given up leaves the connection as it is; opening it goes on, until the connection is dropped.
+//! - A cancelled probe leaves the connection unchanged; a connection attempt continues until the connection is dropped.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -33,10 +33,10 @@ use crate::proto::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmType, Member, MemberListRequest, RangeRequest, StatusRequest, StatusResponse,
 };
 
-/// How long connecting and logging in may take together. Longer is given up, and begun again by the next probe.
+/// Timeout for connecting and logging in. After that the next probe starts a new attempt.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a refused login is not repeated: checking a password costs an etcd a tenth of a second.
+/// The delay before retrying a refused login: checking a password costs etcd about 100 ms.
 const LOGIN_PAUSE: Duration = Duration::from_secs(5);
 
 /// How long a server took to answer a linearizable read, and its alarms if they were asked for.
@@ -47,7 +47,7 @@ pub(super) type ReadAnswer = (Duration, Option<Vec<AlarmMember>>);
 pub(super) enum ProbeFailure {
     /// The next probe may succeed.
     Transient(String),
-    /// The same: the token has expired, and a new login is under way.
+    /// Also transient: the token has expired, and a new login is in flight.
     Token(String),
     /// The user is refused, until an operator changes that.
     Refused(String),
@@ -61,7 +61,7 @@ impl ProbeFailure {
     }
 }
 
-/// What a probe reads, as etcd's own health check does. The key need not exist.
+/// The probe's read, the same as in etcd's own health check. The key need not exist.
 pub(super) fn read_request(serializable: bool) -> RangeRequest {
     RangeRequest { key: Bytes::from_static(b"health"), limit: 1, serializable, ..RangeRequest::default() }
 }
@@ -72,7 +72,7 @@ type OpenedChannel = Result<(AuthChannel, TokenVersion), ProbeFailure>;
 /// When opening a connection began, and its outcome, which all probes share.
 type Opening = (Instant, Shared<BoxFuture<'static, OpenedChannel>>);
 
-/// See the [module](self).
+/// A probe connection to one server, opened and authenticated on demand.
 pub(super) struct StoreConnection {
     pub endpoint: String,
     connector: AuthConnector,
@@ -91,18 +91,18 @@ impl StoreConnection {
         self.revision.load(Ordering::Relaxed)
     }
 
-    /// How long the server takes to give its status, that status, and the members that it knows, which a learner does not tell.
+    /// Returns the server's latency, its status, and its member list, which a learner does not report.
     ///
     /// # Errors
-    /// Why it does not answer.
+    /// A description of the failure.
     pub async fn status(&self, until: Instant) -> Result<(Duration, StatusResponse, Option<Vec<Member>>), String> {
         let (channel, _) = self.channel(until).await.map_err(ProbeFailure::why)?;
         let began = Instant::now();
         let status = timeout_at(until, MaintenanceClient::new(channel.clone()).status(StatusRequest {})).await;
         let took = began.elapsed();
-        let status = match status.map_err(|_| "no answer in time")? {
+        let status = match status.map_err(|_| "request timed out")? {
             Ok(status) => status.into_inner(),
-            // Some releases of etcd keep their status for root. The server is up all the same.
+            // Some etcd releases restrict the status to root. The server is still up.
             Err(refusal) if refusal.code() == Code::PermissionDenied => StatusResponse::default(),
             Err(failure) => return Err(failure.message().to_owned()),
         };
@@ -113,12 +113,12 @@ impl StoreConnection {
     /// How long the server takes to answer a serializable read, for which it needs no other server.
     ///
     /// # Errors
-    /// Why it does not answer.
+    /// A description of the failure.
     pub async fn latency(&self, until: Instant) -> Result<Duration, String> {
         self.read(true, until).await.map(|(took, _)| took).map_err(ProbeFailure::why)
     }
 
-    /// Tries a linearizable read, and beside it a serializable one. Returns the outcome of the first, and whether the second succeeded.
+    /// Tries a linearizable read, and a serializable one concurrently. Returns the outcome of the first, and whether the second succeeded.
     pub async fn probe(&self, with_alarms: bool, until: Instant) -> (Result<ReadAnswer, ProbeFailure>, bool) {
         let linearizable = async {
             let (took, channel) = self.read(false, until).await?;
@@ -134,7 +134,8 @@ impl StoreConnection {
         }
     }
 
-    /// Reads, once more after a login if the token has expired. Returns how long that took, and the channel if the user may ask for more.
+    /// Reads, and retries after a login if the token has expired. Returns how long that took, and the channel if the user has permission
+    /// for further requests.
     async fn read(&self, serializable: bool, until: Instant) -> Result<(Duration, Option<AuthChannel>), ProbeFailure> {
         match self.read_once(serializable, until).await {
             Err(ProbeFailure::Token(_)) => self.read_once(serializable, until).await,
@@ -145,7 +146,7 @@ impl StoreConnection {
     async fn read_once(&self, serializable: bool, until: Instant) -> Result<(Duration, Option<AuthChannel>), ProbeFailure> {
         let (channel, ticket) = self.channel(until).await?;
         let began = Instant::now();
-        let late = |_| Err(Status::deadline_exceeded("no answer in time"));
+        let late = |_| Err(Status::deadline_exceeded("request timed out"));
         let response = timeout_at(until, KvClient::new(channel.clone()).range(read_request(serializable))).await.unwrap_or_else(late);
         let took = began.elapsed();
         if let Some(header) = response.as_ref().ok().and_then(|response| response.get_ref().header.as_ref()) {
@@ -170,7 +171,7 @@ impl StoreConnection {
     /// The channel, once it is open.
     async fn channel(&self, until: Instant) -> OpenedChannel {
         let (began, opened) = lock(&self.opening).get_or_insert_with(|| self.open(None)).clone();
-        let Ok(opened) = timeout_at(until, opened).await else { return Err(ProbeFailure::Transient("no connection in time".into())) };
+        let Ok(opened) = timeout_at(until, opened).await else { return Err(ProbeFailure::Transient("connection timed out".into())) };
         let is_paused = matches!(opened, Err(ProbeFailure::Refused(_))) && began.elapsed() < LOGIN_PAUSE;
         if opened.is_err() && !is_paused {
             *lock(&self.opening) = None;
@@ -190,7 +191,7 @@ impl StoreConnection {
             let ticket = channel.authenticate().await.map_err(|status| login_failure(&status))?;
             Ok((channel, ticket))
         };
-        let late = |_| Err(ProbeFailure::Transient(format!("no connection, or no login, within {OPEN_TIMEOUT:?}")));
+        let late = |_| Err(ProbeFailure::Transient(format!("failed to connect and log in within {OPEN_TIMEOUT:?}")));
         let task = AbortOnDropHandle::new(tokio::spawn(timeout(OPEN_TIMEOUT, opening)));
         let outcome = task.map(move |done| {
             done.map_or_else(|_| Err(ProbeFailure::Transient("connecting was cancelled".into())), |done| done.unwrap_or_else(late))
@@ -200,7 +201,7 @@ impl StoreConnection {
 }
 
 fn login_failure(status: &Status) -> ProbeFailure {
-    let why = format!("logging in: {}", status.message());
+    let why = format!("failed to log in: {}", status.message());
     let is_from_server = std::error::Error::source(status).is_none();
     let is_final = matches!(status.code(), Code::InvalidArgument | Code::Unauthenticated | Code::PermissionDenied | Code::Unimplemented);
     if is_from_server && is_final { ProbeFailure::Refused(why) } else { ProbeFailure::Transient(why) }

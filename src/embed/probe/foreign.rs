@@ -1,8 +1,8 @@
 //! Nodes of another cluster at the addresses where this node expects its own.
 //!
 //! Two clusters with one JOIN list are a mistake that an operator has to resolve: one was restored while the other still runs, or the lists
-//! differed once. No node can tell which of the two is meant. So each node, whatever its role, only warns in the log, and lists the others in its
-//! [health](crate::embed::Node::health_json) for as long as they answer:
+//! differed once. A node cannot determine which of the two is intended. So each node, whatever its role, only warns in the log, and lists
+//! the others in its [health](crate::embed::Node::health_json) for as long as they answer:
 //!
 //! ```text
 //! "foreign_clusters": [{ "address": "http://10.0.0.2:5707", "cluster": "30c2..." }]
@@ -30,12 +30,12 @@ impl ForeignCluster {
     }
 }
 
-/// When each was logged. There are no more of them than addresses that are probed.
+/// When each foreign node was last logged. Bounded by the number of probed addresses.
 #[derive(Default)]
 pub(super) struct ForeignClusterLog(BTreeMap<ForeignCluster, Instant>);
 
 impl ForeignClusterLog {
-    /// Logs those that were not logged lately. `ours` is the cluster of this node.
+    /// Logs the nodes that were not logged recently. `ours` is the cluster of this node.
     pub fn warn(&mut self, ours: u128, found: &[ForeignCluster], now: Instant) {
         for ForeignCluster { address, cluster } in self.due(found, now) {
             tracing::warn!(
@@ -59,13 +59,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_foreign_cluster_is_logged_once_in_a_while() {
+    fn foreign_cluster_warning_is_rate_limited() {
         let one = |address: &str, cluster| ForeignCluster { address: address.into(), cluster };
         let (a, b, c) = (one("a", 7), one("b", 7), one("a", 8));
         let (mut log, now) = (ForeignClusterLog::default(), Instant::now());
         assert_eq!(log.due(&[a.clone(), b.clone()], now), [&a, &b]);
         assert!(log.due(&[a.clone(), b.clone()], now + WARN_INTERVAL / 2).is_empty());
-        assert_eq!(log.due(&[c.clone(), b.clone()], now + WARN_INTERVAL / 2), [&c], "there is another one now");
+        assert_eq!(log.due(&[c.clone(), b.clone()], now + WARN_INTERVAL / 2), [&c], "a new cluster at the address is logged");
         assert_eq!(log.due(&[a.clone(), b.clone()], now + WARN_INTERVAL), [&a, &b]);
         assert_eq!(a.to_json()["cluster"], "00000000000000000000000000000007");
     }

@@ -1,6 +1,6 @@
-//! How far away each server is: the samples of the [prober](super::store), for the health page, the metrics, and the log.
+//! The latency of each server: the samples of the [prober](super::store), for the health page, the metrics, and the log.
 //!
-//! Each server is asked for a serializable read, so what is measured is the network and the server itself, with or without a quorum.
+//! Each server is asked for a serializable read, which measures the network and the server itself, with or without a quorum.
 //!
 //! ```text
 //! http://10.0.0.1:5706   alive          0.4 ms, and 99 of 100 within 1.1 ms
@@ -9,7 +9,7 @@
 //!
 //! # Invariants
 //! - Latency changes nothing: a slow server is logged, and no [availability](crate::embed::availability) depends on it.
-//! - The first answer of a server that was away is not a sample: over a new connection, it says little about the next ones.
+//! - The first response of a server that was down is not sampled: it uses a new connection, so it is not representative.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, SystemTime};
@@ -17,17 +17,17 @@ use std::time::{Duration, SystemTime};
 use crate::embed::availability::SLOW;
 use crate::status::unix_ms;
 
-/// Samples for the percentile: beyond it the oldest goes. Fewer than [`SAMPLES_MIN`] say nothing.
+/// The window for the percentile; older samples are dropped. No percentile is computed from fewer than [`SAMPLES_MIN`].
 const SAMPLES_MAX: usize = 100;
 const SAMPLES_MIN: usize = 20;
 
-/// Servers whose latency is kept, where a cluster has three. One beyond it replaces the one that has not answered for the longest.
+/// Maximum servers tracked; a cluster has three. When full, the server that responded least recently is evicted.
 const SERVERS_MAX: usize = 32;
 
 /// How often the same slow server is logged.
 const WARN_INTERVAL: Duration = Duration::from_secs(60);
 
-/// What a node knows of a server. See [`Node::peers`](crate::embed::Node::peers).
+/// The liveness and latency of a server, as seen by a node. See [`Node::peers`](crate::embed::Node::peers).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Peer {
@@ -35,18 +35,18 @@ pub struct Peer {
     pub endpoint: String,
     /// Whether it has answered the last probe.
     pub is_alive: bool,
-    /// Why not; empty if it has.
+    /// The error of the last probe; empty if it succeeded.
     pub message: String,
-    /// Since when `is_alive` has its value.
+    /// When `is_alive` last changed.
     pub since: SystemTime,
     /// How long its last answer took.
     pub latency: Option<Duration>,
-    /// The 99th percentile of its last answers; none before there are twenty.
+    /// The 99th percentile of recent latencies; `None` until there are twenty samples.
     pub p99: Option<Duration>,
 }
 
 impl Peer {
-    /// Derives it from the last state and a new answer. Returns the answer's latency, too, if it is a sample.
+    /// Derives the next state from the last state and a new answer. Returns the answer's latency, too, if it is a sample.
     fn next(before: Option<&Peer>, endpoint: String, answer: Result<Duration, String>, now: SystemTime) -> (Peer, Option<Duration>) {
         let was_alive = before.is_some_and(|before| before.is_alive);
         let (latency, p99) = before.map_or((None, None), |before| (before.latency, before.p99));
@@ -82,7 +82,7 @@ pub(super) struct ServerTable {
 }
 
 impl ServerTable {
-    /// Takes the answers of one round. Servers that were not asked any more are forgotten.
+    /// Records the responses of one round, and forgets servers that are no longer probed.
     pub fn update(&mut self, elapsed: Duration, answers: Vec<(String, Result<Duration, String>)>) -> Vec<Peer> {
         let mut next = BTreeMap::new();
         for (endpoint, answer) in answers {
@@ -114,7 +114,7 @@ struct Samples {
 }
 
 impl Latencies {
-    /// Takes a sample. Returns the server's 99th percentile if it is slow, and was not logged lately.
+    /// Records a sample. Returns the server's 99th percentile if it is slow, and was not logged recently.
     pub fn note(&mut self, now: Duration, server: &str, took: Duration) -> Option<Duration> {
         if self.0.len() >= SERVERS_MAX
             && !self.0.contains_key(server)
@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_server_is_known_since_it_has_changed() {
+    fn since_tracks_last_liveness_change() {
         let at = |seconds: u64| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
         let (ms, url) = (Duration::from_millis, || "http://a:1".to_owned());
         let (first, sample) = Peer::next(None, url(), Ok(ms(50)), at(1));
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_server_is_logged_once_in_a_while() {
+    fn slow_server_warning_is_rate_limited() {
         let mut latencies = Latencies::default();
         let second = Duration::from_secs;
         let slow = Duration::from_millis(11);

@@ -1,4 +1,4 @@
-//! Asks the other nodes, on their peer ports, who they are and which servers their cluster has.
+//! Polls the other nodes' peer ports for their identity and their cluster's servers.
 //!
 //! Every node runs this prober. It keeps the last answer of each address in a [`PeerTable`], from which the rest is derived:
 //!
@@ -10,9 +10,9 @@
 //! | the leader | [who can replace a dead server](crate::embed::replacement) | if that is automatic |
 //!
 //! # Schedule
-//! The addresses are the entries of JOIN, the servers, and every address that a node of the cluster has named. Each is asked every ten seconds. A
-//! client follows one server, which it asks more often, for as long as that one answers. While no server answers a client, or a server knows no
-//! leader, all addresses are asked every second:
+//! The addresses are the entries of JOIN, the servers, and every address that a node of the cluster has reported. Each is polled every ten
+//! seconds. A client follows one server, which it polls more often, for as long as that one answers. While no server answers a client, or a
+//! server knows no leader, all addresses are polled every second:
 //!
 //! ```text
 //! servers s1 s2 s3, JOIN s1 s2 s3 d e      asked: s1 every 2 s, the others every 10 s
@@ -20,7 +20,7 @@
 //! ```
 //!
 //! # Invariants
-//! - A client that reaches no server asks all addresses, over and over: it never follows itself, another client, or a node of another cluster.
+//! - A client that reaches no server keeps polling all addresses: it never follows itself, another client, or a node of another cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
@@ -43,33 +43,33 @@ use crate::server::Server;
 /// How often the schedule is checked.
 const TICK: Duration = Duration::from_millis(500);
 
-/// How often an address is asked.
+/// How often an address is polled.
 const INTERVAL: Duration = Duration::from_secs(10);
 
-/// The same for the server that a client follows.
+/// The poll interval for the server that a client follows.
 const FOLLOW_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The same for all addresses, while a client reaches no server, or a server knows no leader.
+/// The poll interval for all addresses, while a client reaches no server, or a server knows no leader.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The same for nodes that may replace a dead server.
+/// The poll interval for nodes that may replace a dead server.
 const CANDIDATE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How old an answer may be for a decision. An address that stops answering is noticed within [`CANDIDATE_INTERVAL`] and the limits of a request.
+/// How old an answer may be for a decision. An address that stops answering is noticed within [`CANDIDATE_INTERVAL`] and the request
+/// timeouts.
 const ANSWER_AGE_MAX: Duration = Duration::from_secs(15);
 
-/// A client that may replace a server announces itself at least three times within [`EmbedConfig::replace_after`], so that a restarted leader has heard
-/// of it in time, also when a message is lost; but not more often than this.
+/// A client that may replace a server announces itself at least three times within [`EmbedConfig::replace_after`], so that a restarted
+/// leader has heard of it in time, even if a message is lost; but not more often than this.
 const ANNOUNCE_INTERVAL_MIN: Duration = Duration::from_secs(2);
 
-/// Addresses that are asked. Those beyond it are not: there are at most as many in JOIN, as many clients that have announced themselves, and a few
-/// servers.
+/// Maximum addresses polled; any more are ignored. This allows for a full JOIN list, as many announced clients, and a few servers.
 pub(in crate::embed) const ADDRESSES_MAX: usize = 2 * JOIN_MAX + 32;
 
-/// What came of a request.
+/// The outcome of a request.
 pub(in crate::embed) type PeerAnswer = Result<NodeResponse, String>;
 
-/// How often each address is asked.
+/// How often each address is polled.
 struct ProbeSchedule {
     /// The server that this node follows, if it is a client.
     followed: Option<String>,
@@ -98,7 +98,7 @@ struct PeerTable(BTreeMap<String, PeerEntry>);
 
 #[derive(Default)]
 struct PeerEntry {
-    /// When it was asked last, and whether the answer is still awaited.
+    /// When the address was last polled, and whether that request is still in flight.
     asked: Option<Instant>,
     is_pending: bool,
     answer: Option<(Instant, PeerAnswer)>,
@@ -116,7 +116,7 @@ struct Presented<'a> {
 }
 
 impl PeerTable {
-    /// All nodes that have answered that they belong to a cluster, but for this one.
+    /// All nodes that have answered that they belong to a cluster, except this one.
     fn presented(&self, own: NodeId) -> impl Iterator<Item = Presented<'_>> {
         self.0.iter().filter_map(move |(address, entry)| match &entry.answer {
             Some((_, Ok(NodeResponse::Present { who, standing, known, .. }))) if who.node != own => {
@@ -126,7 +126,7 @@ impl PeerTable {
         })
     }
 
-    /// The same of this cluster.
+    /// As `presented`, restricted to one cluster.
     fn of_cluster(&self, cluster: u128, own: NodeId) -> impl Iterator<Item = Presented<'_>> {
         self.presented(own).filter(move |one| one.known.decision.cluster == cluster)
     }
@@ -149,7 +149,7 @@ impl PeerTable {
         servers.min_by_key(|one| one.since).map(|one| one.address.to_owned())
     }
 
-    /// The addresses to ask.
+    /// The addresses to poll.
     fn addresses(&self, join: &[String], known: &ClusterView, own: &NodeInfo, candidates: &BTreeSet<String>) -> BTreeSet<String> {
         let named = self.of_cluster(known.decision.cluster, own.node).flat_map(|one| [one.who].into_iter().chain(&one.known.servers));
         let servers = known.servers.iter().chain(named).map(|server| &server.peer_url);
@@ -162,7 +162,7 @@ impl PeerTable {
         addresses
     }
 
-    /// The addresses that are due to be asked; the caller asks them. Those that are not in `addresses` any more are forgotten.
+    /// Returns the addresses that the caller must poll now, and forgets those that are no longer in `addresses`.
     fn due(&mut self, addresses: BTreeSet<String>, now: Instant, schedule: &ProbeSchedule) -> Vec<String> {
         self.0.retain(|url, _| addresses.contains(url));
         let is_due = |url: &String| {
@@ -184,7 +184,7 @@ impl PeerTable {
     }
 }
 
-/// See the [module](self).
+/// Polls the peer ports of the other nodes, and keeps their last responses.
 #[derive(Default)]
 pub(in crate::embed) struct NodeProber {
     table: Mutex<PeerTable>,
@@ -193,7 +193,7 @@ pub(in crate::embed) struct NodeProber {
 }
 
 impl NodeProber {
-    /// The last answers of these addresses, once there is one of each; until then they are asked. An empty list ends that.
+    /// Returns the last responses of these addresses once all are available; until then they are polled. An empty list stops the polling.
     pub fn ask(&self, addresses: &[String]) -> Option<Vec<PeerAnswer>> {
         *lock(&self.candidates) = addresses.iter().cloned().collect();
         let table = lock(&self.table);
@@ -204,7 +204,7 @@ impl NodeProber {
         addresses.iter().map(answer).collect()
     }
 
-    /// Probes until it is dropped. `server` is that of this node, if it is one.
+    /// Probes until the future is dropped. `server` is this node's server, if it runs one.
     pub async fn run(
         &self,
         driver: &Driver,
@@ -303,7 +303,7 @@ mod tests {
             Client { table: PeerTable::default(), start: Instant::now(), seconds: 0, known }
         }
 
-        /// Lets time pass, and returns how often each address was asked.
+        /// Advances the time, and returns how often each address was polled.
         fn run(&mut self, seconds: u64, answer: impl Fn(&str) -> Option<(u128, ClusterView)>) -> BTreeMap<String, u64> {
             let join: Vec<String> = [1, 2, 3, 4, 5].map(at).into_iter().chain([OWN_NAME.to_owned()]).collect();
             let (me, mut asked) = (node_info(4), BTreeMap::new());
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_stays_with_a_server_that_answers() {
+    fn client_keeps_following_responsive_server() {
         let ours = view(7, &[1, 2, 3], 0);
         let mut client = Client::new(ours.clone());
         let servers = |silent: &'static [u128]| {
@@ -343,20 +343,20 @@ mod tests {
         assert_eq!(client.followed(), Some(at(1)));
         let asked = client.run(20, servers(&[]));
         assert_eq!([&at(1), &at(2), &at(5)].map(|url| asked[url]), [10, 2, 2]);
-        // It falls silent; the next one answers, and is followed for good.
+        // It falls silent; the next one answers, and stays the followed one.
         client.run(3, servers(&[1]));
         assert_eq!(client.followed(), Some(at(2)));
         client.run(30, servers(&[]));
         assert_eq!(client.followed(), Some(at(2)));
-        // It is no server any more.
+        // It is no longer a server.
         client.known = view(7, &[1, 3], 1);
         assert!(client.followed().is_some_and(|url| url != at(2)));
     }
 
-    /// The servers are down. Another client answers, a node of another cluster does, and the node itself by its name: none is followed, and all
-    /// addresses are asked all the time, so that the servers are found when they are back.
+    /// The servers are down. Another client answers, a node of another cluster does, and the node itself by its name: none is followed, and
+    /// all addresses are asked all the time, so that the servers are found when they are back.
     #[test]
-    fn a_client_follows_servers_only() {
+    fn client_follows_only_servers() {
         let ours = view(7, &[1, 2, 3], 0);
         let mut client = Client::new(ours.clone());
         let asked = client.run(20, |url| match url {
@@ -374,9 +374,9 @@ mod tests {
         assert_eq!(foreign, [ForeignCluster { address: at(2), cluster: 8 }]);
     }
 
-    /// A server that looks for the others also asks where a node of its cluster has seen them.
+    /// A server that is searching for the others also polls where a node of its cluster has seen them.
     #[test]
-    fn addresses_that_others_name_are_asked() {
+    fn reported_addresses_are_polled() {
         let mut client = Client::new(view(7, &[1, 2, 3], 0));
         client.run(1, |url| (url == at(5)).then(|| (5, view(7, &[9], 9))));
         let asked = client.run(1, |_| None);

@@ -1,7 +1,8 @@
 //! How servers find each other again after they have moved while there was no leader, such as all at once.
 //!
-//! A server that moves alone changes its address in the membership ([`sync`](crate::embed::membership::sync)), which takes a quorum. Without a leader
-//! that is impossible. Then each server announces its new address to every node that it finds, and hears the addresses of the others:
+//! A server that moves alone changes its address in the membership ([`sync`](crate::embed::membership::sync)), which takes a quorum.
+//! Without a leader that is impossible. Then each server announces its new address to every node that it finds, and learns the addresses of
+//! the others:
 //!
 //! ```text
 //! a, b, c are restarted at a', b', c', with JOIN a' b' c'
@@ -10,10 +11,10 @@
 //! ```
 //!
 //! # Invariants
-//! - What is heard is a hint, and is not stored: it is tried beside the address in the membership, until that changes.
-//! - Only nodes of the same cluster are heard, by messages that are sealed with the shared token if there is one; and a node found at an address has
-//!   to be the expected member, as on every connection between members.
-//! - Servers announce themselves only while they know no leader. But all servers listen: a leader hears from one that was cut off.
+//! - A reported address is only a hint, and is not stored: it is tried in addition to the address in the membership, until that changes.
+//! - Hints are accepted only from nodes of the same cluster, in messages that are sealed with the shared token if there is one; and a node
+//!   found at an address has to be the expected member, as on every connection between members.
+//! - Servers announce themselves only while they know no leader. But all servers listen: a leader hears from a partitioned server.
 //!
 //! # Caveat
 //! Two servers that have swapped their addresses cannot change the membership, because each finds its own address taken.

@@ -1,4 +1,4 @@
-//! What a client node shows on the [status page](crate::status). It asks the servers over the prober's connections, by etcd's API alone.
+//! A client node's data for the [status page](crate::status). It queries the servers over the prober's connections, using only etcd's API.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -12,18 +12,18 @@ use crate::proto::etcdserverpb::{Member, StatusResponse};
 use crate::status::history::{History, Timed, Totals};
 use crate::status::{SERVER_TIMEOUT, ServerAnswer, ServerStatus};
 
-/// See the [module](self).
+/// Collects the history and the server statuses for a client node's status page.
 #[derive(Default)]
 pub(in crate::embed) struct ClientStatus {
     pub history: History,
     connections: Mutex<Vec<Arc<StoreConnection>>>,
     probes: Mutex<Timed>,
-    /// The last list that a server has given: it has the names when none answers.
+    /// The last member list received, which provides the names when no server responds.
     members: Mutex<Vec<Member>>,
 }
 
 impl ClientStatus {
-    /// Notes the present servers, and how long a probe took if it succeeded.
+    /// Records the current servers, and how long a probe took if it succeeded.
     pub(super) fn probed(&self, connections: &[Arc<StoreConnection>], took: Option<Duration>) {
         connections.clone_into(&mut lock(&self.connections));
         let mut probes = lock(&self.probes);
@@ -34,7 +34,7 @@ impl ClientStatus {
         self.history.record(Totals { revision, requests: *probes, ..Totals::default() });
     }
 
-    /// The servers, and what the best informed of them says of the store.
+    /// The status of each server, and the status of the store from the most up-to-date one.
     pub async fn ask(&self) -> (Vec<ServerStatus>, Option<StatusResponse>) {
         let (connections, until) = (lock(&self.connections).clone(), Instant::now() + SERVER_TIMEOUT);
         let answers = join_all(connections.iter().map(|connection| connection.status(until))).await;

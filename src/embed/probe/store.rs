@@ -29,16 +29,16 @@ use crate::proto::etcdserverpb::{AlarmMember, AlarmType};
 /// How often the latency of each server is measured.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How often the state is updated while a probe is under way.
+/// How often the state is updated while a probe is in flight.
 const UPDATE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long the server that has answered the last probe has to itself, before the others are asked, too.
+/// How long to wait for the server that answered the last probe before also trying the others.
 const FIRST_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// How long all of them have from then on. Both together are within [`PROBE_TIMEOUT`].
 const OTHERS_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// An external etcd writes to its log when it is asked for its alarms: they are checked with one of so many probes.
+/// An alarm request makes an external etcd write to its log, so alarms are checked only once per this many probes.
 const ALARMS_EVERY: u32 = 10;
 
 /// Publishes the availability to the host, the metrics, and the node's own client.
@@ -74,7 +74,7 @@ struct ProbeOutcome {
     can_read: bool,
 }
 
-/// See the [module](self).
+/// Probes the servers' client ports, and publishes the availability and the latencies.
 pub(in crate::embed) struct StoreProber {
     /// The server in this process, if there is one.
     local: Option<Client>,
@@ -92,8 +92,8 @@ pub(in crate::embed) struct StoreProber {
 }
 
 impl StoreProber {
-    /// `local` is the client of the server in this process, with its endpoint; `endpoints` are all servers; `is_external` says that they are an
-    /// etcd.
+    /// `local` is the client of the server in this process, with its endpoint; `endpoints` are all servers; `is_external` is true for an
+    /// external etcd.
     pub fn new(
         local: Option<(Client, String)>,
         endpoints: watch::Receiver<Vec<String>>,
@@ -106,7 +106,7 @@ impl StoreProber {
         StoreProber { local, own, endpoints, connector, connections: Vec::new(), is_external, probes: 0, last: None, alarms: None }
     }
 
-    /// Probes until it is dropped.
+    /// Probes until the future is dropped.
     pub async fn run(mut self, publisher: &AvailabilityPublisher, peers: &watch::Sender<Vec<Peer>>, status: &ClientStatus) {
         let began = Instant::now();
         let (mut tracker, mut latencies, mut servers) = (Tracker::new(Duration::ZERO), Latencies::default(), ServerTable::default());
@@ -120,7 +120,7 @@ impl StoreProber {
         let (mut probe, mut measurement) = (pin!(Fuse::terminated()), pin!(Fuse::terminated()));
         loop {
             tokio::select! {
-                // An answer counts before the time that has passed until it is handled, such as while this process was suspended.
+                // Handle a response before the time that has elapsed since, for example while this process was suspended.
                 biased;
                 _ = probes.tick(), if probe.is_terminated() => {
                     probe.set(self.probe().fuse());
@@ -192,7 +192,7 @@ impl StoreProber {
         timeout(PROBE_TIMEOUT, probe).map(move |answer| answer.unwrap_or_else(late)).boxed()
     }
 
-    /// Measures the latency of each server but for the one in this process.
+    /// Measures the latency of each server except the one in this process.
     fn measure(&mut self) -> BoxFuture<'static, Vec<(String, Result<Duration, String>)>> {
         let until = Instant::now() + PROBE_TIMEOUT;
         let own = self.own.clone();
@@ -239,7 +239,7 @@ async fn probe_servers(servers: Vec<Arc<StoreConnection>>, with_alarms: bool) ->
             [vec![answer], others].concat()
         }
     };
-    // A user who may not read the key has an answer, too, and so has one whose token had expired.
+    // A permission error also counts as a response, as does a read that succeeded after its token was renewed.
     let can_read = answers.iter().any(|(answer, can_read)| *can_read || answer.is_ok());
     let (mut found, mut failures): (Vec<(String, ReadAnswer)>, Vec<(String, ProbeFailure)>) = Default::default();
     for (server, (answer, _)) in servers.iter().zip(answers) {

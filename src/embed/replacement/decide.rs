@@ -1,4 +1,4 @@
-//! What the leader decides, and what it remembers for that. Pure logic: the time is an argument.
+//! The leader's replacement decisions, and the state that they need. Pure logic: the time is an argument.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -9,19 +9,19 @@ use crate::embed::bootstrap::paxos::{NodeId, NodeInfo};
 use crate::node::Contact;
 use crate::node::membership::VoterContact;
 
-/// How many servers a cluster has in which one is replaced: a single one cannot replace itself, and clusters of other sizes are left to operators.
+/// The cluster size at which servers are replaced: a single server cannot replace itself, and other sizes are left to operators.
 const SERVERS: usize = 3;
 
-/// A longer pause between two checks was not counted: this process stood still, and may have missed the others itself.
+/// A longer gap between two checks restarts the count: this process was stalled, and may have missed messages from the others.
 const GAP_MAX: Duration = Duration::from_secs(5);
 
-/// The longest time for which a client whose promotion has failed is not tried again. `replace_after` has to pass besides.
+/// Maximum backoff for a client whose promotion has failed. `replace_after` must also elapse.
 pub(super) const BACK_OFF_MAX: Duration = Duration::from_secs(3600);
 
-/// Failed clients that are remembered. One beyond it replaces the one that may be tried again first, which counts as new then.
+/// Maximum failed clients remembered. When full, the client whose backoff expires first is evicted, and then counts as new.
 pub(super) const FAILED_MAX: usize = 64;
 
-/// What a decision is based on.
+/// The inputs to a decision.
 #[derive(Clone, Copy)]
 pub(super) struct ReplacementFacts<'a> {
     /// [`EmbedConfig::replace_after`](crate::embed::EmbedConfig::replace_after).
@@ -29,14 +29,14 @@ pub(super) struct ReplacementFacts<'a> {
     /// For how long this server has led, in contact with a quorum, without a break; none if it does not now.
     pub counted: Option<Duration>,
     pub is_changing: bool,
-    /// How long ago this server has begun a replacement, or may have.
+    /// How long ago this server started a replacement, or may have.
     pub last: Option<Duration>,
     pub voters: &'a BTreeMap<u64, Contact>,
     /// The clients that could replace a server, in order. None: they were not asked yet.
     pub clients: Option<&'a [ClientAnswer]>,
 }
 
-/// What a node has answered that could replace a server.
+/// The response of a candidate for replacing a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ClientAnswer {
     /// `host:port`.
@@ -59,14 +59,14 @@ pub(super) enum Idle {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum ReplacementDecision {
     Idle(Idle),
-    /// This server is to be replaced: ask who can.
+    /// This server is to be replaced: query the candidates.
     Ask(u64),
     /// The client with this index replaces the server.
     Promote {
         replaced: u64,
         by: usize,
     },
-    /// No client can; why, for each.
+    /// No client is eligible; `why` has the reason for each.
     NoClient {
         replaced: u64,
         why: Vec<String>,
@@ -101,8 +101,8 @@ pub(super) fn decide(facts: ReplacementFacts<'_>, record: impl Fn(NodeId) -> Fai
         return idle(Idle::TooSoon);
     }
     let Some(clients) = clients else { return ReplacementDecision::Ask(replaced) };
-    // How often it has failed, or why it cannot be tried.
-    let judge = |client: &ClientAnswer| {
+    // A client's failure count, or the reason that it cannot be tried.
+    let check = |client: &ClientAnswer| {
         let FailureRecord { times, left } = record(client.found.as_ref().map_err(Clone::clone)?.node);
         if left.is_zero() {
             return Ok(times);
@@ -112,15 +112,15 @@ pub(super) fn decide(facts: ReplacementFacts<'_>, record: impl Fn(NodeId) -> Fai
             "the node at {address} was promoted and has not started as a server, or could not be promoted: not tried for another {left}s"
         ))
     };
-    let judged: Vec<Result<u32, String>> = clients.iter().map(judge).collect();
-    let eligible = judged.iter().enumerate().filter_map(|(by, judged)| Some((*judged.as_ref().ok()?, by)));
+    let checked: Vec<Result<u32, String>> = clients.iter().map(check).collect();
+    let eligible = checked.iter().enumerate().filter_map(|(by, checked)| Some((*checked.as_ref().ok()?, by)));
     match eligible.min() {
         Some((_, by)) => ReplacementDecision::Promote { replaced, by },
-        None => ReplacementDecision::NoClient { replaced, why: judged.into_iter().filter_map(Result::err).collect() },
+        None => ReplacementDecision::NoClient { replaced, why: checked.into_iter().filter_map(Result::err).collect() },
     }
 }
 
-/// Whether a majority was heard from lately.
+/// Whether a majority was heard from recently.
 fn has_quorum(voters: &BTreeMap<u64, Contact>) -> bool {
     voters.values().filter(|heard| heard.recent).count() > voters.len() / 2
 }
@@ -128,21 +128,21 @@ fn has_quorum(voters: &BTreeMap<u64, Contact>) -> bool {
 /// Measures for how long this server has led, in contact with a quorum, without a break.
 #[derive(Default)]
 pub(super) struct LeadershipTimer {
-    /// The term, since when, and when that was checked last.
+    /// The term, the start of the count, and the time of the last check.
     current: Option<(u64, Instant, Instant)>,
 }
 
 impl LeadershipTimer {
-    pub fn check(&mut self, now: Instant, hearing: Option<&VoterContact>) -> Option<Duration> {
-        let Some(hearing) = hearing.filter(|hearing| has_quorum(&hearing.voters)) else {
+    pub fn check(&mut self, now: Instant, contact: Option<&VoterContact>) -> Option<Duration> {
+        let Some(contact) = contact.filter(|contact| has_quorum(&contact.voters)) else {
             self.current = None;
             return None;
         };
         let since = match self.current {
-            Some((term, since, last)) if term == hearing.term && now.duration_since(last) < GAP_MAX => since,
+            Some((term, since, last)) if term == contact.term && now.duration_since(last) < GAP_MAX => since,
             _ => now,
         };
-        self.current = Some((hearing.term, since, now));
+        self.current = Some((contact.term, since, now));
         Some(now.duration_since(since))
     }
 }
@@ -157,7 +157,7 @@ pub(super) struct FailedPromotions {
 }
 
 impl FailedPromotions {
-    /// Takes the promoted nodes, and whether each votes: one that was waiting, and is not there any more, has failed.
+    /// Takes the promoted nodes, and whether each votes: a waiting node that has disappeared has failed.
     pub fn update(&mut self, now: Instant, after: Duration, promoted: &BTreeMap<NodeId, bool>) {
         self.failed.retain(|node, _| promoted.get(node) != Some(&true));
         let removed: Vec<NodeId> = self.waiting.iter().copied().filter(|node| !promoted.contains_key(node)).collect();
@@ -187,11 +187,11 @@ pub(super) fn back_off(times: u32, after: Duration) -> Duration {
     after.saturating_mul(1 << times.min(16)).min(BACK_OFF_MAX)
 }
 
-/// The client that this server has promoted last, or may have, until it votes or is removed; and whether the membership has had it.
+/// The client that this server has promoted last, or may have, until it votes or is removed; and whether it has appeared in the membership.
 #[derive(Default)]
 pub(super) struct LastPromotion(pub Option<(NodeId, bool)>);
 
-/// What has become of a promotion.
+/// A change in the state of a promotion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PromotionEvent {
     Begun,
@@ -214,8 +214,8 @@ impl LastPromotion {
     }
 }
 
-/// The addresses of nodes that may be clients, each `host:port`: the entries of JOIN, then the nodes that have announced themselves. This node and the
-/// members are left out, but for the address of the server that is replaced: a node with a new disk may be there by now.
+/// The addresses of nodes that may be clients, each `host:port`: the entries of JOIN, then the nodes that have announced themselves. This
+/// node and the members are left out, except for the address of the server that is replaced: a node with a new disk may be there by now.
 pub(super) fn candidate_addresses(
     join: &[String],
     announced: &[NodeInfo],

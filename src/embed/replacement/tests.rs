@@ -15,7 +15,7 @@ fn heard(ago: u64) -> Contact {
 
 const NEVER: Contact = Contact { recent: false, ago: None };
 
-/// 1 is the leader; the others were last heard from so long ago.
+/// 1 is the leader; `others` has the last contact with each other voter.
 fn voters(others: &[Contact]) -> BTreeMap<u64, Contact> {
     [heard(0)].iter().chain(others).enumerate().map(|(at, heard)| (at as u64 + 1, *heard)).collect()
 }
@@ -32,7 +32,7 @@ fn none(node: u128, why: &str) -> ClientAnswer {
 
 /// A replacement begins only if every condition holds.
 #[test]
-fn a_server_is_replaced_when_it_is_sure_to_be_dead() {
+fn replaces_server_only_when_certainly_dead() {
     use Idle::*;
     let (dead, long) = (heard(200), Some(seconds(500)));
     let ask = ReplacementDecision::Ask(3);
@@ -54,7 +54,7 @@ fn a_server_is_replaced_when_it_is_sure_to_be_dead() {
         (&[dead, dead], long, false, None, idle(NoQuorum)),
         (&[heard(2), dead], long, false, None, idle(NoQuorum)),
         (&[NEVER, NEVER], long, false, None, idle(NoQuorum)),
-        // One at a time, and not one after the other.
+        // One replacement at a time, and not in quick succession.
         (&[heard(0), dead], long, true, None, idle(Changing)),
         (&[heard(0), dead], long, false, Some(seconds(179)), idle(TooSoon)),
         (&[heard(0), dead], long, false, Some(AFTER), ask.clone()),
@@ -79,7 +79,7 @@ fn a_server_is_replaced_when_it_is_sure_to_be_dead() {
 }
 
 #[test]
-fn the_first_eligible_client_replaces_the_server() {
+fn first_eligible_client_replaces_server() {
     let voters = voters(&[heard(0), heard(200)]);
     let promote = |by| ReplacementDecision::Promote { replaced: 3, by };
     let no_client = |why: &[&str]| ReplacementDecision::NoClient { replaced: 3, why: why.iter().map(|why| (*why).to_owned()).collect() };
@@ -119,38 +119,38 @@ fn the_first_eligible_client_replaces_the_server() {
 }
 
 #[test]
-fn what_is_counted_is_without_a_break() {
+fn leadership_timer_restarts_after_interruption() {
     let start = Instant::now();
-    let hearing = |term, others: &[Contact]| Some(VoterContact { term, is_changing: false, voters: voters(others) });
+    let contact = |term, others: &[Contact]| Some(VoterContact { term, is_changing: false, voters: voters(others) });
     let (well, alone) = (&[heard(0), NEVER], &[NEVER, heard(2)]);
     let mut timer = LeadershipTimer::default();
-    for (at_ms, hearing, wanted) in [
+    for (at_ms, contact, wanted) in [
         (0, None, None),
-        (500, hearing(1, well), Some(0)),
-        (1000, hearing(1, well), Some(500)),
-        (4000, hearing(1, &[heard(0), heard(0)]), Some(3500)),
-        (6000, hearing(1, well), Some(5500)),
+        (500, contact(1, well), Some(0)),
+        (1000, contact(1, well), Some(500)),
+        (4000, contact(1, &[heard(0), heard(0)]), Some(3500)),
+        (6000, contact(1, well), Some(5500)),
         // It loses the quorum and has it again: the time before does not count.
-        (6500, hearing(1, alone), None),
-        (7000, hearing(1, well), Some(0)),
-        (7500, hearing(1, well), Some(500)),
-        // It has lost the lead and has it again, which only the term shows.
-        (8000, hearing(3, well), Some(0)),
-        (9000, hearing(3, well), Some(1000)),
+        (6500, contact(1, alone), None),
+        (7000, contact(1, well), Some(0)),
+        (7500, contact(1, well), Some(500)),
+        // It lost and regained leadership, which only the term shows.
+        (8000, contact(3, well), Some(0)),
+        (9000, contact(3, well), Some(1000)),
         (9500, None, None),
-        (10_000, hearing(3, well), Some(0)),
-        (14_999, hearing(3, well), Some(4999)),
+        (10_000, contact(3, well), Some(0)),
+        (14_999, contact(3, well), Some(4999)),
         // The process was suspended.
-        (19_999, hearing(3, well), Some(0)),
-        (20_000, hearing(3, well), Some(1)),
+        (19_999, contact(3, well), Some(0)),
+        (20_000, contact(3, well), Some(1)),
     ] {
-        let counted = timer.check(start + Duration::from_millis(at_ms), hearing.as_ref());
-        assert_eq!(counted, wanted.map(Duration::from_millis), "{at_ms} {hearing:?}");
+        let counted = timer.check(start + Duration::from_millis(at_ms), contact.as_ref());
+        assert_eq!(counted, wanted.map(Duration::from_millis), "{at_ms} {contact:?}");
     }
 }
 
 #[test]
-fn a_failed_client_is_tried_again_later_each_time() {
+fn failed_client_backs_off_exponentially() {
     let start = Instant::now();
     let mut failures = FailedPromotions::default();
     let mut update = |at: u64, promoted: &[(u128, bool)]| {
@@ -169,13 +169,13 @@ fn a_failed_client_is_tried_again_later_each_time() {
         assert_eq!(update(at, &[(4, false), (5, true)]).0, times - 1);
         assert_eq!(update(at, &[(5, true)]), (times, left), "{at}");
     }
-    // It starts at last: its failures are forgotten, also when it is removed later.
+    // It finally starts: its failures are forgotten, even if it is removed later.
     update(16_000, &[(4, false)]);
     assert_eq!(update(16_001, &[(4, true)]), (0, 0));
     assert_eq!(update(16_002, &[]), (0, 0));
     update(16_003, &[(4, false)]);
     assert_eq!(update(16_004, &[]), (1, 360));
-    // Beyond the limit those are remembered that are paused for the longest.
+    // Beyond the limit, the clients with the longest backoff are kept.
     for node in 100..200 {
         failures.note(start + seconds(20_000), AFTER, NodeId(node));
     }
@@ -185,7 +185,7 @@ fn a_failed_client_is_tried_again_later_each_time() {
 }
 
 #[test]
-fn a_promotion_counts_once_the_membership_has_it() {
+fn promotion_counts_once_in_membership() {
     use PromotionEvent::*;
     let mut attempt = LastPromotion::default();
     let mut update = |begin: bool, promoted: &[(u128, bool)]| {
@@ -218,7 +218,7 @@ fn a_promotion_counts_once_the_membership_has_it() {
 }
 
 #[test]
-fn all_nodes_that_may_be_clients_are_candidates() {
+fn all_possible_clients_are_candidates() {
     let who = |node: u128| client(node).found.unwrap();
     let at = |node: u128| client(node).address;
     // 1 is this node, 2 and 3 are servers, 3 is dead; 2 has announced another address than the membership has.

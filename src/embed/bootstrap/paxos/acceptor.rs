@@ -1,4 +1,4 @@
-//! The acceptor: what a node answers to proposers, and to everybody else.
+//! The acceptor: a node's responses to proposers and to all other nodes.
 
 use super::proposer::ATTEMPT_TICKS;
 use super::{Ballot, Decision, Effect, NodeRequest, NodeResponse, NodeState, PaxosNode};
@@ -35,7 +35,7 @@ impl PaxosNode {
                 }
                 NodeRequest::Prepare { ballot, .. } => self.prepare(*ballot),
                 NodeRequest::Accept { ballot, decision, .. } => self.accept(*ballot, decision),
-                // A decision that it has accepted itself binds it, whatever other clusters it has heard of.
+                // A decision that this node has accepted binds it, even if it knows of other clusters.
                 NodeRequest::Decided { decision }
                     if !unbound.has_accepted(decision) && self.clusters().keys().any(|heard| *heard != decision.cluster) =>
                 {

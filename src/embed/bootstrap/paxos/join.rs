@@ -1,26 +1,27 @@
 //! Joining: which cluster a node without one joins, when nodes of clusters answer at the entries of the JOIN list.
 //!
 //! ```text
-//! a: "I belong to 7f.."                             noted, and not joined yet: the others get a moment to answer
-//! b: "I belong to 7f..", c is silent                joined, as soon as all have answered or the moment is over
-//! b: "I belong to 30.."                             two clusters: neither is joined, in later starts neither, until an operator has looked
+//! a: "I belong to 7f.."                             recorded, but not joined yet: the others get JOIN_TICKS to respond
+//! b: "I belong to 7f..", c is silent                joined, as soon as all have responded or that time has passed
+//! b: "I belong to 30.."                             two clusters: neither is joined, even after a restart, until an operator intervenes
 //! ```
 //!
 //! # Invariants
-//! - Joining beats bootstrapping: a node that has heard of a cluster neither proposes nor promises nor accepts. To the proposers that is the same as
-//!   lost messages, so it takes nothing away from what was decided.
-//! - Between two clusters the node never chooses, also not when one of them falls silent: that would be a choice by chance. The last response of
-//!   an entry counts: a node that was wiped, or that has joined the other cluster, resolves the conflict. So does removing its entry from JOIN.
-//! - Two clusters that were met are on disk, so that the next start does not choose by chance either. A single one is not: it answers again, or
-//!   is of no use.
-//! - A node that has accepted a decision, and hears that it was made, belongs to that cluster at once.
+//! - Joining takes precedence over bootstrapping: a node that knows of a cluster does not propose, promise or accept. To proposers this is
+//!   indistinguishable from lost messages, so it does not affect safety.
+//! - The node never chooses between two clusters, even if one of them stops responding: the choice would be arbitrary. The last response of
+//!   an entry counts: a node that was wiped, or that has joined the other cluster, resolves the conflict. So does removing its entry from
+//!   JOIN.
+//! - A conflict between clusters is persisted, so that the next start does not choose arbitrarily either. A single cluster is not: it
+//!   either responds again or is of no use.
+//! - A node that has accepted a decision, and learns that it was chosen, joins that cluster immediately.
 
 use std::collections::BTreeMap;
 
 use super::{ClusterView, Effect, FRESH_TICKS, NodeState, PaxosNode};
 
-/// Ticks that the other entries get to answer, once one has said that it belongs to a cluster: more than a request may take over an open
-/// connection. A node that cannot be connected to in that time is not waited for.
+/// Ticks that the other entries get to answer, once one has reported that it belongs to a cluster: more than a request may take over an
+/// open connection. A node that cannot be connected to in that time is not waited for.
 pub const JOIN_TICKS: u64 = 2 * FRESH_TICKS;
 
 /// The clusters that nodes at the entries of the list belong to.
@@ -29,9 +30,9 @@ pub(super) struct KnownClusters {
     by_entry: BTreeMap<usize, ClusterView>,
     /// The conflicting clusters that were stored before this start, by entries that have not answered since.
     stored: BTreeMap<usize, u128>,
-    /// When the first of them was heard of.
+    /// When the first cluster was discovered.
     since: u64,
-    /// When each entry has answered last.
+    /// When each entry last responded.
     answered: BTreeMap<usize, u64>,
 }
 
@@ -40,7 +41,7 @@ impl KnownClusters {
         self.by_entry.is_empty() && self.stored.is_empty()
     }
 
-    /// What the outcome can depend on.
+    /// The state that the outcome can depend on.
     pub fn essence(&self) -> impl std::hash::Hash + '_ {
         (&self.by_entry, &self.stored)
     }
@@ -50,7 +51,7 @@ impl KnownClusters {
         self.by_entry.get(&entry).map(|known| known.decision.cluster).or_else(|| self.stored.get(&entry).copied())
     }
 
-    /// Notes a response, and whether the node belongs to a cluster.
+    /// Records a response, and whether the node belongs to a cluster.
     pub fn answered(&mut self, entry: usize, now: u64, belongs: bool) {
         self.answered.insert(entry, now);
         self.stored.remove(&entry);
@@ -61,7 +62,7 @@ impl KnownClusters {
 }
 
 impl PaxosNode {
-    /// The clusters heard of, each with the entries of the list whose nodes belong to it. Empty once this node is bound.
+    /// The known clusters, each with the entries of the list whose nodes belong to it. Empty once this node is bound.
     pub fn clusters(&self) -> BTreeMap<u128, Vec<usize>> {
         let mut clusters: BTreeMap<u128, Vec<usize>> = BTreeMap::new();
         let by_entry = self.clusters.by_entry.iter().map(|(entry, known)| (*entry, known.decision.cluster));
@@ -71,7 +72,7 @@ impl PaxosNode {
         clusters
     }
 
-    /// Takes over conflicting clusters from the disk when the node starts. Removing an entry from JOIN resolves its conflict.
+    /// Loads conflicting clusters from the disk when the node starts. Removing an entry from JOIN resolves its conflict.
     pub(super) fn restore_clusters(&mut self, join: &[String]) {
         let NodeState::Unbound(unbound) = &mut self.state else { return };
         unbound.met.retain(|entry, _| join.contains(entry));
@@ -103,7 +104,7 @@ impl PaxosNode {
         if self.own.is_some() { Some(true) } else { (self.now > FRESH_TICKS).then_some(false) }
     }
 
-    /// Handles that the node at an entry of the list belongs to a cluster.
+    /// Handles a response that the node at an entry belongs to a cluster.
     pub(super) fn found_cluster(&mut self, entry: usize, known: ClusterView) -> Vec<Effect> {
         let NodeState::Unbound(unbound) = &self.state else { return self.learn(known) };
         if unbound.has_accepted(&known.decision) {
@@ -117,15 +118,15 @@ impl PaxosNode {
         Vec::new()
     }
 
-    /// Whether all other entries have answered since the first cluster was heard of, or have had the time to.
+    /// Whether all other entries have answered since the first cluster was discovered, or have timed out.
     pub(super) fn have_all_answered(&self) -> bool {
         let since = self.clusters.since;
         let has_answered = |entry: usize| self.clusters.answered.get(&entry).is_some_and(|at| *at >= since);
         self.now.saturating_sub(since) > JOIN_TICKS || self.others().all(has_answered)
     }
 
-    /// Joins the cluster that was heard of, if there is only one. [`tick`](Self::tick) calls this when the others have
-    /// answered, or have had the time to.
+    /// Joins the discovered cluster, if there is only one. [`tick`](Self::tick) calls this when the others have answered, or have timed
+    /// out.
     pub fn join_only_cluster(&mut self) -> Vec<Effect> {
         if self.clusters().len() > 1 {
             return Vec::new();
@@ -144,12 +145,12 @@ mod tests {
         JoinList::new((0..4).map(|at| format!("n{at}:5707")).collect(), 1)
     }
 
-    /// Node 3, at the last place of four.
+    /// Node 3, the last of four entries.
     fn wiped() -> PaxosNode {
         begun(NodeState::Unbound(Unbound::default()), list())
     }
 
-    /// The same node, with that on its disk.
+    /// The same node, with the given state on disk.
     fn begun(state: NodeState, list: JoinList) -> PaxosNode {
         let own = list.entries.iter().position(|entry| entry == "n3:5707");
         let mut node = PaxosNode::new(node_info(3), list, state);
@@ -177,17 +178,17 @@ mod tests {
     }
 
     #[test]
-    fn one_cluster_is_joined_once_all_have_answered() {
+    fn joins_single_cluster_once_all_respond() {
         let mut node = wiped();
         assert!(node.handle_response(0, of(0, 7, 4)).is_empty() && node.standings()[0] == EntryStatus::Member { cluster: 7 });
         node.handle_response(1, of(1, 7, 5));
         node.tick();
-        assert_eq!(cluster(&node), None, "one has not answered");
+        assert_eq!(cluster(&node), None, "one entry has not responded");
         node.handle_response(2, unbound(2));
         let effects = node.tick();
         assert!(matches!(effects[..], [.., Effect::Save(_), Effect::Bound]), "{effects:?}");
-        assert_eq!(cluster(&node), Some((Role::Client, 7, 5)), "as the newest has it");
-        // A silent node is not waited for for long.
+        assert_eq!(cluster(&node), Some((Role::Client, 7, 5)), "the newest view wins");
+        // The wait for a silent node times out.
         let mut node = wiped();
         node.handle_response(0, of(0, 7, 4));
         for _ in 0..=JOIN_TICKS {
@@ -198,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_clusters_none_is_chosen() {
+    fn joins_neither_of_two_clusters() {
         let mut node = wiped();
         node.handle_response(0, of(0, 7, 4));
         node.handle_response(1, of(1, 8, 9));
@@ -210,7 +211,7 @@ mod tests {
             assert!(node.tick().iter().all(asks_hello_alone));
         }
         assert_eq!((cluster(&node), node.clusters()), (None, BTreeMap::from([(7, vec![0, 2]), (8, vec![1])])));
-        // Nor does it help to found a third one.
+        // Nor does it help to bootstrap a third one.
         let ballot = Ballot { round: 9, by: NodeId(1) };
         let decision = Decision { cluster: 9, founders: vec![node_info(1)] };
         let before = node.clone();
@@ -232,12 +233,12 @@ mod tests {
     #[test]
     fn conflicting_clusters_are_remembered() {
         let mut node = wiped();
-        assert!(node.handle_response(0, of(0, 7, 4)).is_empty(), "one alone is not remembered");
+        assert!(node.handle_response(0, of(0, 7, 4)).is_empty(), "a single cluster is not saved");
         let met = node.handle_response(1, of(1, 8, 9));
         let met = saved(&met).unwrap().clone();
         assert!(
             node.handle_response(2, of(2, 7, 4)).len() == 1 && node.handle_response(1, of(1, 8, 10)).is_empty(),
-            "what is new is saved"
+            "only changes are saved"
         );
 
         let mut node = begun(met.clone(), list());
@@ -259,7 +260,7 @@ mod tests {
         node.tick();
         assert_eq!(cluster(&node), Some((Role::Client, 7, 4)));
 
-        // Or its entry is removed from JOIN, wherever the others are then.
+        // Or its entry is removed from JOIN, which also reorders the others.
         let shorter = JoinList::new(["n3", "n2", "n0"].map(|name| format!("{name}:5707")).to_vec(), 1);
         let mut node = begun(met.clone(), shorter.clone());
         assert!(node.clusters().is_empty());
@@ -268,7 +269,7 @@ mod tests {
         node.tick();
         assert_eq!(cluster(&node), Some((Role::Client, 7, 4)));
 
-        // An acceptor keeps its list, and resolves the conflict by JOIN all the same.
+        // An acceptor keeps its list, but JOIN still resolves the conflict.
         let NodeState::Unbound(mut accepted) = met else { panic!("it belongs to no cluster") };
         accepted.accepted = Some((ballot, Decision { cluster: 9, founders: vec![node_info(1)] }));
         let node = begun(NodeState::Unbound(accepted.clone()), list());
@@ -279,7 +280,7 @@ mod tests {
 
     /// A node joins at once when the decision that it has accepted is made, whatever other clusters there are.
     #[test]
-    fn an_acceptor_joins_its_own_decision_at_once() {
+    fn acceptor_joins_its_decision_immediately() {
         let mut node = wiped();
         let ballot = Ballot { round: 9, by: NodeId(1) };
         let decision = Decision { cluster: 7, founders: vec![node_info(3)] };
@@ -289,7 +290,7 @@ mod tests {
         let effects = node.handle_response(1, NodeResponse::Bound { who: NodeId(1), known });
         assert!(matches!(effects[..], [Effect::Save(_), Effect::Bound]), "{effects:?}");
         assert_eq!(cluster(&node), Some((Role::Server, 7, 0)));
-        // The same when the proposer says so; another decision is ignored.
+        // The same when the proposer announces the decision; another decision is ignored.
         let mut node = wiped();
         let decision = Decision { cluster: 7, founders: vec![node_info(3)] };
         node.handle_request(&NodeRequest::Accept { list: list().id, ballot, decision: decision.clone() });
@@ -305,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn the_difference_between_lists_is_known() {
+    fn reports_how_lists_differ() {
         let mut node = wiped();
         let elsewhere =
             |list: JoinList| NodeResponse::Unbound { who: node_info(1), list: list.id, listed: list.entries.len(), servers: list.servers };

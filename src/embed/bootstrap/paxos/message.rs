@@ -1,4 +1,4 @@
-//! What nodes ask each other, and what they answer. [`wire`](super::super::wire) puts it into messages.
+//! The requests and responses between nodes. [`wire`](super::super::wire) encodes them.
 
 use super::{Ballot, ClusterView, Decision, MembershipChange, NodeId, NodeInfo, NodeStanding, PromotionGrant, Refusal};
 
@@ -11,9 +11,9 @@ pub enum NodeRequest {
     Prepare { list: u128, ballot: Ballot },
     /// Paxos, phase 2.
     Accept { list: u128, ballot: Ballot, decision: Decision },
-    /// Says that this was decided.
+    /// Announces a decision.
     Decided { decision: Decision },
-    /// Asks who the node is, and for its view of its cluster. A sender that wants to be found says its own cluster and address.
+    /// Requests the node's identity and its view of its cluster. A sender that wants to be discovered includes its own cluster and address.
     Present { from: Option<(u128, NodeInfo)> },
     /// Promotes the receiver: it is a server from its next start on. Sent by servers.
     Enlist { known: ClusterView, grant: PromotionGrant },
@@ -32,11 +32,11 @@ pub enum NodeResponse {
     Accepted { who: NodeId, ballot: Ballot },
     /// It has promised to take part in no ballot below `promised`.
     Refused { who: NodeId, ballot: Ballot, promised: Ballot },
-    /// It belongs to a cluster. The response to everything that asks for another one.
+    /// It belongs to a cluster. The response to any request to bootstrap another.
     Bound { who: NodeId, known: ClusterView },
-    /// It was a server, and was removed. The response to everything.
+    /// It was a server, and was removed. The response to every request.
     Removed { who: NodeId },
-    /// To `Present`, from a node that belongs to a cluster. The ticket is good for the next `Order`.
+    /// To `Present`, from a node that belongs to a cluster. The ticket is valid for the next `Order`.
     Present { who: NodeInfo, standing: NodeStanding, known: ClusterView, ticket: u128 },
     /// To `Enlist`: the promotion is on disk.
     Enlisted { who: NodeId },

@@ -5,17 +5,17 @@
 //!                                                     `-- member 7 was removed meanwhile --> a client again
 //! ```
 //!
-//! Variants, messages and `kv-state.json` keep the word of the first release for it, *enlist*.
+//! Variants, messages and `kv-state.json` keep the first release's term, *enlist*.
 //!
 //! # Invariants
 //! - Promotion bootstraps nothing and joins nothing: a node without a cluster, or of another one, refuses it.
-//! - A node's role does not change while it runs. One that is promoted while it runs as a client goes on as a client.
-//! - Only a newer entry of the Raft log changes the member as which a node is promoted. A client that receives an old message again is promoted
-//!   until its next start, which finds that the member was removed.
+//! - A node's role does not change while it runs. A promoted client remains a client until it restarts.
+//! - Only a newer entry of the Raft log changes the member ID that a promotion grants. A client that receives an old message again is
+//!   promoted until its next start, which finds that the member was removed.
 
 use super::{ClusterView, Effect, NodeResponse, NodeState, PaxosNode, Role};
 
-/// The member as which a node is promoted.
+/// The Raft membership granted to a promoted node.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PromotionGrant {
     /// Its member id.
@@ -26,7 +26,7 @@ pub struct PromotionGrant {
     pub since: u64,
 }
 
-/// What a node of a cluster is.
+/// The standing of a node within its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum NodeStanding {
     /// A client.
@@ -51,7 +51,7 @@ pub enum MembershipChange {
         server: String,
         /// The node to promote.
         by: String,
-        /// Also if the server is alive.
+        /// Replace the server even if it is alive.
         even_alive: bool,
     },
     /// Removes a server.
@@ -61,17 +61,17 @@ pub enum MembershipChange {
     },
 }
 
-/// Why a [`MembershipChange`] was not made, or why that is not known.
+/// Why a [`MembershipChange`] was not made, or why its outcome is unknown.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Refusal {
-    /// A stable name for programs. Empty: it is not known whether the change was made.
+    /// A stable, machine-readable reason. Empty: it is not known whether the change was made.
     pub reason: String,
-    /// The node or server in question, and what to do.
+    /// A description of the problem, with the node or server concerned and what to do.
     pub what: String,
 }
 
 impl PaxosNode {
-    /// The member as which this node is promoted.
+    /// The membership granted to this node, if it was promoted.
     pub fn promotion(&self) -> Option<&PromotionGrant> {
         match &self.state {
             NodeState::Enlisted { grant, .. } => Some(grant),
@@ -96,7 +96,7 @@ impl PaxosNode {
         vec![Effect::Answer(response)]
     }
 
-    /// Handles its promotion by a server, which has this view of the cluster.
+    /// Handles a promotion request from a server whose view of the cluster is `theirs`.
     pub(super) fn promote(&mut self, theirs: &ClusterView, promotion: &PromotionGrant) -> Vec<Effect> {
         let who = self.me.node;
         let Some((role, ours)) = self.bound() else { return Vec::new() };
@@ -113,7 +113,7 @@ impl PaxosNode {
         vec![Effect::Save(self.state.clone()), Effect::Answer(NodeResponse::Enlisted { who })]
     }
 
-    /// Handles that this node votes after its promotion: from now on it is a server like any other.
+    /// Handles this node becoming a voter after its promotion: from now on it is an ordinary server.
     pub fn votes(&mut self) -> Vec<Effect> {
         let NodeState::Enlisted { known, .. } = &self.state else { return Vec::new() };
         if !self.serves {
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_is_a_server_from_its_next_start_on() {
+    fn promoted_client_is_server_after_restart() {
         let mut node = begin(client());
         let effects = node.handle_request(&enlist(7, 70, 5));
         // On disk before the response.
@@ -165,7 +165,7 @@ mod tests {
         assert!(node.bound().unwrap().0 == Role::Server && node.serves());
         assert_eq!(saved(&node.votes()), Some(&NodeState::Bound { role: Role::Server, known: known(7, 5) }));
         assert!(node.votes().is_empty());
-        // One that was removed is a client again, and can be promoted again.
+        // A promoted node that was removed is a client again, and can be promoted again.
         let mut node = begin(state);
         assert_eq!(saved(&node.removed()), Some(&NodeState::Bound { role: Role::Client, known: known(7, 5) }));
         assert!(saved(&node.handle_request(&enlist(7, 71, 8))).is_some());
@@ -205,17 +205,17 @@ mod tests {
     }
 
     #[test]
-    fn each_says_what_it_is() {
-        let says = |mut node: PaxosNode| match &node.handle_request(&NodeRequest::Present { from: None })[..] {
+    fn present_reports_standing() {
+        let present = |mut node: PaxosNode| match &node.handle_request(&NodeRequest::Present { from: None })[..] {
             [Effect::Answer(NodeResponse::Present { who, standing, known, .. })] => Some((who.node, *standing, known.decision.cluster)),
             _ => None,
         };
         let enlisted = || NodeState::Enlisted { known: known(7, 6), grant: PromotionGrant { member: 70, cluster: 9, since: 6 } };
         let mut meanwhile = begin(client());
         meanwhile.handle_request(&enlist(7, 70, 5));
-        assert_eq!(says(begin(client())), Some((NodeId(4), NodeStanding::Client, 7)));
-        assert_eq!(says(meanwhile), Some((NodeId(4), NodeStanding::Enlisted, 7)));
-        assert_eq!(says(begin(enlisted())), Some((NodeId(4), NodeStanding::Server, 7)));
-        assert_eq!(says(begin(NodeState::Removed { cluster: 7 })), None);
+        assert_eq!(present(begin(client())), Some((NodeId(4), NodeStanding::Client, 7)));
+        assert_eq!(present(meanwhile), Some((NodeId(4), NodeStanding::Enlisted, 7)));
+        assert_eq!(present(begin(enlisted())), Some((NodeId(4), NodeStanding::Server, 7)));
+        assert_eq!(present(begin(NodeState::Removed { cluster: 7 })), None);
     }
 }

@@ -1,20 +1,20 @@
-//! The proposer: proposes a cluster once enough listed nodes are ready, and carries the proposal to its decision.
+//! The proposer: proposes a cluster once enough listed nodes are ready, and drives the proposal to its decision.
 
 use std::collections::BTreeMap;
 
 use super::types::cluster_of;
 use super::{Ballot, Decision, Effect, EntryStatus, NodeId, NodeInfo, NodeRequest, PaxosNode};
 
-/// Ticks that a proposal may take. Each one that fails doubles the time for the next, up to four times: disks and networks may be slow.
+/// Timeout for a proposal, in ticks. It doubles after each failure, up to four times, because disks and networks may be slow.
 pub const ATTEMPT_TICKS: u64 = 20;
 
-/// Ticks that a node waits longer before it proposes than the one listed before it, so that usually only one proposes.
+/// Ticks by which each node delays its proposal relative to the node listed before it, so that usually only one proposes.
 pub const RANK_TICKS: u64 = 3;
 
-/// What an acceptor has accepted before.
+/// The ballot and decision that an acceptor last accepted.
 type Accepted = Option<(Ballot, Decision)>;
 
-/// A proposal under way.
+/// A proposal in flight.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct ClusterProposal {
     ballot: Ballot,
@@ -83,7 +83,7 @@ impl PaxosNode {
         (mixed ^ (mixed >> 31)) % limit.max(1)
     }
 
-    /// Begins a proposal. [`tick`](Self::tick) does so when enough nodes are ready; at any other time it is harmless.
+    /// Starts a proposal. [`tick`](Self::tick) does so when enough nodes are ready; at any other time it is harmless.
     pub fn propose(&mut self) -> Vec<Effect> {
         let (me, round, began) = (self.me.clone(), self.round, self.now);
         let Some(own) = self.own.filter(|_| !self.own_twice) else { return Vec::new() };
@@ -111,7 +111,7 @@ impl PaxosNode {
     pub(super) fn promised(&mut self, at: usize, who: NodeInfo, ballot: Ballot, accepted: Accepted) -> Vec<Effect> {
         match &mut self.proposal {
             Some(ClusterProposal { ballot: ours, phase: Phase::Prepare(promises), .. }) if *ours == ballot => {
-                // The first response of an entry counts: if its disk was wiped since, the node knew more then.
+                // The first response of an entry counts: if its disk was wiped since, the earlier response has more information.
                 promises.entry(at).or_insert((who, accepted));
                 self.check_promises()
             }
@@ -119,7 +119,7 @@ impl PaxosNode {
         }
     }
 
-    /// Goes on to the second phase once a quorum has promised.
+    /// Proceeds to the second phase once a quorum has promised.
     fn check_promises(&mut self) -> Vec<Effect> {
         let Some(ClusterProposal { ballot, phase: Phase::Prepare(promises), .. }) = &self.proposal else { return Vec::new() };
         let (ballot, me) = (*ballot, self.me.node);
@@ -148,7 +148,8 @@ impl PaxosNode {
         effects
     }
 
-    /// The founders, where no acceptor has accepted any yet: of those that have promised the ones seen first, then in the order of the list.
+    /// Chooses the founders if no acceptor has accepted a decision yet: the nodes that have promised, ordered by when they were first seen,
+    /// then by their position in the list.
     fn choose(&self, ballot: Ballot, promises: &BTreeMap<usize, (NodeInfo, Accepted)>) -> Option<Decision> {
         let first = |at: &usize| if self.own == Some(*at) { 0 } else { self.entries.get(at).map_or(u64::MAX, |entry| entry.first) };
         let mut order: Vec<(u64, usize, &NodeInfo)> = promises.iter().map(|(at, (who, _))| (first(at), *at, who)).collect();

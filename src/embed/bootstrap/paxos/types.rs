@@ -1,4 +1,4 @@
-//! What the nodes agree on, and what each of them stores of it.
+//! The values that nodes agree on, and the state that each node stores.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,7 +8,7 @@ use sha2::{Digest, Sha256};
 use super::PromotionGrant;
 use super::message::{NodeRequest, NodeResponse};
 
-/// The most entries that a JOIN list may have. A configuration with more is refused: every entry is asked all the time.
+/// Maximum entries in a JOIN list. Longer lists are rejected, because every entry is polled continuously.
 pub const JOIN_MAX: usize = 64;
 
 /// The id of a node's data directory, drawn at random when the directory is created: a node whose disk was wiped is a new node.
@@ -34,11 +34,11 @@ pub struct Ballot {
     pub by: NodeId,
 }
 
-/// A node as it presents itself: what the others need to know should it become a server.
+/// A node's identity and addresses, which the others need if it becomes a server.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeInfo {
     pub node: NodeId,
-    /// Its `HOSTNAME`, for people.
+    /// Its `HOSTNAME`, for display.
     pub name: String,
     pub peer_url: String,
     pub client_url: String,
@@ -69,7 +69,7 @@ pub struct ClusterView {
     pub as_of: u64,
 }
 
-/// What a node is for the life of its data directory.
+/// The role of a node in its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Role {
     /// It holds the data, and votes.
@@ -87,7 +87,7 @@ impl fmt::Display for Role {
     }
 }
 
-/// What a node has on disk. See [`Effect::Save`].
+/// A node's persistent state. See [`Effect::Save`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum NodeState {
     /// It belongs to no cluster yet.
@@ -101,7 +101,7 @@ pub enum NodeState {
         known: ClusterView,
         grant: PromotionGrant,
     },
-    /// A server that was removed. It takes part in nothing any more.
+    /// A server that was removed. It no longer participates.
     Removed {
         cluster: u128,
     },
@@ -123,7 +123,7 @@ impl NodeState {
     }
 }
 
-/// What an acceptor has to remember. That of a new node is empty.
+/// An acceptor's persistent state; empty for a new node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Unbound {
     /// The id of the JOIN list that `accepted` belongs to, and its entries.
@@ -143,7 +143,7 @@ impl Unbound {
     }
 }
 
-/// A JOIN list, as far as Paxos has to know it: the driver knows how to reach the addresses.
+/// The parts of a JOIN list that Paxos needs; the driver knows how to reach the addresses.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct JoinList {
     /// A hash of the addresses, in any order, and the number of servers: equal for nodes with the same configuration.
@@ -175,10 +175,10 @@ pub fn quorum(listed: usize) -> usize {
     listed.min((listed + 2).div_ceil(2))
 }
 
-/// What the driver has to do. See the [module's head](super) for the contract.
+/// An action for the driver to execute. See the [module docs](super) for the contract.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Effect {
-    /// Put this on disk, in place of what was there.
+    /// Persist this state, replacing the previous one.
     Save(NodeState),
     /// Answer the request that is being handled.
     Answer(NodeResponse),
@@ -186,14 +186,14 @@ pub enum Effect {
     Ask { at: usize, ask: NodeRequest },
     /// The node belongs to a cluster from now on.
     Bound,
-    /// A node of another cluster was met. Nothing is changed: an operator has to look at it.
+    /// A node of another cluster was found. Nothing is changed: an operator must investigate.
     Conflict { ours: u128, theirs: u128 },
 }
 
-/// What is known of an entry of the list.
+/// The status of an entry of the list.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum EntryStatus {
-    /// It has not answered, or not lately.
+    /// It has not responded recently.
     Silent,
     /// It is ready to bootstrap.
     Ready(NodeInfo),
@@ -201,7 +201,7 @@ pub enum EntryStatus {
     Own,
     /// It belongs to a cluster.
     Member { cluster: u128 },
-    /// It has another list, of so many entries for so many servers.
+    /// It has a different list, with `listed` entries for `servers` servers.
     OtherList { name: String, listed: usize, servers: usize },
     /// It has the same entries, for another number of servers.
     OtherServers { name: String, servers: usize },
@@ -211,7 +211,7 @@ pub enum EntryStatus {
     Twice,
 }
 
-/// The id of the cluster that a proposal would found: unique, as the ballot is.
+/// The id of the cluster that a proposal would bootstrap: unique, as the ballot is.
 pub(super) fn cluster_of(ballot: Ballot) -> u128 {
     let mut hash = Sha256::new();
     hash.update(b"quorate cluster");
