@@ -43,7 +43,7 @@ pub fn backup(command: BackupCommand) -> ExitCode {
     })
 }
 
-/// The user, from etcdctl's variables: `ETCDCTL_USER` may have the password, too. Arguments could be seen by other users of the machine.
+/// Reads credentials from etcdctl's variables; `ETCDCTL_USER` may include the password. Arguments would be visible to other local users.
 fn credentials() -> (String, Secret) {
     let variable = |name| std::env::var(name).unwrap_or_default();
     let user = variable("ETCDCTL_USER");
@@ -71,10 +71,10 @@ pub fn restore(command: &RestoreCommand) -> ExitCode {
             let _ = writeln!(text, "the previous data is kept in {}", aside.display());
         }
         if restored.alarms > 0 {
-            let _ = writeln!(text, "warning: the new cluster has the alarms of the old one; `etcdctl alarm disarm` ends them");
+            let _ = writeln!(text, "warning: the new cluster has the alarms of the old one; `etcdctl alarm disarm` clears them");
         }
         if command.file.is_dir() {
-            // The data directory of an etcd, of which nothing is lost.
+            // Importing an etcd data directory loses no writes.
             return (text, true);
         }
         // A snapshot in etcd's format does not name its cluster.

@@ -1,34 +1,34 @@
-//! An object store as a backup store: a backup is one object. Built with the cargo feature `object-store`.
+//! A backup store on an object store, with one object per backup. Requires the cargo feature `object-store`.
 //!
 //! ```text
 //! s3://bucket/prefix/
-//!   quorate-20261123T044012.345Z-r900.backup      visible only once the store has all of it
+//!   quorate-20261123T044012.345Z-r900.backup      visible only once the upload is complete
 //!   last-try                                      as in a directory
 //!
 //! bytes -> a part of 8 MiB in memory -> uploaded -> ... -> the upload is completed -> the object is read back and verified
 //! ```
 //!
-//! The crate `object_store` defines the URLs and the variables with the credentials: `AWS_*` for `s3://`, `GOOGLE_*` for `gs://`, `AZURE_*` for
+//! The `object_store` crate defines the URLs and the credential variables: `AWS_*` for `s3://`, `GOOGLE_*` for `gs://`, `AZURE_*` for
 //! `az://`.
 //!
 //! # Invariants
-//! - An object gets its name only when it is complete: it is a multipart upload. A backup that fails aborts its upload, and removes its object.
-//! - An object is read back and verified, by the code that restores, before it counts. The stores' own checksums are not enough: they differ, some
-//!   stores have none, and they do not cover what was sent.
-//! - Memory holds one part, and the bytes that are written at once.
-//! - All requests run on a thread of their own, each for at most [`REQUEST_TIMEOUT`] including its retries. The thread that waits for them may block,
-//!   and stops waiting when the backups are to stop.
-//! - Of an error response only the code and the message are logged: the rest may repeat the request, with its tokens. A response that has neither
-//!   is logged as one short line, and not at all if it contains a word such as "token".
-//! - An upload is aborted before the backups have ended, if the store answers within [`ABORT_TIMEOUT_STOPPING`].
+//! - An object becomes visible only when its upload completes. A failed backup aborts its upload and removes its object.
+//! - A backup succeeds only after the restore code has read it back and verified it. The stores' own checksums are not enough: they vary,
+//!   some stores have none, and they do not cover what was sent.
+//! - Memory use is bounded by one part plus one write.
+//! - All requests run on a dedicated thread, each for at most [`REQUEST_TIMEOUT`] including retries. The calling thread blocks until the
+//!   request completes or shutdown begins.
+//! - Only the code and message of an error response are logged: the rest may echo the request and its tokens. A response with neither is
+//!   logged as one short line, or not at all if it contains a word such as "token".
+//! - Pending uploads are aborted before shutdown completes, if the store responds within [`ABORT_TIMEOUT_STOPPING`].
 //!
 //! # Caveats
-//! - The store is not locked. Two processes that make a backup at the same time make two, and each removes surplus ones; the newest stays. Only if
-//!   both begin in the same millisecond at the same revision, and both check the name before either has written, does the later one replace the
-//!   earlier.
-//! - Between the end of the upload and the verification, a listing shows a backup that was not verified yet; a process that dies then leaves it, and
-//!   `quorate backup list` verifies it. A process that dies earlier, or stops while the store does not answer, leaves parts that no listing
-//!   shows: configure the bucket to remove incomplete uploads after a day.
+//! - The store is not locked. If two processes back up at the same time, both backups are created and both processes apply retention; the
+//!   newest is kept. One overwrites the other only if both start in the same millisecond at the same revision, and both check the name
+//!   before either has written.
+//! - Between upload and verification, listings show an unverified backup. A crash at that point leaves it in place; `quorate backup list`
+//!   verifies it. An earlier crash, or a shutdown while the store is unresponsive, leaves parts that no listing shows: configure the bucket
+//!   to remove incomplete uploads after a day.
 
 use std::io::{self, Read};
 use std::path::PathBuf;
@@ -61,37 +61,37 @@ use crate::error::{Error, Result};
 #[cfg(test)]
 mod tests;
 
-/// Bytes that are uploaded, or read back, in one request. Further bytes of a backup wait until they are sent. A store accepts ten thousand
-/// parts: 80 GB, ten times a member's quota.
+/// Bytes uploaded or read back per request; further writes block until the part is sent. Stores accept 10,000 parts: 80 GB, ten times a
+/// member's quota.
 const PART_BYTES: usize = 8 << 20;
 
-/// Bytes of the first read of a backup, more than its header has.
+/// Size of the first read of a backup; large enough for the header.
 const HEADER_BYTES: u64 = 64 << 10;
 
-/// Maximum number of objects with the prefix. Beyond it a listing fails: the prefix is used for something else.
+/// Maximum number of objects under the prefix. Beyond it listing fails, because the prefix must be in use for something else.
 const OBJECTS_MAX: usize = 100_000;
 
-/// Maximum time of a request with its retries, and of a listing with its pages. Beyond it the backup fails.
+/// Timeout for a request including retries, or for a listing including all pages. On expiry the backup fails.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// How much longer to wait for the thread of the requests. Beyond it something else blocks it, such as a disk that does not answer.
+/// Extra time to wait for the request thread. Beyond it the thread is assumed to be blocked, for example on an unresponsive disk.
 const THREAD_GRACE: Duration = Duration::from_secs(10);
 
-/// How often and for how long a request is retried. Beyond it, it has failed.
+/// The retry policy. A request fails once it is exhausted.
 const RETRIES: RetryConfig = RetryConfig {
     backoff: object_store::BackoffConfig { init_backoff: Duration::from_millis(100), max_backoff: Duration::from_secs(5), base: 2.0 },
     max_retries: 3,
     retry_timeout: Duration::from_secs(60),
 };
 
-/// Maximum time to abort an upload: usually, and once the backups are to stop. Beyond it the store keeps the parts until it removes them.
+/// Timeouts for aborting an upload, normally and during shutdown. On expiry the parts remain until the store removes them.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(30);
 const ABORT_TIMEOUT_STOPPING: Duration = Duration::from_secs(1);
 
-/// How much longer the end of the backups waits for that, on a busy machine.
+/// Extra time that shutdown waits for an abort, to allow for a busy machine.
 const ABORT_GRACE: Duration = Duration::from_millis(500);
 
-/// A prefix in an object store; see the [module](self).
+/// A [`BackupStore`] under a prefix in an object store.
 pub(super) struct Bucket {
     client: Arc<BucketClient>,
     cluster_ids: ClusterIds,
@@ -103,7 +103,7 @@ struct BucketClient {
     url: String,
     prefix: Key,
     store: Arc<dyn ObjectStore>,
-    /// One thread. `None` only while this is dropped.
+    /// The request thread. `None` only during drop.
     runtime: Option<Runtime>,
     /// Uploads that are neither completed nor aborted.
     uploads: TaskTracker,
@@ -111,7 +111,7 @@ struct BucketClient {
 }
 
 impl Bucket {
-    /// Makes no request yet.
+    /// Creates the client without contacting the store.
     ///
     /// # Errors
     /// `Config` for an invalid URL or option, or a missing credential that the platform does not provide; `Io` if no thread can be started.
@@ -162,8 +162,8 @@ impl BucketClient {
     /// Runs a request on its thread, and waits for the result.
     ///
     /// # Errors
-    /// `Io`, with what was done to which object; `Stopped`.
-    fn request<T, F>(&self, what: &'static str, name: &str, request: impl FnOnce(Arc<dyn ObjectStore>) -> F) -> Result<T>
+    /// `Io`, naming the operation and the object; `Stopped`.
+    fn request<T, F>(&self, operation: &'static str, name: &str, request: impl FnOnce(Arc<dyn ObjectStore>) -> F) -> Result<T>
     where
         T: Send + 'static,
         F: Future<Output = object_store::Result<T>> + Send + 'static,
@@ -181,20 +181,20 @@ impl BucketClient {
             Err(RecvTimeoutError::Timeout) => Err(timeout()),
             Ok(None) | Err(RecvTimeoutError::Disconnected) => return Err(Error::Stopped),
         };
-        outcome.map_err(|err| Error::io(what, self.path(name), err))
+        outcome.map_err(|err| Error::io(operation, self.path(name), err))
     }
 
-    /// As [`request`](Self::request), whether an object exists.
+    /// Checks whether an object exists. Fails like [`request`](Self::request).
     fn exists(&self, name: &str) -> Result<bool> {
         let key = self.key(name);
-        match self.request("looking for", name, move |store| async move { store.head(&key).await }) {
+        match self.request("checking for", name, move |store| async move { store.head(&key).await }) {
             Err(Error::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => Ok(false),
             found => found.map(|_| true),
         }
     }
 
-    /// Runs the cleanup of a failed upload, which returns whether it succeeded, and waits for it if it `is_awaited`. The thread exists until then,
-    /// even if the caller drops this client.
+    /// Spawns the cleanup of a failed upload, and waits for it if `is_awaited`. `cleanup` returns whether it succeeded. The request thread
+    /// outlives the cleanup even if the caller drops this client.
     fn abort(self: &Arc<Self>, name: &str, cleanup: impl Future<Output = bool> + Send + 'static, is_awaited: bool) {
         let Some(runtime) = &self.runtime else { return };
         let (sender, receiver) = mpsc::sync_channel(1);
@@ -212,7 +212,7 @@ impl BucketClient {
             tracing::warn!(
                 store = self.url,
                 name,
-                "cannot abort the upload of a failed backup: the store may keep parts that no listing shows, or an object that was not verified"
+                "cannot abort the upload of a failed backup: unlisted parts or an unverified object may remain in the store"
             );
         }
     }
@@ -236,7 +236,7 @@ impl BucketClient {
 impl Drop for BucketClient {
     fn drop(&mut self) {
         if let Some(runtime) = self.runtime.take() {
-            // Requests that hang are not waited for.
+            // Do not wait for hung requests.
             runtime.shutdown_background();
         }
     }
@@ -253,18 +253,18 @@ fn io_error(err: object_store::Error) -> io::Error {
     io::Error::new(kind, redacted(&err.to_string()))
 }
 
-/// Maximum length of an error message, and of the part of it that a store has answered in another format than XML.
+/// Maximum length of an error message, and of a non-XML response within it.
 const MESSAGE_BYTES: usize = 1000;
 const RESPONSE_BYTES: usize = 200;
 
-/// What precedes a store's response in an error message. The first is followed by the status.
+/// Markers that precede the store's response in an error message. The first is followed by the status.
 const STATUS: &str = "Server returned non-2xx status code: ";
 const RESPONSE: &str = "Server returned error response: ";
 
 /// A response that contains one of these may contain a secret.
 const SECRETS: [&str; 9] = ["token", "secret", "password", "signature", "credential", "authorization", "assertion", "bearer", "key\""];
 
-/// An error message without secrets: of an XML response only the code and the message, of any other one short line.
+/// Strips secrets from an error message: keeps the code and message of an XML response, and one short line of any other.
 fn redacted(text: &str) -> String {
     let (before, xml) = text.split_at(text.find('<').unwrap_or(text.len()));
     let element = |name: &str| Some(xml.split_once(&format!("<{name}>"))?.1.split_once('<')?.0);
@@ -278,7 +278,7 @@ fn redacted(text: &str) -> String {
     message
 }
 
-/// A response that is not XML as one line, unless it may contain a secret.
+/// Collapses a non-XML response to one line, or hides it if it may contain a secret.
 fn redacted_response(response: &str) -> String {
     let lower = response.to_ascii_lowercase();
     if SECRETS.iter().any(|secret| lower.contains(secret)) {
@@ -320,11 +320,11 @@ impl BackupStore for Bucket {
             }
             match format::header(self.client.reader(&backup.name), &backup.path) {
                 Ok((cluster_id, _)) => Ok(Some(cluster_id)),
-                // It was removed meanwhile, or moved to an archive that cannot be read directly.
+                // The object was removed concurrently, or moved to an archive tier that cannot be read directly.
                 Err(Error::Io { source, .. }) if [io::ErrorKind::NotFound, io::ErrorKind::PermissionDenied].contains(&source.kind()) => {
                     Ok(None)
                 }
-                // The store does not answer, and is not asked for the others.
+                // The store is unavailable: skip the remaining headers.
                 Err(err @ (Error::Io { .. } | Error::Stopped)) => Err(err),
                 Err(_) => Ok(None),
             }
@@ -333,7 +333,7 @@ impl BackupStore for Bucket {
     }
 
     fn create(&self, begun: SystemTime) -> Result<Box<dyn BackupWriter>> {
-        // If the store is not available, the backup fails before the member is asked for it.
+        // If the store is unavailable, fail before requesting a snapshot from the member.
         self.client.exists(LAST_TRY)?;
         let (client, buffer) = (self.client.clone(), BytesMut::new());
         let _guard = client.uploads.token();
@@ -355,7 +355,7 @@ impl BackupStore for Bucket {
     fn write_last_try(&self, last: &LastTry) -> Result<()> {
         let (key, text) = (self.client.key(LAST_TRY), last.to_text());
         let written = self.client.request("writing", LAST_TRY, move |store| async move { store.put(&key, text.into()).await.map(drop) });
-        // The store is not available, and the log has just said so.
+        // After a failed backup the store is probably unavailable, which has already been logged.
         if last.outcome.is_err() { Ok(()) } else { written }
     }
 
@@ -404,7 +404,7 @@ impl Read for ObjectReader {
 /// A multipart upload. It is shared with a request on the other thread, which may be cancelled at any moment.
 type Upload = Arc<tokio::sync::Mutex<Box<dyn MultipartUpload>>>;
 
-/// The name and the cluster ID and revision that an object will have.
+/// The name, cluster ID and revision of the object being uploaded.
 #[derive(Clone)]
 struct ObjectHeader {
     name: String,
@@ -418,14 +418,14 @@ struct ObjectWriter {
     /// Counts this upload until it is completed or aborted.
     _guard: TaskTrackerToken,
     begun: SystemTime,
-    /// Bytes that were not sent yet.
+    /// Bytes not yet sent.
     buffer: BytesMut,
     sent: u64,
-    /// Known once the first bytes are.
+    /// Parsed from the first bytes.
     header: Option<ObjectHeader>,
     /// Only for an object of more than one part.
     upload: Option<Upload>,
-    /// Whether the store may have an object with the name, which was not verified.
+    /// Whether an unverified object may exist under the name.
     may_exist: bool,
 }
 
@@ -454,14 +454,14 @@ impl ObjectWriter {
         Ok(self.header.insert(ObjectHeader { name, cluster_id, revision }).clone())
     }
 
-    /// Sends this number of bytes as a part.
+    /// Sends the first `bytes` bytes of the buffer as one part.
     fn send_part(&mut self, bytes: usize) -> Result<()> {
         let name = self.header()?.name;
         let upload = match &self.upload {
             Some(upload) => upload.clone(),
             None => {
                 let key = self.client.key(&name);
-                let begun = self.client.request("beginning", &name, move |store| async move { store.put_multipart(&key).await })?;
+                let begun = self.client.request("starting the upload of", &name, move |store| async move { store.put_multipart(&key).await })?;
                 self.upload.insert(Arc::new(tokio::sync::Mutex::new(begun))).clone()
             }
         };
@@ -498,14 +498,14 @@ impl ObjectWriter {
         let path = self.client.path(&name);
         let stored = format::verify(self.client.reader(&name), &path)?;
         if (stored.header.cluster_id, stored.header.revision, stored.size) != (cluster_id, revision, self.sent) {
-            return Err(Error::Corrupt { path, offset: None, what: "the store returned another backup than was sent".into() });
+            return Err(Error::Corrupt { path, offset: None, what: "the backup read back from the store differs from the one uploaded".into() });
         }
         self.may_exist = false;
         let info = BackupInfo::of_name(&name, path, Some(cluster_id), stored.size);
         info.ok_or_else(|| Error::Failed(format!("{name} is not the name of a backup")))
     }
 
-    /// Removes everything that the store has of this backup.
+    /// Aborts the upload and removes the object, if any.
     fn abort(&mut self, is_awaited: bool) {
         let upload = self.upload.take();
         let name = self.header.as_ref().map_or(String::new(), |header| header.name.clone());
@@ -519,7 +519,7 @@ impl ObjectWriter {
             let is_removed = |outcome| matches!(outcome, Ok(()) | Err(object_store::Error::NotFound { .. }));
             let mut all_removed = true;
             if let Some(upload) = upload {
-                // The request that had locked it was cancelled.
+                // Any request that held the lock has been cancelled.
                 all_removed &= is_removed(upload.lock().await.abort().await);
             }
             if let Some(key) = object {
@@ -533,7 +533,7 @@ impl ObjectWriter {
 
 impl Drop for ObjectWriter {
     fn drop(&mut self) {
-        // The thread that drops it must not block.
+        // Drop must not block.
         self.abort(false);
     }
 }

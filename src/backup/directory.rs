@@ -2,18 +2,18 @@
 //!
 //! ```text
 //! <dir>/
-//!   LOCK                                          locked while backups are made here
+//!   LOCK                                          held by the process that writes backups
 //!   quorate-20261123T044012.345Z-r900.backup      synced, and verified after it was read back
 //!   unfinished-6a1f00c2d3b4e597                   being written; a leftover is removed by the next backup
 //!   last-try                                      when a backup was last attempted, and the result
 //! ```
 //!
-//! A directory is either locked for as long as a process makes backups there, or shared by several processes that lock it for each backup;
-//! a shared one may be unavailable in between.
+//! A directory is either exclusive, and locked for as long as one process uses it, or shared by several processes that lock it for each
+//! backup. A shared directory may be unavailable between backups.
 //!
 //! # Invariants
-//! - A backup gets its name only after it was synced, read back from the file and verified. The rename is atomic, and synced.
-//! - If anything fails before, above all on a full disk, the unfinished file is removed at once and its space is free again.
+//! - A backup gets its final name only after it has been synced, read back and verified. The rename is atomic and synced.
+//! - On any earlier failure, notably a full disk, the unfinished file is removed immediately to free its space.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -36,19 +36,19 @@ use crate::error::{Error, Result};
 use crate::snapshot::Summary;
 use crate::storage::files;
 
-/// Prefix of the names of unfinished backups. A random number follows, because the file of a cancelled backup may still exist when the next one
-/// is begun, and its removal must not affect that.
+/// Name prefix of unfinished backups. A random suffix follows, because the file of a cancelled backup may still exist when the next backup
+/// starts, and removing it must not affect the new file.
 const UNFINISHED: &str = "unfinished";
 
-/// How long to wait for the lock of a shared directory, and between two attempts. Beyond it the backup fails.
+/// Timeout and retry interval for locking a shared directory. On timeout the backup fails.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 const LOCK_RETRY: Duration = Duration::from_millis(50);
 
 pub(super) struct BackupDirectory {
     path: PathBuf,
-    /// `None` for a shared directory, which is locked for each backup. A writer holds the lock, too, until its file is finished or removed.
+    /// `None` for a shared directory, which is locked per backup. A writer also holds the lock until its file is finished or removed.
     lock: Option<Arc<files::DirLock>>,
-    /// Whether a missing directory is an error, not just empty.
+    /// Whether a missing directory is an error rather than empty.
     must_exist: bool,
     cluster_ids: ClusterIds,
 }
@@ -57,12 +57,12 @@ impl BackupDirectory {
     /// Creates the directory if necessary, and locks it.
     ///
     /// # Errors
-    /// `Locked` if backups are made there already, by this process or another; `Io`.
+    /// `Locked` if this or another process already uses the directory for backups; `Io`.
     pub fn locked(path: &Path) -> Result<BackupDirectory> {
         Ok(BackupDirectory { lock: Some(Arc::new(prepare(path)?)), ..BackupDirectory::existing(path) })
     }
 
-    /// A directory that is locked for each backup. It is created by the first one.
+    /// A directory that is locked per backup, and created by the first backup.
     pub fn shared(path: &Path) -> BackupDirectory {
         BackupDirectory { must_exist: false, ..BackupDirectory::existing(path) }
     }
@@ -72,7 +72,7 @@ impl BackupDirectory {
         BackupDirectory { path: path.to_owned(), lock: None, must_exist: true, cluster_ids: ClusterIds::default() }
     }
 
-    /// The lock, which is waited for if the directory is shared.
+    /// Returns the lock, waiting for it if the directory is shared.
     fn lock(&self) -> Result<Arc<files::DirLock>> {
         if let Some(lock) = &self.lock {
             return Ok(lock.clone());
@@ -91,11 +91,11 @@ impl BackupDirectory {
 fn prepare(path: &Path) -> Result<files::DirLock> {
     let lock = files::lock_dir(path)?;
     remove_unfinished(path)?;
-    // The file has to exist before the disk is full.
+    // Create the file now, so that it can be overwritten once the disk is full.
     if !path.join(LAST_TRY).exists()
         && let Err(error) = files::write_whole(path, LAST_TRY, &[b' '; LAST_TRY_BYTES])
     {
-        tracing::warn!(%error, "cannot create the file for the result of backups");
+        tracing::warn!(%error, "failed to create the backup status file");
     }
     Ok(lock)
 }
@@ -130,7 +130,7 @@ impl BackupStore for BackupDirectory {
             let Some(name) = name.to_str().filter(|name| parse_name(name).is_some()) else { continue };
             let bytes = match entry.metadata() {
                 Ok(metadata) => metadata.len(),
-                // It was removed meanwhile.
+                // Removed concurrently.
                 Err(err) if err.kind() == io::ErrorKind::NotFound => continue,
                 Err(err) => return Err(fault(err)),
             };
@@ -166,7 +166,7 @@ impl BackupStore for BackupDirectory {
 
     fn write_last_try(&self, last: &LastTry) -> Result<()> {
         let _lock = match self.lock() {
-            // The directory is not available, and the log has just said so.
+            // The directory is unavailable, which has already been logged.
             Err(_) if last.outcome.is_err() => return Ok(()),
             lock => lock?,
         };
@@ -207,7 +207,7 @@ impl BackupWriter for FileWriter {
 
     fn finish(mut self: Box<Self>, min_revision: i64, stop: &CancellationToken) -> Result<BackupInfo> {
         self.file.sync_all().map_err(|err| Error::io("syncing", &self.path, err))?;
-        // The file should be read back from the disk, not from the page cache. If the system does not support that, the cache has to do.
+        // Read back from the disk rather than the page cache, where the system supports it.
         let _ = fadvise(&self.file, 0, None, Advice::DontNeed);
         let Summary { header, size, .. } = format::verify(open_file(&self.path)?, &self.path)?;
         check_revision(header.revision, min_revision)?;
@@ -232,9 +232,9 @@ impl Drop for FileWriter {
             return;
         }
         if let Err(error) = remove(&self.path) {
-            tracing::warn!(%error, "cannot remove an unfinished backup; the next one tries again");
+            tracing::warn!(%error, "cannot remove an unfinished backup; the next backup will retry");
         }
-        // The file may have had its name already. The backup has failed, whether this succeeds or not.
+        // The file may already have been renamed. The backup has failed either way.
         let _ = files::sync_dir(&self.dir);
     }
 }
@@ -276,7 +276,7 @@ mod tests {
         let second = make(&store, &bytes(901)).unwrap();
         assert_eq!(store.list().unwrap(), [first.clone(), second]);
         assert_eq!((first.revision, first.bytes), (900, good.len() as u64));
-        // Nothing remains of a backup that is truncated, changed, cancelled or left by a process that died.
+        // Truncated, corrupted, cancelled and abandoned backups leave no files.
         let mut changed = good.clone();
         changed[2000] ^= 1;
         for bad in [&good[..good.len() - 1], &changed, b""] {
@@ -297,32 +297,32 @@ mod tests {
         drop(next);
         assert_eq!(files(dir.path()).len(), 4);
         fs::write(dir.path().join(UNFINISHED), &good).unwrap();
-        let going_on = store.create(SystemTime::now()).unwrap();
+        let active = store.create(SystemTime::now()).unwrap();
         drop(store);
         assert!(matches!(BackupDirectory::locked(dir.path()), Err(Error::Locked { .. })), "the writer still holds the lock");
-        drop(going_on);
+        drop(active);
         BackupDirectory::locked(dir.path()).unwrap();
         assert_eq!(files(dir.path()).len(), 4);
     }
 
     #[test]
-    fn a_shared_directory_is_locked_for_each_backup() {
+    fn shared_directory_is_locked_per_backup() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("shared");
         let (one, two) = (BackupDirectory::shared(&path), BackupDirectory::shared(&path));
         assert_eq!((one.list().unwrap(), one.read_last_try()), (Vec::new(), None));
-        let whole = |store: &BackupDirectory, revision: i64| {
+        let back_up = |store: &BackupDirectory, revision: i64| {
             let mut writer = store.create(SystemTime::now()).unwrap();
             writer.write(&bytes(revision)).unwrap();
             writer.finish(0, &CancellationToken::new()).unwrap()
         };
-        let first = whole(&one, 900);
-        let under_way = one.create(SystemTime::now()).unwrap();
+        let first = back_up(&one, 900);
+        let in_progress = one.create(SystemTime::now()).unwrap();
         assert!(matches!(BackupDirectory::locked(&path), Err(Error::Locked { .. })));
         let second = std::thread::scope(|scope| {
-            let waits = scope.spawn(|| whole(&two, 901));
-            drop(under_way);
-            waits.join().unwrap()
+            let waiter = scope.spawn(|| back_up(&two, 901));
+            drop(in_progress);
+            waiter.join().unwrap()
         });
         assert_eq!(two.list().unwrap(), [first.clone(), second.clone()]);
         let last = LastTry { at: SystemTime::UNIX_EPOCH, outcome: Ok(second.name.clone()) };
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn backups_of_the_same_millisecond_have_different_names() {
+    fn backups_in_same_millisecond_get_distinct_names() {
         let dir = tempfile::tempdir().unwrap();
         let store = BackupDirectory::locked(dir.path()).unwrap();
         let begun = SystemTime::now();
@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_try_is_stored() {
+    fn last_try_round_trips() {
         let dir = tempfile::tempdir().unwrap();
         let store = BackupDirectory::locked(dir.path()).unwrap();
         assert_eq!(store.read_last_try(), None);

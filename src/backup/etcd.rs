@@ -1,14 +1,14 @@
-//! Reads a snapshot that `etcdctl snapshot save` has made, from an etcd or a quorate, as the items of a backup.
+//! Reads a snapshot from `etcdctl snapshot save`, taken from etcd or quorate, as a stream of backup items.
 //!
 //! | etcd's bucket | here |
 //! |---|---|
-//! | `key`: `main _ sub`, `t` behind it for a deletion | records of the history; their bytes are the same |
-//! | `meta`: `scheduledCompactRev`, `finishedCompactRev` | the compaction |
-//! | `lease`, `alarm`, `auth`, `authUsers`, `authRoles` | the same, beside the history |
-//! | `members`, `cluster`, and the rest of `meta` | left out, as in every restore |
+//! | `key`: `main _ sub`, with the suffix `t` for a deletion | history records, byte for byte |
+//! | `meta`: `scheduledCompactRev`, `finishedCompactRev` | the compaction revision |
+//! | `lease`, `alarm`, `auth`, `authUsers`, `authRoles` | metadata items |
+//! | `members`, `cluster`, and the rest of `meta` | dropped, as in every restore |
 //!
 //! # Invariants
-//! - The file is not trusted: what it says is checked as far as the storage relies on it, and an error names the file, the entry and what is wrong.
+//! - The file is untrusted: everything that the storage relies on is validated, and errors name the file, the entry and the defect.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -40,31 +40,31 @@ use crate::raft::machine::lease_name;
 use crate::raft::transfer::etcd::StoredLease;
 use crate::snapshot::{Header, ITEM_MAX, Item, Summary};
 
-/// The database, in the data directory of an etcd, and the log.
+/// Paths of the database and the WAL in an etcd data directory.
 const DATABASE: &str = "member/snap/db";
 const LOG: &str = "member/wal";
 
-/// The checksum behind a snapshot, which begins on a multiple of this.
+/// A snapshot ends with a checksum of `SUM_BYTES`, which starts at a multiple of `BLOCK_BYTES`.
 const BLOCK_BYTES: u64 = 512;
 const SUM_BYTES: u64 = 32;
 
 /// The size of the read buffer.
 const READ_BYTES: usize = 256 << 10;
 
-/// Bytes of a revision without the mark of a deletion.
+/// Length of a revision without the tombstone marker.
 const REVISION_BYTES: usize = 17;
 
-/// Bytes of one user or role: twice the largest [request](crate::config::REQUEST_BYTES_MAX).
+/// Maximum size of one user or role: twice the largest [request](crate::config::REQUEST_BYTES_MAX).
 const AUTH_BYTES_MAX: usize = 64 << 20;
 
-/// Users, roles and their fields, such as permissions, all together. Two bytes in the file can take a hundred in memory. No etcd gets near
-/// this: for each change of a role it goes over the permissions of all users.
+/// Maximum total number of users, roles and their fields, such as permissions. Two bytes in the file can take a hundred in memory. Real
+/// clusters stay far below this, because etcd scans all users' permissions on every role change.
 const AUTH_FIELDS_MAX: usize = 4 << 20;
 
-/// Bytes of a key that an error shows.
+/// Maximum number of key bytes shown in an error.
 const SHOWN_BYTES: usize = 64;
 
-/// See the module's head.
+/// A reader that yields the contents of an etcd database as backup items.
 pub(super) struct EtcdSnapshot {
     path: PathBuf,
     metas: std::collections::btree_map::IntoIter<Vec<u8>, Bytes>,
@@ -72,12 +72,13 @@ pub(super) struct EtcdSnapshot {
     last: (i64, u32),
     summary: Summary,
     checksum: Checksum,
-    /// Of each record so far, a hash of its key and whether it is a deletion: less than the member's index will take.
+    /// The key hash and tombstone flag of each record read so far. Uses less memory than the member's index will.
     writes: Vec<(u64, bool)>,
 }
 
 impl EtcdSnapshot {
-    /// Opens a snapshot, whose checksum [`finish`](Self::finish) verifies; or the database in the data directory of an etcd, which has none.
+    /// Opens a snapshot, whose checksum [`finish`](Self::finish) verifies, or the database in an etcd data directory, which has no
+    /// checksum.
     ///
     /// # Errors
     /// `Corrupt` and `Io`; `Format` for a file without a checksum.
@@ -87,11 +88,11 @@ impl EtcdSnapshot {
         let checksum = Checksum::begin(path, is_verified)?;
         let file = BoltFile::open(path)?;
         let missing =
-            |name: &str| Error::Format { path: path.to_owned(), what: format!("it has no bucket {name:?}, and so is not etcd's") };
+            |name: &str| Error::Format { path: path.to_owned(), what: format!("not an etcd database: it has no bucket {name:?}") };
         let records = file.bucket(b"key")?.ok_or_else(|| missing("key"))?;
         let newest = file.bucket(b"key")?.map(Cursor::last).transpose()?.flatten();
         let newest =
-            newest.map(|key| revision(&key).ok_or_else(|| wrong(path, &in_entry("key", &key, "it is not a revision")))).transpose()?;
+            newest.map(|key| revision(&key).ok_or_else(|| corrupt(path, &in_entry("key", &key, "it is not a revision")))).transpose()?;
         let compacted = compacted(&file)?;
         let mut metas = BTreeMap::new();
         if compacted > 0 {
@@ -112,19 +113,19 @@ impl EtcdSnapshot {
         Ok(EtcdSnapshot { path: path.to_owned(), metas: metas.into_iter(), records, last: (0, 0), summary, checksum, writes: Vec::new() })
     }
 
-    /// The newest revision in it.
+    /// The newest revision in the snapshot.
     pub fn revision(&self) -> i64 {
         self.summary.header.revision
     }
 
-    /// The number of keys that the records so far leave, for a report.
+    /// Counts the live keys in the records read so far, for reporting.
     pub fn count_keys(&mut self) -> u64 {
-        // The sort is stable: a key's last write stays its last.
+        // The sort is stable, so each key's writes stay in order.
         self.writes.sort_by_key(|(key, _)| *key);
         self.writes.chunk_by(|a, b| a.0 == b.0).filter(|writes| matches!(writes, [.., (_, false)])).count() as u64
     }
 
-    /// The next item: what is beside the history first.
+    /// Returns the next item: metadata first, then the history.
     ///
     /// # Errors
     /// As [`open`](Self::open).
@@ -157,7 +158,7 @@ impl EtcdSnapshot {
         let kv = KeyValue::decode(bytes.clone()).map_err(|err| damaged(&err.to_string()))?;
         let is_put = kv.mod_revision == main && kv.version > 0 && (1..=main).contains(&kv.create_revision);
         if kv.key.is_empty() || !(tombstone || is_put) {
-            return Err(damaged("it has no key of that revision"));
+            return Err(damaged("the record has an empty key or inconsistent revisions"));
         }
         self.checksum.advance(bytes.len() as u64).map_err(|err| Error::io("reading", &self.path, err))?;
         self.writes.push((BuildHasherDefault::<DefaultHasher>::new().hash_one(&kv.key), tombstone));
@@ -166,7 +167,7 @@ impl EtcdSnapshot {
         Ok(Some(Item::Record { main, sub, tombstone, bytes }))
     }
 
-    /// Reads the items that are left. Returns what there was.
+    /// Reads the remaining items, verifies the checksum, and returns a summary.
     ///
     /// # Errors
     /// As [`open`](Self::open).
@@ -176,10 +177,10 @@ impl EtcdSnapshot {
     }
 }
 
-/// Locks the data directory of an etcd until the file is dropped.
+/// Locks an etcd data directory until the returned file is dropped.
 ///
 /// # Errors
-/// `Locked` while the etcd runs; `Io`.
+/// `Locked` while etcd is running; `Io`.
 pub(super) fn lock_data(dir: &Path) -> Result<File> {
     let path = dir.join(DATABASE);
     let file = File::open(&path).map_err(|err| Error::io("opening", &path, err))?;
@@ -190,14 +191,14 @@ pub(super) fn lock_data(dir: &Path) -> Result<File> {
     }
 }
 
-/// What the log in the data directory of an etcd has beyond the database.
+/// Opens the WAL entries of an etcd data directory that have not been applied to its database.
 ///
 /// # Errors
 /// `Corrupt` and `Io`; `Format` if there is no log.
 pub(super) fn end_of_log(dir: &Path, wal_dir: Option<&Path>) -> Result<EtcdLog> {
     let (path, log) = (dir.join(DATABASE), wal_dir.map_or_else(|| dir.join(LOG), Path::to_owned));
     if !log.is_dir() {
-        let what = format!("its log, {}, is missing: if the etcd had a --wal-dir, name that with --etcd-wal-dir", log.display());
+        let what = format!("its log, {}, is missing: if etcd ran with --wal-dir, pass that path as --etcd-wal-dir", log.display());
         return Err(Error::Format { path: dir.to_owned(), what });
     }
     let file = BoltFile::open(&path)?;
@@ -214,7 +215,7 @@ fn alarms(file: &Arc<BoltFile>) -> Result<Vec<AlarmMember>> {
     decode_all(file, "alarm", |alarm, _| AlarmMember::decode(alarm).map_err(|err| err.to_string()))
 }
 
-/// Decodes each key and value of a bucket, if there is one. An error names the page and the key.
+/// Decodes each key and value of a bucket, if it exists. Errors name the page and the key.
 fn decode_all<T>(file: &Arc<BoltFile>, bucket: &str, mut decode: impl FnMut(&[u8], &[u8]) -> Result<T, String>) -> Result<Vec<T>> {
     let mut all = Vec::new();
     let Some(mut entries) = file.bucket(bucket.as_bytes())? else { return Ok(all) };
@@ -228,17 +229,17 @@ fn in_entry(bucket: &str, key: &[u8], what: &str) -> String {
     format!("bucket {bucket:?}, key \"{}\": {what}", key[..key.len().min(SHOWN_BYTES)].escape_ascii())
 }
 
-fn wrong(path: &Path, what: &str) -> Error {
+fn corrupt(path: &Path, what: &str) -> Error {
     Error::Corrupt { path: path.to_owned(), offset: None, what: what.to_owned() }
 }
 
-/// The SHA-256 of a file. It is computed along with the records, while those before are being written.
+/// The SHA-256 of a file, computed incrementally as records are read so that it overlaps with writing the earlier ones.
 struct Checksum {
     size: u64,
-    /// What is still to be hashed.
+    /// The bytes not yet hashed.
     rest: Take<BufReader<File>>,
     digest: Sha256,
-    /// The one behind the file, if it is to be verified.
+    /// The trailing checksum, if it is to be verified.
     expected: Option<[u8; 32]>,
 }
 
@@ -251,19 +252,19 @@ impl Checksum {
         if content < size {
             file.read_exact_at(&mut expected, content).map_err(failed)?;
         } else if is_verified {
-            let what = "it has no checksum behind it: it was cut, or is not from `etcdctl snapshot save`. If it is a member's whole database, skip-hash-check takes it";
+            let what = "no checksum: the file is truncated, or was not made by `etcdctl snapshot save`; for a copy of a member's database, set skip-hash-check";
             return Err(Error::Format { path: path.to_owned(), what: what.into() });
         }
         let rest = BufReader::with_capacity(READ_BYTES, file).take(content);
         Ok(Checksum { size, rest, digest: Sha256::new(), expected: is_verified.then_some(expected) })
     }
 
-    /// Hashes so many bytes more, or all that are left.
+    /// Hashes up to `bytes` more bytes.
     fn advance(&mut self, bytes: u64) -> std::io::Result<()> {
         let mut part = self.rest.by_ref().take(bytes);
-        while let piece @ [_, ..] = part.fill_buf()? {
-            let len = piece.len();
-            self.digest.update(piece);
+        while let chunk @ [_, ..] = part.fill_buf()? {
+            let len = chunk.len();
+            self.digest.update(chunk);
             part.consume(len);
         }
         Ok(())
@@ -272,11 +273,11 @@ impl Checksum {
     fn finish(&mut self, path: &Path) -> Result<[u8; 32]> {
         self.advance(u64::MAX).map_err(|err| Error::io("reading", path, err))?;
         let found = self.digest.clone().finalize().into();
-        if self.expected.is_some_and(|expected| expected != found) { Err(wrong(path, "its checksum is wrong")) } else { Ok(found) }
+        if self.expected.is_some_and(|expected| expected != found) { Err(corrupt(path, "its checksum is wrong")) } else { Ok(found) }
     }
 }
 
-/// Main and sub revision, and whether it is that of a deletion.
+/// Parses a key into main revision, sub revision and tombstone flag.
 fn revision(key: &[u8]) -> Option<(i64, u32, bool)> {
     let (mut main, rest) = key.split_at_checked(8)?;
     let mut sub = rest.strip_prefix(b"_")?;
@@ -286,7 +287,7 @@ fn revision(key: &[u8]) -> Option<(i64, u32, bool)> {
     Some((main, u32::try_from(sub.get_u64()).ok().filter(|sub| *sub < u32::MAX)?, is_deletion))
 }
 
-/// The revision of the last compaction; 0 if there was none. One that had begun is finished here.
+/// The revision of the last compaction, or 0. A compaction that was in progress is treated as finished.
 fn compacted(file: &Arc<BoltFile>) -> Result<i64> {
     let (mut last, mut meta) = (0, file.bucket(b"meta")?);
     while let Some((key, value)) = meta.as_mut().map(Cursor::next).transpose()?.flatten() {
@@ -301,7 +302,7 @@ fn leases(file: &Arc<BoltFile>) -> Result<Vec<(Vec<u8>, Bytes)>> {
     decode_all(file, "lease", |_, value| {
         let stored = StoredLease::decode(value).map_err(|err| err.to_string())?;
         let lease = Lease { id: stored.id, ttl: stored.ttl, remaining_ttl: stored.remaining_ttl.min(stored.ttl).max(0) };
-        // Read back as the member will.
+        // Check that the member will be able to decode it.
         Lease::decode(&lease.encode())?;
         Ok((lease_name(lease.id), Bytes::copy_from_slice(&lease.encode())))
     })
@@ -320,10 +321,10 @@ fn users(file: &Arc<BoltFile>, path: &Path) -> Result<Vec<(Vec<u8>, Bytes)>> {
     let mut fields = 0;
     let users = decode_all(file, "authUsers", |_, value| decode_bounded::<User>(value, &mut fields))?;
     let roles = decode_all(file, "authRoles", |_, value| decode_bounded::<Role>(value, &mut fields))?;
-    AuthStore::stored(is_enabled, at, users, roles).map_err(|what| wrong(path, &what))
+    AuthStore::stored(is_enabled, at, users, roles).map_err(|what| corrupt(path, &what))
 }
 
-/// Decodes a user or role, unless it is too large by itself or with the `fields` of those before. They are counted before they take memory.
+/// Decodes a user or role, unless it is too large or takes the running total `fields` over the limit. Fields are counted before allocating.
 fn decode_bounded<T: Message + Default>(value: &[u8], fields: &mut usize) -> Result<T, String> {
     if value.len() > AUTH_BYTES_MAX {
         return Err(format!("it has {} bytes; at most {AUTH_BYTES_MAX} are allowed", value.len()));
@@ -351,7 +352,7 @@ mod tests {
     /// Reads a file that has these entries in one bucket, from page 2 on, and nothing else.
     fn read(bucket: &'static str, entries: &[(&str, Vec<u8>)]) -> Result<Summary, String> {
         let mut bolt = BoltWriter::new([BucketSize::of(entries.iter().map(|(key, value)| (key.as_bytes(), &value[..])))]);
-        // Empty, unless it is the one that follows.
+        // Empty, unless `bucket` is "key".
         bolt.finish_bucket("key");
         entries.iter().for_each(|(key, value)| bolt.put(key.as_bytes(), value));
         bolt.finish_bucket(bucket);
@@ -359,12 +360,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("db");
         std::fs::write(&path, bolt.take(usize::MAX)).unwrap();
-        // Without `finish`, whose checksum takes long for the large files.
+        // Skip `finish`: its checksum is slow for large files.
         let read = EtcdSnapshot::open(&path, false).and_then(|mut snapshot| {
             while snapshot.next_item()?.is_some() {}
             Ok(snapshot.summary)
         });
-        read.map_err(|err| err.to_string()).inspect_err(|refusal| assert!(refusal.starts_with(path.to_str().unwrap()), "{refusal}"))
+        read.map_err(|err| err.to_string()).inspect_err(|error| assert!(error.starts_with(path.to_str().unwrap()), "{error}"))
     }
 
     #[test]
@@ -381,24 +382,24 @@ mod tests {
     fn users_and_roles_are_bounded() {
         // Empty roles of a user, and empty permissions of a role. Neither entry is too large alone.
         for (bucket, field) in [("authUsers", [0x1a_u8, 0]), ("authRoles", [0x12, 0])] {
-            let refusal = read(bucket, &[("a", field.repeat(1000)), ("b", field.repeat(AUTH_FIELDS_MAX - 500))]).unwrap_err();
-            assert!(refusal.contains(&format!("bucket {bucket:?}, key \"b\": users and roles have more than")), "{refusal}");
+            let error = read(bucket, &[("a", field.repeat(1000)), ("b", field.repeat(AUTH_FIELDS_MAX - 500))]).unwrap_err();
+            assert!(error.contains(&format!("bucket {bucket:?}, key \"b\": users and roles have more than")), "{error}");
         }
-        let refusal = read("authUsers", &[("a", vec![0; AUTH_BYTES_MAX + 1])]).unwrap_err();
-        assert!(refusal.contains(&format!("at most {AUTH_BYTES_MAX} are allowed")), "{refusal}");
+        let error = read("authUsers", &[("a", vec![0; AUTH_BYTES_MAX + 1])]).unwrap_err();
+        assert!(error.contains(&format!("at most {AUTH_BYTES_MAX} are allowed")), "{error}");
     }
 
     #[test]
-    fn an_error_names_page_bucket_and_key() {
+    fn errors_name_page_bucket_and_key() {
         for bucket in ["alarm", "lease", "authUsers", "authRoles"] {
-            // Neither is a message.
-            let refusal = read(bucket, &[("w", vec![0xff])]).unwrap_err();
-            assert!(refusal.contains(&format!("page 2: bucket {bucket:?}, key \"w\": ")), "{refusal}");
+            // Neither key nor value is valid protobuf.
+            let error = read(bucket, &[("w", vec![0xff])]).unwrap_err();
+            assert!(error.contains(&format!("page 2: bucket {bucket:?}, key \"w\": ")), "{error}");
         }
         let second = "\0\0\0\0\0\0\0\x02_\0\0\0\0\0\0\0\0";
-        let refusal = read("key", &[(second, vec![0xff])]).unwrap_err();
-        assert!(refusal.contains("page 2: bucket \"key\", revision 2.0: "), "{refusal}");
-        let refusal = read("key", &[("\0", Vec::new()), (second, Vec::new())]).unwrap_err();
-        assert!(refusal.contains("page 2: bucket \"key\", key \"\\x00\": it is not a revision"), "{refusal}");
+        let error = read("key", &[(second, vec![0xff])]).unwrap_err();
+        assert!(error.contains("page 2: bucket \"key\", revision 2.0: "), "{error}");
+        let error = read("key", &[("\0", Vec::new()), (second, Vec::new())]).unwrap_err();
+        assert!(error.contains("page 2: bucket \"key\", key \"\\x00\": it is not a revision"), "{error}");
     }
 }

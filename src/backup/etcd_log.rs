@@ -1,16 +1,17 @@
-//! Reads the end of an etcd's log: the commands that its database does not have yet.
+//! Reads the tail of an etcd WAL: the commands that have not reached its database.
 //!
-//! etcd acknowledges a command once it is in the log, and writes its database ten times a second. So after a kill the last commands are in the log alone.
+//! etcd acknowledges a command once it is in the WAL, but commits its database only ten times a second. After a kill, the last commands
+//! exist only in the WAL.
 //!
 //! ```text
-//! file     records, then zeros; the next file goes on with the checksum
+//! file     records, then zeros; the checksum continues in the next file
 //! record   length u64, the highest byte 0 or 0x80 + the padding | kind, CRC-32C of all data so far, data | padding
-//! entry    kind, term, index, command         one with an index that was there before replaces that and all behind it
+//! entry    kind, term, index, command         a repeated index replaces the earlier entry and all after it
 //! ```
 //!
 //! # Invariants
-//! - Every entry is there: a gap, or damage anywhere but at the end that a crash has cut, is an error that names file and place.
-//! - In memory is where the entries are, and one of them at a time.
+//! - No entry is skipped: a gap, or any damage other than a torn tail, is an error that names the file and offset.
+//! - Only the entries' locations and one entry at a time are held in memory.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Read};
@@ -38,10 +39,10 @@ use crate::proto::internal::{AuthChange, Command, LeaseCheckpoints};
 use crate::raft::restored::RestoredCluster;
 use crate::snapshot::ITEM_MAX;
 
-/// The largest record: what the storage takes at most. etcd's default for a request is a twentieth of it.
+/// Maximum record size, equal to the storage's limit. etcd's default request limit is a twentieth of it.
 const RECORD_BYTES_MAX: u64 = ITEM_MAX as u64;
 
-/// A disk writes whole sectors: of a record that a crash has cut, at least one is zeros.
+/// Disks write whole sectors, so a torn record has at least one sector of zeros.
 const SECTOR_BYTES: u64 = 512;
 
 static ZEROS: [u8; 4096] = [0; 4096];
@@ -62,7 +63,7 @@ struct Record {
 
 #[derive(Clone, PartialEq, Message)]
 struct Entry {
-    /// 0: a command; others change the members.
+    /// 0 for a command; other values are membership changes.
     #[prost(int32, tag = "1")]
     kind: i32,
     #[prost(uint64, tag = "3")]
@@ -97,7 +98,7 @@ struct Checkpoints {
     checkpoints: Vec<LeaseCheckpoint>,
 }
 
-/// The commands that change what is imported.
+/// The subset of etcd's `InternalRaftRequest` that affects imported state.
 #[derive(Clone, PartialEq, Message)]
 struct InternalRequest {
     #[prost(message, optional, tag = "100")]
@@ -142,25 +143,25 @@ struct InternalRequest {
     role_revoke_permission: Option<AuthRoleRevokePermissionRequest>,
 }
 
-/// Where an entry is: its file, and its record there.
+/// The location of an entry's record.
 #[derive(Clone, Copy)]
-struct Place {
+struct Location {
     file: usize,
     at: u64,
     bytes: u64,
 }
 
-/// See the [module](self).
+/// The entries of an etcd WAL after a given index.
 pub(super) struct EtcdLog {
     files: Vec<(PathBuf, File)>,
-    entries: Vec<Place>,
+    entries: Vec<Location>,
     /// The greatest index of an entry or a snapshot.
     last: u64,
     alarms: Vec<AlarmMember>,
 }
 
 impl EtcdLog {
-    /// Finds the entries behind an index. `alarms` are those that were raised then.
+    /// Finds the entries after index `after`. `alarms` are the alarms active at that index.
     ///
     /// # Errors
     /// `Io`; `Corrupt`.
@@ -180,7 +181,7 @@ impl EtcdLog {
             log.scan(file, after, &mut crc)?;
         }
         if log.last < after {
-            let what = format!("the log ends with entry {}, but the database has come to entry {after}: it is not its log", log.last);
+            let what = format!("the log ends with entry {}, but the database is at entry {after}: it is not its log", log.last);
             return Err(Error::Corrupt { path: dir.to_owned(), offset: None, what });
         }
         Ok(log)
@@ -210,7 +211,7 @@ impl EtcdLog {
             let begin = at + 8;
             if begin + bytes + padding > end {
                 if is_last && bytes <= RECORD_BYTES_MAX {
-                    // All that is left is a part of it.
+                    // The rest of the file is a torn record.
                     std::io::copy(&mut reader, &mut std::io::sink()).map_err(failed)?;
                     break;
                 }
@@ -221,14 +222,14 @@ impl EtcdLog {
             }
             let mut record = vec![0; (bytes + padding) as usize];
             reader.read_exact(&mut record).map_err(failed)?;
-            let is_cut = is_last && has_empty_sector(&record, begin);
+            let is_torn = is_last && has_empty_sector(&record, begin);
             record.truncate(bytes as usize);
             let record = Record::decode(Bytes::from(record)).ok();
-            // Each file begins with the checksum of those before, which this one may not have.
+            // Each file starts with the checksum of the previous files, which may have been purged.
             let sum =
                 record.as_ref().map(|record| if record.kind == CHECKSUM { record.crc } else { crc32c::crc32c_append(*crc, &record.data) });
             let Some((record, sum)) = record.zip(sum).filter(|(record, sum)| record.crc == *sum) else {
-                if is_cut {
+                if is_torn {
                     break;
                 }
                 return Err(self.damaged(number, at, "a record's checksum is wrong"));
@@ -237,7 +238,7 @@ impl EtcdLog {
             if record.kind == ENTRY {
                 let entry = Entry::decode(record.data).map_err(|err| self.damaged(number, at, &format!("an entry: {err}")))?;
                 last = last.max(entry.index);
-                entries.push((entry.index, Place { file: number, at: begin, bytes }));
+                entries.push((entry.index, Location { file: number, at: begin, bytes }));
             } else if record.kind == SNAPSHOT {
                 let snapshot = Snapshot::decode(record.data).map_err(|err| self.damaged(number, at, &format!("a snapshot: {err}")))?;
                 last = last.max(snapshot.index);
@@ -249,22 +250,22 @@ impl EtcdLog {
             at = begin + bytes + padding;
         }
         if at + 8 <= end && has_data(&mut reader).map_err(failed)? {
-            let what = "the log breaks off here, and has data further on. If a power cut has caused that, start this etcd once and stop it: it drops the rest";
+            let what = "the log breaks off here, but more data follows; after a power failure, start and stop this etcd once to discard the rest";
             return Err(self.damaged(number, at, what));
         }
         self.last = last;
-        for (index, place) in entries {
+        for (index, location) in entries {
             if index <= after {
-                // The database has this one; what it has replaced was never committed.
+                // The database has this entry; the entries it replaced were never committed.
                 self.entries.clear();
                 continue;
             }
             let position = (index - after - 1) as usize;
             if position > self.entries.len() {
-                return Err(self.damaged(number, place.at, &format!("entry {index} follows entry {}", after + self.entries.len() as u64)));
+                return Err(self.damaged(number, location.at, &format!("entry {index} follows entry {}", after + self.entries.len() as u64)));
             }
             self.entries.truncate(position);
-            self.entries.push(place);
+            self.entries.push(location);
         }
         Ok(())
     }
@@ -274,13 +275,13 @@ impl EtcdLog {
     /// # Errors
     /// `Io`; `Corrupt`; those of `apply`.
     pub fn for_each(mut self, apply: &mut dyn FnMut(Command) -> Result<()>) -> Result<()> {
-        for Place { file, at, bytes } in std::mem::take(&mut self.entries) {
+        for Location { file, at, bytes } in std::mem::take(&mut self.entries) {
             let Some((path, from)) = self.files.get(file) else { continue };
             let mut record = vec![0; bytes as usize];
             from.read_exact_at(&mut record, at).map_err(|err| Error::io("reading", path, err))?;
             let entry = Record::decode(Bytes::from(record)).and_then(|record| Entry::decode(record.data));
             let entry = entry.map_err(|err| self.damaged(file, at, &err.to_string()))?;
-            if entry.kind != 0 || entry.data.is_empty() || is_of_v2(&entry.data) {
+            if entry.kind != 0 || entry.data.is_empty() || is_v2_request(&entry.data) {
                 continue;
             }
             let request = InternalRequest::decode(entry.data).map_err(|err| self.damaged(file, at, &format!("a command: {err}")))?;
@@ -291,7 +292,7 @@ impl EtcdLog {
         Ok(())
     }
 
-    /// What etcd has carried out for a request; none for what it has refused because of an alarm, and for what is not imported.
+    /// Converts a request to the command that etcd applied. `None` if etcd rejected it because of an alarm, or if it is not imported.
     fn command(&mut self, request: InternalRequest) -> Option<Command> {
         let caller = request.header.filter(|header| !header.username.is_empty());
         let caller = caller.map(|header| Caller::user(header.username, header.auth_revision));
@@ -324,11 +325,11 @@ impl EtcdLog {
         }
         let change = request.auth_enable.map(Change::Enable).or(request.auth_disable.map(Change::Disable));
         let change = change.or(request.user_add.map(|mut request| {
-            request.hashed_password = text(&request.hashed_password);
+            request.hashed_password = decode_hash(&request.hashed_password);
             Change::UserAdd(request)
         }));
         let change = change.or(request.user_change_password.map(|mut request| {
-            request.hashed_password = text(&request.hashed_password);
+            request.hashed_password = decode_hash(&request.hashed_password);
             Change::UserChangePassword(request)
         }));
         let change = change.or(request.user_delete.map(Change::UserDelete)).or(request.user_grant_role.map(Change::UserGrantRole));
@@ -340,16 +341,17 @@ impl EtcdLog {
     }
 }
 
-/// Whether a command is for the v2 store, as those are by which an etcd 3.5 publishes its members. Where others have a message, it has a method.
-fn is_of_v2(command: &[u8]) -> bool {
+/// Whether a command targets the v2 store, as etcd 3.5's member publications do. Its field 2 is a method; in other commands it is a
+/// message.
+fn is_v2_request(command: &[u8]) -> bool {
     V2Request::decode(command).is_ok_and(|request| !request.method.is_empty())
 }
 
-/// Whether anything but zeros is left.
+/// Whether any non-zero bytes remain.
 fn has_data(reader: &mut impl BufRead) -> std::io::Result<bool> {
-    while let piece @ [_, ..] = reader.fill_buf()? {
-        let len = piece.len();
-        if piece.chunks(ZEROS.len()).any(|part| part != &ZEROS[..part.len()]) {
+    while let chunk @ [_, ..] = reader.fill_buf()? {
+        let len = chunk.len();
+        if chunk.chunks(ZEROS.len()).any(|part| part != &ZEROS[..part.len()]) {
             return Ok(true);
         }
         reader.consume(len);
@@ -357,12 +359,12 @@ fn has_data(reader: &mut impl BufRead) -> std::io::Result<bool> {
     Ok(false)
 }
 
-/// The hash of a password, which is in base64 there.
-fn text(hash: &str) -> String {
+/// Decodes a password hash, which etcd's WAL stores in base64.
+fn decode_hash(hash: &str) -> String {
     BASE64_STANDARD.decode(hash).ok().and_then(|hash| String::from_utf8(hash).ok()).unwrap_or_default()
 }
 
-/// Whether a Txn would put something, whichever way it goes.
+/// Whether either branch of a Txn contains a put.
 fn has_put(txn: &TxnRequest) -> bool {
     txn.success.iter().chain(&txn.failure).any(|op| match &op.request {
         Some(Request::RequestPut(_)) => true,
@@ -371,7 +373,7 @@ fn has_put(txn: &TxnRequest) -> bool {
     })
 }
 
-/// Whether a part of these bytes that fills a sector, or begins or ends in one, is zeros: they were not all written.
+/// Whether these bytes, at file offset `at`, are all zero within any one sector, which indicates a torn write.
 fn has_empty_sector(bytes: &[u8], at: u64) -> bool {
     let first = (SECTOR_BYTES - at % SECTOR_BYTES) as usize;
     let (begin, rest) = bytes.split_at(first.min(bytes.len()));
@@ -383,7 +385,7 @@ fn has_empty_sector(bytes: &[u8], at: u64) -> bool {
 mod tests {
     use super::*;
 
-    /// The keys that are put behind entry `after`, of a log with these entries.
+    /// Writes a WAL with these entries, and returns the keys put after entry `after`.
     fn imported(entries: &[(u64, &'static str)], after: u64) -> Result<Vec<Bytes>> {
         let (dir, mut file, mut crc) = (tempfile::tempdir().unwrap(), Vec::new(), 0);
         for &(index, key) in entries {
@@ -412,14 +414,14 @@ mod tests {
     }
 
     #[test]
-    fn entries_that_a_new_leader_has_replaced_are_not_imported() {
+    fn overwritten_entries_are_not_imported() {
         let log = [(1, "a"), (2, "replaced"), (3, "replaced, too"), (2, "b")];
         assert_eq!(imported(&log, 0).unwrap(), ["a", "b"]);
         assert_eq!(imported(&log, 2).unwrap(), [""; 0]);
     }
 
     #[test]
-    fn commands_for_the_v2_store_are_skipped() {
+    fn v2_commands_are_skipped() {
         assert_eq!(imported(&[(1, "for v2"), (2, "a")], 0).unwrap(), ["a"]);
     }
 
@@ -432,7 +434,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gap_is_refused() {
+    fn gap_is_rejected() {
         assert!(matches!(imported(&[(1, "a"), (3, "c")], 0), Err(Error::Corrupt { what, .. }) if what == "entry 3 follows entry 1"));
     }
 }

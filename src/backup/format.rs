@@ -1,4 +1,5 @@
-//! What a backup contains: a [snapshot](crate::snapshot), as `Client::backup` and the Snapshot RPC return it. An etcd's can be restored, too.
+//! The backup format: a [snapshot](crate::snapshot), as returned by `Client::backup` and the Snapshot RPC. etcd snapshots can also be
+//! restored.
 
 use std::io::{BufReader, Read};
 use std::path::Path;
@@ -19,7 +20,7 @@ const READ_BYTES: usize = 256 << 10;
 /// The bytes of a backup.
 pub(super) type BackupSource = Box<dyn Read + Send>;
 
-/// The committed revision. If a backup that is begun later has a lower one, its member lags behind, as a learner may.
+/// The committed revision. A later backup with a lower revision comes from a lagging member, such as a learner.
 ///
 /// # Errors
 /// As a linearizable read, which a learner does not serve.
@@ -46,7 +47,7 @@ pub(super) fn verify(source: impl Read, path: &Path) -> Result<Summary> {
     reader(source, path)?.finish()
 }
 
-/// Reads the items of a backup: first the metadata, then the history. They are not to be trusted before all were read.
+/// Reads the items of a backup: metadata first, then the history. Items are unverified until all have been read.
 ///
 /// # Errors
 /// As [`verify`].
@@ -54,10 +55,10 @@ pub(super) fn reader<R: Read>(source: R, path: &Path) -> Result<Decoder<BufReade
     Decoder::new(BufReader::with_capacity(READ_BYTES, source), path)
 }
 
-/// The items of what can be restored: first the metadata, then the history. They are not to be trusted before all were read.
+/// A source to restore from. It yields metadata first, then the history. Items are unverified until all have been read.
 pub(super) enum Restorable {
     Backup(Box<Decoder<BufReader<BackupSource>>>),
-    /// A file on this machine, or the data directory of an etcd.
+    /// A local etcd snapshot or data directory.
     Etcd(Box<EtcdSnapshot>),
 }
 
@@ -71,7 +72,7 @@ impl Restorable {
         Ok(Restorable::Backup(Box::new(reader(open(file, &options.store_options)?, file)?)))
     }
 
-    /// The newest revision in it.
+    /// The newest revision in the source.
     pub fn revision(&self) -> i64 {
         match self {
             Restorable::Backup(backup) => backup.header().revision,
@@ -88,7 +89,7 @@ impl Restorable {
         }
     }
 
-    /// Reads what is left.
+    /// Reads the remaining items, and returns a summary.
     ///
     /// # Errors
     /// As [`verify`].

@@ -1,12 +1,12 @@
 //! The HTTP client for object stores: HTTP/1.1 over TLS, with one connection per request.
 //!
-//! The crate `object_store` builds, signs and retries the requests, and takes any HTTP client. Its default would add a second HTTP
-//! implementation and a second set of root certificates; this one uses hyper and rustls with *ring*, which are dependencies anyway, and trusts
-//! the CAs of the system, or those in `SSL_CERT_FILE` and `SSL_CERT_DIR`. The parts of a backup are large, so a new connection for each costs
-//! little, and cannot be stale.
+//! The `object_store` crate builds, signs and retries requests, and accepts any HTTP client. Its default would add a second HTTP
+//! implementation and a second set of root certificates. This one uses hyper and rustls with *ring*, which are already dependencies, and
+//! trusts the system CAs or those in `SSL_CERT_FILE` and `SSL_CERT_DIR`. Backup parts are large, so a new connection per request is cheap,
+//! and never stale.
 //!
 //! # Invariants
-//! - The option `timeout` limits the time until a response begins, and then the time for each piece of its body. The connection ends with the
+//! - The `timeout` option limits the wait for the response headers, and then for each chunk of the body. The connection closes with the
 //!   response.
 //! - Plain HTTP is rejected unless the options allow it.
 //!
@@ -64,7 +64,7 @@ impl HttpConnector for StoreConnector {
         }
         let duration = |key: ClientConfigKey, name: &str, default: Duration| match option(key) {
             None => Ok(default),
-            // object_store accepts blanks: "1m 30s".
+            // object_store accepts spaces: "1m 30s".
             Some(text) => {
                 parse_duration(&text.replace(' ', "")).map_err(|expected| invalid(format!("the option {name} is {text:?}; {expected}")))
             }
@@ -84,7 +84,7 @@ struct StoreTransport {
     allow_http: bool,
     /// Maximum time to establish a connection, with TLS.
     connect_timeout: Duration,
-    /// Maximum time until a response begins, and for each piece of its body.
+    /// Timeout for the response headers, and for each chunk of the body.
     response_timeout: Duration,
 }
 
@@ -96,10 +96,10 @@ fn timed_out(what: &str, limit: Duration) -> HttpError {
     error(HttpErrorKind::Timeout, format!("{what} within {limit:?}"))
 }
 
-/// An error of hyper. `object_store` retries those of the connection.
+/// Converts a hyper error. `object_store` retries connection errors.
 fn hyper_error(err: hyper::Error) -> HttpError {
     let kind = if err.is_parse() || err.is_user() { HttpErrorKind::Decode } else { HttpErrorKind::Interrupted };
-    // The error alone says little.
+    // hyper's own message says little without its source.
     let cause = std::error::Error::source(&err).map_or(String::new(), |cause| format!(": {cause}"));
     error(kind, format!("{err}{cause}"))
 }
@@ -156,7 +156,7 @@ type HttpConnection = (SendRequest<HttpRequestBody>, AbortOnDropHandle<()>);
 
 async fn start_http(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) -> Result<HttpConnection, HttpError> {
     let (sender, connection) = handshake(TokioIo::new(stream)).await.map_err(hyper_error)?;
-    // Its error is also that of the request.
+    // Connection errors also surface on the request.
     let task = tokio::spawn(async move { drop(connection.await) });
     Ok((sender, AbortOnDropHandle::new(task)))
 }
@@ -167,14 +167,14 @@ fn roots() -> Result<Arc<ClientConfig>, String> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(found.certs);
     if roots.is_empty() {
-        return Err("the system has no CA certificates; set SSL_CERT_FILE to a file with some".into());
+        return Err("the system has no CA certificates; set SSL_CERT_FILE to a CA bundle".into());
     }
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().map_err(|err| err.to_string())?;
     Ok(Arc::new(config.with_root_certificates(roots).with_no_client_auth()))
 }
 
-/// The body of a response, with a timeout for each piece. It keeps the connection open.
+/// A response body with a per-chunk timeout. It keeps the connection open.
 struct ResponseBody {
     body: Incoming,
     _connection: AbortOnDropHandle<()>,
@@ -193,7 +193,7 @@ impl Body for ResponseBody {
             return Poll::Ready(frame.map(|frame| frame.map_err(hyper_error)));
         }
         let limit = self.limit;
-        self.deadline.as_mut().poll(cx).map(|()| Some(Err(timed_out("no more data of the response", limit))))
+        self.deadline.as_mut().poll(cx).map(|()| Some(Err(timed_out("no response data", limit))))
     }
 
     fn is_end_stream(&self) -> bool {

@@ -1,14 +1,14 @@
-//! Says what the data directory of a stopped member still holds, however damaged, and saves that as a backup.
+//! Reports what can be recovered from a stopped member's data directory, and optionally saves it as a backup.
 //!
 //! ```text
 //! state   intact, up to entry 300        log   301 ... 307 | damage | ...       recoverable: entry 307; later writes are lost
 //! state   damaged                        log   1 ... 310                        recoverable: entry 310, from the log alone
-//! state   damaged                        log   301 ... 310                      nothing: a peer or a backup has to help
+//! state   damaged                        log   301 ... 310                      nothing: recover from a peer or a backup
 //! ```
 //!
 //! # Invariants
-//! - The directory's data is only read. sled changes what it opens, so the state is copied first.
-//! - What is recoverable is the store as it was at one entry of the log, never one with holes.
+//! - The directory's data is never modified. sled writes to the files it opens, so the state is copied first.
+//! - The recovered store is always the store as of one log entry, without gaps.
 
 use std::fs;
 use std::io::Write;
@@ -34,33 +34,33 @@ use crate::storage::{files, log_dir};
 /// Bytes of log entries that are read at a time.
 const READ_BYTES: usize = 1 << 20;
 
-/// What a data directory holds.
+/// The result of inspecting a data directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Inspection {
-    /// The member's name; `None`, as the IDs, if its identity cannot be read.
+    /// The member's name. This and the IDs are `None` if the identity file is unreadable.
     pub name: Option<String>,
     /// The member's ID.
     pub member_id: Option<u64>,
     /// Its cluster's ID.
     pub cluster_id: Option<u64>,
-    /// The first and the last index of the log entries that can be read; `None` if there are none.
+    /// The first and last index of the readable log entries; `None` if there are none.
     pub log_entries: Option<(u64, u64)>,
-    /// What the state has by itself; `None` if it is damaged or missing.
+    /// The contents of the state alone; `None` if it is damaged or missing.
     pub state: Option<Contents>,
-    /// What state and log have together; `None` if no consistent store can be made of them.
+    /// The contents after replaying the log onto the state; `None` if no consistent store can be built.
     pub recoverable: Option<Contents>,
-    /// Whether that is everything that the member had.
+    /// Whether `recoverable` includes everything that the member had.
     pub is_complete: bool,
-    /// What is damaged or missing, each with its file. Empty for an intact directory.
+    /// A description of each defect, naming the file. Empty for an intact directory.
     pub damage: Vec<String>,
 }
 
-/// A store at one entry of the log.
+/// A summary of the store as of one log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Contents {
-    /// The entry's term. Of several members the one with the greatest term, and then index, has the most.
+    /// The entry's term. The member with the highest term, then index, is the most up to date.
     pub term: u64,
     /// The entry's index.
     pub index: u64,
@@ -76,8 +76,8 @@ pub struct Contents {
     pub members: u64,
 }
 
-/// Reads and verifies the data directory of a member or an embedded node that has stopped. It blocks on the disk, and takes the space of a copy
-/// of the state: beside the file to [save](InspectOptions::save), or else in the directory for temporary files.
+/// Reads and verifies the data directory of a stopped member or embedded node. Blocks on disk I/O, and needs space for a copy of the state,
+/// next to the file to [save](InspectOptions::save) or else in the temporary directory.
 ///
 /// ```no_run
 /// use quorate::backup::{InspectOptions, inspect};
@@ -88,8 +88,8 @@ pub struct Contents {
 /// ```
 ///
 /// # Errors
-/// `Locked` while the member runs; `Format` if this is no data directory of this release; `Io`, also if the file to save exists. Damage is
-/// no error, but a part of the result. If nothing is recoverable, nothing is saved.
+/// `Locked` while the member is running; `Format` if this is not a data directory of this release; `Io`, including when the file to save
+/// already exists. Damage is reported in the result, not as an error. If nothing is recoverable, nothing is saved.
 pub fn inspect(options: &InspectOptions) -> Result<Inspection> {
     let member = member_dir(&options.data_dir)?;
     let _lock = files::lock_if_used(&member)?;
@@ -103,7 +103,7 @@ pub fn inspect(options: &InspectOptions) -> Result<Inspection> {
         log_dir::check_owner(&wal_dir, Some(identity.as_log_owner()))?;
     }
     let (log, damage) = wal::readable_part(&wal_dir);
-    let what = "it is missing; if the log is elsewhere, name that with --wal-dir".into();
+    let what = "it is missing; if the log is elsewhere, set --wal-dir".into();
     let damage = if log_dir::has_log(&wal_dir)? { damage } else { Some(Error::Corrupt { path: wal_dir.clone(), offset: None, what }) };
     let is_log_intact = found.unless_damaged(damage.map_or(Ok(()), Err))?.is_some();
     let ends = log.log_state();
@@ -111,7 +111,7 @@ pub fn inspect(options: &InspectOptions) -> Result<Inspection> {
 
     let parent = options.save.as_deref().map_or_else(std::env::temp_dir, |file| parent_of(file).to_owned());
     let scratch = tempfile::Builder::new().prefix("quorate-inspect-").tempdir_in(&parent);
-    let scratch = scratch.map_err(|err| Error::io("make a directory in", &parent, err))?;
+    let scratch = scratch.map_err(|err| Error::io("creating a directory in", &parent, err))?;
     let stored = found.unless_damaged(open_copy(&member.join("state"), &scratch.path().join("copy")))?;
     if stored.is_some() {
         found.unless_damaged(Sled::verify_file(&member.join("state")))?;
@@ -119,7 +119,7 @@ pub fn inspect(options: &InspectOptions) -> Result<Inspection> {
     found.state = stored.as_ref().map(|state| Contents::of(&state.machine));
     let state = stored.map_or_else(|| OfflineState::open(&scratch.path().join("empty")), Ok)?;
     let replayed = replay(&state, &log, &wal_dir, is_log_intact);
-    // That the log does not go back to an empty state is no damage of the log.
+    // A log that does not reach back to an empty state is not itself damaged.
     let is_replayed = match replayed {
         Err(Error::Corrupt { .. }) if found.state.is_none() || !is_log_intact => false,
         replayed => found.unless_damaged(replayed)?.is_some(),
@@ -135,7 +135,7 @@ pub fn inspect(options: &InspectOptions) -> Result<Inspection> {
 }
 
 impl Inspection {
-    /// Notes damage, and passes other errors on.
+    /// Records damage, and propagates other errors.
     fn unless_damaged<T>(&mut self, read: Result<T>) -> Result<Option<T>> {
         let is_damage = |error: &Error| match error {
             Error::Io { source, .. } => source.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error()),
@@ -194,17 +194,17 @@ fn open_copy(state: &Path, copy: &Path) -> Result<OfflineState> {
     })
 }
 
-/// Applies the entries that follow the state: all of an intact log, as `--force-new-cluster` does.
+/// Applies the entries after the state. An intact log is applied in full, as with `--force-new-cluster`.
 ///
 /// # Errors
-/// `Corrupt` if log and state do not meet; the state is as it was then.
+/// `Corrupt` if the log does not continue from the state, which is then unchanged.
 fn replay(state: &OfflineState, log: &Wal, path: &Path, is_intact: bool) -> Result<()> {
     let (ends, applied) = (log.log_state(), state.machine.applied_log_id());
     let mut next = applied.map_or(0, |id| id.index + 1);
     let is_other_entry = applied.is_some_and(|id| log.log_id(id.index).is_some_and(|own| own.term != *id.leader_id));
     let is_behind = ends.next() < next || is_other_entry;
     if is_behind && applied == state.machine.installed() {
-        // The member had just been sent this state, and had not yet purged its log.
+        // The member had just installed this state from a snapshot, and had not yet purged its log.
         return Ok(());
     }
     if is_behind || ends.first > next {
@@ -218,7 +218,7 @@ fn replay(state: &OfflineState, log: &Wal, path: &Path, is_intact: bool) -> Resu
             return Ok(());
         }
         for entry in entries {
-            // Behind the damage another leader may have replaced what was not committed before it.
+            // After the damaged point, another leader may have overwritten the uncommitted entries.
             if !is_intact && entry.id.index > committed && state.machine.applied().membership.membership().nodes().count() > 1 {
                 return Ok(());
             }
@@ -229,7 +229,7 @@ fn replay(state: &OfflineState, log: &Wal, path: &Path, is_intact: bool) -> Resu
     }
 }
 
-/// Writes a backup, which gets its name when it is on disk.
+/// Writes a backup, and renames it into place once it is synced.
 fn save(machine: &Arc<StateMachine>, of: &Inspection, path: &Path) -> Result<()> {
     let failed = |err| Error::io("write", path, err);
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();

@@ -1,4 +1,4 @@
-//! Backups: made on demand and on a schedule, verified, retained for a time, and restored as a new cluster.
+//! Backups: on-demand and scheduled creation, verification, retention, and restore into a new cluster.
 //!
 //! ```
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -34,33 +34,33 @@
 //! # }
 //! ```
 //!
-//! | file | job |
+//! | file | purpose |
 //! |---|---|
-//! | `mod` | makes the backups, one at a time, and reports the results |
-//! | `schedule` | when the next one is due |
-//! | `store` | the interface of a store, and the names in it |
+//! | `mod` | creates backups, one at a time, and reports the results |
+//! | `schedule` | when the next backup is due |
+//! | `store` | the store interface, and backup names |
 //! | `directory` | a directory as a store: fsync, locking |
 //! | `bucket`, `http` | an object store, and its HTTP client (cargo feature `object-store`) |
 //! | `retention` | which backups are removed |
-//! | `format` | what a backup contains |
+//! | `format` | the contents of a backup |
 //! | `etcd`, `etcd_log` | snapshots and data directories of etcd |
 //! | `restore` | from a backup to the data directory of a new cluster |
 //!
 //! # Invariants
-//! - One backup is made at a time. A requested one waits for the one in progress; a scheduled one is skipped.
-//! - A listed backup was synced, read back and verified when it was written. A backup that fails, above all on a full disk, leaves no files,
-//!   reports why, and does not prevent later ones.
-//! - No backup is removed before a new one is complete, so there must be space for one more than are retained.
-//! - The metrics and health of a member or node count the backups of its own cluster. Listings have all, with the cluster of each.
-//! - A directory that nodes of the embedded mode share is locked for each backup; the others wait a few seconds for it.
-//! - Only backups of the cluster that was just backed up are counted and removed. Those of a lost cluster stay until the operator removes them: a
-//!   restored or newly bootstrapped cluster has another ID.
+//! - One backup runs at a time. While it runs, on-demand backups wait and scheduled backups are skipped.
+//! - A listed backup was synced, read back and verified when it was written. A failed backup, notably on a full disk, leaves no files,
+//!   reports the cause, and does not block later backups.
+//! - No backup is removed before a new one is complete, so the store needs space for one more than the number retained.
+//! - Metrics and health consider only backups of the member's or node's own cluster. Listings show all backups, each with its cluster.
+//! - A directory shared by embedded nodes is locked per backup; other nodes wait a few seconds for the lock.
+//! - Retention applies only to the cluster that was just backed up. Backups of a lost cluster stay until the operator removes them, because
+//!   a restored or newly bootstrapped cluster has a different ID.
 //!
 //! # Caveats
-//! - An object store is not locked. The leader makes the scheduled backups; if two nodes make one at the same time, there are two. `bucket`
-//!   describes its guarantees.
-//! - A backup is the copy that one member has on its disk. Each member may make its own, in a directory of its own; a learner may not, because it
-//!   does not know how far it lags behind.
+//! - An object store is not locked. The leader runs scheduled backups; if two nodes run one at the same time, both are stored. See `bucket`
+//!   for the guarantees.
+//! - A backup is a copy of one member's data. Each member may back up to its own directory, except a learner, which does not know how far
+//!   it lags.
 //! - Writes after the backup are lost in a restore, and systems that depend on them may be inconsistent with the store.
 
 use std::path::Path;
@@ -105,7 +105,7 @@ pub use store::{BackupInfo, LastTry, Soundness};
 use schedule::{Schedule, sleep_until};
 use store::BackupStore;
 
-/// Bytes that are written to the store at once. Beyond it reading from the member pauses until they are written.
+/// Bytes written to the store per batch. Reading from the member pauses until the batch is written.
 const WRITE_BYTES: usize = 1 << 20;
 
 /// The backups in a store.
@@ -114,11 +114,11 @@ const WRITE_BYTES: usize = 1 << 20;
 pub struct Listing {
     /// The backups, oldest first.
     pub backups: Vec<BackupInfo>,
-    /// The result of the last attempt to make one; `None` before the first.
+    /// The result of the last backup attempt; `None` before the first.
     pub last_try: Option<LastTry>,
 }
 
-/// Lists the backups in a directory, or at the URL of an object store, and reads only their headers. It blocks on disk or network.
+/// Lists the backups in a directory or at an object store URL, reading only their headers. Blocks on disk or network I/O.
 ///
 /// # Errors
 /// `Io`; `Config` for an invalid URL.
@@ -126,8 +126,8 @@ pub fn list(dir: impl AsRef<Path>) -> Result<Listing> {
     list_with(dir, &StoreOptions::default())
 }
 
-/// As [`list`], with [options](BackupConfig::store_options) of the object store, which take precedence over its environment variables. They are
-/// not used for a directory.
+/// Like [`list`], with object store [options](BackupConfig::store_options), which override the store's environment variables. They are
+/// ignored for a directory.
 ///
 /// # Errors
 /// As [`list`]; `Config` for an unknown option.
@@ -136,15 +136,15 @@ pub fn list_with(dir: impl AsRef<Path>, options: &StoreOptions) -> Result<Listin
     Ok(Listing { backups: store.list()?, last_try: store.read_last_try() })
 }
 
-/// As [`list`], but reads and verifies each backup completely. It blocks for as long as that takes.
+/// Like [`list`], but reads and verifies each backup in full. Blocks until done.
 ///
 /// # Errors
-/// `Io` for the directory. Whether a backup is damaged or cannot be read is in its [`soundness`](BackupInfo::soundness).
+/// `Io` for the directory. A damaged or unreadable backup is reported in its [`soundness`](BackupInfo::soundness).
 pub fn list_verified(dir: impl AsRef<Path>) -> Result<Listing> {
     list_verified_with(dir, &StoreOptions::default())
 }
 
-/// As [`list_verified`], with options of the object store as in [`list_with`].
+/// Like [`list_verified`], with object store options as in [`list_with`].
 ///
 /// # Errors
 /// As [`list_verified`]; `Config` for an unknown option.
@@ -154,14 +154,14 @@ pub fn list_verified_with(dir: impl AsRef<Path>, options: &StoreOptions) -> Resu
     for backup in &mut listing.backups {
         backup.soundness = match store.open(&backup.name).and_then(|source| format::verify(source, &backup.path)) {
             Ok(content) if content.header.revision == backup.revision => Soundness::Verified,
-            Ok(content) => Soundness::Damaged(format!("it contains revision {}, not that of its name", content.header.revision)),
+            Ok(content) => Soundness::Damaged(format!("it contains revision {}, which does not match its name", content.header.revision)),
             Err(err) => Soundness::Damaged(err.to_string()),
         };
     }
     Ok(listing)
 }
 
-/// Reads a database of etcd as a restore does.
+/// Reads an etcd database as a restore does.
 ///
 /// # Errors
 /// Those of a restore.
@@ -170,7 +170,7 @@ pub fn read_etcd_database(path: &Path) -> Result<()> {
     etcd::EtcdSnapshot::open(path, false)?.finish().map(drop)
 }
 
-/// Reads a log of etcd as an import does.
+/// Reads an etcd WAL as an import does.
 ///
 /// # Errors
 /// Those of an import.
@@ -179,7 +179,7 @@ pub fn read_etcd_log(dir: &Path) -> Result<()> {
     etcd_log::EtcdLog::open(dir, 0, Vec::new())?.for_each(&mut |_| Ok(()))
 }
 
-/// When the newest backup of a cluster was made. Backups from the future are skipped: their age is unknown.
+/// The creation time of a cluster's newest backup. Backups dated in the future are skipped, because their age is unknown.
 pub(crate) fn newest(backups: &[BackupInfo], cluster_id: Option<u64>, now: SystemTime) -> Option<SystemTime> {
     let own = backups.iter().rev().filter(|backup| backup.cluster_id.is_some() && backup.cluster_id == cluster_id);
     own.map(|backup| backup.created).find(|created| *created <= now)
@@ -191,21 +191,21 @@ pub(crate) fn newest(backups: &[BackupInfo], cluster_id: Option<u64>, now: Syste
 pub struct Status {
     /// The stored backups, oldest first.
     pub backups: Vec<BackupInfo>,
-    /// The result of the last attempt to make one, also by an earlier process; `None` before the first.
+    /// The result of the last backup attempt, possibly by an earlier process; `None` before the first.
     pub last_try: Option<LastTry>,
-    /// Whether one is being made.
+    /// Whether a backup is in progress.
     pub is_running: bool,
-    /// When the next scheduled one begins, including its random delay; `None` without a schedule.
+    /// When the next scheduled backup starts, including jitter; `None` without a schedule.
     pub next: Option<SystemTime>,
 }
 
-/// Makes backups until it is dropped. See the [module](self).
+/// Runs on-demand and scheduled backups until dropped. See the [module docs](self).
 pub struct Backups {
     maker: Arc<BackupMaker>,
     runtime: Handle,
 }
 
-/// Whether this process makes the scheduled backups at the moment, if several could.
+/// Returns whether this process is currently responsible for scheduled backups, when several could be.
 pub(crate) type RunsSchedule = Arc<dyn Fn() -> bool + Send + Sync>;
 
 struct BackupMaker {
@@ -214,14 +214,14 @@ struct BackupMaker {
     store: Arc<dyn BackupStore>,
     counters: Option<Arc<Counters>>,
     runs_schedule: RunsSchedule,
-    /// Locked while a backup is made; a scheduled one is skipped then.
+    /// Held during a backup. Scheduled backups are skipped while it is held.
     making: tokio::sync::Mutex<()>,
-    /// Locked while the store is listed: if it does not answer, only one thread waits for it.
+    /// Held while listing, so that an unresponsive store blocks only one thread.
     listing: tokio::sync::Mutex<()>,
     is_running: AtomicBool,
     last_try: Mutex<Option<LastTry>>,
     next: Mutex<Option<SystemTime>>,
-    /// All tasks, also those that block on the disk. The shutdown waits for them.
+    /// All tasks, including blocking ones. Shutdown waits for them.
     tasks: TaskTracker,
     stop: CancellationToken,
 }
@@ -233,18 +233,18 @@ impl std::fmt::Debug for Backups {
 }
 
 impl Backups {
-    /// Locks the directory, and starts the schedule, if there is one. The server's metrics include the backups.
+    /// Locks the directory and starts the schedule, if any. Backups are reported in the server's metrics.
     ///
-    /// Call it on a tokio runtime, which does the work that is not the server's. An object store is not contacted yet.
+    /// Must be called on a tokio runtime, which runs the backup tasks. Does not contact an object store yet.
     ///
     /// # Errors
-    /// `Config`; `Locked` if backups are made in that directory already; `Io`.
+    /// `Config`; `Locked` if the directory is already in use for backups; `Io`.
     pub fn start(server: &Server, config: BackupConfig) -> Result<Backups> {
         Backups::exclusive(server.client(), config, Some((server.metrics().counters.clone(), server.cluster_id())))
     }
 
-    /// As [`start`](Self::start), for the member that a client is connected to, in this process or another. It has to be a member of quorate: a
-    /// snapshot of etcd is not accepted as a backup.
+    /// Like [`start`](Self::start), for the member that an in-process or remote client is connected to. It must be a quorate member: an
+    /// etcd snapshot is not accepted as a backup.
     ///
     /// # Errors
     /// As [`start`](Self::start).
@@ -252,8 +252,8 @@ impl Backups {
         Backups::exclusive(client, config, None)
     }
 
-    /// As [`of`](Self::of), in a directory that is shared with other processes and locked for each backup; it need not exist yet. Scheduled
-    /// backups are made only if `runs_schedule` is true when they are due.
+    /// Like [`of`](Self::of), in a directory that is shared with other processes and locked per backup; it need not exist yet. Scheduled
+    /// backups run only if `runs_schedule` returns true when they are due.
     ///
     /// # Errors
     /// `Config`.
@@ -265,13 +265,13 @@ impl Backups {
         Backups::run(client, config, Some(counters), (store, stop), None, runs_schedule)
     }
 
-    /// The counters are those of a member of the cluster with that ID.
+    /// `counters` holds a member's metrics and its cluster ID.
     fn exclusive(client: Client, config: BackupConfig, counters: Option<(Arc<Counters>, u64)>) -> Result<Backups> {
         config.validate()?;
         let stop = CancellationToken::new();
         let store = store::store(&config, false, &stop)?;
         let now = SystemTime::now();
-        // An object store may take long to answer, and this thread must not block for it.
+        // An object store may be slow to respond, and must not block this thread.
         let is_remote = BackupLocation::is_object_store(&config.dir);
         let (backups, last_try) = if is_remote { (Vec::new(), None) } else { (store.list()?, store.read_last_try()) };
         if let Some((counters, cluster_id)) = &counters {
@@ -318,17 +318,17 @@ impl Backups {
         Ok(backups)
     }
 
-    /// Starts a task that ends with the backups.
+    /// Spawns a task that is cancelled on shutdown.
     fn spawn<F: Future<Output = ()> + Send + 'static>(&self, task: impl FnOnce(Arc<BackupMaker>) -> F) {
         let (stop, task) = (self.maker.stop.clone(), task(self.maker.clone()));
         self.maker.tasks.spawn_on(async move { stop.run_until_cancelled(task).await }, &self.runtime);
     }
 
-    /// Makes a backup, after the one in progress, if there is one. It continues if the future is dropped.
+    /// Creates a backup, after waiting for any backup in progress. The backup continues if the future is dropped.
     ///
     /// # Errors
     /// As a linearizable read; `Io` for the directory, of the kind [`NoSpace`](crate::ErrorKind::NoSpace) if its disk is full; `Corrupt` if the
-    /// backup does not read back as it was written; `Stopped` after [`shutdown`](Self::shutdown). No files remain then.
+    /// backup does not read back as it was written; `Stopped` after [`shutdown`](Self::shutdown). A failed backup leaves no files.
     pub async fn back_up(&self) -> Result<BackupInfo> {
         let maker = self.maker.clone();
         let run = async move {
@@ -341,7 +341,7 @@ impl Backups {
         self.maker.tasks.spawn_on(run, &self.runtime).await.map_err(join_error)?
     }
 
-    /// The stored backups, and what is in progress.
+    /// Returns the stored backups and the current progress.
     ///
     /// # Errors
     /// `Io` for the directory.
@@ -362,22 +362,22 @@ impl Backups {
         Ok(Status { backups, last_try, is_running: self.is_running(), next: *lock(&self.maker.next) })
     }
 
-    /// Whether a backup is being made.
+    /// Whether a backup is in progress.
     pub(crate) fn is_running(&self) -> bool {
         self.maker.is_running.load(Ordering::Relaxed)
     }
 
-    /// The result of the last attempt by this process, or of the one that was stored when it started.
+    /// The result of this process's last attempt, or the result that was stored when it started.
     pub(crate) fn last_try(&self) -> Option<LastTry> {
         lock(&self.maker.last_try).clone()
     }
 
-    /// Ends the schedule, cancels the backup in progress, and unlocks the directory.
+    /// Stops the schedule, cancels any backup in progress, and unlocks the directory.
     pub async fn shutdown(self) {
         self.close().await;
     }
 
-    /// As [`shutdown`](Self::shutdown), through a reference. If the future is dropped, threads that wait for the disk continue to do so.
+    /// Like [`shutdown`](Self::shutdown), by reference. If the future is dropped, threads blocked on disk I/O keep running.
     pub(crate) async fn close(&self) {
         self.maker.stop.cancel();
         self.maker.tasks.close();
@@ -407,7 +407,7 @@ impl BackupMaker {
         }
     }
 
-    /// Makes backups when they are due.
+    /// Runs backups when they are due.
     async fn follow(self: Arc<Self>, schedule: Schedule) {
         let mut after = SystemTime::now();
         loop {
@@ -435,16 +435,16 @@ impl BackupMaker {
                 *lock(&self.next) = None;
                 return;
             }
-            // Times that passed meanwhile are skipped.
+            // Skip scheduled times that passed during the backup.
             after = SystemTime::now();
         }
     }
 
-    /// Makes a backup and reports the result. The caller has locked `making`.
+    /// Creates a backup and reports the result. The caller holds `making`.
     async fn attempt(&self) -> Result<BackupInfo> {
         let begun = SystemTime::now();
         self.is_running.store(true, Ordering::Relaxed);
-        // Also if this future is dropped.
+        // Reset the flag even if this future is dropped.
         let _reset = ResetOnDrop(&self.is_running);
         let made = self.make(begun).await;
         let counters = self.counters.as_ref().map(|counters| &counters.backups);
@@ -490,7 +490,7 @@ impl BackupMaker {
                     None => more = false,
                 }
             }
-            // If this future is dropped meanwhile, the writer is dropped on the other thread, and removes its file.
+            // If this future is dropped, the blocking thread drops the writer, which removes its file.
             writer = self.blocking(move || chunks.iter().try_for_each(|chunk| writer.write(chunk)).map(|()| writer)).await?;
         }
         drop(source);
@@ -503,7 +503,7 @@ impl BackupMaker {
         self.tasks.spawn_blocking(work).await.map_err(join_error)?
     }
 
-    /// Removes backups beyond the configured limits. What cannot be removed now is tried again after the next backup.
+    /// Removes backups beyond the configured limits. Failed removals are retried after the next backup.
     async fn remove_expired(&self, newest: &BackupInfo) {
         let (store, newest) = (self.store.clone(), newest.clone());
         let (keep, keep_for) = (self.config.keep, self.config.keep_for);
@@ -517,7 +517,7 @@ impl BackupMaker {
             for backup in retention::expired(&backups, &newest.name, keep, keep_for, SystemTime::now()) {
                 match store.remove(&backup.name) {
                     Ok(()) => tracing::info!(name = %backup.name, "removed an old backup"),
-                    // The others are removed nevertheless.
+                    // Keep going with the remaining backups.
                     Err(error) => outcome = outcome.and(Err(error)),
                 }
             }
@@ -538,5 +538,5 @@ impl Drop for ResetOnDrop<'_> {
 }
 
 fn join_error(err: tokio::task::JoinError) -> Error {
-    if err.is_cancelled() { Error::Stopped } else { Error::Failed(format!("a backup ended early: {err}")) }
+    if err.is_cancelled() { Error::Stopped } else { Error::Failed(format!("the backup task failed: {err}")) }
 }

@@ -1,4 +1,4 @@
-//! A state that log entries are applied to without a member that runs: those of an etcd in an import, a member's own in an inspection.
+//! A state machine that applies log entries without a running member: etcd's entries in an import, or a member's own in an inspection.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -15,16 +15,16 @@ use crate::storage::sled::Sled;
 /// Bytes of records that are written to the storage in one batch; the last one may exceed it.
 pub(super) const BATCH_BYTES: usize = 2 << 20;
 
-/// The options of a history that is gone through once, so that a cache would only take memory.
+/// History options for a single pass, where a cache would only waste memory.
 pub(super) const UNCACHED: HistoryOptions = HistoryOptions { cache_bytes: 1 << 20, log_barrier: None };
 
-/// See the [module](self). Its files are closed when it is dropped.
+/// A state machine opened outside a running member. Dropping it closes its files.
 pub(super) struct OfflineState {
     pub machine: Arc<StateMachine>,
 }
 
 impl OfflineState {
-    /// Reads and verifies a state as a start does, or makes an empty one.
+    /// Opens and verifies a state as startup does, or creates an empty one.
     ///
     /// # Errors
     /// `Corrupt`, `Format`, `Io`.
@@ -36,7 +36,7 @@ impl OfflineState {
         Ok(OfflineState { machine })
     }
 
-    /// Writes what was applied to the storage, if that fills a batch.
+    /// Flushes applied records to storage once they fill a batch.
     ///
     /// # Errors
     /// `Io`.

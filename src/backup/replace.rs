@@ -1,4 +1,4 @@
-//! Puts a restored member in the place of the previous one, which is kept; [`restore`](mod@super::restore) shows the steps and their invariants.
+//! Swaps in a restored member and keeps the previous one. See [`restore`](mod@super::restore) for the steps and invariants.
 
 use std::fs;
 use std::io;
@@ -14,25 +14,25 @@ use crate::storage::files;
 
 pub(super) const MEMBER: &str = "member";
 
-/// Replaces the previous member by the restored one. Returns where the previous one is now.
+/// Replaces the previous member with the restored one. Returns the previous member's new location.
 pub(super) fn replace_member(data_dir: &Path, working: &Path) -> Result<Option<PathBuf>> {
     let (restored, member) = (working.join(MEMBER), data_dir.join(MEMBER));
     if !member.exists() {
         fs::rename(&restored, &member).map_err(|err| Error::io("renaming", &restored, err))?;
         files::sync_dir(data_dir)
             .map_err(|err| Error::Failed(format!("the backup is restored, but this may not survive a power cut: {err}")))?;
-        // It is empty now. If this fails, the next restore removes it.
+        // The directory is now empty. If this fails, the next restore removes it.
         let _ = fs::remove_dir_all(working);
         return Ok(None);
     }
-    // After the exchange this directory has the previous member, which a later restore must not remove. So it is renamed before; but to `old-...`
-    // only after, because until then it has the restored member.
+    // After the exchange this directory holds the previous member, which a later restore must not remove, so rename it first. It becomes
+    // `old-...` only after the exchange, because until then it holds the restored member.
     let (changing, old) = free_names(data_dir);
     fs::rename(working, &changing).map_err(|err| Error::io("renaming", working, err))?;
     match exchange(&changing.join(MEMBER), &member) {
         Ok(()) => {}
         Err(ExchangeError::Unchanged(err)) => {
-            // The caller removes it by its first name.
+            // The caller removes it under its original name.
             let _ = fs::rename(&changing, working);
             return Err(Error::io("exchanging the restored member with", &member, err));
         }
@@ -61,9 +61,9 @@ pub(super) fn replace_member(data_dir: &Path, working: &Path) -> Result<Option<P
 /// Why two directories were not exchanged.
 #[derive(Debug)]
 enum ExchangeError {
-    /// The previous member is in its place.
+    /// The previous member is still in place.
     Unchanged(io::Error),
-    /// There is no directory with the member's name.
+    /// The `member` directory is missing.
     Halfway { old: PathBuf, new: PathBuf, error: io::Error },
 }
 
@@ -75,8 +75,8 @@ fn exchange(restored: &Path, member: &Path) -> std::result::Result<(), ExchangeE
     }
 }
 
-/// As [`exchange`], for file systems that cannot do it atomically. If the process dies in between, `member` is missing: then one of the two has to
-/// be renamed manually, or the backup restored again. A step that fails is undone.
+/// Like [`exchange`], for file systems without an atomic exchange. A crash between steps leaves `member` missing: the operator must then
+/// rename one of the two directories, or restore again. A failed step is rolled back.
 fn exchange_in_steps(
     restored: &Path,
     member: &Path,
@@ -99,7 +99,7 @@ fn exchange_in_steps(
     Err(ExchangeError::Unchanged(error))
 }
 
-/// Free names with the current time for a member that is moved aside: one for the time of the exchange, and the final one.
+/// Returns two unused, timestamped names for a member that is moved aside: one for use during the exchange, and the final one.
 pub(crate) fn free_names(data_dir: &Path) -> (PathBuf, PathBuf) {
     let now = DateTime::<Utc>::from(SystemTime::now()).format("%Y%m%dT%H%M%SZ").to_string();
     let names = |end: &str| (data_dir.join(format!("changing-{now}{end}")), data_dir.join(format!("old-{now}{end}")));
@@ -118,7 +118,7 @@ mod tests {
 
     use super::*;
 
-    /// Exchanges two directories with a file each, while some of the renames fail, counted from 1.
+    /// Exchanges two directories of one file each. `failing` lists the renames that fail, counted from 1.
     fn in_steps(failing: &[usize]) -> (tempfile::TempDir, std::result::Result<(), ExchangeError>) {
         let dir = tempfile::tempdir().unwrap();
         let (made, member) = (dir.path().join("changing/member"), dir.path().join("member"));
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_exchange_leaves_the_previous_member_in_place() {
+    fn failed_exchange_keeps_previous_member() {
         let (dir, done) = in_steps(&[]);
         done.unwrap();
         assert_eq!(text(&dir.path().join("member")).as_deref(), Some("new"));

@@ -7,28 +7,27 @@
 //!                              <data-dir>/old-20261123T050000Z/          which is renamed to this
 //! ```
 //!
-//! The new cluster always has a new ID, even with the members, URLs and token of the cluster that was backed up: members of the old cluster
-//! that are still running are rejected. Its revision is [far above](crate::config::BUMP_REVISION) the backup's, and everything below is marked
-//! as compacted: so watches from before are cancelled, and no revision that clients have seen is used again for other data.
+//! The new cluster always gets a new ID, even with the same members, URLs and token, so members of the old cluster that are still running
+//! are rejected. Its revision is [far above](crate::config::BUMP_REVISION) the backup's, and all earlier revisions are marked as compacted.
+//! This cancels existing watches, and ensures that no revision that clients have seen is reused for other data.
 //!
-//! Several members are restored with the same file, list and token, each on its own machine: the IDs that they have to agree on are derived
-//! from these. The IDs of a single member are random.
+//! To restore several members, use the same file, member list and token on each machine: the shared IDs are derived from these. A single
+//! member gets random IDs.
 //!
 //! # Invariants
-//! - The backup is read once, and verified meanwhile; what was written of a damaged one is removed again.
-//! - The previous member is not changed until the new one is complete and on disk; then it is moved aside, and never removed. If the file system
-//!   can exchange two names atomically, as ext4, XFS, Btrfs and tmpfs can, there is a complete member at any time.
+//! - The backup is read and verified in one pass; if it is damaged, the partial output is removed.
+//! - The previous member is untouched until the new one is complete and synced. It is then moved aside, and never removed. On file systems
+//!   with an atomic exchange (ext4, XFS, Btrfs, tmpfs), a complete member exists at all times.
 //! - A directory that is in use by a server or another restore is rejected, and nothing in it is removed.
-//! - `old-...` has the previous member. `changing-...` is left by a process that died in between, and has either the previous or the restored
-//!   member; the cluster ID in its `member/identity` tells which. Nothing here removes it.
+//! - `old-...` holds the previous member. `changing-...` is left by a crash during the exchange, and holds either the previous or the
+//!   restored member; the cluster ID in its `member/identity` shows which. It is never removed automatically.
 //!
 //! # Caveats
-//! - Members that were restored from different files cannot form a cluster: their cluster IDs differ. To restore the same file to the same list
-//!   again, another token is needed; without it the restore over the first one is rejected.
-//! - Leases start with their full TTL once the cluster has a leader, and alarms are not restored: a backup may be old. etcd's files with the
-//!   revision left as it is are taken for a cluster that moves: alarms are kept then, and what leases had left at their last checkpoint.
-//! - Only the member is replaced, not the other state of a node in embedded mode, for which there is
-//!   [`embed::restore`](crate::embed::restore()).
+//! - Members restored from different files cannot form a cluster: their cluster IDs differ. Restoring the same file with the same member
+//!   list over an earlier restore is rejected unless the token differs.
+//! - A backup may be old, so leases restart with their full TTL once the cluster has a leader, and alarms are not restored. Restoring etcd
+//!   files without a revision bump is treated as a migration: alarms are kept, and leases keep the remaining TTL of their last checkpoint.
+//! - Only the member is replaced. To restore the other state of an embedded node too, use [`embed::restore`](crate::embed::restore()).
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -65,7 +64,7 @@ use crate::storage::{Backend, Record, Revision, files, log_dir};
 /// The subdirectory for a member while it is being written.
 const RESTORING: &str = "restoring";
 
-/// The greatest revision to begin with: what is left lasts for ever.
+/// Maximum initial revision. The remaining range cannot be exhausted in practice.
 const REVISION_MAX: i64 = i64::MAX / 2;
 
 /// The result of a restore.
@@ -76,7 +75,7 @@ pub struct Restored {
     pub cluster_id: u64,
     /// The ID of the restored member.
     pub member_id: u64,
-    /// The ID of the cluster that was backed up; 0 for etcd's files, which do not have it.
+    /// The ID of the cluster that was backed up; 0 for etcd files, which do not record it.
     pub from_cluster_id: u64,
     /// When the backup was made, by the clock of the member that made it.
     pub created: SystemTime,
@@ -86,35 +85,36 @@ pub struct Restored {
     pub revision: i64,
     /// The number of keys.
     pub keys: u64,
-    /// The number of alarms that were taken over.
+    /// The number of alarms carried over.
     pub alarms: usize,
     /// Where the previous member was moved to: an unchanged data directory. `None` if there was none.
     pub aside: Option<PathBuf>,
 }
 
-/// Restores a backup as a member of a new cluster: see the [module](self). This blocks on the disk. `file` is the path of a backup, or its URL
-/// in an object store, as in [`BackupInfo::path`](super::BackupInfo::path); a snapshot that `etcdctl snapshot save` has made; or the data directory of an
-/// etcd that has stopped, however it ended: its log is applied, too.
+/// Restores a backup as a member of a new cluster; see the [module docs](self). Blocks on disk I/O.
+///
+/// `file` is the path or object store URL of a backup, as in [`BackupInfo::path`](super::BackupInfo::path); a snapshot from
+/// `etcdctl snapshot save`; or the data directory of a stopped or crashed etcd, in which case its WAL is applied too.
 ///
 /// # Errors
-/// `Config`; `Format` or `Corrupt` if the file is not a backup or is damaged; `Locked` if the directory is in use; `Io`. The directory is then
-/// unchanged. `Failed` means that the exchange of the members was interrupted halfway, or may not survive a power cut; the text says where
-/// the previous member is.
+/// `Config`; `Format` or `Corrupt` if the file is not a backup or is damaged; `Locked` if the directory is in use; `Io`. These leave the
+/// directory unchanged. `Failed` means that the exchange of the members was interrupted, or may not survive a power failure; the message
+/// gives the location of the previous member.
 pub fn restore(file: impl AsRef<Path>, options: &RestoreOptions) -> Result<Restored> {
     restore_as(file.as_ref(), options, false)
 }
 
-/// As [`restore`]. For the server of an embedded node, no other cluster ever had the options' token, and the IDs are derived from it alone, as
-/// in a bootstrap; and authentication is disabled, for the other nodes have no users.
+/// Like [`restore`]. With `is_embedded`, the token in the options is unique, so the IDs are derived from it alone, as in a bootstrap.
+/// Authentication is also disabled, because the other nodes have no credentials.
 ///
 /// # Errors
 /// As [`restore`].
 pub(crate) fn restore_as(file: &Path, options: &RestoreOptions, is_embedded: bool) -> Result<Restored> {
     let config = options.bootstrap_config()?;
-    // An etcd must not go on while its data is read.
+    // Keep etcd from running while its data is read.
     let _etcd_lock = if file.is_dir() { Some(etcd::lock_data(file)?) } else { None };
     if file.is_dir() && options.bump_revision > 0 {
-        return Err(Error::Config("bump-revision has to be 0 for the data directory of an etcd, of which nothing is lost".into()));
+        return Err(Error::Config("bump-revision has to be 0 for the data directory of an etcd, because an import loses no writes".into()));
     }
     let source = Restorable::open(file, options)?;
     let (bump, newest) = (options.bump_revision, source.revision());
@@ -124,10 +124,10 @@ pub(crate) fn restore_as(file: &Path, options: &RestoreOptions, is_embedded: boo
 
     let data_dir = &options.data_dir;
     let (member, working, is_new) = (data_dir.join(MEMBER), data_dir.join(RESTORING), !data_dir.exists());
-    // The default place is taken by the previous member's log until the exchange.
+    // The previous member's log occupies the default location until the exchange.
     let wal_dir = options.wal_dir.as_deref().filter(|wal| files::resolved(wal) != files::resolved(&member).join("wal"));
     if wal_dir.is_some_and(|wal| [&member, &working].iter().any(|own| files::resolved(wal).starts_with(files::resolved(own)))) {
-        return Err(Error::Config(format!("wal-dir is within {}, which a restore replaces: name another one", member.display())));
+        return Err(Error::Config(format!("wal-dir is within {}, which a restore replaces: choose another directory", member.display())));
     }
     // Only one restore at a time may create and remove files here.
     let _restore_lock = files::lock_dir_itself(data_dir)?;
@@ -141,7 +141,7 @@ pub(crate) fn restore_as(file: &Path, options: &RestoreOptions, is_embedded: boo
         let written = NewMember { file, options, config, source, revision, is_embedded, alarms: 0, has_auth: false }.write(&mut dir);
         let mut restored = written.inspect_err(|_| drop(log_dir::remove_log(dir.wal())))?;
         restored.aside = replace_member(data_dir, &working).inspect_err(|err| {
-            // After `Failed` the restored member may be in its place.
+            // After `Failed`, the restored member may already be in place.
             if !matches!(err, Error::Failed(_)) {
                 let _ = log_dir::remove_log(dir.wal());
             }
@@ -166,7 +166,7 @@ pub(crate) fn restore_as(file: &Path, options: &RestoreOptions, is_embedded: boo
     Ok(restored)
 }
 
-/// What a restored member is made of.
+/// The inputs and progress of writing a restored member.
 struct NewMember<'a> {
     file: &'a Path,
     options: &'a RestoreOptions,
@@ -175,7 +175,7 @@ struct NewMember<'a> {
     /// The source's revision with the bump.
     revision: i64,
     is_embedded: bool,
-    /// Of the items that were copied: the alarms, and whether authentication is enabled.
+    /// Found while copying: the number of alarms, and whether authentication is enabled.
     alarms: usize,
     has_auth: bool,
 }
@@ -183,7 +183,7 @@ struct NewMember<'a> {
 impl NewMember<'_> {
     /// Writes state, identity and log into an empty directory, durably.
     fn write(mut self, dir: &mut DataDir) -> Result<Restored> {
-        // Nothing here counts before the end, so no batch waits for the disk.
+        // The state is unused until the restore completes, so batches are not synced individually.
         let backend: Arc<dyn Backend> = Arc::new(Sled::open_with(&dir.state(), false)?);
         let (history, _) = History::open(backend.clone(), UNCACHED, &mut |_, _| Ok(()))?;
         let backup = self.copy_items(&history)?;
@@ -201,7 +201,8 @@ impl NewMember<'_> {
 
         let has_more_to_apply = self.file.is_dir() || (self.is_embedded && self.has_auth);
         let (revision, keys, alarms) = match &mut self.source {
-            // Its reader has checked each item as a start does. To read the state back would add a fifth to the time for which a cluster that moves is down.
+            // The reader has already validated each item as startup does. Reading the state back would add a fifth to the downtime of a
+            // migration.
             Restorable::Etcd(snapshot) if !has_more_to_apply => (self.revision, snapshot.count_keys(), self.alarms),
             _ => {
                 let state = OfflineState::open(&dir.state())?;
@@ -215,7 +216,7 @@ impl NewMember<'_> {
             member_id: identity.member_id,
             from_cluster_id: backup.header.cluster_id,
             created: created.unwrap_or(SystemTime::UNIX_EPOCH),
-            // Of an etcd's data directory, the log is in it, too.
+            // For an etcd data directory this includes the WAL.
             backup_revision: if self.file.is_dir() { revision } else { backup.header.revision },
             revision,
             keys,
@@ -229,8 +230,7 @@ impl NewMember<'_> {
         Ok(restored)
     }
 
-    /// Reads the source to its end, and puts what is restored of it into the history.
-    /// Another thread writes one batch while the next is read.
+    /// Copies the restorable items of the source into the history. A second thread writes one batch while the next is read.
     fn copy_items(&mut self, history: &History) -> Result<Summary> {
         std::thread::scope(|threads| {
             let (filled, batches) = mpsc::sync_channel(0);
@@ -238,7 +238,7 @@ impl NewMember<'_> {
             let writer = std::thread::Builder::new().name("quorate-restore".into()).spawn_scoped(threads, write);
             let writer = writer.map_err(|err| Error::io("starting a thread to restore", self.file, err))?;
             let read = self.read_items(history, filled);
-            writer.join().unwrap_or_else(|_| Err(Error::Failed("writing the restored state has panicked".into()))).and(read)
+            writer.join().unwrap_or_else(|_| Err(Error::Failed("the thread writing the restored state panicked".into()))).and(read)
         })
     }
 
@@ -299,14 +299,14 @@ impl NewMember<'_> {
         Ok((identity, RestoredCluster::of(members.collect())?))
     }
 
-    /// Applies what an etcd's log has beyond its database, by the permissions that held there; only then is authentication disabled.
+    /// Applies the etcd WAL entries that its database lacks, under the original permissions; then disables authentication if required.
     fn apply_rest(&self, state: &OfflineState) -> Result<()> {
         let mut apply = |command| state.machine.replay(command, RestoredCluster::last()).and_then(|()| state.write_if_due());
         if self.file.is_dir() {
             etcd::end_of_log(self.file, self.options.etcd_wal_dir.as_deref())?.for_each(&mut apply)?;
         }
         if self.is_embedded && state.machine.is_auth_enabled() {
-            tracing::warn!("authentication was enabled in the backup, and is not in the restored cluster: its nodes have no users");
+            tracing::warn!("authentication was enabled in the backup, but is disabled in the restored cluster: embedded nodes have no credentials");
             let disable = AuthChange { change: Some(Change::Disable(AuthDisableRequest {})) };
             apply(Command { users: Some(Users::AuthChange(disable)), caller: Some(Caller::host()), ..Command::default() })?;
         }
@@ -314,8 +314,7 @@ impl NewMember<'_> {
     }
 }
 
-/// The token that the new IDs are derived from: it is the same for all members that are restored from the same file to the same cluster, and for no
-/// others.
+/// The token that the new IDs are derived from. It is shared only by members restored from the same file into the same cluster.
 fn token(config: &Config, backup: &Summary) -> Result<String> {
     let digest: String = backup.sha256.iter().map(|byte| format!("{byte:02x}")).collect();
     let random = if config.initial_members()?.len() < 2 { environment::random() } else { 0 };
@@ -347,7 +346,7 @@ mod tests {
     use crate::snapshot;
 
     #[test]
-    fn a_rejected_restore_removes_nothing() {
+    fn rejected_restore_removes_nothing() {
         let dir = tempfile::tempdir().unwrap();
         let (file, data_dir) = (dir.path().join("a backup"), dir.path().join("data"));
         let header = snapshot::Header { cluster_id: 7, revision: 1, ..snapshot::Header::default() };
@@ -363,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_keeps_its_remaining_time_unless_the_revision_is_bumped() {
+    fn lease_keeps_remaining_ttl_unless_revision_is_bumped() {
         let dir = tempfile::tempdir().unwrap();
         let lease = StoredLease { id: 7, ttl: 3600, remaining_ttl: 300 }.encode_to_vec();
         let mut bolt = BoltWriter::new([BucketSize::default(), BucketSize { entries: 1, bytes: 100, longest_key: 8 }]);
@@ -397,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restore_over_itself_needs_another_token() {
+    fn repeated_restore_needs_new_token() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("a backup");
         let header = snapshot::Header { cluster_id: 7, revision: 1, ..snapshot::Header::default() };

@@ -1,10 +1,10 @@
-//! Which backups are removed to make room for new ones.
+//! The retention policy: which backups to remove.
 
 use std::time::{Duration, SystemTime};
 
 use super::store::BackupInfo;
 
-/// The backups of one cluster. One whose header cannot be read belongs to none, and so is never removed.
+/// Filters backups by cluster. A backup with an unreadable header belongs to no cluster, and so is never removed.
 pub(super) fn of_cluster(mut backups: Vec<BackupInfo>, cluster_id: u64) -> Vec<BackupInfo> {
     backups.retain(|backup| {
         if backup.cluster_id.is_none() {
@@ -15,8 +15,8 @@ pub(super) fn of_cluster(mut backups: Vec<BackupInfo>, cluster_id: u64) -> Vec<B
     backups
 }
 
-/// The backups to remove. They are given oldest first, and are of one cluster; `newest` was just verified, and is retained whatever the limits.
-/// Backups from the future, made while the clock was ahead, count as the oldest: otherwise they would stay forever and displace the others.
+/// Selects the backups to remove from one cluster's `backups`, given oldest first. `newest` was just verified and is always retained.
+/// Backups dated in the future, by a clock that ran ahead, count as the oldest: otherwise they would stay forever and displace the others.
 ///
 /// ```text
 /// keep 2, for at most a week   9 days, 3 days, 2 days, new  ->  9 days, 3 days
@@ -56,18 +56,18 @@ mod tests {
         let now = SystemTime::now();
         let hour = Duration::from_secs(60 * 60);
         let backups = [backup("old", now - hour), backup("new", now), backup("ahead", now + hour)];
-        for (keep, going) in [(3, &[][..]), (2, &["ahead"]), (1, &["ahead", "old"])] {
+        for (keep, removed) in [(3, &[][..]), (2, &["ahead"]), (1, &["ahead", "old"])] {
             let found = expired(&backups, "new", keep, None, now);
-            assert_eq!(found.iter().map(|backup| backup.name.as_str()).collect::<Vec<_>>(), going);
+            assert_eq!(found.iter().map(|backup| backup.name.as_str()).collect::<Vec<_>>(), removed);
         }
     }
 
     #[test]
-    fn the_newest_backup_is_never_removed() {
+    fn newest_backup_is_never_removed() {
         let now = SystemTime::now();
         let day = Duration::from_secs(24 * 60 * 60);
         let aged = |ages: &[u32]| -> Vec<BackupInfo> { ages.iter().map(|age| backup(&age.to_string(), now - day * *age)).collect() };
-        for (ages, newest, keep, days, going) in [
+        for (ages, newest, keep, days, removed) in [
             (&[9, 3, 2, 0][..], "0", 2, Some(7), &["9", "3"][..]),
             (&[9, 3, 2, 0], "0", 0, Some(7), &["9"]),
             (&[9, 3, 2, 0], "0", 0, None, &[]),
@@ -80,7 +80,7 @@ mod tests {
         ] {
             let backups = aged(ages);
             let found = expired(&backups, newest, keep, days.map(|days| day * days), now);
-            assert_eq!(found.iter().map(|backup| backup.name.as_str()).collect::<Vec<_>>(), going, "{ages:?}");
+            assert_eq!(found.iter().map(|backup| backup.name.as_str()).collect::<Vec<_>>(), removed, "{ages:?}");
         }
     }
 }

@@ -1,10 +1,10 @@
-//! When the next backup is due: a cron expression, in UTC.
+//! The backup schedule: a cron expression, in UTC.
 //!
 //! ```text
 //! schedule "0 */12 * * *"    next(10:00) = 12:00    next(12:00) = 24:00    plus a random delay up to the jitter
 //! ```
 //!
-//! A time that passes while a backup is being made, or while the process is down, is skipped.
+//! A scheduled time is skipped if a backup is in progress or the process is down.
 
 use std::time::{Duration, SystemTime};
 
@@ -13,7 +13,7 @@ use croner::Cron;
 
 use crate::environment;
 
-/// Maximum sleep before the clock is read again: it may be set, and the machine may be suspended.
+/// Maximum sleep before the clock is read again, because the clock may be adjusted or the machine suspended.
 const SLEEP_MAX: Duration = Duration::from_secs(30);
 
 /// When backups are due.
@@ -28,7 +28,7 @@ impl Schedule {
         Schedule { cron, jitter }
     }
 
-    /// The first scheduled time after another, if there is one.
+    /// The first scheduled time after `after`, if any.
     pub fn next(&self, after: SystemTime) -> Option<SystemTime> {
         self.cron.find_next_occurrence(&DateTime::<Utc>::from(after), false).ok().map(SystemTime::from)
     }
@@ -54,7 +54,7 @@ pub(super) async fn sleep_until(due: SystemTime) -> Result<(), SystemTime> {
     }
 }
 
-/// How long to sleep before the clock is read again; `None` if the time has come.
+/// How long to sleep before the clock is read again; `None` once `due` is reached.
 fn next_sleep(before: SystemTime, now: SystemTime, due: SystemTime) -> Result<Option<Duration>, SystemTime> {
     if now < before {
         return Err(now);
@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn the_next_time_is_after_the_last() {
+    fn next_returns_first_later_time() {
         for (cron, after, due) in [
             ("0 */12 * * *", "2026-11-23T10:00:00Z", "2026-11-23T12:00:00Z"),
             ("0 */12 * * *", "2026-11-23T12:00:00Z", "2026-11-24T00:00:00Z"),
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn the_delay_is_below_the_jitter() {
+    fn delay_is_below_jitter() {
         let cron = Cron::from_str("@daily").unwrap();
         assert_eq!(Schedule::new(cron.clone(), Duration::ZERO).delay(), Duration::ZERO);
         let schedule = Schedule::new(cron, Duration::from_secs(5));
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_is_set_back_is_noticed() {
+    fn detects_clock_set_back() {
         let (before, due) = (at("2027-11-23T12:00:00Z"), at("2027-11-24T00:00:00Z"));
         let second = Duration::from_secs(1);
         assert_eq!(next_sleep(before, at("2026-11-23T12:00:00Z"), due), Err(at("2026-11-23T12:00:00Z")));
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_time_that_has_passed_is_not_waited_for() {
+    async fn sleep_until_past_time_returns_immediately() {
         sleep_until(SystemTime::now() - Duration::from_secs(5)).await.unwrap();
         let due = SystemTime::now() + Duration::from_millis(50);
         sleep_until(due).await.unwrap();

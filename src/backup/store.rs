@@ -1,7 +1,7 @@
 //! Where backups are stored: a [`BackupStore`] is a [`BackupDirectory`] or, with the cargo feature `object-store`, a bucket.
 //!
 //! ```text
-//! quorate-20261123T044012.345Z-r900.backup      complete and verified: a file gets such a name only then
+//! quorate-20261123T044012.345Z-r900.backup      complete and verified: only then does a file get this name
 //! last-try                                      when a backup was last attempted, and the result
 //! ```
 
@@ -28,10 +28,10 @@ pub(super) const LAST_TRY: &str = "last-try";
 const PREFIX: &str = "quorate-";
 const SUFFIX: &str = ".backup";
 
-/// The time in the name of a backup. Its alphabetical order is chronological.
+/// Timestamp format of backup names. It sorts chronologically.
 const TIME_FORMAT: &str = "%Y%m%dT%H%M%S%.3fZ";
 
-/// The size of `last-try`, padded with blanks, so that it can be overwritten in place on a full disk. A longer error is truncated.
+/// The size of `last-try`. It is padded with spaces so that it can be overwritten in place on a full disk. Long errors are truncated.
 pub(super) const LAST_TRY_BYTES: usize = 4096;
 
 /// Maximum length of a stored error; in JSON each byte may take six.
@@ -45,7 +45,7 @@ pub(super) trait BackupStore: Send + Sync + 'static {
     /// `Io`.
     fn list(&self) -> Result<Vec<BackupInfo>>;
 
-    /// Starts to write a backup that was begun at this time, and removes unfinished ones. Only one may be written at a time.
+    /// Starts writing a backup with the start time `begun`, and removes unfinished ones. Only one may be written at a time.
     ///
     /// # Errors
     /// `Io`.
@@ -69,30 +69,30 @@ pub(super) trait BackupStore: Send + Sync + 'static {
     /// `Io`.
     fn write_last_try(&self, last: &LastTry) -> Result<()>;
 
-    /// The stored result; `None` also if it cannot be read.
+    /// The stored result; `None` if it is missing or unreadable.
     fn read_last_try(&self) -> Option<LastTry>;
 
-    /// After the backups were told to stop: waits a short time until unfinished ones are removed. A directory's are removed when their writer
-    /// is dropped.
+    /// During shutdown, waits briefly for unfinished backups to be removed. A directory removes them when the writer is dropped.
     fn cleaned_up(&self) -> BoxFuture<'_, ()> {
         Box::pin(std::future::ready(()))
     }
 }
 
-/// A backup being written. If it is dropped before it is finished, nothing remains of it.
+/// A backup being written. Dropping it before it is finished discards it.
 pub(super) trait BackupWriter: Send {
     /// # Errors
     /// `Io`.
     fn write(&mut self, bytes: &[u8]) -> Result<()>;
 
-    /// Makes the backup durable, verifies it, and gives it its name; unless `stop` is cancelled before, or its revision is below `min_revision`.
+    /// Syncs and verifies the backup, and gives it its final name. Fails if `stop` is cancelled first, or the revision is below
+    /// `min_revision`.
     ///
     /// # Errors
     /// `Io`; `Stopped`; `Failed` for the revision; `Corrupt` or `Format` if it does not read back as it was written.
     fn finish(self: Box<Self>, min_revision: i64, stop: &CancellationToken) -> Result<BackupInfo>;
 }
 
-/// The store to make backups in. A directory is locked from now on, unless it `is_shared`. Requests to a bucket are cancelled by `stop`.
+/// Opens a store for writing. A directory is locked immediately, unless `is_shared`. `stop` cancels requests to a bucket.
 ///
 /// # Errors
 /// `Config`; for a directory that is not shared also `Locked` and `Io`.
@@ -125,7 +125,7 @@ pub(super) fn open(file: &Path, options: &StoreOptions) -> Result<BackupSource> 
         BackupLocation::ObjectStore(url) => {
             let parts = url.rsplit_once('/').filter(|(store, _)| BackupLocation::is_object_store(Path::new(store)));
             let Some((store, name)) = parts else {
-                return Err(Error::Config(format!("{url} has no name of a backup; write {url}/{PREFIX}...{SUFFIX}")));
+                return Err(Error::Config(format!("{url} does not name a backup; use {url}/{PREFIX}...{SUFFIX}")));
             };
             bucket(store, options, &CancellationToken::new())?.open(name)
         }
@@ -151,41 +151,41 @@ pub(super) fn open_file(path: &Path) -> Result<BackupSource> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BackupInfo {
-    /// Its name in the directory, or after the URL of the bucket.
+    /// Its file name, or its object name under the bucket URL.
     pub name: String,
     /// Its path or URL, which [`restore`](super::restore()) takes.
     pub path: PathBuf,
-    /// When it was begun, to the millisecond.
+    /// Its start time, to the millisecond.
     pub created: SystemTime,
     /// The ID of the cluster that was backed up, from the backup's header. `None` if that cannot be read: the backup is damaged or not
     /// accessible.
     pub cluster_id: Option<u64>,
     /// The revision of the backup. Later writes are not in it.
     pub revision: i64,
-    /// Its size.
+    /// Its size in bytes.
     pub bytes: u64,
     /// Whether its content is valid.
     pub soundness: Soundness,
 }
 
 impl BackupInfo {
-    /// A backup that was verified when it was written, as its name describes it. `None` if that is not the name of a backup.
+    /// Builds the info from a backup's name, as verified when written. `None` if `name` is not a backup name.
     pub(super) fn of_name(name: &str, path: PathBuf, cluster_id: Option<u64>, bytes: u64) -> Option<BackupInfo> {
         let (created, revision) = parse_name(name)?;
         Some(BackupInfo { name: name.to_owned(), path, created, cluster_id, revision, bytes, soundness: Soundness::WhenWritten })
     }
 }
 
-/// What is known of a backup's content.
+/// The verification status of a backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Soundness {
-    /// It was verified when it was written, and has not been read since. In a bucket it has its name shortly before it is verified, and is
-    /// removed if that fails.
+    /// Verified when it was written, and not read since. In a bucket, a backup is visible shortly before it is verified, and is removed if
+    /// verification fails.
     WhenWritten,
-    /// It was read just now, and is valid.
+    /// Just read and found valid.
     Verified,
-    /// It was read just now, and is damaged in this way.
+    /// Just read and found damaged; the string describes the defect.
     Damaged(String),
 }
 
@@ -193,7 +193,7 @@ pub enum Soundness {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LastTry {
-    /// When it was begun, to the second.
+    /// The start time of the attempt, to the second.
     pub at: SystemTime,
     /// The name of the new backup, or the error.
     pub outcome: std::result::Result<String, String>,
@@ -221,15 +221,15 @@ impl LastTry {
     }
 }
 
-/// The cluster IDs of backups whose headers were read. A backup never changes, so each header is read once.
+/// A cache of the cluster IDs in backup headers. Backups are immutable, so each header is read once.
 #[derive(Default)]
 pub(super) struct ClusterIds(Mutex<BTreeMap<String, u64>>);
 
 impl ClusterIds {
-    /// Completes the list with cluster IDs, read by `read_header` where they are not known. IDs of backups that are not listed are forgotten.
+    /// Fills in the cluster IDs, calling `read_header` on a cache miss. Evicts backups that are not in the list.
     ///
     /// # Errors
-    /// The first of `read_header`, which is not called again then.
+    /// The first error of `read_header`, which is not called again afterwards.
     pub fn complete(&self, backups: &mut [BackupInfo], read_header: impl Fn(&BackupInfo) -> Result<Option<u64>>) -> Result<()> {
         let known = lock(&self.0).clone();
         let (mut found, mut outcome) = (BTreeMap::new(), Ok(()));
@@ -256,7 +256,7 @@ pub(super) fn read_last_try(source: impl Read) -> Option<LastTry> {
     LastTry::parse(&text)
 }
 
-/// Checks that a backup has everything that was committed when it was begun.
+/// Checks that a backup includes everything that was committed when it started.
 pub(super) fn check_revision(revision: i64, min_revision: i64) -> Result<()> {
     if revision >= min_revision {
         return Ok(());
@@ -277,7 +277,7 @@ pub(super) fn parse_name(name: &str) -> Option<(SystemTime, i64)> {
     Some((created.into(), revision.parse().ok()?))
 }
 
-/// A name that `is_taken` denies, of the time when the backup was begun or a few milliseconds later.
+/// Returns a name that is not taken, with the timestamp `begun` or a few milliseconds later.
 pub(super) fn free_name(begun: SystemTime, revision: i64, mut is_taken: impl FnMut(&str) -> Result<bool>) -> Result<String> {
     let mut created = begun;
     loop {

@@ -1,4 +1,4 @@
-//! What `quorate inspect` prints.
+//! The output of `quorate inspect`.
 
 use std::path::Path;
 

@@ -13,8 +13,8 @@ fn error_messages_are_short_and_without_secrets() {
     assert_eq!((redacted("no answer within 1s").as_str(), redacted("502: <html>hunter2").as_str()), ("no answer within 1s", "502: "));
     assert_eq!(redacted(&"\u{fc}".repeat(MESSAGE_BYTES)).len(), MESSAGE_BYTES);
     // Responses that are not XML.
-    let begins = "Error performing POST https://example.com/token in 1s - Server returned non-2xx status code: 403 Forbidden: ";
-    let response = |answer: &str| redacted(&format!("{begins}{answer}")).strip_prefix(begins).unwrap().to_owned();
+    let prefix = "Error performing POST https://example.com/token in 1s - Server returned non-2xx status code: 403 Forbidden: ";
+    let response = |answer: &str| redacted(&format!("{prefix}{answer}")).strip_prefix(prefix).unwrap().to_owned();
     assert_eq!(response("{\n  \"error\": {\n    \"code\": 403\n  }\n}"), "{ \"error\": { \"code\": 403 } }");
     assert_eq!(
         (response(&"a ".repeat(300)).len(), response("").as_str(), response(page).as_str()),
@@ -26,7 +26,7 @@ fn error_messages_are_short_and_without_secrets() {
     assert!(!redacted("Server returned error response: password=hunter2").contains("hunter2"));
 }
 
-/// An upload whose abort succeeds once it is permitted.
+/// An upload whose abort blocks until it gets a permit.
 #[derive(Debug)]
 struct PendingUpload {
     allowed: Arc<tokio::sync::Semaphore>,
@@ -59,9 +59,9 @@ impl MultipartUpload for PendingUpload {
     }
 }
 
-/// A writer that is dropped aborts its upload: the thread exists until then, and the end of the backups waits for it.
+/// The request thread outlives the abort, and shutdown waits for it.
 #[test]
-fn a_dropped_writer_aborts_its_upload() {
+fn dropped_writer_aborts_upload() {
     let runtime = Builder::new_current_thread().enable_time().build().unwrap();
     for is_awaited in [false, true] {
         let stop = CancellationToken::new();
@@ -101,7 +101,7 @@ fn a_dropped_writer_aborts_its_upload() {
 
 /// Opening makes no request, and its errors contain no secrets.
 #[test]
-fn each_kind_of_store_is_opened() {
+fn opens_each_kind_of_store() {
     let key = "aGVsbG8=";
     for (url, options) in [
         ("s3://bucket/a/b", &[("aws_access_key_id", "a"), ("aws_secret_access_key", "hunter2"), ("AWS_REGION", "r")][..]),
