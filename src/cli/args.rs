@@ -1,4 +1,4 @@
-//! The syntax of arguments, as in Go: one dash or two, `-flag value` or `-flag=value`, and a bare boolean flag for `true`.
+//! Go-style argument syntax: one dash or two, `-flag value` or `-flag=value`, and a bare boolean flag for `true`.
 
 use std::ffi::OsString;
 
@@ -10,14 +10,14 @@ pub(super) enum Arg {
     Flag {
         /// Without its dashes.
         name: String,
-        /// What follows its equals sign, if it has one.
+        /// The text after the equals sign, if any.
         value: Option<String>,
     },
-    /// Anything else, also `-` and `--`.
+    /// Anything else, including `-` and `--`.
     Word(String),
 }
 
-/// The arguments that remain.
+/// The remaining arguments.
 pub(super) struct Args<I>(pub I);
 
 impl<I: Iterator<Item = OsString>> Args<I> {
@@ -36,12 +36,12 @@ impl<I: Iterator<Item = OsString>> Args<I> {
         Ok(Some(Arg::Flag { name: name.to_owned(), value }))
     }
 
-    /// The next argument as it is, even if it looks like a flag.
+    /// The next argument verbatim, even if it looks like a flag.
     pub fn next_text(&mut self) -> Result<Option<String>> {
         self.0.next().map(|arg| utf8(arg, "argument")).transpose()
     }
 
-    /// The value of a flag: what follows its equals sign, or else the next argument, or `true`.
+    /// The value of a flag: the text after its equals sign, or else the next argument, or `true` for a bare boolean.
     pub fn value(&mut self, name: &str, kind: ValueKind, value: Option<String>) -> Result<String> {
         match value {
             Some(value) => Ok(value),
@@ -51,7 +51,7 @@ impl<I: Iterator<Item = OsString>> Args<I> {
     }
 }
 
-/// Parses the arguments of a command: its flags, and one argument that is not a flag, if there is one. `None` if help is requested.
+/// Parses a command's flags and at most one positional argument. Returns `None` if help is requested.
 pub(super) fn parse_command<T>(
     command: &str,
     args: impl Iterator<Item = OsString>,

@@ -4,7 +4,7 @@
 //! use quorate::cli::{Action, parse};
 //!
 //! let args = ["restore", "q.backup", "--data-dir=/var/lib/q", "--name", "a", "--bump-revision=7"].map(Into::into);
-//! let Action::Restore(restore) = parse(args, [], |_| unreachable!())? else { panic!("nothing else was requested") };
+//! let Action::Restore(restore) = parse(args, [], |_| unreachable!())? else { panic!("unexpected action") };
 //! assert_eq!((restore.file.to_str(), restore.options.name.as_str(), restore.options.bump_revision), (Some("q.backup"), "a", 7));
 //! # Ok::<(), quorate::Error>(())
 //! ```
@@ -17,7 +17,7 @@ use super::flag::{Flag, FlagEffect, Parsed, ValueKind, boolean, describe, path, 
 use crate::config::{InspectOptions, RestoreOptions, TlsFiles, Url, parse_url};
 use crate::error::{Error, Result};
 
-/// A command for backups.
+/// A backup or inspection command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum BackupCommand {
@@ -27,7 +27,7 @@ pub enum BackupCommand {
         dir: PathBuf,
         /// The client URLs of the members.
         endpoints: Vec<Url>,
-        /// How many backups to retain; 0: all.
+        /// The number of backups to keep; 0 keeps all.
         keep: usize,
         /// The TLS files for `https` endpoints.
         tls: TlsFiles,
@@ -41,9 +41,9 @@ pub enum BackupCommand {
         /// Whether to print a JSON object, not a table.
         json: bool,
     },
-    /// Verify a data directory, and perhaps save what it holds as a backup.
+    /// Verify a data directory, and optionally save its recoverable contents as a backup.
     Inspect {
-        /// The directory, and where to save.
+        /// The directory to inspect, and the file to save to.
         options: InspectOptions,
         /// Whether to print a JSON object, not text.
         json: bool,
@@ -58,34 +58,33 @@ pub struct RestoreCommand {
     pub file: PathBuf,
     /// The member to restore it to.
     pub options: RestoreOptions,
-    /// Whether to restore a node of the embedded mode, which is configured by its environment variables. An empty `options.data_dir` then means
-    /// the one of the variables, and of the other options those of [`restore_with`](crate::embed::restore_with) are used.
+    /// Whether to restore an embedded node, configured by its environment variables. An empty `options.data_dir` then defaults to the
+    /// variables' value; see [`restore_with`](crate::embed::restore_with) for the other options that apply.
     pub node: bool,
 }
 
 const SAVE_USAGE: &str = "Usage:
 
   quorate backup save DIR [flags]
-    Back up a running member into a directory, and print the path of the backup. It is synced and verified before it gets its name.
+    Back up a running member into a directory, and print the path of the backup. It is synced and verified before it is listed.
     DIR may be a URL: file:///mnt/backups or, if this build has the cargo feature `object-store`, s3://bucket/prefix, gs:// or az://. The
     credentials are then read from environment variables such as AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT.
-    If the cluster has users, ETCDCTL_USER=name:password names one with the role root.
+    If authentication is enabled, set ETCDCTL_USER=name:password to a user with the root role.
 ";
 
 const LIST_USAGE: &str = "
   quorate backup list DIR [flags]
-    List the backups in a directory or at a URL, with their cluster, and the result of the last attempt to make one. Each backup is read and
+    List the backups in a directory or at a URL, with their cluster, and the result of the last backup attempt. Each backup is read and
     verified; the exit code is 1 if one is damaged.
 ";
 
 const RESTORE_USAGE: &str = "Usage:
 
   quorate restore FILE --data-dir DIR [flags]
-    Restore a backup as a member of a new cluster. FILE is a path or URL as printed by `quorate backup save`, or a file that
-    `etcdctl snapshot save` has made, also from an etcd. The data directory must not be in use. A member that it contains is kept in DIR/old-<time>.
-    The new cluster has another ID than the cluster that was backed up. To restore several members, restore the same file on each of them with
-    the same --initial-cluster. To restore the same file to the same members again, set another
-    --initial-cluster-token.
+    Restore a backup as a member of a new cluster. FILE is a path or URL printed by `quorate backup save`, or a file from
+    `etcdctl snapshot save`, taken from quorate or etcd. The data directory must not be in use; an existing member is moved to
+    DIR/old-<time>. The new cluster gets a new ID. To restore several members, restore the same file on each with the same
+    --initial-cluster. To restore the same file to the same members again, set a different --initial-cluster-token.
 
   quorate restore FILE --node [--data-dir DIR] [--bump-revision N]
     Restore a node of a cluster in embedded mode. It is configured by the environment variables of `quorate embed`, such as JOIN, ADVERTISE_IP
@@ -95,10 +94,10 @@ const RESTORE_USAGE: &str = "Usage:
 const IMPORT_USAGE: &str = "Usage:
 
   quorate import ETCD_DIR --data-dir DIR [flags]
-    Make a member of a new cluster from the data directory of an etcd: its keys with their history and revisions, leases, users and alarms. The etcd
-    must have stopped; however it has ended, everything that it had is there. Its directory is not changed; if DIR is the same one, its files
-    move to DIR/old-<time>. For several members,
-    run the command for each with a copy of the same directory and the same --initial-cluster.
+    Create a member of a new cluster from an etcd data directory: keys with their history and revisions, leases, users and alarms.
+    etcd must be stopped; no data is lost even if it crashed. ETCD_DIR is not modified, unless it is also DIR: then its files are
+    moved to DIR/old-<time>. For several members, run the command for each with a copy of the same directory and the same
+    --initial-cluster.
 
 The flags are those of `quorate restore`, but --bump-revision is always 0, and --mark-compacted false.
 ";
@@ -124,11 +123,11 @@ pub(super) struct RestoreFlags {
 
 #[rustfmt::skip]
 pub(super) static SAVE_FLAGS: &[Flag<SaveFlags>] = &[
-    set!("Flags of save", "endpoints", ValueKind::List, "http://localhost:2379", "Comma-separated client URLs of the members. The first that can be reached is backed up.", endpoints = endpoints),
+    set!("Flags of save", "endpoints", ValueKind::List, "http://localhost:2379", "Comma-separated client URLs of the members. The first reachable member is backed up.", endpoints = endpoints),
     set!("Flags of save", "cacert", ValueKind::Text, "", "Path of the CA certificates to verify https endpoints with, in PEM.", tls.ca = path),
     set!("Flags of save", "cert", ValueKind::Text, "", "Path of the client certificate for https endpoints, in PEM.", tls.cert = path),
     set!("Flags of save", "key", ValueKind::Text, "", "Path of the private key of the client certificate, in PEM.", tls.key = path),
-    set!("Flags of save", "keep", ValueKind::Number, "0", "Number of backups to retain. Once the new one is stored, the oldest beyond that are removed. 0: no limit.", keep = uint),
+    set!("Flags of save", "keep", ValueKind::Number, "0", "Keep the newest N backups; 0 keeps all. Older ones are removed once the new one is stored.", keep = uint),
 ];
 
 #[rustfmt::skip]
@@ -144,12 +143,12 @@ pub(super) static RESTORE_FLAGS: &[Flag<RestoreFlags>] = &[
     set!("Flags", "initial-cluster", ValueKind::Text, "", "Members of the new cluster, as name=url,name=url. Empty: only this member.", options.initial_cluster = text),
     set!("Flags", "initial-advertise-peer-urls", ValueKind::List, "", "Comma-separated peer URLs of this member. Empty: those in --initial-cluster, or else http://localhost:2380.", options.initial_advertise_peer_urls = urls),
     set!("Flags", "initial-cluster-token", ValueKind::Text, "etcd-cluster", "Token of the new cluster. It distinguishes clusters that were restored from the same file.", options.initial_cluster_token = text),
-    set!("Flags", "bump-revision", ValueKind::Number, "1000000000", "How much to increase the revision by, so that no revision that clients have seen is used again for other data.", options.bump_revision = uint),
-    set!("Flags", "mark-compacted", ValueKind::Bool, "true", "Mark all revisions up to the increased one as compacted, so that watches from before are cancelled. With --bump-revision 0 it is false.", mark_compacted = some_boolean),
+    set!("Flags", "bump-revision", ValueKind::Number, "1000000000", "How much to increase the revision by, so that no revision that clients have seen is reused for other data.", options.bump_revision = uint),
+    set!("Flags", "mark-compacted", ValueKind::Bool, "true", "Mark all revisions up to the increased one as compacted, so that existing watches are cancelled. False with --bump-revision 0.", mark_compacted = some_boolean),
     set!("Flags", "node", ValueKind::Bool, "false", "Restore a node of a cluster in embedded mode.", node = boolean),
-    set!("Flags", "skip-hash-check", ValueKind::Bool, "false", "Take a database of etcd whose checksum is missing or wrong, such as a copied member/snap/db.", options.skip_hash_check = boolean),
+    set!("Flags", "skip-hash-check", ValueKind::Bool, "false", "Accept an etcd database whose checksum is missing or wrong, such as a copied member/snap/db.", options.skip_hash_check = boolean),
     set!("Flags", "wal-dir", ValueKind::Text, "", "Path of a separate directory for the new member's log. With --node it is KV_WAL_DIR.", options.wal_dir = path),
-    set!("Flags", "etcd-wal-dir", ValueKind::Text, "", "For import: the --wal-dir of the etcd, if it had one.", options.etcd_wal_dir = path),
+    set!("Flags", "etcd-wal-dir", ValueKind::Text, "", "For import: etcd's --wal-dir, if it was set.", options.etcd_wal_dir = path),
     unsupported("initial-memory-map-size", ValueKind::Number, "0", "the storage engine has no such setting"),
 ];
 
@@ -165,7 +164,7 @@ pub(super) fn restore_help() -> String {
     format!("{RESTORE_USAGE}{}", describe(RESTORE_FLAGS))
 }
 
-/// As in etcdctl, an endpoint without a scheme is an `http` URL. The order is that in which they are tried.
+/// As in etcdctl, an endpoint without a scheme is an `http` URL. Endpoints are tried in the given order.
 fn endpoints(value: &str) -> Parsed<Vec<Url>> {
     let urls = value.split(',').map(str::trim);
     urls.map(|url| if url.contains("://") { parse_url(url) } else { parse_url(&format!("http://{url}")) }).collect()
@@ -175,7 +174,7 @@ fn some_boolean(value: &str) -> Parsed<Option<bool>> {
     boolean(value).map(Some)
 }
 
-/// Parses what follows `backup`; `None` for help.
+/// Parses the arguments after `backup`; `None` for help.
 pub(super) fn parse_backup(args: impl IntoIterator<Item = OsString>) -> Result<Option<BackupCommand>> {
     let mut args = args.into_iter();
     let needs = |what: &str| Error::Config(format!("`quorate backup` needs {what}; see `quorate backup --help`"));
@@ -200,7 +199,7 @@ pub(super) fn parse_backup(args: impl IntoIterator<Item = OsString>) -> Result<O
     }
 }
 
-/// Parses what follows `import`; `None` for help.
+/// Parses the arguments after `import`; `None` for help.
 pub(super) fn parse_import(args: impl IntoIterator<Item = OsString>) -> Result<Option<RestoreCommand>> {
     let Some(command) = parse_restore(["--bump-revision=0".into()].into_iter().chain(args))? else { return Ok(None) };
     if !command.file.join("member").is_dir() {
@@ -210,7 +209,7 @@ pub(super) fn parse_import(args: impl IntoIterator<Item = OsString>) -> Result<O
     Ok(Some(command))
 }
 
-/// Parses what follows `restore`; `None` for help.
+/// Parses the arguments after `restore`; `None` for help.
 pub(super) fn parse_restore(args: impl IntoIterator<Item = OsString>) -> Result<Option<RestoreCommand>> {
     let mut flags = RestoreFlags { data_dir: None, mark_compacted: None, node: false, options: RestoreOptions::new("") };
     let Some(file) = parse_command("restore", args.into_iter(), RESTORE_FLAGS, &mut flags)? else { return Ok(None) };

@@ -1,4 +1,4 @@
-//! All commands with their flags, for what describes them: shell completions and the manual page.
+//! All commands and their flags, for shell completions and the manual page.
 
 use super::flag::{Flag, ValueKind};
 use super::{backup, inspect, log, server_flags};
@@ -7,7 +7,7 @@ use super::{backup, inspect, log, server_flags};
 pub(super) struct Command {
     /// The words after the program's name.
     pub name: &'static str,
-    /// Its arguments, as a synopsis has them.
+    /// Its arguments, as shown in the synopsis.
     pub arguments: &'static str,
     pub summary: &'static str,
     pub flags: Vec<FlagInfo>,
@@ -36,8 +36,8 @@ pub(super) fn all() -> Vec<Command> {
         command("backup save", "DIR", backup::SAVE_FLAGS, "Back up a running member into a directory or object store."),
         command("backup list", "DIR", backup::LIST_FLAGS, "List and verify the backups in a directory or object store."),
         command("restore", "FILE --data-dir DIR", backup::RESTORE_FLAGS, "Restore a backup into the data directory of a new cluster's member."),
-        command("import", "ETCD_DIR --data-dir DIR", backup::RESTORE_FLAGS, "Make a new cluster's member from the data directory of an etcd."),
-        command("inspect", "--data-dir DIR", inspect::FLAGS, "Verify a stopped member's data directory, and say what it still holds."),
+        command("import", "ETCD_DIR --data-dir DIR", backup::RESTORE_FLAGS, "Create a member of a new cluster from an etcd data directory."),
+        command("inspect", "--data-dir DIR", inspect::FLAGS, "Verify a stopped member's data directory, and report what is recoverable."),
         command("log", "--data-dir DIR", log::FLAGS, "Print the requests in a member's write-ahead log."),
         command("embed", "", none, "Run a node of a cluster in embedded mode. It is configured by environment variables."),
         command("node", "grow|replace|remove ...", none, "Change which nodes of a cluster in embedded mode are servers."),

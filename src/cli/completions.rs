@@ -1,4 +1,4 @@
-//! `quorate completions SHELL`: scripts that complete commands, flags, and the names of files.
+//! `quorate completions SHELL`: scripts that complete commands, flags and file names.
 //!
 //! Each script is two tables. The words typed so far select the commands that may follow, or the flags:
 //!
@@ -25,7 +25,7 @@ pub(super) fn script(shell: &str) -> Result<String> {
     }
 }
 
-/// One line for each beginning of a command, from that beginning and the words that may follow it.
+/// Builds one line per command prefix, from the prefix and the words that may follow it.
 fn next_words(commands: &[Command], line: impl Fn(&str, &str) -> String) -> String {
     let mut next = BTreeMap::<&str, BTreeSet<&str>>::new();
     for command in commands.iter().filter(|command| !command.name.is_empty()) {
@@ -52,7 +52,7 @@ fn word_cases(commands: &[Command]) -> String {
     next_words(commands, |typed, words| format!("      '{typed}') choices=({words}) ;;\n"))
 }
 
-/// The first sentence of a flag's help, to stand between single quotes.
+/// The first sentence of a flag's help, escaped for single quotes.
 fn summary(flag: &FlagInfo) -> String {
     flag.help.split(". ").next().unwrap_or_default().trim_end_matches('.').replace('\'', r"'\''")
 }

@@ -1,12 +1,12 @@
-//! The flag `feature-gates`, with the gates of etcd 3.7.
+//! The `feature-gates` flag, with the gates of etcd 3.7.
 //!
-//! `InitialCorruptCheck`, `CompactHashCheck` and `SetMemberLocalAddr` are settings here, too. What the other gates change either holds always, or
-//! has no counterpart; `docs/configuration.md` lists them.
+//! `InitialCorruptCheck`, `CompactHashCheck` and `SetMemberLocalAddr` map to settings. The other gates control behaviour that is always on
+//! or has no counterpart here; `docs/configuration.md` lists them.
 
 use super::flag::{Parsed, boolean};
 use super::settings::ServerSettings;
 
-/// A gate, and whether `AllAlpha` means it; `AllBeta` means the others.
+/// Each gate, and whether `AllAlpha` covers it; `AllBeta` covers the others.
 const GATES: [(&str, bool); 9] = [
     ("CompactHashCheck", true),
     ("FastLeaseKeepAlive", false),
@@ -19,7 +19,7 @@ const GATES: [(&str, bool); 9] = [
     ("TxnModeWriteWithSharedBuffer", false),
 ];
 
-/// Parses `Gate=true,Gate=false`, and sets what has a setting. The errors are etcd's.
+/// Parses `Gate=true,Gate=false`, and applies the gates that map to settings. The error texts are etcd's.
 pub(super) fn set(settings: &mut ServerSettings, value: &str) -> Parsed {
     let mut chosen: Vec<(&str, bool)> = Vec::new();
     for part in value.split(',').filter(|part| !part.is_empty()) {

@@ -1,4 +1,4 @@
-//! Flags: their description, and the parsers of their values. The tables of flags are in `server_flags`, `backup` and `log`.
+//! Flag definitions and value parsers. The flag tables are in `server_flags`, `backup` and `log`.
 
 use std::fmt::Write as _;
 use std::path::PathBuf;
@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use crate::config::{Url, parse_duration, parse_url, without_user};
 use crate::error::{Error, Result};
 
-/// A value that was parsed; the error is a sentence that follows "invalid value ... for ...:".
+/// A parsed value; the error is a sentence that follows "invalid value ... for ...:".
 pub(super) type Parsed<T = ()> = Result<T, String>;
 
 /// The type of a flag's value.
@@ -24,18 +24,18 @@ pub(super) enum ValueKind {
     Amount,
     /// Comma-separated strings; in a file also a list.
     List,
-    /// Anything, of a flag that etcd ignores, too; on the command line the bare flag will do.
+    /// Any value, for a flag that etcd also ignores; on the command line the value is optional.
     Any,
 }
 
-/// What a flag does with its value; `T` has the settings.
+/// What a flag does with its value; `T` is the settings type.
 pub(super) enum FlagEffect<T> {
     /// It is not a setting: help, version, config-file.
     Command,
     /// Parses and stores it.
     Set(fn(&mut T, &str) -> Parsed),
-    /// Accepts it: there is nothing to set, for this reason, and no user misses anything.
-    Accepted(#[allow(dead_code, reason = "said to readers of the table")] &'static str),
+    /// Accepts it silently: for this reason it has no effect, and no feature is lost.
+    Accepted(#[allow(dead_code, reason = "documents the table")] &'static str),
     /// Ignores it with a warning, for this reason.
     Ignored(&'static str),
     /// Rejects it unless it is the default, for this reason.
@@ -46,7 +46,7 @@ pub(super) enum FlagEffect<T> {
 pub(super) struct Flag<T> {
     pub name: &'static str,
     pub kind: ValueKind,
-    /// As written on the command line; the effective default where an empty value stands for it.
+    /// The default as written on the command line. If an empty value selects a default, the effective value.
     pub default: &'static str,
     /// Empty for a flag that the help does not describe.
     pub help: &'static str,
@@ -109,7 +109,7 @@ impl<T> Flag<T> {
     }
 }
 
-/// The error for a value of a flag, variable or key.
+/// The error for an invalid value of a flag, variable or key.
 pub(super) fn invalid(source: &str, value: &str, why: &str) -> Error {
     // A URL may contain a password.
     Error::Config(format!("invalid value {:?} for {source}: {why}", without_user(value)))
@@ -133,7 +133,7 @@ pub(super) fn describe<T>(flags: &[Flag<T>]) -> String {
 }
 
 impl ValueKind {
-    /// Whether the value is well-formed, for a flag that does not use it.
+    /// Checks that the value is well-formed, for a flag that does not use it.
     pub fn check(self, value: &str) -> Parsed {
         match self {
             ValueKind::Bool => boolean(value).map(drop),
@@ -144,7 +144,7 @@ impl ValueKind {
         }
     }
 
-    /// Whether two values mean the same.
+    /// Whether two values are equivalent.
     pub fn same(self, a: &str, b: &str) -> bool {
         match self {
             ValueKind::Bool => boolean(a).ok() == boolean(b).ok(),
@@ -155,7 +155,7 @@ impl ValueKind {
     }
 }
 
-/// What Go's `strconv.ParseBool` accepts.
+/// A boolean as Go's `strconv.ParseBool` accepts it.
 pub(super) fn boolean(value: &str) -> Parsed<bool> {
     match value {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
@@ -164,7 +164,7 @@ pub(super) fn boolean(value: &str) -> Parsed<bool> {
     }
 }
 
-/// An integer that is not negative.
+/// A non-negative integer.
 pub(super) fn uint<T: TryFrom<i128>>(value: &str) -> Parsed<T> {
     let wrong = || "it must be a non-negative integer in range".to_owned();
     if value.starts_with(['+', '-']) {

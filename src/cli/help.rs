@@ -17,7 +17,7 @@ variable, too: --data-dir by ETCD_DATA_DIR. A flag takes precedence over its var
 /// Width of the lists of flags without a description.
 const LINE_WIDTH: usize = 110;
 
-/// First the four lines of etcd, because scripts look for them.
+/// Starts with etcd's four lines, because scripts parse them.
 pub(super) fn version() -> String {
     let arch = match std::env::consts::ARCH {
         "x86_64" => "amd64",
@@ -40,7 +40,7 @@ pub(super) fn help() -> String {
     text
 }
 
-/// Appends the names of some flags.
+/// Appends the names of the unused flags that match `is_listed`.
 fn list(text: &mut String, title: &str, is_listed: fn(&Flag<ServerSettings>) -> bool) {
     let mut line = String::from(" ");
     // Writing to a String cannot fail.

@@ -12,10 +12,10 @@ use crate::error::{Error, Result};
 const USAGE: &str = "Usage:
 
   quorate inspect --data-dir DIR [flags]
-    Verify the data directory of a member or an embedded node that has stopped: say what is damaged, what it still holds, and what to do.
-    Nothing in it is modified. The exit code is 1 if something is damaged.
+    Verify the data directory of a stopped member or embedded node, and report the damage, what is recoverable, and what to do next.
+    The directory is not modified. The exit code is 1 if anything is damaged.
 
-It needs the space for a copy of the state: beside the file of --save, or else in TMPDIR.
+It needs space for a copy of the state: next to the --save file, or else in TMPDIR.
 ";
 
 #[derive(Default)]
@@ -29,8 +29,8 @@ pub(super) struct InspectFlags {
 #[rustfmt::skip]
 pub(super) static FLAGS: &[Flag<InspectFlags>] = &[
     set!("Flags", "data-dir", ValueKind::Text, "", "Path of the data directory.", data_dir = path),
-    set!("Flags", "wal-dir", ValueKind::Text, "", "Path of the log's directory. Empty: where it was at the member's last start.", wal_dir = path),
-    set!("Flags", "save", ValueKind::Text, "", "Path of a new file for what is recoverable: a backup, which `quorate restore` takes.", save = path),
+    set!("Flags", "wal-dir", ValueKind::Text, "", "Path of the log's directory. Empty: the one used at the member's last start.", wal_dir = path),
+    set!("Flags", "save", ValueKind::Text, "", "Save the recoverable data to this new file, as a backup for `quorate restore`.", save = path),
     set!("Flags", "json", ValueKind::Bool, "false", "Print a JSON object.", json = boolean),
 ];
 
@@ -38,7 +38,7 @@ pub(super) fn help() -> String {
     format!("{USAGE}{}", describe(FLAGS))
 }
 
-/// Parses what follows `inspect`; `None` for help.
+/// Parses the arguments after `inspect`; `None` for help.
 pub(super) fn parse(args: impl Iterator<Item = OsString>) -> Result<Option<BackupCommand>> {
     let mut flags = InspectFlags::default();
     let Some(operand) = parse_command("inspect", args, FLAGS, &mut flags)? else { return Ok(None) };

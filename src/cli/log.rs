@@ -4,7 +4,7 @@
 //! use quorate::cli::{Action, parse};
 //!
 //! let args = ["log", "--data-dir=/var/lib/q", "--from", "17", "--json"].map(Into::into);
-//! let Action::PrintLog(print) = parse(args, [], |_| unreachable!())? else { panic!("nothing else was requested") };
+//! let Action::PrintLog(print) = parse(args, [], |_| unreachable!())? else { panic!("unexpected action") };
 //! assert_eq!((print.wal_dir.to_str(), print.from, print.json), (Some("/var/lib/q/member/wal"), 17, true));
 //! # Ok::<(), quorate::Error>(())
 //! ```
@@ -49,7 +49,7 @@ pub(super) struct LogFlags {
 #[rustfmt::skip]
 pub(super) static FLAGS: &[Flag<LogFlags>] = &[
     set!("Flags", "data-dir", ValueKind::Text, "", "Path of the member's data directory.", data_dir = path),
-    set!("Flags", "wal-dir", ValueKind::Text, "", "Path of the log's directory, if it is not where the member last had it.", wal_dir = path),
+    set!("Flags", "wal-dir", ValueKind::Text, "", "Path of the log's directory, if it has moved since the member's last start.", wal_dir = path),
     set!("Flags", "from", ValueKind::Number, "0", "Index of the first entry to print.", from = uint),
     set!("Flags", "json", ValueKind::Bool, "false", "Print a JSON object for each entry. Bytes that are not printable ASCII are written as \\xNN, and a backslash as \\\\.", json = boolean),
 ];
@@ -58,7 +58,7 @@ pub(super) fn help() -> String {
     format!("{USAGE}{}", describe(FLAGS))
 }
 
-/// Parses what follows `log`; `None` for help.
+/// Parses the arguments after `log`; `None` for help.
 pub(super) fn parse(args: impl Iterator<Item = OsString>) -> Result<Option<PrintLog>> {
     let mut flags = LogFlags::default();
     match parse_command("log", args, FLAGS, &mut flags)? {

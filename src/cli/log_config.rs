@@ -20,7 +20,7 @@ pub struct LogConfig {
     pub format: LogFormat,
     /// The outputs; every line is written to each of them.
     pub outputs: Vec<LogOutput>,
-    /// When the file among the outputs is replaced.
+    /// Rotation of the log file among the outputs.
     pub rotation: LogRotation,
     /// Where the spans of requests are sent.
     pub tracing: TracingConfig,
@@ -55,17 +55,17 @@ impl LogConfig {
     }
 }
 
-/// When the log's file is replaced by a new one, and how many old ones are kept.
+/// When the log file is rotated, and how many old files are kept.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LogRotation {
-    /// Whether it is replaced at all.
+    /// Whether rotation is enabled.
     pub is_enabled: bool,
     /// Maximum size of a file in bytes. Default: 100 MiB.
     pub max_bytes: u64,
-    /// After how many days an old file is removed. 0, the default: never.
+    /// Days to keep an old file. 0, the default, sets no age limit.
     pub max_age_days: u32,
-    /// How many old files are kept. 0, the default: all.
+    /// The number of old files to keep. 0, the default, keeps all.
     pub max_backups: u32,
     /// Whether old files are compressed with gzip.
     pub compress: bool,
@@ -77,11 +77,11 @@ impl Default for LogRotation {
     }
 }
 
-/// Size of a log file beyond which it is replaced, if none is configured.
+/// Default size at which a log file is rotated.
 const DEFAULT_MAX_MEGABYTES: u64 = 100;
 
 impl LogRotation {
-    /// Takes over the settings in the JSON object of `log-rotation-config-json`. The error is a sentence without it.
+    /// Applies the JSON object of `log-rotation-config-json`. The error does not repeat the input.
     pub(super) fn configure(&mut self, json: &str) -> std::result::Result<(), String> {
         let settings: Map<String, Value> =
             serde_json::from_str(json).map_err(|err| format!("improperly formatted log rotation config: {err}"))?;
@@ -95,7 +95,7 @@ impl LogRotation {
                 "maxage" => self.max_age_days = number()?,
                 "maxbackups" => self.max_backups = number()?,
                 "compress" => self.compress = flag()?,
-                // The names of old files have their time in UTC.
+                // Ignored: old files are always named in UTC.
                 "localtime" => drop(flag()?),
                 _ => return Err(format!("{name} is unknown; the settings are maxsize, maxage, maxbackups, localtime and compress")),
             }
@@ -112,7 +112,7 @@ pub enum LogLevel {
     Debug,
     /// Normal operation.
     Info,
-    /// What may need attention.
+    /// Conditions that may need attention.
     Warn,
     /// Failures.
     Error,

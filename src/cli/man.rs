@@ -1,4 +1,4 @@
-//! `quorate man`: the manual page in roff, from the tables that `--help` has.
+//! `quorate man`: the manual page in roff, generated from the same tables as `--help`.
 
 use super::commands::{self, Command, FlagInfo};
 use super::help::SYNTAX;
@@ -33,7 +33,7 @@ fn flag(flag: &FlagInfo) -> String {
     format!(".TP\n\\fB\\-\\-{}\\fR{value}\n{}", flag.name.replace('-', r"\-"), text(&format!("{}{default}", flag.help)))
 }
 
-/// One line that roff prints as it is. A long word may be broken after a comma.
+/// Escapes text as one literal roff line. A long word may break after a comma.
 fn text(text: &str) -> String {
     let escaped = text.trim().replace('\\', r"\e").replace('-', r"\-").replace('\'', r"\(aq").replace('`', r"\(ga").replace(',', r",\:");
     format!("\\&{}\n", escaped.split_whitespace().collect::<Vec<_>>().join(" "))

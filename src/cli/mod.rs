@@ -1,6 +1,6 @@
 //! The command line, environment variables and configuration file of the binary, compatible with etcd's.
 //!
-//! [`parse`] is a pure function from arguments, variables and a function that reads a file to an [`Action`], which the binary carries out.
+//! [`parse`] is a pure function from arguments, variables and a file reader to an [`Action`], which the binary executes.
 //! It reads neither clock nor environment, and no input makes it panic.
 //!
 //! ```
@@ -8,7 +8,7 @@
 //!
 //! let args = ["--name=node-1", "-election-timeout", "2000", "--pre-vote=false"].map(Into::into);
 //! let env = [("ETCD_NAME".into(), "shadowed".into()), ("ETCD_MAX_TXN_OPS".into(), "256".into())];
-//! let Action::Run(run) = parse(args, env, |_| unreachable!("no file is named"))? else { panic!("nothing asks for help") };
+//! let Action::Run(run) = parse(args, env, |_| unreachable!("no file is named"))? else { panic!("unexpected action") };
 //! assert_eq!((run.config.name.as_str(), run.config.max_txn_ops, run.config.pre_vote), ("node-1", 256, false));
 //!
 //! let error = parse(["--nmae=x".into()], [], |_| unreachable!()).unwrap_err().to_string();
@@ -18,8 +18,8 @@
 //!
 //! # Precedence
 //! As in etcd, a configuration file, named by `--config-file` or `ETCD_CONFIG_FILE`, replaces all flags and variables (flags must still be
-//! well-formed). Without one, a flag takes precedence over its variable, and a variable over the default. The last one of a repeated flag
-//! counts. An empty variable counts as unset.
+//! well-formed). Without one, a flag takes precedence over its variable, and a variable over the default. For a repeated flag the last
+//! value wins. An empty variable counts as unset.
 //!
 //! # Differences from etcd
 //! - Every invalid flag, variable, file or combination exits with 2; etcd exits with 1 for some of them.
@@ -66,7 +66,7 @@ pub(crate) use yaml::plain_entries;
 /// Maximum size of a configuration file: 1 MiB. [`read_config_file`] and [`parse`] reject a larger one.
 pub const CONFIG_FILE_BYTES_MAX: usize = 1024 * 1024;
 
-/// What the command line requests.
+/// The action requested on the command line.
 #[derive(Clone, Debug)]
 pub enum Action {
     /// Print this text on standard output and exit with 0.
@@ -89,7 +89,7 @@ pub struct Run {
     pub config: Config,
     /// Where and how to log.
     pub log: LogConfig,
-    /// What to log about the sources of the configuration, in order. They contain no values, which may be secret.
+    /// Messages to log about the sources of the configuration, in order. They omit values, which may be secret.
     pub notes: Vec<Note>,
 }
 
@@ -204,7 +204,7 @@ fn config_text(path: &str, bytes: io::Result<Vec<u8>>) -> Result<String> {
 /// Reads a configuration file, for [`parse`].
 ///
 /// # Errors
-/// Those of opening and reading, and [`io::ErrorKind::FileTooLarge`] beyond [`CONFIG_FILE_BYTES_MAX`].
+/// I/O errors from opening or reading the file, and [`io::ErrorKind::FileTooLarge`] beyond [`CONFIG_FILE_BYTES_MAX`].
 pub fn read_config_file(path: &Path) -> io::Result<Vec<u8>> {
     let limit = CONFIG_FILE_BYTES_MAX as u64;
     let mut bytes = Vec::new();

@@ -1,9 +1,9 @@
 //! The flags of a server. Command line, environment variables, configuration file and `--help` are all read from these tables.
 //!
-//! A flag of etcd that quorate does not support is [rejected](FlagEffect::Unsupported) if ignoring it would weaken security, lose data or build
-//! another cluster than the one requested. It is [ignored](FlagEffect::Ignored), with a warning, if its user goes without something that etcd
-//! does. It is silently [accepted](FlagEffect::Accepted) if there is nothing to miss: it tunes a part of etcd that quorate does not have, or
-//! asks for what is always so.
+//! An etcd flag that quorate does not support is [rejected](FlagEffect::Unsupported) if ignoring it would weaken security, lose data or
+//! build a different cluster than requested. It is [ignored](FlagEffect::Ignored), with a warning, if the operator loses an etcd feature.
+//! It is silently [accepted](FlagEffect::Accepted) if nothing is lost: it tunes a part of etcd that quorate does not have, or requests
+//! behaviour that is always on.
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -19,8 +19,8 @@ use crate::config::{AutoCompactionMode, ClusterState, TlsVersion, Url, WATCH_PRO
 const DISCOVERY: &str = "this discovery is not supported; use discovery-endpoints, or name the members in initial-cluster";
 const V2: &str = "etcd's v2 API is not supported; use v3";
 const BACKEND: &str = "the storage engine has no such setting";
-const ALWAYS: &str = "it is always so";
-const REJECTED: &str = "it only tunes what is rejected";
+const ALWAYS: &str = "this is always enabled";
+const REJECTED: &str = "it only tunes an unsupported feature";
 const OBSOLETE: &str = "etcd ignores it, too";
 
 const fn command(name: &'static str, kind: ValueKind, help: &'static str) -> Flag<ServerSettings> {
@@ -65,35 +65,35 @@ pub(super) static FLAGS: &[Flag<ServerSettings>] = &[
     set!(MEMBER, "listen-client-http-urls", List, "", "Comma-separated URLs to listen on for clients' HTTP traffic only; listen-client-urls then serve gRPC only.", config.listen_client_http_urls = urls),
     set!(MEMBER, "heartbeat-interval", Number, "100", "Time between heartbeats of the leader, in milliseconds.", config.heartbeat_interval_ms = uint),
     set!(MEMBER, "election-timeout", Number, "1000", "Time without a heartbeat after which a follower starts an election, in milliseconds. At least 5 heartbeat intervals.", config.election_timeout_ms = uint),
-    set!(MEMBER, "snapshot-count", Number, "10000", "Not needed: the log is truncated as soon as the state is stored.", config.snapshot_count = or_default(10_000)),
+    set!(MEMBER, "snapshot-count", Number, "10000", "No effect: the log is truncated as soon as the state is stored.", config.snapshot_count = or_default(10_000)),
     set!(MEMBER, "snapshot-catchup-entries", Number, "5000", "Log entries to retain for slow followers. A follower that lags further behind receives a snapshot.", config.snapshot_catchup_entries = uint),
     set!(MEMBER, "quota-backend-bytes", Number, "0", "Maximum size of the stored data in bytes; beyond it writes fail and the NOSPACE alarm is raised. 0: 2 GiB. Negative: no quota.", config.quota_backend_bytes = int),
     set!(MEMBER, "max-txn-ops", Number, "128", "Maximum number of operations in a transaction.", config.max_txn_ops = uint),
     set!(MEMBER, "max-request-bytes", Number, "1572864", "Maximum size of a client request in bytes; never more than 32505856.", config.max_request_bytes = uint),
     set!(MEMBER, "max-concurrent-streams", Number, "4294967295", "Maximum number of concurrent gRPC streams of a client connection; never more than 16384.", config.max_concurrent_streams = or_default(u32::MAX)),
-    set!(MEMBER, "grpc-keepalive-min-time", Time, "5s", "Not needed: clients are not disconnected for frequent pings.", config.grpc_keepalive_min_time = parse_duration),
+    set!(MEMBER, "grpc-keepalive-min-time", Time, "5s", "No effect: clients are not disconnected for frequent pings.", config.grpc_keepalive_min_time = parse_duration),
     set!(MEMBER, "grpc-keepalive-interval", Time, "2h", "Time after which an idle client connection is pinged. 0: never.", config.grpc_keepalive_interval = parse_duration),
-    set!(MEMBER, "grpc-keepalive-timeout", Time, "20s", "Time to wait for the answer to a ping before the connection is closed. 0: no limit.", config.grpc_keepalive_timeout = parse_duration),
+    set!(MEMBER, "grpc-keepalive-timeout", Time, "20s", "Time to wait for a ping response before the connection is closed. 0: no limit.", config.grpc_keepalive_timeout = parse_duration),
     set!(MEMBER, "socket-reuse-port", Bool, "false", "Let other processes listen on the same ports (SO_REUSEPORT).", config.socket_reuse_port = boolean),
     set!(MEMBER, "enable-grpc-gateway", Bool, "true", "Serve the JSON gateway, /v3/..., on the client URLs.", config.enable_grpc_gateway = boolean),
     Flag { name: "feature-gates", kind: List, default: "", help: "Comma-separated feature gates of etcd, as Gate=true. InitialCorruptCheck and CompactHashCheck are on by default.", group: MEMBER, effect: FlagEffect::Set(feature_gates::set) },
-    set!(MEMBER, "threads", Number, "0", "Number of threads that serve clients, at most 256. 0: one fewer than the processors that the cgroup and the CPU set allow. Not a flag of etcd.", config.threads = uint),
-    set!(MEMBER, "value-cache-bytes", Number, "0", "Maximum size of the in-memory cache of stored values, in bytes. 0: half of the quota, at most a quarter of the memory that machine and cgroup allow. Not a flag of etcd.", config.value_cache_bytes = cache_bytes),
+    set!(MEMBER, "threads", Number, "0", "Number of threads that serve clients, at most 256. 0: the number of CPUs that the cgroup and CPU set allow, minus one. Not an etcd flag.", config.threads = uint),
+    set!(MEMBER, "value-cache-bytes", Number, "0", "Maximum size of the in-memory cache of stored values, in bytes. 0: half of the quota, at most a quarter of the memory that the machine and cgroup allow. Not an etcd flag.", config.value_cache_bytes = cache_bytes),
 
     set!(CLUSTER, "advertise-client-urls", List, "", "Comma-separated client URLs of this member to advertise. Empty: the listen-client-urls.", config.advertise_client_urls = urls),
     set!(CLUSTER, "initial-advertise-peer-urls", List, "", "Comma-separated peer URLs of this member to advertise to the cluster. Empty: those in initial-cluster, or else the listen-peer-urls.", config.initial_advertise_peer_urls = urls),
     set!(CLUSTER, "initial-cluster", Text, "", "Members to bootstrap the cluster with, as name=url,name=url. Empty: only this member.", config.initial_cluster = text),
     set!(CLUSTER, "initial-cluster-state", Text, "new", "'new' to bootstrap a cluster, 'existing' to join one. Ignored once the member has data.", config.initial_cluster_state = one_of(CLUSTER_STATES)),
     set!(CLUSTER, "discovery-token", Text, "", "Token by which the members of a new cluster find each other at discovery-endpoints.", config.discovery.token = text),
-    set!(CLUSTER, "discovery-endpoints", List, "", "Comma-separated client URLs of a running cluster, which has the new one's size in the key /_etcd/registry/<token>/_config/size.", config.discovery.endpoints = endpoints),
-    set!(CLUSTER, "discovery-dial-timeout", Time, "2s", "Time limit for a connection to them.", config.discovery.dial_timeout = parse_duration),
-    set!(CLUSTER, "discovery-request-timeout", Time, "5s", "Time limit for a request to them.", config.discovery.request_timeout = parse_duration),
-    set!(CLUSTER, "discovery-cacert", Text, "", "Path of the CA certificates to verify them with.", config.discovery.tls.ca = path),
-    set!(CLUSTER, "discovery-cert", Text, "", "Path of the client certificate for them.", config.discovery.tls.cert = path),
-    set!(CLUSTER, "discovery-key", Text, "", "Path of its key.", config.discovery.tls.key = path),
-    set!(CLUSTER, "discovery-insecure-skip-tls-verify", Bool, "false", "Accept them even if their certificates cannot be verified; for tests only.", config.discovery.insecure_skip_tls_verify = boolean),
-    set!(CLUSTER, "discovery-user", Text, "", "User to log in as there: name, or name:password.", config.discovery.user = text),
-    set!(CLUSTER, "discovery-password", Text, "", "Its password.", config.discovery.password = text),
+    set!(CLUSTER, "discovery-endpoints", List, "", "Comma-separated client URLs of the discovery cluster, which holds the new cluster's size in the key /_etcd/registry/<token>/_config/size.", config.discovery.endpoints = endpoints),
+    set!(CLUSTER, "discovery-dial-timeout", Time, "2s", "Timeout for connecting to the discovery endpoints.", config.discovery.dial_timeout = parse_duration),
+    set!(CLUSTER, "discovery-request-timeout", Time, "5s", "Timeout for a request to the discovery endpoints.", config.discovery.request_timeout = parse_duration),
+    set!(CLUSTER, "discovery-cacert", Text, "", "Path of the CA certificates to verify the discovery endpoints with.", config.discovery.tls.ca = path),
+    set!(CLUSTER, "discovery-cert", Text, "", "Path of the client certificate for the discovery endpoints.", config.discovery.tls.cert = path),
+    set!(CLUSTER, "discovery-key", Text, "", "Path of the private key of discovery-cert.", config.discovery.tls.key = path),
+    set!(CLUSTER, "discovery-insecure-skip-tls-verify", Bool, "false", "Do not verify the certificates of the discovery endpoints; for tests only.", config.discovery.insecure_skip_tls_verify = boolean),
+    set!(CLUSTER, "discovery-user", Text, "", "User for the discovery endpoints: name, or name:password.", config.discovery.user = text),
+    set!(CLUSTER, "discovery-password", Text, "", "Password of discovery-user.", config.discovery.password = text),
     set!(CLUSTER, "initial-cluster-token", Text, "etcd-cluster", "Token of the cluster during bootstrap. It gives clusters with the same members different IDs.", config.initial_cluster_token = text),
     set!(CLUSTER, "strict-reconfig-check", Bool, "true", "Reject membership changes that could lose the quorum.", config.strict_reconfig_check = boolean),
     set!(CLUSTER, "pre-vote", Bool, "true", "Run a pre-vote round before an election, so that a member that rejoins does not disrupt the leader.", config.pre_vote = boolean),
@@ -103,12 +103,12 @@ pub(super) static FLAGS: &[Flag<ServerSettings>] = &[
     set!(SECURITY, "key-file", Text, "", "Path of the client server's TLS private key, in PEM.", config.client_transport_security.key_file = path),
     set!(SECURITY, "trusted-ca-file", Text, "", "Path of the CA certificates to verify clients with, in PEM. If set, clients need a certificate.", config.client_transport_security.trusted_ca_file = path),
     set!(SECURITY, "client-cert-auth", Bool, "false", "Require client certificates. Needs trusted-ca-file, which implies it.", config.client_transport_security.client_cert_auth = boolean),
-    set!(SECURITY, "client-cert-file", Text, "", "Not needed: the JSON gateway calls the member without a connection.", config.client_transport_security.client_cert_file = path),
-    set!(SECURITY, "client-key-file", Text, "", "Not needed, likewise. Set both or neither.", config.client_transport_security.client_key_file = path),
+    set!(SECURITY, "client-cert-file", Text, "", "No effect: the JSON gateway calls the member without a connection.", config.client_transport_security.client_cert_file = path),
+    set!(SECURITY, "client-key-file", Text, "", "No effect, like client-cert-file. Set both or neither.", config.client_transport_security.client_key_file = path),
     set!(SECURITY, "client-crl-file", Text, "", "Path of certificate revocation lists, in PEM or DER. Clients with a certificate on them are rejected.", config.client_transport_security.crl_file = path),
     set!(SECURITY, "auto-tls", Bool, "false", "Generate the client server's certificate if cert-file is not set. Clients cannot verify it without a copy.", config.client_transport_security.auto_tls = boolean),
     set!(SECURITY, "client-cert-allowed-hostname", List, "", "Comma-separated host names, one of which a client certificate must be valid for. Empty: any.", config.client_transport_security.allowed_hostname = list),
-    set!(SECURITY, "client-cert-allowed-cn", List, "", "Comma-separated common names, one of which a client certificate must have. Empty: any. Not a flag of etcd.", config.client_transport_security.allowed_cn = list),
+    set!(SECURITY, "client-cert-allowed-cn", List, "", "Comma-separated common names, one of which a client certificate must have. Empty: any. Not an etcd flag.", config.client_transport_security.allowed_cn = list),
     set!(SECURITY, "peer-cert-file", Text, "", "Path of the peer server's TLS certificate, in PEM.", config.peer_transport_security.cert_file = path),
     set!(SECURITY, "peer-key-file", Text, "", "Path of the peer server's TLS private key, in PEM.", config.peer_transport_security.key_file = path),
     set!(SECURITY, "peer-client-cert-file", Text, "", "Path of the certificate for connections to other peers, in PEM. Empty: peer-cert-file.", config.peer_transport_security.client_cert_file = path),
@@ -127,21 +127,21 @@ pub(super) static FLAGS: &[Flag<ServerSettings>] = &[
     set!(SECURITY, "cors", List, "*", "Comma-separated origins whose web pages may send requests, such as https://example.org. * or empty: all.", config.cors = or_all),
     set!(SECURITY, "host-whitelist", List, "*", "Comma-separated host names by which HTTP clients may address the server without TLS. * or empty: all.", config.host_whitelist = or_all),
 
-    set!(AUTH, "auth-token", Text, "simple", "Kind of the tokens that users log in for: 'simple', or 'jwt' with its options, as jwt,pub-key=app.pub,priv-key=app.key,sign-method=RS256,ttl=10m.", config.auth_token = text),
+    set!(AUTH, "auth-token", Text, "simple", "Type of authentication token: 'simple', or 'jwt' with options, as in jwt,pub-key=app.pub,priv-key=app.key,sign-method=RS256,ttl=10m.", config.auth_token = text),
     set!(AUTH, "auth-token-ttl", Number, "300", "Time for which a simple token is valid after its last use, in seconds.", config.auth_token_ttl = seconds_or(300)),
-    set!(AUTH, "bcrypt-cost", Number, "10", "Cost of hashing a password with bcrypt, from 4 to 31. Each step takes twice as long.", config.bcrypt_cost = uint),
+    set!(AUTH, "bcrypt-cost", Number, "10", "Cost of hashing a password with bcrypt, from 4 to 31. Each increment doubles the time.", config.bcrypt_cost = uint),
 
     set!(COMPACTION, "auto-compaction-mode", Text, "periodic", "Unit of auto-compaction-retention: 'periodic' for time, 'revision' for a number of revisions.", config.auto_compaction_mode = one_of(COMPACTION_MODES)),
     set!(COMPACTION, "auto-compaction-retention", Amount, "0", "History to retain: a duration such as 5m, a number of hours, or (mode 'revision') a number of revisions. 0: auto compaction is off.", config.auto_compaction_retention = text),
-    set!(COMPACTION, "compaction-batch-limit", Number, "1000", "Not needed: compaction always runs in short steps.", config.compaction_batch_limit = or_default(1_000)),
-    set!(COMPACTION, "compaction-sleep-interval", Time, "10ms", "Not needed: compaction throttles itself.", config.compaction_sleep_interval = time_or_default(10)),
+    set!(COMPACTION, "compaction-batch-limit", Number, "1000", "No effect: compaction always runs in short steps.", config.compaction_batch_limit = or_default(1_000)),
+    set!(COMPACTION, "compaction-sleep-interval", Time, "10ms", "No effect: compaction throttles itself.", config.compaction_sleep_interval = time_or_default(10)),
 
     set!(MONITORING, "listen-metrics-urls", List, "", "Comma-separated additional URLs to serve /metrics and /health on.", config.listen_metrics_urls = urls),
     set!(MONITORING, "watch-progress-notify-interval", Time, "10m", "Time between progress notifications of an idle watch that requested them. At least 100ms.", config.watch_progress_notify_interval = progress_interval),
     set!(MONITORING, "experimental-initial-corrupt-check", Bool, "true", "Compare this member's data with that of its peers before serving; a member that differs from the majority does not start. etcd's default is false.", config.initial_corrupt_check = boolean),
     set!(MONITORING, "corrupt-check-time", Time, "0s", "Time between corruption checks, in which the leader compares all members' whole history. 0: never.", config.corrupt_check_time = parse_duration),
     set!(MONITORING, "experimental-compact-hash-check-enabled", Bool, "true", "Let the leader compare the hashes that the members compute at compactions. etcd's default is false.", config.compact_hash_check = boolean),
-    set!(MONITORING, "compact-hash-check-time", Time, "1m", "Time between those comparisons.", config.compact_hash_check_time = parse_duration),
+    set!(MONITORING, "compact-hash-check-time", Time, "1m", "Time between comparisons of the compaction hashes.", config.compact_hash_check_time = parse_duration),
     set!(MONITORING, "warning-apply-duration", Time, "100ms", "Log a warning if an entry takes longer than this to apply.", config.warning_apply_duration = parse_duration),
     set!(MONITORING, "warning-unary-request-duration", Time, "300ms", "Log a warning if a unary request takes longer than this.", config.warning_unary_request_duration = time_or_default(300)),
 
@@ -149,20 +149,20 @@ pub(super) static FLAGS: &[Flag<ServerSettings>] = &[
     set!(LOGGING, "log-level", Text, "info", "Minimum level to log: debug, info, warn, error, panic or fatal.", log.level = log_level),
     set!(LOGGING, "log-format", Text, "json", "Encoding of the log lines: json or console.", log.format = one_of(LOG_FORMATS)),
     set!(LOGGING, "log-outputs", List, "default", "Comma-separated outputs: 'stderr' (the same as 'default'), 'stdout', or paths of files to append to.", log.outputs = outputs),
-    set!(LOGGING, "enable-log-rotation", Bool, "false", "Replace the log's file when it is full. Needs a single file in log-outputs.", log.rotation.is_enabled = boolean),
-    Flag { name: "log-rotation-config-json", kind: Text, default: r#"{"maxsize": 100, "maxage": 0, "maxbackups": 0, "localtime": false, "compress": false}"#, help: "When it is replaced: maxsize in MiB; and when old files are removed: maxage in days, maxbackups. 0: never.", group: LOGGING, effect: FlagEffect::Set(|settings, value| settings.log.rotation.configure(value)) },
+    set!(LOGGING, "enable-log-rotation", Bool, "false", "Rotate the log file when it is full. Needs a single file in log-outputs.", log.rotation.is_enabled = boolean),
+    Flag { name: "log-rotation-config-json", kind: Text, default: r#"{"maxsize": 100, "maxage": 0, "maxbackups": 0, "localtime": false, "compress": false}"#, help: "Log rotation settings. maxsize: file size in MiB (0: 100). maxage: days to keep old files (0: no limit). maxbackups: number of old files to keep (0: all).", group: LOGGING, effect: FlagEffect::Set(|settings, value| settings.log.rotation.configure(value)) },
 
     set!(TRACING, "enable-distributed-tracing", Bool, "false", "Send the spans of requests to an OpenTelemetry collector. Needs a build with the cargo feature 'opentelemetry'.", log.tracing.is_enabled = boolean),
     set!(TRACING, "distributed-tracing-address", Text, "localhost:4317", "Host and port of the collector: OTLP over gRPC, without TLS.", log.tracing.address = text),
-    set!(TRACING, "distributed-tracing-service-name", Text, "etcd", "Service name in the spans. The same on all members.", log.tracing.service_name = text),
-    set!(TRACING, "distributed-tracing-instance-id", Text, "", "Instance ID in the spans. Another on each member.", log.tracing.instance_id = text),
-    set!(TRACING, "distributed-tracing-sampling-rate", Number, "0", "Requests to sample of a million. A request that comes with a trace is sampled if its caller has sampled it.", log.tracing.sampling_rate = int),
+    set!(TRACING, "distributed-tracing-service-name", Text, "etcd", "Service name in the spans. Use the same on all members.", log.tracing.service_name = text),
+    set!(TRACING, "distributed-tracing-instance-id", Text, "", "Instance ID in the spans. Use a different one on each member.", log.tracing.instance_id = text),
+    set!(TRACING, "distributed-tracing-sampling-rate", Number, "0", "Number of requests to sample per million. A request with a trace context follows its caller's sampling decision.", log.tracing.sampling_rate = int),
 
-    set!(UNSAFE, "force-new-cluster", Bool, "false", "Make this member the only one of a new cluster, when most members are lost for good.", config.force_new_cluster = boolean),
+    set!(UNSAFE, "force-new-cluster", Bool, "false", "Start a new one-member cluster from this member's data, after a majority of members is permanently lost.", config.force_new_cluster = boolean),
     set!(UNSAFE, "unsafe-no-fsync", Bool, "false", "Disable fsync. A crash of the machine then loses acknowledged writes; for tests only.", config.unsafe_no_fsync = boolean),
 ];
 
-/// The other flags of etcd.
+/// etcd's remaining flags.
 #[rustfmt::skip]
 pub(super) static UNUSED_FLAGS: &[Flag<ServerSettings>] = undescribed! {
     Accepted(BACKEND), Number, "5": "max-snapshots" "max-wals";
@@ -170,8 +170,8 @@ pub(super) static UNUSED_FLAGS: &[Flag<ServerSettings>] = undescribed! {
     Accepted(BACKEND), Time, "0s": "backend-batch-interval";
     Accepted(BACKEND), Text, "map": "backend-bbolt-freelist-type";
     Accepted(BACKEND), Bool, "true": "experimental-txn-mode-write-with-shared-buffer";
-    Accepted("the first election is as early as it can be"), Bool, "true": "initial-election-tick-advance";
-    Accepted("connections between members have limits of their own"), Time, "5s": "raft-read-timeout" "raft-write-timeout";
+    Accepted("the first election already starts as early as possible"), Bool, "true": "initial-election-tick-advance";
+    Accepted("peer connections have their own timeouts"), Time, "5s": "raft-read-timeout" "raft-write-timeout";
     Accepted("there are no downgrades to check for"), Time, "5s": "downgrade-check-time";
     Accepted(ALWAYS), Bool, "false": "socket-reuse-address" "experimental-enable-lease-checkpoint" "experimental-enable-lease-checkpoint-persist"
         "disable-log-sampling";
@@ -179,9 +179,9 @@ pub(super) static UNUSED_FLAGS: &[Flag<ServerSettings>] = undescribed! {
     Accepted("defragmentation never stops the service"), Bool, "false": "experimental-stop-grpc-service-on-defrag";
     Accepted(REJECTED), Text, "": "discovery-proxy" "discovery-srv-name" "v2-deprecation";
     Accepted(REJECTED), Text, "exit": "discovery-fallback";
-    Accepted("the connection is closed before"), Time, "2s": "discovery-keepalive-time";
-    Accepted("the connection is closed before"), Time, "6s": "discovery-keepalive-timeout";
-    Accepted("the endpoints' URLs say it"), Bool, "true": "discovery-insecure-transport";
+    Accepted("the discovery connection is short-lived"), Time, "2s": "discovery-keepalive-time";
+    Accepted("the discovery connection is short-lived"), Time, "6s": "discovery-keepalive-timeout";
+    Accepted("the endpoint's URL scheme selects TLS"), Bool, "true": "discovery-insecure-transport";
     Accepted(REJECTED), Number, "0": "proxy-read-timeout";
     Accepted(REJECTED), Number, "1000": "proxy-dial-timeout";
     Accepted(REJECTED), Number, "5000": "proxy-failure-wait" "proxy-write-timeout";
@@ -202,7 +202,7 @@ fn all() -> impl Iterator<Item = &'static Flag<ServerSettings>> {
     FLAGS.iter().chain(UNUSED_FLAGS)
 }
 
-/// The flag of that name, and whether the name is its deprecated one with the prefix `experimental-`.
+/// Looks up a flag by name. Also returns whether the name is the deprecated form with the prefix `experimental-`.
 pub(super) fn find(name: &str) -> Option<(&'static Flag<ServerSettings>, bool)> {
     let exact = |name: &str| all().find(|flag| flag.name == name);
     exact(name).map(|flag| (flag, false)).or_else(|| exact(name.strip_prefix("experimental-")?).map(|flag| (flag, true)))
@@ -238,38 +238,38 @@ fn edit_distance(a: &str, b: &str) -> usize {
     row.last().copied().unwrap_or(0)
 }
 
-/// A number of which zero means the default, as in etcd.
+/// Parses a number; zero selects the default, as in etcd.
 fn or_default<T: TryFrom<i128> + Default + PartialEq + Copy>(default: T) -> impl Fn(&str) -> Parsed<T> {
     move |value| uint(value).map(|number| if number == T::default() { default } else { number })
 }
 
-/// A duration of which zero means the default, as in etcd.
+/// Parses a duration; zero selects the default, as in etcd.
 fn time_or_default(default_ms: u64) -> impl Fn(&str) -> Parsed<Duration> {
     move |value| parse_duration(value).map(|time| if time.is_zero() { Duration::from_millis(default_ms) } else { time })
 }
 
-/// Seconds, of which zero means the default.
+/// Parses seconds; zero selects the default.
 fn seconds_or(default: u32) -> impl Fn(&str) -> Parsed<Duration> {
     move |value| or_default(default)(value).map(|seconds| Duration::from_secs(seconds.into()))
 }
 
-/// URLs of which none means the default, as in etcd: an unset variable in a script leaves no member without a port.
+/// Parses URLs; an empty value selects the default, as in etcd, so an unset variable in a script does not leave a member without a port.
 fn urls_or(default: &'static str) -> impl Fn(&str) -> Parsed<Vec<Url>> {
     move |value| urls(if value.trim().is_empty() { default } else { value })
 }
 
-/// URLs, or addresses without a scheme, as etcd's clients take them.
+/// Parses URLs, or addresses without a scheme, as etcd clients do.
 fn endpoints(value: &str) -> Parsed<Vec<Url>> {
     let with_scheme = |text: &str| if text.is_empty() || text.contains("://") { text.to_owned() } else { format!("http://{text}") };
     urls(&value.split(',').map(|text| with_scheme(text.trim())).collect::<Vec<_>>().join(","))
 }
 
-/// In any case, as in etcd.
+/// Case-insensitive, as in etcd.
 fn log_level(value: &str) -> Parsed<LogLevel> {
     one_of(LOG_LEVELS)(&value.to_ascii_lowercase())
 }
 
-/// A list that allows all if it is empty.
+/// Parses an allowlist; an empty one allows everything.
 fn or_all(value: &str) -> Parsed<Vec<String>> {
     list(value).map(|items| if items.is_empty() { vec!["*".into()] } else { items })
 }
@@ -294,7 +294,7 @@ mod tests {
 
     /// Each name occurs once, and each default is that of [`Config`](crate::Config).
     #[test]
-    fn the_table_is_consistent() {
+    fn flag_table_is_consistent() {
         let mut names = BTreeSet::new();
         for flag in all() {
             assert!(names.insert(flag.name), "{} occurs twice", flag.name);
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn a_misspelt_flag_is_recognized() {
+    fn suggests_nearest_flag() {
         assert_eq!(nearest("listen-client-url"), Some("listen-client-urls"));
         assert_eq!(nearest("heartbeet-interval"), Some("heartbeat-interval"));
         assert_eq!(nearest("nmae"), Some("name"));

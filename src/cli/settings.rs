@@ -13,7 +13,7 @@ use super::{Note, help, server_flags};
 use crate::config::Config;
 use crate::error::{Error, Result};
 
-/// What the flags set.
+/// The settings that flags control.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct ServerSettings {
     pub config: Config,
@@ -22,7 +22,7 @@ pub(super) struct ServerSettings {
 
 impl Default for ServerSettings {
     fn default() -> Self {
-        // The binary has no host to leave the processors to.
+        // The binary does not share its CPUs with a host program.
         ServerSettings { config: Config { threads: 0, ..Config::default() }, log: LogConfig::default() }
     }
 }
@@ -50,7 +50,7 @@ impl ServerArgs {
     pub fn parse(args: impl Iterator<Item = OsString>) -> Result<ServerArgs> {
         let mut parsed = ServerArgs::default();
         let mut wants_version = false;
-        // Values are parsed here, too, so that an invalid flag is reported even if a configuration file makes it ignored.
+        // Values are also parsed here, so that an invalid flag is reported even if a configuration file overrides it.
         let mut discarded = ServerSettings::default();
         let mut args = Args(args);
         while let Some(arg) = args.next()? {

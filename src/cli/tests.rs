@@ -81,7 +81,7 @@ fn run_case(case: &str) -> String {
     format!("{given}\n---\n{outcome}")
 }
 
-/// Splits at blanks outside of single quotes.
+/// Splits at spaces outside single quotes.
 fn words(line: &str) -> Vec<String> {
     let (mut words, mut word, mut quoted) = (Vec::new(), None::<String>, false);
     for c in line.chars() {
@@ -117,14 +117,14 @@ fn differences(left: &impl std::fmt::Debug, right: &impl std::fmt::Debug) -> Vec
 
 /// `tests/etcd-flags.txt` has the names of all flags of etcd 3.5 and 3.7.
 #[test]
-fn every_flag_of_etcd_is_known() {
+fn every_etcd_flag_is_known() {
     let names = include_str!("../../tests/etcd-flags.txt");
     let unknown: Vec<&str> = names.lines().filter(|name| !name.starts_with('#') && server_flags::find(name).is_none()).collect();
     assert_eq!(unknown, Vec::<&str>::new());
 }
 
 #[test]
-fn text_that_is_not_utf8_is_rejected() {
+fn non_utf8_text_is_rejected() {
     use std::os::unix::ffi::OsStringExt;
     let bad = || OsString::from_vec(b"--name=\xff".to_vec());
     let no_file = |_: &Path| -> io::Result<Vec<u8>> { unreachable!() };
@@ -142,7 +142,7 @@ fn plain_numbers_have_no_exponent() {
 }
 
 #[test]
-fn a_large_file_is_rejected() {
+fn oversized_file_is_rejected() {
     let error = parse(["--config-file=x".into()], [], |_| Ok(vec![b' '; CONFIG_FILE_BYTES_MAX + 1])).unwrap_err().to_string();
     assert!(error.contains("larger than"), "{error}");
 }

@@ -2,19 +2,19 @@
 
 use crate::error::{Error, Result};
 
-/// What etcd's flags for distributed tracing set.
+/// The settings of etcd's distributed tracing flags.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TracingConfig {
     /// Whether spans are exported.
     pub is_enabled: bool,
-    /// `host:port` of an OpenTelemetry collector that takes OTLP over gRPC, without TLS.
+    /// `host:port` of an OpenTelemetry collector that accepts OTLP over gRPC, without TLS.
     pub address: String,
     /// The attribute `service.name`.
     pub service_name: String,
     /// The attribute `service.instance.id`; empty: none.
     pub instance_id: String,
-    /// How many of a million requests are sampled whose callers have not decided that.
+    /// Requests sampled per million, among those without a sampling decision from the caller.
     pub sampling_rate: i64,
 }
 
@@ -26,7 +26,7 @@ impl Default for TracingConfig {
 }
 
 impl TracingConfig {
-    /// The sampling rate that takes every request.
+    /// The sampling rate that samples every request.
     pub const SAMPLING_RATE_MAX: i64 = 1_000_000;
 
     pub(super) fn validate(&self) -> Result<()> {

@@ -1,10 +1,10 @@
-//! The configuration file: YAML, and so JSON, with etcd's keys.
+//! The configuration file: YAML or JSON, with etcd's keys.
 //!
-//! The keys are the flags' names in any case; TLS settings are in the sections `client-transport-security` and `peer-transport-security`.
-//! Each key becomes an [`Assignment`] with the text that the flag would have had.
+//! Keys are flag names, case-insensitive; TLS settings are in the sections `client-transport-security` and `peer-transport-security`. Each
+//! key becomes an [`Assignment`] with the equivalent command-line text.
 //!
-//! As in etcd, null and the empty string leave the default, the last value of a repeated key counts, and an unknown key is not an error (here
-//! it causes a warning). Beyond etcd, durations may be written as on the command line, not only in nanoseconds, and lists of URLs as lists.
+//! As in etcd, null and the empty string keep the default, the last value of a repeated key wins, and an unknown key is not an error (here
+//! it causes a warning). Unlike etcd, durations may use command-line syntax as well as nanoseconds, and URL lists may be YAML lists.
 
 use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
 use serde_json::{Map, Number, Value};
@@ -20,7 +20,7 @@ const DEPTH_MAX: usize = 8;
 /// Maximum number of values in a file, with aliases expanded. Beyond it the file is rejected.
 const NODES_MAX: usize = 10_000;
 
-/// The sections, with the flag of each key; none for a key that has no meaning there. A dot stands for a section within the section.
+/// The sections, mapping each key to its flag, or to "" if the key has no meaning there. A dot denotes a nested section.
 #[rustfmt::skip]
 const SECTIONS: &[(&str, &[(&str, &str)])] = &[
     ("client-transport-security", &[
@@ -71,7 +71,7 @@ pub(super) fn assignments(text: &str) -> Result<(Vec<Assignment>, Vec<Note>)> {
     Ok((assignments, notes))
 }
 
-/// A section's values with their keys in lower case, `outer.inner` for those of a section within it. The depth is limited by [`DEPTH_MAX`].
+/// Flattens a section to lower-case keys, with `outer.inner` for nested sections. [`DEPTH_MAX`] bounds the recursion.
 fn flattened(prefix: &str, section: Map<String, Value>) -> Vec<(String, Value)> {
     let entries = section.into_iter().flat_map(|(key, value)| {
         let key = format!("{prefix}{}", key.to_ascii_lowercase());
@@ -83,7 +83,7 @@ fn flattened(prefix: &str, section: Map<String, Value>) -> Vec<(String, Value)> 
     entries.collect()
 }
 
-/// The top-level entries of a file, within the limits. A repeated key is there twice.
+/// The top-level entries of a file, within the limits. Repeated keys are preserved.
 fn entries(text: &str) -> Result<Vec<(String, Value)>> {
     let options = serde_saphyr::options! {
         budget: serde_saphyr::budget! { max_depth: DEPTH_MAX, max_nodes: NODES_MAX, max_documents: 2 },
@@ -99,13 +99,13 @@ fn entries(text: &str) -> Result<Vec<(String, Value)>> {
     }
 }
 
-/// The entries of a file whose values are all scalars or lists of them, as text; lists are joined with commas. `None` leaves the default. A
-/// repeated key is there twice.
+/// The entries of a file of scalars and scalar lists, as text; lists are joined with commas. `None` keeps the default. Repeated keys are
+/// preserved.
 pub(crate) fn plain_entries(text: &str) -> Result<Vec<(String, Option<String>)>> {
     fn scalar(value: Value) -> Option<String> {
         match value {
             Value::String(text) => Some(text),
-            // In plain digits: JSON writes the integers among them as 1.0 and 1e21.
+            // Use plain digits: JSON would format integral floats as 1.0 or 1e21.
             Value::Number(number) if number.is_f64() => number.as_f64().map(|float| float.to_string()),
             Value::Bool(_) | Value::Number(_) => Some(value.to_string()),
             Value::Null | Value::Array(_) | Value::Object(_) => None,
@@ -175,7 +175,7 @@ fn flag_text(kind: ValueKind, value: Value) -> std::result::Result<Option<String
     Ok(Some(text))
 }
 
-/// A map with repeated keys, or nothing.
+/// A map that preserves repeated keys; empty for an empty document.
 struct TopLevelEntries(Vec<(String, Value)>);
 
 impl<'de> Deserialize<'de> for TopLevelEntries {
