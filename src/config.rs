@@ -1,7 +1,7 @@
 //! The configuration of a server, as one typed [`Config`].
 //!
-//! The fields have the names of etcd's flags in snake case, with the unit at the end where the type does not tell it, and etcd's defaults;
-//! so etcd's documentation applies. Every error of [`Config::validate`] names the setting, its value, and what is valid.
+//! The fields have etcd's defaults and its flag names in snake case, with a unit suffix where the type does not imply one, so etcd's
+//! documentation applies. Every error of [`Config::validate`] names the setting, its value, and what is valid.
 //!
 //! ```
 //! use quorate::Config;
@@ -19,9 +19,10 @@
 //! ```
 //!
 //! # Invariants
-//! - A validated `Config` needs no further checks: no zero divides or stalls, and every `https` URL has its certificate.
-//! - Empty settings are derived when they are used, not stored: the data directory from the name, the advertised URLs from the bound
-//!   addresses. So a changed name or port needs no second change, and port 0 works.
+//! - A validated `Config` needs no further checks: no zero value can cause a division by zero or a stall, and every `https` URL has a
+//!   certificate.
+//! - Empty settings are derived on use, not stored: the data directory from the name, the advertised URLs from the bound addresses. So
+//!   changing a name or port needs no second change, and port 0 works.
 //!
 //! # Caveats
 //! - The lists of listen URLs may be empty: an embedded server then opens no socket at all.
@@ -62,7 +63,7 @@ pub(crate) use tokens::{JwtOptions, TokenSetting};
 /// The release of etcd that this crate is compatible with.
 pub const ETCD_VERSION: &str = "3.7.4";
 
-/// The version of its storage format that Status and snapshots report.
+/// The etcd storage version that Status and snapshots report.
 pub(crate) const STORAGE_VERSION: &str = "3.7.0";
 
 /// The space quota if `quota_backend_bytes` is 0: 2 GiB.
@@ -87,7 +88,7 @@ pub const THREADS_MAX: usize = 256;
 /// Minimum size of the value cache: 1 MiB, enough for a few blocks. [`Config::validate`] rejects a smaller one.
 pub const VALUE_CACHE_BYTES_MIN: usize = 1024 * 1024;
 
-/// The configuration of a server. See the [module](self) for how its fields are named and checked.
+/// The configuration of a server. See the [module docs](self) for how its fields are named and validated.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct Config {
@@ -122,12 +123,12 @@ pub struct Config {
     /// The allowed TLS 1.2 cipher suites. All names that etcd accepts are valid; those that are not in [`CIPHER_SUITES`] are never used. Empty:
     /// all that are supported.
     pub cipher_suites: Vec<String>,
-    /// For how many years a certificate is valid that the member generates; see [`TransportSecurity::auto_tls`]. Default: 1.
+    /// Validity of generated certificates, in years; see [`TransportSecurity::auto_tls`]. Default: 1.
     pub self_signed_cert_validity: u32,
 
     /// The members to bootstrap the cluster with, as `name=url,name=url`. Empty: only this member.
     pub initial_cluster: String,
-    /// Where a new cluster's members find each other, instead of `initial_cluster`.
+    /// The discovery service for a new cluster's members, as an alternative to `initial_cluster`.
     pub discovery: Discovery,
     /// Whether to bootstrap a cluster or to join one. Ignored once the member has data.
     pub initial_cluster_state: ClusterState,
@@ -144,9 +145,9 @@ pub struct Config {
     pub heartbeat_interval_ms: u64,
     /// Milliseconds without a heartbeat after which a follower starts an election. Default: 1000.
     pub election_timeout_ms: u64,
-    /// Log entries between two snapshots. Without effect: the log is truncated as soon as the state is stored. Default: 10,000.
+    /// Log entries between two snapshots. No effect: the log is truncated as soon as the state is stored. Default: 10,000.
     pub snapshot_count: u64,
-    /// Log entries retained for slow followers; one that lags further behind receives a snapshot. Without effect in a cluster of one member.
+    /// Log entries retained for slow followers; a follower that lags further receives a snapshot. No effect in a single-member cluster.
     /// Default: 5,000.
     pub snapshot_catchup_entries: u64,
 
@@ -160,12 +161,12 @@ pub struct Config {
     /// Maximum number of concurrent streams of a client connection; never more than 16,384, which is also the default.
     pub max_concurrent_streams: u32,
 
-    /// The kind of tokens that users get when they log in: `simple`, or `jwt` with its options, as in
-    /// `jwt,pub-key=app.rsa.pub,sign-method=RS256`. Empty: none, users log in by certificate only.
+    /// The type of authentication token: `simple`, or `jwt` with options, as in `jwt,pub-key=app.rsa.pub,sign-method=RS256`. Empty: no
+    /// tokens; users authenticate by certificate only.
     pub auth_token: String,
     /// How long a simple token is valid after its last use. Default: 5 min.
     pub auth_token_ttl: Duration,
-    /// The cost of hashing a password with bcrypt, from 4 to 31: each step takes twice as long. Default: 10.
+    /// The bcrypt cost for password hashes, from 4 to 31; each increment doubles the time. Default: 10.
     pub bcrypt_cost: u32,
 
     /// Serve the JSON gateway, `/v3/…`, on the client URLs. Default: true.
@@ -177,33 +178,33 @@ pub struct Config {
     /// Let other processes of this user listen on the same ports (`SO_REUSEPORT`).
     pub socket_reuse_port: bool,
 
-    /// In etcd, clients that ping more often than this are disconnected. Without effect here. Default: 5 s.
+    /// In etcd, clients that ping more often than this are disconnected. No effect here. Default: 5 s.
     pub grpc_keepalive_min_time: Duration,
     /// How often an idle connection is pinged; zero: never. See [`Config::grpc_keepalive`]. Default: 2 h.
     pub grpc_keepalive_interval: Duration,
-    /// How long to wait for the answer to a ping before the connection is closed; zero: no limit. Default: 20 s.
+    /// How long to wait for a ping response before closing the connection; zero: no limit. Default: 20 s.
     pub grpc_keepalive_timeout: Duration,
 
     /// The unit of `auto_compaction_retention`.
     pub auto_compaction_mode: AutoCompactionMode,
     /// How much history to retain: `5m`, `5` for five hours, or a number of revisions; `0`: everything. See [`Config::auto_compaction`].
     pub auto_compaction_retention: String,
-    /// Revisions in one step of a compaction. Without effect: steps are always short. Default: 1,000.
+    /// Revisions per compaction step. No effect: steps are always short. Default: 1,000.
     pub compaction_batch_limit: usize,
-    /// Pause between two steps of a compaction. Without effect: compaction throttles itself. Default: 10 ms.
+    /// Pause between compaction steps. No effect: compaction throttles itself. Default: 10 ms.
     pub compaction_sleep_interval: Duration,
 
-    /// Before it serves, the member compares its data with that of its peers; if it differs from the majority, it does not start. This hashes the
-    /// whole history on all of them, for at most five seconds. Default: true; etcd's is false.
+    /// Compare this member's data with its peers' before serving, and refuse to start if it differs from the majority. This hashes the
+    /// whole history on every member, for at most five seconds. Default: true; etcd's is false.
     pub initial_corrupt_check: bool,
-    /// Connect to other members from the first address in the advertised peer URLs that is neither of loopback nor unspecified, which their check
-    /// of this member's certificate may need. Default: the system chooses the address.
+    /// Connect to peers from the first advertised peer address that is neither loopback nor unspecified. Peers may need this to verify this
+    /// member's certificate. Default: the system chooses the address.
     pub set_member_local_addr: bool,
     /// How often the leader compares all members' whole history; zero: never. Default: zero, because it reads everything.
     pub corrupt_check_time: Duration,
-    /// Whether the leader compares the hashes that members compute at compactions anyway. Default: true; etcd's is false.
+    /// Whether the leader compares the hashes that members compute during compaction. Default: true; etcd's is false.
     pub compact_hash_check: bool,
-    /// How often it does. Default: 1 min.
+    /// The interval between those comparisons. Default: 1 min.
     pub compact_hash_check_time: Duration,
 
     /// How often an idle watch receives a progress notification, if it requested them. Default: 10 min.
@@ -213,16 +214,16 @@ pub struct Config {
     /// Log a warning, at most one a second, if a unary request takes longer than this. Default: 300 ms.
     pub warning_unary_request_duration: Duration,
 
-    /// How many threads serve clients. 1: the member's own, which also has Raft; more: so many beside it; 0: [by the
-    /// processors](Config::threads()). Not a setting of etcd. Default: 1, and 0 on the command line.
+    /// The number of threads that serve clients. 1: the member's own thread, which also runs Raft; more: that many additional threads; 0:
+    /// [based on the CPU count](Config::threads()). Not an etcd setting. Default: 1, and 0 on the command line.
     pub threads: usize,
-    /// Maximum size of the in-memory cache of stored values, in bytes. Not a setting of etcd. Default: see [`Config::value_cache`].
+    /// Maximum size of the in-memory cache of stored values, in bytes. Not an etcd setting. Default: see [`Config::value_cache`].
     pub value_cache_bytes: Option<usize>,
     /// Disable fsync. A crash of the machine then loses acknowledged writes, or all data; a crash of the process does not. For tests only; a
     /// warning is logged at the start.
     pub unsafe_no_fsync: bool,
-    /// Make this member the only one of a new cluster, with all that it has. For when most members are lost for good; while a majority answers, the
-    /// start fails.
+    /// Start a new one-member cluster from all of this member's data. Use it after a majority of members is permanently lost; startup fails
+    /// while a majority still responds.
     pub force_new_cluster: bool,
 }
 
@@ -294,7 +295,7 @@ impl Default for Config {
 pub enum ClusterState {
     /// The members of `initial_cluster` bootstrap it.
     New,
-    /// It exists already.
+    /// The cluster already exists; join it.
     Existing,
 }
 
@@ -310,7 +311,7 @@ pub enum AutoCompactionMode {
 /// How much history automatic compaction retains; see [`Config::auto_compaction`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AutoCompaction {
-    /// What was current within this time.
+    /// Every revision that was current within this period.
     Periodic(Duration),
     /// This many revisions.
     Revision(i64),
@@ -326,7 +327,7 @@ impl Config {
         if self.initial_cluster.trim().is_empty() {
             return Ok(Vec::new());
         }
-        // As in etcd, a comma too many does no harm.
+        // As in etcd, extra commas are ignored.
         for part in self.initial_cluster.split(',').map(str::trim).filter(|part| !part.is_empty()) {
             let wrong = |why: &str| validate::invalid("initial-cluster", &self.initial_cluster, format!("write name=url,name=url: {why}"));
             let (name, url) = part.split_once('=').ok_or_else(|| wrong(&format!("{part:?} has no equals sign")))?;
@@ -348,7 +349,7 @@ impl Config {
     }
 
     /// The maximum size of the value cache in bytes: [`value_cache_bytes`](Config::value_cache_bytes), or else half of the quota, but at
-    /// most a quarter of the memory that machine and cgroup allow. Memory is used only as values fill the cache.
+    /// most a quarter of the memory that the machine and cgroup allow. Memory is used only as values fill the cache.
     ///
     /// Reading a value costs some 100 us of CPU time if it is not cached, and 1 us if it is. Even with all values cached, a member uses less
     /// memory than etcd, whose memory grows with its whole file.
@@ -359,8 +360,8 @@ impl Config {
         })
     }
 
-    /// How many threads serve clients: as set, or as many as the processors, the cgroup's quota and the CPU set allow, less one for Raft
-    /// and the threads that write to the disk.
+    /// The number of threads that serve clients: as configured, or else the CPUs that the cgroup quota and CPU set allow, minus one for
+    /// Raft and the disk writers.
     pub fn threads(&self) -> usize {
         let allowed = || std::thread::available_parallelism().map_or(1, usize::from);
         if self.threads == 0 { (allowed() - 1).clamp(1, THREADS_MAX) } else { self.threads }
@@ -374,13 +375,13 @@ impl Config {
         }
     }
 
-    /// How often to ping an idle connection, and how long to wait for the answer, if that is limited; `None`: no pings.
+    /// The ping interval for idle connections and the response timeout, if any; `None` if pings are disabled.
     pub fn grpc_keepalive(&self) -> Option<(Duration, Option<Duration>)> {
         let non_zero = |duration: Duration| (!duration.is_zero()).then_some(duration);
         non_zero(self.grpc_keepalive_interval).map(|interval| (interval.max(KEEPALIVE_INTERVAL_MIN), non_zero(self.grpc_keepalive_timeout)))
     }
 
-    /// What automatic compaction retains; `None` if it is off.
+    /// The retention of automatic compaction; `None` if it is off.
     ///
     /// # Errors
     /// [`Error::Config`](crate::Error::Config) if the retention does not fit the mode.
@@ -407,8 +408,8 @@ impl Config {
         }
     }
 
-    /// The client URLs to advertise, given the bound ones (with the ports that the system chose). A configured URL with port 0 gets the port of
-    /// the bound one at its place in the list. For an unspecified address such as 0.0.0.0, see [`advertised_peer_urls`](Self::advertised_peer_urls).
+    /// The client URLs to advertise, given the bound URLs with their actual ports. A configured URL with port 0 takes the port of the bound
+    /// URL at the same position. For an unspecified address such as 0.0.0.0, see [`advertised_peer_urls`](Self::advertised_peer_urls).
     pub fn advertised_client_urls(&self, listening: &[Url]) -> Vec<Url> {
         if self.advertise_client_urls.is_empty() {
             return listening.iter().map(Url::reachable).collect();
@@ -428,8 +429,8 @@ impl Config {
 
     /// The peer URLs to advertise: the configured ones, or those of this member in `initial_cluster`, or the bound ones.
     ///
-    /// In place of an unspecified address such as 0.0.0.0 it is, as in etcd, the one from which this machine reaches the internet, or `localhost` if
-    /// there is none.
+    /// As in etcd, an unspecified address such as 0.0.0.0 is replaced with the source address of the default route, or `localhost` if there
+    /// is none.
     pub fn advertised_peer_urls(&self, listening: &[Url]) -> Vec<Url> {
         if !self.initial_advertise_peer_urls.is_empty() {
             return self.initial_advertise_peer_urls.clone();

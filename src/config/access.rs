@@ -1,14 +1,14 @@
-//! The checks of the settings for users' tokens and for HTTP clients.
+//! Validation of the settings for authentication tokens and HTTP access.
 
 use super::validate::invalid;
 use super::{Config, TokenSetting};
 use crate::error::Result;
 
-/// The costs that bcrypt knows.
+/// The valid bcrypt costs.
 pub(crate) const BCRYPT_COSTS: std::ops::RangeInclusive<u32> = 4..=31;
 
 impl Config {
-    /// What `auth-token` says.
+    /// Parses `auth-token`.
     ///
     /// # Errors
     /// `Config`.
@@ -36,7 +36,7 @@ impl Config {
     }
 }
 
-/// Whether a text is the origin of web pages: a scheme, a host, and a port if it is not the scheme's own.
+/// Whether `text` is a web origin: a scheme, a host, and an optional port.
 fn is_origin(text: &str) -> bool {
     let host = text.strip_prefix("http://").or_else(|| text.strip_prefix("https://"));
     host.is_some_and(|host| !host.is_empty() && !host.contains(|c: char| "/?#@".contains(c) || c.is_whitespace() || c.is_control()))

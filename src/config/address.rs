@@ -1,8 +1,8 @@
-//! This machine's own address, as others see it.
+//! Finds this machine's outbound IP address.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
-/// An address of the internet: one of those reserved for documentation, to which nothing is ever sent.
+/// A stand-in for an internet address, from the range reserved for documentation. Nothing is ever sent to it.
 pub(crate) const INTERNET: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 9);
 
 /// The source address that the system would use towards another address. Nothing is sent.

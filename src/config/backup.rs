@@ -20,8 +20,8 @@ use crate::error::{Error, Result};
 /// Maximum random delay of a scheduled backup: a day. [`BackupConfig::validate`] rejects a longer one.
 pub const JITTER_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// By how much a restore increases the revision by default: more than any cluster writes between a backup and the disaster. etcd's
-/// documentation recommends the same.
+/// The default revision bump of a restore: more than any cluster writes between a backup and a failure. etcd's documentation recommends the
+/// same value.
 pub const BUMP_REVISION: u64 = 1_000_000_000;
 
 /// Where backups are stored, when they are made, and which are retained.
@@ -41,26 +41,26 @@ pub const BUMP_REVISION: u64 = 1_000_000_000;
 #[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BackupConfig {
-    /// The directory, which is created if necessary. It is for one member; a second process that opens it fails.
+    /// The backup directory, created if necessary. It is exclusive to one member: a second process fails to open it.
     ///
     /// Or the URL of an object store such as `s3://bucket/prefix`, with the cargo feature `object-store`; see [`crate::backup`]. It is not locked:
     /// several members may store backups there.
     pub dir: PathBuf,
-    /// Options of the object store, which take precedence over the environment variables. Not used for a directory.
+    /// Object store options, which override the environment variables. Ignored for a directory.
     pub store_options: StoreOptions,
     /// When to make backups automatically: a cron expression of five fields (minute, hour, day, month, weekday), of six with seconds first,
     /// or a name such as `@daily`. In UTC. `None`: only on demand. Default: `None`.
     pub schedule: Option<String>,
     /// Maximum random delay of a scheduled backup, so that not all members read their disks at once; at most [`JITTER_MAX`]. Default: 5 s.
     pub jitter: Duration,
-    /// How many backups to retain; older ones are removed once a new one has been verified. 0: no limit. Default: 5.
+    /// The number of backups to keep; 0 keeps all. Older ones are removed once a new one has been verified. Default: 5.
     pub keep: usize,
     /// Maximum age of a backup; older ones are removed as above, except for the newest. `None`: no limit. Default: `None`.
     pub keep_for: Option<Duration>,
 }
 
 impl fmt::Debug for BackupConfig {
-    /// Without credentials that the URL may contain.
+    /// Redacts any credentials in the URL.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let BackupConfig { dir, store_options, schedule, jitter, keep, keep_for } = self;
         let mut fields = f.debug_struct("BackupConfig");
@@ -117,7 +117,7 @@ impl BackupConfig {
 pub struct StoreOptions(BTreeMap<String, String>);
 
 impl StoreOptions {
-    /// From names and values. The last value of a repeated name counts.
+    /// Creates options from names and values. For a repeated name the last value wins.
     pub fn new<K: Into<String>, V: Into<String>>(options: impl IntoIterator<Item = (K, V)>) -> StoreOptions {
         StoreOptions(options.into_iter().map(|(name, value)| (name.into().to_ascii_lowercase(), value.into())).collect())
     }
@@ -138,7 +138,7 @@ impl fmt::Debug for StoreOptions {
 /// The URL schemes of object stores.
 const SCHEMES: [&str; 8] = ["s3", "s3a", "gs", "az", "azure", "abfs", "abfss", "https"];
 
-/// Those in which the text before an `@` is a name, not a secret: `abfs://container@account`.
+/// The schemes in which the text before an `@` is a name, not a secret: `abfs://container@account`.
 const WITH_ACCOUNT: [&str; 4] = ["az", "azure", "abfs", "abfss"];
 
 /// Where backups are stored.
@@ -164,7 +164,7 @@ impl BackupLocation {
         Self::parse_text(location).map_err(wrong)
     }
 
-    /// As [`parse`](Self::parse), but the error is only the sentence that says what is valid.
+    /// Like [`parse`](Self::parse), but the error only describes the valid forms.
     pub fn parse_text(location: &Path) -> std::result::Result<BackupLocation, String> {
         let Some((scheme, rest)) = location.to_str().and_then(|text| text.split_once("://")) else {
             return Ok(BackupLocation::Directory(location.to_owned()));
@@ -216,8 +216,8 @@ pub(crate) fn redacted_location(location: &Path) -> String {
 /// Decodes the percent-encoding of a URL's path.
 fn percent_decoded(path: &str) -> Option<String> {
     let (mut bytes, mut rest) = (Vec::new(), path.as_bytes());
-    while let Some((first, behind)) = rest.split_first() {
-        rest = behind;
+    while let Some((first, tail)) = rest.split_first() {
+        rest = tail;
         bytes.push(if *first == b'%' {
             let digits = std::str::from_utf8(rest.get(..2)?).ok()?;
             rest = rest.get(2..)?;
@@ -243,23 +243,23 @@ pub struct RestoreOptions {
     pub initial_advertise_peer_urls: Vec<Url>,
     /// Distinguishes the new cluster from others with the same members. Default: `etcd-cluster`.
     pub initial_cluster_token: String,
-    /// By how much to increase the revision. Default: [`BUMP_REVISION`].
+    /// The amount to add to the revision. Default: [`BUMP_REVISION`].
     pub bump_revision: u64,
-    /// Whether to mark everything below that revision as compacted, so that watches from before are cancelled. It must be set if and only if the
-    /// revision is increased. Default: true.
+    /// Whether to mark all earlier revisions as compacted, so that existing watches are cancelled. Must be set if and only if the revision
+    /// is bumped. Default: true.
     pub mark_compacted: bool,
-    /// Options of the object store that has the backup, which take precedence over the environment variables. Not used for a file.
+    /// Options of the object store that holds the backup, which override the environment variables. Ignored for a file.
     pub store_options: StoreOptions,
-    /// Whether to take a database of etcd without a checksum behind it, or with a wrong one, such as a copied `member/snap/db`. Default: false.
+    /// Whether to accept an etcd database with a missing or wrong checksum, such as a copied `member/snap/db`. Default: false.
     pub skip_hash_check: bool,
-    /// The directory of its log, as [`Config::wal_dir`]; it must not have one yet. `None`: in the data directory.
+    /// Its WAL directory, as in [`Config::wal_dir`]; it must not contain a log yet. `None`: inside the data directory.
     pub wal_dir: Option<PathBuf>,
-    /// The `--wal-dir` of the etcd whose data directory is imported, if it had one.
+    /// For an import, etcd's `--wal-dir`, if it was set.
     pub etcd_wal_dir: Option<PathBuf>,
 }
 
 impl RestoreOptions {
-    /// The only member of its cluster, in this directory.
+    /// Options for a single-member cluster in this directory.
     pub fn new(data_dir: impl Into<PathBuf>) -> Self {
         let Config { name, initial_cluster_token, .. } = Config::default();
         RestoreOptions {
@@ -280,7 +280,7 @@ impl RestoreOptions {
     /// The validated configuration to bootstrap such a member with.
     ///
     /// # Errors
-    /// [`Error::Config`], as [`Config::validate_bootstrap`], and if `mark_compacted` does not fit `bump_revision`.
+    /// [`Error::Config`], as for [`Config::validate_bootstrap`], or if `mark_compacted` is inconsistent with `bump_revision`.
     pub(crate) fn bootstrap_config(&self) -> Result<Config> {
         let mut config = Config { data_dir: Some(self.data_dir.clone()), name: self.name.clone(), ..Config::default() };
         config.wal_dir.clone_from(&self.wal_dir);
@@ -306,9 +306,9 @@ impl RestoreOptions {
 pub struct InspectOptions {
     /// The data directory of a member, or of an embedded node.
     pub data_dir: PathBuf,
-    /// The directory of its log. `None`: where that was at the last start.
+    /// Its WAL directory. `None`: the one used at the last start.
     pub wal_dir: Option<PathBuf>,
-    /// A new file for a backup of what is recoverable. `None`: it is only reported.
+    /// A new file to save the recoverable data to, as a backup. `None`: report only.
     pub save: Option<PathBuf>,
 }
 
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn a_location_is_a_directory_or_a_url() {
+    fn location_is_directory_or_url() {
         for (text, path) in [("/b", "/b"), ("b/c", "b/c"), ("file:///b%20c/d", "/b c/d"), ("s3:/b", "s3:/b")] {
             assert_eq!(BackupLocation::parse_text(Path::new(text)), Ok(BackupLocation::Directory(path.into())), "{text}");
         }
@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn mark_compacted_must_fit_bump_revision() {
+    fn mark_compacted_must_match_bump_revision() {
         let options = RestoreOptions::new("/data");
         options.bootstrap_config().unwrap();
         for (bump, mark, fine) in [(0, true, false), (7, false, false), (0, false, true), (7, true, true)] {

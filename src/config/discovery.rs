@@ -7,12 +7,12 @@ use super::validate::invalid;
 use super::{Config, TlsFiles, Url};
 use crate::error::{Error, Result};
 
-/// Where the members of a new cluster find each other: at a running cluster of etcd or quorate. Without endpoints, `initial_cluster` names them.
+/// The running etcd or quorate cluster through which a new cluster's members find each other. Without endpoints, `initial_cluster` is used.
 ///
 /// ```
 /// let mut config = quorate::Config::default();
 /// config.discovery.endpoints = vec!["http://10.0.0.1:2379".parse().unwrap()];
-/// // There the key /_etcd/registry/a-token/_config/size has the number of members.
+/// // In that cluster, the key /_etcd/registry/a-token/_config/size holds the number of members.
 /// config.discovery.token = "a-token".into();
 /// ```
 #[derive(Clone, PartialEq)]
@@ -29,7 +29,7 @@ pub struct Discovery {
     /// The user to log in as, and the password. Default: none.
     pub user: String,
     pub password: String,
-    /// Limits for a connection and for a request. Default: 2 s and 5 s.
+    /// Connection and request timeouts. Default: 2 s and 5 s.
     pub dial_timeout: Duration,
     pub request_timeout: Duration,
 }
@@ -49,7 +49,7 @@ impl Default for Discovery {
     }
 }
 
-// Without the token, and the user, who may come with the password.
+// Omits the token and the user, which may include the password.
 impl fmt::Debug for Discovery {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Discovery").field("endpoints", &self.endpoints).finish_non_exhaustive()
@@ -68,7 +68,7 @@ impl Config {
         }
         for (setting, limit) in [("discovery-dial-timeout", dial_timeout), ("discovery-request-timeout", request_timeout)] {
             if limit.is_zero() {
-                return Err(invalid(setting, "0 s", "it must be greater"));
+                return Err(invalid(setting, "0 s", "it must be greater than 0"));
             }
         }
         Ok(())

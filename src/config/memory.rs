@@ -1,9 +1,9 @@
-//! How much memory this process may use: the machine's, unless its cgroup, or one above it, allows less.
+//! The memory available to this process: the machine's total, or the lower limit of its cgroup or an ancestor.
 
 use std::fs;
 use std::path::Path;
 
-/// In bytes.
+/// The available memory in bytes.
 pub(super) fn allowed() -> u64 {
     let info = rustix::system::sysinfo();
     let machine = (info.totalram as u64).saturating_mul(u64::from(info.mem_unit));
@@ -11,7 +11,7 @@ pub(super) fn allowed() -> u64 {
     cgroup_limit(&groups, Path::new("/sys/fs/cgroup")).map_or(machine, |limit| limit.min(machine))
 }
 
-/// The least limit of these groups, of version 1 or 2. A container may see its own group as the root, under none of the names above it.
+/// The lowest limit of these cgroups (v1 or v2). A container may see its own cgroup mounted as the root, without the ancestors' names.
 fn cgroup_limit(groups: &str, root: &Path) -> Option<u64> {
     let limits = groups.lines().filter_map(|line| {
         let (controllers, group) = line.split_once(':')?.1.split_once(":/")?;
@@ -22,7 +22,7 @@ fn cgroup_limit(groups: &str, root: &Path) -> Option<u64> {
         };
         let paths =
             Path::new(group).ancestors().flat_map(|group| files.iter().map(move |file| root.join(controllers).join(group).join(file)));
-        // No limit is `max`.
+        // `max` means no limit, and fails to parse.
         paths.filter_map(|path| fs::read_to_string(path).ok()?.trim().parse::<u64>().ok()).min()
     });
     limits.min()
@@ -33,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_least_limit_on_the_way_to_the_root_counts() {
+    fn lowest_ancestor_limit_applies() {
         let root = tempfile::tempdir().unwrap();
         for (file, limit) in [
             ("pod/memory.max", "4000\n"),

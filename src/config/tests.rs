@@ -5,13 +5,13 @@ fn url(text: &str) -> Url {
 }
 
 #[test]
-fn the_default_is_valid() {
+fn default_is_valid() {
     Config::default().validate().unwrap();
     Config::default().validate_bootstrap().unwrap();
 }
 
 #[test]
-fn no_listener_at_all_is_valid() {
+fn no_listeners_is_valid() {
     let mut config = Config::default();
     config.listen_client_urls.clear();
     config.listen_peer_urls.clear();
@@ -133,7 +133,7 @@ fn discovery_needs_a_token_and_endpoints() {
 }
 
 #[test]
-fn the_address_to_connect_from() {
+fn member_address_is_first_routable_peer_ip() {
     let of = |urls: &[&str], set_member_local_addr| {
         let initial_advertise_peer_urls = urls.iter().map(|text| url(text)).collect();
         Config { initial_advertise_peer_urls, set_member_local_addr, ..Config::default() }.member_address().map(|ip| ip.to_string())
@@ -143,7 +143,7 @@ fn the_address_to_connect_from() {
 }
 
 #[test]
-fn members_have_urls_of_their_own() {
+fn members_must_not_share_urls() {
     let mut config = Config { name: "a".into(), initial_cluster: "a=http://h:1,b=http://h:2,,a=http://h:3,".into(), ..Config::default() };
     config.validate_bootstrap().unwrap();
     config.initial_cluster += "b=http://h:3";
@@ -166,7 +166,7 @@ fn advertised_urls() {
     assert_eq!(config.advertised_peer_urls(&listening), [url("http://node:2380")]);
     config.initial_advertise_peer_urls = vec![url("http://10.0.0.1:2380")];
     assert_eq!(config.advertised_peer_urls(&listening), [url("http://10.0.0.1:2380")]);
-    // The name may well be that address.
+    // The host name may resolve to that address.
     config.validate_bootstrap().unwrap();
 }
 

@@ -40,25 +40,25 @@ pub struct TransportSecurity {
     pub client_cert_auth: bool,
     /// The CA certificates in PEM to verify clients with; for peers, both ends of a connection.
     pub trusted_ca_file: Option<PathBuf>,
-    /// The common names of which a verified certificate must have one. Empty: any.
+    /// A verified certificate must have one of these common names. Empty: any.
     pub allowed_cn: Vec<String>,
-    /// The host names or addresses of which a verified certificate must be valid for one. Empty: any.
+    /// A verified certificate must be valid for one of these host names or addresses. Empty: any.
     pub allowed_hostname: Vec<String>,
-    /// Peers: the certificate for connections to other members. `None`: `cert_file`. Without effect for clients: etcd's JSON gateway shows it
-    /// to the gRPC port.
+    /// For peers, the certificate for connections to other members. `None`: `cert_file`. No effect for clients; etcd uses it to connect its
+    /// JSON gateway to the gRPC port.
     pub client_cert_file: Option<PathBuf>,
     /// The private key of `client_cert_file`.
     pub client_key_file: Option<PathBuf>,
     /// Peers only: do not check that a certificate is valid for the address that its owner connects from.
     pub skip_client_san_verification: bool,
-    /// Generate a certificate in the data directory, unless `cert_file` is set. Nobody can verify it who has no copy of it, and members do not
-    /// verify each other's: this protects from eavesdroppers only.
+    /// Generate a certificate in the data directory, unless `cert_file` is set. Clients need a copy to verify it, and members do not verify
+    /// each other's, so this only protects against eavesdropping.
     pub auto_tls: bool,
-    /// Certificate revocation lists, in PEM or DER. A client that shows a certificate with a serial number on them is refused.
+    /// Certificate revocation lists, in PEM or DER. A client whose certificate's serial number is listed is rejected.
     pub crl_file: Option<PathBuf>,
 }
 
-/// The TLS files of a client, in PEM. They are read again when they change, and apply to connections that are made from then on.
+/// The TLS files of a client, in PEM. They are reloaded when they change; the new files apply to new connections.
 ///
 /// TLS is used for the endpoints whose URLs begin with `https://`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -110,7 +110,7 @@ pub const CIPHER_SUITES: [&str; 9] = [
     "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256",
 ];
 
-/// Further suites that etcd accepts. They are accepted, too, and never used: they lack forward secrecy or authenticated encryption.
+/// Other suites that etcd accepts. They are accepted but never used, because they lack forward secrecy or authenticated encryption.
 const OTHER_SUITES: [&str; 16] = [
     "TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA",
     "TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA256",
@@ -135,8 +135,8 @@ const VALIDITY_YEARS_MAX: u32 = 1000;
 
 /// The IANA name of a supported cipher suite. Go, and so etcd, has shorter names for two of them as well.
 pub(crate) fn cipher_suite(name: &str) -> Option<&'static str> {
-    let of_go = |known: &str| known.contains("CHACHA20") && known.strip_suffix("_SHA256") == Some(name);
-    CIPHER_SUITES.into_iter().find(|known| *known == name || of_go(known))
+    let is_go_name = |known: &str| known.contains("CHACHA20") && known.strip_suffix("_SHA256") == Some(name);
+    CIPHER_SUITES.into_iter().find(|known| *known == name || is_go_name(known))
 }
 
 impl TransportSecurity {
@@ -159,7 +159,7 @@ impl TransportSecurity {
         }
     }
 
-    /// Checks the settings, whose names have this prefix, against their listeners.
+    /// Validates the settings against their listeners. `prefix` is that of their flag names.
     fn validate_flag_combinations(&self, prefix: &str, listeners: &[&Url]) -> Result<()> {
         let named = |name: &str| format!("{prefix}{name}");
         // Some flags of the client settings have a prefix, too.
@@ -261,10 +261,10 @@ impl Config {
             let expected = "cipher suites cannot be configured when only TLS1.3 is enabled; leave it unset, or lower tls-min-version";
             return Err(invalid("cipher-suites", chosen.join(","), expected));
         }
-        let is_of_tls12 = |name: &str| name.starts_with("TLS_ECDHE_");
-        let is_usable = |name: &String| cipher_suite(name).is_some_and(is_of_tls12);
+        let is_tls12 = |name: &str| name.starts_with("TLS_ECDHE_");
+        let is_usable = |name: &String| cipher_suite(name).is_some_and(is_tls12);
         if self.tls_max_version == Some(TlsVersion::V1_2) && !chosen.iter().any(is_usable) {
-            let supported: Vec<&str> = CIPHER_SUITES.into_iter().filter(|name| is_of_tls12(name)).collect();
+            let supported: Vec<&str> = CIPHER_SUITES.into_iter().filter(|name| is_tls12(name)).collect();
             let expected = format!("none of them is supported for TLS 1.2; choose from {}", supported.join(", "));
             return Err(invalid("cipher-suites", chosen.join(","), expected));
         }
@@ -438,14 +438,14 @@ mod tests {
             *plane = TransportSecurity { auto_tls: true, ..TransportSecurity::default() };
         }
         config.validate().unwrap();
-        // Clients may be verified all the same.
+        // Clients can still be verified.
         config.client_transport_security.trusted_ca_file = Some("ca".into());
         config.validate().unwrap();
     }
 
     #[test]
     #[cfg(not(feature = "tls"))]
-    fn without_the_feature_tls_is_rejected() {
+    fn tls_is_rejected_without_feature() {
         assert!(both().validate().unwrap_err().to_string().contains("this build does not support TLS"));
     }
 }

@@ -1,8 +1,8 @@
-//! The setting `auth-token`: what users get when they log in.
+//! The `auth-token` setting: the type of token issued at login.
 //!
 //! ```text
-//! simple                                                                  random tokens that the members know
-//! jwt,sign-method=RS256,pub-key=app.pub,priv-key=app.key,ttl=10m          signed ones
+//! simple                                                                  random tokens, stored by the members
+//! jwt,sign-method=RS256,pub-key=app.pub,priv-key=app.key,ttl=10m          signed tokens
 //! ```
 
 use std::collections::BTreeMap;
@@ -14,13 +14,13 @@ use super::parse_duration;
 pub(crate) const SIGN_METHODS: [&str; 13] =
     ["HS256", "HS384", "HS512", "RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "EdDSA"];
 
-/// How long a signed token is valid unless `ttl` says it.
+/// The lifetime of a signed token if `ttl` is not set.
 const DEFAULT_TTL: Duration = Duration::from_secs(300);
 
 /// The kind of tokens.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum TokenSetting<'a> {
-    /// None: users are known by their certificates alone.
+    /// No tokens: users authenticate by certificate only.
     Nothing,
     Simple,
     Jwt(JwtOptions<'a>),
@@ -31,19 +31,19 @@ pub(crate) enum TokenSetting<'a> {
 pub(crate) struct JwtOptions<'a> {
     /// One of [`SIGN_METHODS`].
     pub sign_method: &'a str,
-    /// The files of the keys. Without the private one, tokens are verified and not made.
+    /// The key files. Without a private key, tokens can be verified but not issued.
     pub public_key: Option<&'a str>,
     pub private_key: Option<&'a str>,
     pub ttl: Duration,
-    /// Options without an effect, which etcd takes as well.
+    /// Unknown options, which are ignored, as in etcd.
     pub unknown: Vec<&'a str>,
 }
 
 impl<'a> TokenSetting<'a> {
-    /// Reads the setting. The files of the keys are not read.
+    /// Parses the setting, without reading the key files.
     ///
     /// # Errors
-    /// What is wrong, beginning with etcd's own text, which scripts may know.
+    /// A description of the problem, starting with etcd's error text, which scripts may match.
     pub fn parse(text: &'a str) -> Result<Self, String> {
         let wrong = |why: &str| format!("auth: invalid auth options: {why}");
         let mut parts = text.split(',');
@@ -71,7 +71,7 @@ impl<'a> JwtOptions<'a> {
         let Some(sign_method) = method.filter(|method| SIGN_METHODS.contains(method)) else {
             return Err(format!("auth: invalid auth signature method: set sign-method to one of {}", SIGN_METHODS.join(", ")));
         };
-        // Who verifies an HMAC can also make it: there is no public key.
+        // HMAC is symmetric: there is no public key.
         if private_key.is_none() && (public_key.is_none() || sign_method.starts_with("HS")) {
             return Err("auth: missing key data: set priv-key, or pub-key to verify tokens only".into());
         }
@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_setting_has_a_kind_and_options() {
+    fn parses_kind_and_options() {
         assert_eq!(TokenSetting::parse(""), Ok(TokenSetting::Nothing));
         assert_eq!(TokenSetting::parse("simple"), Ok(TokenSetting::Simple));
         let options = |text| match TokenSetting::parse(text) {
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_begin_as_in_etcd() {
+    fn errors_start_with_etcd_text() {
         for (text, want) in [
             ("fernet", "invalid auth options: it must be simple, or jwt"),
             ("jwt", "invalid auth signature method: set sign-method to one of HS256, HS384"),

@@ -83,7 +83,7 @@ impl Url {
         if self.is_socket() { "" } else { &self.host }
     }
 
-    /// What the server's certificate has to be issued for. Of a Unix socket, as for etcd's clients, the file's name up to a colon.
+    /// The name that the server's certificate must match. For a Unix socket it is the file name up to a colon, as in etcd clients.
     pub(crate) fn server_name(&self) -> &str {
         if self.is_socket() { self.host.rsplit('/').next().and_then(|file| file.split(':').next()).unwrap_or_default() } else { &self.host }
     }
@@ -115,7 +115,7 @@ impl Url {
         self.scheme.is_socket()
     }
 
-    /// This URL with an address that can be connected to instead of an unspecified one such as 0.0.0.0.
+    /// This URL, with an unspecified address such as 0.0.0.0 replaced by a reachable one.
     pub(super) fn reachable(&self) -> Url {
         match self.listen_ip() {
             Some(ip) if ip.is_unspecified() => {
@@ -126,7 +126,7 @@ impl Url {
         }
     }
 
-    /// Whether the two cannot both be bound. Port 0 never collides.
+    /// Whether binding both URLs would conflict. Port 0 never conflicts.
     pub(crate) fn is_same_address(&self, other: &Url) -> bool {
         match (self.socket_path(), other.socket_path()) {
             (Some(a), Some(b)) => a == b,
@@ -179,7 +179,7 @@ impl FromStr for Url {
     }
 }
 
-/// A URL, or a list of them, for an error message: without anything before an `@`, which may be a password.
+/// Redacts a URL or URL list for an error message: hides everything before an `@`, which may be a password.
 pub(crate) fn without_user(text: &str) -> Cow<'_, str> {
     let Some((hidden, rest)) = text.rsplit_once('@') else { return text.into() };
     // A comma may separate two URLs or be part of the password, so everything between the first scheme and the last @ is hidden.
@@ -188,12 +188,12 @@ pub(crate) fn without_user(text: &str) -> Cow<'_, str> {
     format!("{scheme}...@{rest}").into()
 }
 
-/// As [`Url::from_str`], but the error is only the sentence, for a caller that adds the setting.
+/// Like [`Url::from_str`], but returns a bare message so that the caller can add the setting.
 pub(crate) fn parse_url(text: &str) -> std::result::Result<Url, String> {
     let text = text.trim();
     let wrong = |why: &str| Err(format!("{:?} {why}", without_user(text)));
     let known = |scheme: &str| Scheme::ALL.into_iter().find(|known| known.as_str().eq_ignore_ascii_case(scheme));
-    // etcd also takes unix:path.
+    // etcd also accepts unix:path.
     let socket = || text.split_once(':').filter(|(scheme, _)| known(scheme).is_some_and(Scheme::is_socket));
     let Some((scheme, rest)) = text.split_once("://").or_else(socket).and_then(|(scheme, rest)| Some((known(scheme)?, rest))) else {
         return wrong("is not a URL of the form http://host:port, https://host:port, unix://path or unixs://path");

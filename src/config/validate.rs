@@ -1,4 +1,4 @@
-//! The checks of a [`Config`].
+//! Validation of a [`Config`].
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -9,10 +9,10 @@ use super::{
 };
 use crate::error::{Error, Result};
 
-/// The longest name of a member. All members store it.
+/// Maximum length of a member's name. Every member stores it.
 const NAME_BYTES_MAX: usize = 1024;
 
-/// The longest list of client URLs that a member advertises, likewise.
+/// Maximum total length of a member's advertised client URLs. Every member stores them.
 const ADVERTISED_BYTES_MAX: usize = 4096;
 
 /// The error for a setting: its name, its value, and what is valid.
@@ -34,7 +34,7 @@ impl Config {
         self.auto_compaction().map(drop)
     }
 
-    /// The part of [`validate`](Self::validate) that holds for a member that is written to disk, but not started.
+    /// The part of [`validate`](Self::validate) that applies to a member that is written to disk but not started.
     pub(super) fn validate_names_and_urls(&self) -> Result<()> {
         self.validate_member()?;
         self.validate_urls()
@@ -83,7 +83,7 @@ impl Config {
                 bound.push((setting, url));
             }
         }
-        // Port 0 of a client URL stands for the port that the system chooses; peers need the address before.
+        // In a client URL, port 0 stands for the port that the system chooses. Peers need the real address in advance.
         if let Some(url) = self.initial_advertise_peer_urls.iter().find(|url| url.port() == Some(0)) {
             let why = "port 0 cannot be connected to; set the real port, or leave the setting empty";
             return Err(invalid("initial-advertise-peer-urls", url, why));
