@@ -14,8 +14,8 @@
 //! 8 2 lease-revoke 7a
 //! ```
 //!
-//! Each line has the entry's index, its term, and one request; requests of one entry share both. Keys and values are quoted, with
-//! escapes as in Rust's byte strings. With `--json` each entry is one object of the same words.
+//! Each line has the entry's index, its term, and one request; requests of one entry share index and term. Keys and values are quoted, with
+//! escapes as in Rust byte strings. With `--json` each entry is one object with the same information.
 //!
 //! # Invariants
 //! - Every entry of the log from the requested index on is printed once, in order, without a gap.
@@ -46,10 +46,10 @@ use crate::raft::log::decode;
 use crate::raft::{Membership, RaftEntry};
 use crate::storage::wal;
 
-/// How often a log that looks damaged is read before damage is reported.
+/// Maximum number of reads of an apparently damaged log before the damage is reported.
 const TRIES: u32 = 10;
 
-/// The pause in between, in which a member that writes continuously has passed the place.
+/// The pause between reads, long enough for a running member to finish the write in progress.
 const RETRY: Duration = Duration::from_millis(50);
 
 /// Bytes of entries that are read at a time.
@@ -58,10 +58,10 @@ const READ_BYTES: usize = 1 << 20;
 /// Prints the log in `wal_dir`, from the index `from` on, as text or as JSON lines.
 ///
 /// # Errors
-/// [`Error::Io`] when the log cannot be read, or the output not written; [`Error::Corrupt`] and [`Error::Format`] for a damaged or foreign
-/// log.
+/// [`Error::Io`] if the log cannot be read or the output cannot be written; [`Error::Corrupt`] or [`Error::Format`] for a damaged or
+/// foreign log.
 pub fn print(wal_dir: &Path, from: u64, json: bool, out: &mut impl Write) -> Result<()> {
-    // The default place of a log that is on another disk.
+    // If the default WAL directory is missing, the log may be in a separate `wal-dir`.
     let member = wal_dir.parent().filter(|_| wal_dir.ends_with("member/wal") && !wal_dir.exists());
     let elsewhere = member.map(crate::storage::log_dir::last_used).transpose()?;
     let wal_dir = elsewhere.as_deref().unwrap_or(wal_dir);
@@ -152,18 +152,18 @@ fn membership(membership: &Membership) -> (String, Value) {
     (text, json!({ "voters": voters, "members": members }))
 }
 
-/// What a request is called, the rest of its text, and its fields in JSON.
+/// A request's name, the rest of its text, and its JSON fields.
 type Description = (&'static str, String, Value);
 
-/// The whole text, and the whole JSON.
-fn whole((name, text, fields): Description) -> (String, Value) {
+/// Renders a description as its full text and JSON.
+fn render((name, text, fields): Description) -> (String, Value) {
     let text = if text.is_empty() { name.to_owned() } else { format!("{name} {text}") };
     (text, json!({ name.replace('-', "_"): fields }))
 }
 
 fn describe(command: &Command) -> (String, Value) {
     #[allow(unreachable_patterns, reason = "commands of other releases")]
-    whole(match &command.op {
+    render(match &command.op {
         Some(Op::Put(request)) => put(request),
         Some(Op::DeleteRange(request)) => delete(request),
         Some(Op::Txn(request)) => txn(request),
@@ -207,7 +207,7 @@ fn describe(command: &Command) -> (String, Value) {
     })
 }
 
-/// Without the hashes of passwords.
+/// Omits password hashes.
 fn auth_change(change: &Change) -> Description {
     let user = |name: &str| (format!("{name:?}"), json!({ "user": name }));
     let user_role = |user: &str, role: &str| (format!("{user:?} {role:?}"), json!({ "user": user, "role": role }));
@@ -276,12 +276,12 @@ fn operation(op: &RequestOp) -> (String, Value) {
     match &op.request {
         Some(Request::RequestRange(range)) => {
             let fields = json!({ "key": escaped(&range.key), "range_end": escaped(&range.range_end) });
-            whole(("get", keys(&range.key, &range.range_end), fields))
+            render(("get", keys(&range.key, &range.range_end), fields))
         }
-        Some(Request::RequestPut(request)) => whole(put(request)),
-        Some(Request::RequestDeleteRange(request)) => whole(delete(request)),
+        Some(Request::RequestPut(request)) => render(put(request)),
+        Some(Request::RequestDeleteRange(request)) => render(delete(request)),
         Some(Request::RequestTxn(request)) => {
-            let (text, json) = whole(txn(request));
+            let (text, json) = render(txn(request));
             (format!("({text})"), json)
         }
         None => ("nothing".into(), Value::Null),
@@ -308,7 +308,7 @@ fn compare(compare: &Compare) -> (String, Value) {
         (None, CompareTarget::Value) => ("value", "".into()),
         (None, CompareTarget::Lease) => ("lease", 0.into()),
     };
-    // A text is escaped already; JSON would escape the escapes.
+    // Strings are already escaped; JSON formatting would escape them twice.
     let expected = with.as_str().map_or_else(|| with.to_string(), |text| format!("\"{text}\""));
     let text = format!("{target}({}) {sign} {expected}", keys(&compare.key, &compare.range_end));
     let (key, range_end) = (escaped(&compare.key), escaped(&compare.range_end));
@@ -382,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_in_use_is_printed_and_not_changed() {
+    fn prints_live_log_without_modifying_it() {
         let dir = tempfile::tempdir().unwrap();
         let wal = log(dir.path());
         let expected = "# entries 1 to 4 are there, carried out for certain are those up to 3\n\
@@ -410,7 +410,7 @@ mod tests {
         };
         let before = files();
         assert_eq!(printed(dir.path(), 0, false), expected);
-        assert!(files() == before, "printing has changed something");
+        assert!(files() == before, "printing modified the log");
     }
 
     #[test]
@@ -448,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_directory_is_an_error() {
+    fn missing_directory_is_an_error() {
         let dir = tempfile::tempdir().unwrap();
         let err = print(&dir.path().join("none"), 0, false, &mut Vec::new()).unwrap_err();
         assert!(matches!(err, Error::Io { .. }), "{err}");

@@ -15,10 +15,10 @@ use tokio::time::Instant;
 
 use crate::lock::lock;
 
-/// The shortest time between two lines.
+/// The minimum time between two lines.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Admits one line in each [`INTERVAL`], and counts the others. Each kind of warning has its own.
+/// Admits one line per [`INTERVAL`], and counts the rest. Each kind of warning has its own limiter.
 #[derive(Debug, Default)]
 pub(crate) struct LogLimiter(Mutex<Admitted>);
 
@@ -29,7 +29,7 @@ struct Admitted {
 }
 
 impl LogLimiter {
-    /// Returns whether to log a line now: if so, with the number of lines that were left out since the last one.
+    /// Returns `Some` if a line may be logged now, with the number of lines suppressed since the last one.
     pub fn admit(&self) -> Option<u64> {
         let now = Instant::now();
         let mut admitted = lock(&self.0);

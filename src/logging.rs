@@ -4,8 +4,8 @@
 //! separated by tabs. Only the binary installs this; a program that embeds the library has its own subscriber.
 //!
 //! # Invariants
-//! - A line is one write to each output, so lines of several threads do not mix. All outputs have the lines in the order of their times.
-//! - Logging never makes the server fail: a line that cannot be written is lost.
+//! - Each line is one write per output, so lines from different threads do not interleave. All outputs are in timestamp order.
+//! - Logging never fails the server: a line that cannot be written is dropped.
 //!
 //! # Caveats
 //! An output that is not read, such as a full pipe, blocks the thread that logs, as in etcd.
@@ -33,13 +33,13 @@ mod rotation;
 
 use rotation::RotatingFile;
 
-/// To be kept until the process ends: spans are exported for as long as it lives.
+/// A guard to hold until the process exits: spans are exported as long as it lives.
 pub struct Installed {
     #[cfg(feature = "opentelemetry")]
     _exporter: Option<otlp::Exporter>,
 }
 
-/// Installs the process's log as configured. `now` is the clock for the lines.
+/// Installs the global subscriber as configured. `now` supplies the timestamps.
 ///
 /// # Errors
 /// `Config` if the file of an output cannot be opened, or the filter is invalid.
@@ -63,7 +63,7 @@ pub fn install(config: &LogConfig, now: fn() -> SystemTime) -> Result<Installed,
     let exporter = config.tracing.is_enabled.then(|| otlp::Exporter::start(&config.tracing)).transpose()?;
     #[cfg(feature = "opentelemetry")]
     let subscriber = subscriber.with(exporter.as_ref().map(otlp::Exporter::layer));
-    // This fails only if there is a subscriber already, and so a log.
+    // This fails only if a subscriber is already installed.
     let _ = subscriber.with(filter.with_target(quorate::spans::TARGET, spans)).try_init();
     Ok(Installed {
         #[cfg(feature = "opentelemetry")]
@@ -74,7 +74,7 @@ pub fn install(config: &LogConfig, now: fn() -> SystemTime) -> Result<Installed,
 /// Parses a filter: comma-separated levels (`info`) and levels of modules (`quorate::embed=debug`).
 ///
 /// # Errors
-/// A sentence with the text and an example.
+/// A message with the invalid text and an example.
 pub fn parse_filter(text: &str) -> Result<Targets, String> {
     let expected = "it must be levels and modules such as info,quorate::embed=debug,openraft=off";
     text.parse::<Targets>().map_err(|err| format!("the log filter is {text:?}: {err}; {expected}"))
@@ -128,7 +128,7 @@ struct EventFields {
 
 impl EventFields {
     fn push(&mut self, field: &Field, value: impl fmt::Display) {
-        // A line has these keys already.
+        // These keys are reserved for the line's own fields.
         let prefix = if matches!(field.name(), "level" | "ts" | "caller" | "msg") { "field." } else { "" };
         let _ = write!(self.json, ",{}:{value}", quoted(&format!("{prefix}{}", field.name())));
     }
@@ -204,7 +204,7 @@ fn level_name(metadata: &Metadata<'_>) -> &'static str {
     }
 }
 
-/// File and line: `server.rs:12` or `raft/log.rs:34`; of another crate, the last two parts of the path.
+/// File and line: `server.rs:12` or `raft/log.rs:34`. For another crate, the last two path components.
 fn caller(metadata: &Metadata<'_>, fields: &EventFields) -> String {
     let file = fields.log_file.as_deref().or(metadata.file()).unwrap_or_else(|| metadata.target());
     let line = fields.log_line.or(metadata.line().map(u64::from)).unwrap_or(0);
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_have_the_format_of_zap() {
+    fn lines_match_zap_format() {
         let got = lines(|| {
             tracing::info!(name = "a", "data-dir" = "b\"c", count = 3u64, neg = -1, ok = true, ratio = 0.5, nan = f64::NAN, list = ?[1, 2], "a \"message\"\nof two lines");
             tracing::error!(msg = "x");
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn a_filter_selects_by_module() {
+    fn filter_selects_by_module() {
         let filter = parse_filter("warn,quorate::embed=debug,openraft=off").unwrap();
         for (target, level, logged) in [
             ("quorate::embed::probe", Level::DEBUG, true),

@@ -17,13 +17,13 @@ use tracing_subscriber::Layer;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::registry::LookupSpan;
 
-/// Spans that wait for their export.
+/// Maximum number of spans queued for export; further spans are dropped.
 const QUEUE_MAX: usize = 8192;
 
-/// How long the process waits at its end for the collector to take the last spans.
+/// How long the process waits at exit for the collector to accept the remaining spans.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Sends what is left when it is dropped.
+/// The span exporter. Dropping it flushes the queued spans.
 pub struct Exporter {
     provider: SdkTracerProvider,
     /// Runs the connection.
@@ -31,7 +31,7 @@ pub struct Exporter {
 }
 
 impl Exporter {
-    /// The collector need not be up.
+    /// Starts the exporter. The collector need not be up.
     ///
     /// # Errors
     /// `Failed`.
@@ -51,7 +51,7 @@ impl Exporter {
         Ok(Exporter { provider, _runtime: runtime })
     }
 
-    /// What passes spans on to it; log lines stay out.
+    /// A layer that forwards request spans, but not log events, to the exporter.
     pub fn layer<S: Subscriber + for<'a> LookupSpan<'a>>(&self) -> impl Layer<S> + use<S> {
         let layer = tracing_opentelemetry::layer().with_tracer(self.provider.tracer("quorate")).with_location(false).with_target(false);
         layer.with_filter(Targets::new().with_target(quorate::spans::TARGET, Level::DEBUG))
@@ -61,7 +61,7 @@ impl Exporter {
 impl Drop for Exporter {
     fn drop(&mut self) {
         if let Err(error) = self.provider.shutdown_with_timeout(FLUSH_TIMEOUT) {
-            tracing::warn!(%error, "the last spans were not exported");
+            tracing::warn!(%error, "failed to export the remaining spans");
         }
     }
 }

@@ -1,12 +1,12 @@
-//! A log file that is replaced when it is full, as `enable-log-rotation` asks for.
+//! A log file that is rotated when it is full, for `enable-log-rotation`.
 //!
 //! ```text
-//! quorate.log                            is written to
-//! quorate-2026-01-02T03-04-05.678.log    full at that time, in UTC; removed when it is too old, or when there are too many
+//! quorate.log                            the current file
+//! quorate-2026-01-02T03-04-05.678.log    rotated at that time, in UTC; removed when it is too old, or when there are too many
 //!                                .log.gz the same, compressed
 //! ```
 //!
-//! A file that cannot be replaced goes on to grow: the log is worth more than its limit.
+//! If rotation fails, the file keeps growing: exceeding the limit is better than losing log lines.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -20,10 +20,10 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use quorate::cli::LogRotation;
 
-/// The time in the name of an old file. In this form the names are in the order of their times.
+/// Timestamp format in the names of old files. It sorts chronologically.
 const TIME_FORMAT: &str = "%Y-%m-%dT%H-%M-%S%.3f";
 
-/// What the names of compressed files end in.
+/// The suffix of compressed files.
 const COMPRESSED: &str = ".gz";
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
@@ -40,33 +40,33 @@ pub struct RotatingFile {
 
 impl RotatingFile {
     /// # Errors
-    /// Those of opening the file to append to it.
+    /// If the file cannot be opened for appending.
     pub fn open(path: &Path, rotation: &LogRotation, now: fn() -> SystemTime) -> io::Result<RotatingFile> {
         let file = append_to(path)?;
         let size = file.metadata()?.len();
         Ok(RotatingFile { path: path.to_owned(), file, size, rotation: rotation.clone(), now, compression: None })
     }
 
-    fn replace(&mut self) -> io::Result<()> {
+    fn rotate(&mut self) -> io::Result<()> {
         fs::rename(&self.path, self.old_path(&format_time((self.now)())))?;
         self.file = append_to(&self.path)?;
         self.remove_old()?;
         if self.rotation.compress { self.compress_old() } else { Ok(()) }
     }
 
-    /// Compresses old files, those that an earlier run has left too, on a thread of its own: one at a time.
+    /// Compresses old files, including those left by an earlier run, one at a time on a background thread.
     fn compress_old(&mut self) -> io::Result<()> {
         if self.compression.as_ref().is_some_and(|thread| !thread.is_finished()) {
             return Ok(());
         }
         let old: Vec<PathBuf> = self.old_times()?.iter().map(|time| self.old_path(time)).filter(|path| path.exists()).collect();
-        // What fails is tried again after the next replacement.
+        // Failures are retried after the next rotation.
         let compress_all = move || old.iter().for_each(|path| drop(compress(path)));
         self.compression = Some(thread::Builder::new().name("log-compression".into()).spawn(compress_all)?);
         Ok(())
     }
 
-    /// What stands before and after the time in the names of old files.
+    /// The prefix and suffix around the timestamp in the names of old files.
     fn name_parts(&self) -> (String, String) {
         let part = |part: Option<&std::ffi::OsStr>| part.unwrap_or_default().to_string_lossy().into_owned();
         let ending = part(self.path.extension());
@@ -78,7 +78,7 @@ impl RotatingFile {
         self.path.with_file_name(format!("{before}{time}{after}"))
     }
 
-    /// The times in the names of old files, the newest first.
+    /// The timestamps of old files, newest first.
     fn old_times(&self) -> io::Result<Vec<String>> {
         let (before, after) = self.name_parts();
         let dir = self.path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
@@ -117,8 +117,8 @@ impl RotatingFile {
 impl Write for RotatingFile {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         if self.size > 0 && self.size + line.len() as u64 > self.rotation.max_bytes {
-            // If it fails, it is tried again when as much has been written once more.
-            let _ = self.replace();
+            // On failure, retry after another `max_bytes` have been written.
+            let _ = self.rotate();
             self.size = 0;
         }
         let written = self.file.write(line)?;
@@ -137,11 +137,11 @@ fn compressed(path: &Path) -> PathBuf {
     name.into()
 }
 
-/// Replaces a file by a compressed one.
+/// Replaces a file with its compressed version.
 fn compress(path: &Path) -> io::Result<()> {
-    // First: it may have been removed meanwhile.
+    // Open the source first: it may have been removed concurrently.
     let mut source = File::open(path)?;
-    // A file that is there already is what an earlier run had not finished.
+    // An existing target is a partial file from an earlier run.
     let target = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(compressed(path))?;
     let mut encoder = GzEncoder::new(target, Compression::default());
     io::copy(&mut source, &mut encoder)?;
@@ -164,7 +164,7 @@ mod tests {
 
     use super::*;
 
-    /// Each look at the clock is a day after the one before.
+    /// A clock that advances by a day on each call.
     fn daily() -> SystemTime {
         static DAYS: AtomicU64 = AtomicU64::new(20_000);
         UNIX_EPOCH + DAY * DAYS.fetch_add(1, Ordering::Relaxed) as u32
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn full_files_are_replaced_and_old_ones_removed() {
+    fn rotates_full_files_and_removes_old_ones() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("q.log");
         fs::write(&path, "before\n").unwrap();
@@ -198,7 +198,7 @@ mod tests {
         assert_eq!(left.len(), 4, "{left:?}");
         assert!(left.contains(&"q-notes.log".to_owned()) && !left.contains(&old));
 
-        // Two looks at the clock per replacement: after each one, what is older than a day goes.
+        // Each rotation reads the clock twice, and removes files older than a day.
         (rotation.max_age_days, rotation.max_backups) = (1, 0);
         let mut file = RotatingFile::open(&path, &rotation, daily).unwrap();
         file.write_all(b"a line of more than twenty bytes\n").unwrap();
