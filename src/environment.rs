@@ -1,15 +1,15 @@
 //! The runtime environment: randomness, tasks and threads for blocking work, either the system's or a simulation's.
 //!
-//! Ordinarily these functions forward to `rand` and tokio at no cost. With the feature `simulation`, on a thread that has called
+//! By default these functions forward to `rand` and tokio at no cost. With the feature `simulation`, on a thread that has called
 //! [`enter`](simulated::enter), a seed determines everything: random numbers come from a generator with that seed, blocking work runs as an
 //! ordinary task, and every task belongs to the simulated [`Process`](simulated::Process) of the member that spawned it. A process can be
 //! paused or killed between any two steps of its tasks, as by SIGSTOP or a power cut.
 //!
 //! ```text
-//! process.enter(start a member) -> its tasks, their tasks, ...     process.pause(): none of them is polled, while time goes on
+//! process.enter(start a member) -> its tasks, their tasks, ...     process.pause(): none of them is polled, but time advances
 //! ```
 //!
-//! In both, [`connection_runtime`] tells a request which further thread for connections it runs on, if any.
+//! In both modes, [`connection_runtime`] returns the runtime of the connection thread that a request runs on, if any.
 //!
 //! # Caveats
 //! - A simulated task only stops at an `await`. A real thread can stop anywhere, but here nothing else runs between two awaits.
@@ -35,9 +35,9 @@ pub enum Fault {
     UnconfirmedReads,
     /// A leader renews leases without confirming its leadership.
     UnsureRenewals,
-    /// A leader without contact with a quorum goes on leading.
+    /// A leader that has lost contact with a quorum does not step down.
     NoCheckQuorum,
-    /// A leader whose disk is full goes on leading.
+    /// A leader whose disk is full does not step down.
     NoHandoverOnFullDisk,
     /// Replies to heartbeats count only within a heartbeat interval, and votes only within a fraction of an election timeout.
     LateRepliesDropped,
@@ -47,12 +47,13 @@ thread_local! {
     static CONNECTION_RUNTIME: RefCell<Option<Handle>> = const { RefCell::new(None) };
 }
 
-/// Marks this thread as one that serves connections beside the member's own, by its event loop. That outlives every request that is made on it.
+/// Marks this thread as an additional connection thread with the given runtime, which outlives every request on the thread.
 pub(crate) fn set_connection_runtime(runtime: Option<Handle>) {
     CONNECTION_RUNTIME.set(runtime);
 }
 
-/// What [`set_connection_runtime`] was given on this thread. A host may call from the destructor of a thread-local, when ours is gone.
+/// The runtime set by [`set_connection_runtime`] on this thread. Safe to call from a host's thread-local destructor, after ours is
+/// destroyed.
 pub(crate) fn connection_runtime() -> Option<Handle> {
     CONNECTION_RUNTIME.try_with(|runtime| runtime.borrow().clone()).ok().flatten()
 }
@@ -72,7 +73,7 @@ mod system {
         rand::random()
     }
 
-    /// The time, in seconds since 1970.
+    /// Seconds since the Unix epoch.
     pub(crate) fn unix_seconds() -> u64 {
         std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default().as_secs()
     }
@@ -87,7 +88,7 @@ mod system {
         task
     }
 
-    /// Runs blocking work on tokio's pool for it.
+    /// Runs blocking work on tokio's blocking pool.
     pub(crate) fn spawn_blocking<T: Send + 'static>(runtime: &Handle, work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
         runtime.spawn_blocking(work)
     }
@@ -126,7 +127,7 @@ mod simulated {
         Entered
     }
 
-    /// See [`enter`].
+    /// The guard returned by [`enter`].
     pub(crate) struct Entered;
 
     impl Drop for Entered {
@@ -146,7 +147,7 @@ mod simulated {
         FAULT.get() == Some(fault)
     }
 
-    /// The time, in seconds since 1970; in a simulation any time, so that the seed decides it.
+    /// Seconds since the Unix epoch; in a simulation, an arbitrary value determined by the seed.
     pub(crate) fn unix_seconds() -> u64 {
         if is_simulated() {
             return random() >> 32;
@@ -154,7 +155,7 @@ mod simulated {
         std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default().as_secs()
     }
 
-    /// An unpredictable random number; in a simulation the generator's next.
+    /// An unpredictable random number; in a simulation, the seeded generator's next value.
     pub(crate) fn random() -> u64 {
         RNG.with_borrow_mut(|rng| rng.as_mut().map(Rng::next_u64)).unwrap_or_else(rand::random)
     }
@@ -164,7 +165,7 @@ mod simulated {
         Owned { process: PROCESS.with_borrow(Clone::clone), task: Box::pin(task) }
     }
 
-    /// Runs blocking work: as a task in a simulation, otherwise on tokio's pool for it.
+    /// Runs blocking work: as a task in a simulation, otherwise on tokio's blocking pool.
     pub(crate) fn spawn_blocking<T: Send + 'static>(runtime: &Handle, work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
         if is_simulated() { runtime.spawn(owned(async move { work() })) } else { runtime.spawn_blocking(work) }
     }
@@ -174,7 +175,7 @@ mod simulated {
         PROCESS.with_borrow(|process| process.as_ref().map_or(0, |process| process.number))
     }
 
-    /// Waits while the disk of this process's state stalls.
+    /// Waits while this process's state disk is stalled.
     pub(crate) async fn state_disk() {
         if let Some(process) = PROCESS.with_borrow(Clone::clone) {
             let _ = process.is_state_disk_stalled.subscribe().wait_for(|is_stalled| !is_stalled).await;
@@ -190,7 +191,7 @@ mod simulated {
 
     enum Scheduling {
         Running,
-        /// With the tasks that were woken meanwhile: at most as many as the member has.
+        /// Holds the wakers of tasks woken during the pause, at most one per task.
         Paused(Vec<Waker>),
         Killed,
     }
@@ -200,7 +201,7 @@ mod simulated {
             Arc::new(Process { number, scheduling: Mutex::new(Scheduling::Running), is_state_disk_stalled: watch::Sender::new(false) })
         }
 
-        /// Makes [`state_disk`] wait, or return again.
+        /// Blocks or unblocks [`state_disk`].
         pub fn stall_state_disk(&self, is_stalled: bool) {
             self.is_state_disk_stalled.send_replace(is_stalled);
         }
@@ -226,7 +227,7 @@ mod simulated {
             }
         }
 
-        /// Stops polling its tasks for good.
+        /// Stops polling its tasks permanently.
         pub fn kill(&self) {
             *lock(&self.scheduling) = Scheduling::Killed;
         }

@@ -1,8 +1,7 @@
 //! Two error types for the whole crate.
 //!
-//! [`Error`] is what the host program and the operator see: a failed start, a damaged file, a stopped member. It always names what was
-//! being done and where. How to *react* depends on its [kind](Error::kind), which is the same for every [client](crate::Client), in this
-//! process or remote.
+//! [`Error`] is what the host program and the operator see: a failed start, a damaged file, a stopped member. It names the operation and
+//! its target. How to *react* depends on its [kind](Error::kind), which is the same for in-process and remote [clients](crate::Client).
 //!
 //! [`ApplyError`] is the *deterministic* outcome of a request: every member that applies the same log entry to the same
 //! state gets the same one. Its codes and texts are etcd's, because etcd's client libraries match on the text. Anything
@@ -17,7 +16,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Result with the crate's [`Error`], unless another is named.
+/// A result whose error defaults to the crate's [`Error`].
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// Everything that can go wrong with a server or a client.
@@ -28,11 +27,11 @@ pub enum Error {
     #[error("invalid configuration: {0}")]
     Config(String),
 
-    /// An operating-system call failed. `what` says which step, `path` on which file or directory.
+    /// An operating system call failed. `what` is the operation, and `path` the file or directory.
     #[error("{what} {}: {source}", path.display())]
     Io { what: &'static str, path: PathBuf, source: std::sync::Arc<io::Error> },
 
-    /// Bytes on disk are not what was written there. Nothing was changed; `what` says what was found, and `offset` at which byte, if known.
+    /// Data on disk is corrupt. Nothing was modified. `what` describes the defect, and `offset` is its position, if known.
     #[error("{} is damaged{}: {what}", path.display(), offset.map_or(String::new(), |offset| format!(" at byte {offset}")))]
     Corrupt { path: PathBuf, offset: Option<u64>, what: String },
 
@@ -56,21 +55,21 @@ pub enum Error {
     #[error("the member has failed: {0}")]
     Failed(String),
 
-    /// The member was removed from its cluster. It cannot come back with its data directory.
+    /// The member was removed from its cluster. It cannot rejoin with its data directory.
     #[error("the member has been permanently removed from the cluster")]
     Removed,
 
-    /// The node belongs to no cluster: there is none to join yet, and too few nodes to bootstrap one, and the text says which are missing; or
-    /// nodes of different clusters answer, and the text says where. The start can be tried again.
+    /// The node belongs to no cluster. Either none exists yet and too few nodes are up to bootstrap one, or nodes of different clusters
+    /// responded; the text names the nodes. The start can be retried.
     #[error("the node belongs to no cluster yet: {0}")]
     Founding(String),
 
-    /// The shutdown timed out before this had ended. All else was closed in order.
+    /// The shutdown timed out before the named components stopped. Everything else was closed cleanly.
     #[error("the shutdown timed out and has cut off {0}")]
     CutOff(String),
 
-    /// A change of a cluster's servers was refused, and nothing was changed. `reason` is a stable name (see
-    /// [`embed::membership`](crate::embed::membership)); `what` names the server, and what would be right.
+    /// A change to a cluster's servers was rejected, and nothing was changed. `reason` is a stable name (see
+    /// [`embed::membership`](crate::embed::membership)); `what` names the server and the requirement.
     #[error("{reason}: {what}")]
     Ineligible { reason: String, what: String },
 
@@ -95,7 +94,7 @@ pub enum Error {
     SessionLost,
 }
 
-/// What an [`Error`] means to the caller. The kinds are stable, and the same for every client: in this process, remote, or of an etcd.
+/// What an [`Error`] means to the caller. The kinds are stable, and the same for in-process clients, remote clients and clients of etcd.
 ///
 /// ```
 /// use quorate::{ApplyError, Error, ErrorKind};
@@ -106,11 +105,11 @@ pub enum Error {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ErrorKind {
-    /// No member can be reached, or serves such a request. Nothing was done.
+    /// No member is reachable, or none serves this request. Nothing was done.
     Unavailable,
     /// The cluster has no leader, so it accepts no writes and no linearizable reads now. Nothing was done.
     NoLeader,
-    /// No response came in time, or it was lost, or the member stopped. A read can be repeated; a write may have happened, or may yet happen.
+    /// The response timed out or was lost, or the member stopped. A read can be retried; a write may have happened, or may yet happen.
     OutcomeUnknown,
     /// The revision was compacted away.
     Compacted,
@@ -120,7 +119,7 @@ pub enum ErrorKind {
     NoSpace,
     /// Too many requests are waiting. Nothing was done; try again later.
     Overloaded,
-    /// There is no such lease, or not any more.
+    /// The lease does not exist, or no longer exists.
     LeaseNotFound,
     /// A lease with that id exists already.
     LeaseExists,
@@ -136,7 +135,7 @@ pub enum ErrorKind {
     PermissionDenied,
     /// The server does not support the request.
     Unsupported,
-    /// A session's lease was lost, and with it what the session held.
+    /// A session's lease was lost, along with everything the session held.
     SessionLost,
     /// Data is damaged, or members disagree.
     Corrupt,
@@ -157,7 +156,7 @@ impl Error {
         match self {
             Error::Apply(err) => err.kind(),
             Error::Unavailable(_) => ErrorKind::Unavailable,
-            // A request that was under way when the member stopped may be in its log.
+            // A request that was in flight when the member stopped may be in its log.
             Error::Timeout | Error::Stopped | Error::Removed | Error::OutcomeUnknown(_) => ErrorKind::OutcomeUnknown,
             Error::SessionLost => ErrorKind::SessionLost,
             Error::Corrupt { .. } => ErrorKind::Corrupt,
@@ -178,7 +177,7 @@ impl Error {
         }
     }
 
-    /// An [`Error::Io`] that says what was done to which path.
+    /// An [`Error::Io`] that names the operation and the path.
     pub(crate) fn io(what: &'static str, path: impl AsRef<Path>, source: io::Error) -> Self {
         Error::Io { what, path: path.as_ref().to_owned(), source: std::sync::Arc::new(source) }
     }
@@ -188,7 +187,7 @@ impl Error {
         Error::Failed(cause.to_string())
     }
 
-    /// Adds to an I/O error the setting that its file or address comes from.
+    /// Annotates an I/O error with the setting that its file or address comes from.
     pub(crate) fn of_setting(self, setting: &str) -> Self {
         match self {
             Error::Io { what, path, source } => {
@@ -225,7 +224,7 @@ macro_rules! apply_errors {
     ($($(#[$doc:meta])* $name:ident = $code:ident, $text:literal;)*) => {
         /// An error that etcd defines, with etcd's gRPC code and text.
         ///
-        /// Source: etcd's `api/v3rpc/rpctypes/error.go`, where the table of codes and texts stands.
+        /// Source: the table of codes and texts in etcd's `api/v3rpc/rpctypes/error.go`.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, thiserror::Error)]
         #[non_exhaustive]
         pub enum ApplyError {
@@ -244,8 +243,8 @@ macro_rules! apply_errors {
     };
 }
 
-// In the order of etcd's table, but for the last group. Left out is how a call to an etcd may end (`request canceled`, and the timeouts
-// that only etcd tells apart): that is no answer to the request, and the client judges it by its code.
+// In the order of etcd's table, except for the last group. Call terminations (`request canceled`, and the timeouts that only etcd
+// distinguishes) are omitted: they are not responses to the request, and the client classifies them by code.
 apply_errors! {
     /// A request without a key.
     EmptyKey = INVALID_ARGUMENT, "etcdserver: key is not provided";
@@ -259,18 +258,18 @@ apply_errors! {
     TooManyOps = INVALID_ARGUMENT, "etcdserver: too many operations in txn request";
     /// Two operations of one Txn write the same key.
     DuplicateKey = INVALID_ARGUMENT, "etcdserver: duplicate key given in txn request";
-    /// The metadata `client-api-version` is no version.
+    /// The `client-api-version` metadata is not a valid version.
     InvalidClientApiVersion = INVALID_ARGUMENT, "etcdserver: invalid client api version";
     /// A sort order or target that is not in its enum.
     InvalidSortOption = INVALID_ARGUMENT, "etcdserver: invalid sort option";
-    /// The revision lies below the last compaction.
+    /// The revision is older than the last compaction.
     Compacted = OUT_OF_RANGE, "etcdserver: mvcc: required revision has been compacted";
-    /// The revision lies above the newest one.
+    /// The revision is newer than the current one.
     FutureRevision = OUT_OF_RANGE, "etcdserver: mvcc: required revision is a future revision";
-    /// The space quota is used up; only requests that need no space are taken.
+    /// The space quota is exhausted; only requests that need no space are accepted.
     NoSpace = RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded";
 
-    /// No lease of that id.
+    /// No lease has that id.
     LeaseNotFound = NOT_FOUND, "etcdserver: requested lease not found";
     /// A lease with that id exists already.
     LeaseExists = FAILED_PRECONDITION, "etcdserver: lease already exists";
@@ -281,17 +280,17 @@ apply_errors! {
     MemberExist = FAILED_PRECONDITION, "etcdserver: member ID already exist";
     /// Another member has that peer URL.
     PeerUrlExists = FAILED_PRECONDITION, "etcdserver: Peer URLs already exists";
-    /// The change would leave too few members that have ever been up.
+    /// The change would leave too few started members.
     NotEnoughStarted = UNKNOWN, "etcdserver: re-configuration failed due to not enough started members";
     /// The peer URLs of a member to be added or changed are missing, or malformed.
     MemberBadUrls = INVALID_ARGUMENT, "etcdserver: given member URLs are invalid";
-    /// No member of that id.
+    /// No member has that id.
     MemberNotFound = NOT_FOUND, "etcdserver: member not found";
     /// Only a learner can be promoted.
     MemberNotLearner = FAILED_PRECONDITION, "etcdserver: can only promote a learner member";
-    /// The learner lacks too much of the log to be promoted.
+    /// The learner is too far behind to be promoted.
     LearnerNotReady = FAILED_PRECONDITION, "etcdserver: can only promote a learner member which is in sync with leader";
-    /// The cluster has as many learners as it may have.
+    /// The cluster already has the maximum number of learners.
     TooManyLearners = FAILED_PRECONDITION, "etcdserver: too many learner members in cluster";
     /// The request is meant for another cluster.
     ClusterIdMismatch = FAILED_PRECONDITION, "etcdserver: cluster ID mismatch";
@@ -309,11 +308,11 @@ apply_errors! {
     UserAlreadyExist = FAILED_PRECONDITION, "etcdserver: user name already exists";
     /// A request without a user, while authentication is enabled; or a user to be added without a name.
     UserEmpty = INVALID_ARGUMENT, "etcdserver: user name is empty";
-    /// No user of that name.
+    /// No user has that name.
     UserNotFound = FAILED_PRECONDITION, "etcdserver: user name not found";
     /// Another role has that name.
     RoleAlreadyExist = FAILED_PRECONDITION, "etcdserver: role name already exists";
-    /// No role of that name.
+    /// No role has that name.
     RoleNotFound = FAILED_PRECONDITION, "etcdserver: role name not found";
     /// A role to be added without a name.
     RoleEmpty = INVALID_ARGUMENT, "etcdserver: role name is empty";
@@ -331,11 +330,11 @@ apply_errors! {
     AuthNotEnabled = FAILED_PRECONDITION, "etcdserver: authentication is not enabled";
     /// The token is unknown or has expired.
     InvalidAuthToken = UNAUTHENTICATED, "etcdserver: invalid auth token";
-    /// The change would lock everybody out, such as deleting the user `root` while authentication is enabled.
+    /// The change would lock out all users, such as deleting the user `root` while authentication is enabled.
     InvalidAuthMgmt = INVALID_ARGUMENT, "etcdserver: invalid auth management";
-    /// Users or roles have changed since the token was made.
+    /// Users or roles have changed since the token was issued.
     AuthOldRevision = INVALID_ARGUMENT, "etcdserver: revision of auth store is old";
-    /// A password was given for a user that has none. The only text of etcd's auth store that has no entry in etcd's table.
+    /// A password was given for a user that has none. This is the only error of etcd's auth store that is missing from etcd's table.
     NoPasswordUser = UNKNOWN, "auth: authentication failed, password was given for no password user";
 
     /// The cluster has no leader.
@@ -363,9 +362,9 @@ apply_errors! {
     /// Leadership cannot be transferred to that member.
     BadLeaderTransferee = FAILED_PRECONDITION, "etcdserver: bad leader transferee";
 
-    /// The target of a downgrade is no version.
+    /// The target of a downgrade is not a valid version.
     WrongDowngradeVersionFormat = INVALID_ARGUMENT, "etcdserver: wrong downgrade target version format";
-    /// A downgrade goes to the minor version before the cluster's, and to no other.
+    /// A downgrade can only target the previous minor version.
     InvalidDowngradeTargetVersion = INVALID_ARGUMENT, "etcdserver: invalid downgrade target version";
     /// The cluster's version is not known yet.
     ClusterVersionUnavailable = FAILED_PRECONDITION, "etcdserver: cluster version not found during downgrade";
@@ -451,7 +450,7 @@ impl ApplyError {
         format!("rpc error: code = {:?} desc = {self}", tonic::Code::from_i32(self.code()))
     }
 
-    /// The error with this text.
+    /// Looks up an error by its text.
     pub(crate) fn of_text(text: &str) -> Option<ApplyError> {
         Self::ALL.iter().copied().find(|err| err.to_string() == text)
     }
@@ -465,11 +464,11 @@ mod tests {
 
     use super::*;
 
-    /// What etcd 3.7.4 answers: a code and a text on each line, from `api/v3rpc/rpctypes/error.go`.
+    /// The errors of etcd 3.7.4, one code and text per line, from `api/v3rpc/rpctypes/error.go`.
     const ETCD: &str = include_str!("../tests/compat/errors.txt");
 
-    /// How a call ended, which is not an answer to its request.
-    const ENDS_OF_CALLS: [&str; 5] = [
+    /// Errors that terminate a call rather than respond to its request.
+    const CALL_TERMINATIONS: [&str; 5] = [
         "etcdserver: watch canceled",
         "etcdserver: request canceled",
         "etcdserver: context deadline exceeded",
@@ -477,16 +476,16 @@ mod tests {
         "etcdserver: request timed out, waiting for the applied index took too long",
     ];
 
-    /// `server/etcdserver/api/v3rpc/util.go` answers these with the client's form of the error, which has no code on the wire.
+    /// `server/etcdserver/api/v3rpc/util.go` maps these to the client-side form of the error, which has no code on the wire.
     const WITHOUT_CODE: [ApplyError; 2] = [ApplyError::NotEnoughStarted, ApplyError::TooManyRequests];
 
     #[test]
-    fn texts_and_codes_are_those_of_etcd() {
+    fn texts_and_codes_match_etcd() {
         let mut order = Vec::new();
         for line in ETCD.lines().filter(|line| !line.starts_with('#')) {
             let (code, text) = line.split_once(' ').unwrap();
             let Some(err) = ApplyError::of_text(text) else {
-                assert!(ENDS_OF_CALLS.contains(&text), "{text} is missing");
+                assert!(CALL_TERMINATIONS.contains(&text), "{text} is missing");
                 continue;
             };
             let expected = if WITHOUT_CODE.contains(&err) { "Unknown" } else { code };
@@ -498,9 +497,9 @@ mod tests {
         assert_eq!(ours.collect::<Vec<_>>(), order, "the order is etcd's");
     }
 
-    /// Members send each other errors by their texts.
+    /// Members identify errors to each other by text.
     #[test]
-    fn each_text_is_one_error() {
+    fn texts_are_unique() {
         let texts: BTreeSet<String> = ApplyError::ALL.iter().map(ToString::to_string).collect();
         assert_eq!(texts.len(), ApplyError::ALL.len());
         assert!(ApplyError::ALL.iter().all(|&err| ApplyError::of_text(&err.to_string()) == Some(err)));

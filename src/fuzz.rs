@@ -1,4 +1,4 @@
-//! Fuzz targets of private parsers; no part of the API.
+//! Fuzz targets for private parsers. Not part of the API.
 
 use bytes::Bytes;
 
@@ -16,7 +16,7 @@ use crate::storage::dir;
 use crate::storage::keys::Key;
 use crate::storage::sled::log_check;
 
-/// The parsers that are too small for a target of their own. The first byte chooses one.
+/// Fuzzes the parsers that are too small for their own target. The first byte selects one.
 pub fn small_parsers(input: &[u8]) {
     const PARSERS: [fn(&[u8]); 8] = [dir::fuzz, node_dir::fuzz, EmbedConfig::fuzz, log_check::fuzz, payload, key_value, lease, storage_key];
     if let Some((choice, input)) = input.split_first() {
@@ -24,7 +24,7 @@ pub fn small_parsers(input: &[u8]) {
     }
 }
 
-/// A log entry is refused, or round-trips.
+/// A log entry is either rejected or round-trips.
 fn payload(input: &[u8]) {
     if let Ok(payload) = decode_payload(Bytes::copy_from_slice(input)) {
         let encoded = encode_payload(&payload);
@@ -32,7 +32,7 @@ fn payload(input: &[u8]) {
     }
 }
 
-/// Our parser of a key-value agrees with prost's.
+/// Our key-value parser agrees with prost's.
 fn key_value(input: &[u8]) {
     let bytes = Bytes::copy_from_slice(input);
     let _ = leading_key(&bytes);
@@ -48,7 +48,7 @@ fn lease(input: &[u8]) {
     assert!(Lease::decode(&bytes).ok().is_none_or(|lease| lease.encode()[..] == bytes));
 }
 
-/// A key of the storage has one encoding.
+/// A storage key has one encoding.
 fn storage_key(input: &[u8]) {
     assert!(Key::decode(input).is_none_or(|key| key.encode() == input));
 }

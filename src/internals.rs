@@ -1,11 +1,10 @@
 //! Access to private items for the micro-benchmarks, behind the feature `internals`. Not part of the API, and not used by the server.
 //!
-//! Benchmarks are a crate of their own and can use public items only, but they measure private ones. So each type here wraps
-//! one private item and forwards calls to the same functions that a member calls. `benches/micro.rs` describes what is measured, and
-//! against what.
+//! Benchmarks are a separate crate and can only use public items, but they measure private ones. Each type here wraps one private item and
+//! forwards to the same functions that a member calls. `benches/micro.rs` describes the measurements and their baselines.
 //!
 //! # Caveats
-//! - There is no background thread: [`Member::tidy`] does its work when the caller has time.
+//! - There is no background thread: the caller runs that work through [`Member::tidy`].
 //! - The storage is in memory. In a member the measured calls do not wait for the disk either.
 
 use std::sync::Arc;
@@ -37,13 +36,13 @@ use crate::storage::Revision;
 use crate::storage::history::HistoryOptions;
 use crate::storage::mem::Mem;
 
-/// Bytes that one step of tidying up may rewrite: four times the background thread's, so that what is measured is the work.
+/// Bytes that one garbage collection step may rewrite: four times the background thread's limit, so that per-step overhead is negligible.
 const STEP_BYTES: usize = 1 << 20;
 
-/// No entry takes so long that it would be logged.
+/// The slow-apply threshold, set so that no entry is logged.
 const SLOW: Duration = Duration::MAX;
 
-/// The header's ids in answers: of a usual length, which is all that matters.
+/// The ID in response headers. Only its encoded length matters.
 const SOME_ID: u64 = 0x1234_5678_9abc_def0;
 
 /// The index alone.
@@ -72,7 +71,7 @@ impl Index {
         Some(self.tree.get(key)?.current()?.revision.main)
     }
 
-    /// Walks over `count` keys from `start` on as they stood at revision `at`. Returns the sum of their revisions.
+    /// Scans `count` keys from `start`, as of revision `at`. Returns the sum of their revisions.
     pub fn range(&self, start: &[u8], count: usize, at: i64) -> i64 {
         let found = self.tree.range(start, Bound::Unbounded).filter_map(|(_, entry)| entry.at(at));
         found.take(count).map(|found| found.revision.main).sum()
@@ -90,10 +89,10 @@ pub struct Member {
 pub struct Entry(RaftEntry);
 
 impl Member {
-    /// An empty one.
+    /// Creates an empty member.
     ///
     /// # Errors
-    /// None that could come from memory.
+    /// Does not fail with in-memory storage.
     pub fn new() -> Result<Member> {
         let (store, saved) = Store::open(Arc::new(Mem::new()), HistoryOptions::default(), &mut |_, _| ())?;
         let lessor = Lessor::new(LessorOptions::default());
@@ -126,7 +125,7 @@ impl Member {
     /// Runs a Txn on the store, without updating leases and watches.
     ///
     /// # Errors
-    /// A refusal, or a fault of the store.
+    /// The request is rejected, or the store fails.
     pub fn txn(&mut self, request: &TxnRequest) -> Result<TxnResponse> {
         let store = self.store();
         let mut writer = store.begin();
@@ -135,10 +134,10 @@ impl Member {
         Ok(response)
     }
 
-    /// Answers a Range, as the node and the KV service do between them.
+    /// Serves a Range, as the node and the KV service do together.
     ///
     /// # Errors
-    /// A refusal, or a fault of the store.
+    /// The request is rejected, or the store fails.
     pub fn range(&self, request: &RangeRequest) -> Result<RangeResponse> {
         let store = self.store();
         if let Some((result, revision)) = RangeResult::of_one(&store, request) {
@@ -153,10 +152,10 @@ impl Member {
         RangeAnswer { result, pin: Some(pin), keys_only: request.keys_only, header, held: None }.collect()
     }
 
-    /// Compacts at the newest revision and writes everything out, so that the next round finds the store as this one did.
+    /// Compacts at the newest revision and flushes everything, so that each round starts from the same state.
     ///
     /// # Errors
-    /// None that could come from memory.
+    /// Does not fail with in-memory storage.
     pub fn tidy(&mut self) -> Result<()> {
         let store = self.store();
         let revision = store.revision();
@@ -181,14 +180,14 @@ pub struct Watchers {
     out: BytesMut,
 }
 
-/// The responses that one event has caused.
+/// The responses caused by one event.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Delivered {
-    /// Answers given.
+    /// The number of responses.
     pub answers: usize,
-    /// Encodings of the event; those that share one are one.
+    /// The number of distinct encodings of the event; a shared encoding counts once.
     pub encodings: usize,
-    /// Bytes of all answers.
+    /// The total size of the responses.
     pub bytes: usize,
 }
 
@@ -196,7 +195,7 @@ impl Watchers {
     /// Opens the watches. Each event will be a put of `kv`, whose key the request should cover.
     ///
     /// # Errors
-    /// None that could come from memory.
+    /// Does not fail with in-memory storage.
     pub fn new(count: usize, request: &WatchCreateRequest, kv: &KeyValue) -> Result<Watchers> {
         let member = Member::new()?;
         let store = member.store();
@@ -204,7 +203,7 @@ impl Watchers {
         let mut sessions: Vec<Session> = (0..count).map(|_| Session::new(hub.clone(), store.clone())).collect();
         for session in &mut sessions {
             session.create(request);
-            // The answer that says so.
+            // Consume the `created` response.
             let _ = session.poll_next(&mut Context::from_waker(Waker::noop()))?;
         }
         let revision = Revision { main: store.revision(), sub: 0 };
@@ -212,10 +211,10 @@ impl Watchers {
         Ok(Watchers { hub, sessions, event, out: BytesMut::new() })
     }
 
-    /// Publishes the event at a new revision, and takes each watcher's answer as far as the bytes of its frame.
+    /// Publishes the event at a new revision, and encodes each watcher's response frame.
     ///
     /// # Errors
-    /// None that could come from memory.
+    /// Does not fail with in-memory storage.
     pub fn deliver(&mut self) -> Result<Delivered> {
         self.event.revision.main += 1;
         self.hub.publish(&Committed { revision: self.event.revision.main, events: vec![self.event.clone()], leases: Vec::new() });
@@ -239,10 +238,10 @@ impl Watchers {
     }
 }
 
-/// A message as it goes out in answer to a unary call, with gRPC's prefix.
+/// Encodes a unary response, with the gRPC length prefix.
 ///
 /// # Errors
-/// When it is larger than gRPC can send.
+/// If the message is too large for gRPC.
 pub fn frame(message: &impl Message) -> Result<Bytes> {
     api::frame(message).map_err(|status| Error::Failed(status.message().to_owned()))
 }

@@ -31,15 +31,15 @@
 //! | backups | [`backup`] | `docs/backup-and-restore.md`, `docs/recovery.md`, `docs/migration.md` |
 //! | flags and variables | [`config`], [`embed::config`] | `docs/configuration.md` |
 //! | differences from etcd | | `docs/compatibility.md` |
-//! | the design: layers, terms, the path of a request | each module's head | `docs/architecture.md` |
+//! | the design: layers, terms, the path of a request | the module docs | `docs/architecture.md` |
 //!
-//! # Promises
+//! # Guarantees
 //! - An acknowledged write is on disk. After a failed write to the log the member stops with an error.
-//! - Every file is checksummed. Damage is refused with the name of the file, never served.
+//! - Every file is checksummed. Damaged data is never served; the error names the file.
 //! - Reads are linearizable unless they ask to be `serializable`. A watch gets every event once, in order.
 //! - No request makes a member panic. The library never exits the process, installs no logger and no signal handler, and leaves no task
 //!   behind after [`Server::shutdown`]; the storage engine, sled, keeps some idle threads for the whole process. Log lines go to [`tracing`].
-// Heads of public modules link to private ones, which `cargo doc --document-private-items` shows.
+// The docs of public modules link to private ones, which `cargo doc --document-private-items` shows.
 #![allow(rustdoc::private_intra_doc_links)]
 #![forbid(unsafe_code)]
 
@@ -74,7 +74,7 @@ mod server;
 pub mod sim;
 pub mod spans;
 mod status;
-// For the fuzz targets, which are a crate of their own; no part of the API.
+// For the fuzz targets, which are a separate crate. Not part of the API.
 #[doc(hidden)]
 pub mod snapshot;
 #[doc(hidden)]

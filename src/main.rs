@@ -3,8 +3,8 @@
 //! `quorate backup`, `restore`, `import` and `inspect` are in `backups.rs`, `quorate embed` and `quorate node` in `embedding.rs`.
 //!
 //! Exit codes: 0 after help, version, a shutdown requested by SIGTERM or SIGINT, or the removal of the member from its cluster; 1 if the server
-//! failed to start or failed later; 2 if the configuration is invalid, before anything was changed. A second signal ends the process at once,
-//! with 128 plus its number: all acknowledged writes are on disk.
+//! failed to start or failed later; 2 if the configuration is invalid, before anything was changed. A second signal exits immediately with
+//! 128 plus its number; all acknowledged writes are on disk.
 #![forbid(unsafe_code)]
 
 mod backups;
@@ -32,16 +32,16 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// Exit code for an invalid configuration, as for invalid flags of etcd.
 const EXIT_USAGE: u8 = 2;
 
-/// How long to wait for a start in progress after the signal to shut down. Beyond it the process ends; all acknowledged writes are on disk.
+/// How long to wait for startup to finish after a shutdown signal. The process then exits; all acknowledged writes are on disk.
 const START_GRACE: Duration = Duration::from_secs(10);
 
-/// How often to look whether there is a leader.
+/// How often to poll for a leader.
 const READY_POLL: Duration = Duration::from_millis(100);
 
-/// Raises the limit of open files as far as the process may, as Go does for etcd: each client takes one. A host of the library decides for itself.
+/// Raises the open file limit to the hard limit, as Go does for etcd: each client needs a descriptor. The library leaves this to its host.
 fn raise_open_files() {
     let limit = getrlimit(Resource::Nofile);
-    // Where it fails, fewer clients are served.
+    // On failure, fewer clients can be served.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
 }
 
@@ -78,7 +78,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// What has to happen before a promoted node serves.
+/// The condition under which a promoted node starts serving.
 const RESTART: &str = "once restarted; `quorate embed` restarts by itself";
 
 /// Changes which nodes of a cluster in embedded mode are servers.
@@ -91,8 +91,8 @@ fn node(args: &[String]) -> ExitCode {
         Ok(both) => both,
         Err(error) => return usage(&error, "quorate node --help"),
     };
-    let given = new_runtime("the main thread").and_then(|runtime| runtime.block_on(membership::change_servers(&config, &change)));
-    match given {
+    let changed = new_runtime("the main thread").and_then(|runtime| runtime.block_on(membership::change_servers(&config, &change)));
+    match changed {
         Ok(()) => {
             let done = match &change {
                 MembershipChange::Grow { nodes } => format!("{} will be servers {RESTART}", nodes.join(" and ")),
@@ -142,7 +142,7 @@ fn embed() -> ExitCode {
         let shutdown_signal = async { shutdown_signal.await.unwrap_or("none") };
         new_runtime("the main thread")?.block_on(embedding::run(config, shutdown_signal))
     });
-    ended(served, "the node failed")
+    exit_code(served, "the node failed")
 }
 
 fn serve(run: Run) -> ExitCode {
@@ -163,21 +163,21 @@ fn serve(run: Run) -> ExitCode {
         tracing::info!(%reason, "server stopped");
         return ExitCode::SUCCESS;
     }
-    ended(served, "the server failed")
+    exit_code(served, "the server failed")
 }
 
-fn ended(served: Result<(), Error>, what: &str) -> ExitCode {
+fn exit_code(served: Result<(), Error>, message: &str) -> ExitCode {
     match served {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            tracing::error!(%error, "{what}");
+            tracing::error!(%error, "{message}");
             ExitCode::FAILURE
         }
     }
 }
 
-/// Runs the server until a signal arrives. A signal during the start waits for the start to finish, because an interrupted one has to do all its
-/// work again; but for at most [`START_GRACE`], because a start that waits for other members may never finish.
+/// Runs the server until a signal arrives. A signal during startup waits for startup to finish, because interrupted work must be redone.
+/// The wait is limited to [`START_GRACE`], because a startup that waits for other members may never finish.
 async fn run_server(run: Run, mut shutdown_signal: oneshot::Receiver<&'static str>) -> Result<(), Error> {
     let mut start = std::pin::pin!(Server::start(run.config));
     let server = tokio::select! {
@@ -214,7 +214,7 @@ async fn run_server(run: Run, mut shutdown_signal: oneshot::Receiver<&'static st
     Ok(())
 }
 
-/// Reports the first SIGTERM or SIGINT through the channel; the second ends the process.
+/// Reports the first SIGTERM or SIGINT through the channel; the second exits the process.
 ///
 /// It has its own thread and runtime, so that the second one works even if the main thread hangs.
 fn watch_signals() -> Result<oneshot::Receiver<&'static str>, Error> {
@@ -228,7 +228,7 @@ fn watch_signals() -> Result<oneshot::Receiver<&'static str>, Error> {
     let wait = move || {
         runtime.block_on(async move {
             let (first, _) = next(&mut term, &mut int).await;
-            // Without a receiver the process is about to end anyway.
+            // Without a receiver the process is about to exit anyway.
             let _ = sender.send(first);
             let (_, number) = next(&mut term, &mut int).await;
             std::process::exit(128 + number);

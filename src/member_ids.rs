@@ -9,7 +9,7 @@
 
 use sha1::{Digest, Sha1};
 
-/// The id of a member. `added`: when, in seconds since 1970; none for an initial member.
+/// The id of a member. `added` is the Unix time at which it was added, or `None` for an initial member.
 pub(crate) fn member_id(mut peer_urls: Vec<String>, token: &str, added: Option<u64>) -> u64 {
     peer_urls.sort();
     let added = added.map(|seconds| seconds.to_string()).unwrap_or_default();
@@ -35,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_are_those_of_etcd() {
+    fn ids_match_etcd() {
         let urls = |urls: &[&str]| urls.iter().map(ToString::to_string).collect::<Vec<_>>();
         let one = member_id(urls(&["http://localhost:2380"]), "etcd-cluster", None);
         assert_eq!((one, cluster_id(vec![one])), (0x8e9e_05c5_2164_694d, 0xcdf8_1819_4e3a_8c32));

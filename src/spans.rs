@@ -2,14 +2,14 @@
 //!
 //! ```text
 //! grpc     otel.name=etcdserverpb.KV/Put  rpc.service=etcdserverpb.KV  rpc.method=Put  rpc.grpc.status_code=0
-//! client   otel.name=quorate.put          below the span that the host is in
+//! client   otel.name=quorate.put          a child of the host's current span
 //! ```
 //!
-//! Their target is [`TARGET`] and their level DEBUG; unless the subscriber asks for that they cost a comparison. With the cargo feature
-//! `opentelemetry` a call with a `traceparent` header goes on with its caller's trace.
+//! Their target is [`TARGET`] and their level DEBUG; when disabled they cost one comparison. With the cargo feature `opentelemetry`, a call
+//! with a `traceparent` header joins its caller's trace.
 //!
 //! # Invariants
-//! - A span has no key, no value, and no credential.
+//! - Spans never contain keys, values or credentials.
 
 use http::HeaderMap;
 use tonic::Code;
@@ -19,12 +19,12 @@ use tracing::{Level, Span};
 /// The target of these spans, for a subscriber's filter.
 pub const TARGET: &str = "quorate::spans";
 
-/// Whether a subscriber wants spans.
+/// Whether the subscriber has spans enabled.
 pub(crate) fn are_enabled() -> bool {
     tracing::span_enabled!(target: TARGET, Level::DEBUG)
 }
 
-/// The span of a call to a method that exists. Calls between members have none: they would be mostly heartbeats.
+/// The span for a call to a known method. Peer calls get none, because most are heartbeats.
 #[cfg_attr(not(feature = "opentelemetry"), expect(unused_variables, reason = "nothing reads the caller's trace"))]
 pub(crate) fn of_grpc_call(path: &str, headers: &HeaderMap) -> Option<Span> {
     let name = path.strip_prefix('/').filter(|name| !name.starts_with("quorate."))?;
@@ -38,7 +38,7 @@ pub(crate) fn of_grpc_call(path: &str, headers: &HeaderMap) -> Option<Span> {
     Some(span)
 }
 
-/// Notes how the gRPC call has ended that this task serves.
+/// Records the status of the gRPC call that this task serves.
 pub(crate) fn record_status(code: Code) {
     if !are_enabled() {
         return;
@@ -51,7 +51,7 @@ pub(crate) fn record_status(code: Code) {
     }
 }
 
-/// The span of a call of the library's client.
+/// The span for a call made through the library's client.
 #[inline]
 pub(crate) fn of_client_call(name: &'static str) -> Span {
     tracing::debug_span!(target: TARGET, "client", otel.name = name, otel.kind = "client")
@@ -65,7 +65,7 @@ mod propagation {
     use opentelemetry_sdk::propagation::TraceContextPropagator;
     use tracing_opentelemetry::OpenTelemetrySpanExt;
 
-    /// A longer header is ignored: `tracestate` would be kept with each span that waits for its export.
+    /// Longer headers are ignored, because `tracestate` is stored with every queued span.
     const HEADER_BYTES_MAX: usize = 1024;
 
     struct Headers<'a>(&'a HeaderMap);

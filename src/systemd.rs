@@ -1,8 +1,8 @@
-//! What systemd is told about the process, for units with `Type=notify`, as etcd's has.
+//! systemd notifications for units with `Type=notify`, like etcd's.
 //!
 //! ```text
 //! NOTIFY_SOCKET=/run/systemd/notify     READY=1 once there is a leader, STOPPING=1 when the shutdown begins
-//! WATCHDOG_USEC=30000000                WATCHDOG=1 every 10 s in which the server's thread has answered, with or without a quorum
+//! WATCHDOG_USEC=30000000                WATCHDOG=1 every 10 s while the server's thread responds, with or without a quorum
 //! ```
 
 use std::convert::Infallible;
@@ -13,10 +13,10 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::time::Duration;
 
-/// Signs of life in each period of the watchdog, so that a late one is no death.
+/// Pings per watchdog interval; one late ping must not cause a restart.
 const PINGS_PER_PERIOD: u32 = 3;
 
-/// Feeds systemd's watchdog, if it has one, for as long as `ping` returns.
+/// Feeds systemd's watchdog, if enabled, for as long as `ping` keeps returning.
 pub async fn feed_watchdog(ping: impl AsyncFn()) -> Infallible {
     let number = |name| std::env::var(name).ok()?.parse::<u64>().ok();
     let is_ours = number("WATCHDOG_PID").is_none_or(|pid| pid == u64::from(std::process::id()));
@@ -28,18 +28,18 @@ pub async fn feed_watchdog(ping: impl AsyncFn()) -> Infallible {
     }
 }
 
-/// Tells systemd a new state, if it has asked for that.
+/// Sends a state to systemd, if `NOTIFY_SOCKET` is set.
 pub fn notify(state: &str) {
     if let Some(socket) = std::env::var_os("NOTIFY_SOCKET")
         && let Err(error) = send(&socket, state)
     {
-        tracing::warn!(%error, socket = %socket.display(), "cannot tell systemd {state}");
+        tracing::warn!(%error, socket = %socket.display(), "failed to notify systemd of {state}");
     }
 }
 
 fn send(socket: &OsStr, state: &str) -> io::Result<()> {
     let address = match socket.as_bytes() {
-        // An abstract name: there is no such file.
+        // An abstract socket, which has no file.
         [b'@', name @ ..] => SocketAddr::from_abstract_name(name)?,
         _ => SocketAddr::from_pathname(socket)?,
     };

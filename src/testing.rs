@@ -1,14 +1,14 @@
-//! What unit tests share: the runner of golden scripts.
+//! The golden script runner shared by unit tests.
 //!
 //! A script is a text file under `tests/scripts/<area>/`. A line that begins with `> ` is a command; the lines below it, up
 //! to the next command, a comment or an empty line, are the output it must give. Lines that begin with `#` are comments.
-//! Run the tests with `UPDATE_SCRIPTS=1` to write what came out into the files, and look at the difference.
+//! Run the tests with `UPDATE_SCRIPTS=1` to write the actual output to the files, then review the diff.
 
 use std::fmt::Write;
 use std::fs;
 use std::path::Path;
 
-/// Runs every script of an area; `new` makes the state that one script's commands work on.
+/// Runs every script of an area; `new` creates the state for one script's commands.
 pub(crate) fn run_scripts<F>(area: &str, new: impl Fn(String) -> F)
 where
     F: FnMut(&[&str]) -> String,
@@ -40,7 +40,7 @@ where
         if std::env::var_os("UPDATE_SCRIPTS").is_some() {
             fs::write(&path, out).unwrap();
         } else {
-            assert_eq!(out, script, "{area}/{name}: the left side is what came out");
+            assert_eq!(out, script, "{area}/{name}: the left side is the actual output");
         }
     }
 }

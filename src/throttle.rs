@@ -1,8 +1,8 @@
-//! Throttling of background work, so that requests get a processor in between.
+//! Throttling of background work, so that requests are not starved of CPU.
 //!
-//! A scheduler lets a busy thread run for some milliseconds before a thread that was woken meanwhile gets its turn. When every processor
-//! is busy, a put would wait that long for the thread that handles its acknowledgement. So work inside [`throttled`] pauses after each
-//! [`BURST`], at the points where it calls [`yield_if_throttled`]. Outside of it, and on any other thread, that call does nothing.
+//! The scheduler lets a busy thread run for several milliseconds before a newly woken thread gets its turn. When every CPU is busy, a put
+//! would wait that long for the thread that acknowledges it. So work inside [`throttled`] pauses after each [`BURST`], wherever it calls
+//! [`yield_if_throttled`]. Outside [`throttled`], and on other threads, that call does nothing.
 //!
 //! ```text
 //! throttled(true, || for block in blocks { pack(block); yield_if_throttled() })
@@ -10,27 +10,27 @@
 //! ```
 //!
 //! # Invariants
-//! - No pause happens while holding a lock that a request may wait for: only locks between those who change the storage, and shared ones
-//!   that nothing else takes exclusively.
+//! - No pause happens while holding a lock that a request may wait for. Only locks among storage writers may be held, and shared locks that
+//!   nothing else takes exclusively.
 //!
-//! # Measured
-//! Puts at 2000/s on two cores while a million revisions were compacted: the background writer held a core for up to 6.5 ms at a time, the
-//! thread of the log waited for one for 1.3 ms (99 of 100), and p99 was 4.4 ms, at rest 0.8; the disk had next to nothing to do.
+//! # Measurements
+//! Without throttling, at 2000 puts/s on two cores while a million revisions were compacted, the background writer held a core for up to
+//! 6.5 ms at a time, and the log thread waited 1.3 ms (p99) for one. Put p99 was 4.4 ms, against 0.8 ms at rest; the disk was nearly idle.
 
 use std::cell::Cell;
 use std::cmp::Ordering;
 use std::time::{Duration, Instant};
 
-/// How long throttled work runs between two pauses. The longest stretch between two calls of [`yield_if_throttled`] may come on top.
+/// How long throttled work runs between pauses, plus at most the longest gap between two calls of [`yield_if_throttled`].
 const BURST: Duration = Duration::from_micros(200);
 
-/// How long a pause is: twice a burst.
+/// The length of a pause: twice a burst.
 pub(crate) const PAUSE: Duration = Duration::from_micros(400);
 
-/// Comparisons of a sort between two looks at the clock, which takes longer than one of them.
-const COMPARISONS_PER_LOOK: u32 = 4096;
+/// Comparisons between clock reads during a sort; a clock read costs more than a comparison.
+const COMPARISONS_PER_CHECK: u32 = 4096;
 
-/// How long a number must stay the same for its [`Activity`] to be over.
+/// How long the number must stay unchanged before an [`Activity`] counts as idle.
 const IDLE_AFTER: Duration = Duration::from_secs(1);
 
 thread_local! {
@@ -38,7 +38,7 @@ thread_local! {
     static BURST_START: Cell<Option<Instant>> = const { Cell::new(None) };
 }
 
-/// Does work that pauses in [`yield_if_throttled`], or that does not if `throttle` is false.
+/// Runs `work`, pausing in [`yield_if_throttled`] only if `throttle` is true.
 pub(crate) fn throttled<T>(throttle: bool, work: impl FnOnce() -> T) -> T {
     struct Restore(Option<Instant>);
     impl Drop for Restore {
@@ -68,14 +68,14 @@ pub(crate) fn sort_yielding<T>(items: &mut [T], compare: impl Fn(&T, &T) -> Orde
     let mut compared = 0_u32;
     items.sort_unstable_by(|a, b| {
         compared = compared.wrapping_add(1);
-        if compared.is_multiple_of(COMPARISONS_PER_LOOK) {
+        if compared.is_multiple_of(COMPARISONS_PER_CHECK) {
             yield_if_throttled();
         }
         compare(a, b)
     });
 }
 
-/// Detects recent activity by a number that changes with it, such as a revision.
+/// Detects recent activity from changes to a number, such as a revision.
 #[derive(Default)]
 pub(crate) struct Activity {
     number: Option<i64>,
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_sort_pauses() {
+    fn long_sort_pauses() {
         let mut numbers: Vec<u32> = (0..10_000).map(|n| n * 7919 % 10_000).collect();
         let has_paused = throttled(true, || {
             let start = BURST_START.get();
@@ -124,10 +124,10 @@ mod tests {
     }
 
     #[test]
-    fn activity_ends_after_a_second_without_change() {
+    fn activity_expires_after_idle_second() {
         let (mut activity, at) = (Activity::default(), Duration::from_millis);
-        let looks = [(100, 7), (200, 7), (300, 8), (400, 9), (1399, 9), (1400, 9), (2000, 10)];
-        assert_eq!(looks.map(|(ms, number)| activity.is_recent(at(ms), number)), [false, false, true, true, true, false, true]);
+        let samples = [(100, 7), (200, 7), (300, 8), (400, 9), (1399, 9), (1400, 9), (2000, 10)];
+        assert_eq!(samples.map(|(ms, number)| activity.is_recent(at(ms), number)), [false, false, true, true, true, false, true]);
     }
 
     #[test]

@@ -1,15 +1,16 @@
-//! Model checking of the structures that threads share, with [shuttle]: the product's own code, under thousands of schedules.
+//! Model checking of shared data structures with [shuttle]: the production code, run under thousands of schedules.
 //!
-//! Shuttle runs its threads one at a time. Whenever one is about to take a [lock](super), the scheduler may switch to another. A failed check
-//! prints the schedule that repeats it.
+//! Shuttle runs its threads one at a time, and may switch whenever a thread is about to take a [lock](super). A failed check prints the
+//! schedule that reproduces it.
 //!
 //! ```text
 //! explore(|| { let writer = shuttle::thread::spawn(..); read and check; writer.join() })
 //! ```
 //!
 //! # Caveats
-//! - Threads switch only before locks, at a [`switch`] and where they wait, and all see the same memory: the orderings of atomics are left to ThreadSanitizer.
-//! - A thread that waits for a lock keeps asking, so a deadlock of locks shows as too many steps.
+//! - Threads switch only before locks, at a [`switch`] and where they wait, and all see the same memory: atomic orderings are left to
+//!   ThreadSanitizer.
+//! - A thread spins while it waits for a lock, so a deadlock shows up as too many steps.
 
 use std::cell::RefCell;
 use std::sync::{TryLockError, TryLockResult};
@@ -18,10 +19,10 @@ use std::time::Duration;
 use shuttle::scheduler::{PctScheduler, RandomScheduler, Scheduler};
 use shuttle::{Config, MaxSteps, Runner};
 
-/// Schedules that each scheduler tries, unless `QUORATE_SCHEDULES` names another number.
+/// Schedules per scheduler, unless overridden by `QUORATE_SCHEDULES`.
 const SCHEDULES: usize = 500;
 
-/// The second scheduler aims at bugs that need up to so many switches at the right moments.
+/// The PCT scheduler targets bugs that need up to this many well-timed switches.
 const BUG_DEPTH: usize = 4;
 
 /// Switches in one schedule, beyond which it counts as a deadlock.
@@ -30,7 +31,7 @@ const STEPS_MAX: usize = 100_000;
 const STACK_BYTES: usize = 1 << 20;
 
 thread_local! {
-    /// During an exploration: the addresses of the locks for which a thread waits to have them alone.
+    /// During an exploration, the addresses of the locks that have a waiting writer.
     static WANTED: RefCell<Option<Vec<usize>>> = const { RefCell::new(None) };
 }
 
@@ -40,7 +41,7 @@ pub(super) enum Access {
     Exclusive,
 }
 
-/// Runs a test under many schedules. The seeds are fixed, so that a run repeats.
+/// Runs a test under many schedules. The seeds are fixed, so runs are reproducible.
 pub(crate) fn explore(test: impl Fn() + Copy + Send + Sync + 'static) {
     let schedules = std::env::var("QUORATE_SCHEDULES").map_or(SCHEDULES, |number| number.parse().unwrap());
     run(RandomScheduler::new_from_seed(1, schedules), test);
@@ -67,8 +68,7 @@ pub(crate) fn switch() {
     }
 }
 
-/// During an exploration, lets other threads run, and returns when the lock is free. As with the system's locks, a reader waits for a writer that
-/// waits.
+/// During an exploration, yields to other threads until the lock is free. As with the system's locks, a waiting writer blocks new readers.
 pub(super) fn wait_for<L: ?Sized, Guard>(lock: &L, access: Access, try_lock: impl Fn() -> TryLockResult<Guard>) {
     if !is_exploring() {
         return;
@@ -97,7 +97,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "an update was lost")]
-    fn a_race_between_two_locked_steps_is_found() {
+    fn finds_race_between_two_locked_steps() {
         explore(|| {
             let count = Arc::new(Mutex::new(0));
             let threads = [count.clone(), count.clone()].map(|count| {
@@ -113,7 +113,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "max_steps")]
-    fn a_second_read_behind_a_waiting_writer_is_found() {
+    fn finds_recursive_read_deadlock() {
         explore(|| {
             let shared = Arc::new(RwLock::new(0));
             let other = shared.clone();
