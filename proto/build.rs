@@ -1,12 +1,12 @@
-//! Turns the `.proto` files beside this file into Rust, with nothing but Rust: `protox` parses them in place of `protoc`.
+//! Generates Rust code from the `.proto` files in this directory. `protox` parses them, so `protoc` is not needed.
 //!
-//! Two things come out, both into `OUT_DIR` and both taken in by `src/proto.rs`: one `.rs` file for each package, with
-//! messages, servers and clients; and `quorate_descriptor.bin`, the public packages as an encoded `FileDescriptorSet` for
-//! server reflection. The generated code differs from the usual in four ways:
+//! It writes two outputs to `OUT_DIR`, both included by `src/proto.rs`: one `.rs` file per package, with messages, servers and clients; and
+//! `quorate_descriptor.bin`, the public packages as an encoded `FileDescriptorSet` for server reflection. The generated code differs from
+//! the default in four ways:
 //! - every `bytes` field is a `bytes::Bytes`, so that decoding a request copies neither keys nor values;
-//! - `mvccpb.KeyValue` is not generated but stands for `crate::proto::EncodedKv`, which holds the bytes as stored;
+//! - `mvccpb.KeyValue` is not generated but maps to `crate::proto::EncodedKv`, which holds the bytes as stored;
 //! - maps are `BTreeMap`s, so that equal messages have equal encodings;
-//! - fields such as `peerURLs` become `peer_urls`; left alone they would come out as `peer_ur_ls`.
+//! - fields such as `peerURLs` become `peer_urls` instead of `peer_ur_ls`.
 
 use std::error::Error;
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ use std::{env, fs};
 
 use protox::Compiler;
 
-/// What clients may see; these are also the files that reflection serves.
+/// The client-facing files, which reflection also serves.
 const PUBLIC: [&str; 6] = [
     "mvccpb/kv.proto",
     "authpb/auth.proto",
@@ -24,7 +24,7 @@ const PUBLIC: [&str; 6] = [
     "grpc/health/v1/health.proto",
 ];
 
-/// What stays between members and on disk.
+/// The peer protocol and on-disk messages.
 const PRIVATE: [&str; 4] = ["quorate/internal.proto", "quorate/peer.proto", "quorate/stream.proto", "quorate/founding.proto"];
 
 fn main() -> Result<(), Box<dyn Error>> {
@@ -34,7 +34,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         println!("cargo:rerun-if-changed={}", root.join(file).display());
     }
 
-    // Without comments: they would make up most of the set, and reflection is about names and types.
+    // Without comments: they would make up most of the set, and reflection only needs names and types.
     let mut public = Compiler::new([&root])?;
     public.include_imports(true).include_source_info(false).open_files(PUBLIC)?;
     fs::write(out.join("quorate_descriptor.bin"), public.encode_file_descriptor_set())?;

@@ -1,7 +1,7 @@
-//! No arguments, environment variables or configuration file make the parser panic, and every accepted configuration is valid.
+//! The parser must not panic on any arguments, environment variables or configuration file, and every accepted configuration is valid.
 //!
-//! The input is split at line feeds, which arguments and variables do not need: the first byte gives the numbers of arguments and variables,
-//! which follow one per line, and the rest is the configuration file.
+//! The input is split at line feeds. The first byte gives the number of arguments and of variables, which follow one per line; the rest is
+//! the configuration file.
 #![no_main]
 
 use std::ffi::OsString;
@@ -24,8 +24,8 @@ fuzz_target!(|data: &[u8]| {
     let file = lines.next().unwrap_or_default();
     for args in [args.clone(), args.into_iter().chain(["--config-file=f".into()]).collect()] {
         if let Ok(Action::Run(run)) = parse(args, env.clone(), |_| Ok(file.as_bytes().to_vec())) {
-            run.config.validate().expect("what the parser accepts is valid");
-            // Values derived from a valid configuration exist.
+            run.config.validate().expect("an accepted configuration is valid");
+            // Deriving values from a valid configuration must not fail.
             let _ = (run.config.quota(), run.config.grpc_keepalive(), run.config.effective_data_dir());
             run.config.auto_compaction().expect("validated");
             run.config.initial_members().expect("validated");

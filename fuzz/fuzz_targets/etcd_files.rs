@@ -1,7 +1,7 @@
-//! Whatever an etcd's database and log have, reading them ends with items or an error, without a panic or excessive memory.
+//! Reading an arbitrary etcd database or WAL returns items or an error, without a panic or excessive memory use.
 //!
-//! Checksums and page numbers would have nearly every input refused early. So they are right here: the input is what lies between them. The formats are
-//! written here again, from the tables in the heads of `bolt.rs` and `backup/etcd_log.rs`.
+//! Checksums and page numbers would reject nearly every input early, so the target generates valid ones around the input. The formats are
+//! reimplemented from the tables in the module docs of `bolt.rs` and `backup/etcd_log.rs`.
 
 #![no_main]
 
@@ -13,14 +13,14 @@ use quorate::backup::{read_etcd_database, read_etcd_log};
 
 const PAGE_BYTES: usize = 1024;
 
-/// Files of this process, in memory.
+/// A per-process directory in shared memory.
 static DIR: LazyLock<PathBuf> = LazyLock::new(|| {
     let dir = Path::new("/dev/shm").join(format!("quorate-fuzz-{}", std::process::id()));
-    std::fs::create_dir_all(dir.join("wal")).expect("a directory can be made");
+    std::fs::create_dir_all(dir.join("wal")).expect("failed to create the directory");
     dir
 });
 
-/// Two metas, and the input as pages, the first of which is the root.
+/// Builds a database: two meta pages, then the input as pages, the first of which is the root.
 fn database(input: &[u8]) -> Vec<u8> {
     let pages = 2 + input.len().div_ceil(PAGE_BYTES).max(1);
     let mut file = Vec::with_capacity(pages * PAGE_BYTES);
@@ -43,7 +43,7 @@ fn database(input: &[u8]) -> Vec<u8> {
     file
 }
 
-/// The input as entries: two bytes of length, and the entry.
+/// Builds a WAL from the input, which is read as entries with a two-byte length prefix.
 fn log(mut input: &[u8]) -> Vec<u8> {
     let (mut file, mut crc) = (Vec::new(), 0);
     while let Some(([low, high], rest)) = input.split_first_chunk() {
@@ -80,6 +80,6 @@ fuzz_target!(|input: &[u8]| {
         2 => (DIR.join("wal/0.wal"), input.to_vec()),
         _ => (DIR.join("wal/0.wal"), log(input)),
     };
-    std::fs::write(&path, bytes).expect("there is memory");
+    std::fs::write(&path, bytes).expect("failed to write the input file");
     let _ = if kind % 4 < 2 { read_etcd_database(&path) } else { read_etcd_log(&DIR.join("wal")) };
 });

@@ -1,4 +1,4 @@
-//! The log's decoder on arbitrary bytes: it must neither panic nor allocate much memory, and an accepted log must be consistent.
+//! Fuzzes the WAL decoder: it must not panic or allocate excessively, and an accepted log must be consistent.
 //!
 //! The first byte chooses whether the segment is the oldest of its log. For half of the inputs the checksums of headers are corrected, because a
 //! fuzzer rarely guesses them.
@@ -18,7 +18,7 @@ fn put_crc(bytes: &mut [u8], len: usize) {
 }
 
 /// Corrects the checksum of everything that looks like a header, so that the decoder reaches the records after it.
-fn mend(bytes: &mut [u8]) {
+fn fix_checksums(bytes: &mut [u8]) {
     if bytes.len() < SEGMENT_HEADER {
         return;
     }
@@ -58,7 +58,7 @@ fuzz_target!(|data: &[u8]| {
     let Some((first, bytes)) = data.split_first() else { return };
     let mut bytes = bytes.to_vec();
     if first & 1 == 0 {
-        mend(&mut bytes);
+        fix_checksums(&mut bytes);
     }
     let expected = if first & 2 == 0 { None } else { Some(u64::from(first >> 2)) };
     let mut payload = 0;

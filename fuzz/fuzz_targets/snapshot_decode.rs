@@ -1,9 +1,9 @@
-//! Whatever the bytes, the snapshot decoder returns items or an error, without a panic or excessive memory; and the encoder accepts all decoded
-//! items.
+//! For any input, the snapshot decoder returns items or an error, without a panic or excessive memory use, and the encoder accepts all
+//! decoded items.
 //!
 //! Checksums would make the decoder reject nearly every input early, so each input is tried twice: unchanged, and split into frames with correct
 //! lengths, sequence numbers and checksums. For the second, each frame is read from the input as kind, two bytes of length, payload. The framing
-//! is implemented here again, from the table in the head of `snapshot.rs`.
+//! is reimplemented from the table in the module docs of `snapshot.rs`.
 
 #![no_main]
 
@@ -48,7 +48,7 @@ fuzz_target!(|input: &[u8]| {
     if let Some((header, items)) = decode(&framed(input)) {
         // The items may be split into frames differently, so the test compares the items and not the bytes.
         let mut again = Vec::new();
-        snapshot::write(&header, items.iter().cloned().map(Ok), &mut again, Path::new("again")).expect("taken once, taken again");
+        snapshot::write(&header, items.iter().cloned().map(Ok), &mut again, Path::new("again")).expect("decoded items can be encoded");
         assert_eq!(decode(&again), Some((header, items)));
     }
 });

@@ -1,4 +1,4 @@
-//! Arbitrary bytes as a sequence of requests, to the store and to its simple model: their responses must be equal.
+//! Runs arbitrary bytes as a sequence of requests against the store and its reference model; the responses must match.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
