@@ -1,20 +1,19 @@
 //! The Raft log on disk: a write-ahead log in segments, with group commit.
 //!
-//! # Idea
-//! All queued requests are written as one *frame*: one durable write (direct, or followed by fdatasync: see `wal/disk.rs`), then every
-//! callback, in order. The next frame is written only after that. So after a crash at most one frame is in doubt: bytes at the end of the
-//! log that are not a frame are a torn write, and are removed. Anything else that cannot be read is damage, and the log refuses to open,
-//! naming file and offset.
+//! # Design
+//! All queued requests are written as one *frame*: one durable write (direct, or followed by fdatasync: see `wal/disk.rs`), after which the
+//! callbacks run in order. Only then is the next frame written, so after a crash at most one frame is in doubt: trailing bytes that are not
+//! a valid frame are a torn write and are removed. Any other unreadable data is corruption, and opening fails with the file and offset.
 //!
 //! ```text
 //! append ->  queue ->  [frame 7 ................][mark 7]        one segment file, filled with zeros in advance
 //!            cache      checkpoint entry entry    "7 is durable"
 //! ```
 //!
-//! A segment has 64 MiB; the first of a new log is smaller, so that a start need not wait for it, and so are those on a disk
-//! without space for two whole ones.
+//! A segment is 64 MiB. The first segment of a new log is smaller, to keep startup fast, and so are segments on a disk without space for
+//! two full ones.
 //!
-//! After a moment without requests, a *mark* is written behind the last frame, without a sync of its own: it states that the frame is
+//! After a short idle period, a *mark* is written after the last frame, without a sync of its own: it states that the frame is
 //! durable, and holds the newest committed log id. The next frame overwrites it. It distinguishes a damaged last frame, which was
 //! acknowledged, from a torn write. Frames and records are described in `wal/frame.rs`.
 //!
@@ -24,20 +23,20 @@
 //!
 //! # Invariants
 //! - A callback gets `Ok` only after the sync of the frame that holds its records, and of all earlier frames.
-//! - The records on disk are always a prefix of those accepted, in the order of the calls. Only a purge may overtake, and only entries
-//!   that wait for space, because it frees space.
+//! - The records on disk are always a prefix of the accepted ones, in call order. The only exception is a purge, which frees space and may
+//!   therefore overtake entries that are waiting for space.
 //! - The first frame of a segment begins with a *checkpoint*: vote, committed, purged, first and last log id. So a segment whose entries
 //!   are all purged is removed as a whole, oldest first, each removal durable before the next.
 //! - A segment gets its name only once it is complete and durable; the name is the sequence number, and sequences have no gap.
 //! - The *salt* of a segment is a random number, new for each use of the file, in each frame's header and in each record's checksum. So
 //!   neither the former content of a recycled file, nor a value chosen by a client, nor the rest of a torn write can be mistaken for a
 //!   frame.
-//! - After one failed write or sync nothing more is accepted; a failed sync is never repeated. The next open writes the last
-//!   frame again, because after a failed sync the kernel may consider data clean that never reached the disk.
-//! - A full disk is not a failure. It shows first while the *next* segment is prepared ([`Wal::space_low`]), three quarters of a segment
-//!   ahead or more. If the current one runs full too, calls are refused before anything is accepted, with the error of the reservation; the last few KiB of each
-//!   segment are reserved for votes, truncations and purges. The log recovers by itself when there is space again or a purge frees a
-//!   segment.
+//! - After a failed write or sync, all further writes are refused; a failed sync is never retried. The next open rewrites the last frame,
+//!   because after a failed sync the kernel may treat data as clean that never reached the disk.
+//! - A full disk is not fatal. It is first detected while the *next* segment is prepared ([`Wal::space_low`]), at least three quarters of a
+//!   segment in advance. If the current segment fills up too, calls fail with the reservation's error before anything is accepted; the last
+//!   few KiB of each segment are reserved for votes, truncations and purges. The log recovers automatically when space becomes available or
+//!   a purge frees a segment.
 //!
 //! # Example
 //! ```
@@ -60,8 +59,8 @@
 //!   mark) *and* damage to just that frame make it look like a torn write. It is removed, unless the caller detects that ([`Wal::read`]).
 //!   One fault alone never loses an acknowledged entry.
 //! - The disk must write sectors of 512 bytes atomically, and keep them once a sync has returned.
-//! - Missing files at the end of the log are not detected. The log has no lock of its own; the caller's lock keeps two servers apart.
-//! - [`Wal::entries`] reads older entries from files, and may block for the time of a read.
+//! - Missing files at the end of the log are not detected. The log has no lock of its own; the caller's lock excludes other servers.
+//! - [`Wal::entries`] reads older entries from files, and may block on disk I/O.
 
 mod disk;
 mod frame;
@@ -95,16 +94,16 @@ use std::time::Duration;
 
 pub(crate) use recover::is_segment_name;
 
-/// A file beside the segments that says whose they are, in a directory outside the data directory.
+/// The file that identifies the owning member of a log outside the data directory. It is stored next to the segments.
 pub(crate) const OWNER_NAME: &str = "owner";
 
-/// The size of a frame. Further records go into the next frame; a larger record is a frame of its own.
+/// The maximum size of a frame. Further records go into the next frame; a larger record gets a frame of its own.
 pub const MAX_FRAME_BYTES: usize = 4 << 20;
 /// The largest payload of an entry, in bytes. A larger one is refused.
 pub const MAX_ENTRY_BYTES: usize = 32 << 20;
 /// The largest vote or committed id, in bytes. A larger one is refused.
 pub const MAX_OPAQUE_BYTES: usize = 512;
-/// The size of the queue of requests that are not durable yet, in bytes on disk. Appends beyond it are refused with
+/// The maximum size of the queued, not yet durable requests, in bytes on disk. Appends beyond it are refused with
 /// [`ApplyError::TooManyRequests`], unless the queue is empty. The caller stays well below by limiting its proposals: Raft cannot handle a
 /// refused append.
 pub const MAX_QUEUED_BYTES: u64 = 64 << 20;
@@ -123,7 +122,7 @@ const MAX_SPARES: usize = 2;
 const CONTROL_BYTES: u64 = 16 << 10;
 /// Bytes at the end of each segment that are reserved for a mark.
 const MARK_BYTES: u64 = (frame::FRAME_HEADER_LEN + frame::RECORD_HEADER_LEN + MAX_OPAQUE_BYTES).next_multiple_of(frame::ALIGN) as u64;
-/// The most bytes that a frame of one record takes besides the record.
+/// The maximum overhead of a frame with a single record, in bytes.
 const FRAME_OVERHEAD: u64 = (frame::FRAME_HEADER_LEN + frame::ALIGN) as u64;
 
 /// Upper bounds, in seconds, of the buckets of [`WalMetrics::fsync_buckets`]; the last bucket has none.
@@ -149,9 +148,9 @@ pub struct LogEntry {
 /// The state of a log, without its entries.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct LogState {
-    /// The vote last saved.
+    /// The last saved vote.
     pub vote: Option<Bytes>,
-    /// The committed id last saved. After a crash it may be an older one.
+    /// The last saved committed id. After a crash it may be an older one.
     pub committed: Option<Bytes>,
     /// The last purged entry.
     pub purged: Option<LogId>,
@@ -215,7 +214,7 @@ impl LogState {
 /// Whether an entry may come after `last`.
 fn follows(last: Option<LogId>, id: LogId) -> std::result::Result<(), String> {
     match last {
-        _ if id.index == u64::MAX => Err("an entry has the index 2^64-1, which is not used".into()),
+        _ if id.index == u64::MAX => Err("an entry has the reserved index 2^64-1".into()),
         Some(last) if last.index + 1 != id.index || last.term > id.term => {
             Err(format!("entry {} of term {} follows entry {} of term {}", id.index, id.term, last.index, last.term))
         }
@@ -235,7 +234,7 @@ pub struct WalOptions {
     pub cache_bytes: usize,
     /// A monotonic clock to measure syncs; without it they are only counted.
     pub clock: Option<Arc<dyn Fn() -> Duration + Send + Sync>>,
-    /// Whether writes are synced. If not, "durable" requests survive the end of the process, but not a power cut.
+    /// Whether writes are synced. If not, "durable" requests survive a process crash, but not a power cut.
     pub fsync: bool,
 }
 
@@ -252,7 +251,7 @@ impl WalOptions {
     }
 }
 
-/// The log as it was found.
+/// The result of log recovery.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Recovered {
     pub state: LogState,
@@ -260,7 +259,7 @@ pub struct Recovered {
     pub torn: Option<(PathBuf, u64)>,
 }
 
-/// Figures since the log was opened; the last four are current values.
+/// Statistics since the log was opened; the last four fields are gauges.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct WalMetrics {
     pub fsyncs: u64,
@@ -276,13 +275,13 @@ pub struct WalMetrics {
     pub disk_bytes: u64,
 }
 
-/// A Raft log on disk. Calls are quick and may come from any thread; see the module's head.
+/// An on-disk Raft log. Methods return quickly and may be called from any thread.
 ///
 /// A call that returns an error has changed nothing, and its `done` is never called. A call that returns `Ok` is visible to
-/// readers, and its `done` is called exactly once: with `Ok` when it is durable, or with the error that ended the log before that.
+/// readers, and its `done` is called exactly once: with `Ok` when it is durable, or with the error that failed the log first.
 pub struct Wal {
     shared: Arc<WalShared>,
-    /// What has to be done before the log is written to; none once it was accepted.
+    /// The repairs to perform before the first write; `None` once the log is accepted.
     repair: Mutex<Option<Repair>>,
     threads: Mutex<Vec<JoinHandle<()>>>,
 }
@@ -300,9 +299,9 @@ impl Wal {
         Ok((wal, recovered))
     }
 
-    /// Reads the log in `dir` as [`open`](Self::open) does, but does not change a log until
-    /// [`accept`](Self::accept), and refuses writes until then with [`Error::Failed`]. The caller can first check the log against
-    /// other data: what looks like a torn write, which opening removes, may be a damaged one whose entries others have.
+    /// Reads the log in `dir` like [`open`](Self::open), but does not modify it until [`accept`](Self::accept), and refuses writes until
+    /// then with [`Error::Failed`]. This lets the caller check the log against other data first: an apparent torn write, which opening
+    /// removes, may be a damaged frame whose entries other members have.
     ///
     /// # Errors
     /// As [`open`](Self::open).
@@ -317,10 +316,10 @@ impl Wal {
     }
 
     /// Accepts a log that was only [read](Self::read): removes a torn write, makes sure that the rest is durable, and starts
-    /// the threads. It blocks on the disk. Calling it again is harmless.
+    /// the threads. It blocks on the disk. Idempotent.
     ///
     /// # Errors
-    /// [`Error::Io`], and then the log takes no writes; the failure that ended the log; [`Error::Stopped`] after `close`.
+    /// [`Error::Io`], after which the log refuses writes; the log's fatal error, if any; [`Error::Stopped`] after `close`.
     pub fn accept(&self) -> Result<()> {
         let mut repair = lock(&self.repair);
         {
@@ -343,8 +342,8 @@ impl Wal {
         Ok(())
     }
 
-    /// The end of the readable part of a log that was only [read](Self::read): the file, and the offset from which on its content is
-    /// removed when the log is accepted. The directory, if it holds no log, or the log was accepted.
+    /// The end of the readable part of a log that was only [read](Self::read): the file, and the offset from which its content is discarded
+    /// on accept. Returns the directory and no offset if it holds no log, or if the log was already accepted.
     pub fn end(&self) -> (PathBuf, Option<u64>) {
         let disk = &*self.shared.disk;
         let end = lock(&self.repair).as_ref().and_then(|repair| repair.end(disk));
@@ -378,7 +377,7 @@ impl Wal {
 
     fn spawn(&self, name: &str, run: impl FnOnce() + Send + 'static) -> Result<()> {
         let spawned = std::thread::Builder::new().name(name.to_owned()).spawn(run);
-        let thread = spawned.map_err(|e| Error::io("start the thread of the log in", self.shared.disk.path(""), e))?;
+        let thread = spawned.map_err(|e| Error::io("start a thread for the log in", self.shared.disk.path(""), e))?;
         lock(&self.threads).push(thread);
         Ok(())
     }
@@ -386,9 +385,9 @@ impl Wal {
     /// Appends entries; they can be read as soon as this returns. Without entries, `done` waits for the calls before it.
     ///
     /// # Errors
-    /// The failure that ended the log; [`Error::Stopped`] after `close`; [`Error::Failed`] for entries that do not follow the last one;
+    /// The log's fatal error; [`Error::Stopped`] after `close`; [`Error::Failed`] for entries that do not follow the last one;
     /// [`ApplyError::RequestTooLarge`] beyond [`MAX_ENTRY_BYTES`], [`ApplyError::TooManyRequests`] beyond [`MAX_QUEUED_BYTES`], and an
-    /// [`Error::Io`] with `is_disk_full()` if the disk is full and the segment too.
+    /// [`Error::Io`] with `is_disk_full()` if both the disk and the current segment are full.
     pub fn append(&self, entries: Vec<LogEntry>, done: WriteCallback) -> Result<()> {
         #[cfg(feature = "simulation")]
         if crate::environment::has_fault(crate::environment::Fault::EarlyAcknowledgement) {
@@ -407,7 +406,7 @@ impl Wal {
         let floor = if entries.is_empty() { 0 } else { self.shared.options.control_bytes() };
         let mut state = self.shared.lock();
         state.admit(bytes, floor, true)?;
-        // All are checked before anything changes.
+        // Validate all entries before changing anything.
         entries
             .iter()
             .try_fold(state.log.last, |last, entry| follows(last, entry.id).map(|()| Some(entry.id)))
@@ -445,10 +444,10 @@ impl Wal {
     }
 
     /// Saves the committed id, at most [`MAX_OPAQUE_BYTES`]: it is written with the next frame, or in a mark within a tenth of a second,
-    /// and costs no sync. A crash may bring back an older one, but never one ahead of the durable entries.
+    /// and costs no sync. A crash may restore an older id, but never one ahead of the durable entries.
     ///
     /// # Errors
-    /// The failure that ended the log, [`Error::Stopped`] after `close`, [`ApplyError::RequestTooLarge`].
+    /// The log's fatal error, [`Error::Stopped`] after `close`, [`ApplyError::RequestTooLarge`].
     pub fn save_committed(&self, committed: Bytes) -> Result<()> {
         check_opaque(&committed)?;
         let mut state = self.shared.lock();
@@ -456,7 +455,7 @@ impl Wal {
         state.log.committed = Some(committed);
         state.committed_version += 1;
         state.committed_ticket = state.ticket;
-        // A nap ends by itself; waking the thread for each call would be too expensive.
+        // A nap times out on its own; waking the thread on every call would be too expensive.
         if state.sleep == WriterSleep::Deep {
             self.shared.wake(state);
         }
@@ -498,7 +497,7 @@ impl Wal {
     /// As [`Wal::append`], except for the queue's limit.
     pub fn purge(&self, upto: LogId, done: WriteCallback) -> Result<()> {
         if upto.index == u64::MAX {
-            return Err(Error::Failed("purge the log: the index 2^64-1 is not used".into()));
+            return Err(Error::Failed("purge the log: the index 2^64-1 is reserved".into()));
         }
         let mut state = self.shared.lock();
         let known = state.log.purged.is_some_and(|purged| purged.index >= upto.index);
@@ -533,7 +532,7 @@ impl Wal {
         self.shared.lock().log.clone()
     }
 
-    /// The vote last saved, durable or not.
+    /// The last saved vote, durable or not.
     pub fn vote(&self) -> Option<Bytes> {
         self.shared.lock().log.vote.clone()
     }
@@ -548,7 +547,7 @@ impl Wal {
         }
     }
 
-    /// The error that ended the log, if one did.
+    /// The log's fatal error, if it has failed.
     pub fn failed(&self) -> Option<Error> {
         self.shared.lock().failed.clone()
     }
@@ -559,7 +558,7 @@ impl Wal {
         self.shared.lock().low.is_some()
     }
 
-    /// About how many bytes still fit into the current segment: the remaining space while [`space_low`](Self::space_low).
+    /// The approximate free bytes in the current segment, which is all the remaining space while [`space_low`](Self::space_low).
     pub fn room_bytes(&self) -> u64 {
         let state = self.shared.lock();
         state.room.saturating_sub(state.queued_bytes)
@@ -570,14 +569,14 @@ impl Wal {
         self.shared.lock().queued_bytes
     }
 
-    /// None if all accepted requests are durable; otherwise how often requests have become durable since the log was opened. If the number
-    /// stays the same, the disk has stalled.
+    /// A progress counter of durable writes, or `None` if all accepted requests are durable. If the value stops changing, the disk has
+    /// stalled.
     pub fn waits_at(&self) -> Option<u64> {
         let state = self.shared.lock();
         (state.queued_bytes > 0).then_some(state.published)
     }
 
-    /// The figures for monitoring.
+    /// Returns the current metrics.
     pub fn metrics(&self) -> WalMetrics {
         let state = self.shared.lock();
         WalMetrics {
@@ -589,11 +588,10 @@ impl Wal {
         }
     }
 
-    /// Writes the queued requests and ends both threads; blocks until then. Later calls are refused; reads still work. Calling it again is
-    /// harmless.
+    /// Writes the queued requests and blocks until both threads have exited. Later writes are refused; reads still work. Idempotent.
     ///
     /// # Errors
-    /// The failure that ended the log, whenever that was.
+    /// The log's fatal error, even if it occurred before this call.
     pub fn close(&self) -> Result<()> {
         let mut state = self.shared.lock();
         state.closing = true;
@@ -603,7 +601,7 @@ impl Wal {
         let within = threads.iter().any(|thread| thread.thread().id() == std::thread::current().id());
         for thread in threads {
             if !within && thread.join().is_err() {
-                self.shared.fail(Error::Failed("a thread of the log panicked".into()));
+                self.shared.fail(Error::Failed("a log thread panicked".into()));
             }
         }
         self.failed().map_or(Ok(()), Err)
@@ -617,11 +615,11 @@ impl Drop for Wal {
     }
 }
 
-/// Reads the log in `dir` without locking or changing it; a torn write stays where it is. The returned log takes no writes. For tools: on a
-/// log that is in use this may report damage although there is none.
+/// Reads the log in `dir` without locking or modifying it; a torn write is left in place. The returned log is read-only. Intended for
+/// offline tools: on a log that is in use it may report spurious corruption.
 ///
 /// # Errors
-/// As [`Wal::open`]; a directory without a log is an empty one.
+/// As [`Wal::open`]; a directory without a log is treated as an empty log.
 ///
 /// ```
 /// # let dir = tempfile::tempdir().unwrap();
@@ -636,7 +634,7 @@ pub fn dump(dir: impl AsRef<Path>) -> Result<(Recovered, Wal)> {
     Ok((recovered, Wal { shared: Arc::new(shared), repair: Mutex::default(), threads: Mutex::default() }))
 }
 
-/// As [`dump`], for a log that may be damaged: what lies before the first damage, and that damage.
+/// As [`dump`], for a log that may be damaged: returns the part before the first corruption, and the error.
 pub(crate) fn readable_part(dir: &Path) -> (Wal, Option<Error>) {
     let (disk, mut loaded) = (Arc::new(Directory::new(dir, true)), recover::LoadedLog::default());
     let damage = recover::load(&*disk, 0, false, &mut loaded).err();

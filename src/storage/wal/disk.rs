@@ -4,9 +4,9 @@
 //! and can cut the power, fill up, or fail. Names are plain file names in the log's directory.
 //!
 //! Callers rely on this: `sync` of a file covers every byte and the length written before it; `sync` of the directory covers every
-//! create, rename and remove before it; after a failed `sync` it is unknown what is durable, and it must never be repeated.
+//! create, rename and remove before it; after a failed `sync` it is unknown what is durable, and it must never be retried.
 //!
-//! # Past the page cache
+//! # Direct I/O
 //! A frame is written with one direct write of whole blocks that returns when they are durable (`O_DIRECT`, `O_DSYNC`), if the file system
 //! supports that: 100 us instead of 116 for a frame of 400 bytes, and 46 us of CPU instead of 62, because nothing is copied to the page
 //! cache and written back from there. The block in which a frame begins is written again, as it would be from the page cache. Everything
@@ -32,9 +32,9 @@ const DIRECT_BYTES_MAX: usize = 1 << 20;
 pub(super) trait Disk: Send + Sync {
     /// The path of `name`, for errors.
     fn path(&self, name: &str) -> PathBuf;
-    /// The names of all files, in no order.
+    /// The names of all files, in arbitrary order.
     fn list(&self) -> io::Result<Vec<String>>;
-    /// Creates an empty file for reading and writing, in place of one of the same name.
+    /// Creates an empty file for reading and writing, replacing any file of the same name.
     fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>>;
     fn open(&self, name: &str, writable: bool) -> io::Result<Arc<dyn DiskFile>>;
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
@@ -50,7 +50,7 @@ pub(super) trait DiskFile: Send + Sync {
     fn len(&self) -> io::Result<u64>;
     /// Fills the whole buffer or fails.
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()>;
-    /// Writes the whole buffer or fails, then perhaps with some of it written.
+    /// Writes the whole buffer or fails, possibly after a partial write.
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<()>;
     /// Makes the file `len` bytes long and allocates its space, if the file system supports that; otherwise writes allocate it.
     fn reserve(&self, len: u64) -> io::Result<()>;
@@ -67,7 +67,7 @@ pub(super) trait DiskFile: Send + Sync {
 /// The real directory.
 pub(super) struct Directory {
     path: PathBuf,
-    /// Whether syncs are carried out. If not, a power cut may leave anything.
+    /// Whether to sync. If not, the content after a power cut is undefined.
     fsync: bool,
 }
 
@@ -183,10 +183,10 @@ impl DirectFile {
         let at = self.buffer.as_ptr().align_offset(BLOCK);
         let Some(blocks) = self.buffer.get_mut(at..at.saturating_add(len)) else { return Ok(false) };
         let (head, rest) = blocks.split_at_mut(before);
-        let (body, behind) = rest.split_at_mut(buf.len());
+        let (body, padding) = rest.split_at_mut(buf.len());
         head.copy_from_slice(&self.tail);
         body.copy_from_slice(buf);
-        behind.fill(0);
+        padding.fill(0);
         match self.file.write_all_at(blocks, from) {
             Ok(()) => {}
             Err(e) if matches!(Errno::from_io_error(&e), Some(Errno::INVAL | Errno::OPNOTSUPP)) => return Ok(false),
@@ -238,7 +238,7 @@ impl DiskFile for RealFile {
     fn reserve(&self, len: u64) -> io::Result<()> {
         match rustix::fs::fallocate(&self.file, rustix::fs::FallocateFlags::empty(), 0, len) {
             Ok(()) => Ok(()),
-            // EOPNOTSUPP and ENOTSUP are one number on Linux.
+            // EOPNOTSUPP and ENOTSUP have the same value on Linux.
             Err(Errno::OPNOTSUPP | Errno::NOSYS) => self.file.set_len(len),
             Err(errno) => Err(errno.into()),
         }
@@ -259,7 +259,7 @@ impl DiskFile for RealFile {
 mod tests {
     use super::*;
 
-    /// Appends of all sizes, after marks and after other writes through the page cache, are read back as written.
+    /// Appends of all sizes read back correctly, including after marks and other writes through the page cache.
     #[test]
     fn direct_and_cached_writes_are_consistent() {
         let len = 3 << 20;
@@ -299,7 +299,7 @@ mod tests {
                 file.read_at(&mut found, 0).unwrap();
                 assert!(found == expected[..at], "after append {n} of {size} bytes");
             }
-            // The last block of a file whose length is not a multiple of it.
+            // The last block of a file whose length is not a multiple of the block size.
             let file = disk.create("odd").unwrap();
             file.reserve(5000).unwrap();
             file.append_at(&[1; 4000], 64).unwrap();

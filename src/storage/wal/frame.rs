@@ -3,7 +3,7 @@
 //! All numbers are little-endian; every checksum is CRC-32C.
 //!
 //! ```text
-//! segment   header (64 bytes), then frames, each on a multiple of 8, then meaningless bytes up to the capacity
+//! segment   header (64 bytes), then frames, each on a multiple of 8, then unused bytes up to the capacity
 //! header    magic "qrtrlog\n" | version u32 | 0 u32 | sequence u64 | salt u64 | capacity u64 | 0 x 20 | crc u32
 //! frame     magic u32 | body length u32 | salt u64 | sequence u64 | records u32 | digest u32 | 0 u32 | crc of these 36 bytes u32 | body
 //! record    crc u32 | length u32 | kind u8 | data        (the crc starts from the salt's and covers the rest of the record)
@@ -95,7 +95,7 @@ impl SegmentHeader {
     }
 }
 
-/// Why a segment is rejected.
+/// The reason that a segment was rejected.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SegmentError {
     /// The bytes at `offset` are damaged.
@@ -137,7 +137,7 @@ impl<'a> LogRecord<'a> {
         len
     }
 
-    /// Passes the encoded data to `put`, piece by piece. Returns the record's kind.
+    /// Passes the encoded data to `put`, one field at a time. Returns the record's kind.
     fn encode(&self, put: &mut impl FnMut(&[u8])) -> u8 {
         match *self {
             LogRecord::Entry { id, payload } => {
@@ -190,7 +190,7 @@ fn put_option<P: FnMut(&[u8]), T>(put: &mut P, value: Option<T>, put_value: impl
     }
 }
 
-/// Takes a log id from the front of `data`. The last index is never used, so that "the next index" always exists.
+/// Takes a log id from the front of `data`. The index `u64::MAX` is reserved, so that "the next index" always exists.
 fn take_log_id(data: &mut &[u8]) -> Option<LogId> {
     let (term, node, index) = (data.try_get_u64_le().ok()?, data.try_get_u64_le().ok()?, data.try_get_u64_le().ok()?);
     (index < u64::MAX).then_some(LogId { term, node, index })
@@ -299,7 +299,7 @@ pub struct ScannedRecord<'a> {
     pub record: LogRecord<'a>,
 }
 
-/// What follows the last frame of a segment.
+/// The content after the last frame of a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SegmentTail {
     /// Zeros, or nothing.
@@ -330,12 +330,12 @@ pub struct SegmentScan {
 /// Verifies the bytes of one segment file and calls `visit` with every record of every intact frame, and of a mark, in order.
 ///
 /// `expected` is the sequence number that the segment's first frame must have; `None` for the oldest segment of a log, which must
-/// have a frame. Any other segment may be without one: it was prepared and not used yet.
+/// have a frame. Any other segment may be empty: prepared, but not used yet.
 ///
-/// The bytes may be anything: this neither panics nor allocates, except for the text of an error.
+/// Accepts arbitrary input: it never panics, and allocates only for error messages.
 ///
 /// # Errors
-/// [`SegmentError`] if the file is damaged, from another release, or does not follow the segment before it. A text that `visit`
+/// [`SegmentError`] if the file is damaged, from another release, or does not follow the segment before it. An error that `visit`
 /// returns is reported as damage at that record.
 ///
 /// ```
@@ -379,7 +379,7 @@ pub fn decode_segment<'a>(
                 return Err(SegmentError::Gap { expected, found: header.sequence });
             }
             Some(expected) if expected != header.sequence => {
-                let what = format!("frame {} stands where frame {expected} belongs", header.sequence);
+                let what = format!("expected frame {expected}, found frame {}", header.sequence);
                 return Err(SegmentError::Damaged { offset: offset as u64, what });
             }
             _ => {}
@@ -446,7 +446,7 @@ fn visit_records<'a>(
     Ok(())
 }
 
-/// Builds one frame after the other in one reused buffer.
+/// Builds consecutive frames in a reused buffer.
 #[derive(Default)]
 pub(super) struct FrameBuilder {
     bytes: Vec<u8>,
@@ -489,12 +489,12 @@ impl FrameBuilder {
         (start, len)
     }
 
-    /// Ends a frame and returns its bytes, padded to the alignment.
+    /// Finishes a frame and returns its bytes, padded to the alignment.
     pub(super) fn finish(&mut self, sequence: u64) -> &[u8] {
         self.seal(FRAME_MAGIC, sequence)
     }
 
-    /// Ends a mark, which states that the frame `sequence` is durable.
+    /// Finishes a mark, which states that the frame `sequence` is durable.
     pub(super) fn finish_mark(&mut self, sequence: u64) -> &[u8] {
         self.seal(MARK_MAGIC, sequence)
     }

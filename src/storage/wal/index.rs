@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn the_cache_evicts_only_durable_entries() {
+    fn cache_evicts_only_durable_entries() {
         let mut cache = EntryCache::new(2 * (CACHED_OVERHEAD + 1));
         let mut out = Vec::new();
         for index in 0..4 {

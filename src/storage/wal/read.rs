@@ -8,10 +8,10 @@ use super::state::{Segment, WalShared};
 use crate::error::{Error, Result};
 use bytes::Bytes;
 
-/// The most bytes of a file that one read takes, unless one entry is larger. Longer ranges take several reads.
+/// The maximum size of one file read, unless a single entry is larger. Longer ranges take several reads.
 const MAX_READ_BYTES: u64 = 1 << 20;
 
-/// Entries that one read of one file returns.
+/// Consecutive entries that are fetched with a single read.
 struct EntryRun {
     segment: Segment,
     first: u64,
@@ -91,7 +91,7 @@ pub(super) fn entries(shared: &WalShared, start: u64, end: u64, max_bytes: usize
                 return Ok(entries);
             }
             Err(error) => {
-                // A purge may have recycled a file while it was read: then read again. Sequences are not reused.
+                // A purge may have recycled a file during the read: retry in that case. Sequences are not reused.
                 let state = shared.lock();
                 if runs.iter().all(|run| state.segments.contains_key(&run.segment.sequence)) {
                     return Err(error);

@@ -1,8 +1,8 @@
 //! Opening a log: reads and checks every segment, rebuilds the state, then repairs the end.
 //!
-//! [`load`] only reads, and is also what offline tools use. [`Repair::carry_out`] then removes a torn write, writes the last frame and its
-//! mark again, syncs, and puts aside files without frames. Nothing is changed before everything was verified. A caller that needs to verify
-//! more does so between the two: what looks like a torn write may be a damaged one whose entries other members have.
+//! [`load`] is read-only, and is also used by offline tools. [`Repair::apply`] then removes a torn write, rewrites the last frame and its
+//! mark, syncs, and turns files without frames into spares. Nothing is modified until everything is verified. A caller can run further
+//! checks between the two steps: an apparent torn write may be a damaged frame whose entries other members have.
 
 use super::disk::Disk;
 use super::frame::{FrameBuilder, LogRecord, SEGMENT_HEADER_LEN, ScannedRecord, SegmentHeader, SegmentScan, SegmentTail, decode_segment};
@@ -94,7 +94,7 @@ impl Replay {
     }
 }
 
-/// A directory after reading.
+/// The result of reading a log directory.
 #[derive(Default)]
 pub(super) struct LoadedLog {
     pub replay: Replay,
@@ -102,7 +102,7 @@ pub(super) struct LoadedLog {
     pub repair: Repair,
 }
 
-/// What has to be done in a directory before the log is written to.
+/// The repairs that a directory needs before the log can be written to.
 #[derive(Default)]
 pub(super) struct Repair {
     /// The end of the log; none for a directory without a log.
@@ -135,8 +135,8 @@ pub(crate) fn is_segment_name(name: &str) -> bool {
     sequence_of(name).is_some()
 }
 
-/// Reads and verifies a directory, changing nothing. It keeps up to `cache_bytes` of the newest entries. After an error `loaded` has what lies
-/// before the damage.
+/// Reads and verifies a directory without modifying it. Caches up to `cache_bytes` of the newest entries. After an error, `loaded` holds
+/// everything before the corruption.
 pub(super) fn load(disk: &dyn Disk, cache_bytes: usize, writable: bool, loaded: &mut LoadedLog) -> Result<()> {
     let LoadedLog { replay, segments, repair } = loaded;
     replay.cache = EntryCache::new(cache_bytes);
@@ -164,7 +164,7 @@ pub(super) fn load(disk: &dyn Disk, cache_bytes: usize, writable: bool, loaded: 
         let file = disk.open(&name, writable).map_err(|e| Error::io("open", disk.path(&name), e))?;
         let len = file.len().map_err(|e| Error::io("read the size of", disk.path(&name), e))?;
         let Ok(len) = u32::try_from(len) else {
-            return Err(corrupt(0, format!("the file has {len} bytes, more than any segment")));
+            return Err(corrupt(0, format!("the file has {len} bytes, too large for a segment")));
         };
         let mut bytes = vec![0; len as usize];
         file.read_at(&mut bytes, 0).map_err(|e| Error::io("read", disk.path(&name), e))?;
@@ -179,7 +179,7 @@ pub(super) fn load(disk: &dyn Disk, cache_bytes: usize, writable: bool, loaded: 
                     offset: Some(scan.end),
                     what: format!("frame {expected} is not readable, but frame {found} begins the next segment"),
                 },
-                _ => corrupt(SEGMENT_HEADER_LEN as u64, format!("frame {found} stands where frame {expected} belongs")),
+                _ => corrupt(SEGMENT_HEADER_LEN as u64, format!("expected frame {expected}, found frame {found}")),
             },
         };
         let header = SegmentHeader::decode(&bytes).map_err(to_error)?;
@@ -192,7 +192,7 @@ pub(super) fn load(disk: &dyn Disk, cache_bytes: usize, writable: bool, loaded: 
             segments.insert(sequence, segment.clone());
             to_error(error)
         })?;
-        // The last write belongs after the last frame of all, or at the beginning of the segment after it.
+        // A torn write can only follow the very last frame, or be at the start of the segment after it.
         let torn = (scan.tail == SegmentTail::Torn).then(|| (disk.path(&name), scan.end));
         if scan.frames > 0 || torn.is_some() {
             repair.torn = torn;
@@ -216,7 +216,7 @@ pub(super) fn load(disk: &dyn Disk, cache_bytes: usize, writable: bool, loaded: 
 }
 
 impl LoadedLog {
-    /// Has the entries before the oldest segment count as purged, if they are missing.
+    /// Treats the entries before the oldest segment as purged if they are missing.
     pub(super) fn skip_missing(&mut self) {
         if self.replay.complete().is_err() {
             self.replay.log.first = self.replay.locations.first();
@@ -235,7 +235,7 @@ impl WalShared {
     /// Repairs the directory. Returns where to continue writing.
     pub(super) fn repair(&self, repair: Repair) -> Result<WritePosition> {
         let log = self.lock().log.clone();
-        let (position, spares) = repair.carry_out(&*self.disk, &self.options, &log)?;
+        let (position, spares) = repair.apply(&*self.disk, &self.options, &log)?;
         let mut state = self.lock();
         state.segments.insert(position.segment.sequence, position.segment.clone());
         state.room = position.segment.capacity.saturating_sub(MARK_BYTES).saturating_sub(position.offset);
@@ -252,7 +252,7 @@ impl Repair {
     }
 
     /// Prepares a directory for writing. Returns where to continue, and the spare files with their lengths.
-    fn carry_out(self, disk: &dyn Disk, options: &WalOptions, log: &LogState) -> Result<(WritePosition, Vec<(String, u64)>)> {
+    fn apply(self, disk: &dyn Disk, options: &WalOptions, log: &LogState) -> Result<(WritePosition, Vec<(String, u64)>)> {
         let Repair { end, torn, unused, spares: mut spare_names, unfinished } = self;
         let remove = |name: &str| disk.remove(name).map_err(|e| Error::io("remove", disk.path(name), e));
         if let Some((path, offset)) = torn {
@@ -299,8 +299,8 @@ impl LogEnd {
         LogEnd { segment, scan, rest: bytes }
     }
 
-    /// Overwrites what follows the last frame with zeros. The salt already prevents it from being read as a frame; this also
-    /// removes it from the next opening.
+    /// Zeroes everything after the last frame. The salt already prevents it from being read as a frame; zeroing also keeps the next open
+    /// from finding it again.
     fn clear_tail(&self, disk: &dyn Disk) -> Result<()> {
         let path = disk.path(&self.segment.name());
         let (mut at, used) = (self.scan.end, self.scan.last_offset + self.rest.len() as u64);
@@ -319,9 +319,9 @@ impl LogEnd {
     fn rewrite_last_frame(&self, disk: &dyn Disk, log: &LogState) -> Result<()> {
         let (segment, scan) = (&self.segment, &self.scan);
         let path = disk.path(&segment.name());
-        let fail = |what| {
+        let fail = |operation| {
             let path = &path;
-            move |e| Error::io(what, path, e)
+            move |e| Error::io(operation, path, e)
         };
         segment.file.write_at(self.rest(scan.last_offset, scan.end), scan.last_offset).map_err(fail("write to"))?;
         // If the mark were durable before the frame, a crash here would look like damage.
@@ -346,7 +346,7 @@ impl LogEnd {
     }
 }
 
-/// Creates the first segment of a new log, which gets its name only with its first frame in it.
+/// Creates the first segment of a new log, which is renamed into place only after its first frame is written.
 fn create(disk: &dyn Disk, options: &WalOptions) -> Result<WritePosition> {
     let header = SegmentHeader { sequence: 1, salt: new_salt(1), capacity: options.segment_bytes.min(FIRST_SEGMENT_BYTES) };
     let mut buf = FrameBuilder::default();

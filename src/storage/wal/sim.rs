@@ -73,9 +73,9 @@ struct SimDiskState {
     era: u64,
     /// The percentage of sectors that survive a power cut, if it is not random.
     survival: Option<usize>,
-    /// Cuts the power after so many more changes.
+    /// Cuts the power after this many more changes.
     cut_in: Option<u64>,
-    /// Fails a sync of a file, or a write, after so many more.
+    /// Fails a sync of a file, or a write, after this many more calls.
     fail_sync_in: Option<u64>,
     fail_write_in: Option<u64>,
     free: u64,
@@ -202,7 +202,7 @@ impl SimDisk {
     }
 }
 
-/// What only the tests of the log need.
+/// Methods that only the log's tests use.
 #[cfg(test)]
 impl SimDisk {
     /// An independent copy, with everything durable.
@@ -265,7 +265,7 @@ impl SimDisk {
         inner.names.get(name).map(|inode| inner.inodes[inode].live.clone()).unwrap_or_default()
     }
 
-    /// Changes what a file holds, durably.
+    /// Durably modifies a file's content.
     pub fn tamper(&self, name: &str, change: impl FnOnce(&mut Vec<u8>)) {
         let mut inner = self.inner();
         let inode = inner.names[name];
@@ -315,7 +315,7 @@ impl Disk for SimDisk {
         inner.alive(inner.era)?;
         assert!(inner.names.contains_key(from), "rename {from} to {to}");
         if let Some(replaced) = inner.names.get(to) {
-            assert!(!to.ends_with(".spare"), "{to} is there already");
+            assert!(!to.ends_with(".spare"), "{to} already exists");
             let len = inner.inodes[replaced].live.len() as u64;
             inner.free = inner.free.saturating_add(len);
         }
@@ -374,7 +374,7 @@ impl DiskFile for SimFile {
         let (buf, start) = (&buf[..part], offset as usize);
         let file = inner.inodes.get_mut(&self.inode).expect("open");
         let end = start + buf.len();
-        assert!(end <= file.live.len() || offset == 0, "a write beyond what was reserved: {end} > {}", file.live.len());
+        assert!(end <= file.live.len() || offset == 0, "write beyond the reserved length: {end} > {}", file.live.len());
         file.live[start..end].copy_from_slice(buf);
         for sector in start / SECTOR..end.div_ceil(SECTOR) {
             let version = file.live[sector * SECTOR..((sector + 1) * SECTOR).min(file.live.len())].to_vec();

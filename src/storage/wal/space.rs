@@ -1,4 +1,4 @@
-//! The second thread: prepares the next segment, and recycles or removes the purged ones.
+//! The space thread: prepares the next segment, and recycles or removes the purged ones.
 //!
 //! All of this is slow, and nothing waits for it unless a segment fills up before the next one is ready. A crash after any step leaves a
 //! directory that opens: a file gets its segment's name only when it is complete and durable, and a purged segment's new name is durable
@@ -18,27 +18,27 @@ use std::time::Duration;
 /// The name of a file that is being prepared; opening the log removes it.
 pub(super) const NEW_NAME: &str = "new.tmp";
 
-/// How many zeros are written before a sync: enough to be quick, but little enough that a concurrent sync of a frame does not wait long.
+/// Bytes of zeros written between syncs: large enough to be fast, but small enough not to delay a concurrent frame sync for long.
 const ZERO_CHUNK: u64 = 1 << 20;
 
-/// How many zeros go into one write. The page cache keeps the pages of one write in one folio, and counts and writes back
-/// the whole folio when a byte of it changes: with large ones, each small frame later would cost a megabyte.
+/// Bytes of zeros per write. The page cache keeps the pages of one write in one folio, and writes back the whole folio when any byte of it
+/// changes. With large folios, each small frame would later cost a megabyte of I/O.
 const ZERO_WRITE: usize = 4 << 10;
 
-/// On a disk that has no room for two whole segments, smaller ones are made, down to this part of a whole one. The rest of the space is
-/// left to the state: the log can be purged only after the state was written.
-const SCANT: u64 = 8;
+/// If the disk has no room for two full segments, smaller ones are created, down to the usual size divided by this. The remaining space is
+/// left for the state, which must be written before the log can be purged.
+const MIN_SEGMENT_DIVISOR: u64 = 8;
 
-/// Smaller segments take so few zeros that their preparation never waits for a spare.
+/// Segments below this size are cheap to zero, so their preparation never waits for a spare.
 pub(super) const SPARE_WORTH_WAITING: u64 = 8 << 20;
 
-/// The time after which a failed task is repeated.
+/// The delay before a failed task is retried.
 const RESERVE_RETRY: Duration = Duration::from_millis(if cfg!(test) { 5 } else { 1000 });
 
 /// The size of a segment made for one large entry is a multiple of this many bytes.
 const OVERSIZE_STEP: u64 = 4096;
 
-/// Failed operations, as errors name them.
+/// Operation names for error messages.
 const SYNC: &str = "sync";
 const RESERVE: &str = "reserve space for the log in";
 
@@ -47,7 +47,7 @@ pub(super) fn spare_name(salt: u64) -> String {
     format!("{salt:016x}.spare")
 }
 
-/// A salt that nobody outside this process can guess.
+/// A salt that cannot be guessed outside this process.
 pub(super) fn new_salt(sequence: u64) -> u64 {
     #[cfg(feature = "simulation")]
     if crate::environment::is_simulated() {
@@ -88,11 +88,11 @@ pub(super) fn run(shared: Arc<WalShared>) {
                 }
             }
         };
-        carry_out(&shared, task, &mut paused);
+        run_task(&shared, task, &mut paused);
     }
 }
 
-/// Carries out the next task, if there is one: a simulation calls this instead of running the thread.
+/// Runs the next task, if there is one: a simulation calls this instead of running the thread.
 pub(super) fn step(shared: &WalShared) -> bool {
     let mut paused = Paused::default();
     let task = {
@@ -103,7 +103,7 @@ pub(super) fn step(shared: &WalShared) -> bool {
         next_task(&mut state, &paused, shared.options.segment_bytes)
     };
     let Some(task) = task else { return false };
-    carry_out(shared, task, &mut paused);
+    run_task(shared, task, &mut paused);
     !paused.discard && !paused.prepare
 }
 
@@ -124,16 +124,17 @@ fn next_task(state: &mut WalState, paused: &Paused, usual: u64) -> Option<SpaceT
     if paused.prepare || state.next.as_ref().is_some_and(|next| next.capacity >= state.wanted) || expects_spare(state, usual) {
         return None;
     }
-    // A segment that is too small is taken away first, so that nobody begins to write to it, and then replaced under the same name.
+    // Withdraw a segment that is too small, so that the writer cannot start using it. It is then replaced under the same name.
     state.next = None;
     let capacity = if state.wanted > usual { state.wanted.next_multiple_of(OVERSIZE_STEP) } else { usual };
     let sequence = state.segments.last_key_value()?.0 + 1;
     let spare = state.spares.iter().position(|spare| spare.1 >= capacity).map(|at| state.spares.swap_remove(at).0);
-    Some(SpaceTask::Prepare { sequence, capacity, least: state.wanted.max(usual / SCANT).max(OVERSIZE_STEP), spare })
+    Some(SpaceTask::Prepare { sequence, capacity, least: state.wanted.max(usual / MIN_SEGMENT_DIVISOR).max(OVERSIZE_STEP), spare })
 }
 
-/// Whether the next segment waits for an older one to be purged, which needs no zeros. It waits during the first quarter of the current segment
-/// at most: the rest is more than a member has under way, should the disk turn out to be full then.
+/// Whether to delay preparing the next segment until an older one is purged and can be reused without zeroing. The delay covers at most the
+/// first quarter of the current segment: if the disk then turns out to be full, the rest still holds everything that a member has in
+/// flight.
 pub(super) fn expects_spare(state: &WalState, usual: u64) -> bool {
     let has_older = || state.segments.values().rev().skip(1).any(|segment| segment.capacity == usual);
     usual >= SPARE_WORTH_WAITING
@@ -144,7 +145,7 @@ pub(super) fn expects_spare(state: &WalState, usual: u64) -> bool {
         && has_older()
 }
 
-fn carry_out(shared: &WalShared, task: SpaceTask, paused: &mut Paused) {
+fn run_task(shared: &WalShared, task: SpaceTask, paused: &mut Paused) {
     match task {
         SpaceTask::Discard { segment, keep } => match discard(&*shared.disk, &segment, keep) {
             Ok(()) => {
@@ -157,7 +158,7 @@ fn carry_out(shared: &WalShared, task: SpaceTask, paused: &mut Paused) {
             }
             // The file stays where it is, which is harmless.
             Err(SpaceFailure::Temporary(error)) => {
-                tracing::warn!(%error, "could not recycle a purged log segment; trying again");
+                tracing::warn!(%error, "failed to recycle a purged log segment; retrying");
                 paused.discard = true;
             }
             Err(SpaceFailure::Final(error)) => shared.fail(error),
@@ -183,7 +184,7 @@ fn carry_out(shared: &WalShared, task: SpaceTask, paused: &mut Paused) {
     }
 }
 
-/// Why a task was not carried out.
+/// The reason that a task failed.
 enum SpaceFailure {
     /// Too little space, or too few file descriptors: it may succeed later.
     Temporary(Error),
@@ -196,17 +197,17 @@ enum SpaceFailure {
 type SpaceResult<T> = std::result::Result<T, SpaceFailure>;
 
 /// Classifies the error of an operation on a file of the log. A failed sync is always final.
-fn failure(disk: &dyn Disk, what: &'static str, name: &str) -> impl FnOnce(io::Error) -> SpaceFailure {
+fn failure(disk: &dyn Disk, operation: &'static str, name: &str) -> impl FnOnce(io::Error) -> SpaceFailure {
     let path = disk.path(name);
     move |error| {
         let temporary = [Errno::NOSPC, Errno::DQUOT, Errno::MFILE, Errno::NFILE, Errno::NOMEM];
-        let is_temporary = what != SYNC && Errno::from_io_error(&error).is_some_and(|errno| temporary.contains(&errno));
-        let error = Error::io(what, path, error);
+        let is_temporary = operation != SYNC && Errno::from_io_error(&error).is_some_and(|errno| temporary.contains(&errno));
+        let error = Error::io(operation, path, error);
         if is_temporary { SpaceFailure::Temporary(error) } else { SpaceFailure::Final(error) }
     }
 }
 
-/// Renames or removes a purged segment durably, so that a younger one never disappears before it.
+/// Renames or removes a purged segment durably, so that a newer one never disappears before it.
 fn discard(disk: &dyn Disk, segment: &Segment, keep: bool) -> SpaceResult<()> {
     let name = segment.name();
     let renamed = if keep { disk.rename(&name, &spare_name(segment.salt)) } else { disk.remove(&name) };
@@ -227,7 +228,7 @@ fn publish(shared: &WalShared, made: SpaceResult<Segment>) -> bool {
         }
         Err(SpaceFailure::Temporary(error)) => {
             if state.low.is_none() {
-                tracing::warn!(%error, "could not reserve space for the next log segment; trying again");
+                tracing::warn!(%error, "failed to reserve space for the next log segment; retrying");
             }
             state.low = Some(error);
             true
@@ -270,7 +271,7 @@ fn prepare(shared: &WalShared, sequence: u64, capacity: u64, spare: Option<&str>
         Ok(file)
     })();
     let file = made.inspect_err(|_| {
-        // Its space may be just what is missing elsewhere.
+        // Free its space, which may be needed elsewhere.
         let _ = disk.remove(from);
     })?;
     let name = segment_name(sequence);
@@ -287,7 +288,7 @@ fn write_zeros(file: &dyn DiskFile, from: u64, to: u64) -> io::Result<()> {
 
 /// Creates the first file of a new log, still without its name: a header followed by `frame`.
 pub(super) fn create_first(disk: &dyn Disk, header: SegmentHeader, frame: &[u8]) -> Result<Arc<dyn DiskFile>> {
-    let fail = |what| move |e| Error::io(what, disk.path(NEW_NAME), e);
+    let fail = |operation| move |e| Error::io(operation, disk.path(NEW_NAME), e);
     let file = disk.create(NEW_NAME).map_err(fail("create"))?;
     file.reserve(header.capacity).map_err(fail(RESERVE))?;
     write_zeros(&*file, 0, header.capacity).map_err(fail("write zeros to"))?;

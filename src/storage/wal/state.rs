@@ -32,7 +32,7 @@ impl WriteRequest {
         })
     }
 
-    /// The most bytes that it takes on disk.
+    /// Its maximum size on disk, in bytes.
     pub(super) fn cost(&self) -> u64 {
         self.record().map_or(0, |record| record.encoded_len() as u64 + FRAME_OVERHEAD)
     }
@@ -47,7 +47,7 @@ impl WriteRequest {
     }
 }
 
-/// A request on its way to the disk.
+/// A queued request with its ticket and callback.
 pub(super) struct QueuedWrite {
     pub(super) request: WriteRequest,
     pub(super) ticket: u64,
@@ -95,22 +95,22 @@ pub(super) enum WriterSleep {
     Deep,
 }
 
-/// Everything that the threads share.
+/// The state that the threads share.
 #[derive(Default)]
 pub(super) struct WalState {
-    /// What the callers have requested, durable or not.
+    /// The log state including all accepted requests, durable or not.
     pub(super) log: LogState,
     pub(super) terms: TermIndex,
     pub(super) cache: EntryCache,
-    /// Counts the values of `log.committed`, so that the writer notices a new one.
+    /// Incremented whenever `log.committed` is set, so that the writer detects a new value.
     pub(super) committed_version: u64,
-    /// The last request before it was saved: the committed id is not written before all requests up to this one.
+    /// The last ticket issued before `log.committed` was saved. The committed id is not written before all requests up to this one.
     pub(super) committed_ticket: u64,
 
     pub(super) queue: VecDeque<QueuedWrite>,
     /// The cost of everything that is not durable yet, whether in `queue` or already taken by the writer thread.
     pub(super) queued_bytes: u64,
-    /// How often something has become durable.
+    /// The number of times that requests were published as durable.
     pub(super) published: u64,
     pub(super) ticket: u64,
     pub(super) sleep: WriterSleep,
@@ -123,9 +123,9 @@ pub(super) struct WalState {
 
     /// The prepared next segment.
     pub(super) next: Option<Segment>,
-    /// The size that it must have, if larger than usual.
+    /// The required size of the next segment, if larger than usual.
     pub(super) wanted: u64,
-    /// Why there is none, if the last attempt failed.
+    /// The error of the last attempt to prepare the next segment, if it failed.
     pub(super) low: Option<Error>,
     /// Purged segments to recycle or remove, oldest first.
     pub(super) purged: VecDeque<Segment>,
@@ -135,11 +135,11 @@ pub(super) struct WalState {
     /// As of the last published frame.
     pub(super) metrics: WalMetrics,
 
-    /// Whether the log was repaired after reading, and takes writes.
+    /// Whether the log was repaired after reading, and accepts writes.
     pub(super) accepted: bool,
     pub(super) failed: Option<Error>,
     pub(super) closing: bool,
-    /// The writer thread has ended; the other one need not continue.
+    /// The writer thread has exited, so the space thread can exit too.
     pub(super) stopped: bool,
 }
 
@@ -183,9 +183,9 @@ impl WalShared {
         false
     }
 
-    /// Marks the log as failed; the first error stays.
+    /// Marks the log as failed; only the first error is kept.
     pub(super) fn fail(&self, error: Error) {
-        tracing::error!(%error, "the log takes no more writes");
+        tracing::error!(%error, "the log has failed; refusing further writes");
         let mut state = self.lock();
         state.failed.get_or_insert(error);
         state.sleep = WriterSleep::Awake;
@@ -195,22 +195,23 @@ impl WalShared {
     }
 }
 
-/// Fails the log if the thread that holds it panics, so that no caller waits for it for ever.
+/// Fails the log if the thread that holds it panics, so that no caller waits for it forever.
 pub(super) struct FailOnPanic<'a>(pub(super) &'a WalShared);
 
 impl Drop for FailOnPanic<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.0.fail(Error::Failed("a thread of the log panicked".into()));
+            self.0.fail(Error::Failed("a log thread panicked".into()));
             let queue = std::mem::take(&mut self.0.lock().queue);
-            // A dropped callback ends the wait at its other end.
+            // Dropping a callback wakes the caller that waits for it.
             drop(queue);
         }
     }
 }
 
 impl WalState {
-    /// Checks whether `bytes` more can be accepted that must leave `floor` of a segment free. `bounded`: the queue's limit applies.
+    /// Checks whether a request of `bytes` can be accepted while leaving `floor` bytes of the segment free. The queue limit applies if
+    /// `bounded`.
     pub(super) fn admit(&self, bytes: u64, floor: u64, bounded: bool) -> Result<()> {
         if let Some(error) = &self.failed {
             return Err(error.clone());

@@ -37,7 +37,7 @@ pub(crate) fn open(disk: Arc<SimDisk>, options: WalOptions) -> Result<(Wal, Reco
 }
 
 impl Stepper {
-    /// Writes the queued requests, each frame after a `delay`. Ends when the log has failed or was closed.
+    /// Writes the queued requests, each frame after a `delay`. Returns when the log has failed or was closed.
     pub async fn drive<F: Future<Output = ()>>(self: Arc<Self>, mut delay: impl FnMut() -> F) {
         let Some(wanted) = &self.shared.stepper else { return };
         let mut napped = false;
@@ -75,17 +75,17 @@ impl Stepper {
     /// Writes and syncs all queued requests now, unless the disk is full.
     ///
     /// # Errors
-    /// The failure that ended the log.
+    /// The log's fatal error.
     pub fn drain(&self) -> Result<()> {
         let mut writer = lock(&self.writer);
         // One step may only reorder the requests.
-        let mut fruitless = 0;
-        while fruitless < 2
+        let mut idle_steps = 0;
+        while idle_steps < 2
             && let Some(WriterTask::Flush) = writer.take_task(false)?
         {
             let published = self.shared.lock().published;
             writer.step(WriterTask::Flush)?;
-            fruitless = if self.shared.lock().published == published { fruitless + 1 } else { 0 };
+            idle_steps = if self.shared.lock().published == published { idle_steps + 1 } else { 0 };
             while space::step(&self.shared) {}
         }
         Ok(())

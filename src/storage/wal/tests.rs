@@ -26,7 +26,7 @@ fn open(disk: &Arc<SimDisk>, options: WalOptions) -> Result<(Wal, Recovered)> {
     Ok((wal, recovered))
 }
 
-/// Makes callbacks that report to one channel, with what they belong to.
+/// Creates callbacks that send their tag and result to one channel.
 struct Answers {
     sender: Sender<(u64, Result<()>)>,
     receiver: Receiver<(u64, Result<()>)>,
@@ -63,7 +63,7 @@ fn durable(call: impl FnOnce(WriteCallback) -> Result<()>) -> Result<()> {
     receiver.recv_timeout(Duration::from_secs(60)).expect("a callback within a minute")
 }
 
-/// Waits until the segment after this one is prepared, whose syncs and writes would be counted otherwise.
+/// Waits until the segment after this one is prepared, so that its syncs and writes are not counted.
 fn wait_for_next_segment(wal: &Wal) {
     while wal.shared.lock().next.is_none() {
         std::thread::yield_now();
@@ -78,12 +78,12 @@ fn append(wal: &Wal, answers: &Answers, indexes: std::ops::Range<u64>, size: usi
 }
 
 #[test]
-fn a_group_is_one_sync() {
+fn group_commit_takes_one_sync() {
     let disk = SimDisk::new(1);
     let (wal, _) = open(&disk, options(1 << 20)).unwrap();
     let answers = Answers::new();
     append(&wal, &answers, 0..1, 10);
-    // The second segment is being prepared meanwhile; its syncs must be over before they are counted.
+    // The second segment is being prepared meanwhile; its syncs must finish before they are counted.
     wait_for_next_segment(&wal);
     let before = disk.file_syncs();
     disk.hold_syncs(true);
@@ -106,14 +106,14 @@ fn a_group_is_one_sync() {
 }
 
 #[test]
-fn a_failed_sync_ends_the_log_and_is_not_tried_again() {
+fn failed_sync_is_fatal_and_not_retried() {
     for write in [false, true] {
         let disk = SimDisk::new(2);
         let (wal, _) = open(&disk, options(1 << 16)).unwrap();
         let answers = Answers::new();
         append(&wal, &answers, 0..3, 100);
         wait_for_next_segment(&wal);
-        // Wait for the mark too, so that the failing operation is the one meant.
+        // Wait for the mark too, so that the failing operation is the intended one.
         wal.append(vec![], answers.done(99)).unwrap();
         answers.wait(99);
         if write {
@@ -133,7 +133,7 @@ fn a_failed_sync_ends_the_log_and_is_not_tried_again() {
         assert!(wal.close().is_err());
         assert_eq!(disk.file_syncs(), syncs);
         drop(wal);
-        // What the kernel still shows is written again before it is trusted: a cut right after opening must not take it back.
+        // Data that is only in the page cache is rewritten on open, so a power cut right after opening must not lose it.
         let (wal, recovered) = open(&disk, options(1 << 16)).unwrap();
         disk.cut_now();
         drop(wal);
@@ -146,11 +146,11 @@ fn a_failed_sync_ends_the_log_and_is_not_tried_again() {
 
 /// On a nearly full disk the log leaves space to the state, which must be written before the log can be purged.
 #[test]
-fn a_segment_is_made_whole_only_where_another_fits_beside_it() {
+fn segment_is_full_size_only_if_two_fit() {
     const SEGMENT: u64 = 64 << 10;
     for (free, expected) in [(3 * SEGMENT, SEGMENT), (3 * SEGMENT - 1, SEGMENT / 2), (SEGMENT + SEGMENT / 4, SEGMENT / 8)] {
         let disk = SimDisk::new(1);
-        // The first one takes its own of it.
+        // The first segment uses part of this space.
         disk.set_free(free);
         let (wal, _) = open(&disk, options(SEGMENT)).unwrap();
         wait_for_next_segment(&wal);
@@ -160,13 +160,13 @@ fn a_segment_is_made_whole_only_where_another_fits_beside_it() {
 }
 
 #[test]
-fn a_full_disk_refuses_growth_and_heals() {
+fn full_disk_refuses_appends_and_recovers() {
     let disk = SimDisk::new(3);
     disk.set_free(2 * 8192);
     let (wal, _) = open(&disk, options(8192)).unwrap();
     let answers = Answers::new();
-    // Appends until one is refused. It is known before each whether there is a next segment: what is accepted while that is open would
-    // wait for space instead.
+    // Appends until one is refused. Before each append, waits for the outcome of preparing the next segment: an append accepted before that
+    // would wait for space instead of failing.
     let fill = |most: u64| {
         for _ in 0..most {
             while wal.shared.lock().next.is_none() && !wal.space_low() {
@@ -176,18 +176,18 @@ fn a_full_disk_refuses_growth_and_heals() {
             match wal.append(vec![entry(1, index, vec![7; 200])], answers.done(index)) {
                 Ok(()) => answers.wait(index),
                 Err(error) => {
-                    assert_eq!(wal.log_state().next(), index, "a refused append leaves nothing");
+                    assert_eq!(wal.log_state().next(), index, "a refused append must not change the log");
                     return Some(error);
                 }
             }
         }
         None
     };
-    let refused = fill(100).expect("16 KiB hold no hundred entries");
+    let refused = fill(100).expect("100 entries cannot fit in 16 KiB");
     assert!(refused.is_disk_full(), "{refused}");
     assert!(wal.space_low());
     assert!(wal.failed().is_none());
-    // Votes still go, and so does the purge that makes space: the first segment is used again.
+    // Votes still succeed, and so does a purge, which frees the first segment for reuse.
     wal.save_vote("vote".into(), answers.done(1000)).unwrap();
     answers.wait(1000);
     wal.purge(id(1, wal.log_state().next() - 2), answers.done(1001)).unwrap();
@@ -196,7 +196,7 @@ fn a_full_disk_refuses_growth_and_heals() {
         std::thread::yield_now();
     }
     assert!(fill(5).is_none());
-    // The other way to heal: space from elsewhere, which is noticed by itself.
+    // The log also recovers on its own when space is freed elsewhere.
     assert!(fill(100).is_some());
     disk.set_free(1 << 20);
     while wal.space_low() {
@@ -210,12 +210,12 @@ fn a_full_disk_refuses_growth_and_heals() {
 }
 
 #[test]
-fn a_purge_overtakes_entries_that_wait_for_space() {
+fn purge_overtakes_entries_waiting_for_space() {
     let disk = SimDisk::new(4);
     disk.set_free(2 * 8192);
     let (wal, _) = open(&disk, options(8192)).unwrap();
     let answers = Answers::new();
-    // Into the second segment, and stop the preparation of the third before its outcome is known.
+    // Write into the second segment, and hold the preparation of the third before its outcome is known.
     let mut index = 0;
     wait_for_next_segment(&wal);
     disk.hold_creates(true);
@@ -226,7 +226,7 @@ fn a_purge_overtakes_entries_that_wait_for_space() {
     disk.wait_for_held();
     let first = index;
     while index < first + 18 {
-        wal.append(vec![entry(1, index, vec![1; 500])], answers.done(index)).expect("it is not known yet that there is no space");
+        wal.append(vec![entry(1, index, vec![1; 500])], answers.done(index)).expect("the full disk is not detected yet");
         index += 1;
     }
     // They need more than the second segment, and only the purge, requested last, frees the space of the first one.
@@ -251,7 +251,7 @@ fn a_purge_overtakes_entries_that_wait_for_space() {
 }
 
 #[test]
-fn closing_fails_requests_that_wait_for_space() {
+fn close_fails_requests_waiting_for_space() {
     let disk = SimDisk::new(5);
     disk.set_free(4096);
     disk.hold_creates(false);
@@ -280,7 +280,7 @@ fn closing_fails_requests_that_wait_for_space() {
 }
 
 #[test]
-fn an_entry_larger_than_a_segment_gets_its_own() {
+fn oversized_entry_gets_own_segment() {
     let disk = SimDisk::new(6);
     let (wal, _) = open(&disk, WalOptions { cache_bytes: 0, ..options(4096) }).unwrap();
     let answers = Answers::new();
@@ -303,7 +303,7 @@ fn an_entry_larger_than_a_segment_gets_its_own() {
 }
 
 #[test]
-fn files_are_used_again_and_stay_few() {
+fn segment_files_are_reused_and_bounded() {
     let disk = SimDisk::new(7);
     let (wal, _) = open(&disk, options(4096)).unwrap();
     let answers = Answers::new();
@@ -327,7 +327,7 @@ fn files_are_used_again_and_stay_few() {
 }
 
 #[test]
-fn the_next_segment_waits_for_a_spare_during_a_quarter_of_the_current_one() {
+fn next_segment_waits_for_spare_during_first_quarter() {
     const ENTRY: usize = 1 << 20;
     for is_purged in [true, false] {
         let disk = SimDisk::new(7);
@@ -346,13 +346,13 @@ fn the_next_segment_waits_for_a_spare_during_a_quarter_of_the_current_one() {
         }
         wait_for_next_segment(&wal);
         wal.close().unwrap();
-        // A new file would be one more: the purged one would be left as a spare.
+        // If a new file had been created, the purged one would remain as an extra spare.
         assert_eq!(disk.names().len(), if is_purged { 2 } else { 4 }, "{:?}", disk.names());
     }
 }
 
 #[test]
-fn reads_come_from_cache_and_disk_alike() {
+fn reads_from_cache_and_disk() {
     let disk = SimDisk::new(8);
     let (wal, _) = open(&disk, WalOptions { cache_bytes: 1000, ..options(8192) }).unwrap();
     let answers = Answers::new();
@@ -363,11 +363,11 @@ fn reads_come_from_cache_and_disk_alike() {
         assert_eq!(entries.len() as u64, end - start);
         assert!(entries.iter().zip(start..).all(|(e, index)| e.id.index == index && e.payload == vec![index as u8; 90]));
     }
-    assert_eq!(wal.entries(0..200, 0).unwrap().len(), 1, "never nothing");
+    assert_eq!(wal.entries(0..200, 0).unwrap().len(), 1, "at least one entry is returned");
     assert!((2..5).contains(&wal.entries(0..200, 300).unwrap().len()));
     assert_eq!(wal.entries(200..300, 1).unwrap(), vec![]);
     assert_eq!(wal.entries(0..4, usize::MAX).unwrap().len(), 4);
-    // Damage that a reader finds is reported.
+    // A read reports corruption.
     wal.shared.lock().locations.get(7).unwrap();
     disk.tamper(&segment_one(), |bytes| bytes[200..2000].fill(1));
     assert!(matches!(wal.entries(7..8, 1), Err(Error::Corrupt { .. })));
@@ -378,7 +378,7 @@ fn segment_one() -> String {
 }
 
 #[test]
-fn calls_that_make_no_sense_are_refused_and_change_nothing() {
+fn invalid_calls_fail_without_effect() {
     let disk = SimDisk::new(9);
     let (wal, _) = open(&disk, options(8192)).unwrap();
     let answers = Answers::new();
@@ -408,7 +408,7 @@ fn calls_that_make_no_sense_are_refused_and_change_nothing() {
 }
 
 #[test]
-fn the_queue_is_bounded() {
+fn queue_is_bounded() {
     let disk = SimDisk::new(10);
     let (wal, _) = open(&disk, options(1 << 28)).unwrap();
     let answers = Answers::new();
@@ -423,7 +423,7 @@ fn the_queue_is_bounded() {
     };
     assert!(matches!(error, Error::Apply(ApplyError::TooManyRequests)), "{error}");
     assert_eq!(index, 63);
-    wal.save_vote("votes are small and must go".into(), answers.done(index)).unwrap();
+    wal.save_vote("votes bypass the queue limit".into(), answers.done(index)).unwrap();
     disk.hold_syncs(false);
     for index in 0..=index {
         answers.wait(index);
@@ -432,7 +432,7 @@ fn the_queue_is_bounded() {
 }
 
 #[test]
-fn the_last_handle_may_be_dropped_in_a_callback() {
+fn last_handle_can_be_dropped_in_callback() {
     let disk = SimDisk::new(11);
     let (wal, _) = open(&disk, options(8192)).unwrap();
     let wal = Arc::new(wal);
@@ -450,7 +450,7 @@ fn the_last_handle_may_be_dropped_in_a_callback() {
 }
 
 #[test]
-fn a_committed_id_needs_no_sync_but_is_written_when_idle() {
+fn committed_id_is_written_when_idle_without_sync() {
     let disk = SimDisk::new(12);
     let (wal, _) = open(&disk, options(8192)).unwrap();
     let answers = Answers::new();
@@ -473,7 +473,7 @@ fn a_committed_id_needs_no_sync_but_is_written_when_idle() {
 
 /// A quorum may commit an entry before it is on this disk.
 #[test]
-fn a_committed_id_is_not_ahead_of_the_entries() {
+fn committed_id_is_never_ahead_of_entries() {
     let disk = SimDisk::new(1);
     let (wal, _) = open(&disk, options(16 << 20)).unwrap();
     let answers = Answers::new();
@@ -507,7 +507,7 @@ fn a_committed_id_is_not_ahead_of_the_entries() {
 }
 
 #[test]
-fn another_release_is_named() {
+fn unknown_format_version_is_reported() {
     let disk = SimDisk::new(13);
     drop(open(&disk, options(8192)).unwrap());
     disk.tamper(&segment_one(), |bytes| {
@@ -520,7 +520,7 @@ fn another_release_is_named() {
 }
 
 #[test]
-fn the_real_disk() {
+fn round_trip_on_real_disk() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("member/log");
     let answers = Answers::new();
@@ -560,7 +560,7 @@ fn the_real_disk() {
 }
 
 #[test]
-fn the_decoder_refuses_frames_out_of_order() {
+fn decoder_rejects_out_of_order_frames() {
     let header = frame::SegmentHeader { sequence: 4, salt: 99, capacity: 4096 };
     let build = |sequences: &[(u64, bool)]| {
         let mut bytes = header.encode().to_vec();
@@ -607,14 +607,18 @@ mod decoder {
 
     proptest! {
         #[test]
-        fn anything_at_all(bytes in proptest::collection::vec(any::<u8>(), 0..2000), expected in any::<Option<u64>>()) {
+        fn arbitrary_input_does_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..2000), expected in any::<Option<u64>>()) {
             let _ = decode_segment(&bytes, expected, &mut |_| Ok(()));
             let _ = frame::decode_record(&bytes, 0);
         }
 
-        /// Changes that keep every checksum right get further in.
+        /// Recomputes the header checksums after the mutations, so that the decoder gets further.
         #[test]
-        fn a_log_with_changes(changes in proptest::collection::vec((0usize..4096, any::<u8>()), 0..6), cut in 0usize..=4096, seed in any::<u64>()) {
+        fn mutated_log_does_not_panic(
+            changes in proptest::collection::vec((0usize..4096, any::<u8>()), 0..6),
+            cut in 0usize..=4096,
+            seed in any::<u64>(),
+        ) {
             let mut bytes = valid();
             let mut rng = Rng(seed);
             for (at, byte) in changes {

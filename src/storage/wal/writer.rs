@@ -1,7 +1,7 @@
 //! The writer thread: takes the queued requests, writes them as frames, syncs, and runs the callbacks.
 //!
-//! Only this thread writes to the current segment. It holds the state's lock only to take the queue (a
-//! swap) and to publish what has become durable, never during a file operation.
+//! Only this thread writes to the current segment. It holds the state lock only to take the queue (a swap) and to publish durable requests,
+//! never during a file operation.
 
 use super::frame::{ALIGN, FrameBuilder, LogRecord, SEGMENT_HEADER_LEN};
 use super::index::RecordLocation;
@@ -21,7 +21,7 @@ pub(super) const MARK_DELAY: Duration = Duration::from_millis(if cfg!(test) { 2 
 /// A queue that has grown beyond this many items is freed once it is empty.
 const KEPT_CAPACITY: usize = 64 << 10;
 
-/// Why the thread ends early. `poison`: the log must not be written to again.
+/// The reason that the thread exits early. If `poison` is set, the log must not be written to again.
 pub(super) struct WriterStop {
     error: Error,
     poison: bool,
@@ -33,7 +33,7 @@ impl From<Error> for WriterStop {
     }
 }
 
-/// What the writer has to do next.
+/// The writer's next task.
 pub(super) enum WriterTask {
     Flush,
     Mark,
@@ -66,7 +66,7 @@ pub(super) fn run(shared: Arc<WalShared>, position: WritePosition) {
     let stop = loop {
         let ended = writer.wait_for_task().and_then(|task| {
             let is_last = matches!(task, WriterTask::Close);
-            writer.carry_out(task).map(|()| is_last)
+            writer.run_task(task).map(|()| is_last)
         });
         match ended {
             Ok(false) => {}
@@ -127,7 +127,7 @@ impl LogWriter {
     /// The next task, whose requests are taken from the queue.
     ///
     /// # Errors
-    /// The failure that ended the log.
+    /// The log's fatal error.
     #[cfg(feature = "simulation")]
     pub(super) fn take_task(&mut self, napped: bool) -> crate::error::Result<Option<WriterTask>> {
         let marked = self.marked();
@@ -141,19 +141,19 @@ impl LogWriter {
         Ok(due)
     }
 
-    /// Carries out a task.
+    /// Runs a task.
     ///
     /// # Errors
-    /// The failure that ended the log.
+    /// The log's fatal error.
     #[cfg(feature = "simulation")]
     pub(super) fn step(&mut self, task: WriterTask) -> crate::error::Result<()> {
-        self.carry_out(task).map_err(|stop| {
+        self.run_task(task).map_err(|stop| {
             self.shared.fail(stop.error.clone());
             stop.error
         })
     }
 
-    fn carry_out(&mut self, task: WriterTask) -> Result<(), WriterStop> {
+    fn run_task(&mut self, task: WriterTask) -> Result<(), WriterStop> {
         match task {
             WriterTask::Flush if self.taken.is_empty() => Ok(()),
             WriterTask::Flush => self.flush(),
@@ -419,11 +419,11 @@ fn measured(
     shared: &WalShared,
     metrics: &mut WalMetrics,
     segment: &Segment,
-    what: &'static str,
+    operation: &'static str,
     write: impl FnOnce() -> std::io::Result<()>,
 ) -> crate::error::Result<()> {
     let start = shared.options.clock.as_ref().map(|clock| clock());
-    write().map_err(|e| Error::io(what, shared.disk.path(&segment.name()), e))?;
+    write().map_err(|e| Error::io(operation, shared.disk.path(&segment.name()), e))?;
     metrics.fsyncs += 1;
     if let (Some(clock), Some(start)) = (&shared.options.clock, start) {
         let took = clock().saturating_sub(start).as_secs_f64();
@@ -433,9 +433,9 @@ fn measured(
     Ok(())
 }
 
-/// Moves purges to the front if they concern none of the requests that they overtake. Returns `false` if that changes nothing.
+/// Moves purges to the front if they affect none of the requests that they overtake. Returns `false` if that changes nothing.
 ///
-/// Such a purge may be written before those entries: whatever a crash leaves of them, the log had that state before.
+/// Such a purge may be written before those entries: whichever of them survive a crash, the result is a state that the log has had.
 fn promote_purges(taken: &mut VecDeque<QueuedWrite>) -> bool {
     let lowest = taken.iter().filter_map(|queued| match &queued.request {
         WriteRequest::Entry(entry) => Some(entry.id.index),

@@ -1,8 +1,8 @@
-//! Random operations against a plain model: appends, truncations, purges, votes; closed, killed, power cuts, failing syncs and
-//! writes; then flipped bytes and truncated files.
+//! Randomized tests against a simple model: appends, truncations, purges and votes, interleaved with closes, kills, power cuts, failing
+//! syncs and writes, flipped bytes and truncated files.
 //!
-//! The model is a list of steps. Whatever happens, the log opens again with the result of the first *k* steps, where *k* covers
-//! everything acknowledged. And whichever byte of a closed log is changed, opening it either reports the damage or finds the same log.
+//! The model is a list of steps. After any fault, the log must reopen with the result of the first *k* steps, where *k* covers everything
+//! acknowledged. If any byte of a closed log is changed, opening it must either report corruption or find the same log.
 
 use super::Rng;
 use super::*;
@@ -17,7 +17,7 @@ enum Step {
     Vote(Bytes),
 }
 
-/// The state of the log, as simple as possible.
+/// A minimal model of the log's state.
 #[derive(Debug, Clone, PartialEq, Default)]
 struct Model {
     vote: Option<Bytes>,
@@ -231,7 +231,7 @@ impl Harness {
         }
     }
 
-    /// Opens the log again after any kind of end, and finds out how many steps survived.
+    /// Reopens the log after a close or crash, and checks which steps survived.
     fn reopen(&mut self) {
         self.wal = None;
         let (recovered, found) = loop {
@@ -264,7 +264,7 @@ impl Harness {
                 fits = Some(count);
             }
         }
-        assert!(fits.is_some(), "{acked} of {} steps were acknowledged, but none from there on gives {found:?}", self.steps.len());
+        assert!(fits.is_some(), "{acked} of {} steps were acknowledged, but no later state matches {found:?}", self.steps.len());
         let committed = recovered.state.committed.map_or(0, |bytes| u64::from_le_bytes(bytes[..].try_into().expect("as saved")));
         assert!(committed <= self.committed);
         self.term = self.term.max(found.last.map_or(0, |last| last.term));
@@ -274,7 +274,7 @@ impl Harness {
         self.acked = Arc::default();
     }
 
-    /// Closes the log, tries changes on copies of it, and opens it again.
+    /// Closes the log, corrupts copies of it and checks them, then reopens it.
     fn flip(&mut self) {
         let closed = self.wal().close();
         self.reopen();
@@ -290,7 +290,7 @@ impl Harness {
             let names = copy.names();
             let name = &names[self.rng.below(names.len())];
             let content = copy.content(name);
-            // Most of a segment has no meaning; half of the flips aim at its first frames.
+            // Most of a segment is unused, so half of the flips target its first frames.
             let reach = if self.rng.below(2) == 0 { content.len() } else { content.len().min(600) };
             let at = self.rng.below(reach);
             let bit = 1 << self.rng.below(8);

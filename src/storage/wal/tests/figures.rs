@@ -1,12 +1,12 @@
-//! Figures, not checks.
+//! Performance measurements; nothing is asserted.
 
 use super::*;
 
 /// Prints appends per second at several batch sizes, and for comparison those of one thread that writes the same bytes to a file
-/// filled with zeros and calls fdatasync. Both take turns, so that other load affects both.
+/// filled with zeros and calls fdatasync. The two alternate, so that background load affects both.
 /// `WAL_BENCH_DIR=dir cargo test --release --lib -- --ignored --nocapture prints_figures`
 #[test]
-#[ignore = "prints figures; takes a while, and means something in release builds only"]
+#[ignore = "slow measurement; meaningful only in release builds"]
 fn prints_figures() {
     use std::os::unix::fs::FileExt;
     use std::time::Instant;
@@ -69,7 +69,7 @@ fn prints_figures() {
         settle(&wal);
         let (sender, receiver) = channel();
         let (syncs, start, total) = (wal.metrics().fsyncs, Instant::now(), 200_000);
-        // One thread that keeps so many single appends in flight, as a server's runtime does.
+        // One thread that keeps this many single appends in flight, as a server's runtime does.
         let (mut done, mut index) = (5, 5);
         while done < total {
             while index < total && index - done < in_flight {

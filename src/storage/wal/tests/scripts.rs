@@ -1,18 +1,18 @@
 //! Golden scripts: `tests/scripts/log/*.txt`. Commands:
 //!
 //! ```text
-//! open [segment=BYTES]          open the log; prints its state, or why it does not open
+//! open [segment=BYTES]          open the log; prints its state, or the error
 //! append A..B term=T [size=N]   one call with these entries; waits until durable
-//! truncate N | none             remove what is after N
-//! purge N term=T                forget up to N
+//! truncate N | none             remove the entries after N
+//! purge N term=T                purge the entries up to N
 //! vote TEXT, committed TEXT     save them
-//! entries A..B                  what the log holds of these
+//! entries A..B                  print the entries in this range
 //! state                         its state, as callers see it
-//! close, kill, cut              end it: in order, by SIGKILL, or by a power cut that loses all that was not synced
-//! layout                        what the segment files hold, by the decoder
+//! close, kill, cut              stop it: cleanly, by SIGKILL, or by a power cut that loses all unsynced data
+//! layout                        the decoded content of the segment files
 //! files                         the names and sizes of all files
 //! flip FILE OFFSET              change the byte there
-//! shorten FILE BYTES            cut the file
+//! shorten FILE BYTES            truncate the file
 //! delete FILE
 //! tear FRAME                    leave only the first half of that frame's bytes, as a torn write would, and nothing after it
 //! ```
@@ -174,7 +174,7 @@ impl Runner {
             }
             match scan {
                 Ok(scan) => {
-                    // What follows the last frame means something in the last segment only.
+                    // The tail is meaningful only in the last segment.
                     if scan.frames > 0 {
                         tail = format!("then: {:?}\n", scan.tail);
                     }
