@@ -1,41 +1,40 @@
 //! The history of all revisions: immutable records, from revision to bytes, packed into blocks on a [`Backend`].
 //!
-//! # Idea
+//! # Design
 //! A new record passes through three stages, and can be read in each:
 //! ```text
 //! append ──> tail (memory) ──write_out──> block, in the unsynced batches and the cache ──backend.apply──> block on the backend
 //!                                                                                      ──sync──────────> survives a power cut
 //! ```
-//! - The **tail** (`history/tail.rs`) takes what the applier appends. [`commit`](History::commit) marks the end of a log entry.
-//! - *Meta values* are small, have names, and are stored beside the records: the callers keep leases, alarms and the membership in them
+//! - The **tail** (`history/tail.rs`) holds the records that the applier appends. [`commit`](History::commit) marks the end of a log entry.
+//! - *Meta values* are small named values stored alongside the records: callers keep leases, alarms and the membership in them
 //!   ([`put_meta`](History::put_meta)).
-//! - [`write_out`](History::write_out), on the background writer's thread, packs everything committed into blocks and makes
-//!   *one atomic batch* of them with the bitmaps of dead records, the meta values, the manifest and the argument of `commit`: the stored
-//!   state is always the state after a whole number of log entries.
-//! - The batch is **published first and applied second**: it joins the unsynced batches, its blocks join the map, its records
-//!   leave the tail, and only then the backend gets it. So memory is always ahead of the backend, by the unsynced batches.
-//!   A backend that fails, or comes back from a `reopen` without its last batches,
-//!   gets them again, in order; the sequence number in its manifest tells which it has. Readers notice nothing.
-//! - A record that a compaction removes is dead ([`mark_dead`](History::mark_dead)): in the tail it is never written; for a block a bitmap
-//!   beside the block is updated. That needs no log entry: records that die between two entries go out with the next batch, which then
-//!   repeats the argument of the last `commit`, so that a compaction is completed on an idle store. A crash may undo the marks; the caller
-//!   repeats them after a restart. A block without a live record is deleted at once. One that is less than half alive is rewritten,
-//!   together with small neighbours, by [`collect`](History::collect).
+//! - [`write_out`](History::write_out), on the background writer's thread, packs everything committed into blocks and builds *one atomic
+//!   batch* from them, the bitmaps of dead records, the meta values, the manifest and the argument of `commit`: the stored state is always
+//!   the state after a whole number of log entries.
+//! - The batch is **published first and applied second**: it is added to the unsynced batches, its blocks are added to the map, its records
+//!   leave the tail, and only then is it applied to the backend. Memory is therefore always ahead of the backend by the unsynced batches.
+//!   If the backend fails, or has lost its last batches after a `reopen`, they are reapplied in order, starting after the sequence number
+//!   in its manifest. Readers are not affected.
+//! - A record that a compaction removes is dead ([`mark_dead`](History::mark_dead)). If it is in the tail, it is never written; if it is in
+//!   a block, the block's bitmap is updated. This needs no log entry: records marked between two entries are written with the next batch,
+//!   which then repeats the argument of the last `commit`, so that a compaction completes on an idle store. A crash may undo the marks; the
+//!   caller repeats them after a restart. A block without live records is deleted immediately. A block that is less than half live is
+//!   rewritten, together with small neighbours, by [`collect`](History::collect).
 //!
-//! # How full blocks are, and how often a record is written
-//! A batch of a few records makes a small block, and the last block is not rewritten each time for it. Only when
-//! the small blocks at the end together with the new records fill a block are they repacked. As the old ones alone do not
-//! fill one, what is left over for the next time are new records only: **each record is written once or twice**, at 40,000
-//! puts/s (thousands of records a batch) practically once, where they come a few at a time twice, and at the end there are never
-//! more than 31 small blocks. Rewriting the last block in place would write each record up to 31 times where they come one at a time.
+//! # Block fill and write amplification
+//! A batch of a few records creates a small block; the last block is not rewritten for each batch. The trailing small blocks are repacked
+//! only when they fill a block together with the new records. Since the old records alone do not fill one, the remainder consists of new
+//! records only. So **each record is written once or twice**: almost always once at 40,000 puts/s (thousands of records per batch), and
+//! twice when records arrive a few at a time. There are never more than 31 trailing small blocks. Rewriting the last block in place would
+//! write each record up to 31 times when records arrive one at a time.
 //!
-//! # Measured
-//! 1M records of 300 bytes; CPU time of the calling thread on a busy 2-core machine, `tests/measure.rs`, in memory and on sled:
-//! append and commit 0.04 us; `write_out` 0.5 and 1.3 us a record, of 4000 each; a cached `get` 0.1 us when its block is in the
-//! processor's cache, about 1 us when it is not; a missed one 4 and 75 us (sled reads a whole page of its own for it, so neighbours are
-//! read along where they are likely to be needed: in order, or while the cache has room);
-//! `open` 0.3 and 0.6 s. Bytes given to the backend for each appended, at 1, 16, 100 and 4000 records a `write_out`:
-//! 2.5, 2.1, 1.25, 1.07.
+//! # Measurements
+//! 1M records of 300 bytes; CPU time of the calling thread on a busy 2-core machine (`tests/measure.rs`). Pairs are in memory and on sled.
+//! Append and commit: 0.04 us. `write_out`: 0.5 and 1.3 us per record, at 4000 records per call. A cached `get`: 0.1 us if its block is in
+//! the CPU cache, otherwise about 1 us. A cache miss: 4 and 75 us (sled reads a whole page for it, so neighbours are prefetched when they
+//! are likely to be needed: in sequential reads, or while the cache has room). `open`: 0.3 and 0.6 s. Write amplification at 1, 16, 100 and
+//! 4000 records per `write_out`: 2.5, 2.1, 1.25, 1.07.
 //!
 //! # Example
 //! ```text
@@ -51,11 +50,11 @@
 //! # Invariants
 //! - Blocks do not overlap and lie below the tail; within each, revisions ascend. `history/check.rs` checks
 //!   the whole list.
-//! - Readers look into the tail first and then into the map; a record is in the map before it leaves the tail.
+//! - Readers check the tail first and then the map; a record is in the map before it leaves the tail.
 //! - Counts and digest of the manifest match the backend that it is read from.
 //!
 //! # Caveats
-//! - An empty backend looks like a new one: only the log can tell that there ought to be data.
+//! - An empty backend is indistinguishable from a new one: only the log can reveal that data is missing.
 //! - A dead record leaves [`HistoryStats::live_bytes`] at once if it is still in the tail, otherwise with the next `write_out`.
 //! - A record's bytes share the memory of its block: callers that keep a few bytes for long should copy them.
 
@@ -88,15 +87,15 @@ mod tail;
 mod tests;
 mod write;
 
-/// What each live record adds to [`HistoryStats::live_bytes`] beside its own bytes: its entry in the block's table (20
+/// The overhead that each live record adds to [`HistoryStats::live_bytes`]: its entry in the block's table (20
 /// bytes), and its share of the block's key, header, checksum and bitmap of dead records.
 pub const RECORD_OVERHEAD: u64 = 32;
 
 /// Largest record, in bytes. Requests are limited far below it; appending a larger one is a bug, and panics.
 pub const RECORD_BYTES_MAX: usize = 256 * 1024 * 1024;
 
-/// Largest name and value of [`History::put_meta`] together, and largest `applied` of [`History::commit`], in bytes: both
-/// are stored in one value of the backend. Callers split larger values; storing one is a bug, and panics.
+/// Maximum combined size of the name and value in [`History::put_meta`], and maximum size of `applied` in [`History::commit`], in bytes:
+/// each is stored in a single backend value. Callers must split larger values; exceeding the limit panics.
 pub const META_BYTES_MAX: usize = super::VALUE_BYTES_MAX / 2;
 
 /// Largest name of [`History::put_meta`], in bytes; a larger one is a bug, and panics.
@@ -106,17 +105,16 @@ pub const META_NAME_BYTES_MAX: usize = super::KEY_BYTES_MAX - 1;
 /// proposers slow down.
 pub const TAIL_BYTES_HIGH: usize = 32 * 1024 * 1024;
 
-/// Internal bounds; only tests set smaller ones, to reach them.
+/// Internal limits. Only tests use smaller values, so that they can reach them.
 #[derive(Clone, Copy)]
 struct HistoryLimits {
     /// Size at which a change set of the tail is sealed, so that the next entry begins a new one. A larger entry is a change set of its
     /// own.
     change_set_bytes: usize,
-    /// Size of a batch: the rest of the tail goes into further batches. A larger change set is a batch of its own. It is small because
-    /// the backend reserves a multiple of a batch before it takes it, and a nearly full disk must have that much left.
+    /// Maximum size of a batch; the rest of the tail goes into further batches. A larger change set gets a batch of its own. The limit is
+    /// small because the backend reserves a multiple of the batch size before applying it, and a nearly full disk must have that much left.
     batch_bytes: usize,
-    /// Size of the batches that are not synced yet and kept in memory to be applied again. Beyond it
-    /// the next batch waits for a sync first.
+    /// Maximum size of the unsynced batches, which are kept in memory for reapplying. Beyond it the next batch waits for a sync.
     unsynced_bytes: usize,
     /// See [`TAIL_BYTES_HIGH`].
     behind_bytes: usize,
@@ -129,17 +127,17 @@ const LIMITS: HistoryLimits = HistoryLimits {
     behind_bytes: TAIL_BYTES_HIGH,
 };
 
-/// How a history is opened.
+/// Options for opening a history.
 #[derive(Clone, Debug)]
 pub struct HistoryOptions {
-    /// Size of the caches in bytes: a quarter for large records, the rest for blocks, of which one is kept even if it is larger.
+    /// Size of the caches in bytes: a quarter for large records, the rest for blocks. One block is kept even if it exceeds the limit.
     pub cache_bytes: usize,
-    /// Called before committed changes are written; returns when they may be.
+    /// Called before committed changes are written; blocks until they may be written.
     pub log_barrier: Option<LogBarrier>,
 }
 
-/// Waits until the log is as far as the applied state. An entry may be applied, because other members have it on disk, before this member's
-/// own log has. Its effects must not reach the disk then, or after a crash the log would end before the state.
+/// Waits until the durable log has caught up with the applied state. An entry may be applied before it is in this member's own log, because
+/// other members have it on disk. Its effects must not reach the disk yet, or after a crash the state would be ahead of the log.
 #[derive(Clone)]
 pub struct LogBarrier(pub Arc<dyn Fn() -> Result<()> + Send + Sync>);
 
@@ -155,7 +153,7 @@ impl Default for HistoryOptions {
     }
 }
 
-/// What was stored beside the records.
+/// The metadata stored alongside the records.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Saved {
     /// The argument of the last stored [`History::commit`]; `None` in a new history.
@@ -164,13 +162,13 @@ pub struct Saved {
     pub meta: BTreeMap<Vec<u8>, Bytes>,
 }
 
-/// What a backend without any record takes: its manifest, and what is stored beside the history. It is little, and counted as one page.
+/// The size of a backend without records (its manifest and metadata). This is small, and counted as one page.
 const EMPTY_BYTES: u64 = 4096;
 
-/// Figures for metrics, quota and the background writer's decisions. Read one after the other, not at one instant.
+/// Statistics for metrics, the quota and the background writer. The fields are not read atomically.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct HistoryStats {
-    /// What the space quota limits: the bytes of all live records, and [`RECORD_OVERHEAD`] for each.
+    /// The size that counts against the space quota: the bytes of all live records, and [`RECORD_OVERHEAD`] for each.
     pub live_bytes: u64,
     /// Live records, in tail and blocks.
     pub live_records: u64,
@@ -178,24 +176,24 @@ pub struct HistoryStats {
     pub tail_records: u64,
     /// Bytes of all changes in the tail.
     pub tail_bytes: u64,
-    /// Blocks.
+    /// The number of blocks.
     pub blocks: u64,
     /// Size of the cached blocks and large records, in bytes.
     pub cache_bytes: u64,
     /// Size of the backend's files, in bytes.
     pub disk_bytes: u64,
-    /// Bytes given to the backend since the start, keys included; divided by the bytes appended, the write amplification.
+    /// Bytes written to the backend since opening, keys included. Dividing by the bytes appended gives the write amplification.
     pub written_bytes: u64,
 }
 
 impl HistoryStats {
-    /// The bytes in use, for the status: never 0, which JSON leaves out.
+    /// The bytes in use, for the status response. Never 0, because the JSON encoding omits zeros.
     pub fn in_use_bytes(&self) -> u64 {
         self.live_bytes + EMPTY_BYTES
     }
 }
 
-/// The revision history. See the module head; shared by reference between the applier, the background writer and readers.
+/// The revision history, shared by reference between the applier, the background writer and readers.
 ///
 /// [`append`](Self::append), [`put_meta`](Self::put_meta), [`mark_dead`](Self::mark_dead) and [`commit`](Self::commit) touch memory
 /// only. [`write_out`](Self::write_out), [`sync`](Self::sync) and [`collect`](Self::collect) block on the backend, and on each other.
@@ -207,7 +205,7 @@ pub struct History {
     writer: Mutex<WriterState>,
     // No two of these locks are ever held together, and none during a call to the backend.
     tail: Mutex<Tail>,
-    /// The records of revisions before this one are not in the tail any more, where readers need not look for them.
+    /// Records of earlier revisions have left the tail, so readers can skip the tail for them.
     left_tail: AtomicI64,
     map: RwLock<BlockMap>,
     large: Mutex<LargeRecords>,
@@ -225,7 +223,7 @@ struct WriterState {
     applied: Option<Bytes>,
     /// The checksum of each stored meta value, to remove it from the digest.
     metas: BTreeMap<Box<[u8]>, u32>,
-    /// The blocks that are less than half alive.
+    /// The blocks that are less than half live.
     sparse: BTreeSet<Revision>,
     next_id: u64,
 }
@@ -233,7 +231,7 @@ struct WriterState {
 /// A batch that is published, and perhaps applied, but not yet synced.
 struct PendingBatch {
     sequence: u64,
-    /// Its puts ascend by key.
+    /// Its puts are sorted by key.
     batch: WriteBatch,
     bytes: usize,
 }
@@ -275,8 +273,8 @@ impl History {
     /// Reads and checks the whole history, and visits every live record in ascending order of revisions.
     ///
     /// # Errors
-    /// [`Corrupt`](crate::Error::Corrupt) when a value is damaged, stored under another's key, missing,
-    /// surplus or older than the rest; errors of the backend and of `visit`.
+    /// [`Corrupt`](crate::Error::Corrupt) when a value is damaged, stored under the wrong key, missing, unexpected or stale; errors of the
+    /// backend and of `visit`.
     pub fn open(
         backend: Arc<dyn Backend>,
         opts: HistoryOptions,
@@ -317,7 +315,7 @@ impl History {
     /// next [`commit`](Self::commit).
     ///
     /// # Panics
-    /// When the revision is not above every earlier one, or the record beyond [`RECORD_BYTES_MAX`]: both are bugs of the caller.
+    /// When the revision is not above every earlier one, or the record exceeds [`RECORD_BYTES_MAX`]: both are bugs in the caller.
     pub fn append(&self, rev: Revision, record: Record) {
         let bytes = record.bytes.len();
         assert!(bytes <= RECORD_BYTES_MAX, "record {rev:?} has {bytes} bytes, at most {RECORD_BYTES_MAX} are allowed");
@@ -326,11 +324,11 @@ impl History {
         self.live_bytes.fetch_add(bytes as u64 + RECORD_OVERHEAD, Ordering::Relaxed);
     }
 
-    /// Sets or removes a small named value. Of several changes of a name before it is written only the last is stored.
+    /// Sets or removes a small named value. If a name changes several times before it is written, only the last change is stored.
     /// Only [`open`](Self::open) returns these values; callers keep their own copies.
     ///
     /// # Panics
-    /// When the name is larger than [`META_NAME_BYTES_MAX`], or name and value together than [`META_BYTES_MAX`].
+    /// When the name is larger than [`META_NAME_BYTES_MAX`], or name and value together are larger than [`META_BYTES_MAX`].
     pub fn put_meta(&self, key: &[u8], value: Option<Bytes>) {
         let bytes = key.len() + value.as_ref().map_or(0, Bytes::len);
         assert!(key.len() <= META_NAME_BYTES_MAX && bytes <= META_BYTES_MAX, "meta value {key:02x?} has {bytes} bytes");
@@ -343,7 +341,7 @@ impl History {
     /// Marks within a log entry are stored with it. Marks between two entries are stored with the next batch, or the one after
     /// it; a crash before that undoes them, the last ones first: the stored marks are always a prefix of those made.
     ///
-    /// The tail's lock is held meanwhile: mark thousands at a time, not millions.
+    /// The tail's lock is held during the call: mark thousands at a time, not millions.
     pub fn mark_dead(&self, revs: &[Revision]) {
         let (mut records, mut bytes) = (0, 0);
         lock(&self.tail).mark_dead(revs, |record| {
@@ -382,18 +380,19 @@ impl History {
         self.damaged(format!("the record of revision {}.{} is missing or unreadable", revision.main, revision.sub))
     }
 
-    /// Whether the background writer falls behind: more than [`TAIL_BYTES_HIGH`] wait in the tail. Marks of dead records do not count:
-    /// clients do not make them, and refusing their requests would not make them fewer.
+    /// Whether the background writer is falling behind: the tail holds more than [`TAIL_BYTES_HIGH`]. Dead-record marks do not count:
+    /// client requests do not create them, so refusing requests would not reduce them.
     pub fn is_behind(&self) -> bool {
         lock(&self.tail).bytes_without_dead_records() > self.limits.behind_bytes
     }
 
-    /// Whether twice as much waits. A follower then takes no more entries, since its disk does not slow down the leader's proposers.
+    /// Whether the tail holds twice that limit. A follower then stops accepting entries, since its disk does not slow down the leader's
+    /// proposers.
     pub fn is_far_behind(&self) -> bool {
         lock(&self.tail).bytes_without_dead_records() > 2 * self.limits.behind_bytes
     }
 
-    /// How many records were marked dead in memory, but in no batch yet.
+    /// The number of records that are marked dead in memory but not yet in a batch.
     pub fn pending_dead_records(&self) -> usize {
         lock(&self.tail).dead_records()
     }

@@ -1,9 +1,9 @@
-//! The stored values of the history, byte by byte: blocks, chunks, bitmaps of dead records, meta values and the manifest.
+//! The encoding of the history's stored values: blocks, chunks, bitmaps of dead records, meta values and the manifest.
 //!
 //! # The checksum
 //! Every value ends in four bytes: the CRC-32C of *its own key* and of all bytes before the checksum. So a changed byte
 //! is detected, and so is a whole value under another value's key. Each value adds a 64-bit hash of its key and checksum
-//! ([`digest_of`]) to the digest of all values; this wrapping sum shows whether a value is missing, surplus or stale.
+//! ([`digest_of`]) to the digest of all values; this wrapping sum shows whether a value is missing, unexpected or stale.
 //!
 //! # A block
 //! All numbers big-endian.
@@ -35,17 +35,17 @@ use bytes::Bytes;
 use crate::storage::keys::Key;
 use crate::storage::{Record, Revision, VALUE_BYTES_MAX};
 
-/// Records in a block, at most: beyond it a new block is begun. With 16, 32 and 64 of 300 bytes each a `write_out` to sled took
-/// 1.7, 1.4 and 1.2 us a record, and a random `get` from 300 MB beside a cache of 64 MB took 70, 105 and 150 us.
+/// Maximum number of records per block. With 16, 32 and 64 records of 300 bytes, a `write_out` to sled took 1.7, 1.4 and 1.2 us per record,
+/// and a random `get` from 300 MB with a 64 MB cache took 70, 105 and 150 us.
 pub(super) const BLOCK_RECORDS: usize = 32;
 
-/// Bytes of a stored block, at most: beyond it a new block is begun, and a record that fits in no block is stored in chunks.
+/// Maximum size of a stored block. A record that does not fit in a block is stored in chunks.
 pub(super) const BLOCK_BYTES: usize = VALUE_BYTES_MAX;
 
-/// Records in a block that a reader accepts: as many as [`DeadBits`] has bits.
+/// Maximum number of records per block that a reader accepts: the width of [`DeadBits`].
 const BLOCK_RECORDS_READ: usize = DeadBits::BITS as usize;
 
-/// One bit per record of a block, the first record's the lowest: set when the record is dead.
+/// One bit per record of a block, starting at the lowest bit: set when the record is dead.
 pub(super) type DeadBits = u64;
 
 const _: () = assert!(BLOCK_RECORDS <= BLOCK_RECORDS_READ);
@@ -56,7 +56,7 @@ const HEAD: usize = 4;
 /// Bytes that a record takes in a block's table.
 pub(super) const ENTRY: usize = 20;
 const CHECKSUM_BYTES: usize = 4;
-/// Bytes of a block beside its items.
+/// Bytes of a block excluding its items.
 const FRAME: usize = HEAD + CHECKSUM_BYTES;
 
 /// Bytes that the items of a block may use together.
@@ -86,9 +86,9 @@ pub(super) fn verify_checksum<'a>(key: &[u8], value: &'a [u8]) -> Option<(&'a [u
     (crc32c::crc32c_append(crc32c::crc32c(key), body) == crc).then_some((body, crc))
 }
 
-/// What one stored value adds to the digest of all values. Frozen: it is recomputed at every start.
+/// The contribution of one stored value to the digest of all values. Frozen: it is recomputed at every start.
 ///
-/// A sum of hashes, so that it can be kept up to date by adding and subtracting, whatever the order.
+/// A sum of hashes, so that it can be updated incrementally, in any order.
 pub(super) fn digest_of(key: &[u8], crc: u32) -> u64 {
     let mut hash = mix(0x7175_6f72_6174_6531 ^ key.len() as u64);
     for part in key.chunks(8) {
@@ -99,7 +99,7 @@ pub(super) fn digest_of(key: &[u8], crc: u32) -> u64 {
     mix(hash ^ u64::from(crc))
 }
 
-/// A bijection of 64 bits in which each bit of the input moves about half the bits of the output (splitmix64's finalizer).
+/// A bijection of 64 bits in which each bit of the input flips about half the bits of the output (splitmix64's finalizer).
 fn mix(mut x: u64) -> u64 {
     x = x.wrapping_add(0x9e37_79b9_7f4a_7c15);
     x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -121,7 +121,7 @@ pub(super) fn record_crc(rev: Revision, tombstone: bool, bytes: &[u8]) -> u32 {
 pub(super) struct LargeRecord {
     /// Bytes of the record.
     pub length: u32,
-    /// What its chunks add to the digest of all values.
+    /// The contribution of its chunks to the digest of all values.
     pub digest: u64,
 }
 
@@ -145,7 +145,7 @@ impl LargeRecord {
     }
 }
 
-/// A record on its way into a block, or from one block into another.
+/// A record that is about to be written to a block, either new or moved from another block.
 #[derive(Clone, Debug)]
 pub(super) struct BlockItem {
     pub rev: Revision,
@@ -164,7 +164,7 @@ impl BlockItem {
         if record.bytes.len() <= INLINE_BYTES_MAX {
             return (BlockItem { rev, tombstone, stored: record.bytes.clone(), large: None, crc }, Vec::new());
         }
-        let length = u32::try_from(record.bytes.len()).expect("append() takes no record beyond RECORD_BYTES_MAX");
+        let length = u32::try_from(record.bytes.len()).expect("append() rejects records larger than RECORD_BYTES_MAX");
         let mut large = LargeRecord { length, digest: 0 };
         let chunks = (0u32..).zip(record.bytes.chunks(CHUNK_BYTES)).map(|(number, part)| {
             let key = Key::Chunk(rev, number).encode();
@@ -263,14 +263,14 @@ impl Block {
         }
         let count = usize::from(u16::from_be_bytes([high, low]));
         if count == 0 || count > BLOCK_RECORDS_READ || rest.len() < count * ENTRY {
-            return Err("its number of records is impossible");
+            return Err("its record count is invalid");
         }
         let payload = rest.len() - count * ENTRY;
         let block = Block { bytes };
         let (mut before, mut start) = (None, 0);
         for entry in block.entries() {
             if before.map_or(entry.rev != first, |before| before >= entry.rev) || entry.rev.main < 0 {
-                return Err("its revisions do not ascend from its key's");
+                return Err("its revisions do not ascend from the revision in its key");
             }
             if entry.end < start || entry.end > payload {
                 return Err("its table of lengths is malformed");
@@ -309,7 +309,7 @@ impl Block {
     /// The index of a revision in the table.
     pub fn find(&self, rev: Revision) -> Option<usize> {
         let (mut low, mut high) = (0, self.count());
-        // Mostly each revision has one record and none was removed: then the index is known, and one comparison is enough.
+        // Usually each revision has one record and none was removed: then the index is known, and one comparison is enough.
         let guess = usize::try_from(rev.main.saturating_sub(self.rev(0).main)).unwrap_or(high);
         if guess < high && self.rev(guess) == rev {
             return Some(guess);
@@ -375,7 +375,7 @@ impl Block {
     }
 
     fn array<const N: usize>(&self, at: usize) -> [u8; N] {
-        *self.bytes.get(at..).and_then(|rest| rest.first_chunk()).expect("Block::read checked that the table is whole")
+        *self.bytes.get(at..).and_then(|rest| rest.first_chunk()).expect("Block::read checked that the table is complete")
     }
 }
 
@@ -389,7 +389,7 @@ pub(super) fn encode_dead(first: Revision, dead: DeadBits) -> (Vec<u8>, Bytes, u
     (key, value, crc)
 }
 
-/// What the bitmap of a block's dead records adds to the digest of all values: nothing when no record is dead, for then there is no bitmap.
+/// The contribution of a block's dead-record bitmap to the digest: 0 if no record is dead, because no bitmap is stored then.
 pub(super) fn dead_digest(first: Revision, dead: DeadBits) -> u64 {
     if dead == 0 {
         return 0;
@@ -404,7 +404,7 @@ pub(super) fn decode_dead(body: &[u8]) -> Option<DeadBits> {
     (format == FORMAT).then_some(DeadBits::from_be_bytes(bits.try_into().ok()?))
 }
 
-/// Counts and digest of all stored values, as recorded in the manifest and as counted at a start.
+/// Counts and digest of all stored values, as recorded in the manifest and as counted at startup.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct Totals {
     pub blocks: u64,
@@ -421,7 +421,7 @@ pub(super) struct Totals {
 }
 
 impl Totals {
-    /// Describes the first difference between what was found and what was recorded.
+    /// Describes the first difference between the found and the recorded totals.
     pub fn difference(found: &Totals, recorded: &Totals) -> Option<String> {
         let rows = [
             ("blocks", found.blocks, recorded.blocks),
@@ -491,7 +491,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_is_laid_out_as_the_module_head_says() {
+    fn block_layout_matches_module_docs() {
         let (block, _) = Block::build(&[item(2, b"ab", false), item(3, b"c", true)]);
         let hex: String = block.bytes().iter().map(|byte| format!("{byte:02x}")).collect();
         let masked = format!("{}[crc]{}[crc]{}[checksum]", &hex[..40], &hex[48..80], &hex[88..94]);
@@ -503,7 +503,7 @@ mod tests {
         assert_eq!(again.find(Revision { main: 3, sub: 1 }), None);
     }
 
-    /// The digest and the checksums are in existing databases.
+    /// The digest and the checksums are stored in existing databases.
     #[test]
     fn digest_and_checksum_are_frozen() {
         assert_eq!(record_crc(Revision { main: 7, sub: 1 }, false, b"value"), 0xefd5_c8ee);
@@ -511,7 +511,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_and_every_truncation_is_found() {
+    fn detects_every_bit_flip_and_truncation() {
         let first = Revision { main: 2, sub: 0 };
         let (block, _) = Block::build(&[item(2, b"ab", false), item(3, b"c", true)]);
         for at in 0..block.len() * 8 {
@@ -525,9 +525,9 @@ mod tests {
         assert!(Block::read(Revision { main: 3, sub: 0 }, block.bytes().clone()).is_err(), "under another key");
     }
 
-    /// The checksum is right, but the content is malformed: no panic, no record.
+    /// Malformed content with a valid checksum must not cause a panic.
     #[test]
-    fn malformed_content_with_a_good_checksum_is_refused() {
+    fn malformed_content_with_valid_checksum_does_not_panic() {
         let first = Revision { main: 2, sub: 0 };
         let (block, _) = Block::build(&[item(2, b"ab", false), item(3, b"c", true)]);
         let body = &block.bytes()[..block.len() - CHECKSUM_BYTES];
@@ -559,7 +559,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_record_becomes_chunks_that_fit_in_a_value() {
+    fn large_record_is_split_into_chunks() {
         let record = Record { bytes: Bytes::from(vec![7; CHUNK_BYTES * 2 + 1]), tombstone: false };
         let (item, chunks) = BlockItem::new(Revision { main: 5, sub: 1 }, &record);
         assert_eq!(chunks.len(), 3);

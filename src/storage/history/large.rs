@@ -1,6 +1,7 @@
-//! The cache of large records, which are not in the cached blocks: each 16 KiB of one costs a read of the backend.
+//! The cache of large records, which are not in the cached blocks: each 16 KiB chunk costs a backend read.
 //!
-//! Records never change, so nothing here becomes wrong. When there is no more room, the oldest leave, but for those that were read since they came.
+//! Records are immutable, so entries never need invalidation. Eviction is second chance: the oldest entry is evicted unless it was read
+//! since it was queued.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -8,11 +9,11 @@ use bytes::Bytes;
 
 use crate::storage::Revision;
 
-/// See the module's head.
+/// A size-bounded cache of large records, keyed by revision.
 #[derive(Default)]
 pub(super) struct LargeRecords {
     records: BTreeMap<Revision, CachedRecord>,
-    /// In the order in which they came.
+    /// In insertion order.
     ring: VecDeque<Revision>,
     bytes: usize,
     capacity: usize,
@@ -39,7 +40,7 @@ impl LargeRecords {
         Some(cached.bytes.clone())
     }
 
-    /// Keeps a record, unless it would take most of the room.
+    /// Caches a record, unless it is larger than half the capacity.
     pub fn insert(&mut self, rev: Revision, bytes: Bytes) {
         if bytes.len() > self.capacity / 2 || self.records.contains_key(&rev) {
             return;
@@ -64,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_read_stays_longest() {
+    fn recently_read_records_survive_eviction() {
         let mut cache = LargeRecords::new(1000);
         let rev = |main| Revision { main, sub: 0 };
         let record = Bytes::from(vec![7; 300]);

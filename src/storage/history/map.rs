@@ -18,13 +18,13 @@ use super::block::{BLOCK_RECORDS, Block, BlockItem, DeadBits, ITEMS_BYTES};
 use super::{RECORD_OVERHEAD, successor};
 use crate::storage::Revision;
 
-/// Memory of a cached block beside its bytes: two allocations and its slots in the map and the ring.
+/// Memory of a cached block in addition to its bytes: two allocations and its slots in the map and the ring.
 const CACHED_OVERHEAD: usize = 128;
 
 /// The description of a block, always in memory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct BlockMeta {
-    /// Never reused in a process: tells a block from another one under the same key.
+    /// Unique within the process: distinguishes blocks that have had the same key.
     pub id: u64,
     /// Bytes of the live records, also those in chunks, and [`RECORD_OVERHEAD`] for each.
     pub live_bytes: u64,
@@ -63,12 +63,12 @@ impl BlockMeta {
         true
     }
 
-    /// How many records are alive.
+    /// The number of live records.
     pub fn live(&self) -> usize {
         usize::from(self.records) - self.dead.count_ones() as usize
     }
 
-    /// Whether less than half of the block is alive, so that it should be rewritten.
+    /// Whether less than half of the block is live, so that it should be rewritten.
     pub fn is_sparse(&self) -> bool {
         self.live_cost * 2 < self.cost
     }
@@ -103,7 +103,7 @@ impl BlockSlot {
     }
 }
 
-/// See the module head.
+/// An ordered index of all blocks, with a size-bounded block cache.
 #[derive(Debug)]
 pub(super) struct BlockMap {
     blocks: BTreeMap<Revision, BlockSlot>,
@@ -127,7 +127,7 @@ impl BlockMap {
         self.cached_bytes
     }
 
-    /// Whether so many bytes more can be cached without an eviction.
+    /// Whether `bytes` more can be cached without an eviction.
     pub fn has_room(&self, bytes: usize) -> bool {
         self.cached_bytes + bytes <= self.capacity
     }
@@ -146,8 +146,8 @@ impl BlockMap {
     pub fn next(&self, from: Revision, to: Revision, visited: Option<(Revision, u64)>) -> Option<(Revision, &BlockSlot)> {
         let around = self.find(from).filter(|(first, slot)| visited != Some((*first, slot.meta.id)));
         around.or_else(|| {
-            let behind = self.range(successor(from)..).next();
-            behind.filter(|(first, _)| *first < to)
+            let following = self.range(successor(from)..).next();
+            following.filter(|(first, _)| *first < to)
         })
     }
 
@@ -206,7 +206,7 @@ impl BlockMap {
         }
     }
 
-    /// Checks the invariants of the module head, except the first, which needs the blocks.
+    /// Checks the invariants in the module docs, except the first, which needs the blocks.
     #[cfg(any(test, fuzzing))]
     pub fn check(&self) {
         let cached: Vec<_> = self.range(..).filter_map(|(first, slot)| slot.cached.as_ref().map(|block| (first, slot, block))).collect();

@@ -1,8 +1,8 @@
-//! Reading a stored history at the start: checks every value, and that none is missing.
+//! Loads a stored history at startup: verifies every value, and that none is missing.
 //!
-//! Values pass through memory one by one; what stays is a description of each block, as many blocks as the cache holds, the bitmaps of dead
-//! records while the blocks are read, and the meta values. The order is: manifest, bitmaps, meta values, then blocks together with the
-//! chunks of their large records, since blocks and chunks are both in the order of the revisions.
+//! Values are streamed one at a time. Only the block descriptions, the blocks that fit in the cache, the meta values and, while the blocks
+//! are read, the dead-record bitmaps stay in memory. The load order is: manifest, bitmaps, meta values, then blocks together with the
+//! chunks of their large records, since both are sorted by revision.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -46,7 +46,7 @@ pub(super) fn load(backend: &Arc<dyn Backend>, cache_bytes: usize, visit: Record
     loader.blocks(&mut dead, visit)?;
     loader.no_chunks_below(None)?;
     if let Some((first, _)) = dead.first_key_value() {
-        return Err(loader.corrupt(format!("there are dead records of block {first:?}, but no such block")));
+        return Err(loader.corrupt(format!("found a bitmap of dead records for the missing block {first:?}")));
     }
     let Loader { map, found, last, next_id, .. } = loader;
     let (sequence, totals, applied) = match manifest {
@@ -147,7 +147,7 @@ impl Loader<'_> {
             return Err(self.corrupt(format!("block {first:?} overlaps the block before it, which ends at {:?}", self.last)));
         }
         if dead.checked_shr(block.count() as u32).unwrap_or(0) != 0 {
-            return Err(self.corrupt(format!("block {first:?} has {} records, but the dead ones are {dead:#b}", block.count())));
+            return Err(self.corrupt(format!("block {first:?} has {} records, but its dead bitmap is {dead:#b}", block.count())));
         }
         let key = Key::Block(first).encode();
         self.found.digest = self.found.digest.wrapping_add(block::digest_of(&key, crc));
@@ -202,7 +202,7 @@ impl Loader<'_> {
         let digest = self.found.digest.wrapping_sub(digest_before);
         if bytes.len() != large.length as usize || digest != large.digest {
             return Err(self.corrupt(format!(
-                "large record {rev:?} should have {} chunks and {} bytes, but {number} and {} are there",
+                "large record {rev:?} should have {} chunks and {} bytes, but has {number} and {}",
                 large.chunks(),
                 large.length,
                 bytes.len()
@@ -211,7 +211,7 @@ impl Loader<'_> {
         Ok(Bytes::from(bytes))
     }
 
-    /// Checks that there is no chunk between the last large record and the next one, or behind all of them.
+    /// Checks that there is no chunk between the last large record and the next one, or after the last one.
     fn no_chunks_below(&mut self, rev: Option<Revision>) -> Result<()> {
         let start = &self.chunk_from;
         let end = rev.map_or(keys::range(tag::CHUNK).1.to_vec(), |rev| Key::Chunk(rev, 0).encode());

@@ -1,10 +1,10 @@
 //! Reading: single records, scans, and a [`Reader`] for many records that are likely neighbours.
 //!
-//! A reader looks into the tail first, then into the block map, and only then asks the backend. Blocks that are likely to be needed next
-//! are read along, since the backend reads a page with several of them anyway.
+//! A reader checks the tail first, then the block map, and only then the backend. Blocks that are likely to be needed next are prefetched,
+//! since the backend reads a page with several blocks anyway.
 //!
-//! A block may be repacked, and a record die, between two of these lookups. Each block has an id that is never reused, which tells whether
-//! it is still the same one; if not, the lookup starts again.
+//! Between two of these lookups a block may be repacked or a record marked dead. Each block has a unique id, which shows whether it was
+//! replaced; if so, the lookup is retried.
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
@@ -19,18 +19,18 @@ use crate::lock::{lock, read, write};
 use crate::storage::keys::Key;
 use crate::storage::{Record, Revision};
 
-/// Blocks that are read ahead at once in a sequential read: at most half a megabyte that may not be needed. A run begins with one block,
-/// and each further one reads twice as many.
+/// Maximum number of blocks to read ahead in a sequential read, which wastes at most half a megabyte. The first run is one block, and each
+/// further run doubles.
 const RUN_BLOCKS: usize = 32;
 
-/// Blocks that are read at once for a single one while the cache is not full. The backend's page holds 3 blocks, or about 12 small ones.
+/// Blocks to read on a cache miss while the cache is not full. A backend page holds 3 blocks, or about 12 small ones.
 const NEAR_BLOCKS: usize = 8;
 
 /// Records that a scan copies out of the tail under one lock. A longer scan takes the lock again.
 const SCAN_TAIL_RECORDS: usize = 64;
 
 impl History {
-    /// The record of a revision; `None` when there is none. A dead one may be found or not.
+    /// The record of a revision; `None` when there is none. A dead record may or may not be found.
     ///
     /// # Errors
     /// [`Corrupt`](crate::Error::Corrupt) when the stored data is damaged; errors of the backend.
@@ -77,7 +77,7 @@ impl History {
     }
 
     /// Visits the live records of `[from, to)` in ascending order until `visit` returns false or an error, which is returned.
-    /// No lock is held during a visit. A record that is appended or dies meanwhile may be visited or not.
+    /// No lock is held during a visit. A record that is appended or marked dead during the scan may or may not be visited.
     ///
     /// # Errors
     /// As [`get`](Self::get).
@@ -88,7 +88,7 @@ impl History {
         })
     }
 
-    /// As [`scan`](Self::scan), but the chunks of a large record are read only if the visitor calls for them: each 16 KiB costs a read, and
+    /// As [`scan`](Self::scan), but the chunks of a large record are read only if the visitor requests them: each 16 KiB costs a read, and
     /// the beginning may be enough to skip the record.
     ///
     /// # Errors
@@ -196,15 +196,15 @@ impl History {
             if read(&self.map).get(first).is_none_or(|slot| slot.meta.id != meta.id) {
                 return Ok(None);
             }
-            // A sync between the lookups in the backend and in the unsynced batches moves a batch from there to here: look again.
+            // A sync between the lookups in the backend and in the unsynced batches may have moved the batch to the backend: retry.
             if lock(&self.unsynced).synced == synced {
                 return Err(self.damaged(format!("block {first:?}: {problem}")));
             }
         }
     }
 
-    /// Reads a block into the cache, and while there is room also those behind it, which are on the same page of the backend: this
-    /// fills the cache of a member that was just started several times faster.
+    /// Reads a block into the cache, and while there is room also the following blocks, which are on the same backend page. This warms the
+    /// cache several times faster after a restart.
     fn fetch_with_next(&self, first: Revision, meta: &BlockMeta) -> Result<Option<Block>> {
         if read(&self.map).has_room(NEAR_BLOCKS * block::BLOCK_BYTES) {
             let near = self.fetch_run(first, NEAR_BLOCKS)?;
@@ -236,7 +236,7 @@ impl History {
         *run = (*run * 2).min(RUN_BLOCKS);
         match ahead.pop_front() {
             Some(next) if next.first == first && next.id == meta.id => Ok(Some(next.block)),
-            // It is not on the backend yet, or it is damaged: reading it alone tells which.
+            // It is not on the backend yet, or it is damaged: a single read distinguishes the two cases.
             _ => self.fetch(first, meta, false),
         }
     }
@@ -325,12 +325,12 @@ pub struct Reader<'a> {
     /// First and last revision of the block that was read last, and the block. It may have been replaced since, but its records never
     /// change.
     block: Option<(Revision, Revision, Block)>,
-    /// The block behind the last run, and the number of blocks in that run.
+    /// The block after the last run, and the number of blocks in that run.
     next: Option<(Revision, usize)>,
 }
 
 impl Reader<'_> {
-    /// The record of a revision, if it is in memory: a thread that must not block calls only this. `None` does not mean that there is none.
+    /// The record of a revision, if it is in memory: never does I/O. `None` does not mean that the record does not exist.
     pub fn get_cached(&mut self, rev: Revision) -> Option<Record> {
         if let Some((first, last, block)) = &self.block
             && *first <= rev
@@ -361,7 +361,7 @@ impl Reader<'_> {
     /// The record of a revision, as [`History::get`].
     ///
     /// # Errors
-    /// As there.
+    /// As [`History::get`].
     pub fn get(&mut self, rev: Revision) -> Result<Option<Record>> {
         if let Some(record) = self.get_cached(rev) {
             return Ok(Some(record));
@@ -370,7 +370,7 @@ impl Reader<'_> {
         self.history.get(rev)
     }
 
-    /// In a sequential read, puts the block of a revision and some behind it into the cache.
+    /// In a sequential read, caches the block of a revision and some of the following blocks.
     fn read_ahead(&mut self, rev: Revision) -> Result<()> {
         let Some(first) = read(&self.history.map).find(rev).map(|(first, _)| first) else { return Ok(()) };
         let run = match self.next {
@@ -405,7 +405,7 @@ pub struct LazyRecord<'a> {
 }
 
 impl LazyRecord<'_> {
-    /// The beginning of the record: all of a small one, at most 16 KiB of a large one, which is one read. `None` when it has died.
+    /// The beginning of the record: all of a small one, at most 16 KiB of a large one, which is one read. `None` if it is dead by now.
     ///
     /// # Errors
     /// As [`History::get`].
@@ -415,12 +415,12 @@ impl LazyRecord<'_> {
         }
         match self.history.fetch_chunk(self.rev, 0)? {
             Some(head) => Ok(Some(head)),
-            // It has died, or was just synced: reading the whole record tells which.
+            // The record is dead, or was just synced: reading the whole record distinguishes the two cases.
             None => Ok(self.read()?.map(|record| record.bytes)),
         }
     }
 
-    /// The whole record; `None` when it has died.
+    /// The whole record; `None` if it is dead by now.
     ///
     /// # Errors
     /// As [`History::get`].

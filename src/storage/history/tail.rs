@@ -14,8 +14,8 @@
 //!
 //! # Invariants
 //! - Revisions ascend through the whole tail.
-//! - A change set leaves the queue only after its records are in the block map, so that a reader who looks first here and then
-//!   there finds them in one of the two.
+//! - A change set leaves the queue only after its records are in the block map, so that a reader that checks the tail and then the map
+//!   finds them in one of the two.
 //! - `dead` holds exactly the revisions in the `dead` lists of the change sets.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -26,11 +26,11 @@ use bytes::Bytes;
 use super::RECORD_OVERHEAD;
 use crate::storage::{Record, Revision};
 
-/// What a dead record adds to the size of a change set.
+/// The size that a dead record adds to a change set.
 const DEAD_BYTES: usize = 48;
 
-/// What a meta value adds beside its bytes. Unlike a record it is a key of its own in the backend, which holds a copy of a page for each until its batch
-/// is over: counted by their bytes alone, the leases of one batch would take gigabytes.
+/// The overhead of a meta value. Unlike a record, each is a separate backend key, and the backend holds a page copy per key until the batch
+/// completes. Counted by their bytes alone, the leases of one batch would take gigabytes.
 const META_OVERHEAD: usize = 256;
 
 /// A record that was marked dead.
@@ -55,7 +55,7 @@ pub(super) struct ChangeSet {
     bytes: usize,
 }
 
-/// See the module head.
+/// The in-memory queue of changes that are not in a block yet.
 #[derive(Default, Debug)]
 pub(super) struct Tail {
     sealed: VecDeque<Arc<ChangeSet>>,
@@ -76,7 +76,7 @@ pub(super) struct Tail {
 }
 
 impl Tail {
-    /// An empty tail behind a history that ends at `last`.
+    /// An empty tail for a history that ends at `last`.
     pub fn new(last: Revision, change_set_bytes: usize) -> Tail {
         Tail { last, change_set_bytes, active: ChangeSet { last, ..ChangeSet::default() }, ..Tail::default() }
     }

@@ -1,4 +1,4 @@
-//! The history beside a plain model, with crashes and failing disks. Further tests are in the folder.
+//! Model-based tests of the history, with crashes and failing disks. More tests are in `tests/`.
 
 use std::fmt::Write as _;
 use std::io;
@@ -18,7 +18,7 @@ mod reading;
 mod scripts;
 mod writing;
 
-/// The batch that failed may be there after a reopen.
+/// The batch that failed may turn out to be applied after a reopen.
 const FULL: Fault = Fault { kind: io::ErrorKind::StorageFull, batch_stays: true, reads_fail: false };
 
 fn stored_bytes(backend: &Mem) -> usize {
@@ -35,7 +35,7 @@ fn rev(main: i64) -> Revision {
     Revision { main, sub: 0 }
 }
 
-/// A record that says which one it is.
+/// A record whose content encodes its revision.
 fn record(rev: Revision, length: usize) -> Record {
     let text = format!("{}/{}.", rev.main, rev.sub);
     let bytes: Vec<u8> = text.bytes().cycle().take(length.max(text.len())).collect();
@@ -110,7 +110,7 @@ fn op() -> impl Strategy<Value = Op> {
     ]
 }
 
-/// What a history should hold: a map, and a copy of it for each commit.
+/// The expected content of a history; the model keeps a copy for each commit.
 #[derive(Clone, Default, PartialEq, Debug)]
 struct State {
     live: BTreeMap<Revision, Record>,
@@ -122,11 +122,11 @@ struct Model {
     now: State,
     /// The states after 0, 1, 2, ... commits; `applied` is the number.
     commits: Vec<State>,
-    /// The number that is safe from a power cut.
+    /// The number of commits that survive a power cut.
     synced: usize,
     /// Whether something was changed since the last commit.
     open: bool,
-    /// What died between two entries and is not known to be safe: by number of commits. A crash may bring it back.
+    /// Records marked dead between two entries whose marks may not be durable, by commit count. A crash may restore them.
     late: BTreeMap<usize, BTreeMap<Revision, Record>>,
 }
 
@@ -167,7 +167,7 @@ fn run(ops: &[Op], cache_bytes: usize) {
                 for _ in 0..*records {
                     let last = model.now.last;
                     let rev = if last.sub < 2 && last.main > 0 { successor(last) } else { rev(last.main + 1) };
-                    // Lengths tell the records of one revision apart that a crash and another future may bring.
+                    // Vary the length to distinguish records that reuse a revision after a crash.
                     let record = record(rev, length + model.commits.len() % 5);
                     history.append(rev, record.clone());
                     model.now.live.insert(rev, record);
@@ -202,7 +202,7 @@ fn run(ops: &[Op], cache_bytes: usize) {
             }
             Op::WriteOut => {
                 if history.write_out().is_ok() {
-                    // What the backend has now is everything committed.
+                    // The backend now holds everything committed.
                     let (_, saved, records) = open(&memory(backend.dump()), 0).unwrap();
                     assert_eq!(number(saved.applied.as_ref()), model.commits.len() - 1);
                     assert!(records == model.commits.last().unwrap().live, "records on the backend");
@@ -216,7 +216,7 @@ fn run(ops: &[Op], cache_bytes: usize) {
             Op::Sync => {
                 if let Ok(applied) = history.sync() {
                     model.synced = number(applied.as_ref());
-                    assert_eq!(model.synced, model.commits.len() - 1, "a sync takes everything committed");
+                    assert_eq!(model.synced, model.commits.len() - 1, "a sync must cover everything committed");
                     model.late.clear();
                 }
             }
@@ -227,7 +227,7 @@ fn run(ops: &[Op], cache_bytes: usize) {
                 backend = memory(backend.after_crash(kept));
                 let (next, saved, records) = open(&backend, cache_bytes).unwrap();
                 let at = number(saved.applied.as_ref());
-                assert!(at >= model.synced, "commit {at} is there, {} was synced", model.synced);
+                assert!(at >= model.synced, "recovered commit {at}, but {} was synced", model.synced);
                 model.commits.truncate(at + 1);
                 for (rev, record) in model.late.remove(&at).unwrap_or_default() {
                     if records.contains_key(&rev) {
@@ -252,7 +252,7 @@ fn run(ops: &[Op], cache_bytes: usize) {
         }
         let mut reader = history.reader();
         for (rev, record) in &model.now.live {
-            assert_eq!(reader.get(*rev).unwrap().as_ref(), Some(record), "{rev:?} read one after the other after {op:?}");
+            assert_eq!(reader.get(*rev).unwrap().as_ref(), Some(record), "{rev:?} read sequentially after {op:?}");
         }
         assert_eq!(history.get(successor(model.now.last)).unwrap(), None);
         let (from, to) = (rev(model.now.last.main / 3), rev(model.now.last.main / 2));
@@ -264,12 +264,12 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 96, ..ProptestConfig::default() })]
 
     #[test]
-    fn like_the_model(ops in prop::collection::vec(op(), 1..80), cache_bytes in prop_oneof![Just(0), Just(40_000usize), Just(1 << 26)]) {
+    fn matches_model(ops in prop::collection::vec(op(), 1..80), cache_bytes in prop_oneof![Just(0), Just(40_000usize), Just(1 << 26)]) {
         run(&ops, cache_bytes);
     }
 }
 
-/// A history with a bit of everything: full and small blocks, dead marks, large records, meta values.
+/// A history with every kind of value: full and small blocks, dead marks, large records, meta values.
 fn sample() -> Arc<Mem> {
     let backend = memory(Content::new());
     let (history, ..) = open(&backend, 1 << 20).unwrap();
@@ -291,14 +291,14 @@ fn sample() -> Arc<Mem> {
 }
 
 #[test]
-fn histories_are_shared_between_threads() {
+fn history_is_send_and_sync() {
     fn shared<T: Send + Sync>() {}
     shared::<History>();
 }
 
 #[test]
 #[should_panic(expected = "is appended after")]
-fn a_revision_that_goes_back_panics() {
+fn non_increasing_revision_panics() {
     let (history, ..) = open(&memory(Content::new()), 0).unwrap();
     history.append(rev(5), record(rev(5), 1));
     history.append(rev(5), record(rev(5), 1));

@@ -1,4 +1,4 @@
-//! From the tail to the backend: making, publishing and applying a batch; re-applying batches that the backend has lost; rewriting blocks
+//! From the tail to the backend: building, publishing and applying a batch; re-applying batches that the backend has lost; rewriting blocks
 //! that are mostly dead.
 //!
 //! A [`BatchDraft`] collects the changes of a batch, block by block. Nothing else changes meanwhile, so that an error
@@ -23,22 +23,22 @@ use crate::storage::keys::Key;
 use crate::storage::{Revision, WriteBatch};
 use crate::throttle::yield_if_throttled;
 
-/// Blocks of the map that are marked or removed under one lock, because readers wait meanwhile. For more the lock is taken again.
+/// Maximum number of blocks that are marked or removed per acquisition of the map's lock, which blocks readers.
 const PUBLISH_BLOCKS: usize = 256;
 
-/// The change of a block by a batch.
+/// The change that a batch makes to a block.
 enum BlockChange {
     /// All its records are dead.
     Removed,
     /// Its live records move to new blocks.
     Replaced,
-    /// Some of its records have died.
+    /// Some of its records were marked dead.
     Marked(BlockMeta),
     /// It is new, and goes to the cache if `cache` is set.
     New { meta: BlockMeta, block: Block, cache: bool },
 }
 
-/// The changes of a batch that is being made.
+/// The changes of a batch that is being built.
 #[derive(Default)]
 struct BatchDraft {
     blocks: BTreeMap<Revision, BlockChange>,
@@ -83,8 +83,8 @@ impl History {
         self.write_all(&mut lock(&self.writer))
     }
 
-    /// Writes everything committed so far, and returns when it is durable: the argument of the newest durable commit;
-    /// `None` when there never was one.
+    /// Writes everything committed so far and blocks until it is durable. Returns the argument of the newest durable commit, or `None` if
+    /// there has never been one.
     ///
     /// # Errors
     /// As [`write_out`](Self::write_out).
@@ -95,7 +95,7 @@ impl History {
         Ok(writer.applied.clone())
     }
 
-    /// Rewrites blocks that are less than half alive, with their small neighbours, reading about `max_bytes` of blocks and at
+    /// Rewrites blocks that are less than half live, with their small neighbours, reading about `max_bytes` of blocks and at
     /// least one. Returns whether there is more to do. Cheap when there is nothing to do.
     ///
     /// # Errors
@@ -190,8 +190,8 @@ impl History {
         Ok(draft)
     }
 
-    /// Marks records in blocks dead; removes blocks without a live record, and the chunks of large records. `dead` tells of each revision
-    /// whether it was subtracted from the live counters already.
+    /// Marks records in blocks dead, and removes blocks without live records and the chunks of dead large records. `dead` maps each
+    /// revision to whether it was already subtracted from the live counters.
     fn mark_dead_in_blocks(&self, draft: &mut BatchDraft, dead: &BTreeMap<Revision, bool>) -> Result<()> {
         let mut open: Option<(Revision, BlockMeta, Block)> = None;
         for (rev, subtracted) in dead {
@@ -247,7 +247,7 @@ impl History {
         }
         run.reverse();
         let fills = !fits(records + items.len(), cost + items.iter().map(BlockItem::cost).sum::<usize>());
-        // A single block to which not even the next record can be added would only be copied.
+        // Repacking a single block that cannot even take the next record would only copy it.
         let gains = run.len() > 1 || cost + next.cost() <= ITEMS_BYTES;
         if fills && gains {
             return self.repack(draft, &run, items);
@@ -270,7 +270,7 @@ impl History {
         // Records keep their own checksums. They are verified here, so that a memory error is not written back.
         for item in items.iter().filter(|item| item.large.is_none()) {
             if record_crc(item.rev, item.tombstone, &item.stored) != item.crc {
-                return Err(self.damaged(format!("the checksum of record {:?} does not fit", item.rev)));
+                return Err(self.damaged(format!("the checksum of record {:?} is wrong", item.rev)));
             }
         }
         items.extend(new);
@@ -299,7 +299,7 @@ impl History {
         Some(run)
     }
 
-    /// Makes the batch of a draft and publishes it in memory: first in the unsynced batches, then in the map. It cannot fail.
+    /// Builds the batch of a draft and publishes it in memory: first in the unsynced batches, then in the map. It cannot fail.
     fn publish(&self, writer: &mut WriterState, draft: BatchDraft, applied: Bytes) -> Arc<PendingBatch> {
         let BatchDraft { blocks, mut batch, metas, mut totals, next_id, dead_records, dead_bytes } = draft;
         let old: Vec<Option<BlockMeta>> = {
@@ -364,7 +364,7 @@ impl History {
 
         let pending = Arc::new(PendingBatch { sequence: writer.sequence, bytes: batch.bytes(), batch });
         lock(&self.unsynced).push(pending.clone());
-        // A reader looks only into the nearest block below a revision: new blocks and those that they replace must change under one lock.
+        // A reader checks only the nearest block below a revision: new blocks and those that they replace must change under one lock.
         let (moving, staying): (Vec<_>, Vec<_>) =
             blocks.into_iter().partition(|(_, change)| matches!(change, BlockChange::New { .. } | BlockChange::Replaced));
         for changes in staying.chunks(PUBLISH_BLOCKS) {
@@ -410,7 +410,7 @@ impl History {
             let what = format!("its last batch is {stored}, but batch {synced} was synced and batch {} written", writer.sequence);
             return Err(self.damaged(what));
         }
-        tracing::warn!(stored, newest = writer.sequence, "the state database has lost its last batches, applying them again");
+        tracing::warn!(stored, newest = writer.sequence, "the state database has lost its last batches, reapplying them");
         missing.iter().try_for_each(|pending| self.apply(pending))
     }
 

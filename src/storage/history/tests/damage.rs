@@ -1,19 +1,19 @@
 //! Damaged, missing and stale values are detected.
 
 use super::*;
-fn refused(values: Content, what: &str) {
+fn refused(values: Content, case: &str) {
     match open(&memory(values), 1 << 20) {
         Err(Error::Corrupt { path, what, .. }) => assert!(path.ends_with("(memory)") && !what.is_empty()),
-        Err(error) => panic!("{what}: {error}"),
-        Ok(_) => panic!("{what}: opened"),
+        Err(error) => panic!("{case}: {error}"),
+        Ok(_) => panic!("{case}: opened"),
     }
 }
 
 #[test]
-fn a_flipped_byte_in_any_value_is_refused() {
+fn rejects_flipped_byte_in_any_value() {
     let values = sample().dump();
     for (key, value) in &values {
-        // All of a small value; of a large one both ends, and samples between.
+        // Every byte of a small value; both ends of a large one, and samples in between.
         let places = (0..value.len()).filter(|at| *at < 1500 || at % 997 == 0 || at + 40 > value.len());
         for at in places {
             let mut bytes = value.to_vec();
@@ -26,7 +26,7 @@ fn a_flipped_byte_in_any_value_is_refused() {
 }
 
 #[test]
-fn a_missing_moved_surplus_or_truncated_value_is_refused() {
+fn rejects_missing_moved_extra_or_truncated_value() {
     let values = sample().dump();
     for (key, value) in &values {
         let mut without = values.clone();
@@ -49,7 +49,7 @@ fn a_missing_moved_surplus_or_truncated_value_is_refused() {
     for key in [Key::Chunk(rev(1), 0), Key::Chunk(rev(45), 3), Key::Chunk(rev(99), 0), Key::DeadRecords(rev(1)), Key::Meta(b"new")] {
         let mut surplus = values.clone();
         surplus.insert(key.encode(), value_of(&key));
-        refused(surplus, &format!("{key:?} more"));
+        refused(surplus, &format!("extra {key:?}"));
     }
 }
 
@@ -62,7 +62,7 @@ fn value_of(key: &Key<'_>) -> Bytes {
 
 /// Each value is intact, but one of them is an older version.
 #[test]
-fn a_stale_value_is_refused() {
+fn rejects_stale_value() {
     let backend = sample();
     let before = backend.dump();
     let (history, ..) = open(&backend, 0).unwrap();
@@ -82,12 +82,12 @@ fn a_stale_value_is_refused() {
             Some(value) => drop(mixed.insert(key.clone(), value.clone())),
             None => drop(mixed.remove(key)),
         }
-        refused(mixed, &format!("{key:02x?} as it was"));
+        refused(mixed, &format!("stale {key:02x?}"));
     }
 }
 
 #[test]
-fn later_damage_is_reported_and_not_served() {
+fn damage_after_open_is_reported_not_served() {
     let backend = sample();
     let (history, ..) = open(&backend, 0).unwrap();
     let mut found_damaged = 0;
@@ -110,7 +110,7 @@ fn later_damage_is_reported_and_not_served() {
 }
 
 #[test]
-fn a_backend_without_its_synced_batches_is_refused() {
+fn rejects_backend_that_lost_synced_batches() {
     let backend = sample();
     let (history, ..) = open(&backend, 0).unwrap();
     for main in [100, 101] {

@@ -1,4 +1,4 @@
-//! Figures in CPU time, not checks: `cargo test --release -- --ignored --nocapture measure`.
+//! CPU time measurements: `cargo test --release -- --ignored --nocapture measure`.
 
 use std::time::Duration;
 
@@ -34,7 +34,7 @@ fn measure() {
 
 fn measure_on(backend: Arc<dyn Backend>) {
     const RECORDS: usize = 1_000_000;
-    const A_BATCH: usize = 4000;
+    const BATCH_RECORDS: usize = 4000;
     const GETS: usize = 100_000;
     let opts = |cache_bytes| HistoryOptions { cache_bytes, log_barrier: None };
     let open = |cache_bytes| {
@@ -49,10 +49,10 @@ fn measure_on(backend: Arc<dyn Backend>) {
     let (history, _) = open(64 << 20);
     let payload = Bytes::from(vec![7u8; 300]);
     let (mut appending, mut writing) = (Duration::ZERO, Duration::ZERO);
-    for batch in 0..RECORDS / A_BATCH {
+    for batch in 0..RECORDS / BATCH_RECORDS {
         let start = Instant::now();
-        for index in 0..A_BATCH {
-            history.append(rev((batch * A_BATCH + index + 2) as i64), Record { bytes: payload.clone(), tombstone: false });
+        for index in 0..BATCH_RECORDS {
+            history.append(rev((batch * BATCH_RECORDS + index + 2) as i64), Record { bytes: payload.clone(), tombstone: false });
             history.commit(Bytes::from_static(b"a log id"));
         }
         appending += start.elapsed();
@@ -93,11 +93,11 @@ fn measure_on(backend: Arc<dyn Backend>) {
         println!("scan of {seen}: {}", per(start.elapsed(), seen));
     }
 
-    // A cache of nothing: each get is a miss.
+    // With an empty cache, every get is a miss.
     let (history, _) = open(0);
     let start = Instant::now();
     (0..10_000).for_each(|index| assert!(history.get(rev(index * 97 % RECORDS as i64 + 2)).unwrap().is_some()));
-    println!("get of what is not cached: {}", per(start.elapsed(), 10_000));
+    println!("uncached get: {}", per(start.elapsed(), 10_000));
     drop(history);
 
     let (history, _) = open(64 << 20);

@@ -1,9 +1,9 @@
-//! Reads, also beside a writer that moves the records.
+//! Tests of reads, including concurrently with a writer that moves the records.
 
 use super::*;
 /// A sync happens between a reader's lookups in the backend (not yet there) and in the unsynced batches (no longer there).
 #[test]
-fn a_sync_between_two_lookups_hides_nothing() {
+fn finds_record_synced_between_lookups() {
     for (tag, length) in [(tag::BLOCK, 50), (tag::BLOCK, CHUNK_BYTES * 2), (tag::CHUNK, CHUNK_BYTES * 2)] {
         let backend = memory(Content::new());
         let (history, ..) = open(&backend, 0).unwrap();
@@ -21,9 +21,9 @@ fn a_sync_between_two_lookups_hides_nothing() {
     }
 }
 
-/// Between a reader's lookups in the map and in the backend the block is repacked, or the record dies.
+/// Between a reader's lookups in the map and in the backend the block is repacked, or the record is marked dead.
 #[test]
-fn a_block_that_moves_between_two_lookups_is_found() {
+fn finds_block_moved_between_lookups() {
     for dies in [false, true] {
         for (tag, length) in [(tag::BLOCK, 50), (tag::BLOCK, CHUNK_BYTES * 2), (tag::CHUNK, CHUNK_BYTES * 2)] {
             let backend = memory(Content::new());
@@ -50,7 +50,7 @@ fn a_block_that_moves_between_two_lookups_is_found() {
 }
 
 #[test]
-fn records_of_all_sizes_come_back() {
+fn records_of_all_sizes_round_trip() {
     let backend = memory(Content::new());
     let (history, ..) = open(&backend, 30_000).unwrap();
     let lengths = [0, 1, 100, BLOCK_BYTES / 2, INLINE_BYTES_MAX, INLINE_BYTES_MAX + 1, CHUNK_BYTES, CHUNK_BYTES + 1, 1_600_000];
@@ -67,7 +67,7 @@ fn records_of_all_sizes_come_back() {
 }
 
 #[test]
-fn a_scan_ends_when_its_visitor_says_so() {
+fn visitor_can_stop_scan() {
     let (history, ..) = open(&sample(), 0).unwrap();
     history.append(rev(70), record(rev(70), 5));
     let mut seen = Vec::new();
@@ -79,12 +79,12 @@ fn a_scan_ends_when_its_visitor_says_so() {
     assert_eq!(seen, [57, 58, 70]);
     assert!(history.scan(rev(2), END, &mut |_, _| Err(Error::Stopped)).is_err());
     history.scan(rev(9), rev(9), &mut |_, _| panic!("an empty range")).unwrap();
-    history.scan(rev(9), rev(2), &mut |_, _| panic!("a range from right to left")).unwrap();
+    history.scan(rev(9), rev(2), &mut |_, _| panic!("a reversed range")).unwrap();
 }
 
 /// In a sequential read, or while there is room in the cache, blocks are not read one by one.
 #[test]
-fn neighbouring_blocks_are_read_at_once() {
+fn neighbouring_blocks_are_prefetched() {
     const BLOCKS: usize = 100;
     // Since the last call.
     let counted = std::cell::Cell::new(0);
@@ -111,11 +111,11 @@ fn neighbouring_blocks_are_read_at_once() {
     history.scan(Revision::default(), END, &mut |_, _| Ok(true)).unwrap();
     assert_eq!(reads(&backend), 8);
 
-    // A cache of one block keeps nothing of a run but its last; the reader then asks for each.
+    // A one-block cache would keep only the last block of a run, and the reader would then fetch each block.
     let (backend, history) = fill(1 << 20);
     let mut reader = history.reader();
     all().for_each(|rev| assert!(reader.get(rev).unwrap().is_some()));
-    assert!(reads(&backend) <= 13, "a reader that goes through all");
+    assert!(reads(&backend) <= 13, "sequential reader");
 
     let (backend, history) = fill(1 << 24);
     let mut mixed: Vec<Revision> = all().collect();
@@ -127,7 +127,7 @@ fn neighbouring_blocks_are_read_at_once() {
 }
 
 /// Readers never miss a record while it moves from the tail to a block and from block to block, nor while the backend fails
-/// and comes back without its last batches. Revisions divisible by three never die.
+/// and loses its last batches. Revisions divisible by three are never marked dead.
 #[test]
 fn readers_miss_nothing_while_records_move() {
     let backend = memory(Content::new());
@@ -146,7 +146,7 @@ fn readers_miss_nothing_while_records_move() {
                 while !stop.load(Ordering::Acquire) {
                     let last = newest.load(Ordering::Acquire);
                     for _ in 0..20 {
-                        // Half of the looks go to the newest ones, which are about to move.
+                        // Half of the reads target the newest records, which are about to move.
                         let main = if next(2) == 0 { next(last) } else { last - next(100.min(last)) } / 3 * 3;
                         if main < 2 {
                             continue;

@@ -1,9 +1,9 @@
-//! What is written, when, and how often.
+//! Tests of the content, timing and amplification of writes.
 
 use super::*;
-/// A failed batch may be there or not after the reopen; in the end it was applied exactly once.
+/// A failed batch may or may not be present after the reopen; either way it ends up applied exactly once.
 #[test]
-fn a_failed_batch_is_applied_again() {
+fn failed_batch_is_reapplied() {
     for kept in [false, true] {
         let backend = memory(Content::new());
         let (history, ..) = open(&backend, 0).unwrap();
@@ -16,8 +16,8 @@ fn a_failed_batch_is_applied_again() {
         history.commit(Bytes::from_static(b"3"));
         backend.fail_next_apply(FULL);
         assert!(history.write_out().unwrap_err().is_disk_full());
-        assert!(history.sync().unwrap_err().is_disk_full(), "nothing goes on before a reopen");
-        // The log goes on, and readers do not notice.
+        assert!(history.sync().unwrap_err().is_disk_full(), "writes must fail until reopen");
+        // New entries are still applied, and readers are not affected.
         history.append(rev(4), record(rev(4), 50));
         history.mark_dead(&[rev(3)]);
         history.commit(Bytes::from_static(b"4"));
@@ -35,7 +35,7 @@ fn a_failed_batch_is_applied_again() {
 
 /// Only lost batches are applied again: after a power cut at any time the backend ends with a whole batch.
 #[test]
-fn lost_batches_are_applied_again_in_order() {
+fn lost_batches_are_reapplied_in_order() {
     let backend = memory(Content::new());
     let (history, ..) = open(&backend, 0).unwrap();
     for main in 2..8 {
@@ -78,13 +78,13 @@ fn nothing_is_written_beyond_the_last_commit() {
 
 /// A tail that has grown large is written in batches of bounded size, each of whole entries.
 #[test]
-fn a_long_tail_goes_out_in_bounded_batches() {
+fn long_tail_is_written_in_bounded_batches() {
     let backend = memory(Content::new());
     let (history, ..) = open(&backend, 0).unwrap();
     for main in 2..400 {
         history.append(rev(main), record(rev(main), 300));
         history.append(successor(rev(main)), record(successor(rev(main)), 300));
-        // The second record of each fourth entry dies two entries later: in another cut, perhaps in another batch.
+        // The second record of each fourth entry is marked dead two entries later: in another change set, perhaps in another batch.
         if main % 4 == 0 {
             history.mark_dead(&[successor(rev(main - 2))]);
         }
@@ -94,7 +94,7 @@ fn a_long_tail_goes_out_in_bounded_batches() {
     history.check_invariants();
     let calls = backend.calls();
     assert!(calls.applies > 20 && calls.syncs > 0, "{calls:?}");
-    // Wherever it is cut off, whole entries are there.
+    // A crash after any batch leaves only whole entries.
     for kept in 0..backend.unsynced() {
         let (_, saved, records) = open(&memory(backend.after_crash(kept)), 0).unwrap();
         let applied = number(saved.applied.as_ref()) as i64;
@@ -106,7 +106,7 @@ fn a_long_tail_goes_out_in_bounded_batches() {
     }
 }
 
-/// Records die after the last commit: that is written without another one, and does not slow down clients meanwhile.
+/// Records marked dead after the last commit are written without another commit, and do not slow down clients meanwhile.
 #[test]
 fn dead_records_are_written_without_an_entry() {
     let backend = memory(Content::new());
@@ -116,7 +116,7 @@ fn dead_records_are_written_without_an_entry() {
     history.commit(Bytes::from_static(b"all"));
     history.sync().unwrap();
     history.mark_dead(&everything[1..]);
-    assert!(history.stats().tail_bytes > SMALL.behind_bytes as u64 && !history.is_behind(), "dead records do not hold writers back");
+    assert!(history.stats().tail_bytes > SMALL.behind_bytes as u64 && !history.is_behind(), "dead records must not slow down writers");
     history.check_invariants();
     assert!(history.write_out().unwrap());
     assert!(!history.write_out().unwrap());
@@ -162,7 +162,7 @@ fn dead_records_in_a_new_history_write_nothing() {
     assert_eq!((history.pending_dead_records(), backend.dump().len()), (0, 0));
 }
 
-/// When all records die, blocks and chunks are deleted at once, and only the manifest is left.
+/// When all records are dead, blocks and chunks are deleted at once, and only the manifest is left.
 #[test]
 fn dead_blocks_and_chunks_leave_the_backend() {
     let backend = sample();
@@ -178,7 +178,7 @@ fn dead_blocks_and_chunks_leave_the_backend() {
     assert!(open(&backend, 0).unwrap().2.is_empty());
 }
 
-/// Three of four records die: collection brings the blocks back to about what lives, in steps of bounded size.
+/// With three of four records dead, collection shrinks the blocks to about the live size, in bounded steps.
 #[test]
 fn collection_frees_the_space_in_bounded_steps() {
     let backend = memory(Content::new());
@@ -212,9 +212,9 @@ fn collection_frees_the_space_in_bounded_steps() {
     assert_eq!(all(&history, rev(0), END).len(), 500);
 }
 
-/// Bytes written over bytes appended, at several rates of puts between two write_outs. See the module head.
+/// Checks the write amplification at several batch sizes; see the docs of the `history` module.
 #[test]
-fn a_record_is_written_once_or_twice() {
+fn record_is_written_at_most_twice() {
     for (per_write, limit_percent) in [(1, 300), (4, 250), (16, 250), (31, 240), (33, 240), (100, 180), (4000, 125)] {
         let (history, ..) = open_limited(&memory(Content::new()), 1 << 20, LIMITS).unwrap();
         let mut appended = 0;
