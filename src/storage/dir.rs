@@ -7,32 +7,32 @@
 //!     identity                format version, cluster id, member id and name; written once
 //!     removed                 the member was removed from its cluster
 //!     peers                   the last known addresses of the other members
-//!     lost-entries            the term and index of an acknowledged entry that the log lacks; the member does not vote until it has it
+//!     lost-entries            the term and index of an acknowledged entry that the log lacks; no voting until it is restored
 //!     wal/                    the Raft log (elsewhere with --wal-dir)
-//!     wal-dir                 where it is then; see `log_dir`
+//!     wal-dir                 the location of the log, with --wal-dir; see `log_dir`
 //!     state/                  the applied state
 //!     rebuilding              state/ is incomplete: the member is fetching a snapshot to replace a damaged state
 //!     state.damaged-<n>       a damaged state that was set aside for inspection; the server never reads it
 //!     incoming-<id>           a snapshot that is being received from the leader; removed by the next start
 //! ```
 //!
-//! `identity` is text with a checksum line at its end, so that a person can read it and a program can tell damage from a directory that
-//! another program wrote:
+//! `identity` is a text file that ends in a checksum line, so that operators can read it and the server can distinguish corruption from a
+//! directory written by another program:
 //!
 //! ```text
 //! quorate 2
 //! cluster cdf818194e3a8c32
 //! member 8e9e05c52164694d
 //! name default
-//! joined yes                  (only of a member that joined an existing cluster)
+//! joined yes                  (only for a member that joined an existing cluster)
 //! incarnation 6a1f00c2d3b4e597
 //! crc32c 5d1b3f0a
 //! ```
 //!
 //! # The incarnation
-//! A random number, drawn when the directory is created. Members exchange their incarnations and store those of their peers. A member that
-//! returns with its id but with a new directory has lost its votes and acknowledged entries; the others detect that by the incarnation.
-//! A directory of a release before incarnations gets one when it is opened.
+//! A random number, generated when the directory is created. Members exchange their incarnations and store those of their peers. A member
+//! that returns with the same id but a new directory has lost its votes and acknowledged entries; its peers detect this by the changed
+//! incarnation. A directory from a release without incarnations is assigned one when it is opened.
 //!
 //! `peers` has a line for each other member, with its id and peer URLs, and a checksum line as above. A member with a damaged state reads
 //! it to fetch a snapshot from its peers, so a damaged `peers` file is treated like a missing one.
@@ -48,8 +48,8 @@ use super::files::{DirLock, list_with_prefix, lock_file_in, make_dir, read_exist
 use super::log_dir::{self, LogOwner};
 use crate::error::{Error, Result};
 
-/// Version of the directory's format. A release reads its own and older ones. In 2 there may be users and roles, which the first release, which reads
-/// 1, ignores: it would serve everybody everything.
+/// Version of the directory format. A release reads its own version and older ones. Version 2 may contain users and roles, which the first
+/// release (version 1) would ignore, giving every client full access.
 const FORMAT_VERSION: u32 = 2;
 
 const IDENTITY: &str = "identity";
@@ -62,11 +62,11 @@ const REBUILDING: &str = "rebuilding";
 /// Prefix of the names of damaged states that were set aside; a number follows.
 const DAMAGED: &str = "state.damaged-";
 
-/// Damaged states that are kept. Beyond it the oldest is removed: repeated damage tells nothing new, and each copy takes as much disk space
-/// as the state.
+/// Maximum number of damaged states to keep. Beyond it the oldest is removed: further copies add little information, and each takes as much
+/// disk space as the state.
 const DAMAGED_MAX: usize = 3;
 
-/// Prefix of the names of partly received snapshots.
+/// Prefix of the names of partially received snapshots.
 const INCOMING: &str = "incoming-";
 
 /// The identity of a member, chosen when its directory is created.
@@ -74,16 +74,16 @@ const INCOMING: &str = "incoming-";
 pub(crate) struct Identity {
     pub cluster_id: u64,
     pub member_id: u64,
-    /// One line; the configuration checks that.
+    /// A single line; the configuration validates this.
     pub name: String,
     /// The member joined an existing cluster, and must never bootstrap one.
     pub joined: bool,
-    /// Of the data directory; see the module's head. 0 only before the directory has one.
+    /// The incarnation of the data directory; see the module docs. 0 until one is assigned.
     pub incarnation: u64,
 }
 
 impl Identity {
-    /// What tells this member's log from all others.
+    /// The identity that marks a log as belonging to this member.
     pub fn as_log_owner(&self) -> LogOwner {
         (self.member_id, self.incarnation)
     }
@@ -115,14 +115,14 @@ impl DataDir {
         if identity.is_none()
             && let Some(foreign) = ["snap/db", "snap", "wal", "state"].into_iter().find(|name| member.join(name).exists())
         {
-            let hint = if foreign == "snap/db" { ". It is an etcd's, which `quorate import` converts" } else { "" };
-            let what = format!("member/{foreign} exists, but member/{IDENTITY} does not: this is not a data directory of quorate{hint}");
+            let hint = if foreign == "snap/db" { ". It belongs to etcd; convert it with `quorate import`" } else { "" };
+            let what = format!("member/{foreign} exists, but member/{IDENTITY} does not: this is not a quorate data directory{hint}");
             return Err(Error::Format { path: dir.to_owned(), what });
         }
         let wal = log_dir::resolve(&member, wal_dir, identity.as_ref().map(Identity::as_log_owner))?;
-        // Their senders begin anew.
+        // Interrupted snapshot transfers restart from the beginning.
         for (_, path) in list_with_prefix(&member, INCOMING)? {
-            fs::remove_file(&path).map_err(|err| Error::io("remove the partly received snapshot", &path, err))?;
+            fs::remove_file(&path).map_err(|err| Error::io("remove the partially received snapshot", &path, err))?;
         }
         Ok(DataDir { member, wal, identity, _lock: lock })
     }
@@ -135,7 +135,7 @@ impl DataDir {
     /// Writes the member's identity, durably.
     ///
     /// # Errors
-    /// `Io`; then the directory is as it was.
+    /// `Io`; the directory is then unchanged.
     pub fn set_identity(&mut self, identity: Identity) -> Result<()> {
         let same = |known: &Identity| Identity { incarnation: identity.incarnation, ..known.clone() } == identity;
         debug_assert!(self.identity.as_ref().is_none_or(same), "the identity {:?} is replaced by {identity:?}", self.identity);
@@ -148,12 +148,12 @@ impl DataDir {
         Ok(())
     }
 
-    /// Whether the member has been made the only one of a new cluster, and was not started without being asked for that since.
+    /// Whether the member was forced into a new single-member cluster, and every start since has requested that too.
     pub fn was_forced(&self) -> bool {
         self.member.join(FORCED).exists()
     }
 
-    /// Records [that](Self::was_forced), durably.
+    /// Durably sets, or clears, the flag that [`was_forced`](Self::was_forced) returns.
     ///
     /// # Errors
     /// `Io`.
@@ -162,21 +162,21 @@ impl DataDir {
             true => write_whole(&self.member, FORCED, b""),
             false if self.was_forced() => {
                 let path = self.member.join(FORCED);
-                std::fs::remove_file(&path).map_err(|err| Error::io("removing", &path, err))
+                std::fs::remove_file(&path).map_err(|err| Error::io("remove", &path, err))
             }
             false => Ok(()),
         }
     }
 
-    /// Has the member belong to another cluster from now on, durably.
+    /// Durably changes the member's cluster id.
     ///
     /// # Errors
-    /// `Io`; then the directory is as it was.
+    /// `Io`; the directory is then unchanged.
     pub fn set_cluster(&mut self, cluster_id: u64) -> Result<()> {
         self.identity.clone().map_or(Ok(()), |identity| self.write_identity(Identity { cluster_id, ..identity }))
     }
 
-    /// Records that the log, which exists by now, is this member's; see [`log_dir`].
+    /// Records that the log, which must already exist, belongs to this member; see [`log_dir`].
     ///
     /// # Errors
     /// `Io`.
@@ -188,18 +188,18 @@ impl DataDir {
     pub fn peers(&self) -> Option<Vec<(u64, Vec<String>)>> {
         let path = self.member.join(PEERS);
         let read = read_existing(&path).inspect_err(|error| {
-            tracing::warn!(path = %path.display(), %error, "could not read the addresses of the other members");
+            tracing::warn!(path = %path.display(), %error, "failed to read the addresses of the other members");
         });
         let bytes = read.ok()??;
         let peers = decode_peers(&path, &bytes);
         if peers.is_none() {
-            tracing::warn!(path = %path.display(), "the file is damaged, and is written anew once the member has started");
+            tracing::warn!(path = %path.display(), "the peers file is damaged; it will be rewritten after startup");
         }
         peers
     }
 
-    /// Moves a damaged state aside for inspection, so that a new one can be built. Nobody may have it open. Returns its new path; none when
-    /// the state was an incomplete new one, which is removed.
+    /// Moves a damaged state aside for inspection, so that a new one can be built. The state must be closed. Returns its new path, or
+    /// `None` if the state was an incomplete rebuild, which is removed instead.
     ///
     /// # Errors
     /// `Io`.
@@ -219,7 +219,7 @@ impl DataDir {
         for (_, old) in kept.drain(..surplus) {
             match remove_tree(&old) {
                 Ok(()) => tracing::warn!(path = %old.display(), kept = DAMAGED_MAX, "removed the oldest of the states that were set aside"),
-                Err(error) => tracing::warn!(%error, "could not remove a state that was set aside"),
+                Err(error) => tracing::warn!(%error, "failed to remove a state that was set aside"),
             }
         }
         Ok(Some(aside))
@@ -276,10 +276,10 @@ pub(crate) fn identity_in(member: &Path) -> Result<Option<Identity>> {
     bytes.map(|bytes| decode_identity(&path, &bytes)).transpose()
 }
 
-/// Gives a `member` directory this release's format, so that earlier ones refuse it.
+/// Upgrades a `member` directory to this release's format, so that earlier releases refuse it.
 ///
 /// # Errors
-/// As [`identity_in`]. The directory is as it was then.
+/// As [`identity_in`]. The directory is then unchanged.
 pub(crate) fn upgrade(member: &Path) -> Result<()> {
     match identity_in(member)? {
         Some(identity) => write_whole(member, IDENTITY, encode_identity(&identity).as_bytes()),
@@ -306,7 +306,7 @@ pub(crate) fn incoming(member: &Path, id: u64) -> PathBuf {
 /// Stores the addresses of the other members in a `member` directory.
 ///
 /// # Errors
-/// `Io`; the file is as it was then.
+/// `Io`; the file is then unchanged.
 pub(crate) fn set_peers(member: &Path, peers: &[(u64, Vec<String>)]) -> Result<()> {
     write_whole(member, PEERS, encode_peers(peers).as_bytes())
 }
@@ -334,10 +334,10 @@ fn encode_identity(identity: &Identity) -> String {
 /// `Io`; `Corrupt`.
 pub(crate) fn lost_entries(member: &Path) -> Result<Option<(u64, u64)>> {
     let path = member.join(LOST_ENTRIES);
-    let Some(bytes) = read_existing(&path).map_err(|err| Error::io("reading", &path, err))? else { return Ok(None) };
+    let Some(bytes) = read_existing(&path).map_err(|err| Error::io("read", &path, err))? else { return Ok(None) };
     let id = verify_checksum(&path, &bytes)?.trim_end().split_once(' ');
     let id = id.and_then(|(term, index)| Some((term.parse().ok()?, index.parse().ok()?)));
-    id.map(Some).ok_or_else(|| damaged(&path, 0, "it is not a term and an index"))
+    id.map(Some).ok_or_else(|| damaged(&path, 0, "expected a term and an index"))
 }
 
 /// Stores the term and index of an acknowledged entry that the log lacks, or removes them.
@@ -348,12 +348,12 @@ pub(crate) fn set_lost_entries(member: &Path, id: Option<(u64, u64)>) -> Result<
     let path = member.join(LOST_ENTRIES);
     match id {
         Some((term, index)) => write_whole(member, LOST_ENTRIES, with_checksum(format!("{term} {index}\n")).as_bytes()),
-        None => super::files::if_existing(fs::remove_file(&path)).map_err(|err| Error::io("removing", &path, err)),
+        None => super::files::if_existing(fs::remove_file(&path)).map_err(|err| Error::io("remove", &path, err)),
     }
 }
 
 fn encode_peers(peers: &[(u64, Vec<String>)]) -> String {
-    // URLs contain no blanks.
+    // URLs contain no spaces.
     with_checksum(peers.iter().map(|(id, urls)| format!("{id:016x} {}\n", urls.join(" "))).collect())
 }
 
@@ -365,7 +365,7 @@ fn with_checksum(text: String) -> String {
 
 /// The text before the checksum line of a file.
 fn verify_checksum<'a>(path: &Path, bytes: &'a [u8]) -> Result<&'a str> {
-    let text = std::str::from_utf8(bytes).map_err(|err| damaged(path, err.valid_up_to(), "it is not text"))?;
+    let text = std::str::from_utf8(bytes).map_err(|err| damaged(path, err.valid_up_to(), "invalid UTF-8"))?;
     let at = text.rfind("crc32c ").ok_or_else(|| damaged(path, text.len(), "the checksum is missing"))?;
     let body = text.get(..at).unwrap_or_default();
     if with_checksum(body.to_owned()) != text {
@@ -407,7 +407,7 @@ fn decode_identity(path: &Path, bytes: &[u8]) -> Result<Identity> {
     })
 }
 
-/// Any text with a valid checksum is refused, or round-trips.
+/// Any text with a valid checksum is either rejected or round-trips.
 #[cfg(fuzzing)]
 pub(crate) fn fuzz(input: &[u8]) {
     let (path, text) = (Path::new(IDENTITY), with_checksum(String::from_utf8_lossy(input).into_owned()));
@@ -430,7 +430,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_without_an_incarnation_gets_one() {
+    fn missing_incarnation_is_assigned() {
         let old = Identity { incarnation: 0, joined: false, ..sample() };
         assert!(matches!(decode_identity(Path::new(IDENTITY), encode_identity(&old).as_bytes()), Ok(identity) if identity == old));
         let dir = tempfile::tempdir().unwrap();
@@ -446,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_of_the_first_format_is_upgraded() {
+    fn version_1_directory_is_upgraded() {
         let dir = tempfile::tempdir().unwrap();
         let mut open = DataDir::open(dir.path(), None).unwrap();
         open.set_identity(sample()).unwrap();
@@ -461,7 +461,7 @@ mod tests {
     }
 
     #[test]
-    fn peers_are_stored_and_a_damaged_file_counts_as_missing() {
+    fn peers_round_trip_and_damaged_file_counts_as_missing() {
         let dir = tempfile::tempdir().unwrap();
         let open = DataDir::open(dir.path(), None).unwrap();
         assert_eq!(open.peers(), None);
@@ -479,7 +479,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_damaged_states_are_kept() {
+    fn keeps_newest_damaged_states() {
         let dir = tempfile::tempdir().unwrap();
         let open = DataDir::open(dir.path(), None).unwrap();
         for round in 1..=DAMAGED_MAX + 2 {
@@ -499,7 +499,7 @@ mod tests {
     }
 
     #[test]
-    fn the_identity_is_stored_and_the_directory_locked() {
+    fn stores_identity_and_locks_directory() {
         let dir = tempfile::tempdir().unwrap();
         let mut first = DataDir::open(dir.path(), None).unwrap();
         assert_eq!(first.identity(), None);
@@ -516,7 +516,7 @@ mod tests {
     }
 
     #[test]
-    fn another_log_directory_is_refused_when_the_member_has_a_log() {
+    fn rejects_other_wal_dir_when_log_exists() {
         let (dir, elsewhere) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let open = |wal: &Path| DataDir::open(dir.path(), Some(wal));
         open(elsewhere.path()).unwrap().set_identity(sample()).unwrap();
@@ -530,7 +530,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_byte_is_found() {
+    fn detects_every_bit_flip() {
         let good = encode_identity(&sample()).into_bytes();
         assert!(matches!(decode_identity(Path::new(IDENTITY), &good), Ok(identity) if identity == sample()));
         for at in 0..good.len() {
@@ -543,7 +543,7 @@ mod tests {
     }
 
     #[test]
-    fn foreign_and_newer_directories_are_refused() {
+    fn rejects_foreign_and_newer_directories() {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir_all(dir.path().join("member/snap")).unwrap();
         fs::write(dir.path().join("member/snap/db"), b"bolt").unwrap();

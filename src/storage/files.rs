@@ -17,12 +17,12 @@ pub(crate) struct DirLock {
 
 impl Drop for DirLock {
     fn drop(&mut self) {
-        // Closing the file is not enough: if the host is starting a process, that has a copy of it for a moment.
+        // Closing the file is not enough: a child that the host process is spawning briefly holds a copy of the descriptor.
         let _ = flock(&self.file, FlockOperation::Unlock);
     }
 }
 
-/// Locks a directory by a file `LOCK` in it. Creates the directory, for this user alone, if it is missing.
+/// Locks a directory through a `LOCK` file in it. Creates the directory (mode 0700) if it is missing.
 ///
 /// # Errors
 /// `Locked`, `Io`.
@@ -31,7 +31,7 @@ pub(crate) fn lock_dir(dir: &Path) -> Result<DirLock> {
     lock_file_in(dir, dir)
 }
 
-/// As [`lock_dir`], but without a file in the directory, so that its content may be renamed and removed meanwhile.
+/// As [`lock_dir`], but without a file in the directory, so that its content can be renamed or removed while the lock is held.
 ///
 /// # Errors
 /// `Locked`, `Io`; the latter also on a file system that cannot lock directories, such as NFS.
@@ -53,7 +53,7 @@ pub(crate) fn lock_if_used(dir: &Path) -> Result<Option<DirLock>> {
     }
 }
 
-/// Locks the file `LOCK` in a directory; `Locked` names the directory `shown`.
+/// Locks the file `LOCK` in a directory; a `Locked` error reports the path `shown`.
 pub(super) fn lock_file_in(dir: &Path, shown: &Path) -> Result<DirLock> {
     let path = dir.join("LOCK");
     let file = OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(&path);
@@ -78,7 +78,7 @@ pub(super) fn make_dir(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Makes durable what was created, renamed or removed in a directory.
+/// Makes file creations, renames and removals in a directory durable.
 pub(crate) fn sync_dir(path: &Path) -> Result<()> {
     File::open(path).and_then(|dir| dir.sync_all()).map_err(|err| Error::io("sync the directory", path, err))
 }
@@ -91,7 +91,7 @@ pub(crate) fn sync_tree(path: &Path) -> Result<()> {
     File::open(path).and_then(|file| file.sync_all()).map_err(|err| Error::io("sync", path, err))
 }
 
-/// A path as an absolute one without links, as far as it exists: two spellings of one place are equal then.
+/// Makes a path absolute and resolves symlinks in the part that exists, so that two paths to the same location compare equal.
 pub(crate) fn resolved(path: &Path) -> PathBuf {
     let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
     path.ancestors().find_map(|known| Some(known.canonicalize().ok()?.join(path.strip_prefix(known).ok()?))).unwrap_or(path)
@@ -119,7 +119,7 @@ pub(crate) fn write_whole(dir: &Path, name: &str, content: &[u8]) -> Result<()> 
     sync_dir(dir)
 }
 
-/// Copies a directory with its files and directories, durably, in place of whatever is at `to`.
+/// Copies a directory recursively and durably, replacing anything at `to`.
 pub(crate) fn copy_dir(from: &Path, to: &Path) -> Result<()> {
     remove_tree(to)?;
     DirBuilder::new().mode(0o700).create(to).map_err(|err| Error::io("create the directory", to, err))?;
@@ -142,12 +142,12 @@ pub(crate) fn remove_tree(path: &Path) -> Result<()> {
     if_existing(fs::remove_dir_all(path)).map_err(|err| Error::io("remove", path, err))
 }
 
-/// The free space in bytes of the file system that has this path; `u64::MAX` if that is not known.
+/// The free space in bytes of the file system that contains `path`; `u64::MAX` if unknown.
 pub(crate) fn free_bytes(path: &Path) -> u64 {
     rustix::fs::statvfs(path).map_or(u64::MAX, |stat| stat.f_bavail.saturating_mul(stat.f_frsize))
 }
 
-/// The outcome of a removal, which is none the worse for finding nothing.
+/// Treats a `NotFound` error from a removal as success.
 pub(crate) fn if_existing(removed: io::Result<()>) -> io::Result<()> {
     removed.or_else(|err| if err.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(err) })
 }
@@ -167,10 +167,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lock_ends_while_its_file_is_open_elsewhere() {
+    fn drop_unlocks_despite_duplicated_descriptor() {
         let dir = tempfile::tempdir().unwrap();
         let lock = lock_dir(dir.path()).unwrap();
-        // As a process has it that is being started.
+        // Simulates the descriptor inherited by a child process that is being spawned.
         let _copy = lock.file.try_clone().unwrap();
         assert!(matches!(lock_dir(dir.path()), Err(Error::Locked { .. })));
         drop(lock);

@@ -1,7 +1,7 @@
-//! The keys of the state database: one enum, whose bytes are frozen.
+//! The keys of the state database: a single enum with a frozen encoding.
 //!
-//! A key is one tag byte and then a body. Numbers are big-endian, so that the order of the bytes is the order of the
-//! revisions. **Tags and bodies are on people's disks: add new ones, never change or reuse one.**
+//! A key is a tag byte followed by a body. Numbers are big-endian, so byte order matches revision order. **Tags and bodies are stored in
+//! existing databases: add new ones, but never change or reuse one.**
 //!
 //! | tag | key | body |
 //! |---|---|---|
@@ -26,7 +26,7 @@ pub enum Key<'a> {
     Chunk(Revision, u32),
     /// A small named value, such as a lease or the compacted revision.
     Meta(&'a [u8]),
-    /// What the history must contain: counts, and a digest of all other values.
+    /// The expected content of the history: counts, and a digest of all other values.
     Manifest,
 }
 
@@ -45,7 +45,7 @@ pub mod tag {
 }
 
 impl<'a> Key<'a> {
-    /// The bytes of the key.
+    /// Encodes the key.
     pub fn encode(&self) -> Vec<u8> {
         match *self {
             Key::Block(rev) => with_revision(tag::BLOCK, rev, &[]),

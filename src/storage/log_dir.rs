@@ -1,7 +1,7 @@
-//! Where a member's Raft log is, and that it is this member's.
+//! Locates a member's Raft log and verifies its ownership.
 //!
-//! A log outside the data directory can be parted from its state: by a flag that was changed, a disk that is not mounted, or a data directory
-//! that was wiped alone. So the two point at each other:
+//! A log outside the data directory can become separated from its state: a flag changes, a disk is not mounted, or only the data directory
+//! is wiped. The two therefore refer to each other:
 //!
 //! ```text
 //! <data-dir>/member/wal-dir    /fast/wal                             where the log was at the last start
@@ -9,8 +9,8 @@
 //! ```
 //!
 //! # Invariants
-//! - A member whose log was outside its data directory never begins an empty one, and no member replays another's. The error says what to
-//!   move where.
+//! - A member whose log was outside its data directory never starts with an empty log, and no member replays another member's log. The
+//!   error explains which files to move.
 //! - Logs of the first release have neither file; they get both at their next start.
 
 use std::ffi::OsString;
@@ -24,14 +24,14 @@ use super::files::{if_existing, read_existing, sync_dir, write_whole};
 use super::wal::{OWNER_NAME, is_segment_name};
 use crate::error::{Error, Result};
 
-/// The log's default place, and the file that names another one; both in the `member` directory.
+/// The default log directory, and the file that points to a different one. Both are in the `member` directory.
 const INSIDE: &str = "wal";
 const POINTER: &str = "wal-dir";
 
 /// A member's id and its incarnation.
 pub(crate) type LogOwner = (u64, u64);
 
-/// Where the log of a `member` directory was at its last start.
+/// The log directory that a `member` directory used at its last start.
 ///
 /// # Errors
 /// `Io`.
@@ -42,7 +42,7 @@ pub(crate) fn last_used(member: &Path) -> Result<PathBuf> {
 /// The directory of the log: `configured`, or the default. `owner` is none for a new member.
 ///
 /// # Errors
-/// `Config` if the member's log is elsewhere, or another member's is there; `Io`.
+/// `Config` if the member's log is elsewhere, or the directory holds another member's log; `Io`.
 pub(super) fn resolve(member: &Path, configured: Option<&Path>, owner: Option<LogOwner>) -> Result<PathBuf> {
     let inside = member.join(INSIDE);
     let wal = configured.unwrap_or(&inside);
@@ -50,7 +50,7 @@ pub(super) fn resolve(member: &Path, configured: Option<&Path>, owner: Option<Lo
     let mut elsewhere = None;
     for other in [Some(&inside), pointer.as_ref()].into_iter().flatten() {
         if !is_same(wal, other) && has_log(other)? && check_owner(other, owner).is_ok() {
-            elsewhere = Some((other.display(), if *other == inside { "start it without --wal-dir" } else { "set --wal-dir as it was" }));
+            elsewhere = Some((other.display(), if *other == inside { "start it without --wal-dir" } else { "use the previous --wal-dir" }));
         }
     }
     let shown = wal.display();
@@ -68,14 +68,14 @@ pub(super) fn resolve(member: &Path, configured: Option<&Path>, owner: Option<Lo
         ),
         (false, None, Some(last)) => format!(
             "there is no log in {shown}; at its last start this member had it in {}: mount that disk, or set --wal-dir to where the log is \
-             now. If it is lost, `quorate inspect` says what is left",
+             now. If it is lost, `quorate inspect` shows what remains",
             last.display()
         ),
     };
     Err(Error::Config(what))
 }
 
-/// Checks that the log in a directory is not known to be another member's.
+/// Checks that the log in a directory is not marked as belonging to another member.
 ///
 /// # Errors
 /// `Config`, `Io`.
@@ -83,11 +83,11 @@ pub(crate) fn check_owner(wal: &Path, owner: Option<LogOwner>) -> Result<()> {
     let (found, shown) = (read(&wal.join(OWNER_NAME))?, wal.display());
     let what = match (owner, found) {
         (None, _) => {
-            format!("{shown} has a log already, which a new or restored member cannot use: move that log away, or name another --wal-dir")
+            format!("{shown} has a log already, which a new or restored member cannot use: move that log away, or set another --wal-dir")
         }
         (Some(owner), Some(found)) if found != encode(owner) => format!(
-            "the log in {shown} is not this member's: its file `{OWNER_NAME}` has the id and incarnation {:.40}, the data directory {}; give \
-             each member a --wal-dir of its own",
+            "the log in {shown} is not this member's: its file `{OWNER_NAME}` has the id and incarnation {:.40}, the data directory {}; \
+             give each member a --wal-dir of its own",
             String::from_utf8_lossy(&found).trim(),
             String::from_utf8_lossy(&encode(owner)).trim()
         ),
@@ -120,7 +120,7 @@ pub(super) fn claim(member: &Path, wal: &Path, owner: LogOwner) -> Result<()> {
     Ok(())
 }
 
-/// Removes a log that never came into use. The directory may be a mount point, or have other files: they stay.
+/// Removes a log that was never used. The directory, which may be a mount point, and any other files in it are kept.
 ///
 /// # Errors
 /// `Io`.

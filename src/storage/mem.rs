@@ -1,14 +1,14 @@
-//! The backend in memory, for tests and simulations: it loses power, runs out of space and fails on demand.
+//! An in-memory backend for tests and simulations, with injectable power cuts, full disks and I/O errors.
 //!
-//! *Live* is what readers see, *durable* is what the last sync left. In between are the batches that were
-//! applied since, in order, and a crash keeps a prefix of them, like a disk that received only some of the writes:
+//! Readers see the *live* content; the *durable* content is the state at the last sync. The batches applied since then are kept in order,
+//! and a crash preserves a prefix of them, like a disk that received only some of the writes:
 //!
 //! ```text
 //! apply A, sync, apply B, apply C, crash(1)   ->   A and B are there, C is not
 //! ```
 //!
-//! Otherwise it follows the trait, on its strict side: after a failed change nothing can be changed until
-//! [`reopen`](Backend::reopen), and with [`Fault::reads_fail`] nothing can be read either.
+//! Otherwise it implements the strictest reading of the trait: after a failed write, all writes fail until [`reopen`](Backend::reopen), and
+//! with [`Fault::reads_fail`] so do all reads.
 //!
 //! # Caveats
 //! - `disk_bytes` is a model: live bytes, and garbage that only a rewrite removes.
@@ -29,7 +29,7 @@ use crate::lock::lock;
 /// Entries that a scan copies at a time between calls of its visitor.
 const CHUNK_ENTRIES: usize = 64;
 
-/// What errors name as the path.
+/// The path reported in errors.
 const PATH: &str = "(memory)";
 
 /// Keys and values.
@@ -40,7 +40,7 @@ pub type Content = BTreeMap<Vec<u8>, Bytes>;
 pub struct Fault {
     /// The error that the caller gets: `StorageFull` for a full disk, anything else for a broken one.
     pub kind: io::ErrorKind,
-    /// For a failing `apply`: whether `reopen` finds the batch applied nevertheless.
+    /// For a failing `apply`: whether `reopen` finds the batch applied anyway.
     pub batch_stays: bool,
     /// Whether reads fail too until `reopen`.
     pub reads_fail: bool,
@@ -52,24 +52,24 @@ impl Fault {
         Fault { kind: io::ErrorKind::StorageFull, batch_stays: false, reads_fail: false }
     }
 
-    /// A disk that does not work.
+    /// A broken disk.
     pub fn broken() -> Fault {
         Fault { kind: io::ErrorKind::Other, batch_stays: false, reads_fail: true }
     }
 }
 
-/// How often the backend was called successfully since it was opened.
+/// Counts of successful calls since the backend was opened.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Calls {
     pub gets: usize,
     pub scans: usize,
     pub applies: usize,
     pub syncs: usize,
-    /// Also those that were refused.
+    /// Includes refused rewrites.
     pub rewrites: usize,
 }
 
-/// The backend in memory. See the module head.
+/// An in-memory [`Backend`] with fault injection.
 #[derive(Default)]
 pub struct Mem {
     inner: Arc<Mutex<MemState>>,
@@ -84,16 +84,16 @@ struct MemState {
     live_bytes: u64,
     /// Applied since the last sync, in order.
     unsynced: Vec<WriteBatch>,
-    /// The batch whose apply failed, if `reopen` is to find it.
+    /// The batch whose apply failed, if `reopen` should find it applied.
     failed_batch: Option<WriteBatch>,
-    /// The error that closed the store until `reopen`, and whether it closes it to readers.
+    /// The error that disables the store until `reopen`, and whether reads fail too.
     down: Option<(Error, bool)>,
     next_apply: Option<Fault>,
     next_sync: Option<Fault>,
     capacity: Option<u64>,
     /// Bytes overwritten or deleted since the last rewrite.
     garbage: u64,
-    /// Bytes that the rewrite under way has yet to copy.
+    /// Bytes that the current rewrite has yet to copy.
     rewrite: Option<u64>,
     refuse_rewrites: Option<io::ErrorKind>,
     calls: Calls,
@@ -107,15 +107,15 @@ impl Mem {
         Mem::default()
     }
 
-    /// A store with this content, durable.
+    /// Creates a store whose durable content is `content`.
     pub fn with(content: Content) -> Mem {
         let mem = Mem::new();
         mem.lock().load(content);
         mem
     }
 
-    /// Loses power: what was synced stays, and the first `keep` of the [batches since](Self::unsynced). All faults and
-    /// limits are reset, and the store is open as after a restart.
+    /// Simulates a power cut: keeps the synced content and the first `keep` [unsynced batches](Self::unsynced). Resets all faults and
+    /// limits, and leaves the store open as after a restart.
     pub fn crash(&self, keep: usize) {
         let content = self.after_crash(keep);
         let mut inner = self.lock();
@@ -123,7 +123,7 @@ impl Mem {
         inner.load(content);
     }
 
-    /// What [`crash`](Self::crash) would leave.
+    /// The content that [`crash`](Self::crash) would leave.
     pub fn after_crash(&self, keep: usize) -> Content {
         let inner = self.lock();
         let mut content = inner.durable.clone();
@@ -168,12 +168,12 @@ impl Mem {
         self.lock().next_sync = Some(fault);
     }
 
-    /// Makes every `start_rewrite` fail, or with `None` none any more.
+    /// Makes every `start_rewrite` fail with `kind`; `None` clears the fault.
     pub fn refuse_rewrites(&self, kind: Option<io::ErrorKind>) {
         self.lock().refuse_rewrites = kind;
     }
 
-    /// Runs a closure once, at the end of the next `get` of a key with that first byte: what another thread might do just then.
+    /// Runs a closure once, at the end of the next `get` of a key that starts with `tag`, to simulate a concurrent thread.
     pub fn during_get(&self, tag: u8, run: impl FnOnce() + Send + 'static) {
         self.lock().during_get = Some((tag, Box::new(run)));
     }
@@ -193,12 +193,12 @@ impl Mem {
         self.lock().garbage += bytes;
     }
 
-    /// How often the backend was called.
+    /// The call counts.
     pub fn calls(&self) -> Calls {
         self.lock().calls
     }
 
-    /// Everything that readers see.
+    /// A copy of the live content.
     pub fn dump(&self) -> Content {
         self.lock().live.clone()
     }
@@ -253,8 +253,8 @@ impl MemState {
         }
     }
 
-    fn fail(&mut self, fault: Fault, what: &'static str) -> Error {
-        let error = Error::io(what, PATH, fault.kind.into());
+    fn fail(&mut self, fault: Fault, operation: &'static str) -> Error {
+        let error = Error::io(operation, PATH, fault.kind.into());
         self.down = Some((error.clone(), fault.reads_fail));
         error
     }
@@ -264,7 +264,7 @@ fn bytes(map: &Content) -> u64 {
     map.iter().map(|(key, value)| (key.len() + value.len()) as u64).sum()
 }
 
-/// Applies a batch, and returns by how many bytes of keys and values the map has grown.
+/// Applies a batch, and returns the change in the total size of keys and values.
 fn change(map: &mut Content, batch: &WriteBatch) -> i64 {
     let mut grown = 0;
     for (key, value) in &batch.puts {
@@ -329,7 +329,7 @@ impl Backend for Mem {
         if batch.is_empty() {
             return Ok(());
         }
-        // A batch of deletes alone goes through, as the reserve of a real disk lets it.
+        // A delete-only batch succeeds, as it does on a real disk thanks to the reserved space.
         let full =
             !batch.puts.is_empty() && inner.capacity.is_some_and(|most| inner.live_bytes + inner.garbage + batch.bytes() as u64 > most);
         let fault = inner.next_apply.take().or_else(|| full.then(Fault::disk_full));
@@ -424,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn a_crash_keeps_synced_batches_and_a_prefix_of_the_rest() {
+    fn crash_keeps_synced_batches_and_prefix_of_rest() {
         for keep in 0..4 {
             let mem = Mem::new();
             mem.apply(&batch(b"a")).unwrap();
@@ -445,7 +445,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_sync_leaves_nothing_durable_and_refuses_further_changes() {
+    fn failed_sync_persists_nothing_and_blocks_writes() {
         let mem = Mem::new();
         mem.apply(&batch(b"a")).unwrap();
         mem.fail_next_sync(Fault::broken());
@@ -456,12 +456,12 @@ mod tests {
     }
 
     #[test]
-    fn reads_go_on_with_a_full_disk_which_recovers() {
+    fn full_disk_allows_reads_and_recovers() {
         let mem = Mem::new();
         mem.apply(&batch(b"abc")).unwrap();
         mem.set_capacity(Some(7));
         assert!(mem.apply(&batch(b"de")).unwrap_err().is_disk_full());
-        assert!(mem.apply(&batch(b"d")).unwrap_err().is_disk_full(), "nothing is taken before reopen, whether it fits or not");
+        assert!(mem.apply(&batch(b"d")).unwrap_err().is_disk_full(), "all batches must fail until reopen, even if they fit");
         assert_eq!(mem.get(b"a").unwrap().as_deref(), Some(&b"v"[..]));
         mem.set_capacity(None);
         mem.reopen().unwrap();
@@ -471,11 +471,11 @@ mod tests {
         assert!(mem.apply(&batch(b"f")).is_err());
         assert_eq!(keys(&mem), b"abcde");
         mem.reopen().unwrap();
-        assert_eq!(keys(&mem), b"abcdef", "the batch whose apply failed may be there after all");
+        assert_eq!(keys(&mem), b"abcdef", "the failed batch may have been applied");
     }
 
     #[test]
-    fn a_replacement_is_current_once_it_was_activated() {
+    fn replacement_is_current_after_activation() {
         let mem = Mem::new();
         mem.apply(&batch(b"a")).unwrap();
         let next = mem.create_replacement().unwrap();
@@ -489,7 +489,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_rewrite_removes_garbage() {
+    fn only_rewrite_removes_garbage() {
         let mem = Mem::new();
         mem.apply(&batch(b"abcd")).unwrap();
         let mut gone = WriteBatch::default();

@@ -1,38 +1,39 @@
-//! Storage on disk: the Raft log, the history of revisions, and the data directory that holds both. Nothing here knows leases or watches.
+//! On-disk storage: the Raft log, the revision history, and the data directory that holds both. This layer is unaware of leases and
+//! watches.
 //!
 //! | module | content |
 //! |---|---|
-//! | `wal` | the Raft log, in segments of its own |
+//! | `wal` | the Raft log, in segment files |
 //! | `history` | the revisions, packed into blocks on a [`Backend`] |
-//! | `sled`, `mem` | the backends: on a real disk, and in memory with power cuts and errors on demand, for tests |
+//! | `sled`, `mem` | the backends: on disk, and in memory with fault injection for tests |
 //! | [`keys`] | the keys of the backend |
 //! | `dir`, `files` | the data directory; durable file operations |
 //!
 //! A [`Backend`] is an ordered map of bytes to bytes that changes by atomic [`WriteBatch`]es.
 //!
-//! # Three degrees of durability
-//! 1. `apply` failed: the batch is there completely or not at all, and only `reopen` (or a restart) tells which.
-//!    No other batch can be applied until then, and reads see the state before the batch, or fail; they never see a part of it.
-//! 2. `apply` returned `Ok`: the batch survives the end of the process (kill -9) and a `reopen`.
+//! # Durability levels
+//! 1. `apply` failed: the batch is either fully applied or not at all, and only `reopen` (or a restart) reveals which. Until then no other
+//!    batch can be applied, and reads either see the state before the batch or fail; they never see a partial batch.
+//! 2. `apply` returned `Ok`: the batch survives a process crash (kill -9) and a `reopen`.
 //! 3. `sync` returned `Ok`: every batch applied before the call survives a power cut.
 //!
-//! After a power cut the store holds everything that was synced, and of the batches after that a *prefix* in the order
-//! of their application: never the third without the second, never half of one.
+//! After a power cut the store holds everything that was synced, plus a *prefix* of the later batches in apply order: there are no gaps and
+//! no partial batches.
 //!
 //! # Example
 //! ```text
 //! let mut batch = WriteBatch::default();
 //! batch.put(Key::Meta(b"applied").encode(), Bytes::from_static(b"7"));
 //! batch.delete(Key::Block(Revision { main: 3, sub: 0 }).encode());
-//! backend.apply(&batch)?;   // visible to readers, survives the end of the process
+//! backend.apply(&batch)?;   // visible to readers, survives a process crash
 //! backend.sync()?;          // survives a power cut
 //! ```
 //!
 //! # Caveats
-//! - A backend does not guarantee integrity: a damaged file may lead to [`Error::Corrupt`](crate::Error::Corrupt), to an intact answer, *to
-//!   a missing key, or to an older value of a key that was overwritten*. So users of a backend add a checksum to each value, and a digest
-//!   of all keys and values.
-//! - A scan is not a snapshot: beside a concurrent `apply` it may see some of the batch's changes and not others.
+//! - A backend does not guarantee integrity: a damaged file may yield [`Error::Corrupt`](crate::Error::Corrupt), the correct value, *a
+//!   missing key, or an older value of an overwritten key*. Callers therefore store a checksum with each value, and a digest of all keys
+//!   and values.
+//! - A scan is not a snapshot: during a concurrent `apply` it may see some of the batch's changes and not others.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -53,19 +54,19 @@ pub mod sled;
 mod tests;
 pub mod wal;
 
-/// Largest value that can be stored, in bytes. Pages hold up to 19 of them, and sled would put a page beyond 512 KiB into a
-/// file of its own, which it does not sync and which does not survive a full disk. `apply` refuses larger values.
+/// Maximum value size in bytes; `apply` rejects larger values. A sled page holds up to 19 values, and sled would move a page larger than
+/// 512 KiB to a blob file, which it does not sync and which does not survive a full disk.
 pub const VALUE_BYTES_MAX: usize = 16 * 1024;
 
-/// Largest key that can be stored, in bytes; for the same reason (256 of them share a page), and with the same consequence.
+/// Maximum key size in bytes; `apply` rejects larger keys for the same reason (256 keys share a page).
 pub const KEY_BYTES_MAX: usize = 1024;
 
 /// Identifies a record of the history: the revision of its transaction, and its position among that transaction's writes.
 ///
-/// Ordered as the history is: by `main`, then by `sub`. `main` is never negative in anything that is stored.
+/// Ordered by `main`, then by `sub`. A stored `main` is never negative.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Revision {
-    /// The store's revision after the transaction; the first write of an empty store makes 2, as in etcd.
+    /// The store's revision after the transaction; the first write to an empty store has revision 2, as in etcd.
     pub main: i64,
     /// 0 for the first write of the transaction, 1 for the second, and so on.
     pub sub: u32,
@@ -108,7 +109,7 @@ impl WriteBatch {
         self.puts.is_empty() && self.deletes.is_empty()
     }
 
-    /// Bytes of all keys and values: what the batch costs in memory and, roughly, on disk.
+    /// Total size of all keys and values: the batch's cost in memory and, roughly, on disk.
     pub fn bytes(&self) -> usize {
         let puts: usize = self.puts.iter().map(|(key, value)| key.len() + value.len()).sum();
         puts + self.deletes.iter().map(Vec::len).sum::<usize>()
@@ -126,14 +127,14 @@ impl WriteBatch {
         let is_valid = |key: &[u8], value: &[u8]| key.len() <= KEY_BYTES_MAX && (1..=VALUE_BYTES_MAX).contains(&value.len());
         match self.puts.iter().find(|(key, value)| !is_valid(key, value)) {
             Some((key, value)) => {
-                Err(Error::Failed(format!("store a key of {} and a value of {} bytes: not allowed", key.len(), value.len())))
+                Err(Error::Failed(format!("invalid size for storage: key of {} bytes, value of {} bytes", key.len(), value.len())))
             }
             None => Ok(()),
         }
     }
 }
 
-/// Called by a scan with each key and value; false ends the scan.
+/// Called by a scan with each key and value; returning false stops the scan.
 pub type ScanVisitor<'a> = dyn FnMut(&[u8], &[u8]) -> Result<bool> + 'a;
 
 /// An ordered map of bytes to bytes, changed by atomic batches.
@@ -148,7 +149,7 @@ pub trait Backend: Send + Sync + 'static {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>>;
 
     /// Visits the keys of `[start, end)` in ascending order of their bytes until `visit` returns false or an error,
-    /// which is returned; an empty `end` means to the last key. `visit` may call the backend: no lock is held meanwhile.
+    /// which is returned; an empty `end` means to the last key. `visit` may call the backend: no lock is held during the call.
     ///
     /// # Errors
     /// As [`get`](Backend::get), and whatever `visit` returns.
@@ -158,43 +159,43 @@ pub trait Backend: Send + Sync + 'static {
     ///
     /// # Errors
     /// After any error [`reopen`](Backend::reopen) must be called before anything else is applied or synced. After an error with
-    /// `Error::is_disk_full` the batch can be applied again when there is space; after any other the member has to stop.
+    /// `Error::is_disk_full` the batch can be retried once there is space; after any other error the member must stop.
     fn apply(&self, batch: &WriteBatch) -> Result<()>;
 
-    /// Returns when everything applied before the call is on disk.
+    /// Blocks until everything applied before the call is on disk.
     ///
     /// # Errors
-    /// As [`apply`](Backend::apply). A failed sync is never repeated on the same handle: the kernel marks the pages that
-    /// it could not write as clean, so that a second attempt would succeed without having written them.
+    /// As [`apply`](Backend::apply). A failed sync is never retried on the same handle: the kernel marks the unwritten pages as clean, so a
+    /// retry would succeed without writing them.
     fn sync(&self) -> Result<()>;
 
-    /// The file that holds the live state, to be named in errors; empty if there is none.
+    /// The file that holds the live state, for error messages; empty if there is none.
     fn path(&self) -> PathBuf {
         PathBuf::new()
     }
 
-    /// The size of the files on disk, in bytes: of both generations during a rewrite. Cheap enough to be called every second.
+    /// The size of the files on disk, in bytes, including both generations during a rewrite. Cheap enough to be called every second.
     fn disk_bytes(&self) -> u64;
 
-    /// After a disk-full error: opens the files again, unless the handle is still good. The batch
-    /// whose `apply` failed is there completely or not at all; those that were applied before are there. A rewrite under way is aborted.
+    /// Reopens the files after a disk-full error, unless the handle is still usable. The failed batch is either fully applied or not at
+    /// all; all earlier batches are present. Aborts any rewrite in progress.
     ///
     /// # Errors
-    /// As opening. The backend then stays unusable, and `reopen` may be called again.
+    /// The same errors as when opening. The backend then stays unusable, and `reopen` may be retried.
     fn reopen(&self) -> Result<()>;
 
-    /// Confirms that the content was verified after opening. Until then, closing the backend restores the files as they were before.
+    /// Confirms that the content was verified after opening. Until then, closing the backend restores the original files.
     ///
     /// # Errors
-    /// `Io` when that cannot be recorded durably: then nothing may be changed, because the next start would still restore the files.
+    /// `Io` if this cannot be recorded durably. The store must not be modified then, because the next start would still restore the files.
     fn accept(&self) -> Result<()> {
         Ok(())
     }
 
-    /// Closes the files: every later call fails with `Stopped`. Readers may still hold the backend then.
+    /// Closes the files: every later call fails with `Stopped`. Readers may still hold a reference to the backend.
     fn close(&self) {}
 
-    /// Creates an empty store beside this one, to be filled by the caller and then [activated](Backend::activate) in its place. Until
+    /// Creates an empty store next to this one, to be filled by the caller and then [activated](Backend::activate) in its place. Until
     /// then a restart removes it, and this store is not affected.
     ///
     /// # Errors
@@ -203,23 +204,23 @@ pub trait Backend: Send + Sync + 'static {
         Err(Error::Failed("this storage cannot be replaced by another".into()))
     }
 
-    /// Makes a filled replacement the current store, atomically also across a crash. The old store can still be read, must not be written
-    /// any more, and removes its files when it is closed or dropped.
+    /// Makes a filled replacement the current store, atomically even across a crash. The old store remains readable but must not be written
+    /// to, and removes its files when it is closed or dropped.
     ///
     /// # Errors
-    /// `Io`; then the old store is still the current one, unless a restart finds otherwise.
+    /// `Io`; the old store then remains current, although a restart may find the replacement active.
     fn activate(&self) -> Result<()> {
         Err(Error::Failed("this storage cannot replace another".into()))
     }
 
-    /// Begins to copy everything live into new files, which frees the space of deleted values. Does nothing while a rewrite is under way.
+    /// Starts copying all live data into new files to reclaim the space of deleted values. Does nothing if a rewrite is in progress.
     ///
     /// # Errors
     /// `Io` when the new files cannot be created; the old ones are not affected.
     fn start_rewrite(&self) -> Result<()>;
 
-    /// Copies about `max_bytes` more; then the new files replace the old ones, which the last steps remove. Returns false when
-    /// there is nothing (more) to do. Reads and applies go on between and beside the steps.
+    /// Copies about `max_bytes` more. Once the copy is complete, the new files replace the old ones, and the final steps remove those.
+    /// Returns false when no work is left. Reads and applies may run between and during the steps.
     ///
     /// # Errors
     /// `Io` or `Corrupt`; the rewrite is then aborted and its files are removed, and the old files are not affected.

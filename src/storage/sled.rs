@@ -1,15 +1,15 @@
-//! The backend on a real disk: generations of sled databases, of which one is current, and the rewrite from one to the next.
+//! The on-disk backend: generations of sled databases, of which one is current, and the rewrite from one generation to the next.
 //!
 //! ```text
-//! state/                   0700, handed in by the caller, who holds the data directory's lock
+//! state/                   0700, provided by the caller, who holds the data directory's lock
 //!   CURRENT                "quorate-state v1 gen-0000002 crc32c=...": the current generation
 //!   gen-0000002/           0700; db, conf, snap.*, blobs/ are sled's own
 //!   gen-0000003/           only while a new generation is filled, or an old one removed; the next start removes it if the process died
 //!   gen-0000002.keep/      a copy from before a start that found the log suspect, until the state was verified; see `sled/retained.rs`
 //! ```
 //!
-//! `sled/generation.rs` has what it takes to trust one sled database. This file and `sled/rewrite.rs` add what sled cannot do at all:
-//! shrink.
+//! `sled/generation.rs` holds the workarounds that make a single sled database reliable. This file and `sled/rewrite.rs` add the ability to
+//! shrink, which sled lacks.
 //!
 //! # Replacements
 //! A member that receives a snapshot builds the new state in a store of its own, a [replacement](Backend::create_replacement) in the same
@@ -19,25 +19,25 @@
 //! the old store and the building of its replacement do not conflict.
 //!
 //! # Locks
-//! Whoever changes the content holds the lock `changing`, from the first check of a batch to its sync, or for one step of a rewrite; within
-//! it the `RwLock` is taken, and within that at most the lock on the current store. Reading: get, one chunk of a scan (never a visitor),
-//! flush, fsync, copying one chunk. Writing: handing a batch to sled, changing the generation. So readers never see a part of a batch, not
-//! even of one that fails in the middle, and wait for a few milliseconds at most. A reopen and the removal of old files happen outside the
-//! `RwLock`. Throttled work pauses while it holds the first lock, and the second for reading: only the holder of the first takes the second
-//! for writing, so reads go on.
+//! Writers hold the `changing` lock from the first check of a batch until its sync, or for one step of a rewrite. The lock order is
+//! `changing`, the `RwLock`, then the lock on the current store. The `RwLock` is held for reading during a get, one chunk of a scan (never
+//! a visitor), a flush, an fsync, and the copy of one chunk; and for writing while a batch is passed to sled or the generation changes.
+//! Readers therefore never see a partial batch, even if it fails halfway, and wait a few milliseconds at most. Reopening and removing old
+//! files happen outside the `RwLock`. Throttled work pauses while holding `changing` and the read lock; only the holder of `changing` takes
+//! the write lock, so reads continue.
 //!
-//! # Measured
-//! On two cores and ext4, batches of 64 values of 8 KiB: 12,900 values/s (apply 4 ms with its flush, fdatasync 0.3 ms; a
-//! third of that on a busy machine); segments of 512 KiB gave 7,600 and blob files, of 8 MiB 5,900, and sled's `mode` does
-//! nothing, as 0.34.7 never reads it. A get from a page that is not in memory takes 27, 44 or 75 us for values of 4, 8 or
-//! 16 KiB, from one that is 3 us. 256 MB of values took 446 MB on disk, 500 after each was replaced, still 500 with a quarter
-//! left, and 136 after a rewrite of 2 s. Memory stayed at 70 to 100 MB; without the trimming it was the size of the data.
+//! # Measurements
+//! On two cores and ext4, with batches of 64 values of 8 KiB: 12,900 values/s (apply 4 ms including its flush, fdatasync 0.3 ms; a third of
+//! that rate on a busy machine). Segments of 512 KiB gave 7,600 values/s and caused blob files; segments of 8 MiB gave 5,900. sled's `mode`
+//! has no effect, as 0.34.7 never reads it. A get from an uncached page takes 27, 44 or 75 us for values of 4, 8 or 16 KiB, and 3 us from a
+//! cached page. 256 MB of values took 446 MB on disk, 500 MB after each was replaced, still 500 MB with a quarter left, and 136 MB after a
+//! rewrite of 2 s. Memory stayed at 70 to 100 MB; without trimming it grew to the size of the data.
 //!
 //! # Caveats
-//! - A `CURRENT` that names generation 0 means that the creation of the first one was interrupted. A missing `CURRENT` beside a generation
-//!   is damage.
-//! - A rewrite pays off from about 2.5 times the live bytes: freshly rewritten, a database has 1.8 times, and 12 MB
-//!   more of reserve. Its own growth under steady replacement levels off at 3 times.
+//! - A `CURRENT` that names generation 0 means that the creation of the first one was interrupted. A missing `CURRENT` while a generation
+//!   exists is corruption.
+//! - A rewrite pays off from about 2.5 times the live bytes: a freshly rewritten database takes 1.8 times, plus 12 MB of reserve. Under
+//!   steady overwrites its size levels off at 3 times.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -71,7 +71,7 @@ mod tests;
 const CHUNK_ENTRIES: usize = 64;
 const CHUNK_BYTES: usize = 512 * 1024;
 
-/// The backend on sled. See the module head.
+/// The on-disk [`Backend`], built on sled.
 ///
 /// ```text
 /// let backend = Sled::open(&data_dir.join("state"))?;
@@ -81,22 +81,22 @@ const CHUNK_BYTES: usize = 512 * 1024;
 pub struct Sled {
     dir: PathBuf,
     fsync: bool,
-    /// The number of its first generation: tells it from the other stores of the directory.
+    /// The number of its first generation: distinguishes it from the other stores of the directory.
     id: u64,
     shared: Arc<SharedDirectory>,
-    /// Held by whoever changes what is stored, copies it, or closes it: a batch and a step of a rewrite follow each other.
+    /// Held while the store is modified, copied or closed; serializes batches and rewrite steps.
     changing: Mutex<()>,
-    /// Read: get, scan, flush and fsync, and all of a rewrite but its end. Written: changes of content and of generation, for as long as
-    /// readers must wait.
+    /// Read-locked for get, scan, flush, fsync, and all of a rewrite except its end. Write-locked for changes of content or generation,
+    /// only for as long as readers must wait.
     state: RwLock<SledState>,
     /// The files from before the start, until the content was [accepted](Backend::accept).
     copy: Mutex<Option<RetainedCopy>>,
 }
 
-/// What the stores of one directory share.
+/// The state that the stores of one directory share.
 struct SharedDirectory {
     next_generation: AtomicU64,
-    /// The id of the store whose generation `CURRENT` names. None after a failed write of `CURRENT` that may have replaced it or not: then
+    /// The id of the store whose generation `CURRENT` names. None after a failed write of `CURRENT` with an unknown outcome: then
     /// nothing is written or removed any more. Held while `CURRENT` is written.
     current: Mutex<Option<u64>>,
 }
@@ -108,12 +108,12 @@ impl SharedDirectory {
 }
 
 struct SledState {
-    /// `Err` while a `reopen` is under way, or after it has failed: the reason.
+    /// Holds the cause while a `reopen` is in progress, or after it has failed.
     live: Result<Generation>,
     rewrite: Option<Rewrite>,
     /// The generation that a rewrite has replaced: removing it is the rewrite's last part.
     retired: Option<Retired>,
-    /// Why the last rewrite was aborted, until `rewrite_step` has returned it.
+    /// The error that aborted the last rewrite, until `rewrite_step` returns it.
     aborted: Option<Error>,
 }
 
@@ -130,14 +130,14 @@ impl Sled {
     /// earlier process are removed.
     ///
     /// # Errors
-    /// `Corrupt` names the file when `CURRENT`, or the generation it names, is missing or damaged; it is left as it was. `Format` for a
-    /// `CURRENT` of a newer release. `Locked` when another handle is open.
+    /// `Corrupt` names the file when `CURRENT`, or the generation it names, is missing or damaged; the files are left unchanged. `Format`
+    /// for a `CURRENT` of a newer release. `Locked` when another handle is open.
     pub fn open(dir: &Path) -> Result<Sled> {
         Self::open_with(dir, true)
     }
 
-    /// Opens the store as [`open`](Self::open) does. Without `fsync` a batch that was synced survives the end of the process, but not
-    /// a power cut; the small files that are written once are synced all the same.
+    /// Opens the store as [`open`](Self::open) does. Without `fsync` a batch that was synced survives a process crash, but not
+    /// a power cut; the small files that are written once are always synced.
     ///
     /// # Errors
     /// As [`open`](Self::open).
@@ -169,7 +169,7 @@ impl Sled {
         Ok(Sled::new(dir, fsync, live, copy, Arc::new(shared)))
     }
 
-    /// Verifies the checksums in the file of a store that is not open. Opening it may pass over such damage, and find an older state.
+    /// Verifies the checksums in the file of a store that is not open. Opening the store may skip such damage and load an older state.
     ///
     /// # Errors
     /// `Corrupt`, `Io`.
@@ -178,7 +178,7 @@ impl Sled {
         let found = if path.exists() { log_check::check_log(&path, generation::SEGMENT_BYTES)? } else { Default::default() };
         let at_end = found.damaged_end.map(|offset| (offset, "the last message does not match its checksum"));
         let Some((offset, what)) = found.suspect.or(at_end) else { return Ok(()) };
-        Err(Error::Corrupt { path, offset: Some(offset), what: format!("{what}; a crash during a write can leave this, too") })
+        Err(Error::Corrupt { path, offset: Some(offset), what: format!("{what}; a crash during a write can also cause this") })
     }
 
     fn new(dir: &Path, fsync: bool, live: Generation, copy: Option<RetainedCopy>, shared: Arc<SharedDirectory>) -> Sled {
@@ -229,14 +229,14 @@ impl Backend for Sled {
         {
             let state = self.read();
             let live = state.live()?;
-            // What was written before this batch has to be on disk before sled recycles what it replaced.
+            // Earlier writes must be on disk before sled recycles the space that they replaced.
             live.sync_reads()?;
             live.reserve(bytes)?;
             live.insert_placeholders(batch.puts.iter().map(|(key, value)| (key.as_slice(), value.as_ref())))?;
         }
         let changes = sled_batch(&batch.puts, &batch.deletes);
         self.write().live()?.change(changes, bytes)?;
-        // At once: a read that finds a page to be merged also writes, and may recycle what this batch has replaced.
+        // Sync immediately: a read that merges a page also writes, and may recycle what this batch has replaced.
         self.read().live()?.sync()?;
         yield_if_throttled();
         self.apply_to_copy(batch, bytes);
@@ -257,18 +257,18 @@ impl Backend for Sled {
         let _changing = lock(&self.changing);
         self.abort_rewrite(None);
         let mut state = self.write();
-        let why = match state.live().map(drop) {
-            // Nothing reached sled: the handle is as good as a new one.
+        let cause = match state.live().map(drop) {
+            // Nothing reached sled: the handle is still usable.
             Ok(()) => return Ok(()),
             Err(error) => error,
         };
-        let old = std::mem::replace(&mut state.live, Err(why));
+        let old = std::mem::replace(&mut state.live, Err(cause));
         drop(state);
         // Meanwhile readers get the error and need not wait.
         drop(old);
         let number = read_current(&self.dir)?.unwrap_or(0);
         if *lock(&self.shared.current) != Some(self.id) {
-            // A replaced store is not written to any more, and a replacement that fails is built anew.
+            // A replaced store is not written to any more, and a failed replacement is rebuilt from scratch.
             return Err(Error::Stopped);
         }
         let opened = Generation::open(&self.dir, number, self.fsync)?;
@@ -285,13 +285,13 @@ impl Backend for Sled {
         self.abort_rewrite(None);
         let old = std::mem::replace(&mut self.write().live, Err(Error::Stopped));
         let is_current = lock(&self.shared.current).is_none_or(|current| current == self.id);
-        // Outside of the lock: sled writes out what it still holds.
+        // Outside the lock, because sled flushes its remaining data on drop.
         match old {
             Ok(old) if !is_current => old.retire().remove(),
             old => drop(old),
         }
         if let Some(Err(error)) = lock(&self.copy).take().map(RetainedCopy::restore) {
-            tracing::warn!(%error, "could not restore the state as it was before this start; the next start tries again");
+            tracing::warn!(%error, "failed to restore the state from its retained copy; the next start will retry");
         }
     }
 

@@ -4,7 +4,7 @@ use crate::testing::run_scripts;
 use proptest::prelude::*;
 use std::cell::RefCell;
 
-/// Runs the scripts of a folder. `open` creates a backend, or restarts the given one. Commands:
+/// Runs the scripts in a folder. `open` creates a backend, or restarts the given one. Commands:
 ///
 /// ```text
 /// apply a=1 b=22 -c       one batch: two puts and a delete
@@ -115,9 +115,9 @@ fn scripts_on_sled() {
     run_on("backend", open, |_, command, _| panic!("unknown command {command}"));
 }
 
-/// The bytes are in existing databases: add to this test, but never change it.
+/// These encodings are stored in existing databases: extend this test, but never change it.
 #[test]
-fn keys_have_their_frozen_bytes() {
+fn key_encoding_is_frozen() {
     let rev = Revision { main: 0x0102, sub: 3 };
     let hex = |key: Key<'_>| key.encode().iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     assert_eq!(hex(Key::Block(rev)), "01000000000000010200000003");
@@ -133,7 +133,7 @@ fn revision() -> impl Strategy<Value = Revision> {
 
 proptest! {
     #[test]
-    fn keys_come_back(rev in revision(), number: u32, name: Vec<u8>) {
+    fn keys_round_trip(rev in revision(), number: u32, name: Vec<u8>) {
         for key in [Key::Block(rev), Key::DeadRecords(rev), Key::Chunk(rev, number), Key::Meta(&name), Key::Manifest] {
             let bytes = key.encode();
             prop_assert_eq!(Key::decode(&bytes), Some(key));
@@ -143,12 +143,12 @@ proptest! {
     }
 
     #[test]
-    fn block_keys_sort_as_their_revisions(a in revision(), b in revision()) {
+    fn block_keys_sort_by_revision(a in revision(), b in revision()) {
         prop_assert_eq!(a.cmp(&b), Key::Block(a).encode().cmp(&Key::Block(b).encode()));
     }
 
     #[test]
-    fn any_bytes_decode_to_a_key_of_the_same_bytes_or_to_none(bytes in proptest::collection::vec(0u8..8, 0..20)) {
+    fn decoded_keys_encode_to_same_bytes(bytes in proptest::collection::vec(0u8..8, 0..20)) {
         if let Some(key) = Key::decode(&bytes) {
             prop_assert_eq!(key.encode(), bytes);
         }
@@ -156,7 +156,7 @@ proptest! {
 }
 
 #[test]
-fn keys_of_the_wrong_shape_are_refused() {
+fn rejects_malformed_keys() {
     let block = Key::Block(Revision { main: 1, sub: 0 }).encode();
     assert_eq!(Key::decode(&block[..12]), None);
     assert_eq!(Key::decode(&[block.as_slice(), &[0]].concat()), None);

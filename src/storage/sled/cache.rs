@@ -1,29 +1,29 @@
-//! Keeps sled's page cache small; `generation.rs` says why sled does not do that itself.
+//! Keeps sled's page cache small; `generation.rs` explains why sled does not do that itself.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use ::sled::{IVec, Tree};
 
-/// How many bytes of pages may have been touched since a part of sled's cache was last trimmed. Beyond it memory does not
-/// grow: the touching calls do the trimming, at about 30 us for each 55 KB.
+/// The maximum bytes of pages that may be touched between two trims of a cache shard. This bounds memory: the calls that touch pages also
+/// do the trimming, at about 30 us per 55 KB.
 const CACHE_WINDOW_BYTES: u64 = 16 * 1024 * 1024;
 
 /// Keys in the tree of tiny pages. sled splits a page at 17 keys into halves, and numbers pages in the order of their creation:
-/// every eighth of these keys is on a page of its own, and 256 or more pages in a row reach every part of the cache.
+/// every eighth of these keys is on a page of its own, and 256 or more pages in a row reach every cache shard.
 const KEYS: usize = 2400;
 
-/// Distance between the keys that are touched, and the touches that make sled look at one part of its cache: 64, and one.
+/// The distance between touched keys, and the number of touches that make sled process one cache shard (64, plus one).
 const STRIDE: usize = 8;
 const TOUCHES: usize = 65;
 
-/// Keys remembered as touched lately. Beyond it trimming is done more often than necessary.
+/// The number of recently touched keys to remember. With more keys in use, trimming runs more often than necessary.
 const RECENT_KEYS: usize = 1024;
 
 /// Makes sled evict pages in step with the pages that are touched.
 ///
-/// Each part of sled's cache looks for pages to evict when 64 accesses have queued up in it. So whenever a share of the
-/// window has been touched, one page of a tree of our own is read that often, and the next time the next page: after a whole
-/// window every part has been looked through, and holds that tiny page, of which it keeps one, instead of a large one.
+/// Each shard of sled's cache evicts pages once 64 accesses have queued up in it. So whenever a share of the window has been touched, the
+/// next page of a dedicated tree is read that many times. After a whole window every shard has been processed, and the one page that it
+/// keeps is a tiny page instead of a large one.
 pub(super) struct CacheTrimmer {
     tree: Tree,
     /// Estimated bytes of pages touched so far.
@@ -50,7 +50,7 @@ impl CacheTrimmer {
         (0..KEYS).try_for_each(|n| self.tree.insert(Self::key(n), IVec::default()).map(drop))
     }
 
-    /// Counts bytes from a key on as touched, and does the trimming that has become due. Calls from several threads share the work.
+    /// Records that `bytes` were touched starting at `key`, and does any trimming that is due. Calls from several threads share the work.
     pub(super) fn touched(&self, key: &[u8], bytes: u64) -> ::sled::Result<()> {
         const STEPS: usize = KEYS / STRIDE;
         const SHARE: u64 = CACHE_WINDOW_BYTES / STEPS as u64;

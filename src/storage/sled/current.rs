@@ -31,7 +31,7 @@ pub(super) fn read_current(dir: &Path) -> Result<Option<u64>> {
     let path = dir.join(CURRENT);
     let Some(bytes) = read_existing(&path).map_err(|err| Error::io("read", &path, err))? else { return Ok(None) };
     let corrupt = |what: &str| Error::Corrupt { path: path.clone(), offset: None, what: what.to_owned() };
-    let text = std::str::from_utf8(&bytes).map_err(|_| corrupt("it is not text"))?;
+    let text = std::str::from_utf8(&bytes).map_err(|_| corrupt("invalid UTF-8"))?;
     let (head, crc) = text.trim_end().rsplit_once(" crc32c=").ok_or_else(|| corrupt("it has no checksum"))?;
     if crc != format!("{:08x}", crc32c::crc32c(head.as_bytes())) {
         return Err(corrupt("the checksum does not match"));

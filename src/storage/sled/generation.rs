@@ -1,50 +1,48 @@
 //! One sled 0.34.7 database in its directory, and the workarounds that make it reliable.
 //!
-//! - **`flush()` is not an fsync**: it writes and waits with `sync_file_range`, which leaves the device's cache and a grown
-//!   file's extents behind. [`Generation::sync`] calls fdatasync on `db` after it, on a descriptor of our own.
-//! - **It recycles segments that it believes durable.** A page that moved from one segment to another may have its old place
-//!   overwritten while the new one is still in a cache, and a power cut then loses what an *earlier* sync had promised.
-//!   Within a batch sled recycles nothing of before the batch; so the owner syncs every batch before it hands over the next,
-//!   and once more right before that one, because reads merge pages and write them, too; and sled's own flusher thread, which
-//!   moves pages at any time, stays off. Likewise `db` is synced before it is opened,
+//! - **`flush()` is not an fsync**: it writes and waits with `sync_file_range`, which covers neither the device cache nor the new extents
+//!   of a grown file. [`Generation::sync`] follows it with fdatasync on `db`, through a descriptor of our own.
+//! - **It recycles segments that it believes durable.** After a page moves to another segment, its old location may be overwritten while
+//!   the new one is still in a cache, and a power cut then loses data from an *earlier* sync. Within a batch, sled recycles nothing that
+//!   predates the batch. The owner therefore syncs after every batch, and again right before the next one, because reads also merge and
+//!   write pages. sled's own flusher thread, which moves pages at any time, is disabled. Likewise, `db` is synced before it is opened,
 //!   since recovery clears the segments that it finds unused.
-//! - **A full disk wedges it** until reopened, with half a batch in memory. Space is therefore reserved (fallocate behind the
-//!   end of `db`) before sled gets a batch: a batch that does not fit is refused with nothing changed. A part of the reserve
-//!   is kept for batches that write next to nothing, so that deletes still work on a full disk and free space inside the
-//!   file. Should sled run out of space all the same, nothing can be read or changed through the handle any more.
+//! - **A full disk wedges it** until reopened, with half a batch in memory. Space is therefore reserved (fallocate past the end of `db`)
+//!   before sled gets a batch: a batch that does not fit is refused without any change. Part of the reserve is kept for very small batches,
+//!   so that deletes still work on a full disk and free space inside the file. If sled runs out of space anyway, the handle can no longer
+//!   be used for reads or writes.
 //! - **It leaves a half-written summary of its pages** (`snap.*.generating`) when it is killed, or runs out of space, while it
-//!   opens, and then takes it for a damaged one. Such files are removed before every open.
+//!   opens, and then treats it as corrupt. Such files are removed before every open.
 //! - **Its cache has no effective bound.** Each of 256 queues must collect 64 page accesses before anything is evicted:
 //!   with pages of 100 KiB that is 1.6 GB, whatever `cache_capacity` says. A second tree of tiny pages, one or more for
-//!   each queue, is touched in step with what is read and written ([`CacheTrimmer`]), which holds sled to some 30 MB more than
+//!   each queue, is touched in step with what is read and written ([`CacheTrimmer`]), which holds sled to about 30 MB more than
 //!   the trimmer's window.
 //! - **It panics on damage.** Every call runs under `catch_unwind` and a panic becomes [`Error::Corrupt`]. The panic's own
 //!   line still appears on stderr: silencing it would need a process-wide panic hook, which is the host program's to set.
 //!   This needs `panic = "unwind"`; with `panic = "abort"` a damaged store aborts the process. If an I/O thread of sled's
-//!   panics, `flush` waits for ever, hence [`FLUSH_TIMEOUT`].
-//! - **A batch that fails half-way for any reason but a failed write is completed by sled as if the half were the whole.**
+//!   panics, `flush` waits forever, hence [`FLUSH_TIMEOUT`].
+//! - **A batch that fails half-way for any reason but a failed write is committed by sled as if it were complete.**
 //!   The generation is then marked with a file `DAMAGED`, and never opened again.
-//! - **It writes a page anew for every tenth change, and both halves of it for a split**: in key order each value of 16 KiB was written 3.5
-//!   to 4 times, and the first deletion on a page wrote the eight others again. So [placeholders](Generation::insert_placeholders) are
-//!   inserted first for large values that come behind all others: one under each key, and [`FILLERS`] behind it, at some 60 bytes. The
-//!   pages are split while they are empty, and take three values and their deletions before the tenth change; of 256 values all but the few
-//!   on the page with earlier ones are written once. The fillers also keep pages from being merged, and small, so that a read fetches 48
-//!   KiB and not 150. A rewrite gives back the space of deleted values. An empty value is a placeholder, and readers do not see it; a crash
-//!   leaves some, and a rewrite copies none.
-//! - **Blob files**, into which it puts pages beyond a quarter of a segment, it neither syncs nor survives running out of space in.
-//!   Segments are large enough for the largest page: 19 values of [`VALUE_BYTES_MAX`](crate::storage::VALUE_BYTES_MAX) stay below a
-//!   quarter.
+//! - **It rewrites a page on every tenth change, and writes both halves on a split**: in key order, each value of 16 KiB was written 3.5 to
+//!   4 times, and the first deletion on a page rewrote the other eight values. So for large values that sort after all existing keys,
+//!   [placeholders](Generation::insert_placeholders) are inserted first: one under each key and [`FILLERS`] after it, at about 60 bytes.
+//!   The pages then split while they are empty, and absorb three values and their deletions before the tenth change; of 256 values, all but
+//!   the few that share a page with earlier ones are written once. The fillers also prevent merges and keep pages small, so that a read
+//!   fetches 48 KiB instead of 150. A rewrite reclaims the space of deleted values. A placeholder is an empty value and is invisible to
+//!   readers; a crash may leave some, and a rewrite copies none.
+//! - **Its blob files are unsafe.** sled stores pages larger than a quarter of a segment in blob files, but does not sync them and does not
+//!   survive a full disk while writing them. Segments are therefore large enough for the largest page: 19 values of
+//!   [`VALUE_BYTES_MAX`](crate::storage::VALUE_BYTES_MAX) stay below a quarter.
 //!
 //! # Caveats
-//! - sled keeps at least 7 idle threads (`sled-io-N`) per *process*, once used, that no call ends. The file and its lock are
-//!   released when a [`Generation`] is dropped, some of it a moment later by one of them; opening waits for that
-//!   ([`LOCK_TRIES`]).
-//! - A flipped byte may cost keys silently, or bring back older content: at open sled skips the rest of a damaged log
-//!   segment, or takes it for the log's end, and overwrites what follows: of 891 random flips in a log of 3.5 MB without a copy,
-//!   818 made the start fail, and each of these had destroyed what followed. So the log is [checked](super::log_check) before, and a
-//!   [copy is retained](RetainedCopy) if it is suspect. The history's digest then tells whether the state is intact. In a log
-//!   too large to be copied on a mere doubt, damage to the very last message is not suspected.
-//! - sled's batches take one lock for the process: several servers in one process wait for each other's.
+//! - Once used, sled keeps at least 7 idle threads (`sled-io-N`) per *process*, which cannot be stopped. The file and its lock are released
+//!   when a [`Generation`] is dropped, in part a moment later by one of these threads; opening waits for that ([`LOCK_TRIES`]).
+//! - A flipped byte may silently lose keys or restore older content: on open, sled skips the rest of a damaged log segment, or treats it as
+//!   the end of the log and overwrites what follows. Of 891 random flips in a 3.5 MB log without a copy, 818 made the start fail, and each
+//!   of these destroyed the data after it. The log is therefore [checked](super::log_check) first, and a [copy is retained](RetainedCopy)
+//!   if it is suspect. The history's digest then shows whether the state is intact. In a log too large to be copied as a precaution, damage
+//!   to the very last message is not treated as suspect.
+//! - sled's batches take a process-wide lock, so batches of several servers in one process are serialized.
 
 use std::fs::{self, File};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
@@ -69,10 +67,10 @@ use crate::storage::KEY_BYTES_MAX;
 use crate::storage::files::{free_bytes, make_dir, remove_tree, sync_dir};
 use crate::throttle::yield_if_throttled;
 
-/// Size of sled's log segments. A page beyond a quarter of it goes to a blob file; see the module head.
+/// Size of sled's log segments. A page beyond a quarter of it goes to a blob file; see the module docs.
 pub(super) const SEGMENT_BYTES: usize = 2 * 1024 * 1024;
 
-/// The cache size that sled is given. Its smallest unit, one page in each of 256 parts, exceeds this; the effective bound is the
+/// The cache size that sled is given. Its smallest unit, one page in each of 256 shards, exceeds this; the effective bound is the
 /// [trimmer's](CacheTrimmer).
 const CACHE_CAPACITY: u64 = 1024 * 1024;
 
@@ -80,8 +78,8 @@ const CACHE_CAPACITY: u64 = 1024 * 1024;
 /// inserted, 12 elsewhere.
 const PAGE_VALUES: usize = 6;
 
-/// Disk space kept allocated behind the end of `db` for batches below [`SMALL_BATCH_BYTES`], and for the next open: larger batches are
-/// refused as on a full disk when they would have to take from it.
+/// Disk space kept allocated past the end of `db` for batches below [`SMALL_BATCH_BYTES`] and for the next open. A larger batch that would
+/// need it fails with a disk-full error.
 const RESERVE_BYTES: u64 = 8 * 1024 * 1024;
 
 /// Up to this size a batch may use the reserve: deletes and counters, which a member on a full disk must write to recover.
@@ -91,33 +89,35 @@ const SMALL_BATCH_BYTES: usize = 64 * 1024;
 /// or split. 2.5 to 5 were measured.
 const WRITE_FACTOR: u64 = 5;
 
-/// The smallest value that gets a placeholder, and the fewest such values in a batch: with fewer most of them share their
-/// pages with earlier ones, and the placeholders cost a sync.
+/// The minimum size of a value that gets a placeholder, and the minimum number of such values in a batch. With fewer, most of them share
+/// pages with earlier values, and the placeholders cost a sync.
 pub(super) const PLACEHOLDER_VALUE_BYTES: usize = 1024;
 pub(super) const PLACEHOLDERS_MIN: usize = 6;
 
-/// Values that get placeholders before the next sync: with one old page that is split and merged, half a segment. Within two segments sled
-/// has not yet reused the space that they have replaced. Values beyond it get none.
+/// Maximum number of values that get placeholders before the next sync. Together with one old page that is split and merged, they fill half
+/// a segment, and sled does not reuse the replaced space within two segments. Further values get none.
 pub(super) const PLACEHOLDERS_MAX: usize = 512;
 
-/// Placeholders behind each value's, under its key and one byte more: of the nine keys that a split leaves on a page three hold values.
+/// Extra placeholders after each value's own, under its key plus one byte. Of the nine keys that a split leaves on a page, three then hold
+/// values.
 pub(super) const FILLERS: u8 = 2;
 
-/// What a placeholder counts towards the bytes of a [chunk](Generation::chunk): skipping a few hundred takes as long as reading one page.
+/// The bytes that a placeholder counts for in a [chunk](Generation::chunk): skipping a few hundred takes as long as reading one page.
 const PLACEHOLDER_COST: usize = 128;
 
-/// Attempts, 10 ms apart, to open a database that its last owner in this process is still closing. Beyond it: `Error::Locked`.
+/// Attempts, 10 ms apart, to open a database that its previous owner in this process is still closing. After that, opening fails with
+/// `Error::Locked`.
 const LOCK_TRIES: usize = 300;
 const LOCK_PAUSE: Duration = Duration::from_millis(10);
 
-/// How long a flush may take. Beyond it sled's I/O thread is considered dead, and the handle is abandoned with its memory
-/// and its lock, rather than the calling thread. A disk of 1 MB/s writes the largest batch in a tenth of it.
+/// The timeout of a flush. After it, sled's I/O thread is considered dead, and the handle is leaked with its memory and lock so that the
+/// calling thread does not hang. A disk of 1 MB/s writes the largest batch in a tenth of this time.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Marks a generation that holds half a batch.
 const DAMAGED: &str = "DAMAGED";
 
-/// One sled database in its directory, open.
+/// An open sled database in its directory.
 pub(super) struct Generation {
     /// Generations are numbered from 1.
     pub(super) number: u64,
@@ -142,7 +142,7 @@ pub(super) struct Handle {
     pub(super) tree: Tree,
     trimmer: CacheTrimmer,
     db: Db,
-    /// Set when sled stopped answering: dropping it would wait for ever too.
+    /// Set when sled has stopped responding; dropping it would then block forever too.
     stalled: OnceLock<()>,
 }
 
@@ -158,14 +158,14 @@ pub(super) struct Chunk {
 }
 
 impl Chunk {
-    /// The first key behind the chunk; none when the range was empty.
+    /// The first key after the chunk; none when the range was empty.
     pub(super) fn end(&self) -> Option<Vec<u8>> {
         self.next.clone().or_else(|| self.entries.last().map(|(last, _)| after(last)))
     }
 }
 
 impl Generation {
-    /// Creates an empty generation and syncs it, in place of any leftover one of that number.
+    /// Creates an empty generation and syncs it, replacing any leftover with the same number.
     pub(super) fn create(dir: &Path, number: u64, fsync: bool) -> Result<Generation> {
         let path = dir.join(generation_name(number));
         remove_tree(&path)?;
@@ -186,7 +186,7 @@ impl Generation {
         made
     }
 
-    /// Opens the current generation at a start. If its log is suspect, a copy of it is retained.
+    /// Opens the current generation at startup. If its log is suspect, a copy of it is retained.
     pub(super) fn open_current(dir: &Path, number: u64, fsync: bool) -> Result<(Generation, Option<RetainedCopy>)> {
         let path = dir.join(generation_name(number));
         RetainedCopy::recover(&path)?;
@@ -197,7 +197,7 @@ impl Generation {
                 // If another handle has locked the files, they must stay as they are.
                 let end = if matches!(error, Error::Locked { .. }) { RetainedCopy::release } else { RetainedCopy::restore };
                 if let Some(Err(error)) = copy.map(end) {
-                    tracing::warn!(%error, "could not restore the state as it was before this start; the next start tries again");
+                    tracing::warn!(%error, "failed to restore the state from its retained copy; the next start will retry");
                 }
                 Err(error)
             }
@@ -212,10 +212,10 @@ impl Generation {
             return Err(Error::Corrupt {
                 path: mark,
                 offset: None,
-                what: format!("a batch was applied in part: {what}; restore the member from its peers or a backup"),
+                what: format!("a batch was partially applied: {what}; restore the member from its peers or a backup"),
             });
         }
-        // sled creates missing files, and would begin an empty database in place of a lost one.
+        // sled creates missing files, and would create an empty database in place of a lost one.
         for file in [path.join("db"), path.join("conf")] {
             let there = fs::metadata(&file).is_ok_and(|meta| meta.len() > 0);
             if !there {
@@ -261,7 +261,7 @@ impl Generation {
                     let len = file.metadata().map_err(|e| Error::io("read the size of", &db_path, e))?.len();
                     file.set_len(len).map_err(|e| Error::io("release the reserved space of", &db_path, e))?;
                 }
-                // If it is not an error of the disk, sled has found the files to be other than it wrote them.
+                // Any error other than an I/O error means that sled found its files damaged.
                 Err(Error::Failed(what)) => return Err(Error::Corrupt { path: path.to_owned(), offset: None, what }),
                 Err(error) => return Err(error),
             }
@@ -292,7 +292,7 @@ impl Generation {
 
     /// Stores the first error of a change: nothing is read or changed through this handle after it.
     pub(super) fn fail(&self, error: Error) -> Error {
-        tracing::warn!(path = %self.path.display(), %error, "writing the state failed: nothing more is written until it is reopened");
+        tracing::warn!(path = %self.path.display(), %error, "failed to write the state; refusing writes until it is reopened");
         self.failed.get_or_init(|| error).clone()
     }
 
@@ -334,8 +334,8 @@ impl Generation {
         Ok(chunk)
     }
 
-    /// Allocates pages for large values that are about to be put behind all others; see the module head. Readers see no change. Synced when
-    /// it returns, because sled may recycle what the splits have replaced while it takes the batch.
+    /// Allocates pages for large values that are about to be inserted after all existing keys; see the module docs. Readers see no change.
+    /// Syncs before returning, because sled may recycle the pages that the splits replaced while it applies the batch.
     pub(super) fn insert_placeholders<'a>(&self, puts: impl Iterator<Item = (&'a [u8], &'a [u8])>) -> Result<()> {
         let is_large = |(key, value): &(&[u8], &[u8])| value.len() >= PLACEHOLDER_VALUE_BYTES && key.len() < KEY_BYTES_MAX;
         let mut large: Vec<&[u8]> = puts.filter(is_large).map(|(key, _)| key).collect();
@@ -345,8 +345,8 @@ impl Generation {
         let handle = self.handle()?;
         self.applied.fetch_add(1, Ordering::SeqCst);
         let made = guarded(&self.path, "allocate pages in", || {
-            // Behind all existing keys they fall on one old page, and on no existing key; between old ones each would split another page,
-            // which would be written anew.
+            // Keys after all existing ones touch a single old page and no existing key. Between old keys, each would split a different page
+            // and cause it to be rewritten.
             let before = handle.tree.range(..=filler(last, FILLERS)).keys().next_back().transpose()?;
             let from = before.map_or(0, |before| large.partition_point(|key| *key <= before.as_ref()));
             let new = large.get(from..).filter(|new| new.len() >= PLACEHOLDERS_MIN).unwrap_or_default();
@@ -364,13 +364,13 @@ impl Generation {
         }
     }
 
-    /// Hands a batch to sled. The caller excludes readers, who would see half of it when it fails.
+    /// Passes a batch to sled. The caller must exclude readers, which would see a partial batch if it fails.
     pub(super) fn change(&self, batch: ::sled::Batch, bytes: usize) -> Result<()> {
         self.check()?;
         let handle = self.handle()?;
         self.applied.fetch_add(1, Ordering::SeqCst);
         if let Err(error) = guarded(&self.path, "apply to", || handle.tree.apply_batch(batch)) {
-            // After a failed write sled stops writing, and recovery drops the incomplete batch. After any other error it goes on.
+            // After a failed write sled stops writing, and recovery drops the incomplete batch. After any other error it keeps writing.
             if guarded(&self.path, "apply to", || handle.db.context.global_error()).is_ok() {
                 let _ = fs::write(self.path.join(DAMAGED), error.to_string());
                 let _ = sync_file(&self.path.join(DAMAGED)).and_then(|()| sync_dir(&self.path));
@@ -389,7 +389,7 @@ impl Generation {
 
     /// [`flush`](Self::flush) without checking for, or storing, a failure.
     ///
-    /// It runs on a thread of its own, joined before this returns, so that a flush that never ends does not block the caller for ever.
+    /// It runs on a thread of its own, joined before this returns, so that a flush that hangs does not block the caller forever.
     /// (sled's `flush_async` would block one of the few threads that do the writing: a deadlock between several servers.)
     fn drain(&self) -> Result<()> {
         let handle = self.handle()?;
@@ -409,18 +409,18 @@ impl Generation {
             }
             Err(_) => {
                 let _ = handle.stalled.set(());
-                Err(Error::Failed(format!("the state database {} does not finish writing", self.path.display())))
+                Err(Error::Failed(format!("timed out flushing the state database {}", self.path.display())))
             }
         }
     }
 
-    /// As [`sync`](Self::sync), and also for what reads have written: sled merges pages when it reads them.
+    /// As [`sync`](Self::sync), but also covers writes caused by reads: sled merges pages when it reads them.
     pub(super) fn sync_reads(&self) -> Result<()> {
         self.applied.fetch_add(1, Ordering::SeqCst);
         self.sync()
     }
 
-    /// Returns when every batch handed to sled before the call is on disk. Costs nothing when they are already.
+    /// Returns when every batch handed to sled before the call is on disk. Does nothing if they already are.
     pub(super) fn sync(&self) -> Result<()> {
         self.check()?;
         let applied = self.applied.load(Ordering::SeqCst);
@@ -451,7 +451,7 @@ impl Generation {
             rustix::fs::fallocate(&self.file, FallocateFlags::KEEP_SIZE, size, wanted)
         };
         match result {
-            // Where space cannot be reserved, sled runs out of it by itself.
+            // If the file system cannot reserve space, sled hits the full disk itself.
             Ok(()) | Err(Errno::OPNOTSUPP | Errno::NOSYS) => Ok(()),
             // The earlier reserve is enough. Holes in the file make it look smaller than it is, never larger.
             Err(Errno::NOSPC | Errno::DQUOT) if bytes <= SMALL_BATCH_BYTES && allocated.saturating_sub(size) >= least => Ok(()),
@@ -459,7 +459,7 @@ impl Generation {
         }
     }
 
-    /// Lets sled evict pages in step with what is touched. Failures do not matter: those pages hold no data.
+    /// Lets sled evict pages in proportion to the bytes touched. Failures do not matter: those pages hold no data.
     fn trim(&self, key: &[u8], bytes: usize) {
         if let Some(handle) = &self.handle {
             let _ = guarded(&self.path, "read", || handle.trimmer.touched(key, bytes as u64));
@@ -494,8 +494,8 @@ impl Drop for Generation {
     }
 }
 
-/// Removes an unfinished summary of sled's pages (its "snapshot"), which sled would take for a damaged one. The summary before it, or the
-/// log alone, holds the same.
+/// Removes an unfinished summary of sled's pages (its "snapshot"), which sled would treat as corrupt. The summary before it, or the
+/// log alone, holds the same information.
 fn remove_unfinished(path: &Path) {
     for entry in fs::read_dir(path).into_iter().flatten().flatten() {
         if entry.file_name().to_string_lossy().ends_with(".generating") {
@@ -505,7 +505,7 @@ fn remove_unfinished(path: &Path) {
     }
 }
 
-/// Allocates up to [`RESERVE_BYTES`] behind the end of the file, as far as there is space.
+/// Allocates up to [`RESERVE_BYTES`] past the end of the file, as far as there is space.
 fn extend_reserve(file: &File) {
     let len = file.metadata().map_or(0, |meta| meta.len());
     let fits = |bytes: &u64| rustix::fs::fallocate(file, FallocateFlags::KEEP_SIZE, len, *bytes).is_ok();
@@ -523,12 +523,12 @@ pub(super) fn sled_batch<'a>(
     out
 }
 
-/// The key of a placeholder behind `key`'s own.
+/// The key of a placeholder that follows the one under `key`.
 fn filler(key: &[u8], n: u8) -> Vec<u8> {
     [key, &[n]].concat()
 }
 
-/// The first key behind `key`.
+/// The first key after `key`.
 pub(super) fn after(key: &[u8]) -> Vec<u8> {
     [key, &[0]].concat()
 }

@@ -6,14 +6,14 @@ use std::path::Path;
 
 use crate::error::{Error, Result};
 
-/// Runs a call into sled. `what` it does, and to which database, is named in errors.
+/// Runs a call into sled. Errors name the `operation` and the database's `path`.
 ///
-/// `AssertUnwindSafe` holds because nothing of ours is left half changed: what the closures capture is either handed over, or
-/// thrown away when an error comes back. sled's own state may be half changed; after a failed change the handle is not
-/// used again, and a failed read changes nothing. sled's locks (parking_lot) are released by unwinding and know no poison.
-pub(super) fn guarded<T>(path: &Path, what: &'static str, call: impl FnOnce() -> ::sled::Result<T>) -> Result<T> {
+/// `AssertUnwindSafe` holds because none of our state is left half modified: captured values are either moved into sled or discarded on
+/// error. sled's own state may be half modified, but the handle is not used again after a failed write, and a failed read changes nothing.
+/// sled's locks (parking_lot) are released by unwinding and are not poisoned.
+pub(super) fn guarded<T>(path: &Path, operation: &'static str, call: impl FnOnce() -> ::sled::Result<T>) -> Result<T> {
     match catch_unwind(AssertUnwindSafe(call)) {
-        Ok(result) => result.map_err(|error| translate(path, what, error)),
+        Ok(result) => result.map_err(|error| translate(path, operation, error)),
         Err(panic) => {
             let text = panic.downcast_ref::<String>().map(String::as_str).or_else(|| panic.downcast_ref::<&str>().copied());
             // Some of sled's messages print a whole page.
@@ -27,17 +27,17 @@ fn corrupt(path: &Path, what: String) -> Error {
     Error::Corrupt { path: path.to_owned(), offset: None, what }
 }
 
-fn translate(path: &Path, what: &'static str, error: ::sled::Error) -> Error {
+fn translate(path: &Path, operation: &'static str, error: ::sled::Error) -> Error {
     use io::ErrorKind::{InvalidData, NotFound, Other, UnexpectedEof};
     match error {
-        // A file that is missing, ends too early, or that sled itself rejects (the kernel never says Other): the disk works, but the file
-        // is not what was written.
+        // A file that is missing, truncated, or rejected by sled itself (the kernel never returns `Other`): the disk works, but the file is
+        // damaged.
         ::sled::Error::Io(e) if matches!(e.kind(), UnexpectedEof | InvalidData | NotFound | Other) && !is_lock_held(&e) => {
             corrupt(path, format!("sled: {e}"))
         }
-        ::sled::Error::Io(e) => Error::io(what, path, e),
+        ::sled::Error::Io(e) => Error::io(operation, path, e),
         ::sled::Error::Corruption { .. } => corrupt(path, format!("sled: {error}")),
-        other => Error::Failed(format!("{what} {}: sled: {other}", path.display())),
+        other => Error::Failed(format!("{operation} {}: sled: {other}", path.display())),
     }
 }
 

@@ -1,25 +1,25 @@
-//! Checks sled's log before sled opens it: is it as sled wrote it?
+//! Verifies the integrity of sled's log before sled opens it.
 //!
-//! sled takes the first message of the newest part of its log whose checksum does not match for a write that a crash cut short: it
-//! overwrites what follows with zeros and continues there. After a power cut that is right. After a flipped bit, or a single faulty read,
-//! it destroys intact data; and elsewhere in the log sled drops the damaged pages and reuses their space. So the whole log is read before
-//! an open, nothing is written, and if something is suspect a [copy is retained](super::retained) until the state was verified.
+//! In the newest part of its log, sled treats the first message with a bad checksum as a torn write: it zeroes everything after it and
+//! continues from there. That is correct after a power cut, but after a flipped bit or a single faulty read it destroys intact data.
+//! Elsewhere in the log, sled drops the damaged pages and reuses their space. The whole log is therefore checked read-only before opening,
+//! and if anything is suspect a [copy is retained](super::retained) until the state is verified.
 //!
 //! ```text
 //! segment   20 bytes  crc32 of the rest, !(first log position), !(position known to be stable)   (i64, the top bit kept)
 //!                  …  messages, one after the other
-//! message          4  crc32 of body and head
+//! message          4  crc32 of body and header
 //!                  1  kind: 1 to 11; 0 is no message
 //!           1 to 9 x3  length of the body, segment's number, page: as sled writes integers
 //!                  …  body
 //! ```
 //!
-//! # What is suspect
-//! - A segment whose head is neither zeros nor matches its checksum.
+//! # Suspect content
+//! - A segment whose header is neither zeros nor matches its checksum.
 //! - In any segment but the newest: bytes that are neither zeros nor a message of that segment, where a message should begin.
-//! - In the newest segment, where the log ends in zeros or in the segment's former content: such bytes with a message of that segment
-//!   behind them. Damage to the very last message looks like the log's end: [`LogFindings::ambiguous_end`] reports that doubt, and
-//!   [`LogFindings::damaged_end`] the cases in which the message's head is left to tell.
+//! - In the newest segment, where the log ends in zeros or in the segment's former content: such bytes followed by a message of that
+//!   segment. Damage to the very last message is indistinguishable from the end of the log: [`LogFindings::ambiguous_end`] reports that
+//!   doubt, and [`LogFindings::damaged_end`] the cases in which the message's header is still recognizable.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -27,26 +27,26 @@ use std::path::Path;
 
 use crate::error::{Error, Result};
 
-/// Sizes of a segment's head, and of the longest head of a message: no message begins closer to the segment's end.
-const SEGMENT_HEAD: usize = 20;
-const MESSAGE_HEAD_MAX: usize = 32;
+/// The size of a segment header, and the maximum size of a message header. No message starts closer than that to the segment's end.
+const SEGMENT_HEADER: usize = 20;
+const MESSAGE_HEADER_MAX: usize = 32;
 
-/// The kind that ends a segment before its end, and the highest kind.
+/// The kind that terminates a segment early, and the highest kind.
 const KIND_CAP: u8 = 2;
 const KIND_MAX: u8 = 11;
 
 /// The result of [`check_log`].
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct LogFindings {
-    /// The first place that is not as sled wrote it: its offset in the file, and a description.
+    /// The first damaged location: its offset in the file, and a description.
     pub suspect: Option<(u64, &'static str)>,
     /// The log ends in bytes that are either a segment's former content or a damaged message.
     pub ambiguous_end: bool,
-    /// Where these bytes begin, if they have the head of a message of this segment: it is damaged, or a crash has cut it short.
+    /// The offset of these bytes, if they start with a message header of this segment: the message is damaged or torn.
     pub damaged_end: Option<u64>,
 }
 
-/// Checks the log in `path`, of segments of `segment` bytes.
+/// Checks the log in `path`, whose segments have `segment` bytes.
 ///
 /// # Errors
 /// `Io` when it cannot be read.
@@ -61,15 +61,15 @@ pub(super) fn check_log(path: &Path, segment: usize) -> Result<LogFindings> {
     let mut ends: Vec<(i64, u64, usize)> = Vec::new();
     for at in (0..len).step_by(segment.max(1)) {
         let bytes = read_segment(&file, at, &mut buffer).map_err(fault)?;
-        let Some(head) = bytes.get(..SEGMENT_HEAD) else {
+        let Some(head) = bytes.get(..SEGMENT_HEADER) else {
             if bytes.iter().any(|byte| *byte != 0) {
-                findings.suspect.get_or_insert((at, "a segment that ends within its head"));
+                findings.suspect.get_or_insert((at, "a segment's header is truncated"));
             }
             continue;
         };
         let Some(position) = segment_position(head) else {
             if head.iter().any(|byte| *byte != 0) {
-                findings.suspect.get_or_insert((at, "a segment's head does not match its checksum"));
+                findings.suspect.get_or_insert((at, "a segment's header does not match its checksum"));
             }
             continue;
         };
@@ -85,7 +85,7 @@ pub(super) fn check_log(path: &Path, segment: usize) -> Result<LogFindings> {
         }
         let bytes = read_segment(&file, at, &mut buffer).map_err(fault)?;
         if (end + 1..bytes.len()).any(|from| message(bytes, from, number(position, segment)).is_some()) {
-            findings.suspect.get_or_insert((at + end as u64, "a message does not match its checksum, and there are others behind it"));
+            findings.suspect.get_or_insert((at + end as u64, "a message does not match its checksum, and valid messages follow it"));
         }
         findings.ambiguous_end = true;
         findings.damaged_end = unverified_message(bytes, end, number(position, segment)).map(|_| at + end as u64);
@@ -111,7 +111,7 @@ fn number(position: i64, segment: usize) -> u64 {
     position.unsigned_abs() / (segment.max(1) as u64)
 }
 
-/// The log position of a segment, from its head; none when the head is damaged.
+/// The log position of a segment, from its header; none when the header is damaged.
 fn segment_position(head: &[u8]) -> Option<i64> {
     let (crc, rest) = head.split_first_chunk::<4>()?;
     if crc32fast::hash(rest) != !u32::from_le_bytes(*crc) {
@@ -123,13 +123,13 @@ fn segment_position(head: &[u8]) -> Option<i64> {
 
 /// Walks over the messages. Returns the offset of the first bytes that are neither a message nor zeros.
 fn walk(bytes: &[u8], segment: usize, number: u64) -> Option<usize> {
-    let mut at = SEGMENT_HEAD;
-    while at + MESSAGE_HEAD_MAX <= segment {
+    let mut at = SEGMENT_HEADER;
+    while at + MESSAGE_HEADER_MAX <= segment {
         match message(bytes, at, number) {
             Some((KIND_CAP, _)) => return None,
             Some((_, end)) => at = end,
             None => {
-                // When sled cuts its log off at an open, it leaves the segment's last byte as it was.
+                // When sled truncates its log on open, it leaves the segment's last byte unchanged.
                 let rest = bytes.get(at..).unwrap_or_default();
                 let rest = if bytes.len() == segment { rest.split_last().map_or(rest, |(_, rest)| rest) } else { rest };
                 return rest.iter().any(|byte| *byte != 0).then_some(at);
@@ -144,7 +144,7 @@ fn message(bytes: &[u8], at: usize, number: u64) -> Option<(u8, usize)> {
     unverified_message(bytes, at, number).and_then(|(kind, end, is_intact)| is_intact.then_some((kind, end)))
 }
 
-/// What has the head of a message at `at`: its kind, its end, and whether it matches its checksum.
+/// The message at `at`, if its header is plausible: its kind, its end, and whether it matches its checksum.
 fn unverified_message(bytes: &[u8], at: usize, number: u64) -> Option<(u8, usize, bool)> {
     let head = bytes.get(at..)?;
     let (crc, rest) = head.split_first_chunk::<4>()?;
@@ -187,7 +187,8 @@ fn integer(bytes: &[u8]) -> Option<(u64, &[u8])> {
     Some((value, rest))
 }
 
-/// Any log can be checked, and what is found lies within it. Checksums that begin with an even byte are corrected: a fuzzer rarely guesses them.
+/// Any input can be checked, and all reported offsets lie within it. Checksums that begin with an even byte are corrected: a fuzzer rarely
+/// guesses them.
 #[cfg(fuzzing)]
 pub(crate) fn fuzz(input: &[u8]) {
     const SEGMENT: usize = 128;
@@ -197,12 +198,12 @@ pub(crate) fn fuzz(input: &[u8]) {
         }
     };
     let mut log = input.to_vec();
-    for segment in log.chunks_mut(SEGMENT).filter(|segment| segment.len() >= SEGMENT_HEAD) {
+    for segment in log.chunks_mut(SEGMENT).filter(|segment| segment.len() >= SEGMENT_HEADER) {
         let position = i64::from(segment[4] % 4) * SEGMENT as i64;
         segment[4..12].copy_from_slice(&(position ^ i64::MAX).to_le_bytes());
-        let (crc, head) = segment[..SEGMENT_HEAD].split_at_mut(4);
+        let (crc, head) = segment[..SEGMENT_HEADER].split_at_mut(4);
         correct(crc, head);
-        let mut at = SEGMENT_HEAD;
+        let mut at = SEGMENT_HEADER;
         while let Some((_, end, _)) = unverified_message(segment, at, number(position, SEGMENT)) {
             let body = end - integer(&segment[at + 5..]).expect("the body's length").0 as usize;
             let summed = [&segment[body..end], &segment[at + 4..body]].concat();
@@ -211,8 +212,8 @@ pub(crate) fn fuzz(input: &[u8]) {
         }
     }
     let file = tempfile::NamedTempFile::new().expect("a temporary file");
-    file.as_file().write_all_at(&log, 0).expect("it is written");
-    let findings = check_log(file.path(), SEGMENT).expect("it is read");
+    file.as_file().write_all_at(&log, 0).expect("write the log");
+    let findings = check_log(file.path(), SEGMENT).expect("read the log");
     assert!(findings.suspect.map(|(at, _)| at).into_iter().chain(findings.damaged_end).all(|at| at < log.len() as u64));
 }
 
@@ -222,8 +223,8 @@ mod tests {
 
     const SEGMENT: usize = 8 * 1024;
 
-    /// A closed log that has gone through many segments, some of them reused: how many are left depends on sled's threads, but not fewer
-    /// than what the values need, some 16 KB.
+    /// A closed log that has gone through many segments, some of them reused. Its size depends on sled's threads, but is at least the 16 KB
+    /// or so that the values need.
     fn log(dir: &Path) -> Vec<u8> {
         let db = ::sled::Config::new().path(dir).segment_size(SEGMENT).flush_every_ms(None).open().unwrap();
         for round in 0..15_u32 {
@@ -236,19 +237,19 @@ mod tests {
         std::fs::read(dir.join("db")).unwrap()
     }
 
-    fn look(dir: &Path, bytes: &[u8]) -> LogFindings {
+    fn check_bytes(dir: &Path, bytes: &[u8]) -> LogFindings {
         let path = dir.join("copy");
         std::fs::write(&path, bytes).unwrap();
         check_log(&path, SEGMENT).unwrap()
     }
 
     #[test]
-    fn a_log_as_sled_wrote_it_is_not_suspect() {
+    fn intact_log_is_not_suspect() {
         let dir = tempfile::tempdir().unwrap();
         let bytes = log(dir.path());
         assert!(bytes.len() > 2 * SEGMENT, "{}", bytes.len());
-        assert_eq!(look(dir.path(), &bytes).suspect, None);
-        // Nor is a log that sled has changed by opening it.
+        assert_eq!(check_bytes(dir.path(), &bytes).suspect, None);
+        // A log that sled has modified by opening it is not suspect either.
         for _ in 0..3 {
             // sled releases its file a moment after it was dropped.
             let open = || ::sled::Config::new().path(dir.path()).segment_size(SEGMENT).flush_every_ms(None).open();
@@ -256,18 +257,18 @@ mod tests {
             drop(opened.unwrap());
             assert_eq!(check_log(&dir.path().join("db"), SEGMENT).unwrap().suspect, None);
         }
-        assert_eq!(look(dir.path(), &[]), LogFindings::default());
+        assert_eq!(check_bytes(dir.path(), &[]), LogFindings::default());
     }
 
     #[test]
-    fn a_flipped_bit_is_found() {
+    fn detects_flipped_bit() {
         let dir = tempfile::tempdir().unwrap();
         let bytes = log(dir.path());
         let (mut seen, mut doubtful, mut unused) = (0, 0, 0);
         for at in (0..bytes.len()).step_by(59) {
             let mut bytes = bytes.clone();
             bytes[at] ^= 1 << (at % 8);
-            let findings = look(dir.path(), &bytes);
+            let findings = check_bytes(dir.path(), &bytes);
             match findings.suspect {
                 Some((offset, _)) => {
                     assert!(offset <= at as u64 && at as u64 - offset < SEGMENT as u64, "{at}: {findings:?}");
@@ -275,29 +276,29 @@ mod tests {
                 }
                 None if findings.ambiguous_end => doubtful += 1,
                 // The last bytes of a segment, in which no message begins.
-                None => unused += usize::from(at % SEGMENT >= SEGMENT - MESSAGE_HEAD_MAX - SEGMENT_HEAD),
+                None => unused += usize::from(at % SEGMENT >= SEGMENT - MESSAGE_HEADER_MAX - SEGMENT_HEADER),
             }
         }
         let all = bytes.len().div_ceil(59);
-        // What is not found is in the newest segment, at the log's end, or unused.
+        // Undetected flips are in the newest segment, at the end of the log, or in unused bytes.
         assert!(seen + doubtful + unused == all && doubtful * 59 <= SEGMENT, "{seen} + {doubtful} + {unused} of {all}");
     }
 
     #[test]
-    fn damage_to_the_last_message_is_found() {
+    fn detects_damaged_last_message() {
         let dir = tempfile::tempdir().unwrap();
         let db = ::sled::Config::new().path(dir.path()).segment_size(SEGMENT).flush_every_ms(None).open().unwrap();
         db.insert("key", "the last value").unwrap();
         db.flush().unwrap();
         let mut bytes = std::fs::read(dir.path().join("db")).unwrap();
-        assert_eq!(look(dir.path(), &bytes), LogFindings::default());
+        assert_eq!(check_bytes(dir.path(), &bytes), LogFindings::default());
         let at = bytes.windows(4).rposition(|window| window == b"last").unwrap();
         bytes[at] ^= 1;
-        assert!(look(dir.path(), &bytes).damaged_end.is_some_and(|offset| offset < at as u64));
+        assert!(check_bytes(dir.path(), &bytes).damaged_end.is_some_and(|offset| offset < at as u64));
     }
 
     #[test]
-    fn integers_are_sleds() {
+    fn decodes_sled_integers() {
         for (bytes, value) in [
             (&[0][..], 0),
             (&[240], 240),

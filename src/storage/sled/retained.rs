@@ -1,14 +1,14 @@
-//! A retained copy of a generation, for as long as it is not certain that the generation is intact.
+//! A backup copy of a generation, retained until the generation is known to be intact.
 //!
-//! sled changes the files that it opens, and overwrites whatever it takes for the end of its log; see [`log_check`](super::log_check). So a
-//! directory whose log is suspect is copied before it is opened. The copy is removed once the state was found intact. If the state is
-//! refused, the copy takes the directory's place: a failed start leaves everything as it was, for another attempt, another release, or a
-//! repair by hand.
+//! sled modifies the files that it opens, and overwrites anything that it considers the end of its log; see
+//! [`log_check`](super::log_check). A directory whose log is suspect is therefore copied before it is opened. The copy is removed once the
+//! state is verified. If the state is rejected, the copy replaces the directory, so a failed start leaves the files unchanged for a retry,
+//! another release, or a manual repair.
 //!
 //! ```text
-//! gen-0000002.keep.tmp/   a copy that is being made or removed: ignored
+//! gen-0000002.keep.tmp/   a copy that is being created or removed: ignored
 //! gen-0000002.keep/       a complete and synced copy: while it exists, it is valid and gen-0000002/ is not
-//! gen-0000002.undone/     what a refused start has changed: about to be removed
+//! gen-0000002.undone/     the files that a failed start modified: about to be removed
 //! ```
 
 use std::ffi::OsString;
@@ -19,18 +19,18 @@ use super::log_check::{LogFindings, check_log};
 use crate::error::{Error, Result};
 use crate::storage::files::{copy_dir, remove_tree, sync_dir};
 
-/// A log up to this size is copied before it is opened even if the only doubt is whether its last message is complete, which is so after
-/// most starts. A larger one is copied only when it is certainly not as sled wrote it: a copy takes time and space.
+/// A log up to this size is copied before opening even if the only doubt is whether its last message is complete, which is the case on most
+/// starts. A larger log is copied only if it definitely differs from what sled wrote, because a copy takes time and space.
 const COPY_BYTES: u64 = 64 * 1024 * 1024;
 
-/// A copy of the directory `path`, beside it.
+/// A copy of the directory `path`, stored next to it.
 #[derive(Debug)]
 pub(super) struct RetainedCopy {
     path: PathBuf,
 }
 
 impl RetainedCopy {
-    /// Copies a generation whose log, of segments of `segment` bytes, may not be as sled wrote it.
+    /// Copies a generation if its log may be damaged. `segment` is the log's segment size in bytes.
     ///
     /// # Errors
     /// `Io`.
@@ -40,14 +40,14 @@ impl RetainedCopy {
         let Ok(meta) = fs::metadata(&db) else { return Ok(None) };
         let LogFindings { suspect, ambiguous_end, .. } = check_log(&db, segment)?;
         if let Some((offset, what)) = suspect {
-            // A power cut in the middle of a write leaves the same traces, and is no damage.
-            tracing::warn!(path = %db.display(), offset, what, "the state's log may be damaged; keeping a copy until the state was verified");
+            // A power cut in the middle of a write leaves the same traces, but is not corruption.
+            tracing::warn!(path = %db.display(), offset, what, "the state's log may be damaged; keeping a copy until it is verified");
         } else if !ambiguous_end || meta.len() > COPY_BYTES {
             return Ok(None);
         }
         match RetainedCopy::make(path) {
             Err(error) if error.is_disk_full() && suspect.is_none() => {
-                tracing::warn!(path = %db.display(), "no space for a copy of the state's log, which is opened without one");
+                tracing::warn!(path = %db.display(), "no space for a copy of the state's log, opening it without one");
                 Ok(None)
             }
             made => made.map(Some),
@@ -57,7 +57,7 @@ impl RetainedCopy {
     /// Copies the directory with its content, and syncs the copy.
     ///
     /// # Errors
-    /// `Io`; nothing is left of the copy then.
+    /// `Io`; the partial copy is then removed.
     pub fn make(path: &Path) -> Result<RetainedCopy> {
         let unfinished = beside(path, ".keep.tmp");
         let made = copy_dir(path, &unfinished).and_then(|()| {
@@ -72,14 +72,14 @@ impl RetainedCopy {
         Ok(RetainedCopy { path: path.to_owned() })
     }
 
-    /// Finishes what an earlier process began: an existing copy takes its directory's place.
+    /// Completes the work of an interrupted start: an existing copy replaces its directory.
     ///
     /// # Errors
     /// `Io`.
     pub fn recover(path: &Path) -> Result<()> {
         remove_tree(&beside(path, ".keep.tmp"))?;
         if beside(path, ".keep").exists() {
-            tracing::warn!(path = %path.display(), "the last start did not finish: restoring the state as it was before");
+            tracing::warn!(path = %path.display(), "the last start did not finish: restoring the state from its retained copy");
             RetainedCopy { path: path.to_owned() }.restore()?;
         }
         remove_tree(&beside(path, ".undone"))
@@ -95,7 +95,7 @@ impl RetainedCopy {
         rename(&kept, &unfinished)?;
         sync_beside(&self.path)?;
         if let Err(error) = remove_tree(&unfinished) {
-            tracing::warn!(%error, "could not remove a copy of the state that is no longer needed; the next start tries again");
+            tracing::warn!(%error, "failed to remove an obsolete copy of the state; the next start will retry");
         }
         Ok(())
     }
@@ -126,7 +126,7 @@ fn rename(from: &Path, to: &Path) -> Result<()> {
     fs::rename(from, to).map_err(|err| Error::io("rename", from, err))
 }
 
-/// Makes renames beside the directory durable.
+/// Makes renames in the parent directory durable.
 fn sync_beside(path: &Path) -> Result<()> {
     sync_dir(path.parent().unwrap_or(path))
 }
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_is_removed_or_restored() {
+    fn copy_is_released_or_restored() {
         let dir = tempfile::tempdir().unwrap();
         let path = generation(dir.path());
         let kept = RetainedCopy::make(&path).unwrap();

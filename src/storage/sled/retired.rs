@@ -1,13 +1,13 @@
-//! The files of a generation that is not used any more, removed a little at a time.
+//! Incremental removal of the files of a generation that is no longer used.
 //!
-//! A file system that passes freed blocks on to its disk (`discard`) keeps the disk busy meanwhile, and every sync of the log waits: 9 ms for each
-//! 16 MiB were measured. Others hold their journal. So `db` is truncated in steps before the directory is removed.
+//! A file system that passes freed blocks on to the disk (`discard`) keeps the disk busy, which delays every log sync: 9 ms per 16 MiB were
+//! measured. Other file systems block on their journal. `db` is therefore truncated in steps before the directory is removed.
 //!
 //! ```text
 //! db: 400 MB --shrink--> 399.5 MB --shrink--> ... --remove--> no directory
 //! ```
 //!
-//! Nothing depends on it: what a failure or a crash leaves is removed by the next open.
+//! Removal is best effort: the next open removes anything that a failure or crash leaves.
 
 use std::fs::File;
 use std::path::PathBuf;
@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use crate::storage::files::{free_bytes, remove_tree};
 
-/// The steps, and the pause after each, when space has to come back soon. A gigabyte takes a fifth of a second, and what the disk needs.
+/// The step size and the pause after each step when space must be reclaimed quickly. A gigabyte takes 0.2 s plus the disk's time.
 const QUICK_BYTES: u64 = 16 * 1024 * 1024;
 const QUICK_PAUSE: Duration = Duration::from_millis(3);
 
@@ -42,7 +42,7 @@ impl Retired {
         free_bytes(&self.path) < FREE_BYTES_LOW
     }
 
-    /// Frees so many bytes. Returns false if no more than that is left, or if it fails: the rest is for [`remove`](Self::remove).
+    /// Frees `bytes`. Returns false if no more than that is left, or on failure; [`remove`](Self::remove) handles the rest.
     pub(super) fn shrink(&self, bytes: u64) -> bool {
         let len = self.disk_bytes().saturating_sub(bytes);
         len > 0 && File::options().write(true).open(self.path.join("db")).and_then(|file| file.set_len(len)).is_ok()
@@ -54,7 +54,7 @@ impl Retired {
             std::thread::sleep(QUICK_PAUSE);
         }
         if let Err(error) = remove_tree(&self.path) {
-            tracing::warn!(%error, "could not remove an old generation of the state; the next start tries again");
+            tracing::warn!(%error, "failed to remove an old generation of the state; the next start will retry");
         }
     }
 }

@@ -1,17 +1,17 @@
-//! The rewrite: copies everything live to the next generation, which is how the space of deleted values comes back.
+//! The rewrite: copies all live data to the next generation to reclaim the space of deleted values.
 //!
-//! The copy goes in key order and bounded steps. A batch that is applied meanwhile also changes the copy where the cursor has passed; keys
-//! from the cursor on are copied later, with the values that they have then. So at any time the copy holds exactly the live keys below the
-//! cursor:
+//! The copy proceeds in key order and in bounded steps. A batch that is applied meanwhile also changes the copy where the cursor has
+//! passed; keys from the cursor on are copied later, with the values that they have then. So at any time the copy holds exactly the live
+//! keys below the cursor:
 //!
 //! ```text
 //! live a=1 b=1 c=1 d=1   copied: a b | cursor: c      batch: a=2, -b, c=2, -d
 //! live a=2 c=2           copy a=2                      then c is copied as 2; d no longer exists
 //! ```
 //!
-//! At the end the copy is synced, `CURRENT` is replaced (written beside, synced, renamed, directory synced), readers are moved over, and
-//! the old directory is [removed](super::retired), in steps too. An error in the copy aborts the rewrite and removes the copy; a rewrite
-//! never touches the live generation, whatever happens to it. A damaged page also aborts it.
+//! At the end the copy is synced, `CURRENT` is replaced (written to a temporary file, synced, renamed, directory synced), readers are moved
+//! over, and the old directory is [removed](super::retired), in steps too. An error in the copy aborts the rewrite and removes the copy; a
+//! rewrite never touches the live generation, whatever happens to it. A damaged page also aborts it.
 
 use super::current::{read_current, write_current};
 use super::generation::{Generation, sled_batch};
@@ -20,16 +20,16 @@ use crate::error::{Error, Result};
 use crate::lock::lock;
 use crate::storage::WriteBatch;
 
-/// How many entries ahead, and how many bytes of them, a rewrite [inserts placeholders](Generation::insert_placeholders) for: eight
-/// batches.
+/// The look-ahead, in entries and bytes, for which a rewrite [inserts placeholders](Generation::insert_placeholders): eight batches.
 const AHEAD_ENTRIES: usize = 4 * CHUNK_ENTRIES;
 const AHEAD_BYTES: usize = 2 * 1024 * 1024;
 
-/// How many bytes of the old generation a step frees, for each that it may copy: both take the disk about as long. And the least that it frees.
+/// Bytes of the old generation that a step frees for each byte that it may copy (both take about the same disk time), and the minimum per
+/// step.
 const FREE_FACTOR: u64 = 8;
 const FREE_BYTES_MIN: u64 = 256 * 1024;
 
-/// A copy under way: `to` holds every live key below `cursor` and none from there on.
+/// A rewrite in progress: `to` holds every live key below `cursor` and none from there on.
 pub(super) struct Rewrite {
     to: Generation,
     cursor: Vec<u8>,
@@ -118,8 +118,8 @@ impl Sled {
                 None => return self.switch().map(|()| self.shrink_retired(max_bytes)),
                 Some(bytes) => copied += bytes,
             }
-            // One chunk in flight at most: what sled has not written yet is in memory. And to the disk at once, because the log's next sync
-            // has to wait for all that the device has taken until then.
+            // Keep at most one chunk in flight, because sled holds unwritten data in memory. Sync immediately, because the log's next sync
+            // must wait for all earlier writes to the device.
             if let Some(rewrite) = &self.read().rewrite {
                 rewrite.to.sync()?;
             }
@@ -153,7 +153,7 @@ impl Sled {
         Ok(Some(copied))
     }
 
-    /// Lets the copy allocate pages for the next entries, beside readers.
+    /// Allocates pages in the copy for the next entries, without blocking readers.
     fn insert_placeholders_ahead(&self) -> Result<()> {
         let end = {
             let state = self.read();
@@ -189,7 +189,7 @@ impl Sled {
             if written.is_err() && read_current(&self.dir).is_ok_and(|number| number == Some(live.number)) {
                 return written;
             }
-            // CURRENT may have been replaced on disk or not, and later batches could go to the wrong generation. Both generations stay.
+            // CURRENT may or may not have been replaced on disk, and later batches could go to the wrong generation. Both generations stay.
             let in_doubt = written.map_err(|error| live.fail(error)).err();
             if in_doubt.is_some() {
                 *current = None;
@@ -210,7 +210,7 @@ impl Sled {
         Ok(())
     }
 
-    /// Applies a batch to the copy of a rewrite under way, which is aborted if that fails.
+    /// Applies a batch to the copy of a rewrite in progress, which is aborted if that fails.
     pub(super) fn apply_to_copy(&self, batch: &WriteBatch, bytes: usize) {
         let failed = self.read().rewrite.as_ref().and_then(|rewrite| rewrite.apply(batch, bytes).err());
         if failed.is_some() {
@@ -219,11 +219,11 @@ impl Sled {
     }
 
     /// Removes the incomplete copy, or what is left of the replaced generation. The live generation is not affected.
-    pub(super) fn abort_rewrite(&self, why: Option<Error>) {
+    pub(super) fn abort_rewrite(&self, cause: Option<Error>) {
         let mut state = self.write();
         let rewrite = state.rewrite.take();
         if rewrite.is_some() {
-            state.aborted = why;
+            state.aborted = cause;
         }
         drop(state);
         if let Some(rewrite) = rewrite {

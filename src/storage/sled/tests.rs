@@ -1,4 +1,4 @@
-//! The backend on sled: files, generations, rewrites, placeholders, and a model.
+//! Tests of the sled backend: files, generations, rewrites, placeholders, and a model.
 
 use super::generation::{FILLERS, PLACEHOLDER_VALUE_BYTES, PLACEHOLDERS_MAX, PLACEHOLDERS_MIN};
 use super::*;
@@ -83,7 +83,7 @@ fn assert_corrupt(error: &Error, file: &str) {
 }
 
 #[test]
-fn the_layout_is_as_described_and_private() {
+fn layout_and_permissions_match_docs() {
     let dir = tempdir();
     let state = dir.path().join("a/state");
     let backend = Sled::open(&state).unwrap();
@@ -103,8 +103,8 @@ fn the_layout_is_as_described_and_private() {
 }
 
 #[test]
-fn the_replaced_files_are_removed_in_steps_while_batches_are_applied() {
-    // Not in memory, which may count as a disk that is nearly full.
+fn replaced_files_are_removed_in_steps_between_batches() {
+    // Not in memory, where the file system may count as nearly full.
     let dir = tempfile::tempdir().unwrap();
     let old = dir.path().join("gen-0000001");
     let switched = || {
@@ -130,7 +130,7 @@ fn the_replaced_files_are_removed_in_steps_while_batches_are_applied() {
     assert_eq!(names(dir.path()), ["CURRENT", "gen-0000002"]);
     assert_eq!(dump(&backend).unwrap(), replay(&batches));
     drop(backend);
-    // The rest goes at once when the next rewrite begins, and when the store is closed.
+    // The remainder is removed at once when the next rewrite begins, and when the store is closed.
     let backend = switched();
     backend.start_rewrite().unwrap();
     assert_eq!(names(dir.path()), ["CURRENT", "gen-0000003", "gen-0000004"]);
@@ -140,7 +140,7 @@ fn the_replaced_files_are_removed_in_steps_while_batches_are_applied() {
 }
 
 #[test]
-fn leftover_generations_are_removed_and_other_files_are_not() {
+fn open_removes_only_leftover_generations() {
     let dir = tempdir();
     drop(Sled::open(dir.path()).unwrap());
     for name in ["gen-0000002", "gen-0000007", "gen-8", "lost+found"] {
@@ -171,7 +171,7 @@ fn crashed(dir: &Path) -> tempfile::TempDir {
 
 /// A crash before the activation of a replacement leaves the old state, a crash after it the new one.
 #[test]
-fn a_replacement_is_current_once_it_was_activated() {
+fn replacement_is_current_after_activation() {
     let dir = tempdir();
     let old = Sled::open(dir.path()).unwrap();
     old.apply(&puts(0..100, 1, 1000)).unwrap();
@@ -208,7 +208,7 @@ fn a_replacement_is_current_once_it_was_activated() {
 }
 
 #[test]
-fn a_dropped_replacement_leaves_nothing() {
+fn dropped_replacement_leaves_no_files() {
     let dir = tempdir();
     let old = Sled::open(dir.path()).unwrap();
     old.apply(&puts(0..10, 1, 100)).unwrap();
@@ -225,7 +225,7 @@ fn a_dropped_replacement_leaves_nothing() {
 
 /// A process that dies while it creates the very first generation leaves a `CURRENT` that names none.
 #[test]
-fn an_interrupted_creation_starts_again() {
+fn interrupted_creation_is_retried() {
     let dir = tempdir();
     write_current(dir.path(), 0).unwrap();
     fs::create_dir(dir.path().join("gen-0000001")).unwrap();
@@ -236,7 +236,7 @@ fn an_interrupted_creation_starts_again() {
 }
 
 #[test]
-fn a_damaged_current_file_is_refused_by_name() {
+fn damaged_current_file_is_named_in_error() {
     let dir = tempdir();
     drop(Sled::open(dir.path()).unwrap());
     let current = dir.path().join(CURRENT);
@@ -261,7 +261,7 @@ fn a_damaged_current_file_is_refused_by_name() {
 }
 
 #[test]
-fn a_missing_database_is_not_created_anew() {
+fn missing_database_is_not_recreated() {
     let dir = tempdir();
     drop(Sled::open(dir.path()).unwrap());
     fs::remove_file(dir.path().join("gen-0000001/db")).unwrap();
@@ -271,7 +271,7 @@ fn a_missing_database_is_not_created_anew() {
 }
 
 #[test]
-fn an_open_store_is_locked_and_a_dropped_one_is_not() {
+fn store_is_locked_until_dropped() {
     let dir = tempdir();
     let first = Sled::open(dir.path()).unwrap();
     assert!(matches!(open_error(dir.path()), Error::Locked { .. }));
@@ -283,7 +283,7 @@ fn an_open_store_is_locked_and_a_dropped_one_is_not() {
 
 /// Values beyond the limit would go to sled's blob files.
 #[test]
-fn the_largest_pages_stay_in_the_log() {
+fn largest_pages_create_no_blob_files() {
     let dir = tempdir();
     let backend = Sled::open(dir.path()).unwrap();
     for round in 0..3 {
@@ -301,7 +301,7 @@ fn the_largest_pages_stay_in_the_log() {
     backend.apply(&puts(0..1, 1, 1)).unwrap();
 }
 
-/// Also after a crash before their values were written; a rewrite does not copy them.
+/// Placeholders stay invisible even after a crash before their values were written, and a rewrite does not copy them.
 #[test]
 fn placeholders_are_invisible() {
     let dir = tempdir();
@@ -319,7 +319,7 @@ fn placeholders_are_invisible() {
     backend.apply(&first).unwrap();
     let fillers = usize::from(FILLERS);
     assert_eq!(empty(&backend), 20 * fillers);
-    // Only behind the last key: existing values stay, and nothing is put between them.
+    // Only after the last key: existing values stay, and nothing is put between them.
     let held = 20 * fillers + 41 * (1 + fillers);
     assert_eq!(hold(&backend, &second), held);
     assert_eq!(dump(&backend).unwrap(), replay([&first]));
@@ -349,7 +349,7 @@ fn placeholders_are_invisible() {
         assert_eq!(hold(&backend, &puts(100..200, 1, PLACEHOLDER_VALUE_BYTES - 1)), before);
         assert_eq!(hold(&backend, &puts(100..2000, 1, PLACEHOLDER_VALUE_BYTES)), before + PLACEHOLDERS_MAX * (1 + fillers));
     }
-    // An empty value would be one.
+    // An empty value is rejected, because it would be a placeholder.
     let backend = Sled::open(dir.path()).unwrap();
     assert!(matches!(backend.apply(&puts(0..1, 1, 0)), Err(Error::Failed(_))));
 }
@@ -378,9 +378,9 @@ fn values_in_order_are_written_about_once() {
     assert!(deleted < bytes / 10, "{deleted} bytes to delete of {bytes}");
 }
 
-/// Deleted values leave their fillers: a chunk may end among them, and so may a step of a rewrite, which continues behind them.
+/// Deleted values leave their fillers: a chunk may end among them, and so may a step of a rewrite, which continues after them.
 #[test]
-fn a_long_stretch_of_deletions_is_crossed_in_steps() {
+fn long_run_of_deletions_is_crossed_in_steps() {
     const STEP: usize = 32 * 1024;
     let dir = tempdir();
     let backend = Sled::open(dir.path()).unwrap();
@@ -416,7 +416,7 @@ fn a_long_stretch_of_deletions_is_crossed_in_steps() {
 }
 
 #[test]
-fn a_scan_sees_every_key_that_stays_while_others_come_and_go() {
+fn scan_sees_stable_keys_during_concurrent_writes() {
     let dir = tempdir();
     let backend = Sled::open(dir.path()).unwrap();
     let steady: Vec<u64> = (0..300).map(|n| n * 2).collect();
@@ -475,7 +475,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 16, ..ProptestConfig::default() })]
 
     #[test]
-    fn it_is_a_map(steps in proptest::collection::vec(step(), 1..40)) {
+    fn matches_map_model(steps in proptest::collection::vec(step(), 1..40)) {
         let dir = tempdir();
         let mut backend = Sled::open(dir.path()).unwrap();
         let mut model = Map::new();

@@ -4,7 +4,7 @@ use std::process::Command;
 
 use super::*;
 
-/// A tmpfs of its own, or nothing where mounting is not permitted.
+/// A private tmpfs; `mount` returns `None` where mounting is not permitted.
 struct Tmpfs(tempfile::TempDir);
 
 impl Tmpfs {
@@ -32,7 +32,7 @@ impl Drop for Tmpfs {
 }
 
 #[test]
-fn a_full_disk_is_detected_before_anything_changes() {
+fn full_disk_is_detected_before_any_change() {
     let Some(mount) = Tmpfs::mount(48) else { return };
     let dir = mount.0.path().join("state");
     let backend = Sled::open(&dir).unwrap();
@@ -48,7 +48,7 @@ fn a_full_disk_is_detected_before_anything_changes() {
     };
     assert!(refused.is_disk_full(), "{refused}");
     assert!(applied.len() > 20, "{} batches", applied.len());
-    assert_eq!(dump(&backend).unwrap(), replay(&applied), "reads go on");
+    assert_eq!(dump(&backend).unwrap(), replay(&applied), "reads must still work");
     backend.reopen().unwrap();
 
     // A rewrite has no space, fails, and leaves nothing.
@@ -59,7 +59,7 @@ fn a_full_disk_is_detected_before_anything_changes() {
     assert!(aborted.unwrap_err().is_disk_full());
     assert_eq!(names(&dir), ["CURRENT", "gen-0000001"]);
 
-    // Deletes still go through, many of them, and make room for puts again.
+    // Many deletes still succeed, and make room for puts again.
     for n in (0..applied.len() as u64 * 20).step_by(10) {
         let batch = deletes(n..n + 10);
         backend.apply(&batch).unwrap_or_else(|error| panic!("delete from {n}: {error}"));
@@ -80,7 +80,7 @@ fn a_full_disk_is_detected_before_anything_changes() {
 
 /// The same when the reserve is not enough and sled itself runs out of space in the middle of a batch.
 #[test]
-fn sled_running_out_of_space_is_survived_by_reopening() {
+fn reopen_recovers_after_sled_runs_out_of_space() {
     for batch_values in [1, 7, 60] {
         let Some(mount) = Tmpfs::mount(40) else { return };
         let dir = mount.0.path().join("state");
@@ -141,7 +141,7 @@ fn closed_database(dir: &Path) -> Map {
 
 /// Flips bytes in every file. The backend never returns a value that was not written under that key.
 #[test]
-fn a_flipped_byte_never_leads_to_a_wrong_value() {
+fn flipped_byte_never_yields_wrong_value() {
     let (mut refused, mut intact, mut missing, mut stale) = (0, 0, 0, 0);
     for reopened in [false, true] {
         let dir = tempdir();
@@ -184,7 +184,7 @@ fn a_flipped_byte_never_leads_to_a_wrong_value() {
 }
 
 #[test]
-fn a_refused_state_is_left_as_it_was() {
+fn rejected_state_is_left_unchanged() {
     let dir = tempdir();
     let backend = Sled::open(dir.path()).unwrap();
     (0..20).for_each(|n| backend.apply(&puts(n * 30..(n + 1) * 30, 0, 8000)).unwrap());
@@ -212,7 +212,7 @@ fn a_refused_state_is_left_as_it_was() {
 }
 
 #[test]
-fn a_batch_applied_in_part_is_never_accepted() {
+fn partially_applied_batch_is_never_accepted() {
     let dir = tempdir();
     let backend = Sled::open(dir.path()).unwrap();
     (0..20).for_each(|n| backend.apply(&puts(n * 30..(n + 1) * 30, 0, 8000)).unwrap());
@@ -260,7 +260,7 @@ fn victim() {
     }
 }
 
-/// Batch n writes the number n and values, in every third so many that they get placeholders, and deletes two of 50 batches before.
+/// Batch n writes the number n and some values (in every third batch enough to get placeholders), and deletes two values of batch n - 50.
 fn victim_batch(n: u64) -> WriteBatch {
     let values = if n.is_multiple_of(3) { 20 } else { 5 };
     let mut batch = puts((0..values).map(|i| n * 20 + i), 0, 3000);
@@ -272,7 +272,7 @@ fn victim_batch(n: u64) -> WriteBatch {
 }
 
 #[test]
-fn a_killed_process_leaves_every_applied_batch_and_no_half_one() {
+fn kill_preserves_applied_batches_atomically() {
     use std::io::{BufRead, BufReader};
     let dir = tempdir();
     for round in 1..=6u32 {

@@ -1,8 +1,8 @@
-//! Figures, not checks.
+//! Performance measurements; nothing is asserted about speed.
 
 use super::*;
 
-/// Figures for the module head: `cargo test --release -- --ignored --nocapture measure`.
+/// Prints the measurements for the module docs: `cargo test --release -- --ignored --nocapture measure`.
 #[test]
 #[ignore = "takes a minute and prints figures"]
 fn measure() {
