@@ -2,9 +2,9 @@
 //!
 //! No client waits for it. Applied state is in memory, and in the Raft log on disk; this thread writes it to the storage every
 //! [`WRITE_INTERVAL`] or [`WRITE_BYTES`], syncs it every [`SYNC_INTERVAL`] or [`SYNC_BYTES`] so that the log can be purged up to there,
-//! carries out compactions, and rewrites the storage when it wastes space. Each of its steps is bounded, so that it can turn to another task, or stop,
-//! within milliseconds. While clients write, it is [throttled](crate::throttle): it works in smaller steps and a third of the time, until
-//! it would fall behind.
+//! runs compactions, and rewrites the storage when it wastes space. Each step is bounded, so that the thread can switch tasks or stop
+//! within milliseconds. While clients write, it is [throttled](crate::throttle): it takes smaller steps and runs a third of the time,
+//! unless it would fall behind.
 //!
 //! ```text
 //! apply -> tail (memory) --write_out--> storage --sync--> durable up to entry 900 -> the log before 900 can be purged
@@ -19,18 +19,18 @@
 //! [complete](BackgroundWriter::compacted) when the storage has all its dead records.
 //!
 //! # When the disk is full
-//! Writing fails, and the changes stay in memory. [`BackgroundWriter::is_full`] tells the node, which then refuses requests
-//! that need space and continues with those that free it. Every [`FULL_RETRY`] the storage is reopened and the write is
-//! repeated. Any other failure is final: the member stops.
+//! Writes fail, and the changes stay in memory. The node sees this through [`BackgroundWriter::is_full`], and then refuses requests that
+//! need space while still serving those that free it. Every [`FULL_RETRY`] the storage is reopened and the write is retried. Any other
+//! failure is fatal: the member stops.
 //!
-//! Compaction continues meanwhile in memory, up to [`DEAD_RECORDS_HIGH`]: records that die in the tail need never be written. The
+//! Compaction continues meanwhile in memory, up to [`DEAD_RECORDS_HIGH`]: records marked dead in the tail need never be written. The
 //! failed batch stays as it is, at most a few MiB: its number and digest are published, and a part of it may be in the storage.
 //! So a compaction that finds dead records completes only when that batch and their marks fit.
 //!
 //! # When a rewrite fails
-//! The live files are not affected, so a failed rewrite neither refuses requests nor stops the member, be it for want of space (a rewrite
-//! needs room for a second copy) or of file descriptors. The caller of `defragment` gets the error, and no rewrite begins by itself before
-//! [`REWRITE_PAUSE`] has passed. Only damage that the copy finds is final, as damage always is; and if the live files themselves have
+//! The live files are not affected, so a failed rewrite neither causes requests to be refused nor stops the member, whether it ran out of
+//! space (a rewrite needs room for a second copy) or of file descriptors. The caller of `defragment` gets the error, and no automatic
+//! rewrite starts for [`REWRITE_PAUSE`]. Only corruption found while copying is fatal, as it always is. If the live files themselves have
 //! failed, the next write reports it.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -52,58 +52,57 @@ use crate::throttle::{Activity, PAUSE, is_throttled, throttled, yield_if_throttl
 /// How often the thread checks for work.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The same while there is none, and nothing waits to be written: long enough to let the processor sleep, and short enough for the first writes after
-/// that, which wait in memory.
+/// The poll interval while idle: long enough to let the CPU sleep, and short enough to bound how long the next writes wait in memory.
 const IDLE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How long applied state stays in memory before it is written, and the size above which it is written at the next check. The more
-/// is written at once, the less of it shares pages with old data and is written twice. With this, and placeholders for the next
-/// keys, a put of 64 clients wrote 1.0 kB instead of 2.8.
+/// How long applied state stays in memory before it is written, and the size above which it is written at the next poll. Larger writes
+/// share fewer pages with old data, so less is written twice. Together with placeholders for the next keys, this cut the bytes written per
+/// put at 64 clients from 2.8 kB to 1.0 kB.
 const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 const WRITE_BYTES: u64 = 2 * 1024 * 1024;
 
-/// After how long, or after how many bytes, written state is synced. A start replays at most the log since then, and under load a segment of the
-/// log is purged in time to be used again.
+/// Written state is synced after this time or this many bytes. A restart replays at most the log since the last sync, and under load log
+/// segments are purged in time to be reused.
 const SYNC_INTERVAL: Duration = Duration::from_secs(5);
 const SYNC_BYTES: u64 = 8 << 20;
 
 /// How long to wait before the next attempt to write to a full disk.
 const FULL_RETRY: Duration = Duration::from_millis(500);
 
-/// Steps of compaction between two writes, and the time after which no further step is begun: a step is bounded in keys and bytes, but a
-/// disk may be slow to read them. 16 steps mark at most 16,384 records dead. While clients write, the first step that marks any is the
-/// last: sled applies a batch under one lock, half a millisecond for each thousand dead records.
+/// The maximum number of compaction steps between two writes, and the time after which no further step starts: a step is bounded in keys
+/// and bytes, but the disk may be slow to read them. 16 steps mark at most 16,384 records dead. While clients write, the round stops after
+/// the first step that marks any: sled applies a batch under one lock, at half a millisecond per thousand dead records.
 const COMPACT_STEPS: usize = 16;
 const COMPACT_TIME: Duration = Duration::from_millis(10);
 
-/// Pause after each step of compaction. The lock that steps share with requests goes to a thread that is awake when it is released: without
-/// a pause that is the next step, not the request that is being woken.
+/// Pause after each compaction step. The lock that steps share with requests is unfair: without a pause, the next step would reacquire it
+/// before a waiting request wakes up.
 const STEP_PAUSE: Duration = Duration::from_micros(100);
 
-/// Work is [throttled](crate::throttle) in favour of clients that write, unless more than so many bytes wait to be written.
+/// Work is [throttled](crate::throttle) in favour of clients that write, unless more than this many bytes wait to be written.
 const THROTTLE_BYTES_MAX: u64 = 4 * WRITE_BYTES;
 
-/// Dead records that may wait in memory while the disk is full, some 64 MiB; beyond it compaction pauses too.
+/// Dead records that may wait in memory while the disk is full, about 64 MiB; beyond it compaction pauses too.
 const DEAD_RECORDS_HIGH: usize = 1 << 20;
 
-/// How long after a rewrite that failed, or that filled the disk, no other one begins by itself.
+/// How long automatic rewrites are suspended after a rewrite fails or fills the disk.
 const REWRITE_PAUSE: Duration = Duration::from_secs(10 * 60);
 
-/// Bytes that one step may rewrite, and while clients write: a write to the log waits until the disk has taken them.
+/// Bytes that one step may rewrite, normally and while clients write. A log write has to wait until the disk has written them.
 const STEP_BYTES: usize = 256 << 10;
 const THROTTLED_STEP_BYTES: usize = 64 << 10;
 
-/// The storage is rewritten into fresh files when it takes more than two and a half times its live bytes and this on disk,
-/// and has grown well beyond what the last rewrite left.
+/// The storage is rewritten into fresh files when its size on disk exceeds 2.5 times its live bytes plus this, and it has grown well beyond
+/// its size after the last rewrite.
 const REWRITE_BYTES_MIN: u64 = 64 << 20;
 
-/// Notifications of the node.
+/// Callbacks through which the writer notifies the node.
 pub(crate) trait WriterEvents: Send + 'static {
     /// The state is on disk up to the entry that these bytes were committed with.
     fn durable(&self, applied: Bytes);
     /// A compaction is complete.
     fn compacted(&self);
-    /// The storage has failed for good.
+    /// The storage has failed permanently.
     fn failed(&self, err: Error);
 }
 
@@ -122,7 +121,7 @@ struct Control {
     rewriting: AtomicBool,
     /// Incremented before and after each turn, so it is odd during one.
     turns: AtomicU64,
-    /// Stopping writes nothing any more.
+    /// Skip the final write when stopping.
     skip_last_write: AtomicBool,
     compacted: watch::Sender<i64>,
     /// As `woken`, for a simulation's task.
@@ -138,7 +137,7 @@ impl Control {
     }
 }
 
-/// A handle of the thread; [`stop`](Self::stop) joins it.
+/// A handle to the background writer thread; [`stop`](Self::stop) joins it.
 pub(crate) struct BackgroundWriter {
     shared: Arc<Control>,
     thread: Mutex<Option<JoinHandle<()>>>,
@@ -197,7 +196,7 @@ impl BackgroundWriter {
         self.shared.full.load(Ordering::Relaxed)
     }
 
-    /// The number of the turn that the thread is in; `None` between turns. Turns are bounded, so one that lasts means a stalled disk.
+    /// The number of the turn that the thread is in; `None` between turns. Turns are bounded, so a long one indicates a stalled disk.
     pub fn works_at(&self) -> Option<u64> {
         Some(self.shared.turns.load(Ordering::Relaxed)).filter(|turns| turns % 2 == 1)
     }
@@ -241,12 +240,12 @@ impl BackgroundWriter {
         self.shared.compacted.subscribe()
     }
 
-    /// Lets [`stop`](Self::stop) write nothing, as if the process crashed: the next start replays the log, which takes longer.
+    /// Makes [`stop`](Self::stop) skip the final write, as if the process crashed: the next start replays the log, which takes longer.
     pub fn skip_last_write(&self) {
         self.shared.skip_last_write.store(true, Ordering::Relaxed);
     }
 
-    /// Writes and syncs everything, and joins the thread. It blocks: not for async threads.
+    /// Writes and syncs everything, and joins the thread. Blocks, so it must not be called from async code.
     pub fn stop(&self) {
         lock(&self.shared.requests).stop = true;
         self.shared.notify();
@@ -275,14 +274,14 @@ struct Worker {
     counters: Arc<Counters>,
     /// Something was written since the last sync.
     dirty: bool,
-    /// Callers that wait for the rewrite under way.
+    /// Callers that wait for the current rewrite.
     waiting: Vec<oneshot::Sender<Result<()>>>,
-    /// Whether a rewrite is under way, and the size of the storage after the last one.
+    /// Whether a rewrite is in progress, and the size of the storage after the last one.
     copying: bool,
     rewritten_bytes: u64,
-    /// The start of the rewrite under way.
+    /// The start time of the current rewrite.
     rewrite_began: Option<Duration>,
-    /// Until then no rewrite begins by itself.
+    /// No automatic rewrite starts before this time.
     paused_until: Duration,
     /// Compaction has marked records dead that are not written yet.
     unwritten: bool,
@@ -310,8 +309,8 @@ impl Worker {
             }
         });
         if std::panic::catch_unwind(turns).is_err() {
-            // Otherwise the member would go on without writing its state.
-            self.events.failed(Error::Failed("the background writer has panicked".into()));
+            // Otherwise the member would keep running without writing its state.
+            self.events.failed(Error::Failed("the background writer panicked".into()));
         }
     }
 
@@ -339,14 +338,14 @@ impl Worker {
         }
         self.switch_store();
         let began = (self.clock)();
-        let ask_rewrite = !defragment.is_empty();
+        let rewrite_requested = !defragment.is_empty();
         self.waiting.extend(defragment);
         let stats = self.store.history().stats();
-        let is_much = (stats.written_bytes + stats.tail_bytes).saturating_sub(self.synced_bytes) >= SYNC_BYTES;
-        let must_sync = stop || ask_rewrite || is_much || began.saturating_sub(self.synced) >= SYNC_INTERVAL;
+        let sync_bytes_reached = (stats.written_bytes + stats.tail_bytes).saturating_sub(self.synced_bytes) >= SYNC_BYTES;
+        let must_sync = stop || rewrite_requested || sync_bytes_reached || began.saturating_sub(self.synced) >= SYNC_INTERVAL;
         let mut busy = !self.failed && !stop && self.compact().unwrap_or_else(|err| self.handle_failure(err));
-        // A full disk is not written to after each round of compaction.
-        if full && !stop && !ask_rewrite && (self.clock)().saturating_sub(self.written) < FULL_RETRY {
+        // Do not retry a full disk after every round of compaction.
+        if full && !stop && !rewrite_requested && (self.clock)().saturating_sub(self.written) < FULL_RETRY {
             return Some(if busy { Duration::ZERO } else { FULL_RETRY });
         }
         // Dead records are written at once, because the next round of compaction waits for that. Other changes wait as usual.
@@ -368,7 +367,7 @@ impl Worker {
         }
         let more = written.and_then(|()| {
             self.unwritten &= self.store.history().pending_dead_records() > 0;
-            self.free_space(ask_rewrite, busy)
+            self.free_space(rewrite_requested, busy)
         });
         busy |= more.unwrap_or_else(|err| self.handle_failure(err));
         self.report_compacted();
@@ -435,7 +434,7 @@ impl Worker {
     /// Writes the applied changes, and syncs if `sync` is set. After a full disk, the storage is reopened first.
     fn write(&mut self, sync: bool) -> Result<()> {
         if self.shared.full.load(Ordering::Relaxed) {
-            // The failed handle takes no more writes; a new one may find space.
+            // The failed handle refuses further writes; a new one may find space.
             self.backend.reopen()?;
         }
         let began = (self.clock)();
@@ -453,12 +452,12 @@ impl Worker {
             self.counters.backend_commit.observe((self.clock)().saturating_sub(began));
         }
         if self.shared.full.swap(false, Ordering::Relaxed) {
-            tracing::info!("the disk takes writes again");
+            tracing::info!("the disk accepts writes again");
         }
         Ok(())
     }
 
-    /// Handles a failure: a full disk is temporary, everything else is final.
+    /// Handles a failure: a full disk is temporary, everything else is fatal.
     fn handle_failure(&mut self, err: Error) -> bool {
         if self.failed {
             return false;
@@ -469,14 +468,14 @@ impl Worker {
         }
         if err.is_disk_full() {
             if !self.shared.full.swap(true, Ordering::Relaxed) {
-                tracing::error!(error = %err, "the disk is full: writes that need space are refused until it is not");
+                tracing::error!(error = %err, "the disk is full: writes that need space are refused until space is freed");
             }
         } else {
             self.failed = true;
             tracing::error!(error = %err, "the storage has failed");
             self.events.failed(err.clone());
         }
-        // A rewrite under way is aborted, now or before the next write.
+        // A rewrite in progress is aborted, now or before the next write.
         if self.copying {
             // The rewrite may have filled the disk.
             self.paused_until = (self.clock)() + REWRITE_PAUSE;
@@ -485,7 +484,7 @@ impl Worker {
         false
     }
 
-    /// Notifies the callers that wait for the rewrite under way.
+    /// Notifies the callers that wait for the current rewrite.
     fn end_rewrite(&mut self, outcome: &Result<()>) {
         self.copying = false;
         self.rewrite_began = None;
@@ -522,18 +521,18 @@ impl Worker {
     }
 
     /// Collects garbage and rewrites the storage, a bounded step of each. Returns whether there is more to do at once.
-    fn free_space(&mut self, ask_rewrite: bool, busy: bool) -> Result<bool> {
+    fn free_space(&mut self, rewrite_requested: bool, busy: bool) -> Result<bool> {
         let more = self.store.history().collect(step_bytes())?;
         yield_if_throttled();
         let stats = self.store.history().stats();
         let wasteful = stats.disk_bytes > stats.live_bytes / 2 * 5 + REWRITE_BYTES_MIN && stats.disk_bytes > self.rewritten_bytes / 5 * 7;
         // The old files count as waste until the rewrite has removed them.
         let may_begin = !self.copying && (self.clock)() >= self.paused_until;
-        match self.rewrite(ask_rewrite || (wasteful && may_begin && !busy && !more)) {
+        match self.rewrite(rewrite_requested || (wasteful && may_begin && !busy && !more)) {
             Ok(copying) => Ok(more || copying),
             Err(err @ Error::Corrupt { .. }) => Err(err),
             Err(err) => {
-                tracing::warn!(error = %err, retry_in = ?REWRITE_PAUSE, "rewriting the storage failed; the member continues with the old files");
+                tracing::warn!(error = %err, retry_in = ?REWRITE_PAUSE, "rewriting the storage failed; keeping the old files");
                 self.paused_until = (self.clock)() + REWRITE_PAUSE;
                 self.end_rewrite(&Err(err));
                 Ok(more)
@@ -541,7 +540,7 @@ impl Worker {
         }
     }
 
-    /// Begins a rewrite, or continues the one under way. Returns whether there is more to do.
+    /// Begins a rewrite, or continues the current one. Returns whether there is more to do.
     fn rewrite(&mut self, begin: bool) -> Result<bool> {
         if begin {
             self.backend.start_rewrite()?;

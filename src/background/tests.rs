@@ -8,8 +8,8 @@ use super::*;
 use crate::storage::history::HistoryOptions;
 use crate::storage::mem::Mem;
 
-/// How long anything may take on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// A generous timeout for busy machines.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Stores the reported failure.
 #[derive(Clone, Default)]
@@ -53,22 +53,22 @@ fn compact(store: &Store) -> i64 {
     revision
 }
 
-fn wait_for(what: &str, mut is_so: impl FnMut() -> bool) {
+fn wait_for(description: &str, mut condition: impl FnMut() -> bool) {
     let began = Instant::now();
-    while !is_so() {
-        assert!(began.elapsed() < PATIENCE, "{what}: not within {PATIENCE:?}");
+    while !condition() {
+        assert!(began.elapsed() < TIMEOUT, "timed out after {TIMEOUT:?} waiting for {description}");
         std::thread::sleep(Duration::from_millis(2));
     }
 }
 
-/// Records that a start would find.
+/// The number of records that a restart would find.
 fn stored_records(disk: &Mem) -> u64 {
     open(&Arc::new(Mem::with(disk.dump()))).history().stats().live_records
 }
 
 /// A compaction completes without further writes, and its records are gone from the storage by then.
 #[test]
-fn the_compaction_of_an_idle_store_completes() {
+fn compaction_completes_on_idle_store() {
     let (disk, failure) = (Arc::new(Mem::new()), ReportedFailure::default());
     let store = open(&disk);
     write(&store, 3000);
@@ -86,15 +86,15 @@ fn the_compaction_of_an_idle_store_completes() {
     assert!(store.get(b"key", 0).unwrap().is_some());
 }
 
-/// Throttled by continuous writes, compactions, rewrites and the stop complete nevertheless.
+/// Compactions, rewrites and shutdown complete even when throttled by continuous writes.
 #[test]
 fn throttled_work_completes() {
     let (disk, failure) = (Arc::new(Mem::new()), ReportedFailure::default());
     let store = open(&disk);
     write(&store, 200);
     let background = start(&store, &failure, real_clock());
-    struct Ending<'a>(&'a AtomicBool);
-    impl Drop for Ending<'_> {
+    struct SetOnDrop<'a>(&'a AtomicBool);
+    impl Drop for SetOnDrop<'_> {
         fn drop(&mut self) {
             self.0.store(true, Ordering::Relaxed);
         }
@@ -102,8 +102,8 @@ fn throttled_work_completes() {
     let (done, applier) = (AtomicBool::new(false), Mutex::new(()));
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     std::thread::scope(|scope| {
-        // Also after a failed wait, or the scope would wait for the writer for ever.
-        let _done = Ending(&done);
+        // Also stops the writer after a failed wait; otherwise the scope would wait for it forever.
+        let _done = SetOnDrop(&done);
         scope.spawn(|| {
             while !done.load(Ordering::Relaxed) {
                 let applying = lock(&applier);
@@ -133,7 +133,7 @@ fn throttled_work_completes() {
 
 /// Compaction continues while nothing can be written, and is reported once its dead records were written.
 #[test]
-fn a_full_disk_does_not_stop_a_compaction() {
+fn full_disk_does_not_stop_compaction() {
     let (disk, failure) = (Arc::new(Mem::new()), ReportedFailure::default());
     let store = open(&disk);
     write(&store, 300);
@@ -148,7 +148,7 @@ fn a_full_disk_does_not_stop_a_compaction() {
     let wanted = compact(&store);
     background.wake();
     wait_for("the compaction in memory", || store.compaction_done() == wanted);
-    assert!(background.is_full() && *compacted.borrow() < wanted, "it was reported before it was written");
+    assert!(background.is_full() && *compacted.borrow() < wanted, "the compaction was reported before it was written");
     assert_eq!(stored_records(&disk), 300);
     disk.set_capacity(None);
     wait_for("the compaction", || *compacted.borrow() == wanted);
@@ -158,9 +158,9 @@ fn a_full_disk_does_not_stop_a_compaction() {
     assert!(lock(&failure.0).is_none());
 }
 
-/// A rewrite that fails is reported to its caller and has no other effect; none begins by itself for minutes.
+/// A failed rewrite is reported to its caller and only suspends automatic rewrites.
 #[test]
-fn a_rewrite_that_fails_harms_nothing() {
+fn failed_rewrite_is_not_fatal() {
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     for kind in [ErrorKind::StorageFull, ErrorKind::Other] {
         let (disk, failure) = (Arc::new(Mem::new()), ReportedFailure::default());
@@ -186,8 +186,8 @@ fn a_rewrite_that_fails_harms_nothing() {
         now.store(REWRITE_PAUSE.as_secs() + 1, Ordering::Relaxed);
         wait_for("the next attempt", || begun() > 1);
         std::thread::sleep(3 * POLL_INTERVAL);
-        assert_eq!(begun(), 2, "another one began at once");
-        // A request does not have to wait.
+        assert_eq!(begun(), 2, "another rewrite started without a pause");
+        // An explicit request ignores the pause.
         disk.refuse_rewrites(None);
         runtime.block_on(background.defragment()).unwrap();
         assert_eq!(begun(), 3);
@@ -196,9 +196,9 @@ fn a_rewrite_that_fails_harms_nothing() {
     }
 }
 
-/// The clock stands still, so that only the amount can cause the sync.
+/// The clock is frozen, so only the size threshold can trigger the sync.
 #[test]
-fn much_data_is_synced_before_its_time() {
+fn large_write_triggers_early_sync() {
     struct Durable(std::sync::mpsc::Sender<Bytes>);
     impl WriterEvents for Durable {
         fn durable(&self, applied: Bytes) {
@@ -215,5 +215,5 @@ fn much_data_is_synced_before_its_time() {
     writer.finish().unwrap();
     store.history().commit(Bytes::from_static(b"large"));
     // The first sync may have come before the commit.
-    assert!(std::iter::from_fn(|| durable.recv_timeout(PATIENCE).ok()).any(|applied| applied == "large"));
+    assert!(std::iter::from_fn(|| durable.recv_timeout(TIMEOUT).ok()).any(|applied| applied == "large"));
 }
