@@ -1,17 +1,17 @@
-//! Files of bbolt, in which etcd stores its state and sends its snapshots: buckets of keys and values, each a tree of pages.
+//! Reader and writer for bbolt files, the format of etcd's state and snapshots: buckets of keys and values, each stored as a tree of pages.
 //!
 //! ```text
-//! page     id u64 | kind u16 | elements u16 | further pages u32 | elements, and what they point at
+//! page     id u64 | kind u16 | elements u16 | overflow pages u32 | elements, then their keys and values
 //! meta     magic u32 | 2 u32 | page size u32 | flags u32 | root bucket | freelist u64 | pages u64 | transaction u64 | checksum u64
 //! bucket   root page u64 (0: the page follows, inline) | sequence u64
 //! branch   offset u32 | key length u32 | page u64                     offsets count from the element itself
 //! leaf     flags u32 (1: a bucket) | offset u32 | key length u32 | value length u32
 //! ```
 //!
-//! All numbers are little-endian, as on every processor that etcd supports. The first two pages are metas, of which the newer sound one counts.
+//! All numbers are little-endian, as on every processor that etcd supports. The first two pages are metas, and the newer valid one is used.
 //!
-//! The crate `bbolt-rs` (1.3.10) refuses to open a file without a freelist, and etcd on Linux writes none. It also maps the file into memory and
-//! panics at a page of an unknown kind, and has no way to write a file as a stream.
+//! The crate `bbolt-rs` (1.3.10) refuses to open a file without a freelist, and etcd on Linux writes none. It also maps the file into
+//! memory and panics on a page of an unknown kind, and has no way to write a file as a stream.
 
 mod read;
 #[cfg(test)]
@@ -24,7 +24,7 @@ pub(crate) use write::{BoltWriter, BucketSize};
 const MAGIC: u32 = 0xed0c_daed;
 const VERSION: u32 = 2;
 
-const HEAD_BYTES: usize = 16;
+const HEADER_BYTES: usize = 16;
 const ELEMENT_BYTES: usize = 16;
 const BUCKET_BYTES: usize = 16;
 /// Bytes of a meta before its checksum.

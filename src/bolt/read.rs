@@ -1,7 +1,8 @@
-//! Reads a file: its buckets, and the keys of each in their order.
+//! Reads a bbolt file: finds buckets and iterates over their keys in order.
 //!
 //! # Invariants
-//! - Whatever the file has, reading it ends, neither panics nor holds more than a leaf and the branches above it, and errors name the page.
+//! - For any input, reading terminates, does not panic, and holds at most one leaf and the branches above it in memory. Errors name the
+//!   page.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -10,23 +11,23 @@ use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
 
-use super::{BRANCH, BUCKET, BUCKET_BYTES, ELEMENT_BYTES, HEAD_BYTES, LEAF, MAGIC, META_BYTES, VERSION, checksum};
+use super::{BRANCH, BUCKET, BUCKET_BYTES, ELEMENT_BYTES, HEADER_BYTES, LEAF, MAGIC, META_BYTES, VERSION, checksum};
 use crate::error::{Error, Result};
 
-/// Page sizes that systems have.
+/// The range of valid page sizes.
 const PAGE_BYTES: std::ops::RangeInclusive<u32> = 1 << 10..=1 << 16;
 
-/// The greatest depth of a tree: four levels of pages have a billion keys.
+/// The maximum tree depth; four levels already hold a billion keys.
 const DEPTH_MAX: usize = 16;
 
-/// Bytes of a leaf with its further pages. bbolt leaves up to four entries together however large they are, and the largest
-/// [request](crate::config::REQUEST_BYTES_MAX) has 31 MiB.
+/// The maximum size of a leaf with its overflow pages. bbolt keeps up to four entries together regardless of their size, and the largest
+/// [request](crate::config::REQUEST_BYTES_MAX) is 31 MiB.
 pub(super) const LEAF_BYTES_MAX: u64 = 256 << 20;
 
-/// The same of a branch, of which a cursor holds one for each level. bbolt's longest key has 32 KiB.
+/// The maximum size of a branch; a cursor holds one per level. bbolt's longest key is 32 KiB.
 pub(super) const BRANCH_BYTES_MAX: u64 = 1 << 20;
 
-/// An open file. See the module's head.
+/// A bbolt file that is open for reading.
 pub(crate) struct BoltFile {
     file: File,
     path: PathBuf,
@@ -35,69 +36,69 @@ pub(crate) struct BoltFile {
     root: u64,
 }
 
-/// A page with the ones that belong to it, or a part of one.
+/// A page with its overflow pages, or an inline page.
 #[derive(Clone)]
 struct Node {
-    /// For errors.
+    /// The page id, for errors.
     id: u64,
     bytes: Bytes,
     is_leaf: bool,
     elements: usize,
 }
 
-/// What a leaf has at one place.
+/// One element of a leaf page.
 struct Leaf {
     is_bucket: bool,
     key: Bytes,
     value: Bytes,
 }
 
-/// Goes over the keys of a bucket in their order.
+/// Iterates over the keys of a bucket in order.
 pub(crate) struct Cursor {
     file: Arc<BoltFile>,
-    /// From the root, each with the element that comes next.
+    /// The path from the root, with the index of each node's next element.
     nodes: Vec<(Node, usize)>,
-    /// A sound tree has each page once.
+    /// The remaining page budget: a valid tree references each page only once.
     pages_left: u64,
 }
 
-/// Whether a file begins as one of bbolt's.
+/// Whether a file starts with bbolt's magic number.
 pub(crate) fn is_bolt(path: &Path) -> bool {
     let mut magic = [0; 4];
-    File::open(path).is_ok_and(|file| file.read_exact_at(&mut magic, HEAD_BYTES as u64).is_ok()) && u32::from_le_bytes(magic) == MAGIC
+    File::open(path).is_ok_and(|file| file.read_exact_at(&mut magic, HEADER_BYTES as u64).is_ok()) && u32::from_le_bytes(magic) == MAGIC
 }
 
-/// Page size, root page, number of pages and transaction of a sound meta.
+/// Page size, root page, number of pages and transaction of a valid meta.
 fn meta(page: &[u8]) -> Option<(u32, u64, u64, u64)> {
-    let mut fields = page.get(HEAD_BYTES..HEAD_BYTES + META_BYTES + 8)?;
+    let mut fields = page.get(HEADER_BYTES..HEADER_BYTES + META_BYTES + 8)?;
     let sum = checksum(fields.get(..META_BYTES)?);
     let (magic, version, page_bytes, _flags) = (fields.get_u32_le(), fields.get_u32_le(), fields.get_u32_le(), fields.get_u32_le());
     let (root, _sequence, _freelist) = (fields.get_u64_le(), fields.get_u64_le(), fields.get_u64_le());
     let (pages, transaction) = (fields.get_u64_le(), fields.get_u64_le());
-    let is_sound = magic == MAGIC && version == VERSION && PAGE_BYTES.contains(&page_bytes) && fields.get_u64_le() == sum;
-    is_sound.then_some((page_bytes, root, pages, transaction))
+    let is_valid = magic == MAGIC && version == VERSION && PAGE_BYTES.contains(&page_bytes) && fields.get_u64_le() == sum;
+    is_valid.then_some((page_bytes, root, pages, transaction))
 }
 
 impl BoltFile {
     /// # Errors
-    /// `Io`; `Corrupt` without a sound meta.
+    /// `Io`; `Corrupt` if neither meta page is valid.
     pub fn open(path: &Path) -> Result<Arc<BoltFile>> {
-        let file = File::open(path).map_err(|err| Error::io("opening", path, err))?;
-        let len = file.metadata().map_err(|err| Error::io("reading", path, err))?.len();
+        let file = File::open(path).map_err(|err| Error::io("open", path, err))?;
+        let len = file.metadata().map_err(|err| Error::io("read", path, err))?.len();
         let read = |at: u64| {
-            let mut page = [0; HEAD_BYTES + META_BYTES + 8];
+            let mut page = [0; HEADER_BYTES + META_BYTES + 8];
             file.read_exact_at(&mut page, at).ok().and_then(|()| meta(&page))
         };
         let first = read(0);
-        // Where the second is depends on the page size, which the first may not tell any more.
+        // The offset of the second meta depends on the page size, and the first meta, which records it, may be damaged.
         let sizes = std::iter::successors(Some(*PAGE_BYTES.start()), |size| Some(size * 2)).take_while(|size| PAGE_BYTES.contains(size));
         let second = sizes.filter_map(|size| read(size.into()).filter(|(page_bytes, ..)| *page_bytes == size)).next();
         let newest = first.into_iter().chain(second).max_by_key(|(.., transaction)| *transaction);
         let damaged = |what: &str| Error::Corrupt { path: path.to_owned(), offset: Some(0), what: what.to_owned() };
-        let (page_bytes, root, pages, _) = newest.ok_or_else(|| damaged("neither of the first two pages describes the file"))?;
+        let (page_bytes, root, pages, _) = newest.ok_or_else(|| damaged("both meta pages are invalid"))?;
         let page_bytes = u64::from(page_bytes);
         if pages > len / page_bytes {
-            return Err(damaged(&format!("it ends early: it should have {pages} pages, and has {}", len / page_bytes)));
+            return Err(damaged(&format!("the file is truncated: expected {pages} pages, found {}", len / page_bytes)));
         }
         Ok(Arc::new(BoltFile { file, path: path.to_owned(), page_bytes, pages, root }))
     }
@@ -113,7 +114,7 @@ impl BoltFile {
             if leaf.is_bucket && leaf.key == name {
                 let mut root = leaf.value.get(..8).ok_or_else(|| self.damaged(self.root, "a bucket has no root"))?;
                 let node = match root.get_u64_le() {
-                    // Its page is a part of this one.
+                    // An inline bucket: its page is embedded in the value.
                     0 => self.parse(self.root, leaf.value.slice(BUCKET_BYTES.min(leaf.value.len())..))?,
                     id => self.node(id, &mut left)?,
                 };
@@ -131,21 +132,21 @@ impl BoltFile {
         Error::Corrupt { path: self.path.clone(), offset: page.checked_mul(self.page_bytes), what: format!("page {page}: {what}") }
     }
 
-    /// Reads a page with the ones that belong to it, if so many are `left`.
+    /// Reads a page with its overflow pages, and deducts them from the budget `left`.
     fn node(&self, id: u64, left: &mut u64) -> Result<Node> {
         let read = |pages: u64| {
             let is_inside = id.checked_add(pages).is_some_and(|end| end <= self.pages);
             let bytes = pages.checked_mul(self.page_bytes).filter(|_| is_inside);
-            let mut page = vec![0; bytes.ok_or_else(|| self.damaged(id, "it is not in the file"))? as usize];
-            self.file.read_exact_at(&mut page, id * self.page_bytes).map_err(|err| Error::io("reading", &self.path, err))?;
+            let mut page = vec![0; bytes.ok_or_else(|| self.damaged(id, "beyond the end of the file"))? as usize];
+            self.file.read_exact_at(&mut page, id * self.page_bytes).map_err(|err| Error::io("read", &self.path, err))?;
             Ok::<_, Error>(Bytes::from(page))
         };
         let page = read(1)?;
-        let (mut own_id, mut kind, mut further) = (page.slice(..8), page.slice(8..10), page.slice(12..HEAD_BYTES));
+        let (mut own_id, mut kind, mut overflow) = (page.slice(..8), page.slice(8..10), page.slice(12..HEADER_BYTES));
         if own_id.get_u64_le() != id {
-            return Err(self.damaged(id, "it has the id of another page"));
+            return Err(self.damaged(id, "page id mismatch"));
         }
-        let pages = 1 + u64::from(further.get_u32_le());
+        let pages = 1 + u64::from(overflow.get_u32_le());
         let (bytes, most) = (pages * self.page_bytes, if kind.get_u16_le() == LEAF { LEAF_BYTES_MAX } else { BRANCH_BYTES_MAX });
         if bytes > most {
             return Err(self.damaged(id, &format!("it has {bytes} bytes; at most {most} are allowed")));
@@ -155,34 +156,34 @@ impl BoltFile {
     }
 
     fn parse(&self, id: u64, bytes: Bytes) -> Result<Node> {
-        let mut head = bytes.get(8..12).ok_or_else(|| self.damaged(id, "it is too short"))?;
+        let mut head = bytes.get(8..12).ok_or_else(|| self.damaged(id, "truncated header"))?;
         let (kind, elements) = (head.get_u16_le(), usize::from(head.get_u16_le()));
         if kind != BRANCH && kind != LEAF {
-            return Err(self.damaged(id, "it is neither a branch nor a leaf"));
+            return Err(self.damaged(id, "neither a branch nor a leaf"));
         }
-        if HEAD_BYTES + elements * ELEMENT_BYTES > bytes.len() {
-            return Err(self.damaged(id, "its elements are larger than it is"));
+        if HEADER_BYTES + elements * ELEMENT_BYTES > bytes.len() {
+            return Err(self.damaged(id, "the elements exceed the page size"));
         }
         let node = Node { id, bytes, is_leaf: kind == LEAF, elements };
-        // Keys and values follow each other: none is a part of another one.
+        // Keys and values are stored back to back and never overlap.
         let content = |index: usize| node.element(index).map_or(0, |([_, _, key, value], _)| key as usize + value as usize);
         let content: usize = if node.is_leaf { (0..elements).map(content).sum() } else { 0 };
-        if HEAD_BYTES + elements * ELEMENT_BYTES + content > node.bytes.len() {
-            return Err(self.damaged(id, "its keys and values are larger than it is"));
+        if HEADER_BYTES + elements * ELEMENT_BYTES + content > node.bytes.len() {
+            return Err(self.damaged(id, "the keys and values exceed the page size"));
         }
         Ok(node)
     }
 }
 
 impl Node {
-    /// Four numbers that describe an element, and where it begins.
+    /// The four fields of an element, and its offset.
     fn element(&self, index: usize) -> Option<([u32; 4], usize)> {
-        let at = HEAD_BYTES + index * ELEMENT_BYTES;
+        let at = HEADER_BYTES + index * ELEMENT_BYTES;
         let mut fields = self.bytes.get(at..at + ELEMENT_BYTES)?;
         Some(([fields.get_u32_le(), fields.get_u32_le(), fields.get_u32_le(), fields.get_u32_le()], at))
     }
 
-    /// The page below a branch's element.
+    /// The child page of a branch element.
     fn child(&self, index: usize) -> Option<u64> {
         let ([_, _, low, high], _) = self.element(index)?;
         Some(u64::from(high) << 32 | u64::from(low))
@@ -211,7 +212,7 @@ impl Cursor {
         Ok(None)
     }
 
-    /// The last key of all.
+    /// The last key in the bucket.
     ///
     /// # Errors
     /// As [`next`](Self::next).
@@ -226,7 +227,7 @@ impl Cursor {
         Ok(None)
     }
 
-    /// An error about the entry that [`next`](Self::next) has just returned, which names its page.
+    /// A corruption error that names the page of the entry last returned by [`next`](Self::next).
     pub fn damaged(&self, what: &str) -> Error {
         self.file.damaged(self.nodes.last().map_or(self.file.root, |(leaf, _)| leaf.id), what)
     }
@@ -248,11 +249,11 @@ impl Cursor {
     }
 
     fn at(&self, node: &Node, index: usize) -> Result<Leaf> {
-        node.leaf(index).ok_or_else(|| self.file.damaged(node.id, &format!("element {index} is not within it")))
+        node.leaf(index).ok_or_else(|| self.file.damaged(node.id, &format!("element {index} is out of bounds")))
     }
 
     fn enter(&mut self, node: &Node, index: usize) -> Result<()> {
-        let child = node.child(index).ok_or_else(|| self.file.damaged(node.id, "a branch has no page"))?;
+        let child = node.child(index).ok_or_else(|| self.file.damaged(node.id, "a branch element has no child page"))?;
         if self.nodes.len() >= DEPTH_MAX {
             return Err(self.file.damaged(node.id, "the tree is too deep"));
         }

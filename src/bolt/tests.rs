@@ -1,11 +1,11 @@
-//! What the writer writes, the reader reads.
+//! Round-trip and validation tests of the bbolt writer and reader.
 
 use bytes::Buf;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use super::read::{BRANCH_BYTES_MAX, LEAF_BYTES_MAX};
 use super::write::{LEAF_BYTES, PAGE_BYTES};
-use super::{BRANCH, BoltFile, BoltWriter, BucketSize, Cursor, ELEMENT_BYTES, HEAD_BYTES, META_BYTES, checksum};
+use super::{BRANCH, BoltFile, BoltWriter, BucketSize, Cursor, ELEMENT_BYTES, HEADER_BYTES, META_BYTES, checksum};
 
 type Entries = Vec<(Vec<u8>, Vec<u8>)>;
 
@@ -36,7 +36,7 @@ fn read(mut cursor: Cursor) -> Entries {
 }
 
 #[test]
-fn what_is_written_is_read() {
+fn written_file_round_trips() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("db");
     for seed in 0..40 {
@@ -50,7 +50,7 @@ fn what_is_written_is_read() {
             entries.dedup_by(|a, b| a.0 == b.0);
             entries
         };
-        // The last has so long keys that its branches have few pages each.
+        // The keys of the last bucket are so long that each branch has few children.
         let buckets =
             [("one", entries(3000, 30, 500)), ("none", Vec::new()), ("large", entries(5, 8, 300_000)), ("few", entries(900, 960, 900))];
         std::fs::write(&path, written(&buckets)).unwrap();
@@ -65,40 +65,40 @@ fn what_is_written_is_read() {
 }
 
 #[test]
-fn a_bucket_beyond_its_bound_is_an_error() {
+fn bucket_larger_than_bound_fails() {
     let mut writer = BoltWriter::new([BucketSize { entries: 1, bytes: 10, longest_key: 1 }]);
     writer.put(b"a", &[0; 9000]);
     writer.finish_bucket("key");
     assert!(writer.finish_step(usize::MAX).unwrap_err().to_string().contains("larger than computed"));
 }
 
-/// The number of so many bytes at a place in a file.
+/// Reads a little-endian integer of `bytes` bytes at offset `at`.
 fn number(file: &[u8], at: usize, bytes: usize) -> usize {
     (&file[at..]).get_uint_le(bytes) as usize
 }
 
 /// The root page of a file's first bucket.
 fn first_root(file: &[u8]) -> usize {
-    let element = file.len() - PAGE_BYTES + HEAD_BYTES;
+    let element = file.len() - PAGE_BYTES + HEADER_BYTES;
     number(file, element + number(file, element + 4, 4) + number(file, element + 8, 4), 8)
 }
 
-/// The depth and the first key of each leaf below a page. Checks what bbolt relies on in each branch.
+/// The depth and the first key of each leaf below a page. Checks bbolt's invariants for each branch.
 fn leaves(file: &[u8], page: usize, depth: usize) -> Vec<(usize, &[u8])> {
     let at = page * PAGE_BYTES;
-    // Its offset and length are the first fields of a branch's element, and follow the flags in a leaf's.
+    // The key's offset and length are the first fields of a branch's element, and follow the flags in a leaf's.
     let key = move |element: usize, field: usize| {
         let from = element + number(file, element + field, 4);
         &file[from..from + number(file, element + field + 4, 4)]
     };
     if number(file, at + 8, 2) != usize::from(BRANCH) {
-        return vec![(depth, key(at + HEAD_BYTES, 4))];
+        return vec![(depth, key(at + HEADER_BYTES, 4))];
     }
     let (children, mut found) = (number(file, at + 10, 2), Vec::new());
     assert!(children >= 2, "page {page} has {children} children");
-    for element in (0..children).map(|index| at + HEAD_BYTES + index * ELEMENT_BYTES) {
+    for element in (0..children).map(|index| at + HEADER_BYTES + index * ELEMENT_BYTES) {
         let below = leaves(file, number(file, element + 8, 8), depth + 1);
-        assert!(below[0].1 == key(element, 0), "page {page} has another key than its child");
+        assert!(below[0].1 == key(element, 0), "page {page} has a key that differs from its child's first key");
         found.extend(below);
     }
     found
@@ -113,7 +113,7 @@ fn every_branch_has_two_children() {
     for (key_bytes, counts) in sizes {
         for count in counts {
             // Each entry fills a leaf.
-            let value = vec![0; LEAF_BYTES - HEAD_BYTES - ELEMENT_BYTES - key_bytes];
+            let value = vec![0; LEAF_BYTES - HEADER_BYTES - ELEMENT_BYTES - key_bytes];
             let entries: Entries = (0..count).map(|index| (vec![index as u8; key_bytes], value.clone())).collect();
             let buckets = [("key", entries)];
             let file = written(&buckets);
@@ -124,18 +124,18 @@ fn every_branch_has_two_children() {
     }
 }
 
-/// The file is long enough for what its page claims, but has no blocks there.
+/// The file is sparse, and long enough for the size that its page claims.
 #[test]
-fn a_page_beyond_what_etcd_makes_is_refused() {
+fn rejects_oversized_page() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("db");
     for (count, most) in [(1, LEAF_BYTES_MAX), (2, BRANCH_BYTES_MAX)] {
         let mut bytes = written(&[("key", (0..count).map(|key: u8| (vec![key], vec![0; LEAF_BYTES])).collect())]);
-        let (root, further) = (first_root(&bytes), most / PAGE_BYTES as u64);
-        bytes[root * PAGE_BYTES + 12..][..4].copy_from_slice(&(further as u32).to_le_bytes());
-        let pages = (bytes.len() / PAGE_BYTES) as u64 + further;
+        let (root, overflow) = (first_root(&bytes), most / PAGE_BYTES as u64);
+        bytes[root * PAGE_BYTES + 12..][..4].copy_from_slice(&(overflow as u32).to_le_bytes());
+        let pages = (bytes.len() / PAGE_BYTES) as u64 + overflow;
         // The newer meta.
-        let meta = &mut bytes[PAGE_BYTES + HEAD_BYTES..];
+        let meta = &mut bytes[PAGE_BYTES + HEADER_BYTES..];
         meta[40..48].copy_from_slice(&pages.to_le_bytes());
         let sum = checksum(&meta[..META_BYTES]);
         meta[META_BYTES..][..8].copy_from_slice(&sum.to_le_bytes());

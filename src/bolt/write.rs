@@ -1,14 +1,14 @@
-//! Writes a file from its first byte to its last, while the keys come in their order.
+//! Writes a bbolt file sequentially, from keys that arrive in order.
 //!
-//! bbolt itself goes back to the first pages, to say where the root is. Here the number of pages is fixed beforehand, by an upper bound, and the
-//! root is on the last one:
+//! bbolt itself seeks back to the meta pages to record the root. Here the page count is fixed in advance from an upper bound, and the root
+//! is the last page:
 //!
 //! ```text
 //! page 0, 1     metas: 42 pages, the root is on page 41
 //!      2        the only leaf of "auth"
-//!      3 to 37  the leaves of "key", and each branch behind the pages that it points at
+//!      3 to 37  the leaves of "key", and each branch after its children
 //!      38 to 40 free
-//!      41       the root: the name of each bucket, and where its own root is
+//!      41       the root: the name of each bucket, and its root page
 //! ```
 //!
 //! ```text
@@ -20,40 +20,40 @@
 //! ```
 //!
 //! # Invariants
-//! - It has one leaf in memory, and one branch of each level.
+//! - At most one leaf and one branch per level are held in memory.
 //! - Every branch has at least two children.
 
 use std::collections::BTreeMap;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::{BRANCH, BUCKET, BUCKET_BYTES, ELEMENT_BYTES, HEAD_BYTES, LEAF, MAGIC, META, META_BYTES, VERSION, checksum};
+use super::{BRANCH, BUCKET, BUCKET_BYTES, ELEMENT_BYTES, HEADER_BYTES, LEAF, MAGIC, META, META_BYTES, VERSION, checksum};
 use crate::error::{Error, Result};
 
 pub(super) const PAGE_BYTES: usize = 4096;
 
-/// A leaf is complete from this size on. Each ends with a page, so that of many small ones more bytes would be empty.
+/// A leaf is written once it reaches this size. Leaves are padded to whole pages, so smaller ones would waste more space.
 pub(super) const LEAF_BYTES: usize = 64 << 10;
 
-/// The fewest children of a branch: bbolt panics when it rebalances an only child.
+/// The minimum number of children of a branch: bbolt panics when it rebalances an only child.
 const CHILDREN_MIN: usize = 2;
 
 /// The free pages are not listed: etcd finds them itself, as it does after each start.
 const NO_FREELIST: u64 = u64::MAX;
 
-/// An upper bound of what a bucket will have.
+/// An upper bound on the content of a bucket.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct BucketSize {
     pub entries: u64,
-    /// Of all keys and values.
+    /// Total size of all keys and values.
     pub bytes: u64,
     pub longest_key: usize,
 }
 
-/// See the module's head.
+/// A streaming writer of a bbolt file.
 pub(crate) struct BoltWriter {
     pages: u64,
-    /// The pages before it are written.
+    /// The id of the next page to write.
     next: u64,
     out: BytesMut,
     leaf: Node,
@@ -67,19 +67,19 @@ pub(crate) struct BoltWriter {
 #[derive(Default)]
 struct Node {
     elements: Vec<Element>,
-    /// Keys and values, one behind the other.
+    /// Keys and values, concatenated.
     content: Vec<u8>,
 }
 
 struct Element {
     key: usize,
     value: usize,
-    /// Of a branch: the page below. Of a leaf: the flags.
+    /// The child page in a branch; the flags in a leaf.
     tag: u64,
 }
 
 impl BucketSize {
-    /// The bound for many entries.
+    /// The size of a bucket with these entries.
     pub fn of<'a>(entries: impl IntoIterator<Item = (&'a [u8], &'a [u8])>) -> BucketSize {
         entries.into_iter().fold(BucketSize::default(), |size, (key, value)| BucketSize {
             entries: size.entries + 1,
@@ -88,14 +88,14 @@ impl BucketSize {
         })
     }
 
-    /// The most pages that it takes.
+    /// The maximum number of pages that the bucket needs.
     fn pages(&self) -> u64 {
-        let (page, head, element) = (PAGE_BYTES as u64, HEAD_BYTES as u64, ELEMENT_BYTES as u64);
+        let (page, head, element) = (PAGE_BYTES as u64, HEADER_BYTES as u64, ELEMENT_BYTES as u64);
         let content = self.bytes + element * self.entries;
         let leaves = content / LEAF_BYTES as u64 + 1;
         let mut pages = (content + leaves * head).div_ceil(page) + leaves - 1;
         let child = element + self.longest_key as u64;
-        // A full branch leaves its last child to the next one. With very long keys it takes further pages.
+        // A full branch leaves its last child to the next one. With very long keys it needs overflow pages.
         let per_branch = ((page - head) / child).saturating_sub(1).max(CHILDREN_MIN as u64);
         let branch_pages = (head + (per_branch + 1) * child).div_ceil(page);
         let mut level = leaves;
@@ -115,7 +115,7 @@ impl Node {
     }
 
     fn bytes(&self) -> usize {
-        HEAD_BYTES + ELEMENT_BYTES * self.elements.len() + self.content.len()
+        HEADER_BYTES + ELEMENT_BYTES * self.elements.len() + self.content.len()
     }
 
     fn first_key(&self) -> Vec<u8> {
@@ -147,9 +147,9 @@ impl BoltWriter {
             meta.put_u64_le(pages);
             meta.put_u64_le(transaction);
             meta.put_u64_le(checksum(&meta));
-            put_head(&mut out, transaction, META, 0, 1);
+            put_header(&mut out, transaction, META, 0, 1);
             out.put_slice(&meta);
-            out.put_bytes(0, PAGE_BYTES - HEAD_BYTES - meta.len());
+            out.put_bytes(0, PAGE_BYTES - HEADER_BYTES - meta.len());
         }
         BoltWriter { pages, next: 2, out, leaf: Node::default(), branches: Vec::new(), buckets: BTreeMap::new() }
     }
@@ -159,7 +159,7 @@ impl BoltWriter {
         self.pages * PAGE_BYTES as u64
     }
 
-    /// Adds an entry to the present bucket. Keys ascend.
+    /// Adds an entry to the current bucket. Keys must be in ascending order.
     pub fn put(&mut self, key: &[u8], value: &[u8]) {
         self.leaf.push(key, value, 0);
         if self.leaf.bytes() >= LEAF_BYTES {
@@ -167,7 +167,7 @@ impl BoltWriter {
         }
     }
 
-    /// Ends the present bucket, and names it.
+    /// Finishes the current bucket, and names it.
     pub fn finish_bucket(&mut self, name: &'static str) {
         if !self.leaf.elements.is_empty() {
             self.finish_leaf();
@@ -186,12 +186,12 @@ impl BoltWriter {
         self.buckets.insert(name, root);
     }
 
-    /// Writes the next pages of what is left when all buckets are finished, at most about so many bytes. Returns whether the file is complete.
+    /// Writes about `bytes` of the remaining pages, after all buckets are finished. Returns whether the file is complete.
     ///
     /// # Errors
-    /// `Failed` if a bucket was larger than its bound, which is a bug of the caller.
+    /// `Failed` if a bucket was larger than its bound, which is a bug in the caller.
     pub fn finish_step(&mut self, bytes: usize) -> Result<bool> {
-        let too_large = || Error::Failed("a snapshot cannot be made: it has become larger than computed".into());
+        let too_large = || Error::Failed("failed to create a snapshot: it is larger than computed".into());
         let free = (self.pages - 1).checked_sub(self.next).ok_or_else(too_large)?;
         let now = free.min((bytes / PAGE_BYTES) as u64);
         self.out.put_bytes(0, now as usize * PAGE_BYTES);
@@ -201,11 +201,11 @@ impl BoltWriter {
         }
         let mut root = Node::default();
         for (name, page) in std::mem::take(&mut self.buckets) {
-            let mut bucket = Vec::with_capacity(BUCKET_BYTES + HEAD_BYTES);
+            let mut bucket = Vec::with_capacity(BUCKET_BYTES + HEADER_BYTES);
             bucket.put_u64_le(page);
             bucket.put_u64_le(0);
             if page == 0 {
-                put_head(&mut bucket, 0, LEAF, 0, 1);
+                put_header(&mut bucket, 0, LEAF, 0, 1);
             }
             root.push(name.as_bytes(), &bucket, BUCKET.into());
         }
@@ -218,9 +218,9 @@ impl BoltWriter {
         self.out.len()
     }
 
-    /// Takes the next written bytes, as many as there are, or as asked for.
-    pub fn take(&mut self, most: usize) -> Bytes {
-        self.out.split_to(most.min(self.out.len())).freeze()
+    /// Takes up to `max_bytes` of the written bytes.
+    pub fn take(&mut self, max_bytes: usize) -> Bytes {
+        self.out.split_to(max_bytes.min(self.out.len())).freeze()
     }
 
     fn finish_leaf(&mut self) {
@@ -235,7 +235,7 @@ impl BoltWriter {
         self.add_page(level + 1, &branch.first_key(), page);
     }
 
-    /// Has the branch of a level point at a page.
+    /// Adds a child page to the open branch of a level.
     fn add_page(&mut self, level: usize, first_key: &[u8], page: u64) {
         if self.branches.len() == level {
             self.branches.push(Node::default());
@@ -253,7 +253,7 @@ impl BoltWriter {
     /// Writes a node, and returns its page.
     fn write(&mut self, kind: u16, node: &Node) -> u64 {
         let (page, pages) = (self.next, node.bytes().div_ceil(PAGE_BYTES));
-        put_head(&mut self.out, page, kind, node.elements.len(), pages);
+        put_header(&mut self.out, page, kind, node.elements.len(), pages);
         // From the element to its key.
         let mut offset = ELEMENT_BYTES * node.elements.len();
         for Element { key, value, tag } in &node.elements {
@@ -276,7 +276,7 @@ impl BoltWriter {
     }
 }
 
-fn put_head(out: &mut impl BufMut, page: u64, kind: u16, elements: usize, pages: usize) {
+fn put_header(out: &mut impl BufMut, page: u64, kind: u16, elements: usize, pages: usize) {
     out.put_u64_le(page);
     out.put_u16_le(kind);
     out.put_u16_le(elements as u16); // fewer than LEAF_BYTES / ELEMENT_BYTES
