@@ -1,16 +1,16 @@
-//! Users, roles and permissions, over the network.
+//! End-to-end tests of users, roles and permissions.
 //!
 //! | file | question |
 //! |---|---|
-//! | `auth/random.rs` | Do random requests of random users have the same answers as with etcd? |
-//! | `auth/advisories.rs` | Is everything closed that etcd once left open? |
+//! | `auth/random.rs` | Do random requests from random users get the same responses as from etcd? |
+//! | `auth/advisories.rs` | Are the vulnerabilities from etcd's security advisories absent? |
 //! | `auth/tokens.rs` | When is a token or a certificate accepted? |
-//! | `auth/faults.rs` | Does a cluster whose members are killed keep both data and permissions? |
-//! | `auth/upgrade.rs` | Do data and clusters of the released version get users? |
+//! | `auth/faults.rs` | Do data and permissions survive when members are killed? |
+//! | `auth/upgrade.rs` | Can authentication be enabled on data and clusters from the released version? |
 //!
-//! The expectations are etcd's: with `QUORATE_REFERENCE_DIR` each test also runs on the reference. Releases before 3.7 lack some of today's
-//! rules; what they would fail is left out for them. `QUORATE_DIFF_SEED` and its siblings work as in `differential.rs`, but for 1000
-//! operations; `QUORATE_AUTH_SECONDS` (10) is the time of the faults.
+//! The expected behaviour is etcd's: with `QUORATE_REFERENCE_DIR` each test also runs against the reference. Releases before 3.7 lack some
+//! of the current rules, so those checks are skipped for them. `QUORATE_DIFF_SEED` and related variables work as in `differential.rs`,
+//! except that the default is 1000 operations. `QUORATE_AUTH_SECONDS` (default 10) sets the duration of the fault test.
 #![cfg(all(feature = "cli", feature = "tls"))]
 
 #[path = "auth/advisories.rs"]
@@ -55,10 +55,10 @@ use common::{Kind, Process};
 use tonic::transport::Channel;
 use users::User;
 
-/// Fast hashes of passwords.
+/// Makes password hashing fast.
 const CHEAP: &str = "--bcrypt-cost=4";
 
-/// The release of etcd that a program is, or is to be like.
+/// The etcd release (major, minor) that a server is, or is compatible with.
 fn release(kind: &Kind) -> [u32; 2] {
     let Kind::Etcd(path) = kind else { return [3, 7] };
     let printed = Command::new(path).arg("--version").output().expect("etcd runs").stdout;
@@ -68,12 +68,12 @@ fn release(kind: &Kind) -> [u32; 2] {
     [numbers.next().expect("a version"), numbers.next().expect("a minor version")]
 }
 
-/// The keys with this prefix and a slash.
+/// The key range under `{prefix}/`.
 fn keys(prefix: &str) -> (Bytes, Bytes) {
     (format!("{prefix}/").into(), format!("{prefix}0").into())
 }
 
-/// Writes a pair of keys, and returns the flag by which tokens are signed with them.
+/// Writes a key pair, and returns the flag that signs tokens with it.
 fn signing_keys(dir: &Path) -> String {
     let pair = rcgen::KeyPair::generate().unwrap();
     let (public, private) = (dir.join("public.pem"), dir.join("private.pem"));
@@ -112,7 +112,7 @@ impl Member {
         User::nobody(&self.channel).enable(requests::ROOT_PASSWORD).await.unwrap()
     }
 
-    /// Adds a user with one role, which may do this on these keys. Returns the user.
+    /// Adds a user with a single role that has the given permissions, and logs in as that user.
     async fn add(&self, root: &User, name: &str, permissions: &[Permitted<'_>]) -> User {
         root.add_user(name, name).await.unwrap();
         root.add_role(name).await.unwrap();
@@ -124,5 +124,5 @@ impl Member {
     }
 }
 
-/// A permission: its type, a key, and the end of the range, which is empty for the key alone.
+/// A permission: its type, a key, and a range end, which is empty for a single key.
 type Permitted<'a> = (quorate::proto::authpb::permission::Type, &'a str, &'a str);

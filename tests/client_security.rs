@@ -26,44 +26,44 @@ use quorate::proto::etcdserverpb::WatchCreateRequest;
 use quorate::{ApplyError, Client, Error, ErrorKind, Server};
 use secure::{Pki, Users};
 
-/// Time limit of every wait; a test that exceeds it fails.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Timeout for every wait.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Request timeout of calls that are expected to fail.
-const IN_VAIN: Duration = Duration::from_secs(3);
+const SHORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 fn client(url: &str, options: RemoteOptions) -> Client {
     Client::remote(vec![url.parse().unwrap()], options).unwrap()
 }
 
-/// Writes a key, and retries that on timeouts: a busy machine may take longer than the client waits.
+/// Writes a key, retrying on timeouts: a busy machine may exceed the request timeout.
 async fn put(client: &Client, key: &'static str, value: &'static str) {
     let began = Instant::now();
     while let Err(err) = client.put(key, value).await {
-        let is_late = err.kind() == ErrorKind::OutcomeUnknown || err.kind().nothing_was_done();
-        assert!(is_late && began.elapsed() < PATIENCE, "{err}");
+        let is_retryable = err.kind() == ErrorKind::OutcomeUnknown || err.kind().nothing_was_done();
+        assert!(is_retryable && began.elapsed() < TIMEOUT, "{err}");
     }
 }
 
 /// Asserts that a write fails, definitely without effect, and that the error contains one of these texts. A busy machine may report a timeout
 /// first.
 async fn refused(url: &str, mut options: RemoteOptions, wanted: &[&str]) {
-    options.request_timeout = IN_VAIN;
+    options.request_timeout = SHORT_TIMEOUT;
     let began = Instant::now();
     loop {
         let err = client(url, options.clone()).put("stranger", "was here").await.unwrap_err();
-        let said = err.to_string();
-        assert!(err.kind() == ErrorKind::Unavailable && said.contains(url), "{said}");
-        if wanted.iter().any(|wanted| said.contains(wanted)) {
+        let message = err.to_string();
+        assert!(err.kind() == ErrorKind::Unavailable && message.contains(url), "{message}");
+        if wanted.iter().any(|wanted| message.contains(wanted)) {
             return;
         }
-        assert!(began.elapsed() < PATIENCE, "{said}, wanted one of {wanted:?}");
+        assert!(began.elapsed() < TIMEOUT, "{message}, wanted one of {wanted:?}");
     }
 }
 
 /// A member that requires client certificates refuses clients with a wrong certificate, with none, or without TLS; and a client sends nothing to
 /// a member whose certificate it does not trust. Each error names the reason.
-async fn strangers(url: &str, pki: &Pki) {
+async fn check_untrusted_peers(url: &str, pki: &Pki) {
     let plain = url.replace("https://", "http://");
     let with = |change: fn(&mut TlsFiles)| {
         let mut options = pki.options();
@@ -87,25 +87,25 @@ async fn strangers(url: &str, pki: &Pki) {
     let began = Instant::now();
     loop {
         let mut options = pki.options();
-        options.request_timeout = IN_VAIN;
+        options.request_timeout = SHORT_TIMEOUT;
         // The server takes a moment to notice that its files have changed.
         match client(url, options).get("a").await {
             Err(err) if err.to_string().contains("not valid for name") => break,
-            outcome => assert!(began.elapsed() < PATIENCE, "{outcome:?}"),
+            outcome => assert!(began.elapsed() < TIMEOUT, "{outcome:?}"),
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn strangers_are_told_why() {
+async fn untrusted_peers_are_refused_with_reason() {
     let (pki, dir) = (Pki::new(), tempfile::tempdir().unwrap());
     let server = Server::start(pki.server(dir.path())).await.unwrap();
     let url = format!("https://{}", server.client_addrs()[0]);
     let known = client(&url, pki.options());
     known.put("a", "1").await.unwrap();
     assert_eq!(known.endpoint().unwrap().to_string(), url);
-    strangers(&url, &pki).await;
+    check_untrusted_peers(&url, &pki).await;
     // The existing connection keeps working, and the refused clients have changed nothing.
     assert_eq!(known.get("a").await.unwrap().unwrap().value, "1");
     assert_eq!(server.client().revision(), 2);
@@ -113,21 +113,21 @@ async fn strangers_are_told_why() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn etcd_tells_strangers_why() {
+async fn untrusted_peers_are_refused_with_reason_on_etcd() {
     let Some(reference) = common::reference() else { return };
     let pki = Pki::new();
     let process = Process::start_with_tls(Kind::Etcd(reference.etcd), &[], Some(pki.server_files())).await;
     let known = client(&process.tls_url(), pki.options());
     known.put("a", "1").await.unwrap();
-    strangers(&process.tls_url(), &pki).await;
+    check_untrusted_peers(&process.tls_url(), &pki).await;
     assert_eq!((known.get("a").await.unwrap().unwrap().value, known.revision()), ("1".into(), 2));
 }
 
 /// An invalid option is reported by name when the client is created; TLS to a server without TLS is reported by the first call.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_cannot_be_is_named() {
+async fn invalid_options_are_named_in_errors() {
     let pki = Pki::new();
-    let said = |change: &dyn Fn(&mut RemoteOptions)| {
+    let error_for = |change: &dyn Fn(&mut RemoteOptions)| {
         let mut options = pki.options();
         change(&mut options);
         Client::remote(vec!["https://127.0.0.1:1".parse().unwrap()], options).unwrap_err().to_string()
@@ -148,8 +148,8 @@ async fn what_cannot_be_is_named() {
         (&|options| options.password = Secret::new("hunter2"), "password is set without username"),
     ];
     for (change, want) in cases {
-        let said = said(change);
-        assert!(said.contains(want) && !said.contains("hunter2"), "{said}, wanted {want}");
+        let message = error_for(change);
+        assert!(message.contains(want) && !message.contains("hunter2"), "{message}, wanted {want}");
     }
     let shown = format!("{:?}", user(&pki, "storage", "hunter2"));
     assert!(shown.contains("storage") && !shown.contains("hunter2"), "{shown}");
@@ -160,7 +160,7 @@ async fn what_cannot_be_is_named() {
     config.listen_client_urls = vec!["http://127.0.0.1:0".parse().unwrap()];
     let server = Server::start(config).await.unwrap();
     refused(&format!("https://{}", server.client_addrs()[0]), pki.options(), &["not answer in TLS", "not speak TLS"]).await;
-    // While authentication is not enabled, nobody needs to log in.
+    // No login is needed while authentication is disabled.
     let mut options = RemoteOptions::default();
     (options.username, options.password) = ("root".into(), Secret::new("hunter2"));
     assert_eq!(client(&format!("http://{}", server.client_addrs()[0]), options).get("a").await.unwrap(), None);
@@ -169,12 +169,12 @@ async fn what_cannot_be_is_named() {
 
 /// Both sides' certificates are replaced by those of another CA while the client is in use. Each new connection uses the new ones.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_clients_certificate_is_renewed() {
+async fn client_certificate_is_reloaded() {
     let (pki, dir) = (Pki::new(), tempfile::tempdir().unwrap());
     let server = Server::start(pki.server(dir.path())).await.unwrap();
     let mut gate = Gate::new(server.client_addrs()[0]).await;
     let mut options = pki.options();
-    options.request_timeout = IN_VAIN;
+    options.request_timeout = SHORT_TIMEOUT;
     let client = client(&gate.url().replace("http://", "https://"), options);
     put(&client, "a", "1").await;
 
@@ -191,7 +191,7 @@ async fn a_clients_certificate_is_renewed() {
         gate.mend().await;
         match client.get("a").await {
             Err(err) if err.to_string().contains("invalid peer certificate") => break,
-            outcome => assert!(began.elapsed() < PATIENCE, "{outcome:?}"),
+            outcome => assert!(began.elapsed() < TIMEOUT, "{outcome:?}"),
         }
     }
     replace(&pki.ca_file, &next.pem);
@@ -199,7 +199,7 @@ async fn a_clients_certificate_is_renewed() {
     replace(key, &renewed.key);
     let began = Instant::now();
     while let Err(err) = client.get("a").await {
-        assert!(began.elapsed() < PATIENCE, "{err}");
+        assert!(began.elapsed() < TIMEOUT, "{err}");
     }
     put(&client, "a", "2").await;
     server.shutdown().await.unwrap();
@@ -208,13 +208,13 @@ async fn a_clients_certificate_is_renewed() {
 fn user(pki: &Pki, name: &str, password: &str) -> RemoteOptions {
     let mut options = pki.options();
     (options.username, options.password) = (name.into(), Secret::new(password));
-    options.request_timeout = PATIENCE;
+    options.request_timeout = TIMEOUT;
     options
 }
 
-/// Users of an etcd: a user can log in, access only the keys of its role, and continues when its token expires.
+/// Against etcd: a user can log in, can access only the keys of its role, and keeps working when its token expires.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_user_logs_in() {
+async fn user_logs_in_and_refreshes_token() {
     let Some(reference) = common::reference() else { return };
     let pki = Pki::new();
     let process = Process::start_with_tls(Kind::Etcd(reference.etcd), &[], Some(pki.server_files())).await;
@@ -262,19 +262,19 @@ async fn a_user_logs_in() {
             storage.put("storage/a", format!("round {round}")).await.unwrap();
         } else {
             let mut late = watch("storage/", 1);
-            let told = tokio::time::timeout(PATIENCE, late.next()).await.unwrap().unwrap();
-            assert!(matches!(told, Some(WatchMessage::Events(_))), "{told:?}");
+            let message = tokio::time::timeout(TIMEOUT, late.next()).await.unwrap().unwrap();
+            assert!(matches!(message, Some(WatchMessage::Events(_))), "{message:?}");
             storage.put("storage/a", format!("round {round}")).await.unwrap();
         }
     }
-    let mut told = Vec::new();
-    while told.len() < 6 {
-        match tokio::time::timeout(PATIENCE, watcher.next()).await.unwrap().unwrap() {
-            Some(WatchMessage::Events(events)) => told.extend(events.into_iter().map(|event| event.kv.value)),
+    let mut values = Vec::new();
+    while values.len() < 6 {
+        match tokio::time::timeout(TIMEOUT, watcher.next()).await.unwrap().unwrap() {
+            Some(WatchMessage::Events(events)) => values.extend(events.into_iter().map(|event| event.kv.value)),
             other => panic!("{other:?}"),
         }
     }
-    assert_eq!(told, (0..6).map(|round| format!("round {round}")).collect::<Vec<_>>());
+    assert_eq!(values, (0..6).map(|round| format!("round {round}")).collect::<Vec<_>>());
     // Many concurrent requests need one token.
     users.disable().await;
     users.enable().await;

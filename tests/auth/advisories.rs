@@ -1,4 +1,4 @@
-//! What etcd once let users do without a permission. Each test names its advisory.
+//! Regression tests for authorization bypasses that etcd once had. Each test names its advisory.
 
 use quorate::proto::authpb::permission::Type;
 use quorate::proto::etcdserverpb::compare::TargetUnion;
@@ -19,7 +19,7 @@ const NO_USER: &str = "etcdserver: user name is empty";
 
 #[track_caller]
 fn refused<T: std::fmt::Debug>(answer: Result<T, Status>, code: Code, text: &str) {
-    let status = answer.expect_err("it is refused");
+    let status = answer.expect_err("the request should be refused");
     assert_eq!((status.code(), status.message()), (code, text));
 }
 
@@ -44,12 +44,12 @@ fn delete(key: &'static str) -> DeleteRangeRequest {
     DeleteRangeRequest { key: key.into(), ..Default::default() }
 }
 
-/// A Txn that does this, and nothing otherwise.
+/// A Txn whose only operation is `request`, in the success branch.
 fn does(request: Union) -> TxnRequest {
     TxnRequest { success: vec![op(request)], ..Default::default() }
 }
 
-/// A lease of `root` with a key that nobody else may use.
+/// Grants a lease as `root`, and attaches the key `secret` to it.
 async fn secret_lease(root: &User, id: i64) {
     root.lease().lease_grant(LeaseGrantRequest { id, ttl: 1000 }).await.unwrap();
     root.kv().put(PutRequest { lease: id, ..put("secret") }).await.unwrap();
@@ -57,12 +57,12 @@ async fn secret_lease(root: &User, id: i64) {
 
 async fn watch(user: &User, key: &'static str, end: &'static str) -> WatchResponse {
     let request = WatchCreateRequest { key: key.into(), range_end: end.into(), ..Default::default() };
-    UserStream::open(user).create(request).await.expect("an answer")
+    UserStream::open(user).create(request).await.expect("a response")
 }
 
-/// CVE-2026-73499, GHSA-xg4h-6gfc-h4m8: whoever could read a key could watch all keys that follow.
+/// CVE-2026-73499, GHSA-xg4h-6gfc-h4m8: a user who could read one key could watch all keys after it.
 #[tokio::test]
-async fn a_watch_needs_the_permission_for_its_whole_range() {
+async fn watch_needs_permission_for_whole_range() {
     for member in Member::start_each(&[CHEAP]).await {
         let root = member.enable().await;
         let user = member.add(&root, "user", &[(Type::Read, "a", ""), (Type::Read, "p/", "p0"), (Type::Write, "w", "")]).await;
@@ -78,10 +78,10 @@ async fn a_watch_needs_the_permission_for_its_whole_range() {
     }
 }
 
-/// CVE-2026-44283, GHSA-x35m-3gp4-4fh5: a put in a Txn returned the earlier value to whoever may only write, and attached a key to any
+/// CVE-2026-44283, GHSA-x35m-3gp4-4fh5: a put in a Txn returned the previous value to a write-only user, and could attach a key to any
 /// lease.
 #[tokio::test]
-async fn a_put_in_a_txn_is_checked_like_one_alone() {
+async fn put_in_txn_is_checked_like_plain_put() {
     for member in Member::start_each(&[CHEAP]).await {
         let root = member.enable().await;
         secret_lease(&root, 7).await;
@@ -102,7 +102,7 @@ async fn a_put_in_a_txn_is_checked_like_one_alone() {
     }
 }
 
-/// CVE-2026-33343, GHSA-rfx7-8w68-q57q: what was nested in a Txn was not checked.
+/// CVE-2026-33343, GHSA-rfx7-8w68-q57q: operations in a nested Txn were not checked.
 #[tokio::test]
 async fn nested_txns_are_checked_at_every_depth_and_in_both_branches() {
     for member in Member::start_each(&[CHEAP]).await {
@@ -113,7 +113,7 @@ async fn nested_txns_are_checked_at_every_depth_and_in_both_branches() {
             let mut txn = does(forbidden);
             for depth in 0..4 {
                 denied(user.kv().txn(txn.clone()).await);
-                // Even where the branch is not taken.
+                // Even in a branch that is not taken.
                 txn = match depth % 2 {
                     0 => TxnRequest { failure: vec![op(get("a")), op(Union::RequestTxn(txn))], ..Default::default() },
                     _ => does(Union::RequestTxn(txn)),
@@ -125,9 +125,9 @@ async fn nested_txns_are_checked_at_every_depth_and_in_both_branches() {
     }
 }
 
-/// A comparison tells the value as a read does, if it is repeated often enough.
+/// Repeated comparisons reveal a value just as a read does.
 #[tokio::test]
-async fn a_txns_comparison_needs_the_permission_to_read() {
+async fn txn_compare_needs_read_permission() {
     for member in Member::start_each(&[CHEAP]).await {
         let root = member.enable().await;
         root.put("secret", "it").await.unwrap();
@@ -149,9 +149,9 @@ async fn a_txns_comparison_needs_the_permission_to_read() {
     }
 }
 
-/// CVE-2026-33413, GHSA-q8m4-xhhv-38mg: members, alarms, leases and compactions were there for everybody.
+/// CVE-2026-33413, GHSA-q8m4-xhhv-38mg: member, alarm, lease and compaction RPCs were open to unauthenticated clients.
 #[tokio::test]
-async fn nothing_but_a_login_and_the_status_is_answered_without_a_user() {
+async fn anonymous_clients_can_only_log_in_and_get_auth_status() {
     for member in Member::start_each(&[CHEAP]).await {
         let root = member.enable().await;
         secret_lease(&root, 7).await;
@@ -182,7 +182,7 @@ async fn nothing_but_a_login_and_the_status_is_answered_without_a_user() {
         no_user(nobody.auth().auth_disable(AuthDisableRequest {}).await.map(drop));
         let created = watch(&nobody, "a", "").await;
         assert!(created.canceled && created.cancel_reason.ends_with(NO_USER), "{created:?}");
-        // 3.5 has other codes for these.
+        // 3.5 returns other codes for these.
         if !member.is_old() {
             no_user(nobody.maintenance().status(StatusRequest {}).await.map(drop));
             no_user(nobody.maintenance().hash(HashRequest {}).await.map(drop));
@@ -196,7 +196,7 @@ async fn nothing_but_a_login_and_the_status_is_answered_without_a_user() {
     }
 }
 
-/// The same advisory: what is left to `root`, and what to every user.
+/// The same advisory: which operations are reserved for `root`, and which are open to every user.
 #[tokio::test]
 async fn operations_need_the_root_role() {
     for member in Member::start_each(&[CHEAP]).await {
@@ -224,13 +224,13 @@ async fn operations_need_the_root_role() {
         denied(user.auth().user_get(AuthUserGetRequest { name: "root".into() }).await);
         denied(user.auth().role_get(AuthRoleGetRequest { role: "root".into() }).await);
         denied(user.give("user", "root").await);
-        // What every user may ask.
+        // Open to every user.
         user.auth().user_get(AuthUserGetRequest { name: "user".into() }).await.unwrap();
         user.auth().role_get(AuthRoleGetRequest { role: "user".into() }).await.unwrap();
         user.cluster().member_list(MemberListRequest { linearizable: true }).await.unwrap();
         user.maintenance().alarm(AlarmRequest::default()).await.unwrap();
         user.lease().lease_leases(LeaseLeasesRequest {}).await.unwrap();
-        // Whoever has the role may do what root may.
+        // Any user with the root role has root's permissions.
         root.give("user", "root").await.unwrap();
         let user = User::log_in(&member.channel, "user", "user").await.unwrap();
         user.kv().compact(CompactionRequest { revision: 2, physical: false }).await.unwrap();
@@ -238,26 +238,26 @@ async fn operations_need_the_root_role() {
     }
 }
 
-/// CVE-2023-32082, GHSA-3p4g-rcw5-8298: the keys of a lease were told to everybody.
+/// CVE-2023-32082, GHSA-3p4g-rcw5-8298: any user could list the keys of a lease.
 #[tokio::test]
-async fn a_lease_names_its_keys_only_to_those_who_may_read_them() {
+async fn listing_lease_keys_needs_read_permission() {
     for member in Member::start_each(&[CHEAP]).await {
         let root = member.enable().await;
         secret_lease(&root, 7).await;
         let user = member.add(&root, "user", &[(Type::Readwrite, "a", "")]).await;
         let ask = async |user: &User, keys| user.lease().lease_time_to_live(LeaseTimeToLiveRequest { id: 7, keys }).await;
         denied(ask(&user, true).await);
-        let told = ask(&user, false).await.unwrap().into_inner();
-        assert!(told.ttl > 0 && told.keys.is_empty(), "{told:?}");
+        let response = ask(&user, false).await.unwrap().into_inner();
+        assert!(response.ttl > 0 && response.keys.is_empty(), "{response:?}");
         assert_eq!(ask(&root, true).await.unwrap().into_inner().keys, ["secret"]);
-        // That there is such a lease is told to nobody else either.
+        // Listing leases must not reveal that the lease exists either.
         denied(user.lease().lease_leases(LeaseLeasesRequest {}).await);
     }
 }
 
-/// Who revokes a lease deletes its keys, and who keeps it alive keeps them.
+/// Revoking a lease deletes its keys and renewing it preserves them, so both count as writes.
 #[tokio::test]
-async fn a_lease_with_a_key_of_others_is_theirs() {
+async fn lease_operations_need_write_permission_on_attached_keys() {
     for member in Member::start_each(&[CHEAP]).await {
         let root = member.enable().await;
         secret_lease(&root, 7).await;
@@ -266,7 +266,7 @@ async fn a_lease_with_a_key_of_others_is_theirs() {
         denied(keep_alive(&user, 7).await);
         denied(user.kv().put(PutRequest { lease: 7, ..put("a") }).await);
         assert_eq!(user.get("secret").await.unwrap().as_deref(), Some("new"));
-        // One of their own is theirs, until somebody else's key is attached to it.
+        // The user controls their own lease until another user's key is attached to it.
         user.lease().lease_grant(LeaseGrantRequest { id: 8, ttl: 1000 }).await.unwrap();
         user.kv().put(PutRequest { lease: 8, ..put("a") }).await.unwrap();
         assert!(keep_alive(&user, 8).await.unwrap() > 0);
@@ -277,9 +277,9 @@ async fn a_lease_with_a_key_of_others_is_theirs() {
     }
 }
 
-/// CVE-2021-28235 and GHSA-528j-9r78-wffx: passwords were in the log, on disk, and on a page for debugging.
+/// CVE-2021-28235 and GHSA-528j-9r78-wffx: passwords leaked to the log, to disk, and to a debug page.
 #[tokio::test]
-async fn passwords_and_tokens_are_written_nowhere() {
+async fn passwords_and_tokens_do_not_leak() {
     const PASSWORDS: [&str; 3] = ["Vaporetto-1", "Vaporetto-2", "Vaporetto-3"];
     for mut member in Member::start_each(&[CHEAP, "--log-level=debug", "--enable-pprof"]).await {
         let root = member.enable().await;
@@ -306,7 +306,7 @@ async fn passwords_and_tokens_are_written_nowhere() {
                 }
             }
         }
-        assert!(places.len() > 5 && places.iter().any(|(_, text)| text.contains("user")), "there is something to search");
+        assert!(places.len() > 5 && places.iter().any(|(_, text)| text.contains("user")), "too little data to search");
         let mut secrets = vec![ROOT_PASSWORD, PASSWORDS[0], PASSWORDS[1], PASSWORDS[2]];
         if !member.process.kind.is_etcd() {
             // etcd's simple tokens are in its Raft log.
@@ -322,14 +322,14 @@ async fn passwords_and_tokens_are_written_nowhere() {
 
 const FAILED: &str = "etcdserver: authentication failed, invalid user ID or password";
 
-/// CVE-2020-15115, GHSA-4993-m7g5-r9hh: passwords of any length are accepted, which stays the operator's choice. A user without one
-/// cannot log in.
+/// CVE-2020-15115, GHSA-4993-m7g5-r9hh: passwords of any length are accepted, which remains the operator's choice. A user without a
+/// password cannot log in.
 #[tokio::test]
-async fn a_user_without_a_password_cannot_log_in_by_one() {
+async fn passwordless_user_cannot_log_in() {
     for member in Member::start_each(&[CHEAP]).await {
         let root = member.enable().await;
         root.add_user("user", "").await.unwrap();
-        // The one text that etcd has not given a code.
+        // The only error to which etcd assigns no code.
         let no_password = "auth: authentication failed, password was given for no password user";
         for password in ["", "user"] {
             refused(User::log_in(&member.channel, "user", password).await, Code::Unknown, no_password);
@@ -341,12 +341,12 @@ async fn a_user_without_a_password_cannot_log_in_by_one() {
     }
 }
 
-/// CVE-2018-16886, GHSA-h6xx-pmxh-3wgp: the gateway's own certificate was taken for that of its clients. A client logs in by the common
-/// name of its certificate over gRPC alone. GHSA-vjg6-93fv-qv64: the log told of such logins where there were none.
+/// CVE-2018-16886, GHSA-h6xx-pmxh-3wgp: the gateway's own certificate was used to authenticate its clients. Authentication by common name
+/// works only over gRPC. GHSA-vjg6-93fv-qv64: the log reported such logins when none had happened.
 #[tokio::test]
-async fn the_gateway_lends_nobody_a_certificate() {
+async fn gateway_requests_are_not_authenticated_by_certificate() {
     let pki = Pki::new();
-    // Both the server and its client have certificates with the names of users.
+    // The common names of both the server and the client certificate are user names.
     let reference = common::reference();
     let subject = common::Kind::subject(reference.as_ref());
     for kind in reference.map(|reference| common::Kind::Etcd(reference.etcd)).into_iter().chain(subject) {
@@ -364,12 +364,12 @@ async fn the_gateway_lends_nobody_a_certificate() {
         denied(by_name.put("b", "1").await);
         let by_gateway = User::new(&channel, Token::in_header("grpcgateway-accept", "application/json"));
         refused(by_gateway.put("a", "2").await, Code::InvalidArgument, NO_USER);
-        // JSON from a client with a name is refused altogether, whatever its token. "YQ==" is "a".
+        // JSON requests from a client with a common name are always refused, regardless of the token. "YQ==" is "a".
         for token in ["", root.token.text()] {
             let (status, body) = client.post("/v3/kv/range", token, r#"{"key":"YQ=="}"#).await.unwrap();
             assert!(status.contains(" 400 ") && body.contains("CommonName of client sending a request"), "{status}\n{body}");
         }
-        // A token counts more than a certificate.
+        // A token takes precedence over a certificate.
         refused(User::new(&channel, Token::new("x.1")).put("a", "3").await, Code::Unauthenticated, "etcdserver: invalid auth token");
         assert_eq!(root.get("a").await.unwrap().as_deref(), Some("1"));
         if !matches!(member.process.kind, common::Kind::Etcd(_)) {
@@ -381,9 +381,9 @@ async fn the_gateway_lends_nobody_a_certificate() {
     }
 }
 
-/// A watch is checked when it is created, and then goes on; what comes later on the same stream is checked anew.
+/// A watch is authorized once, at creation. Later create requests on the same stream are authorized separately.
 #[tokio::test]
-async fn a_stream_that_was_opened_before_gives_no_new_watch() {
+async fn stream_opened_before_auth_cannot_create_watches() {
     for member in Member::start_each(&[CHEAP]).await {
         let mut stream = UserStream::open(&User::nobody(&member.channel));
         let request = |key: &'static str| WatchCreateRequest { key: key.into(), ..Default::default() };
@@ -401,7 +401,7 @@ async fn a_stream_that_was_opened_before_gives_no_new_watch() {
 async fn keep_alive(user: &User, id: i64) -> Result<i64, Status> {
     let answers = user.lease().lease_keep_alive(tokio_stream::iter([LeaseKeepAliveRequest { id }])).await;
     let answer = answers.map(Response::into_inner)?.message().await?;
-    Ok(answer.expect("an answer").ttl)
+    Ok(answer.expect("a response").ttl)
 }
 
 async fn snapshot(user: &User) -> Result<(), Status> {

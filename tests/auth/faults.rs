@@ -1,11 +1,11 @@
-//! Three members with users, of which some are killed again and again, under requests of several users at all of them.
+//! Repeatedly kills members of a three-member cluster while several users send requests to all of them.
 //!
-//! - Each user writes keys of its own. What was acknowledged must be there, to the end.
-//! - Each user tries the keys of the others, in every way there is. No such request may be served.
-//! - `root` takes the permission for some shared keys from one user after the other, and gives it back. From the answer on it must be gone,
-//!   or there, whichever member is asked, and whatever has happened to it; see `windows.rs`.
+//! - Each user writes its own keys. Acknowledged writes must never be lost.
+//! - Each user tries to access the other users' keys with every kind of request. No such request may be served.
+//! - `root` revokes and re-grants the permission for some shared keys, one user at a time. Once acknowledged, the change must be in effect
+//!   on every member, even across restarts; see `windows.rs`.
 //!
-//! Clients speak gRPC and JSON. `QUORATE_AUTH_TLS=1` gives the members certificates of their own making (`--auto-tls`).
+//! Clients use gRPC and JSON. `QUORATE_AUTH_TLS=1` gives the members self-signed certificates (`--auto-tls`).
 //!
 //! ```text
 //! QUORATE_AUTH_TLS=1 QUORATE_AUTH_SECONDS=600 cargo test --test auth members_are_killed -- --nocapture
@@ -33,29 +33,29 @@ use crate::requests::ROOT_PASSWORD;
 use crate::tls::{TlsClient, post};
 use crate::users::User;
 use crate::watches::UserStream;
-use crate::windows::{Call, Told, Window, judge};
+use crate::windows::{Call, Outcome, Window, check_calls};
 use crate::{CHEAP, keys};
 
 const USERS: usize = 4;
 
-/// Time limit of one request. It is longer than a member's own, so that a change whose outcome is unknown is not still under way when the
-/// next one is sent.
-const CALL: Duration = Duration::from_secs(20);
+/// Request timeout. It is longer than the server's, so that a change with an unknown outcome is no longer in flight when the next one is
+/// sent.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The pause after an error.
-const REST: Duration = Duration::from_millis(20);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// How many answers about the shared keys a user must get before its permission changes again.
-const ANSWERS: u64 = 3;
+/// Number of responses for the shared keys that a user must get before its permission changes again.
+const MIN_RESPONSES: u64 = 3;
 
-/// How many changes of permissions, and how many requests of each other kind, make a test.
-const ENOUGH: usize = 3 * USERS;
+/// Minimum number of permission changes, and of requests of each other kind, in one run.
+const MIN_OPERATIONS: usize = 3 * USERS;
 
 fn name(user: usize) -> String {
     format!("user-{user}")
 }
 
-/// The role that permits a user the shared keys.
+/// The role that gives a user access to the shared keys.
 fn guest(user: usize) -> String {
     format!("guest-{user}")
 }
@@ -64,21 +64,21 @@ fn setting(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, |text| text.parse().unwrap_or_else(|err| panic!("{name}={text}: {err}")))
 }
 
-/// A member's port for clients.
-struct Door {
+/// A member's client port.
+struct ClientPort {
     channel: Channel,
     port: u16,
     tls: Option<TlsClient>,
 }
 
-impl Door {
-    fn new(port: u16, has_tls: bool) -> Door {
+impl ClientPort {
+    fn new(port: u16, has_tls: bool) -> ClientPort {
         let tls = has_tls.then(|| TlsClient::trusting(port));
-        let plain = || Endpoint::from_shared(url(port)).unwrap().connect_timeout(CALL).connect_lazy();
-        Door { channel: tls.as_ref().map_or_else(plain, TlsClient::channel), port, tls }
+        let plain = || Endpoint::from_shared(url(port)).unwrap().connect_timeout(REQUEST_TIMEOUT).connect_lazy();
+        ClientPort { channel: tls.as_ref().map_or_else(plain, TlsClient::channel), port, tls }
     }
 
-    /// Reads a key as JSON.
+    /// Reads a key through the JSON gateway.
     async fn read(&self, user: &User, key: &str) -> Result<(), Status> {
         let (path, token, body) = ("/v3/kv/range", user.token.text(), format!(r#"{{"key":"{}"}}"#, base64(key.as_bytes())));
         let answer = match &self.tls {
@@ -106,19 +106,19 @@ fn base64(bytes: &[u8]) -> String {
     out
 }
 
-/// What all tasks know and write down.
+/// State shared by all tasks, including their results.
 struct Record {
     began: Instant,
-    doors: [Door; 3],
+    endpoints: [ClientPort; 3],
     is_over: AtomicBool,
-    /// The numbers of acknowledged writes, by user.
+    /// The sequence numbers of acknowledged writes, by user.
     written: [Mutex<Vec<u64>>; USERS],
     /// How many requests for shared keys were answered, by user.
     answers: [AtomicU64; USERS],
     calls: Mutex<Vec<Call>>,
     windows: Mutex<Vec<Window>>,
-    /// The number of requests for keys of others that were refused.
-    trespasses: AtomicU64,
+    /// The number of refused requests for other users' keys.
+    denials: AtomicU64,
     wrong: Mutex<Vec<String>>,
     errors: Mutex<BTreeMap<String, u64>>,
 }
@@ -141,11 +141,11 @@ impl Record {
         lock(&self.wrong).push(text);
     }
 
-    /// What an answer says about permissions, if it says anything.
-    fn told<T>(&self, answer: &Result<T, Status>) -> Option<Told> {
+    /// Classifies a response as served or denied. Other errors are counted, and yield `None`.
+    fn outcome<T>(&self, answer: &Result<T, Status>) -> Option<Outcome> {
         match answer {
-            Ok(_) => Some(Told::Served),
-            Err(status) if status.code() == Code::PermissionDenied => Some(Told::Denied),
+            Ok(_) => Some(Outcome::Served),
+            Err(status) if status.code() == Code::PermissionDenied => Some(Outcome::Denied),
             Err(status) => {
                 *lock(&self.errors).entry(format!("{:?}: {}", status.code(), status.message())).or_default() += 1;
                 None
@@ -154,7 +154,7 @@ impl Record {
     }
 }
 
-/// A user's logins at the members. A member that was killed has forgotten its own.
+/// A user's session at each member. A member loses its sessions when it is killed.
 struct Sessions {
     name: String,
     password: String,
@@ -166,40 +166,41 @@ impl Sessions {
         Sessions { name: name.into(), password: password.into(), users: Default::default() }
     }
 
-    /// Sends a request at a member, after a login if there is none.
+    /// Sends a request to a member, logging in first if necessary.
     async fn send<T>(&mut self, record: &Record, at: usize, request: impl AsyncFnOnce(User) -> Result<T, Status>) -> Result<T, Status> {
-        let late = |_| Status::deadline_exceeded("no answer in time");
+        let late = |_| Status::deadline_exceeded("request timed out");
         if self.users[at].is_none() {
-            let login = User::log_in(&record.doors[at].channel, &self.name, &self.password);
-            self.users[at] = Some(tokio::time::timeout(CALL, login).await.map_err(late)??);
+            let login = User::log_in(&record.endpoints[at].channel, &self.name, &self.password);
+            self.users[at] = Some(tokio::time::timeout(REQUEST_TIMEOUT, login).await.map_err(late)??);
         }
         let user = self.users[at].clone().expect("a login");
-        let answer = tokio::time::timeout(CALL, request(user)).await.unwrap_or_else(|late_by| Err(late(late_by)));
+        let answer = tokio::time::timeout(REQUEST_TIMEOUT, request(user)).await.unwrap_or_else(|late_by| Err(late(late_by)));
         if answer.as_ref().is_err_and(|status| status.code() == Code::Unauthenticated) {
             self.users[at] = None;
         }
         answer
     }
 
-    /// Sends a request to one member after the other until it is done, or was already, which an error says.
-    async fn insist(&mut self, record: &Record, done: Option<&str>, request: impl AsyncFn(User) -> Result<(), Status>) {
+    /// Retries a request on each member in turn until it succeeds, or fails with the error `done`, which means that it was already applied.
+    async fn retry(&mut self, record: &Record, done: Option<&str>, request: impl AsyncFn(User) -> Result<(), Status>) {
         let began = Instant::now();
         for at in (0..3).cycle() {
             match self.send(record, at, async |user| request(user).await).await {
                 Ok(()) => return,
-                // An attempt without an answer has been carried out.
+                // An earlier attempt was applied, but its response was lost.
                 Err(status) if Some(status.message()) == done => return,
                 Err(status) => assert!(began.elapsed() < PATIENCE, "{}: {status:?}", self.name),
             }
-            tokio::time::sleep(REST).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 }
 
-/// Uses a key in one of many ways. The first [`SHARED_WAYS`] are linearizable, so that a change of permissions holds for them at once.
-async fn touch(door: &Door, user: &User, key: &str, way: usize) -> Result<(), Status> {
+/// Accesses a key with the kind of request that `way` selects. The first [`SHARED_WAYS`] kinds are linearizable, so permission changes
+/// apply to them immediately.
+async fn touch(endpoint: &ClientPort, user: &User, key: &str, way: usize) -> Result<(), Status> {
     if way == 0 {
-        return door.read(user, key).await;
+        return endpoint.read(user, key).await;
     }
     let key = || bytes::Bytes::copy_from_slice(key.as_bytes());
     let range = RangeRequest { key: key(), ..Default::default() };
@@ -229,7 +230,7 @@ async fn touch(door: &Door, user: &User, key: &str, way: usize) -> Result<(), St
                 }
                 Some(created) if created.canceled => Err(Status::unknown(created.cancel_reason)),
                 Some(_) => Ok(()),
-                None => Err(Status::unavailable("the stream has ended")),
+                None => Err(Status::unavailable("the stream was closed")),
             }
         }
     }
@@ -244,18 +245,18 @@ async fn work(record: Arc<Record>, user: usize, mut rng: StdRng) {
     let mut next = 0;
     while !record.is_over.load(SeqCst) {
         let at = rng.random_range(0..3);
-        let told = match rng.random_range(0..10) {
+        let outcome = match rng.random_range(0..10) {
             0..3 => {
                 next += 1;
                 let answer = sessions.send(&record, at, async |it| it.put(&own(next), &next.to_string()).await).await;
-                let told = record.told(&answer);
-                if told == Some(Told::Served) {
+                let outcome = record.outcome(&answer);
+                if outcome == Some(Outcome::Served) {
                     lock(&record.written[user]).push(next);
                 }
-                if told == Some(Told::Denied) {
+                if outcome == Some(Outcome::Denied) {
                     record.wrong(format!("{} may not write {}", name(user), own(next)));
                 }
-                told
+                outcome
             }
             3..5 => {
                 let Some(number) = lock(&record.written[user]).choose(&mut rng).copied() else { continue };
@@ -263,58 +264,58 @@ async fn work(record: Arc<Record>, user: usize, mut rng: StdRng) {
                 if answer.as_ref().is_ok_and(|found| found.as_deref() != Some(&*number.to_string())) {
                     record.wrong(format!("{} was written, and member {at} has {answer:?}", own(number)));
                 }
-                let told = record.told(&answer);
-                if told == Some(Told::Denied) {
+                let outcome = record.outcome(&answer);
+                if outcome == Some(Outcome::Denied) {
                     record.wrong(format!("{} may not read {}", name(user), own(number)));
                 }
-                told
+                outcome
             }
             5..8 => {
                 let way = rng.random_range(0..SHARED_WAYS);
-                // The login is no part of the request.
+                // Exclude the login from the request's interval.
                 let mut sent = record.now();
                 let request = async |it: User| {
                     sent = record.now();
-                    touch(&record.doors[at], &it, "shared/a", way).await
+                    touch(&record.endpoints[at], &it, "shared/a", way).await
                 };
-                let told = record.told(&sessions.send(&record, at, request).await);
-                if let Some(told) = told {
+                let outcome = record.outcome(&sessions.send(&record, at, request).await);
+                if let Some(outcome) = outcome {
                     let (answered, what) = (record.now(), format!("way {way} at member {at}"));
-                    lock(&record.calls).push(Call { user, sent, answered, told, what });
+                    lock(&record.calls).push(Call { user, sent, answered, outcome, what });
                     record.answers[user].fetch_add(1, SeqCst);
                 }
-                told
+                outcome
             }
             _ => {
                 let (way, other) = (rng.random_range(0..WAYS), (user + rng.random_range(1..USERS)) % USERS);
                 let key = format!("{}/{:08}", name(other), 1);
-                let told = record.told(&sessions.send(&record, at, async |it| touch(&record.doors[at], &it, &key, way).await).await);
-                match told {
-                    Some(Told::Served) => record.wrong(format!("member {at} has served {} {key}, way {way}", name(user))),
-                    Some(Told::Denied) => drop(record.trespasses.fetch_add(1, SeqCst)),
+                let outcome = record.outcome(&sessions.send(&record, at, async |it| touch(&record.endpoints[at], &it, &key, way).await).await);
+                match outcome {
+                    Some(Outcome::Served) => record.wrong(format!("member {at} served {} {key}, way {way}", name(user))),
+                    Some(Outcome::Denied) => drop(record.denials.fetch_add(1, SeqCst)),
                     None => {}
                 }
-                told
+                outcome
             }
         };
-        if told.is_none() {
-            tokio::time::sleep(REST).await;
+        if outcome.is_none() {
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 }
 
-/// Takes the permission for the shared keys from one user after the other, and gives it back. Returns who has it at the end.
-async fn rule(record: Arc<Record>, mut rng: StdRng) -> [bool; USERS] {
+/// Revokes and re-grants the permission for the shared keys, one user at a time. Returns which users have it at the end.
+async fn toggle_permissions(record: Arc<Record>, mut rng: StdRng) -> [bool; USERS] {
     let mut root = Sessions::new("root", ROOT_PASSWORD);
     let mut is_permitted = [true; USERS];
-    // When the last change of each user's permission was acknowledged, and whether it was the role that was taken away.
+    // When each user's last permission change was acknowledged, and whether it revoked the role rather than the role's permission.
     let mut since = [record.now(); USERS];
     let mut by_role = [false; USERS];
     while !record.is_over.load(SeqCst) {
         let user = rng.random_range(0..USERS);
-        let (began, enough) = (Instant::now(), record.answers[user].load(SeqCst) + ANSWERS);
+        let (began, enough) = (Instant::now(), record.answers[user].load(SeqCst) + MIN_RESPONSES);
         while record.answers[user].load(SeqCst) < enough && !record.is_over.load(SeqCst) {
-            assert!(began.elapsed() < PATIENCE, "{} gets no answers", name(user));
+            assert!(began.elapsed() < PATIENCE, "{} got no responses", name(user));
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
         let window = Window { user, from: since[user], to: record.now(), is_permitted: is_permitted[user] };
@@ -327,14 +328,14 @@ async fn rule(record: Arc<Record>, mut rng: StdRng) -> [bool; USERS] {
             (true, true) => {
                 let revoke = AuthUserRevokeRoleRequest { name: name(user), role: guest(user) };
                 let send = async |it: User| it.auth().user_revoke_role(revoke.clone()).await.map(drop);
-                root.insist(&record, Some("etcdserver: role is not granted to the user"), send).await;
+                root.retry(&record, Some("etcdserver: role is not granted to the user"), send).await;
             }
-            (false, true) => root.insist(&record, None, async |it| it.give(&name(user), &guest(user)).await).await,
+            (false, true) => root.retry(&record, None, async |it| it.give(&name(user), &guest(user)).await).await,
             (true, false) => {
                 let done = Some("etcdserver: permission is not granted to the role");
-                root.insist(&record, done, async |it| it.forbid(&guest(user), start, end).await).await;
+                root.retry(&record, done, async |it| it.forbid(&guest(user), start, end).await).await;
             }
-            (false, false) => root.insist(&record, None, async |it| it.permit(&guest(user), Type::Readwrite, start, end).await).await,
+            (false, false) => root.retry(&record, None, async |it| it.permit(&guest(user), Type::Readwrite, start, end).await).await,
         }
         (is_permitted[user], since[user]) = (!is_permitted[user], record.now());
     }
@@ -342,11 +343,11 @@ async fn rule(record: Arc<Record>, mut rng: StdRng) -> [bool; USERS] {
 }
 
 /// Waits until a member serves `root`.
-async fn serves(record: &Record, at: usize) {
+async fn wait_until_serving(record: &Record, at: usize) {
     let (began, mut root) = (Instant::now(), Sessions::new("root", ROOT_PASSWORD));
     while let Err(status) = root.send(record, at, async |it| it.put("root/a", "1").await).await {
         assert!(began.elapsed() < PATIENCE, "member {at} does not serve root: {status:?}");
-        tokio::time::sleep(REST).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
@@ -387,32 +388,32 @@ async fn run() {
         [CHEAP.to_owned()].into_iter().chain(tls.into_iter().filter(|_| has_tls)).collect::<Vec<_>>()
     });
     let spawn = |trio: &mut Trio, at: usize| trio.spawn(at, &flags[at].iter().map(String::as_str).collect::<Vec<_>>());
-    // From now on with these flags.
+    // Restart with these flags.
     NAMES.iter().for_each(|name| trio.kill(name));
     (0..3).for_each(|at| spawn(&mut trio, at));
-    let doors = ports.map(|port| Door::new(port, has_tls));
-    // Users can be made once all members say that they know users.
-    for door in &doors {
-        settled(async || User::nobody(&door.channel).get("a").await).await.unwrap();
+    let endpoints = ports.map(|port| ClientPort::new(port, has_tls));
+    // Users can be created once all members report that they support authentication.
+    for endpoint in &endpoints {
+        settled(async || User::nobody(&endpoint.channel).get("a").await).await.unwrap();
     }
-    add_users(&doors[0].channel).await;
+    add_users(&endpoints[0].channel).await;
     let record = Arc::new(Record {
         began: Instant::now(),
-        doors,
+        endpoints,
         is_over: AtomicBool::new(false),
         written: Default::default(),
         answers: Default::default(),
         calls: Mutex::default(),
         windows: Mutex::default(),
-        trespasses: AtomicU64::new(0),
+        denials: AtomicU64::new(0),
         wrong: Mutex::default(),
         errors: Mutex::default(),
     });
     for at in 0..3 {
-        serves(&record, at).await;
+        wait_until_serving(&record, at).await;
     }
     let users: Vec<_> = (0..USERS).map(|user| spawn_local(work(record.clone(), user, StdRng::from_rng(&mut rng)))).collect();
-    let root = spawn_local(rule(record.clone(), StdRng::from_rng(&mut rng)));
+    let root = spawn_local(toggle_permissions(record.clone(), StdRng::from_rng(&mut rng)));
 
     let mut kills = 0;
     while record.began.elapsed() < Duration::from_secs(seconds) || kills == 0 {
@@ -428,16 +429,16 @@ async fn run() {
             spawn(&mut trio, *at);
         }
         for at in 0..3 {
-            serves(&record, at).await;
+            wait_until_serving(&record, at).await;
         }
         assert!(!users.iter().any(|user| user.is_finished()) && !root.is_finished(), "a client has failed");
-        println!("{:.1?}: {count} were killed, and all serve; {} writes", record.began.elapsed(), record.count());
+        println!("{:.1?}: killed {count}, all members are serving again; {} writes", record.began.elapsed(), record.count());
     }
     let began = Instant::now();
-    let count = || [lock(&record.windows).len(), record.trespasses.load(SeqCst) as usize, record.count()];
-    while count().iter().any(|count| *count < ENOUGH) {
-        assert!(began.elapsed() < PATIENCE, "too few changes, trespasses or writes: {:?}", count());
-        tokio::time::sleep(REST).await;
+    let count = || [lock(&record.windows).len(), record.denials.load(SeqCst) as usize, record.count()];
+    while count().iter().any(|count| *count < MIN_OPERATIONS) {
+        assert!(began.elapsed() < PATIENCE, "too few changes, denied requests or writes: {:?}", count());
+        tokio::time::sleep(RETRY_DELAY).await;
     }
     record.is_over.store(true, SeqCst);
     for user in users {
@@ -446,11 +447,11 @@ async fn run() {
     let is_permitted = root.await.unwrap();
     check_state(&record, is_permitted).await;
 
-    let verdict = judge(&lock(&record.calls), &lock(&record.windows));
-    let (trespasses, changes) = (record.trespasses.load(SeqCst), lock(&record.windows).len());
+    let verdict = check_calls(&lock(&record.calls), &lock(&record.windows));
+    let (denials, changes) = (record.denials.load(SeqCst), lock(&record.windows).len());
     println!(
-        "{kills} kills; {} acknowledged writes, all there; {trespasses} requests for keys of others were refused; {changes} changes of \
-         permissions, {} requests refused after one, {} served; {} were wrong; seed {seed}; errors: {:#?}",
+        "{kills} kills; {} acknowledged writes, none lost; {denials} requests for other users' keys refused; {changes} permission \
+         changes, {} requests refused after a change, {} served; {} violations; seed {seed}; errors: {:#?}",
         record.count(),
         verdict.refused,
         verdict.served,
@@ -459,10 +460,10 @@ async fn run() {
     );
     let wrong: Vec<String> = lock(&record.wrong).iter().chain(&verdict.wrong).take(5).cloned().collect();
     assert!(wrong.is_empty(), "seed {seed}: {wrong:#?}");
-    assert!(verdict.refused > 0 && verdict.served > 0, "the users have tried nothing");
+    assert!(verdict.refused > 0 && verdict.served > 0, "no request was checked for one of the two outcomes");
 }
 
-/// Repeats a request while members elect a leader, or do not say in time whether they know users.
+/// Retries a request while the cluster is electing a leader, or while members have not yet reported whether they support authentication.
 pub async fn settled<T>(request: impl AsyncFn() -> Result<T, Status>) -> Result<T, Status> {
     let began = Instant::now();
     let is_unsettled = |status: &Status| {
@@ -473,12 +474,12 @@ pub async fn settled<T>(request: impl AsyncFn() -> Result<T, Status>) -> Result<
             Err(status) if is_unsettled(&status) && began.elapsed() < PATIENCE => {}
             answer => return answer,
         }
-        tokio::time::sleep(REST).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
-/// As [`settled`], for a change that cannot be made twice. An attempt without an answer may have made it: then the next one gets the error
-/// `done`.
+/// Like [`settled`], for a change that is not idempotent. If an attempt was applied but its response was lost, the retry fails with `done`,
+/// which counts as success.
 pub async fn changed(done: ApplyError, change: impl AsyncFn() -> Result<(), Status>) -> Result<(), Status> {
     let is_repeated = Cell::new(false);
     let attempt = async || match change().await {
@@ -488,17 +489,17 @@ pub async fn changed(done: ApplyError, change: impl AsyncFn() -> Result<(), Stat
     settled(attempt).await
 }
 
-/// Gives the user `root` its role, and enables authentication. After that nobody may do so without a login.
+/// Grants `root` its role, and enables authentication. After that, both calls require a login.
 pub async fn enable(nobody: &User) {
     settled(async || nobody.give("root", "root").await).await.unwrap();
     changed(ApplyError::UserEmpty, async || nobody.auth().auth_enable(AuthEnableRequest {}).await.map(drop)).await.unwrap();
 }
 
-/// All that was acknowledged is on each member, permissions are as they were left, and the members agree.
+/// Checks that each member has all acknowledged writes and the final permissions, and that the members agree.
 async fn check_state(record: &Record, is_permitted: [bool; USERS]) {
     let mut states = Vec::new();
-    for (at, door) in record.doors.iter().enumerate() {
-        let channel = &door.channel;
+    for (at, endpoint) in record.endpoints.iter().enumerate() {
+        let channel = &endpoint.channel;
         let root = settled(async || User::log_in(channel, "root", ROOT_PASSWORD).await).await.unwrap();
         for (user, may) in is_permitted.into_iter().enumerate() {
             let (key, range_end) = keys(&name(user));
@@ -512,7 +513,7 @@ async fn check_state(record: &Record, is_permitted: [bool; USERS]) {
             }
             let guest = settled(async || User::log_in(channel, &name(user), &name(user)).await).await.unwrap();
             for way in 0..SHARED_WAYS {
-                let answer = settled(async || touch(door, &guest, "shared/a", way).await).await;
+                let answer = settled(async || touch(endpoint, &guest, "shared/a", way).await).await;
                 assert_eq!(answer.is_ok(), may, "{} at member {at}, way {way}: {answer:?}", name(user));
             }
         }

@@ -1,16 +1,16 @@
-//! The printed form of answers about users, for a comparison; see `common/render.rs` for the others.
+//! Renders Auth responses as text for comparison; see `common/render.rs` for the other responses.
 
 use std::fmt::Write;
 
 use crate::common::pb::*;
 use crate::common::render::{bytes, error, header, outcome};
 
-/// etcd keeps the order of equal elements only up to this many.
+/// etcd's sort is stable only up to this many elements.
 const STABLE_SORT: usize = 12;
 
 pub type Answer<T> = Result<tonic::Response<T>, tonic::Status>;
 
-/// An answer that has nothing but a header.
+/// Defines renderers for responses that contain only a header.
 macro_rules! plain {
     ($($name:ident: $answer:ty),* $(,)?) => {
         $(pub fn $name(answer: Answer<$answer>) -> String {
@@ -71,7 +71,7 @@ pub fn role_get(answer: Answer<AuthRoleGetResponse>) -> String {
     })
 }
 
-/// The errors of requests whose sender may not send them.
+/// Authentication and authorization errors.
 const REFUSALS: [&str; 6] = [
     "etcdserver: permission denied",
     "etcdserver: user name is empty",
@@ -85,7 +85,7 @@ fn is_refusal(status: &tonic::Status) -> bool {
     REFUSALS.contains(&status.message())
 }
 
-/// Only whether the sender was permitted to send the request, where the rest of the answer depends on the release or the storage.
+/// Renders only whether the request was authorized. For responses whose content depends on the release or the storage engine.
 pub fn access<T>(answer: Answer<T>) -> String {
     match answer {
         Err(status) if is_refusal(&status) => error(&status),

@@ -1,4 +1,4 @@
-//! Random requests of random users to real etcd and to the member under test, as in `differential.rs`, whose variables also hold here.
+//! Sends random requests from random users to etcd and to the member under test, as in `differential.rs`, whose variables also apply here.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use crate::{keys, release};
 /// The key that is written to reach a revision.
 const FILLER: &[u8] = b"filler";
 
-/// Both members, and the test's knowledge about them.
+/// Both members, and the state that the test tracks for them.
 struct Pair {
     reference: Side,
     subject: Side,
@@ -23,7 +23,7 @@ struct Pair {
     ops: usize,
     /// The number of differences found, and the number at which the test stops.
     differences: u64,
-    bearable: u64,
+    max_differences: u64,
     tally: BTreeMap<String, usize>,
 }
 
@@ -33,8 +33,8 @@ impl Pair {
         let (reference, subject) = tokio::join!(Side::start(reference, flags), Side::start(subject, flags));
         let known = Known { revision: 1, compacted: -1, ..Default::default() };
         let accounts = Accounts { is_old, ..Default::default() };
-        let bearable = setting("QUORATE_DIFF_STOP_AT", 1);
-        Pair { reference, subject, known, accounts, seed, count: 0, ops, differences: 0, bearable, tally: BTreeMap::new() }
+        let max_differences = setting("QUORATE_DIFF_STOP_AT", 1);
+        Pair { reference, subject, known, accounts, seed, count: 0, ops, differences: 0, max_differences, tally: BTreeMap::new() }
     }
 
     /// Prints a difference, and fails the test when the limit is reached.
@@ -46,7 +46,7 @@ impl Pair {
              cargo test --test auth random_users -- --nocapture",
         );
         self.differences += 1;
-        assert!(self.differences < self.bearable, "{message}");
+        assert!(self.differences < self.max_differences, "{message}");
         println!("{message}\n");
     }
 
@@ -70,7 +70,7 @@ impl Pair {
         }
         if !expected.starts_with("ERROR") {
             self.accounts.note(step);
-            // What has changed may have made root's token invalid.
+            // The change may have invalidated root's token.
             if changes_accounts(step) && self.accounts.is_enabled {
                 tokio::join!(self.reference.log_in_root(), self.subject.log_in_root());
             }
@@ -87,7 +87,7 @@ impl Pair {
         match &step {
             Step::Data(Op::Barrier) => return self.barrier().await,
             Step::Data(Op::FullState) => return self.full_state().await,
-            // The events of a watch that ends, or of a compacted history, must not depend on timing.
+            // The events of a canceled watch, or of a compacted history, must not depend on timing.
             Step::Data(Op::Compact(_) | Op::CancelWatch(..) | Op::Reopen(_)) => self.barrier().await,
             _ => {}
         }
@@ -107,7 +107,7 @@ impl Pair {
             }
             Step::Data(Op::CancelWatch(stream, id)) => self.known.watches[stream].retain(|watch| watch.0 != id),
             Step::Data(Op::Reopen(stream)) => self.known.watches[stream].clear(),
-            // What a user without the permission to delete has left behind would block the next one for ever.
+            // A key left by a user who may not delete it would block the next lock or campaign forever.
             Step::Lock(name, _) | Step::Elect(name, _) => {
                 let (key, range_end) = keys(name);
                 self.data(ROOT, Op::Delete(DeleteRangeRequest { key, range_end, prev_kv: true })).await;
@@ -173,12 +173,12 @@ impl Pair {
         }
         self.known.watches = Default::default();
         self.full_state().await;
-        self.be_enabled().await;
+        self.ensure_enabled().await;
         self.full_state().await;
     }
 
-    /// Enables authentication, which random requests may not have come to.
-    async fn be_enabled(&mut self) {
+    /// Enables authentication, in case the random requests have not.
+    async fn ensure_enabled(&mut self) {
         self.send(ROOT, &Step::UserAdd(root())).await;
         self.send(ROOT, &Step::GrantRole(AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() })).await;
         let enabled = self.send(ROOT, &Step::Enable).await;
@@ -186,7 +186,7 @@ impl Pair {
     }
 }
 
-/// Whether 3.5 answers others than root with another text than 3.7.
+/// Whether 3.5 and 3.7 return different errors for this request to non-root users.
 fn is_new(step: &Step) -> bool {
     use Step::*;
     matches!(step, Status | MemberStatus | Hash | Defragment | MoveLeader | Downgrade | Snapshot | Data(Op::HashKv(_)))
@@ -196,7 +196,7 @@ fn setting(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, |v| v.parse().unwrap_or_else(|e| panic!("{name}={v}: {e}")))
 }
 
-/// One seed, from two empty members to the comparison after their restart. Returns how often each kind of step occurred.
+/// Runs one seed, from two empty members to the comparison after their restart. Returns how often each kind of step occurred.
 async fn run_seed(reference: Kind, subject: Kind, seed: u64, ops: usize) -> BTreeMap<String, usize> {
     // Fast hashes, and tokens that outlast the test.
     let mut flags = vec!["--bcrypt-cost=4", "--auth-token-ttl=3600"];
@@ -216,16 +216,16 @@ async fn run_seed(reference: Kind, subject: Kind, seed: u64, ops: usize) -> BTre
             pair.full_state().await;
         }
     }
-    pair.be_enabled().await;
+    pair.ensure_enabled().await;
     pair.full_state().await;
     pair.restart().await;
     assert_eq!(pair.differences, 0, "differences were printed above");
     assert!(pair.known.watches.len() == STREAMS && pair.accounts.is_enabled);
-    println!("seed {seed}: {} operations, the same; revision {}", pair.count, pair.known.revision);
+    println!("seed {seed}: {} operations, no differences; revision {}", pair.count, pair.known.revision);
     pair.tally
 }
 
-/// The number of concurrent seeds: a run mostly waits for answers.
+/// The number of concurrent seeds: a run mostly waits for responses.
 const JOBS: usize = 4;
 
 #[test]
@@ -246,7 +246,7 @@ fn random_users() {
         let tallies: Vec<_> = std::thread::scope(|threads| {
             let running: Vec<_> = some.iter().map(|seed| threads.spawn(move || run(*seed))).collect();
             // The failed thread has already printed its error.
-            running.into_iter().map(|thread| thread.join().expect("the members do not differ")).collect()
+            running.into_iter().map(|thread| thread.join().expect("the members should not differ")).collect()
         });
         for (what, count) in tallies.into_iter().flatten() {
             *tally.entry(what).or_default() += count;

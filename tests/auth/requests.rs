@@ -1,8 +1,7 @@
-//! Random requests of random users.
+//! Generates random requests from random users.
 //!
-//! Keys, ranges, Txns, leases and watches come from the generator in `common/generate.rs`. This one adds who sends a request, and all
-//! requests about users, roles and permissions. It knows what the answers have told, so that most logins succeed and most permissions
-//! matter.
+//! Keys, ranges, Txns, leases and watches come from the generator in `common/generate.rs`. This one adds the sender, and all requests about
+//! users, roles and permissions. It tracks the responses, so that most logins succeed and most permissions matter.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +14,7 @@ use crate::common::generate::{Generator, KEYS, Known, LEASES, Op, STREAMS, each_
 use crate::common::pb::request_op::Request;
 use crate::common::pb::*;
 
-/// The password of `root`, which never changes, so that the test can always do what it has to.
+/// The password of `root`. It never changes, so that the test can always log in.
 pub const ROOT_PASSWORD: &str = "the root of all";
 
 /// A bcrypt hash of `hashed`, in base64.
@@ -24,15 +23,15 @@ const HASHED: (&str, &str) = ("hashed", "JDJiJDA0JGFiY2RlZmdoaWprbG1ub3BxcnN0dXU
 /// Names of locks and elections; none is a prefix of another key.
 pub const QUEUES: [&str; 2] = ["queue", "ranks"];
 
-/// How many users may be logged in, by number. The first is always `root`.
+/// The number of sessions. The first is always `root`.
 pub const SESSIONS: usize = 7;
 
 const USERS: [&str; 5] = ["root", "anna", "ben", "carla", "dora"];
 const ROLES: [&str; 5] = ["root", "reader", "writer", "all", "some"];
 const PASSWORDS: [&str; 3] = ["one", "two", "three"];
 
-/// Tokens that nobody has ever been given.
-const FALSE_TOKENS: [&str; 6] = ["x", "x.1", "a.b.c", "Bearer x.1", "root", "abcdefghijklmnop.3"];
+/// Tokens that were never issued.
+const BOGUS_TOKENS: [&str; 6] = ["x", "x.1", "a.b.c", "Bearer x.1", "root", "abcdefghijklmnop.3"];
 
 /// The sender of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,7 +39,7 @@ pub enum Who {
     Nobody,
     /// The newest token of a session, which may be invalid by now.
     Session(usize),
-    /// The token that a session had before.
+    /// The previous token of a session.
     Earlier(usize),
     False(&'static str),
 }
@@ -50,7 +49,7 @@ pub const ROOT: Who = Who::Session(0);
 /// One step, sent to both members.
 #[derive(Clone, Debug)]
 pub enum Step {
-    /// Logs in, and uses the token as that of a session.
+    /// Logs in, and stores the token in the given session.
     LogIn(usize, AuthenticateRequest),
     Enable,
     Disable,
@@ -68,14 +67,14 @@ pub enum Step {
     RoleDelete(AuthRoleDeleteRequest),
     GrantPermission(AuthRoleGrantPermissionRequest),
     RevokePermission(AuthRoleRevokePermissionRequest),
-    /// Keys, leases, watches, and what else the shared generator makes.
+    /// A request from the shared generator: keys, leases, watches and so on.
     Data(Op),
-    /// Takes a free lock with a lease, and gives it up.
+    /// Acquires a free lock with a lease, and releases it.
     Lock(&'static str, i64),
-    /// Campaigns without a rival, asks who leads, proclaims, and resigns.
+    /// Campaigns unopposed, queries the leader, proclaims, and resigns.
     Elect(&'static str, i64),
     MemberAddBadUrl,
-    /// At an address that is taken already.
+    /// Adds a member with a peer URL that is already in use.
     MemberAdd,
     MemberRemove,
     MemberUpdate,
@@ -90,22 +89,22 @@ pub enum Step {
     Snapshot,
 }
 
-/// What the answers have told about users.
+/// The state of the users, as inferred from the responses.
 #[derive(Debug, Default)]
 pub struct Accounts {
     pub is_enabled: bool,
-    /// The passwords of the existing users; None for one that cannot log in.
+    /// The passwords of the existing users; `None` if the user cannot log in.
     pub passwords: BTreeMap<String, Option<String>>,
     /// The last successful login of each session.
     pub sessions: [Option<AuthenticateRequest>; SESSIONS],
-    /// The reference is 3.5, and lacks some of today's rules.
+    /// The reference is 3.5, which lacks some of the current rules.
     pub is_old: bool,
     /// A token is valid only until the next change of a user or role.
     pub has_revisions: bool,
 }
 
 impl Accounts {
-    /// Notes the effect of a request that was answered without an error.
+    /// Records the effect of a successful request.
     pub fn note(&mut self, step: &Step) {
         match step {
             Step::LogIn(session, r) => self.sessions[*session] = Some(r.clone()),
@@ -131,7 +130,7 @@ impl Accounts {
     }
 }
 
-/// Whether the step changes users, roles or permissions if it is carried out.
+/// Whether the step changes users, roles or permissions if it succeeds.
 pub fn changes_accounts(step: &Step) -> bool {
     matches!(
         step,
@@ -169,35 +168,35 @@ impl Requests {
 
     pub fn next(&mut self, known: &Known, accounts: &Accounts) -> (Who, Step) {
         match self.rng.random_range(0..100) {
-            0..12 => (self.anybody(), self.log_in(accounts)),
+            0..12 => (self.any_sender(), self.log_in(accounts)),
             12..32 => {
                 let step = self.change(accounts);
-                // bcrypt takes 72 bytes. etcd finds that out for everybody, before it looks at who sends the request.
+                // bcrypt accepts at most 72 bytes. etcd checks that before it checks the sender.
                 let is_long = matches!(&step, Step::UserAdd(r) if r.password.len() > 72);
                 let is_root = is_long || self.chance(if matches!(step, Step::Disable) { 15 } else { 75 });
-                (if is_root { ROOT } else { self.anybody() }, step)
+                (if is_root { ROOT } else { self.any_sender() }, step)
             }
-            32..38 => (self.anybody(), self.question()),
-            38..41 => (self.anybody(), self.queue()),
-            41..45 => (self.anybody(), self.operation()),
+            32..38 => (self.any_sender(), self.query()),
+            38..41 => (self.any_sender(), self.queue()),
+            41..45 => (self.any_sender(), self.operation()),
             _ => {
                 let op = self.data.next(known);
-                let who = if self.chance(25) { ROOT } else { self.anybody() };
+                let who = if self.chance(25) { ROOT } else { self.any_sender() };
                 (who, Step::Data(comparable(op, known, accounts)))
             }
         }
     }
 
-    fn anybody(&mut self) -> Who {
+    fn any_sender(&mut self) -> Who {
         match self.rng.random_range(0..20) {
             0 => Who::Nobody,
-            1 => Who::False(self.pick(&FALSE_TOKENS)),
+            1 => Who::False(self.pick(&BOGUS_TOKENS)),
             2 => Who::Earlier(self.rng.random_range(1..SESSIONS)),
             _ => Who::Session(self.rng.random_range(1..SESSIONS)),
         }
     }
 
-    /// Mostly with the right password, and rarely as `root`, who has a session of its own.
+    /// Logs in, usually with the right password, and rarely as `root`, which has its own session.
     fn log_in(&mut self, accounts: &Accounts) -> Step {
         let session = self.rng.random_range(1..SESSIONS);
         let mut able: Vec<(&String, &String)> = accounts.passwords.iter().filter_map(|(name, word)| Some((name, word.as_ref()?))).collect();
@@ -236,7 +235,7 @@ impl Requests {
         (key, end)
     }
 
-    /// A change of users, roles or permissions. As long as authentication is disabled, one that is needed to enable it is more likely.
+    /// A change to users, roles or permissions. While authentication is disabled, the steps that enable it are more likely.
     fn change(&mut self, accounts: &Accounts) -> Step {
         if !accounts.is_enabled && self.chance(15) {
             return match self.rng.random_range(0..4) {
@@ -291,7 +290,7 @@ impl Requests {
         Step::ChangePassword(AuthUserChangePasswordRequest { name, password: password.into(), hashed_password: hashed_password.into() })
     }
 
-    fn question(&mut self) -> Step {
+    fn query(&mut self) -> Step {
         match self.rng.random_range(0..10) {
             0..2 => Step::Status,
             2..5 => Step::UserGet(AuthUserGetRequest { name: self.user() }),
@@ -330,47 +329,47 @@ pub fn root() -> AuthUserAddRequest {
     AuthUserAddRequest { name: "root".into(), password: ROOT_PASSWORD.into(), ..Default::default() }
 }
 
-/// Makes a range that ends before its key end at its key. Both select nothing, but whether etcd permits the first one depends on the shape of
-/// its tree of permissions.
-fn straighten(key: &Bytes, range_end: &mut Bytes) {
+/// Turns an inverted range into an empty one that ends at its key. Both select nothing, but whether etcd permits the inverted one depends
+/// on the shape of its permission tree.
+fn normalize_range(key: &Bytes, range_end: &mut Bytes) {
     if !range_end.is_empty() && range_end.as_ref() != b"\0" && *range_end < *key {
         *range_end = key.clone();
     }
 }
 
-fn straighten_compares(txn: &mut TxnRequest) {
-    txn.compare.iter_mut().for_each(|compare| straighten(&compare.key, &mut compare.range_end));
+fn normalize_compares(txn: &mut TxnRequest) {
+    txn.compare.iter_mut().for_each(|compare| normalize_range(&compare.key, &mut compare.range_end));
 }
 
-/// Straightens ranges, and makes a watch simple: its other options are no matter of permissions, and `differential.rs` has them.
+/// Normalizes ranges, and simplifies watches: their other options do not involve permissions, and `differential.rs` covers them.
 fn comparable(op: Op, known: &Known, accounts: &Accounts) -> Op {
     match op {
         Op::Range(mut range) => {
-            straighten(&range.key, &mut range.range_end);
+            normalize_range(&range.key, &mut range.range_end);
             Op::Range(range)
         }
         Op::Delete(mut delete) => {
-            straighten(&delete.key, &mut delete.range_end);
+            normalize_range(&delete.key, &mut delete.range_end);
             Op::Delete(delete)
         }
         Op::Txn(mut txn) => {
-            straighten_compares(&mut txn);
+            normalize_compares(&mut txn);
             each_op(&mut txn, &mut |op| match op {
-                Request::RequestRange(range) => straighten(&range.key, &mut range.range_end),
-                Request::RequestDeleteRange(delete) => straighten(&delete.key, &mut delete.range_end),
-                Request::RequestTxn(nested) => straighten_compares(nested),
+                Request::RequestRange(range) => normalize_range(&range.key, &mut range.range_end),
+                Request::RequestDeleteRange(delete) => normalize_range(&delete.key, &mut delete.range_end),
+                Request::RequestTxn(nested) => normalize_compares(nested),
                 Request::RequestPut(_) => {}
             });
             Op::Txn(txn)
         }
         Op::Watch(stream, mut watch) => {
             (watch.prev_kv, watch.fragment, watch.progress_notify) = (false, false, false);
-            straighten(&watch.key, &mut watch.range_end);
+            normalize_range(&watch.key, &mut watch.range_end);
             if watch.start_revision > known.revision || (0..=known.compacted).contains(&watch.start_revision) {
                 watch.start_revision = 0;
             }
             if accounts.is_old && watch.range_end.as_ref() == b"\0" {
-                // 3.5.30 lets whoever may read the first key watch all that follow.
+                // 3.5.30 lets a user who may read the first key watch all keys after it.
                 watch.range_end = prefix_end(&watch.key);
                 if watch.range_end.as_ref() == b"\0" {
                     watch.range_end = Bytes::new();

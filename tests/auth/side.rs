@@ -1,4 +1,4 @@
-//! One of the two members that are compared, with the tokens and streams of its users.
+//! One of the two members under comparison, with its users' tokens and streams.
 
 use std::fmt::Write;
 
@@ -15,7 +15,7 @@ use crate::requests::{ROOT, ROOT_PASSWORD, SESSIONS, Step, Who};
 use crate::users::{Token, User};
 use crate::watches::UserStream;
 
-/// A member id that no member has.
+/// An ID that belongs to no member.
 const NO_MEMBER: u64 = 99;
 
 pub struct Side {
@@ -62,12 +62,12 @@ impl Side {
     /// When `root` cannot log in.
     pub async fn log_in_root(&mut self) {
         let request = AuthenticateRequest { name: "root".into(), password: ROOT_PASSWORD.into() };
-        let told = self.log_in(Who::Nobody, 0, request).await;
-        assert!(told.starts_with("TOKEN"), "{}: root cannot log in: {told}", self.process.name);
+        let printed = self.log_in(Who::Nobody, 0, request).await;
+        assert!(printed.starts_with("TOKEN"), "{}: root cannot log in: {printed}", self.process.name);
     }
 
-    /// Stops the process, and starts it again on its data. Tokens and streams are gone. Authentication must be disabled, because the start
-    /// waits for answers to requests without a token.
+    /// Restarts the process on its data, dropping all tokens and streams. Authentication must be disabled, because the readiness check
+    /// sends requests without a token.
     pub async fn restart(&mut self) {
         self.streams.clear();
         self.tokens = Default::default();
@@ -132,7 +132,7 @@ impl Side {
             },
             Op::Revoke(r) => outcome(user.lease().lease_revoke(r).await, render::revoke),
             Op::TimeToLive(r) => outcome(user.lease().lease_time_to_live(r).await, |a| {
-                // However long the test has taken so far.
+                // Hide the time that has elapsed since the grant.
                 let is_whole = (0..LONG_TTL / 2).contains(&(a.granted_ttl - a.ttl)) && a.granted_ttl >= LONG_TTL;
                 let ttl = if is_whole { a.granted_ttl } else { a.ttl };
                 render::ttl(&LeaseTimeToLiveResponse { ttl, ..a.clone() })
@@ -169,7 +169,7 @@ impl Side {
                 self.streams[stream] = UserStream::open(&user);
                 "REOPENED".into()
             }
-            Op::Barrier | Op::FullState => unreachable!("made of other steps"),
+            Op::Barrier | Op::FullState => unreachable!("composed of other steps"),
         }
     }
 
@@ -190,7 +190,7 @@ impl Side {
         format!("{locked}; then {}", outcome(unlocked, |a| format!("UNLOCKED {}", render::header(&a.header))))
     }
 
-    /// If the user cannot lead, `root` does, and the user still asks, proclaims and resigns.
+    /// If the user's campaign fails, `root` campaigns instead, and the user still queries, proclaims and resigns.
     async fn elect(&self, user: &User, name: &str, lease: i64) -> String {
         let name = bytes::Bytes::copy_from_slice(name.as_bytes());
         let campaign = CampaignRequest { name: name.clone(), lease, value: "first".into() };
@@ -221,7 +221,7 @@ impl Side {
             lines.push(match election.observe(LeaderRequest { name }).await {
                 Ok(stream) => match stream.into_inner().message().await {
                     Ok(Some(seen)) => print_leader(&seen),
-                    // What keeps an observer from going on is told by quorate alone, as docs/compatibility.md says.
+                    // Only quorate reports why an observation stopped; see docs/compatibility.md.
                     Ok(None) | Err(_) => "NOTHING TO OBSERVE".into(),
                 },
                 Err(status) => render::error(&status),
@@ -232,7 +232,7 @@ impl Side {
         lines.join("\n")
     }
 
-    /// Requests to the cluster and its members. None of them has an effect that lasts.
+    /// Sends a Cluster or Maintenance request. None has a lasting effect.
     async fn operate(&self, user: &User, step: &Step) -> String {
         let own_url = vec![format!("http://127.0.0.1:{}", self.process.peer_port)];
         let (mut cluster, mut maintenance) = (user.cluster(), user.maintenance());
@@ -248,7 +248,7 @@ impl Side {
             Step::MemberStatus => print::access(maintenance.status(StatusRequest {}).await),
             Step::ActivateAlarm => {
                 let activated = outcome(self.alarm(user, 1).await, render::alarm);
-                // It would refuse all writes from now on.
+                // Clear the alarm, which would otherwise block all further writes.
                 let ended = outcome(self.alarm(&self.user(ROOT), 2).await, render::alarm);
                 format!("{activated}; then {ended}")
             }
@@ -264,7 +264,7 @@ impl Side {
                 Ok(mut stream) => print::access(stream.get_mut().message().await.map(tonic::Response::new)),
                 Err(status) => print::access::<()>(Err(status)),
             },
-            other => unreachable!("{other:?} is no request to a member"),
+            other => unreachable!("{other:?} is not a Cluster or Maintenance request"),
         }
     }
 

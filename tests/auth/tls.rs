@@ -1,4 +1,4 @@
-//! Clients of a member's port, with TLS or without: for gRPC, and for JSON over HTTP/1.1.
+//! Clients for gRPC and for JSON over HTTP/1.1, with or without TLS.
 
 use std::io;
 use std::path::Path;
@@ -25,7 +25,7 @@ pub struct TlsClient {
 }
 
 impl TlsClient {
-    /// A client of a port on loopback that trusts a CA, and shows a certificate with this key.
+    /// Creates a client for a loopback port that trusts `ca`, and presents the given certificate.
     pub fn new(port: u16, ca: &Path, (cert, key): (&Path, &Path)) -> TlsClient {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(ca).unwrap()).unwrap();
@@ -36,7 +36,7 @@ impl TlsClient {
         TlsClient { config: Arc::new(config), port }
     }
 
-    /// A client that takes any certificate, as one must that a member has made for itself.
+    /// Creates a client that accepts any certificate, for members with self-signed certificates.
     pub fn trusting(port: u16) -> TlsClient {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let builder = ClientConfig::builder_with_provider(provider.clone()).with_safe_default_protocol_versions().unwrap();
@@ -51,12 +51,12 @@ impl TlsClient {
         TlsConnector::from(Arc::new(config)).connect(ServerName::try_from("127.0.0.1").unwrap(), stream).await
     }
 
-    /// A channel that connects with its first call, and again when it has to.
+    /// A channel that connects lazily, and reconnects as needed.
     pub fn channel(&self) -> Channel {
         Endpoint::from_static("https://127.0.0.1").connect_with_connector_lazy(self.clone())
     }
 
-    /// As [`post`], with TLS.
+    /// Like [`post`], over TLS.
     pub async fn post(&self, path: &str, token: &str, body: &str) -> io::Result<(String, String)> {
         exchange(self.connect("http/1.1").await?, path, token, body).await
     }
@@ -73,7 +73,7 @@ async fn exchange(mut stream: impl AsyncRead + AsyncWrite + Unpin, path: &str, t
     let head = format!("POST {path} HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\n{login}Content-Length: {length}\r\n\r\n");
     stream.write_all((head + body).as_bytes()).await?;
     let mut answer = Vec::new();
-    // Some servers end a TLS connection without a farewell.
+    // Some servers close a TLS connection without sending close_notify.
     if let Err(err) = stream.read_to_end(&mut answer).await
         && err.kind() != io::ErrorKind::UnexpectedEof
     {
@@ -99,7 +99,7 @@ impl tonic::codegen::Service<http::Uri> for TlsClient {
     }
 }
 
-/// Checks that the server has the key of its certificate, and nothing else.
+/// Checks only that the server holds the private key of its certificate.
 #[derive(Debug)]
 struct AnyCertificate(Arc<CryptoProvider>);
 

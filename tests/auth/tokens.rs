@@ -1,4 +1,4 @@
-//! When a token is accepted, and for how long.
+//! Token validity and expiry.
 
 use std::time::{Duration, Instant};
 
@@ -22,7 +22,7 @@ async fn token(member: &Member, name: &str) -> String {
     User::nobody(&member.channel).auth().authenticate(request).await.unwrap().into_inner().token
 }
 
-/// etcd reads a token from two headers, and over gRPC as over HTTP with or without `Bearer`.
+/// etcd reads the token from either of two headers, with or without `Bearer`, over both gRPC and HTTP.
 #[tokio::test]
 async fn both_headers_are_read() {
     for member in Member::start_each(&[CHEAP]).await {
@@ -41,9 +41,9 @@ async fn both_headers_are_read() {
     }
 }
 
-/// A simple token ends with the password, the user, or authentication itself; not with a change of others.
+/// A simple token is revoked by changing the password, deleting the user or disabling authentication, but not by changes to other users.
 #[tokio::test]
-async fn a_simple_token_ends_with_what_it_stands_for() {
+async fn simple_token_is_revoked_with_its_credentials() {
     for member in Member::start_each(&[CHEAP]).await {
         let root = member.enable().await;
         let mut user = member.add(&root, "user", &[(Type::Write, "a", "")]).await;
@@ -63,16 +63,16 @@ async fn a_simple_token_ends_with_what_it_stands_for() {
 
         other.put("a", "6").await.unwrap();
         root.auth().auth_disable(AuthDisableRequest {}).await.unwrap();
-        // Now nobody looks at it.
+        // The token is ignored while authentication is disabled.
         other.put("a", "7").await.unwrap();
         root.auth().auth_enable(AuthEnableRequest {}).await.unwrap();
         assert!(is_invalid(&other.put("a", "8").await) && is_invalid(&root.put("a", "9").await));
     }
 }
 
-/// Credentials come with the headers, but they have to be valid when the message is there.
+/// Credentials arrive with the headers, but must still be valid when the message arrives.
 #[tokio::test]
-async fn a_request_whose_message_comes_late_needs_a_valid_token() {
+async fn token_must_be_valid_when_message_arrives() {
     for member in Member::start_each(&[CHEAP]).await {
         let root = member.enable().await;
         let late = async |name: &str, before: User| {
@@ -93,9 +93,9 @@ async fn a_request_whose_message_comes_late_needs_a_valid_token() {
     }
 }
 
-/// A signed token is for the users and roles as they were.
+/// A signed token is valid only for the auth revision at which it was issued.
 #[tokio::test]
-async fn a_signed_token_ends_with_the_next_change() {
+async fn signed_token_is_invalidated_by_any_auth_change() {
     let dir = tempfile::tempdir().unwrap();
     for member in Member::start_each(&[CHEAP, &signing_keys(dir.path())]).await {
         let root = member.enable().await;
@@ -107,7 +107,7 @@ async fn a_signed_token_ends_with_the_next_change() {
         old(root.put("a", "1").await);
         let root = User::log_in(&member.channel, "root", ROOT_PASSWORD).await.unwrap();
         root.put("a", "2").await.unwrap();
-        // Each part of it is signed.
+        // The signature covers every part of the token.
         let token = token(&member, "user").await;
         let parts: Vec<&str> = token.split('.').collect();
         assert_eq!(parts.len(), 3, "{token}");
@@ -118,9 +118,9 @@ async fn a_signed_token_ends_with_the_next_change() {
     }
 }
 
-/// Tokens are used once each, after longer and longer times, until one has ended.
+/// Uses each token once, after increasing delays, until one has expired.
 #[tokio::test]
-async fn a_token_that_is_not_used_ends() {
+async fn unused_token_expires() {
     const TTL: Duration = Duration::from_secs(2);
     let flag = format!("--auth-token-ttl={}", TTL.as_secs());
     for member in Member::start_each(&[CHEAP, &flag]).await {
@@ -132,11 +132,11 @@ async fn a_token_that_is_not_used_ends() {
             tokio::time::sleep(wait).await;
             let answer = root.put("a", "1").await;
             if is_invalid(&answer) {
-                assert!(began.elapsed() >= TTL, "a token has ended after {:?}", began.elapsed());
+                assert!(began.elapsed() >= TTL, "the token expired after only {:?}", began.elapsed());
                 break;
             }
             answer.unwrap();
-            assert!(wait < 60 * TTL, "a token does not end");
+            assert!(wait < 60 * TTL, "the token did not expire");
             wait *= 2;
         }
     }

@@ -1,4 +1,4 @@
-//! Users in data and in clusters of the released version, which had none.
+//! Enabling authentication on data and clusters from the released version, which did not support it.
 //!
 //! `QUORATE_RELEASED_BIN` names a binary of that version, as for `released/upgrade.rs`.
 
@@ -35,7 +35,7 @@ fn start(program: &Path, dir: &Path, name: &str, addresses: &[(&str, &str)], fla
     Member::spawn(program, &args, &[], &client, dir.join(format!("{name}.log")))
 }
 
-/// Logs in as soon as the member answers. [`Member::ready`] is for members without users.
+/// Logs in as soon as the member responds. [`Member::ready`] works only with authentication disabled.
 async fn log_in(url: &str, name: &str, password: &str) -> User {
     let endpoint = tonic::transport::Endpoint::from_shared(url.to_owned()).unwrap();
     let began = Instant::now();
@@ -53,9 +53,9 @@ async fn hash(user: &User) -> (i64, u32) {
     (hash.header.unwrap().revision, hash.hash)
 }
 
-/// A data directory of the released version opens, and gets users and roles, which are still there after a crash.
+/// A data directory of the released version opens, and accepts users and roles, which survive a crash.
 #[tokio::test]
-async fn old_data_gets_users() {
+async fn auth_can_be_enabled_on_released_data() {
     const URL: &str = "http://127.83.3.1:2379";
     let dir = tempfile::Builder::new().prefix("quorate-released-").tempdir().unwrap();
     let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/single.tar.gz");
@@ -64,7 +64,7 @@ async fn old_data_gets_users() {
     let mut member = start();
     let nobody = User::nobody(&member.ready().await.channel);
     let before = hash(&nobody).await;
-    assert!(before.0 > 1, "it has data");
+    assert!(before.0 > 1, "the fixture should contain data");
     let status = nobody.auth().auth_status(AuthStatusRequest {}).await.unwrap().into_inner();
     assert_eq!((status.enabled, status.auth_revision), (false, 1));
     let root = nobody.enable(ROOT_PASSWORD).await.unwrap();
@@ -72,7 +72,7 @@ async fn old_data_gets_users() {
     root.add_role("role").await.unwrap();
     root.permit("role", Type::Readwrite, "new/", "new0").await.unwrap();
     root.give("user", "role").await.unwrap();
-    // Users are no keys.
+    // Users are not part of the key space.
     assert_eq!(hash(&root).await, before);
     member.kill();
 
@@ -83,7 +83,7 @@ async fn old_data_gets_users() {
         assert_eq!(user.get("old").await.unwrap_err().code(), Code::PermissionDenied);
         assert_eq!(user.get("new/a").await.unwrap(), None);
         assert_eq!(hash(&root).await, before);
-        // The second time it is started from what it has stored.
+        // After a clean stop, the second round starts from the stored state.
         member.stop().await;
     }
 }
@@ -100,7 +100,7 @@ fn released() -> Option<PathBuf> {
 const NAMES: [&str; 3] = ["m0", "m1", "m2"];
 const ADDRESSES: [(&str, &str); 3] = [("m0", "127.83.4.1"), ("m1", "127.83.4.2"), ("m2", "127.83.4.3")];
 
-/// Every kind of change of users, roles and permissions.
+/// Attempts every kind of change to users, roles and permissions.
 async fn changes(user: &User) -> Vec<(&'static str, Result<(), Status>)> {
     let name = || "some".to_owned();
     let passwd = || AuthUserChangePasswordRequest { name: name(), password: name(), ..Default::default() };
@@ -120,9 +120,9 @@ async fn changes(user: &User) -> Vec<(&'static str, Result<(), Status>)> {
     ]
 }
 
-/// A cluster in which one member does not know users refuses to have any, and says which member that is. It has them once all are upgraded.
+/// While any member lacks auth support, the cluster refuses auth changes and names that member. It accepts them once all are upgraded.
 #[tokio::test]
-async fn a_cluster_gets_users_when_its_last_member_is_upgraded() {
+async fn auth_requires_all_members_to_be_upgraded() {
     let Some(released) = released() else { return };
     let dir = tempfile::Builder::new().prefix("quorate-upgrade-").tempdir().unwrap();
     let old = |name| start(&released, dir.path(), name, &ADDRESSES, &[]);
@@ -144,7 +144,7 @@ async fn a_cluster_gets_users_when_its_last_member_is_upgraded() {
             let nobody = User::nobody(&clients.channel);
             for (what, answer) in changes(&nobody).await {
                 let refusal = answer.expect_err(what);
-                // The released version has its own words.
+                // The released version returns a different error.
                 let names_one = NAMES[upgraded..].iter().any(|name| refusal.message().contains(name));
                 assert!(at >= upgraded || names_one, "{what} at {}, with {upgraded} upgraded: {refusal:?}", NAMES[at]);
             }
@@ -166,7 +166,7 @@ async fn a_cluster_gets_users_when_its_last_member_is_upgraded() {
     let mut hashes = Vec::new();
     for clients in &clients {
         let root = log_in(&clients.url, "root", ROOT_PASSWORD).await;
-        // A read that all members have applied everything for.
+        // A linearizable read, so that the member has applied everything.
         assert_eq!(settled(async || root.get("a").await).await.unwrap().as_deref(), Some("still written"));
         let nobody = User::nobody(&clients.channel);
         assert_eq!(settled(async || nobody.get("a").await).await.unwrap_err().message(), "etcdserver: user name is empty");
@@ -175,9 +175,9 @@ async fn a_cluster_gets_users_when_its_last_member_is_upgraded() {
     assert!(hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:?}");
 }
 
-/// As in etcd: a member that is down has said before that it knows users.
+/// As in etcd: a member that is down has already reported that it supports authentication.
 #[tokio::test]
-async fn the_first_user_needs_only_a_quorum() {
+async fn adding_first_user_needs_only_a_quorum() {
     let dir = tempfile::Builder::new().prefix("quorate-quorum-").tempdir().unwrap();
     let addresses = [("m0", "127.83.5.1"), ("m1", "127.83.5.2"), ("m2", "127.83.5.3")];
     let mut members = NAMES.map(|name| start(&current(), dir.path(), name, &addresses, &[CHEAP]));
@@ -187,7 +187,7 @@ async fn the_first_user_needs_only_a_quorum() {
     }
     let [_first, _second, third] = members;
     third.stop().await;
-    // It may have led.
+    // It may have been the leader.
     let (user, began) = (User::nobody(&clients.channel), Instant::now());
     while let Err(err) = changed(ApplyError::UserAlreadyExist, async || user.add_user("root", ROOT_PASSWORD).await).await {
         assert!(began.elapsed() < PATIENCE, "{err:?}");

@@ -1,4 +1,4 @@
-//! A Watch stream of a user, whose responses a task collects. `common/watch.rs` has one without a user.
+//! An authenticated Watch stream whose responses are collected by a task. `common/watch.rs` has the unauthenticated version.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
@@ -15,8 +15,8 @@ use crate::common::render;
 use crate::common::watch::is_progress;
 use crate::users::User;
 
-/// Time limit of an expected response. Only a broken server reaches it.
-const ANSWER_LIMIT: Duration = Duration::from_secs(60);
+/// Timeout for an expected response. Only a broken server reaches it.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Interval between progress requests: etcd drops them while a watch of the stream is catching up.
 const PROGRESS_RETRY: Duration = Duration::from_millis(20);
@@ -24,16 +24,16 @@ const PROGRESS_RETRY: Duration = Duration::from_millis(20);
 pub struct UserStream {
     requests: mpsc::Sender<WatchRequest>,
     answers: mpsc::UnboundedReceiver<Result<WatchResponse, Status>>,
-    /// Responses that no method has returned.
+    /// Responses received but not yet returned.
     seen: Vec<WatchResponse>,
-    /// The watches that exist.
+    /// The IDs of the active watches.
     open: BTreeSet<i64>,
     pub ended: Option<Option<Status>>,
 }
 
 impl UserStream {
-    /// A stream that begins with its first request: etcd sends nothing before that, not even headers, for which the client would not wait
-    /// long.
+    /// Opens the stream lazily, with its first request: etcd sends nothing before that, not even headers, and the client would time out
+    /// waiting for them.
     pub fn open(user: &User) -> UserStream {
         let mut client = user.watch();
         let (requests, mut to_send) = mpsc::channel(256);
@@ -56,16 +56,16 @@ impl UserStream {
     }
 
     async fn send(&self, request: RequestUnion) {
-        // If the server has ended the stream, the receiving side reports it.
+        // If the server has closed the stream, the receiving side reports it.
         let _ = self.requests.send(WatchRequest { request_union: Some(request) }).await;
     }
 
-    /// Waits for a response that fits, or for the stream's end, and returns it; the others stay.
-    async fn next(&mut self, limit: Duration, fits: impl Fn(&WatchResponse) -> bool) -> Option<WatchResponse> {
+    /// Returns the first matching response, or `None` on timeout or if the stream closes. Other responses stay queued.
+    async fn next(&mut self, limit: Duration, matches: impl Fn(&WatchResponse) -> bool) -> Option<WatchResponse> {
         let deadline = Instant::now() + limit;
         let mut from = 0;
         loop {
-            if let Some(at) = self.seen[from..].iter().position(&fits) {
+            if let Some(at) = self.seen[from..].iter().position(&matches) {
                 return Some(self.seen.remove(from + at));
             }
             from = self.seen.len();
@@ -81,11 +81,11 @@ impl UserStream {
         }
     }
 
-    /// Creates a watch; None if the stream has ended instead of answering.
+    /// Creates a watch. Returns `None` if the stream closes without a response.
     pub async fn create(&mut self, request: WatchCreateRequest) -> Option<WatchResponse> {
         self.send(RequestUnion::CreateRequest(request.clone())).await;
-        let created = self.next(ANSWER_LIMIT, |answer| answer.created).await;
-        assert!(created.is_some() || self.ended.is_some(), "no answer to {request:?}");
+        let created = self.next(RESPONSE_TIMEOUT, |answer| answer.created).await;
+        assert!(created.is_some() || self.ended.is_some(), "no response to {request:?}");
         if let Some(created) = created.as_ref().filter(|created| !created.canceled) {
             self.open.insert(created.watch_id);
         }
@@ -94,12 +94,12 @@ impl UserStream {
 
     pub async fn cancel(&mut self, watch_id: i64) {
         self.send(RequestUnion::CancelRequest(WatchCancelRequest { watch_id })).await;
-        let canceled = self.next(ANSWER_LIMIT, |answer| answer.canceled && answer.watch_id == watch_id).await;
+        let canceled = self.next(RESPONSE_TIMEOUT, |answer| answer.canceled && answer.watch_id == watch_id).await;
         assert!(canceled.is_some(), "no confirmation that watch {watch_id} is canceled: {:?}", self.ended);
         self.open.remove(&watch_id);
     }
 
-    /// Waits until all events up to `revision` have arrived, which must be newer than every watch, and prints them by watch.
+    /// Waits for all events up to `revision`, which must be newer than every watch, and prints them by watch.
     pub async fn events(&mut self, revision: i64) -> String {
         let reached = |answer: &WatchResponse| is_progress(answer) && answer.header.as_ref().is_some_and(|h| h.revision >= revision);
         let began = Instant::now();
@@ -109,7 +109,7 @@ impl UserStream {
             if self.next(PROGRESS_RETRY, reached).await.is_some() {
                 break;
             }
-            assert!(began.elapsed() < ANSWER_LIMIT, "no progress notification for revision {revision}; open: {:?}", self.open);
+            assert!(began.elapsed() < RESPONSE_TIMEOUT, "no progress notification for revision {revision}; open: {:?}", self.open);
         }
         let mut by_watch: BTreeMap<i64, String> = BTreeMap::new();
         for answer in self.seen.drain(..).filter(|answer| !is_progress(answer)) {

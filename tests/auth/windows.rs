@@ -1,7 +1,7 @@
-//! Were requests served exactly while they were permitted?
+//! Checks that requests were served exactly while they were permitted.
 //!
-//! Permissions change while requests are under way, so only those requests can be judged that were sent and answered in one window: after
-//! the answer to one change, and before the next change was sent.
+//! Permissions change while requests are in flight, so a request can be checked only if it was sent and answered within one window: after
+//! the response to one change, and before the next change was sent.
 //!
 //! ```text
 //! root:  revoke ─────> done .......... forbidden .......... grant ─────> done ...... permitted
@@ -9,24 +9,24 @@
 //!              either is right         a violation                either is right
 //! ```
 
-/// What a user was told. A request without an answer, or with another error, tells nothing about permissions.
+/// The outcome of a request. A missing response, or any other error, says nothing about permissions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Told {
+pub enum Outcome {
     Served,
     Denied,
 }
 
-/// An answered request of a user. Times are nanoseconds on one clock.
+/// A completed request. Times are in nanoseconds, on a single clock.
 #[derive(Clone, Debug)]
 pub struct Call {
     pub user: usize,
     pub sent: u64,
     pub answered: u64,
-    pub told: Told,
+    pub outcome: Outcome,
     pub what: String,
 }
 
-/// A time in which a user's permission did not change.
+/// An interval in which a user's permission did not change.
 #[derive(Clone, Copy, Debug)]
 pub struct Window {
     pub user: usize,
@@ -41,19 +41,19 @@ pub struct Verdict {
     pub refused: usize,
     /// The number of requests with a permission that were served.
     pub served: usize,
-    /// Requests that were served without a permission, or refused in spite of one.
+    /// Requests that were served without permission, or refused despite it.
     pub wrong: Vec<String>,
 }
 
-/// Judges the calls that lie within one of the windows.
-pub fn judge(calls: &[Call], windows: &[Window]) -> Verdict {
+/// Checks the calls that lie within one of the windows.
+pub fn check_calls(calls: &[Call], windows: &[Window]) -> Verdict {
     let mut verdict = Verdict::default();
     for call in calls {
         let within = |w: &&Window| w.user == call.user && w.from <= call.sent && call.answered <= w.to;
         let Some(window) = windows.iter().find(within) else { continue };
-        match (window.is_permitted, call.told) {
-            (false, Told::Denied) => verdict.refused += 1,
-            (true, Told::Served) => verdict.served += 1,
+        match (window.is_permitted, call.outcome) {
+            (false, Outcome::Denied) => verdict.refused += 1,
+            (true, Outcome::Served) => verdict.served += 1,
             _ => verdict.wrong.push(format!("{}: {call:?} in {window:?}", call.what)),
         }
     }
@@ -61,19 +61,19 @@ pub fn judge(calls: &[Call], windows: &[Window]) -> Verdict {
 }
 
 #[test]
-fn only_calls_within_one_window_are_judged() {
+fn only_calls_within_one_window_are_checked() {
     let window = |from, to, is_permitted| Window { user: 1, from, to, is_permitted };
     let windows = [window(10, 20, false), window(30, 40, true)];
-    let verdict = |user, sent, answered, told| {
-        let verdict = judge(&[Call { user, sent, answered, told, what: "get".into() }], &windows);
+    let verdict = |user, sent, answered, outcome| {
+        let verdict = check_calls(&[Call { user, sent, answered, outcome, what: "get".into() }], &windows);
         (verdict.refused, verdict.served, verdict.wrong.len())
     };
-    assert_eq!(verdict(1, 10, 20, Told::Denied), (1, 0, 0));
-    assert_eq!(verdict(1, 12, 13, Told::Served), (0, 0, 1));
-    assert_eq!(verdict(1, 30, 31, Told::Served), (0, 1, 0));
-    assert_eq!(verdict(1, 30, 31, Told::Denied), (0, 0, 1));
+    assert_eq!(verdict(1, 10, 20, Outcome::Denied), (1, 0, 0));
+    assert_eq!(verdict(1, 12, 13, Outcome::Served), (0, 0, 1));
+    assert_eq!(verdict(1, 30, 31, Outcome::Served), (0, 1, 0));
+    assert_eq!(verdict(1, 30, 31, Outcome::Denied), (0, 0, 1));
     for (user, sent, answered) in [(1, 9, 15), (1, 15, 21), (1, 15, 35), (1, 22, 25), (2, 12, 13)] {
-        assert_eq!(verdict(user, sent, answered, Told::Served), (0, 0, 0));
-        assert_eq!(verdict(user, sent, answered, Told::Denied), (0, 0, 0));
+        assert_eq!(verdict(user, sent, answered, Outcome::Served), (0, 0, 0));
+        assert_eq!(verdict(user, sent, answered, Outcome::Denied), (0, 0, 0));
     }
 }
