@@ -33,7 +33,7 @@ fn is_linearizable(history: &[(u64, Option<u64>, Register)]) -> bool {
 }
 
 #[test]
-fn a_register() {
+fn register_histories() {
     let right: &[&[(u64, Option<u64>, Register)]] = &[
         &[],
         &[(0, Some(1), Read(0))],
@@ -67,7 +67,7 @@ fn a_register() {
 
 /// Compares the search with the simplest possible check: trying every order.
 #[test]
-fn small_random_histories_as_all_orders_say() {
+fn search_agrees_with_brute_force() {
     fn any_order(left: &mut Vec<(u64, Option<u64>, Register)>, state: u32) -> bool {
         if left.iter().all(|(_, end, _)| end.is_none()) {
             return true;
@@ -109,14 +109,14 @@ fn small_random_histories_as_all_orders_say() {
 
 // ---- Histories of a store
 
-/// A store that applies each request atomically, and clients that do not know the moment.
+/// A store that applies each request atomically, at an instant that its clients do not know.
 struct World {
     log: Log,
     items: BTreeMap<Key, Item>,
     ops: Vec<Op>,
 }
 
-fn carry_out(world: &mut World, request: &Request) -> Answer {
+fn execute(world: &mut World, request: &Request) -> Answer {
     let holds = |(key, expected): &(Key, i64)| world.items.get(key).map_or(0, |item| item.modified) == *expected;
     let applied = request.guard.as_ref().is_none_or(holds);
     let mut changes = Vec::new();
@@ -193,45 +193,45 @@ fn world(rng: &mut StdRng) -> World {
             request.at = rng.random_range(world.log.base..=world.log.end);
         }
         world.ops[place].request = request.clone();
-        let told = carry_out(&mut world, &request);
+        let response = execute(&mut world, &request);
         if let Outcome::Answered { answer, .. } = &mut world.ops[place].outcome {
-            *answer = told;
+            *answer = response;
         }
     }
     world
 }
 
 /// The results of both checkers.
-fn both(world: &World) -> (Vec<String>, Vec<String>) {
+fn run_checkers(world: &World) -> (Vec<String>, Vec<String>) {
     let verdict = log::judge(&world.log, &world.ops);
-    let searched = kv::check(&world.ops, world.log.base, &world.log.start, Some(&verdict.effects));
-    (verdict.wrong, searched)
+    let search_errors = kv::check(&world.ops, world.log.base, &world.log.start, Some(&verdict.effects));
+    (verdict.wrong, search_errors)
 }
 
 #[test]
-fn right_histories_are_accepted() {
+fn valid_histories_are_accepted() {
     for seed in 0..2_000 {
         let world = world(&mut StdRng::seed_from_u64(seed));
-        let (judged, searched) = both(&world);
-        assert!(judged.is_empty() && searched.is_empty(), "seed {seed}\n{judged:#?}\n{searched:#?}\n{:#?}\n{:#?}", world.log, world.ops);
+        let (log_errors, search_errors) = run_checkers(&world);
+        assert!(log_errors.is_empty() && search_errors.is_empty(), "seed {seed}\n{log_errors:#?}\n{search_errors:#?}\n{:#?}\n{:#?}", world.log, world.ops);
         // Without the outcomes of unanswered requests the search has to infer them.
-        let unknowing = kv::check(&world.ops, world.log.base, &world.log.start, None);
-        assert!(unknowing.is_empty(), "seed {seed}\n{unknowing:#?}\n{:#?}\n{:#?}", world.log, world.ops);
+        let unaided_errors = kv::check(&world.ops, world.log.base, &world.log.start, None);
+        assert!(unaided_errors.is_empty(), "seed {seed}\n{unaided_errors:#?}\n{:#?}\n{:#?}", world.log, world.ops);
     }
 }
 
 /// Corrupts a history. Returns false when this history has nothing that can be corrupted in this way.
-type Wrong = fn(&mut World, &mut StdRng) -> bool;
+type Corruption = fn(&mut World, &mut StdRng) -> bool;
 
-/// Picks a random operation whose request and response fit.
-fn pick(world: &World, rng: &mut StdRng, what: impl Fn(&Op, &Answer) -> bool) -> Option<usize> {
-    let fits = |(_, op): &(usize, &Op)| op.answer().is_some_and(|(_, answer)| what(op, answer));
+/// Picks a random operation whose request and response match the predicate.
+fn pick(world: &World, rng: &mut StdRng, predicate: impl Fn(&Op, &Answer) -> bool) -> Option<usize> {
+    let fits = |(_, op): &(usize, &Op)| op.answer().is_some_and(|(_, answer)| predicate(op, answer));
     world.ops.iter().enumerate().filter(fits).map(|(place, _)| place).choose(rng)
 }
 
-/// The same, without range reads and reads at old revisions, which the search does not check.
-fn pick_plain(world: &World, rng: &mut StdRng, what: impl Fn(&Op, &Answer) -> bool) -> Option<usize> {
-    pick(world, rng, |op, answer| op.request.at == 0 && op.request.span.is_none() && what(op, answer))
+/// Like [`pick`], but excludes range reads and reads at old revisions, which the search does not check.
+fn pick_plain(world: &World, rng: &mut StdRng, predicate: impl Fn(&Op, &Answer) -> bool) -> Option<usize> {
+    pick(world, rng, |op, answer| op.request.at == 0 && op.request.span.is_none() && predicate(op, answer))
 }
 
 fn answer(world: &mut World, place: usize) -> &mut Answer {
@@ -242,8 +242,8 @@ fn answer(world: &mut World, place: usize) -> &mut Answer {
 }
 
 /// Kinds of corruption, and whether the search can detect them without the log.
-const WRONGS: &[(&str, bool, Wrong)] = &[
-    ("a value that nobody wrote", true, |world, rng| {
+const CORRUPTIONS: &[(&str, bool, Corruption)] = &[
+    ("a value that was never written", true, |world, rng| {
         let Some(place) = pick_plain(world, rng, |_, answer| answer.found.iter().any(Option::is_some)) else { return false };
         answer(world, place).found.iter_mut().flatten().for_each(|item| item.value = 7);
         true
@@ -294,7 +294,7 @@ const WRONGS: &[(&str, bool, Wrong)] = &[
         world.log.end -= 1;
         true
     }),
-    ("a write done twice", false, |world, rng| {
+    ("a write applied twice", false, |world, rng| {
         let Some(changes) = world.log.revisions.values().filter(|changes| changes[0].value.is_some()).choose(rng).cloned() else {
             return false;
         };
@@ -302,12 +302,12 @@ const WRONGS: &[(&str, bool, Wrong)] = &[
         world.log.revisions.insert(world.log.end, changes);
         true
     }),
-    ("a write that nobody asked for", false, |world, _| {
+    ("a write that was never requested", false, |world, _| {
         world.log.end += 1;
         world.log.revisions.insert(world.log.end, vec![Change { key: "a".into(), value: Some(7) }]);
         true
     }),
-    ("a write before its time", true, |world, rng| {
+    ("reordered writes", true, |world, rng| {
         // Two consecutive writes to one key, with their revisions exchanged.
         let writes = |op: &Op, answer: &Answer| op.request.guard.is_none() && op.request.mark().is_some() && answer.applied;
         let Some(first) = pick(world, rng, writes) else { return false };
@@ -328,22 +328,22 @@ const WRONGS: &[(&str, bool, Wrong)] = &[
         answer(world, place).found[1] = None;
         true
     }),
-    ("a guard that held after all", true, |world, rng| {
+    ("a failed guard reported as held", true, |world, rng| {
         let Some(place) = pick(world, rng, |op, answer| op.request.guard.is_some() && !answer.applied) else { return false };
         answer(world, place).applied = true;
         true
     }),
-    ("a guard that is said not to have held", true, |world, rng| {
+    ("a guard that held reported as failed", true, |world, rng| {
         let Some(place) = pick(world, rng, |op, answer| op.request.guard.is_some() && answer.applied) else { return false };
         answer(world, place).applied = false;
         true
     }),
-    ("a refusal of what was done", false, |world, rng| {
+    ("an applied write reported as refused", false, |world, rng| {
         let Some(place) = pick(world, rng, |op, answer| op.request.mark().is_some() && answer.applied) else { return false };
         world.ops[place].outcome = Outcome::Refused;
         true
     }),
-    ("a delete that found nothing, they say", true, |world, rng| {
+    ("an effective delete reported as a no-op", true, |world, rng| {
         let Some(place) = pick(world, rng, |_, answer| answer.deleted > 0) else { return false };
         // An unanswered delete of the same key could explain this one.
         let writes = world.ops[place].request.writes.clone();
@@ -353,27 +353,27 @@ const WRONGS: &[(&str, bool, Wrong)] = &[
         answer(world, place).deleted = 0;
         true
     }),
-    ("another version", false, |world, rng| {
+    ("a wrong version", false, |world, rng| {
         let Some(place) = pick(world, rng, |_, answer| answer.found.iter().any(Option::is_some)) else { return false };
         answer(world, place).found.iter_mut().flatten().for_each(|item| item.version += 1);
         true
     }),
-    ("another creation", false, |world, rng| {
+    ("a wrong create revision", false, |world, rng| {
         let Some(place) = pick(world, rng, |_, answer| answer.found.iter().any(Option::is_some)) else { return false };
         answer(world, place).found.iter_mut().flatten().for_each(|item| item.created -= 1);
         true
     }),
-    ("a span without one of its keys", false, |world, rng| {
+    ("a range with a missing key", false, |world, rng| {
         let Some(place) = pick(world, rng, |_, answer| !answer.span.is_empty()) else { return false };
         answer(world, place).span.pop();
         true
     }),
-    ("a span with a key from elsewhere", false, |world, rng| {
+    ("a range with an out-of-range key", false, |world, rng| {
         let Some(place) = pick(world, rng, |op, _| op.request.span.is_some()) else { return false };
         answer(world, place).span.push(("d".into(), Item { value: 1, modified: 1, created: 1, version: 1 }));
         true
     }),
-    ("what is there now, though an earlier revision was asked for", false, |world, rng| {
+    ("the current value for a read at an earlier revision", false, |world, rng| {
         let now =
             |world: &World, op: &Op| world.log.at(op.answer().map_or(0, |(_, answer)| answer.revision)).get(&op.request.reads[0]).copied();
         let Some(place) = pick(world, rng, |op, answer| op.request.at > 0 && answer.found != [now(world, op)]) else { return false };
@@ -381,7 +381,7 @@ const WRONGS: &[(&str, bool, Wrong)] = &[
         answer(world, place).found = vec![found];
         true
     }),
-    ("another modification revision", true, |world, rng| {
+    ("a wrong mod revision", true, |world, rng| {
         let Some(place) = pick_plain(world, rng, |_, answer| answer.found.iter().any(Option::is_some)) else { return false };
         let by = *[-1, 1].choose(rng).unwrap();
         answer(world, place).found.iter_mut().flatten().for_each(|item| item.modified += by);
@@ -390,29 +390,29 @@ const WRONGS: &[(&str, bool, Wrong)] = &[
 ];
 
 #[test]
-fn histories_made_wrong_are_refused() {
+fn corrupted_histories_are_rejected() {
     let mut tried: BTreeMap<&str, u32> = BTreeMap::new();
     for seed in 0..1_000 {
-        for (name, by_search, wrong) in WRONGS {
+        for (name, by_search, wrong) in CORRUPTIONS {
             let mut rng = StdRng::seed_from_u64(seed);
             let mut world = world(&mut rng);
             if !wrong(&mut world, &mut rng) {
                 continue;
             }
             *tried.entry(name).or_default() += 1;
-            let (judged, searched) = both(&world);
-            assert!(!judged.is_empty(), "{name}, seed {seed}: missed by the log\n{:#?}\n{:#?}", world.log, world.ops);
-            assert!(!by_search || !searched.is_empty(), "{name}, seed {seed}: missed by the search\n{:#?}\n{:#?}", world.log, world.ops);
+            let (log_errors, search_errors) = run_checkers(&world);
+            assert!(!log_errors.is_empty(), "{name}, seed {seed}: missed by the log\n{:#?}\n{:#?}", world.log, world.ops);
+            assert!(!by_search || !search_errors.is_empty(), "{name}, seed {seed}: missed by the search\n{:#?}\n{:#?}", world.log, world.ops);
         }
     }
-    for (name, _, _) in WRONGS {
+    for (name, _, _) in CORRUPTIONS {
         assert!(tried.get(name).is_some_and(|times| *times > 100), "{name}: {tried:?}");
     }
 }
 
 /// A member whose revision goes backwards, although each response by itself was valid at some moment.
 #[test]
-fn a_member_that_goes_back_is_seen() {
+fn member_revision_regression_is_detected() {
     let peek = |call, revision, start| Op {
         client: 0,
         member: 1,
@@ -424,15 +424,15 @@ fn a_member_that_goes_back_is_seen() {
     let change = |value| vec![Change { key: "b".into(), value: Some(value) }];
     let log = Log { base: 1, start: BTreeMap::new(), revisions: [(2, change(1)), (3, change(2))].into(), end: 3 };
     let lost = [1, 2].map(|value| Op { outcome: Outcome::Unknown, request: Request::put("b", value), ..peek(0, 0, 0) });
-    let judged = |ops: &[Op]| log::judge(&log, &[&lost, ops].concat()).wrong;
-    assert_eq!(judged(&[peek(5, 2, 0), peek(7, 2, 0), peek(9, 3, 0)]), Vec::<String>::new());
+    let log_errors = |ops: &[Op]| log::judge(&log, &[&lost, ops].concat()).wrong;
+    assert_eq!(log_errors(&[peek(5, 2, 0), peek(7, 2, 0), peek(9, 3, 0)]), Vec::<String>::new());
     // After a restart a member may lag behind its earlier revision.
-    assert_eq!(judged(&[peek(5, 3, 0), peek(7, 2, 1)]), Vec::<String>::new());
-    assert_eq!(judged(&[peek(5, 3, 0), peek(7, 2, 0)]).len(), 1);
+    assert_eq!(log_errors(&[peek(5, 3, 0), peek(7, 2, 1)]), Vec::<String>::new());
+    assert_eq!(log_errors(&[peek(5, 3, 0), peek(7, 2, 0)]).len(), 1);
 }
 
 #[test]
-fn hashes() {
+fn hash_mismatches_are_detected() {
     let hash = |revision, compacted, hash| Hash { revision, compacted, hash };
     assert!(check_hashes(&[(0, hash(9, 1, 5)), (1, hash(9, 1, 5)), (2, hash(9, 1, 5))]).is_empty());
     assert!(check_hashes(&[(0, hash(9, 1, 5)), (1, hash(8, 1, 6)), (2, hash(9, 2, 7))]).is_empty());
@@ -466,72 +466,72 @@ fn watched(rng: &mut StdRng, scope: Scope) -> (Log, Vec<Told>) {
         log::apply(&mut items, log.end, &changes);
         log.revisions.insert(log.end, changes);
     }
-    let mut told = vec![Told::Opened(6)];
+    let mut history = vec![Told::Opened(6)];
     let mut next = 6;
     while next <= log.end {
         match rng.random_range(0..6) {
-            0 => told.push(Told::Progress(next - 1)),
-            1 => told.push(Told::Opened(next_revision(&told, 6))),
+            0 => history.push(Told::Progress(next - 1)),
+            1 => history.push(Told::Opened(next_revision(&history, 6))),
             _ => {
                 let last = (next + rng.random_range(0..3)).min(log.end);
                 let events: Vec<Event> = all.range(next..=last).flat_map(|(_, events)| events.clone()).collect();
                 if !events.is_empty() {
-                    told.push(Told::Events(log.end, events));
+                    history.push(Told::Events(log.end, events));
                 }
                 next = last + 1;
             }
         }
     }
-    told.push(Told::Progress(log.end));
-    (log, told)
+    history.push(Told::Progress(log.end));
+    (log, history)
 }
 
 #[test]
-fn watchers_made_wrong_are_refused() {
-    const WRONGS: [&str; 10] = [
-        "an answer lost",
-        "an answer twice",
-        "two answers exchanged",
-        "an event lost",
-        "cut in two",
-        "bookmark ahead",
-        "another value",
-        "another version",
-        "another creation",
-        "nothing before it",
+fn corrupted_watch_histories_are_rejected() {
+    const CORRUPTIONS: [&str; 10] = [
+        "lost response",
+        "duplicate response",
+        "reordered responses",
+        "lost event",
+        "split revision",
+        "early bookmark",
+        "wrong value",
+        "wrong version",
+        "wrong create revision",
+        "missing previous value",
     ];
     let mut tried: BTreeMap<&str, u32> = BTreeMap::new();
     for seed in 0..4_000 {
         let scope = [Scope::All, Scope::Key("b"), Scope::Prefix("a"), Scope::Deletions("")][seed as usize % 4];
-        let (log, told) = watched(&mut StdRng::seed_from_u64(seed), scope);
-        assert_eq!(watch::check(&told, &log, 6, scope), Vec::<String>::new(), "seed {seed}: {told:#?} {log:#?}");
-        assert_eq!(next_revision(&told, 6), log.end + 1);
-        let with_events: Vec<usize> = (0..told.len()).filter(|at| matches!(told[*at], Told::Events(..))).collect();
-        for name in WRONGS {
+        let (log, history) = watched(&mut StdRng::seed_from_u64(seed), scope);
+        assert_eq!(watch::check(&history, &log, 6, scope), Vec::<String>::new(), "seed {seed}: {history:#?} {log:#?}");
+        assert_eq!(next_revision(&history, 6), log.end + 1);
+        let with_events: Vec<usize> = (0..history.len()).filter(|at| matches!(history[*at], Told::Events(..))).collect();
+        for name in CORRUPTIONS {
             let mut rng = StdRng::seed_from_u64(seed);
-            let mut wrong = told.clone();
+            let mut wrong = history.clone();
             let Some(&at) = with_events.choose(&mut rng) else { continue };
-            let Told::Events(header, mut events) = told[at].clone() else { panic!("chosen above") };
+            let Told::Events(header, mut events) = history[at].clone() else { panic!("chosen above") };
             match name {
-                "an answer lost" => drop(wrong.remove(at)),
-                "an answer twice" => wrong.insert(at, told[at].clone()),
-                "two answers exchanged" => match with_events.iter().find(|other| **other > at) {
+                "lost response" => drop(wrong.remove(at)),
+                "duplicate response" => wrong.insert(at, history[at].clone()),
+                "reordered responses" => match with_events.iter().find(|other| **other > at) {
                     Some(other) => wrong.swap(at, *other),
                     None => continue,
                 },
-                "cut in two" => {
+                "split revision" => {
                     let Some(cut) = (1..events.len()).find(|cut| events[cut - 1].revision == events[*cut].revision) else { continue };
                     wrong[at] = Told::Events(header, events[..cut].to_vec());
                     wrong.insert(at + 1, Told::Events(header, events[cut..].to_vec()));
                 }
-                "bookmark ahead" => wrong.insert(at, Told::Progress(events[0].revision)),
+                "early bookmark" => wrong.insert(at, Told::Progress(events[0].revision)),
                 _ => {
                     match name {
-                        "an event lost" => drop(events.remove(rng.random_range(0..events.len()))),
-                        "another version" => events[0].version += 1,
-                        "another creation" => events[0].created -= 1,
-                        "nothing before it" if events[0].before.is_none() => continue,
-                        "nothing before it" => events[0].before = None,
+                        "lost event" => drop(events.remove(rng.random_range(0..events.len()))),
+                        "wrong version" => events[0].version += 1,
+                        "wrong create revision" => events[0].created -= 1,
+                        "missing previous value" if events[0].before.is_none() => continue,
+                        "missing previous value" => events[0].before = None,
                         _ => events[0].change.value = Some(1_000),
                     }
                     wrong[at] = Told::Events(header, events);
@@ -543,5 +543,5 @@ fn watchers_made_wrong_are_refused() {
             assert!(found.iter().any(|wrong| !wrong.contains("fix the test")), "{name}, seed {seed}: {wrong:#?} {log:#?}");
         }
     }
-    assert!(tried.len() == WRONGS.len() && tried.values().all(|times| *times > 300), "{tried:?}");
+    assert!(tried.len() == CORRUPTIONS.len() && tried.values().all(|times| *times > 300), "{tried:?}");
 }

@@ -137,11 +137,11 @@ pub fn check(ops: &[Op], base: i64, start: &BTreeMap<Key, Item>, effects: Option
         if let Err(stuck) = linearize(State { floor: base, items }, &history, step) {
             /// The number of operations shown from the end of the order.
             const SHOWN: usize = 12;
-            let mut text = format!("no order of the operations on {keys:?} explains them; the best one ends with\n");
+            let mut text = format!("the operations on {keys:?} are not linearizable; the longest valid order ends with\n");
             for place in &stuck.order[stuck.order.len().saturating_sub(SHOWN)..] {
                 text += &format!("    {:?}\n", ops[places[*place]]);
             }
-            wrong.push(text + &format!("  and has no place for\n    {:?}", ops[places[stuck.stuck]]));
+            wrong.push(text + &format!("  and cannot be extended with\n    {:?}", ops[places[stuck.stuck]]));
         }
     }
     wrong

@@ -7,8 +7,7 @@
 //! - *Real time.* An operation's revision is no lower than any revision acknowledged before it was sent; that of a change is higher.
 //! - *Reads.* Each result, range reads included, matches the log at the response's revision, or at the earlier revision requested, with version
 //!   and create revision; and the outcome of each guard matches the log.
-//! - *No member goes backwards.* Between a member's start and its end the revisions in its responses do not decrease, serializable reads
-//!   included.
+//! - *No member goes backwards.* While a member runs, the revisions in its responses do not decrease, serializable reads included.
 //!
 //! An unanswered delete cannot be distinguished from another delete of the same key: each unclaimed deletion in the log is attributed to the
 //! earliest one sent, which fits if any does. This works for deletes of one key; a request that deletes several keys must also put something
@@ -27,7 +26,7 @@ pub struct Log {
     pub end: i64,
 }
 
-/// The store's content after a revision.
+/// Applies a revision's changes to the store's content.
 pub fn apply(items: &mut BTreeMap<Key, Item>, revision: i64, changes: &[Change]) {
     for change in changes {
         match change.value {
@@ -81,7 +80,7 @@ fn check_log(log: &Log, verdict: &mut Verdict) {
     let mut next = log.base + 1;
     for (revision, changes) in &log.revisions {
         if *revision != next || changes.is_empty() {
-            verdict.wrong.push(format!("the log has revision {revision} with {changes:?} where {next} ought to be"));
+            verdict.wrong.push(format!("the log has revision {revision} with {changes:?} where {next} was expected"));
         }
         next = revision + 1;
     }
@@ -108,13 +107,13 @@ fn find_effects(log: &Log, ops: &[Op], verdict: &mut Verdict) {
             (Outcome::Answered { answer, .. }, mark) => {
                 let says = (answer.applied && (mark.is_some() || answer.deleted > 0)).then_some(answer.revision);
                 if mark.is_some() && in_log != says {
-                    verdict.wrong.push(format!("the log has it at {in_log:?}: {op:?}"));
+                    verdict.wrong.push(format!("the response disagrees with the log, which has the write at {in_log:?}: {op:?}"));
                 }
                 says
             }
             (Outcome::Refused, _) => {
                 if let Some(revision) = in_log {
-                    verdict.wrong.push(format!("refused, and yet carried out at {revision}: {op:?}"));
+                    verdict.wrong.push(format!("a refused request was applied at {revision}: {op:?}"));
                 }
                 in_log
             }
@@ -127,7 +126,7 @@ fn find_effects(log: &Log, ops: &[Op], verdict: &mut Verdict) {
         if let Some(revision) = claimed {
             verdict.effects[place] = Some(revision);
             if let Some(other) = owners.insert(revision, place) {
-                verdict.wrong.push(format!("revision {revision} belongs to two:\n    {:?}\n    {op:?}", ops[other]));
+                verdict.wrong.push(format!("revision {revision} is claimed by two requests:\n    {:?}\n    {op:?}", ops[other]));
             }
         }
     }
@@ -141,7 +140,7 @@ fn find_effects(log: &Log, ops: &[Op], verdict: &mut Verdict) {
                     let place = lost_deletes.remove(at);
                     verdict.effects[place] = Some(*revision);
                 }
-                None => verdict.wrong.push(format!("nobody asked for revision {revision}: {changes:?}")),
+                None => verdict.wrong.push(format!("no request accounts for revision {revision}: {changes:?}")),
             }
         }
         apply(&mut items, *revision, changes);
@@ -163,12 +162,12 @@ fn check_states(log: &Log, ops: &[Op], verdict: &mut Verdict) {
         if revision < log.base {
             // A serializable read from a member that had just started: older than the available log.
             if !op.request.serializable {
-                verdict.wrong.push(format!("older than what had been seen before, revision {}: {op:?}", log.base));
+                verdict.wrong.push(format!("the response is older than the base revision {}: {op:?}", log.base));
             }
             continue;
         }
         if revision > log.end {
-            verdict.wrong.push(format!("the store has not reached this revision, it is at {}: {op:?}", log.end));
+            verdict.wrong.push(format!("the response is ahead of the store's last revision {}: {op:?}", log.end));
             continue;
         }
         while at < revision {
@@ -200,7 +199,7 @@ fn check_states(log: &Log, ops: &[Op], verdict: &mut Verdict) {
             // The log no longer covers that revision.
             at if at < log.base => continue,
             at if at > revision => {
-                verdict.wrong.push(format!("read at a revision that it had not reached: {op:?}"));
+                verdict.wrong.push(format!("a read at a future revision succeeded: {op:?}"));
                 continue;
             }
             at => Some(log.at(at)),
@@ -239,8 +238,8 @@ fn check_real_time(log: &Log, ops: &[Op], verdict: &mut Verdict) {
                 (seen, by) = (revision, Some(place));
             }
         } else if revision < seen + i64::from(effect.is_some()) {
-            let by = by.map_or_else(|| "that of the beginning".to_owned(), |by| format!("{:?}", ops[by]));
-            verdict.wrong.push(format!("stale: revision {seen} had been seen before it was sent:\n    {op:?}\n    {by}"));
+            let by = by.map_or_else(|| "the base revision".to_owned(), |by| format!("{:?}", ops[by]));
+            verdict.wrong.push(format!("stale: revision {seen} was seen before the request was sent:\n    {op:?}\n    {by}"));
         }
     }
 }
@@ -256,7 +255,7 @@ fn check_members(ops: &[Op], verdict: &mut Verdict) {
             if is_answer {
                 seen = seen.max(answer.revision);
             } else if answer.revision < seen {
-                verdict.wrong.push(format!("member {member} had said revision {seen} before, and now {:?}", ops[place]));
+                verdict.wrong.push(format!("member {member} went backwards after reporting revision {seen}: {:?}", ops[place]));
             }
         }
     }

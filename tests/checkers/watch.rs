@@ -55,8 +55,8 @@ pub enum Told {
 }
 
 /// The next revision to request: the watcher has received everything before it.
-pub fn next_revision(told: &[Told], first: i64) -> i64 {
-    told.iter().fold(first, |next, told| match told {
+pub fn next_revision(history: &[Told], first: i64) -> i64 {
+    history.iter().fold(first, |next, step| match step {
         Told::Opened(_) => next,
         Told::Events(_, events) => events.iter().map(|event| event.revision + 1).fold(next, i64::max),
         Told::Progress(revision) => next.max(revision + 1),
@@ -64,7 +64,7 @@ pub fn next_revision(told: &[Told], first: i64) -> i64 {
 }
 
 /// Returns the errors in a watcher's history. The watcher must have received every matching event from `first` to the end of the log.
-pub fn check(told: &[Told], log: &Log, first: i64, scope: Scope) -> Vec<String> {
+pub fn check(history: &[Told], log: &Log, first: i64, scope: Scope) -> Vec<String> {
     let mut wrong = Vec::new();
     let mut next = first;
     let wanted = |changes: &Vec<Change>| changes.iter().filter(|change| scope.concerns(change)).cloned().collect::<Vec<_>>();
@@ -74,10 +74,10 @@ pub fn check(told: &[Told], log: &Log, first: i64, scope: Scope) -> Vec<String> 
     };
     // The store's content before this revision.
     let (mut items, mut at) = (log.start.clone(), log.base + 1);
-    for (place, one) in told.iter().enumerate() {
-        match one {
+    for (place, step) in history.iter().enumerate() {
+        match step {
             Told::Opened(from) if *from != next => {
-                wrong.push(format!("{place}: the watcher asked for {from} and lacks {next}: fix the test"))
+                wrong.push(format!("{place}: the watcher resumed at {from} instead of {next}: fix the test"))
             }
             Told::Opened(_) => {}
             Told::Progress(revision) => {
@@ -96,14 +96,14 @@ pub fn check(told: &[Told], log: &Log, first: i64, scope: Scope) -> Vec<String> 
                         continue;
                     }
                     if let Some((missing, changes)) = skipped(next, revision) {
-                        wrong.push(format!("{place}: revision {missing}, {changes:?}, was left out before {revision}"));
+                        wrong.push(format!("{place}: revision {missing}, {changes:?}, was skipped before {revision}"));
                     }
                     let mut got: Vec<Change> = group.iter().map(|event| event.change.clone()).collect();
                     let mut made: Vec<Change> = log.revisions.get(&revision).map(wanted).unwrap_or_default();
                     got.sort_unstable();
                     made.sort_unstable();
                     if got != made {
-                        wrong.push(format!("{place}: revision {revision} was told as {got:?} and is {made:?}"));
+                        wrong.push(format!("{place}: revision {revision} was delivered as {got:?}, but the log has {made:?}"));
                     }
                     for (revision, changes) in log.revisions.range(at..revision.max(at)) {
                         apply(&mut items, *revision, changes);
@@ -115,7 +115,7 @@ pub fn check(told: &[Told], log: &Log, first: i64, scope: Scope) -> Vec<String> 
                         let (created, version) = after.map_or((0, 0), |after| (after.created, after.version));
                         if (event.created, event.version) != (created, version) || event.before.as_ref() != before {
                             wrong.push(format!(
-                                "{place}: created {created}, version {version}, before it {before:?}, was told as {event:?}"
+                                "{place}: expected created {created}, version {version}, previous value {before:?}; got {event:?}"
                             ));
                         }
                     }

@@ -32,7 +32,7 @@ pub enum Fault {
     Hang,
     /// Does not respond to uploads of parts; all other requests work.
     HangParts,
-    /// Closes the connection in the middle of the next so many uploads of parts and reads of objects.
+    /// Closes the connection midway through the next N part uploads or object reads.
     Cut(usize),
     /// Stores objects with one bit flipped.
     Damage,
@@ -124,7 +124,7 @@ impl Store {
         locked(&self.state).uploads.len()
     }
 
-    /// The number of connections that hang now.
+    /// The number of connections currently hanging.
     pub fn hanging(&self) -> usize {
         locked(&self.state).hanging.len()
     }

@@ -30,7 +30,7 @@ impl Ca {
         Ca::new_with(name, IsCa::Ca(BasicConstraints::Unconstrained))
     }
 
-    /// One whose certificate says whether it is a CA.
+    /// Creates an issuer whose certificate has the given CA constraint.
     pub fn new_with(name: &str, is_ca: IsCa) -> Ca {
         let mut params = CertificateParams::new(Vec::new()).unwrap();
         params.distinguished_name.push(DnType::CommonName, name);
@@ -40,7 +40,7 @@ impl Ca {
         Ca { issuer: Issuer::new(params, key), pem }
     }
 
-    /// A certificate that signs itself and says that it is a CA, as `openssl req -x509` makes it. It is limited to a purpose.
+    /// A self-signed certificate with the CA flag set, as `openssl req -x509` creates it, limited to one purpose.
     #[allow(dead_code, reason = "only some tests use it")]
     pub fn self_signed(name: &str, hosts: &[&str], purpose: ExtendedKeyUsagePurpose) -> Signed {
         let hosts: Vec<String> = hosts.iter().map(|host| host.to_string()).collect();

@@ -64,7 +64,7 @@ pub enum Op {
     Alarms(AlarmRequest),
     Watch(usize, WatchCreateRequest),
     CancelWatch(usize, i64),
-    /// Ends a stream and opens another in its place.
+    /// Closes a stream and opens another in its place.
     Reopen(usize),
     /// Waits for all events and compares them.
     Barrier,
@@ -72,7 +72,7 @@ pub enum Op {
     FullState,
 }
 
-/// What the generator knows about the members.
+/// The generator's view of the members' state.
 #[derive(Debug, Default)]
 pub struct Known {
     pub revision: i64,

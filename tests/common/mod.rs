@@ -43,13 +43,13 @@ use pb::maintenance_client::MaintenanceClient;
 use pb::watch_client::WatchClient;
 use ports::free_port;
 
-/// Time limit for a member's first response. Generous, because several members may start at once.
+/// Timeout for a member's first response. Generous, because several members may start at once.
 const START_LIMIT: Duration = Duration::from_secs(120);
 
 /// How often a start is retried on other ports when another process has taken one of them.
 const START_TRIES: u32 = 8;
 
-/// Time limit of every single call. Only a stuck member reaches it.
+/// Timeout for a single call. Only a stuck member reaches it.
 pub const CALL_LIMIT: Duration = Duration::from_secs(30);
 
 /// The three binaries of the reference release.
@@ -60,7 +60,7 @@ pub struct Reference {
     pub etcdutl: PathBuf,
 }
 
-/// The reference binaries, or `None`, after printing a line, where they are missing and optional.
+/// The reference binaries. If they are missing and optional, prints a line and returns `None`.
 ///
 /// # Panics
 /// When they are missing and `CI` is `true`, or when the directory is set but does not hold them.
@@ -114,7 +114,7 @@ impl Kind {
     }
 }
 
-/// A running (or stopped) member of a cluster of one, with its own directory and ports.
+/// A running (or stopped) single-member cluster, with its own directory and ports.
 pub struct Process {
     pub kind: Kind,
     /// Unique in the process and on the machine, so that a response identifies its member.
@@ -135,7 +135,8 @@ impl Process {
         Process::start_with_tls(kind, flags, None).await
     }
 
-    /// The same, with a second client port for TLS, which has this certificate and key, and requires client certificates from this CA.
+    /// Like [`Process::start`], with a second client port for TLS. `tls` is its certificate, its key, and the CA for the required client
+    /// certificates.
     pub async fn start_with_tls(kind: Kind, flags: &[&str], tls: Option<[&Path; 3]>) -> Process {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let name = format!("m{}x{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
@@ -226,7 +227,7 @@ impl Process {
             }
             tokio::time::sleep(Duration::from_millis(30)).await;
         }
-        panic!("{} does not answer after {START_LIMIT:?}:\n{}", self.name, tail(&self.log()));
+        panic!("{} did not respond within {START_LIMIT:?}:\n{}", self.name, tail(&self.log()));
     }
 
     pub fn url(&self) -> String {
@@ -259,7 +260,7 @@ impl Process {
         self.child.as_ref().expect("a running member").id()
     }
 
-    /// The exit status if the process has ended by itself.
+    /// The exit status, if the process has exited on its own.
     pub fn exited(&mut self) -> Option<ExitStatus> {
         self.child.as_mut()?.try_wait().expect("waiting for a child works")
     }

@@ -1,4 +1,4 @@
-//! Moves a member's data into another by a snapshot, and compares what members have.
+//! Moves a member's data to another member through a snapshot, and compares the contents of members.
 
 use std::path::Path;
 use std::process::Command;
@@ -9,14 +9,14 @@ use super::{Clients, Kind, Process, Reference};
 
 pub fn run(program: &Path, args: &[&str]) -> String {
     // On a busy machine a login takes longer than etcdctl's two seconds.
-    let patience = [("ETCDCTL_DIAL_TIMEOUT", "60s"), ("ETCDCTL_COMMAND_TIMEOUT", "60s")];
-    let run = Command::new(program).args(args).envs(patience).output().unwrap();
+    let timeouts = [("ETCDCTL_DIAL_TIMEOUT", "60s"), ("ETCDCTL_COMMAND_TIMEOUT", "60s")];
+    let run = Command::new(program).args(args).envs(timeouts).output().unwrap();
     let (stdout, stderr) = (String::from_utf8_lossy(&run.stdout), String::from_utf8_lossy(&run.stderr));
     assert!(run.status.success(), "{} {args:?}: {stdout}{stderr}", program.display());
     stdout.into_owned()
 }
 
-/// Everything that can be read, but for the member's own ids.
+/// Everything that can be read from a member, except its own IDs.
 pub async fn content(member: &Process) -> Vec<String> {
     let Clients { mut kv, mut lease, mut maintenance, channel, .. } = member.clients().await;
     let all = |revision| RangeRequest { key: vec![0].into(), range_end: vec![0].into(), revision, ..Default::default() };
@@ -25,20 +25,20 @@ pub async fn content(member: &Process) -> Vec<String> {
     for revision in 1..=newest {
         match kv.range(all(revision)).await {
             Ok(answer) => {
-                // Values by their checksums: to print them takes longer than all the rest.
+                // Use checksums: formatting the values would dominate the run time.
                 let pairs =
                     answer.get_ref().kvs.iter().map(super::pb::kv).map(|pair| {
                         (crc32c::crc32c(&pair.value), pair.key, pair.create_revision, pair.mod_revision, pair.version, pair.lease)
                     });
                 content.push(format!("at {revision}: {:?}", pairs.collect::<Vec<_>>()));
             }
-            // Of an older revision, members still know a hash if it was that of a compaction.
+            // Skip the hash: members still return one for a compacted revision if it was the target of a compaction.
             Err(refused) => {
                 content.push(format!("at {revision}: {}", refused.message()));
                 continue;
             }
         }
-        // So at the compaction's own revision, one that has carried it out answers with the hash of before.
+        // Also skip it at the compaction revision itself, where a member that ran the compaction returns the hash from before it.
         if revision == 1 || !content[content.len() - 2].contains("has been compacted") {
             let hash = maintenance.hash_kv(HashKvRequest { revision }).await.unwrap().into_inner();
             content.push(format!("hash at {revision}: {}, compacted to {}", hash.hash, hash.compact_revision));
@@ -65,7 +65,7 @@ pub async fn content(member: &Process) -> Vec<String> {
     content
 }
 
-/// A member of another kind with the content of this one, by a snapshot. The other tool reads the file, too.
+/// Starts a member of the given kind from a snapshot of `from`. Also checks that etcdutl can read the file.
 pub async fn moved(reference: &Reference, from: &Process, into: Kind) -> Process {
     let file = from.scratch().join("snapshot.db");
     let path = file.to_str().unwrap();
@@ -81,9 +81,9 @@ pub async fn moved(reference: &Reference, from: &Process, into: Kind) -> Process
     if to.kind.is_etcd() {
         run(&reference.etcdutl, &[&["snapshot", "restore"], &args[..]].concat());
     } else {
-        let said = run(to.kind.program(), &[&["restore", "--bump-revision", "0"], &args[..]].concat());
+        let output = run(to.kind.program(), &[&["restore", "--bump-revision", "0"], &args[..]].concat());
         let keys = from.clients().await.kv.range(super::build::everything()).await.unwrap().into_inner().count;
-        assert!(said.contains(&format!("with {keys} keys")), "{keys} keys: {said}");
+        assert!(output.contains(&format!("with {keys} keys")), "{keys} keys: {output}");
     }
     to.restart().await;
     let answer = to.clients().await.kv.range(RangeRequest { key: "a".into(), ..Default::default() }).await.unwrap();

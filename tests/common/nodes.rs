@@ -1,4 +1,4 @@
-//! Nodes of the embedded mode, several in one process and on loopback: their addresses, and helpers that wait for them.
+//! Runs several embedded-mode nodes in one process, on loopback: address allocation, and helpers that wait for them.
 //!
 //! ```text
 //! let places = places(3);
@@ -14,7 +14,7 @@ use quorate::{Client, Error};
 
 use crate::ports::free_port;
 
-/// Time limit of every wait; a test that exceeds it fails.
+/// Timeout for every wait.
 pub const PATIENCE: Duration = Duration::from_secs(120);
 
 /// A node's address: its peer port and its client port.
@@ -66,18 +66,18 @@ pub async fn stop_all(nodes: Vec<Node>) {
     }
 }
 
-pub async fn until(what: &str, mut is_so: impl AsyncFnMut() -> bool) {
+pub async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
     let began = Instant::now();
-    while !is_so().await {
-        assert!(began.elapsed() < PATIENCE, "{what}: not within {PATIENCE:?}");
+    while !condition().await {
+        assert!(began.elapsed() < PATIENCE, "{what}: timed out after {PATIENCE:?}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
 /// Waits until the node reports this availability.
-pub async fn until_available(node: &Node, is_so: impl Fn(&Availability) -> bool) {
+pub async fn until_available(node: &Node, condition: impl Fn(&Availability) -> bool) {
     let mut availability = node.availability();
-    let waited = tokio::time::timeout(PATIENCE, availability.wait_for(is_so)).await;
+    let waited = tokio::time::timeout(PATIENCE, availability.wait_for(condition)).await;
     let last = node.availability().borrow().clone();
     assert!(matches!(waited, Ok(Ok(_))), "{node:?} is {last:?}");
 }
@@ -90,7 +90,7 @@ pub async fn until_access(node: &Node, access: Access) {
 pub async fn put(client: &Client, key: &str, value: &str) {
     let began = Instant::now();
     while let Err(err) = client.put(key.to_owned(), value.to_owned()).await {
-        assert!(began.elapsed() < PATIENCE, "putting {key}: {err}");
+        assert!(began.elapsed() < PATIENCE, "failed to put {key}: {err}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -101,7 +101,7 @@ pub async fn get(client: &Client, key: &str) -> Option<String> {
     loop {
         match client.get(key.to_owned()).await {
             Ok(kv) => return kv.map(|kv| String::from_utf8(kv.value.to_vec()).unwrap()),
-            Err(err) => assert!(began.elapsed() < PATIENCE, "getting {key}: {err}"),
+            Err(err) => assert!(began.elapsed() < PATIENCE, "failed to get {key}: {err}"),
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }

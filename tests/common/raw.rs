@@ -46,7 +46,7 @@ pub async fn unary(channel: &Channel, path: &'static str, message: Bytes) -> Res
     grpc.unary(Request::new(message), http::uri::PathAndQuery::from_static(path), RawCodec).await
 }
 
-/// The same with a token; the message follows when `before` is done.
+/// Like [`unary`], with a token. The message is sent only after `before` completes.
 pub async fn unary_late(
     channel: &Channel,
     path: &'static str,
@@ -64,7 +64,7 @@ pub async fn unary_late(
     grpc.client_streaming(request, http::uri::PathAndQuery::from_static(path), RawCodec).await
 }
 
-/// The same for a bidirectional stream: sends the messages, closes the sending half and collects the responses.
+/// Like [`unary`], for a bidirectional stream: sends the messages, closes the sending half and collects the responses.
 pub async fn streaming(channel: &Channel, path: &'static str, messages: Vec<Bytes>) -> Result<Vec<Bytes>, Status> {
     let mut grpc = tonic::client::Grpc::new(channel.clone());
     grpc.ready().await.map_err(|e| Status::unavailable(e.to_string()))?;

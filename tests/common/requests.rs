@@ -1,5 +1,5 @@
-//! The requests of clients of a cluster under test, and their conversion from a history's format to etcd's messages. For tests that have
-//! `checkers`.
+//! Generates client requests for a cluster under test, and converts them from the history format to etcd's messages. Requires the
+//! `checkers` module.
 
 use std::collections::BTreeMap;
 
@@ -83,14 +83,14 @@ pub fn read(request: &Request) -> Option<RangeRequest> {
     Some(RangeRequest { range_end: to.into(), revision: request.at, ..range(from, request.serializable) })
 }
 
-/// The response to such a read.
+/// Converts the response to a request from [`read`].
 pub fn answer_of_read(request: &Request, answer: &RangeResponse, decode: impl Fn(&EncodedKv) -> (Key, Item)) -> Answer {
     let mut pairs: Vec<(Key, Item)> = answer.kvs.iter().map(decode).collect();
     assert!(answer.count == pairs.len() as i64 && !answer.more, "{} of {} keys, more: {}", pairs.len(), answer.count, answer.more);
-    let told = Answer { revision: revision(answer.header), applied: true, ..Answer::default() };
+    let base = Answer { revision: revision(answer.header), applied: true, ..Answer::default() };
     match request.span {
-        Some(_) => Answer { span: pairs, ..told },
-        None => Answer { found: vec![pairs.pop().map(|(_, item)| item)], ..told },
+        Some(_) => Answer { span: pairs, ..base },
+        None => Answer { found: vec![pairs.pop().map(|(_, item)| item)], ..base },
     }
 }
 
@@ -101,7 +101,7 @@ pub fn watch(scope: Scope, start_revision: i64) -> WatchCreateRequest {
         Scope::Key(key) => (key.into(), Vec::new()),
         Scope::Prefix(prefix) | Scope::Deletions(prefix) => {
             let mut end = prefix.as_bytes().to_vec();
-            *end.last_mut().expect("no prefix is all keys") += 1;
+            *end.last_mut().expect("the prefix is not empty") += 1;
             (prefix.into(), end)
         }
     };
@@ -128,12 +128,12 @@ pub fn txn(request: &Request) -> TxnRequest {
     TxnRequest { compare: compare.collect(), success: writes.chain(reads()).collect(), failure: reads().collect() }
 }
 
-/// The response to such a Txn.
+/// Converts the response to a request from [`txn`].
 pub fn answer_of(answer: TxnResponse, found: impl Fn(&RangeResponse) -> Option<Item>) -> Answer {
     let mut deleted = 0;
     let mut seen = Vec::new();
     for one in answer.responses {
-        match one.response.expect("each operation has its answer") {
+        match one.response.expect("each operation has a response") {
             Reply::ResponseRange(answer) => seen.push(found(&answer)),
             Reply::ResponseDeleteRange(answer) => deleted += answer.deleted,
             Reply::ResponsePut(_) | Reply::ResponseTxn(_) => {}

@@ -9,8 +9,8 @@ use crate::ports::free_port;
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
 
-/// Time limit for the cluster to reach an expected state; a test that exceeds it fails.
-const PATIENCE: Duration = Duration::from_secs(120);
+/// Timeout for the cluster to reach an expected state.
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 pub fn ports() -> [u16; 3] {
     [(); 3].map(|()| free_port())
@@ -44,17 +44,17 @@ pub async fn insist<T, F: Future<Output = quorate::Result<T>>>(what: &str, mut a
         match attempt().await {
             Ok(done) => return done,
             Err(err) => {
-                assert!(began.elapsed() < PATIENCE, "{what}: {err}");
+                assert!(began.elapsed() < TIMEOUT, "{what}: {err}");
                 assert!(matches!(err, Error::Timeout | Error::Apply(_)), "{what}: {err}");
             }
         }
     }
 }
 
-pub async fn until(what: &str, mut is_so: impl FnMut() -> bool) {
+pub async fn until(what: &str, mut condition: impl FnMut() -> bool) {
     let began = Instant::now();
-    while !is_so() {
-        assert!(began.elapsed() < PATIENCE, "{what}: not within {PATIENCE:?}");
+    while !condition() {
+        assert!(began.elapsed() < TIMEOUT, "{what}: timed out after {TIMEOUT:?}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }

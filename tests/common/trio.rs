@@ -9,7 +9,7 @@ use super::{Clients, Kind, endpoint, pb, ports::free_port, tail};
 
 pub const NAMES: [&str; 3] = ["a", "b", "c"];
 
-/// Time limit for the cluster to reach an expected state; a test that exceeds it fails.
+/// Timeout for the cluster to reach an expected state.
 pub const PATIENCE: Duration = Duration::from_secs(120);
 
 /// Three members, running or not. When dropped, it kills them, and prints their last log lines if the test failed.
@@ -36,7 +36,7 @@ impl Trio {
         let mut trio = Trio::new(kind);
         (0..3).for_each(|at| trio.spawn(at, &[]));
         for at in 0..3 {
-            trio.until("an answer", async |trio| trio.answers(at).await).await;
+            trio.until("the member responds", async |trio| trio.answers(at).await).await;
         }
         trio
     }
@@ -79,7 +79,7 @@ impl Trio {
         rustix::process::kill_process(rustix::process::Pid::from_child(child), signal).expect("signalling a child works");
     }
 
-    /// Whether a member has exited by itself.
+    /// Whether a member has exited on its own.
     pub fn has_ended(&mut self, name: &str) -> bool {
         let (_, child) = self.children.iter_mut().find(|(other, _)| other == name).expect("the member was started");
         child.try_wait().expect("waiting for a child works").is_some()
@@ -120,9 +120,9 @@ impl Trio {
     }
 
     /// Waits until the condition holds.
-    pub async fn until(&mut self, what: &str, mut is_so: impl AsyncFnMut(&mut Trio) -> bool) {
+    pub async fn until(&mut self, what: &str, mut condition: impl AsyncFnMut(&mut Trio) -> bool) {
         let began = Instant::now();
-        while !is_so(self).await {
+        while !condition(self).await {
             assert!(began.elapsed() < PATIENCE, "timed out: {what}");
             tokio::time::sleep(Duration::from_millis(30)).await;
         }

@@ -24,7 +24,7 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
-/// What a request says of its sender: nothing, or a token in one of the two headers that etcd reads.
+/// A request's credentials: none, or a token in one of the two headers that etcd reads.
 #[derive(Clone, Default)]
 pub struct Token(Option<(&'static str, MetadataValue<Ascii>)>);
 
@@ -62,7 +62,7 @@ impl Interceptor for Token {
 /// A connection whose requests have a token.
 pub type Signed = InterceptedService<Channel, Token>;
 
-/// A user, or somebody without a token, on a connection.
+/// A logged-in or anonymous user on a connection.
 #[derive(Clone, Debug)]
 pub struct User {
     channel: Channel,
@@ -79,7 +79,7 @@ impl User {
     }
 
     /// # Errors
-    /// Those of the Authenticate request.
+    /// Returns the error of the Authenticate request.
     pub async fn log_in(channel: &Channel, name: &str, password: &str) -> Result<User, Status> {
         let request = AuthenticateRequest { name: name.into(), password: password.into() };
         let answer = User::nobody(channel).auth().authenticate(request).await?;
@@ -122,7 +122,7 @@ impl User {
         ElectionClient::new(self.signed())
     }
 
-    // ---- Steps that tests of users begin with
+    // ---- Common setup steps
 
     pub async fn put(&self, key: &str, value: &str) -> Result<PutResponse, Status> {
         let put = PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), ..Default::default() };
@@ -147,18 +147,18 @@ impl User {
         self.auth().role_add(AuthRoleAddRequest { name: name.into() }).await.map(drop)
     }
 
-    /// Gives a user a role.
+    /// Grants a role to a user.
     pub async fn give(&self, user: &str, role: &str) -> Result<(), Status> {
         self.auth().user_grant_role(AuthUserGrantRoleRequest { user: user.into(), role: role.into() }).await.map(drop)
     }
 
-    /// Permits a role something on a key, or up to `end`.
+    /// Grants a role a permission on a key, or on the range up to `end`.
     pub async fn permit(&self, role: &str, kind: Type, key: &str, end: &str) -> Result<(), Status> {
         let perm = Permission { perm_type: kind as i32, key: key.to_owned().into(), range_end: end.to_owned().into() };
         self.auth().role_grant_permission(AuthRoleGrantPermissionRequest { name: role.into(), perm: Some(perm) }).await.map(drop)
     }
 
-    /// Takes such a permission away.
+    /// Revokes a permission granted with [`User::permit`].
     pub async fn forbid(&self, role: &str, key: &str, end: &str) -> Result<(), Status> {
         let forbid = AuthRoleRevokePermissionRequest { role: role.into(), key: key.to_owned().into(), range_end: end.to_owned().into() };
         self.auth().role_revoke_permission(forbid).await.map(drop)

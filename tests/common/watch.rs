@@ -9,8 +9,8 @@ use super::pb::watch_client::WatchClient;
 use super::pb::watch_request::RequestUnion;
 use super::pb::{self, WatchCreateRequest, WatchRequest, WatchResponse};
 
-/// Time limit of an expected response. Only a broken server reaches it.
-const ANSWER_LIMIT: Duration = Duration::from_secs(20);
+/// Timeout for an expected response. Only a broken server reaches it.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Interval between repeated progress requests: etcd drops them while a watch of the stream is catching up.
 const PROGRESS_RETRY: Duration = Duration::from_millis(20);
@@ -47,7 +47,7 @@ impl WatchStream {
     }
 
     pub async fn send(&mut self, request: RequestUnion) {
-        // If the server has ended the stream, the receiving side reports it.
+        // If the server has closed the stream, the receiving side reports it.
         let _ = self.requests.send(WatchRequest { request_union: Some(request) }).await;
     }
 
@@ -102,7 +102,7 @@ impl WatchStream {
         let from = self.seen.len();
         self.send(RequestUnion::CreateRequest(request.clone())).await;
         let created = |seen: &[WatchResponse]| seen[from..].iter().position(|r| r.created);
-        assert!(self.until(ANSWER_LIMIT, |seen| created(seen).is_some()).await, "no answer to {request:?}: {:?}", self.ended);
+        assert!(self.until(RESPONSE_TIMEOUT, |seen| created(seen).is_some()).await, "no response to {request:?}: {:?}", self.ended);
         self.seen[from + created(&self.seen).unwrap_or_default()].clone()
     }
 
@@ -115,7 +115,7 @@ impl WatchStream {
         let from = self.seen.len();
         self.send(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id })).await;
         let done = |seen: &[WatchResponse]| seen[from..].iter().any(|r| r.canceled && r.watch_id == watch_id);
-        assert!(self.until(ANSWER_LIMIT, done).await, "no confirmation that watch {watch_id} is canceled: {:?}", self.ended);
+        assert!(self.until(RESPONSE_TIMEOUT, done).await, "no confirmation that watch {watch_id} is canceled: {:?}", self.ended);
     }
 
     /// Waits until the server has sent every watch of the stream all events up to `revision`, which a progress notification for the whole stream
@@ -127,7 +127,7 @@ impl WatchStream {
         self.drain();
         let from = self.seen.len();
         let reached = |r: &WatchResponse| is_progress(r) && r.watch_id == -1 && r.header.as_ref().is_some_and(|h| h.revision >= revision);
-        let deadline = Instant::now() + ANSWER_LIMIT;
+        let deadline = Instant::now() + RESPONSE_TIMEOUT;
         loop {
             self.send(RequestUnion::ProgressRequest(pb::WatchProgressRequest {})).await;
             if self.until(PROGRESS_RETRY, |seen| seen[from..].iter().any(reached)).await {
