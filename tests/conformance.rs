@@ -1,4 +1,4 @@
-//! One suite for every kind of client: in this process, over the network, and of a real etcd.
+//! One suite for every kind of client: in-process, remote, and connected to a real etcd.
 //!
 //! The cases are in `conformance/cases.rs` and `conformance/queues.rs`, and are independent of the backend. Each is a separate test on each
 //! backend: `cargo test --test conformance in_process`, `... remote`, `... etcd`. The last needs the reference binaries; without them each test
@@ -36,8 +36,8 @@ use quorate::{Client, Config, Server, Url};
 use secure::{Pki, Users};
 use tempfile::TempDir;
 
-/// Time limit of a case, however busy the machine. A case that exceeds it is stuck.
-const PATIENCE: Duration = Duration::from_secs(120);
+/// Timeout for one case, generous enough for a busy machine. A case that exceeds it is stuck.
+const CASE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A store and its client.
 pub struct Store {
@@ -122,7 +122,7 @@ impl Store {
 
     async fn run(store: Option<Store>, case: impl AsyncFnOnce(&Store)) {
         let Some(store) = store else { return };
-        tokio::time::timeout(PATIENCE, case(&store)).await.expect("the case ends in time");
+        tokio::time::timeout(CASE_TIMEOUT, case(&store)).await.expect("the case timed out");
         if let Held::Server(server, _dir) = store.held {
             server.shutdown().await.unwrap();
         }
@@ -148,28 +148,28 @@ on_each_backend! {
     in_process, remote, etcd, remote_tls, etcd_tls;
     {
         keys_are_put_read_and_deleted
-        ranges_have_all_their_options
-        txns_are_whole
-        swaps_have_their_conditions
-        pages_and_lists_are_of_one_revision
+        range_options_work
+        txns_are_atomic
+        compare_and_swap_checks_conditions
+        pages_and_lists_read_one_revision
         history_is_compacted
-        a_watch_tells_past_and_present
-        a_watch_filters_and_bookmarks
-        a_large_revision_comes_whole
-        a_watch_without_history_says_so
-        a_list_is_followed
-        what_makes_no_sense_is_refused
-        leases_come_and_go
-        a_session_lasts_and_is_lost
-        locks_exclude
-        elections_are_won_one_after_the_other
-        a_dropped_lock_takes_no_other_with_it
-        a_session_holds_a_lock_once
-        a_lock_that_went_is_missed
-        an_observer_may_be_dropped
-        an_unread_watcher_stalls_nobody
-        a_namespace_is_the_whole
-        members_tell_of_themselves
+        watch_delivers_past_and_new_events
+        watch_filters_and_reports_progress
+        large_revision_is_reassembled
+        watch_reports_compaction
+        list_then_watch_tracks_changes
+        invalid_requests_are_rejected
+        lease_lifecycle
+        session_renews_lease_and_detects_loss
+        locks_are_mutually_exclusive
+        leadership_passes_in_order
+        dropped_lock_does_not_release_later_lock
+        session_clones_exclude_each_other
+        releasing_lost_lock_fails
+        observer_is_cancel_safe
+        unread_watcher_does_not_block_other_calls
+        namespace_isolates_keys
+        member_list_status_and_hash_are_reported
         alarms_stop_writes
         backups_are_streamed
     }

@@ -48,7 +48,7 @@ fn watch(prefix: &str, start_revision: i64) -> WatchCreateRequest {
 async fn events(watcher: &mut Watcher, count: usize) -> Vec<WatchEvent> {
     let mut seen = Vec::new();
     while seen.len() < count {
-        match watcher.next().await.unwrap().expect("the watch goes on") {
+        match watcher.next().await.unwrap().expect("the watch is still open") {
             WatchMessage::Events(events) => seen.extend(events),
             WatchMessage::Progress { .. } => {}
             other => panic!("{other:?}"),
@@ -81,7 +81,7 @@ pub async fn keys_are_put_read_and_deleted(store: &Store) {
     assert_eq!(client.revision(), revision(&deleted.header));
 }
 
-pub async fn ranges_have_all_their_options(store: &Store) {
+pub async fn range_options_work(store: &Store) {
     let client = &store.client;
     for (key, value) in [("k/1", "c"), ("k/2", "a"), ("k/3", "b"), ("z", "")] {
         client.put(key, value).await.unwrap();
@@ -110,7 +110,7 @@ pub async fn ranges_have_all_their_options(store: &Store) {
     assert_eq!(kind(client.range(range("", "")).await), ErrorKind::InvalidRequest);
 }
 
-pub async fn txns_are_whole(store: &Store) {
+pub async fn txns_are_atomic(store: &Store) {
     let client = &store.client;
     let inner = TxnRequest {
         compare: vec![Compare::create_revision_is("none", 0)],
@@ -137,10 +137,10 @@ pub async fn txns_are_whole(store: &Store) {
     assert!(matches!(refused, Error::Apply(ApplyError::DuplicateKey)), "{refused}");
     assert_eq!(client.get("c").await.unwrap(), None);
     let reads = TxnRequest { success: vec![op(Request::RequestRange(range("a", "")))], ..Default::default() };
-    assert_eq!(revision(&client.txn(reads).await.unwrap().header), revision(&done.header), "a read makes no revision");
+    assert_eq!(revision(&client.txn(reads).await.unwrap().header), revision(&done.header), "a read must not create a revision");
 }
 
-pub async fn swaps_have_their_conditions(store: &Store) {
+pub async fn compare_and_swap_checks_conditions(store: &Store) {
     let client = &store.client;
     let Swap::Done { revision: created } = client.create("a", "1").await.unwrap() else { panic!("the key exists already") };
     let Swap::Differs { current: Some(kv) } = client.create("a", "2").await.unwrap() else { panic!("the key does not exist") };
@@ -168,7 +168,7 @@ pub async fn swaps_have_their_conditions(store: &Store) {
     assert_eq!(client.get("count").await.unwrap().unwrap().value, "8");
 }
 
-pub async fn pages_and_lists_are_of_one_revision(store: &Store) {
+pub async fn pages_and_lists_read_one_revision(store: &Store) {
     let client = &store.client;
     let key = |number: u32| format!("p/{number:03}");
     try_join_all((0..50).map(|number| client.put(key(number), "old"))).await.unwrap();
@@ -227,7 +227,7 @@ pub async fn history_is_compacted(store: &Store) {
     assert_eq!(kind(pages.next().await), ErrorKind::Compacted);
 }
 
-pub async fn a_watch_tells_past_and_present(store: &Store) {
+pub async fn watch_delivers_past_and_new_events(store: &Store) {
     let client = &store.client;
     client.put("k/1", "a").await.unwrap();
     let from = client.revision();
@@ -264,7 +264,7 @@ pub async fn a_watch_tells_past_and_present(store: &Store) {
     assert_eq!(events(&mut later, 1).await[0].kv.value, "5");
 }
 
-pub async fn a_watch_filters_and_bookmarks(store: &Store) {
+pub async fn watch_filters_and_reports_progress(store: &Store) {
     let client = &store.client;
     client.put("k", "1").await.unwrap();
     let from = client.revision();
@@ -292,7 +292,7 @@ pub async fn a_watch_filters_and_bookmarks(store: &Store) {
 }
 
 /// A revision larger than a message arrives in fragments, and the client reports it as one.
-pub async fn a_large_revision_comes_whole(store: &Store) {
+pub async fn large_revision_is_reassembled(store: &Store) {
     let client = &store.client;
     let start = client.revision() + 1;
     let mut watcher = client.watch(WatchCreateRequest { prev_kv: true, ..watch("large/", start.max(1)) }).unwrap();
@@ -320,7 +320,7 @@ pub async fn a_large_revision_comes_whole(store: &Store) {
     assert!(revisions.is_sorted_by(|a, b| a < b) && revisions.len() == 3, "{revisions:?}");
 }
 
-pub async fn a_watch_without_history_says_so(store: &Store) {
+pub async fn watch_reports_compaction(store: &Store) {
     let client = &store.client;
     client.put("k", "1").await.unwrap();
     let from = client.revision();
@@ -334,7 +334,7 @@ pub async fn a_watch_without_history_says_so(store: &Store) {
     assert_eq!(events(&mut edge, 1).await[0].kv.value, "3");
 }
 
-pub async fn a_list_is_followed(store: &Store) {
+pub async fn list_then_watch_tracks_changes(store: &Store) {
     let client = &store.client;
     for number in 0..5 {
         client.put(format!("f/{number}"), "1").await.unwrap();
@@ -362,7 +362,7 @@ pub async fn a_list_is_followed(store: &Store) {
     assert_eq!(known, now);
 }
 
-pub async fn what_makes_no_sense_is_refused(store: &Store) {
+pub async fn invalid_requests_are_rejected(store: &Store) {
     let client = &store.client;
     assert_eq!(kind(client.put("", "1").await), ErrorKind::InvalidRequest);
     assert_eq!(kind(client.delete("").await), ErrorKind::InvalidRequest);
@@ -382,7 +382,7 @@ pub async fn what_makes_no_sense_is_refused(store: &Store) {
     assert_eq!(client.list("").await.unwrap().revision, 1, "a refused request has changed the store");
 }
 
-pub async fn leases_come_and_go(store: &Store) {
+pub async fn lease_lifecycle(store: &Store) {
     let client = &store.client;
     let lease = client.lease_grant(0, 1000).await.unwrap();
     assert_eq!(lease.ttl, 1000);
@@ -414,7 +414,7 @@ pub async fn leases_come_and_go(store: &Store) {
     assert_eq!(events(&mut watcher, 1).await[0].kind, EventKind::Delete);
 }
 
-pub async fn a_session_lasts_and_is_lost(store: &Store) {
+pub async fn session_renews_lease_and_detects_loss(store: &Store) {
     let client = &store.client;
     let mut tries = 0;
     let session = loop {
@@ -427,9 +427,9 @@ pub async fn a_session_lasts_and_is_lost(store: &Store) {
             assert!(mine.is_some());
             break session;
         }
-        // If the machine stalls for some seconds, the session is rightly lost.
+        // If the machine stalls for several seconds, losing the session is correct.
         tries += 1;
-        assert!(tries < 5, "no session lasts longer than its TTL: {put:?}");
+        assert!(tries < 5, "no session outlived its TTL: {put:?}");
     };
     // The lease is revoked: the next renewal detects that.
     client.lease_revoke(session.lease()).await.unwrap();
@@ -449,7 +449,7 @@ pub async fn a_session_lasts_and_is_lost(store: &Store) {
     assert_eq!(client.session_of(lease).await.unwrap().lease(), lease);
 }
 
-pub async fn locks_exclude(store: &Store) {
+pub async fn locks_are_mutually_exclusive(store: &Store) {
     let client = &store.client;
     let sessions = try_join_all((0..4).map(|_| client.session(30))).await.unwrap();
     let held = sessions[0].lock("l").await.unwrap();
@@ -505,7 +505,7 @@ pub async fn locks_exclude(store: &Store) {
     assert!(next.unwrap().revision() > lock.revision());
 }
 
-pub async fn elections_are_won_one_after_the_other(store: &Store) {
+pub async fn leadership_passes_in_order(store: &Store) {
     let client = &store.client;
     let (one, two) = (client.session(30).await.unwrap(), client.session(30).await.unwrap());
     assert_eq!(client.leader_of("e").await.unwrap(), None);
@@ -531,7 +531,7 @@ pub async fn elections_are_won_one_after_the_other(store: &Store) {
     assert_eq!(client.leader_of("e").await.unwrap(), None);
 }
 
-pub async fn a_namespace_is_the_whole(store: &Store) {
+pub async fn namespace_isolates_keys(store: &Store) {
     let client = &store.client;
     let inside = client.namespaced("n/");
     client.put("k", "outside").await.unwrap();
@@ -580,7 +580,7 @@ pub async fn a_namespace_is_the_whole(store: &Store) {
     assert_eq!(client.list("").await.unwrap().kvs.len(), 2);
 }
 
-pub async fn members_tell_of_themselves(store: &Store) {
+pub async fn member_list_status_and_hash_are_reported(store: &Store) {
     let client = &store.client;
     client.put("a", "1").await.unwrap();
     let members = client.member_list().await.unwrap();

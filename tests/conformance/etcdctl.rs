@@ -1,4 +1,4 @@
-//! Locks and elections that share their queues with etcdctl, on a quorate and on an etcd.
+//! Locks and elections that share their queues with etcdctl, against quorate and against etcd.
 
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use crate::{Store, common};
 
-/// Time limit for etcdctl to reach an expected state.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Timeout for etcdctl to reach an expected state.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// An etcdctl process that runs until it is interrupted.
 struct Etcdctl {
@@ -34,16 +34,16 @@ impl Etcdctl {
         std::fs::read_to_string(self.output.path()).unwrap().lines().map(str::to_owned).collect()
     }
 
-    async fn prints(&self, lines: usize) -> Vec<String> {
+    async fn wait_for_lines(&self, lines: usize) -> Vec<String> {
         let began = Instant::now();
         while self.printed().len() < lines {
-            assert!(began.elapsed() < PATIENCE, "etcdctl has printed {:?}", self.printed());
+            assert!(began.elapsed() < TIMEOUT, "etcdctl has printed {:?}", self.printed());
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         self.printed()
     }
 
-    /// As by Ctrl-C, which is ignored where this runs in the background of a shell: it gives up what it holds.
+    /// Makes etcdctl release what it holds, as on Ctrl-C. Uses SIGTERM, because SIGINT is ignored in a shell's background jobs.
     fn interrupt(mut self) {
         let pid = rustix::process::Pid::from_child(&self.child);
         rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
@@ -65,10 +65,10 @@ async fn shares_locks(store: &Store) {
     let lock = session.lock("l").await.unwrap();
     let other = Etcdctl::start(&reference.etcdctl, &url, &["lock", "l"]);
     while client.list("l/").await.unwrap().kvs.len() < 2 {}
-    assert_eq!(other.printed(), [""; 0], "etcdctl does not wait for the lock");
+    assert_eq!(other.printed(), [""; 0], "etcdctl did not wait for the lock");
     let mine = lock.revision();
     lock.unlock().await.unwrap();
-    let key = other.prints(1).await[0].clone();
+    let key = other.wait_for_lines(1).await[0].clone();
     assert!(session.try_lock("l").await.unwrap().is_none());
     let theirs = client.list("l/").await.unwrap().kvs;
     assert!(theirs.len() == 1 && theirs[0].key == key && theirs[0].create_revision > mine, "{theirs:?}, {key}");
@@ -85,7 +85,7 @@ async fn shares_elections(store: &Store) {
     let mut observer = client.observe("e");
     let theirs = Etcdctl::start(&reference.etcdctl, &url, &["elect", "e", "etcdctl"]);
     let leader = observer.next().await.unwrap();
-    let printed = theirs.prints(2).await;
+    let printed = theirs.wait_for_lines(2).await;
     assert_eq!((printed[0].as_bytes(), printed[1].as_str(), &leader.value[..]), (&leader.key[..], "etcdctl", &b"etcdctl"[..]));
     let session = client.session(60).await.unwrap();
     let election = session.election("e");
@@ -97,28 +97,28 @@ async fn shares_elections(store: &Store) {
     assert!(lead.revision() > leader.create_revision);
     assert_eq!(observer.next().await.unwrap().value, "ours");
     let listener = Etcdctl::start(&reference.etcdctl, &url, &["elect", "-l", "e"]);
-    let printed = listener.prints(2).await;
+    let printed = listener.wait_for_lines(2).await;
     assert_eq!((printed[0].as_bytes(), printed[1].as_str()), (&lead.key()[..], "ours"));
     lead.proclaim("ours, still").await.unwrap();
-    assert_eq!(listener.prints(4).await[3], "ours, still");
+    assert_eq!(listener.wait_for_lines(4).await[3], "ours, still");
 }
 
 #[tokio::test]
-async fn locks_are_shared_on_a_quorate() {
+async fn locks_are_shared_on_quorate() {
     Store::run(Store::remote().await, shares_locks).await;
 }
 
 #[tokio::test]
-async fn locks_are_shared_on_an_etcd() {
+async fn locks_are_shared_on_etcd() {
     Store::run(Store::etcd().await, shares_locks).await;
 }
 
 #[tokio::test]
-async fn elections_are_shared_on_a_quorate() {
+async fn elections_are_shared_on_quorate() {
     Store::run(Store::remote().await, shares_elections).await;
 }
 
 #[tokio::test]
-async fn elections_are_shared_on_an_etcd() {
+async fn elections_are_shared_on_etcd() {
     Store::run(Store::etcd().await, shares_elections).await;
 }

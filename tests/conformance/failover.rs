@@ -1,4 +1,4 @@
-//! A remote client when members fail.
+//! Behaviour of a remote client when members fail.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,30 +14,30 @@ use tempfile::TempDir;
 use crate::gate::Gate;
 use crate::{remote_client, three};
 
-/// Time limit for the cluster to reach an expected state.
-const PATIENCE: Duration = Duration::from_secs(120);
+/// Timeout for the cluster to reach an expected state.
+const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// How long connections are cut under writers and a watcher: longer than the TTL of the session beside them.
-const DISTURBED: Duration = Duration::from_secs(18);
+/// How long the test keeps cutting connections. Longer than the session's TTL.
+const DISRUPTION: Duration = Duration::from_secs(18);
 const TTL: i64 = 15;
 
-async fn until(what: &str, is_so: impl AsyncFn() -> bool) {
+async fn until(what: &str, condition: impl AsyncFn() -> bool) {
     let began = Instant::now();
-    while !is_so().await {
-        assert!(began.elapsed() < PATIENCE, "timed out: {what}");
+    while !condition().await {
+        assert!(began.elapsed() < TIMEOUT, "timed out: {what}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
 /// Retries until the attempt succeeds, while there is no leader or the connection is cut.
-async fn insist<T, F: Future<Output = quorate::Result<T>>>(what: &str, attempt: impl Fn() -> F) -> T {
+async fn retry<T, F: Future<Output = quorate::Result<T>>>(what: &str, attempt: impl Fn() -> F) -> T {
     let began = Instant::now();
     loop {
         match attempt().await {
             Ok(done) => return done,
             Err(err) => {
-                let passing = err.kind().nothing_was_done() || err.kind() == ErrorKind::OutcomeUnknown;
-                assert!(passing && began.elapsed() < PATIENCE, "{what}: {err}");
+                let is_transient = err.kind().nothing_was_done() || err.kind() == ErrorKind::OutcomeUnknown;
+                assert!(is_transient && began.elapsed() < TIMEOUT, "{what}: {err}");
             }
         }
     }
@@ -61,7 +61,7 @@ async fn three_members() -> (Vec<Server>, TempDir) {
     let ports = three::ports();
     let servers = three::start_all(|at| three::config(dir.path(), &ports, at)).await;
     let client = servers[0].client();
-    insist("the first write", || client.put("ready", "1")).await;
+    retry("the first write", || client.put("ready", "1")).await;
     (servers, dir)
 }
 
@@ -88,36 +88,36 @@ async fn in_use(client: &Client, gates: &[Gate]) -> usize {
 
 /// The outcome of a writer's puts, by key.
 #[derive(Default)]
-struct Told {
+struct Outcomes {
     done: BTreeSet<String>,
     not_done: BTreeSet<String>,
-    open: BTreeSet<String>,
+    unknown: BTreeSet<String>,
 }
 
-async fn write(client: Client, writer: usize, stop: Arc<AtomicBool>) -> Told {
-    let mut told = Told::default();
+async fn write(client: Client, writer: usize, stop: Arc<AtomicBool>) -> Outcomes {
+    let mut outcomes = Outcomes::default();
     for number in 0.. {
         if stop.load(Ordering::SeqCst) {
             break;
         }
         let key = format!("w/{writer}/{number}");
         match client.put(key.clone(), "x").await {
-            Ok(_) => told.done.insert(key),
-            Err(err) if err.kind().nothing_was_done() => told.not_done.insert(key),
+            Ok(_) => outcomes.done.insert(key),
+            Err(err) if err.kind().nothing_was_done() => outcomes.not_done.insert(key),
             Err(err) => {
                 assert_eq!(err.kind(), ErrorKind::OutcomeUnknown, "{err}");
-                told.open.insert(key)
+                outcomes.unknown.insert(key)
             }
         };
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
-    told
+    outcomes
 }
 
 /// The client's connection is cut repeatedly, and in the end its member is stopped. Every acknowledged write exists, exactly once, and the
 /// watcher gets each event once; the session survives, or reports its loss.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writes_watches_and_sessions_go_on_elsewhere() {
+async fn writes_watches_and_sessions_fail_over() {
     let (mut servers, _dir) = three_members().await;
     let mut gates = gates(&servers).await;
     let client = remote_client(&urls(&gates));
@@ -133,7 +133,7 @@ async fn writes_watches_and_sessions_go_on_elsewhere() {
     let watching = tokio::spawn(async move {
         let mut seen = Vec::new();
         loop {
-            match watcher.next().await.unwrap().expect("the watch goes on") {
+            match watcher.next().await.unwrap().expect("the watch is still open") {
                 WatchMessage::Events(events) => seen.extend(events.into_iter().map(|event| (event.kv.mod_revision, event.kv.key))),
                 WatchMessage::Progress { .. } => {}
                 other => panic!("{other:?}"),
@@ -146,7 +146,7 @@ async fn writes_watches_and_sessions_go_on_elsewhere() {
 
     let began = Instant::now();
     let mut rounds = 0;
-    while began.elapsed() < DISTURBED {
+    while began.elapsed() < DISRUPTION {
         let at = in_use(&client, &gates).await;
         gates[at].cut().await;
         tokio::time::sleep(Duration::from_millis(300)).await;
@@ -154,44 +154,44 @@ async fn writes_watches_and_sessions_go_on_elsewhere() {
         tokio::time::sleep(Duration::from_millis(300)).await;
         rounds += 1;
     }
-    // One member stops for good, whether or not it leads.
+    // One member stops permanently, whether or not it is the leader.
     let at = in_use(&client, &gates).await;
     servers.remove(at).shutdown().await.unwrap();
     gates.remove(at).cut().await;
-    insist("a write with two of three", || client.put("still", "1")).await;
+    retry("a write with two of three", || client.put("still", "1")).await;
     stop.store(true, Ordering::SeqCst);
-    let mut told = Told::default();
+    let mut outcomes = Outcomes::default();
     for writer in writers {
         let one = writer.await.unwrap();
-        told.done.extend(one.done);
-        told.not_done.extend(one.not_done);
-        told.open.extend(one.open);
+        outcomes.done.extend(one.done);
+        outcomes.not_done.extend(one.not_done);
+        outcomes.unknown.extend(one.unknown);
     }
-    insist("the last write", || client.put("w/end", "1")).await;
-    let seen = tokio::time::timeout(PATIENCE, watching).await.expect("the watch goes on").unwrap();
+    retry("the last write", || client.put("w/end", "1")).await;
+    let seen = tokio::time::timeout(TIMEOUT, watching).await.expect("the watcher receives the last event").unwrap();
 
     let listing = client.list("w/").await.unwrap();
     assert!(listing.kvs.iter().all(|kv| kv.version == 1 || kv.key == "w/end"), "a write was applied twice");
-    let there: BTreeMap<String, i64> =
+    let stored: BTreeMap<String, i64> =
         listing.kvs.iter().map(|kv| (String::from_utf8(kv.key.to_vec()).unwrap(), kv.mod_revision)).collect();
-    assert!(told.done.iter().all(|key| there.contains_key(key)), "an acknowledged write is lost");
-    assert!(told.not_done.iter().all(|key| !there.contains_key(key)), "a write was applied that was reported as not done");
+    assert!(outcomes.done.iter().all(|key| stored.contains_key(key)), "an acknowledged write is lost");
+    assert!(outcomes.not_done.iter().all(|key| !stored.contains_key(key)), "a write was applied that was reported as not done");
     assert!(seen.is_sorted_by(|a, b| a.0 < b.0), "the watcher got events twice, or out of order");
     let keys: BTreeSet<&[u8]> = seen.iter().map(|(_, key)| &key[..]).collect();
-    assert!(there.keys().all(|key| keys.contains(key.as_bytes())), "the watcher missed a write");
-    assert_eq!(keys.len(), there.len());
-    assert!(rounds >= 3 && told.done.len() > 50, "{rounds} rounds, {} writes", told.done.len());
-    println!("{rounds} rounds: {} writes done, {} not, {} open", told.done.len(), told.not_done.len(), told.open.len());
+    assert!(stored.keys().all(|key| keys.contains(key.as_bytes())), "the watcher missed a write");
+    assert_eq!(keys.len(), stored.len());
+    assert!(rounds >= 3 && outcomes.done.len() > 50, "{rounds} rounds, {} writes", outcomes.done.len());
+    println!("{rounds} rounds: {} writes done, {} not done, {} unknown", outcomes.done.len(), outcomes.not_done.len(), outcomes.unknown.len());
     // On a machine that stalls for long the session may have been lost, but it must report that.
-    let is_there = client.get("session").await.unwrap().is_some();
-    println!("the session {}", if session.is_lost() { "was lost" } else { "has lasted" });
-    assert!(is_there || session.is_lost());
+    let has_session_key = client.get("session").await.unwrap().is_some();
+    println!("the session {}", if session.is_lost() { "was lost" } else { "survived" });
+    assert!(has_session_key || session.is_lost());
     three::stop_all(servers).await;
 }
 
 /// When the response to a write is lost, the client reports an unknown outcome and does not retry. It does retry a read.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_write_whose_answer_is_lost_is_not_repeated() {
+async fn write_with_lost_response_is_not_retried() {
     let (server, _dir) = one_member().await;
     // Two endpoints of the same member.
     let mut first = Gate::new(server.client_addrs()[0]).await;
@@ -206,7 +206,7 @@ async fn a_write_whose_answer_is_lost_is_not_repeated() {
         let client = client.clone();
         async move { client.put("a", "1").await }
     });
-    until("it was carried out", async || direct.get("a").await.unwrap().unwrap().value == "1").await;
+    until("the write is applied", async || direct.get("a").await.unwrap().unwrap().value == "1").await;
     let read = tokio::spawn({
         let client = client.clone();
         async move { client.get("a").await }
@@ -234,7 +234,7 @@ async fn a_write_whose_answer_is_lost_is_not_repeated() {
 
 /// While the watcher is disconnected, the revisions that it needs are compacted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watch_that_was_away_too_long_is_told() {
+async fn reconnected_watch_reports_compaction() {
     let (server, _dir) = one_member().await;
     let mut gate = Gate::new(server.client_addrs()[0]).await;
     let (client, direct) = (remote_client(&[gate.url()]), server.client());
@@ -262,7 +262,7 @@ async fn a_watch_that_was_away_too_long_is_told() {
     gate.mend().await;
     assert_eq!(watcher.next().await.unwrap(), Some(WatchMessage::Compacted { revision: 6 }));
     assert_eq!(watcher.next().await.unwrap(), None);
-    let Ok(ListUpdate::Snapshot(listing)) = updates.next().await else { panic!("the keys are listed anew") };
+    let Ok(ListUpdate::Snapshot(listing)) = updates.next().await else { panic!("the keys are listed again") };
     assert_eq!(listing.kvs.iter().map(|kv| &kv.key[..]).collect::<Vec<_>>(), [b"k/2", b"k/3", b"k/4"]);
     direct.put("k/5", "1").await.unwrap();
     assert!(matches!(updates.next().await.unwrap(), ListUpdate::Events(events) if events[0].kv.key == "k/5"));
@@ -271,34 +271,35 @@ async fn a_watch_that_was_away_too_long_is_told() {
 
 /// The list of endpoints changes, by a call or from the members' own list.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn endpoints_are_followed() {
+async fn endpoint_changes_are_followed() {
     let (servers, _dir) = three_members().await;
     let mut gates = gates(&servers).await;
     let url = |gate: &Gate| gate.url().parse::<Url>().unwrap();
     let (known, changing) = tokio::sync::watch::channel(vec![url(&gates[0])]);
     let client = Client::remote(changing, RemoteOptions::default()).unwrap();
-    insist("a write", || client.put("a", "1")).await;
+    retry("a write", || client.put("a", "1")).await;
     assert_eq!(client.endpoint(), Some(url(&gates[0])));
     known.send_replace(vec![url(&gates[1]), url(&gates[2])]);
-    insist("a write", || client.put("a", "2")).await;
+    retry("a write", || client.put("a", "2")).await;
     assert!(client.endpoint().is_some_and(|now| now != url(&gates[0])));
 
     for server in &servers {
         let all = async || server.client().last_members().iter().all(|member| !member.client_urls.is_empty());
-        until("all are published", all).await;
+        until("all members have published their client URLs", all).await;
     }
     let mut options = RemoteOptions::default();
     options.follow_members = true;
     let client = Client::remote(vec![url(&gates[0])], options).unwrap();
     until("the members are known", async || client.last_members().len() == 3).await;
     gates[0].cut().await;
-    insist("a write elsewhere", || client.put("a", "3")).await;
+    retry("a write elsewhere", || client.put("a", "3")).await;
     let direct: Vec<String> = servers.iter().map(|server| format!("http://{}", server.client_addrs()[0])).collect();
     assert!(client.endpoint().is_some_and(|now| direct.contains(&now.to_string())));
     three::stop_all(servers).await;
 }
 
-/// Without a quorum writes and linearizable reads fail, definitely without effect; serializable reads continue; a session ends in time.
+/// Without a quorum, writes and linearizable reads fail, definitely without effect; serializable reads continue; the session is reported
+/// lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_a_leader_only_serializable_reads_are_served() {
     let (mut servers, _dir) = three_members().await;
@@ -306,22 +307,22 @@ async fn without_a_leader_only_serializable_reads_are_served() {
     let mut options = RemoteOptions::default();
     options.request_timeout = Duration::from_secs(3);
     let client = Client::remote(vec![format!("http://{}", last.client_addrs()[0]).parse().unwrap()], options).unwrap();
-    insist("a write", || client.put("a", "1")).await;
+    retry("a write", || client.put("a", "1")).await;
     let session = client.session(10).await.unwrap();
     three::stop_all(servers).await;
-    until("it knows that it has no leader", async || matches!(client.put("b", "1").await, Err(err) if err.kind() == ErrorKind::NoLeader))
+    until("the member reports no leader", async || matches!(client.put("b", "1").await, Err(err) if err.kind() == ErrorKind::NoLeader))
         .await;
     assert_eq!(client.get("a").await.unwrap_err().kind(), ErrorKind::NoLeader);
     let local = client.range(RangeRequest { key: "a".into(), serializable: true, ..Default::default() }).await.unwrap();
     assert_eq!(local.count, 1);
-    tokio::time::timeout(PATIENCE, session.lost()).await.expect("the session is lost");
+    tokio::time::timeout(TIMEOUT, session.lost()).await.expect("the session is lost");
     assert!(session.is_lost());
     last.shutdown().await.unwrap();
 }
 
-/// The response to the Txn that takes a lock is lost, and then the caller drops the call: the lock is released all the same.
+/// The response to the Txn that takes a lock is lost, and then the caller drops the call: the lock is still released.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lock_that_was_given_up_in_the_making_is_free() {
+async fn lock_cancelled_during_acquisition_is_released() {
     let (server, _dir) = one_member().await;
     let mut gate = Gate::new(server.client_addrs()[0]).await;
     let (client, direct) = (remote_client(&[gate.url()]), server.client());
@@ -333,12 +334,12 @@ async fn a_lock_that_was_given_up_in_the_making_is_free() {
         let session = session.clone();
         async move { session.lock("l").await.map(drop) }
     });
-    until("the key is there", async || direct.list("l/").await.unwrap().kvs.len() == 1).await;
+    until("the lock key exists", async || direct.list("l/").await.unwrap().kvs.len() == 1).await;
     locking.abort();
     assert!(locking.await.unwrap_err().is_cancelled());
     gate.cut().await;
     gate.mend().await;
-    let lock = tokio::time::timeout(PATIENCE, other.lock("l")).await.expect("the lock is free").unwrap();
+    let lock = tokio::time::timeout(TIMEOUT, other.lock("l")).await.expect("the lock is free").unwrap();
     assert!(!session.is_lost() && !other.is_lost());
     // The same session can take the lock again.
     let (again, ()) = futures_util::join!(session.lock("l"), async { lock.unlock().await.unwrap() });
@@ -348,7 +349,7 @@ async fn a_lock_that_was_given_up_in_the_making_is_free() {
 
 /// A client that the host keeps after its node has stopped: every call, new or in progress, returns an error.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_outlives_its_node() {
+async fn client_fails_cleanly_after_node_shutdown() {
     let (server, _dir) = one_member().await;
     let gate = Gate::new(server.client_addrs()[0]).await;
     let address = gate.url().trim_start_matches("http://").to_owned();
@@ -374,7 +375,7 @@ async fn a_client_outlives_its_node() {
         let client = client.clone();
         async move { client.put("b", "1").await }
     });
-    until("it is under way", async || server.client().get("b").await.unwrap().is_some()).await;
+    until("the write is applied", async || server.client().get("b").await.unwrap().is_some()).await;
     node.shutdown().await.unwrap();
     for read in reads {
         read.await.expect("no panic").unwrap_err();

@@ -61,7 +61,7 @@ impl Gate {
         self.acceptor = Some(tokio::spawn(async move {
             let mut connections = JoinSet::new();
             while let Ok((client, _)) = listener.accept().await {
-                connections.spawn(carry(client, target, muted.clone()));
+                connections.spawn(forward(client, target, muted.clone()));
             }
         }));
     }
@@ -75,13 +75,13 @@ impl Drop for Gate {
     }
 }
 
-async fn carry(client: TcpStream, target: SocketAddr, muted: Arc<AtomicBool>) {
+async fn forward(client: TcpStream, target: SocketAddr, muted: Arc<AtomicBool>) {
     let Ok(member) = TcpStream::connect(target).await else { return };
     let _ = (client.set_nodelay(true), member.set_nodelay(true));
     let (mut from_client, mut to_client) = client.into_split();
     let (mut from_member, mut to_member) = member.into_split();
-    let there = async { tokio::io::copy(&mut from_client, &mut to_member).await.map(drop) };
-    let back = async {
+    let upstream = async { tokio::io::copy(&mut from_client, &mut to_member).await.map(drop) };
+    let downstream = async {
         let mut buffer = vec![0; 64 << 10];
         loop {
             let read = from_member.read(&mut buffer).await?;
@@ -94,5 +94,5 @@ async fn carry(client: TcpStream, target: SocketAddr, muted: Arc<AtomicBool>) {
         }
     };
     // When either direction ends, both are closed.
-    let _: std::io::Result<()> = tokio::select! { ended = there => ended, ended = back => ended };
+    let _: std::io::Result<()> = tokio::select! { ended = upstream => ended, ended = downstream => ended };
 }

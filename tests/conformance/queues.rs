@@ -1,4 +1,4 @@
-//! Cases that locks and elections of every client must pass when their futures are dropped, and when a session is in a queue twice.
+//! Lock and election cases that every client must pass: dropped futures, and a session that joins a queue twice.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use quorate::{Client, Error};
 use crate::Store;
 
 /// Long enough for all pending requests to an idle store.
-const SETTLES: Duration = Duration::from_millis(20);
+const SETTLE_TIME: Duration = Duration::from_millis(20);
 
 async fn is_held(client: &Client, lock: &Lock) -> bool {
     client.txn(TxnRequest { compare: vec![lock.is_held()], ..Default::default() }).await.unwrap().succeeded
@@ -22,7 +22,7 @@ async fn waiting(client: &Client, name: &str) -> usize {
 }
 
 /// Dropping a lock releases it, but not the lock that the same session takes afterwards.
-pub async fn a_dropped_lock_takes_no_other_with_it(store: &Store) {
+pub async fn dropped_lock_does_not_release_later_lock(store: &Store) {
     let client = &store.client;
     let (session, other) = (client.session(60).await.unwrap(), client.session(60).await.unwrap());
     let mut last = 0;
@@ -31,27 +31,27 @@ pub async fn a_dropped_lock_takes_no_other_with_it(store: &Store) {
         let lock = session.lock("l").await.unwrap();
         assert!(lock.revision() > last, "a token was used twice");
         last = lock.revision();
-        tokio::time::sleep(SETTLES).await;
+        tokio::time::sleep(SETTLE_TIME).await;
         assert!(is_held(client, &lock).await, "round {round}");
         assert!(other.try_lock("l").await.unwrap().is_none(), "round {round}");
         lock.unlock().await.unwrap();
         // The same with a lock from `try_lock`.
         drop(session.try_lock("l").await.unwrap().expect("the lock was released"));
         let lock = session.try_lock("l").await.unwrap().expect("the second lock was released, too");
-        tokio::time::sleep(SETTLES).await;
+        tokio::time::sleep(SETTLE_TIME).await;
         assert!(is_held(client, &lock).await, "round {round}");
         lock.unlock().await.unwrap();
     }
     // The same with a call that was waiting in the queue.
     for round in 0..10 {
         let held = other.lock("l").await.unwrap();
-        let given_up = tokio::time::timeout(Duration::from_millis(5 * round), session.lock("l")).await;
-        assert!(given_up.is_err());
+        let cancelled = tokio::time::timeout(Duration::from_millis(5 * round), session.lock("l")).await;
+        assert!(cancelled.is_err());
         let (lock, ()) = futures_util::join!(session.lock("l"), async {
-            tokio::time::sleep(SETTLES).await;
+            tokio::time::sleep(SETTLE_TIME).await;
             held.unlock().await.unwrap();
         });
-        let lock = lock.expect("the session lives");
+        let lock = lock.expect("the session is alive");
         assert!(is_held(client, &lock).await, "round {round}");
         lock.unlock().await.unwrap();
     }
@@ -59,7 +59,7 @@ pub async fn a_dropped_lock_takes_no_other_with_it(store: &Store) {
 }
 
 /// Clones of a session exclude each other as separate sessions do, in the order of their calls.
-pub async fn a_session_holds_a_lock_once(store: &Store) {
+pub async fn session_clones_exclude_each_other(store: &Store) {
     let client = &store.client;
     let (session, other) = (client.session(60).await.unwrap(), client.session(60).await.unwrap());
     let inside = Cell::new(false);
@@ -77,22 +77,22 @@ pub async fn a_session_holds_a_lock_once(store: &Store) {
 
     // `try_lock` does not affect another task of the same session that is waiting.
     let held = other.lock("l").await.unwrap();
-    let mut patient = std::pin::pin!(session.lock("l"));
+    let mut waiter = std::pin::pin!(session.lock("l"));
     while waiting(client, "l").await < 2 {
-        let _ = tokio::time::timeout(Duration::from_millis(1), patient.as_mut()).await;
+        let _ = tokio::time::timeout(Duration::from_millis(1), waiter.as_mut()).await;
     }
     assert!(session.try_lock("l").await.unwrap().is_none());
     assert_eq!(waiting(client, "l").await, 2, "the waiting task has lost its place");
     held.unlock().await.unwrap();
-    let lock = patient.await.unwrap();
+    let lock = waiter.await.unwrap();
     assert!(session.try_lock("l").await.unwrap().is_none(), "the session got a lock that it holds already");
     assert!(is_held(client, &lock).await);
 
     // A task that waits for another task of its session may be dropped, and the next one gets the lock.
-    let mut given_up = Box::pin(session.lock("l"));
+    let mut cancelled = Box::pin(session.lock("l"));
     let mut next = Box::pin(session.lock("l"));
-    assert!(futures_util::poll!(given_up.as_mut()).is_pending() && futures_util::poll!(next.as_mut()).is_pending());
-    drop(given_up);
+    assert!(futures_util::poll!(cancelled.as_mut()).is_pending() && futures_util::poll!(next.as_mut()).is_pending());
+    drop(cancelled);
     let first = lock.revision();
     drop(lock);
     let lock = next.await.unwrap();
@@ -106,7 +106,7 @@ pub async fn a_session_holds_a_lock_once(store: &Store) {
 }
 
 /// Releasing a lock that was already lost reports that.
-pub async fn a_lock_that_went_is_missed(store: &Store) {
+pub async fn releasing_lost_lock_fails(store: &Store) {
     let client = &store.client;
     let session = client.session(60).await.unwrap();
     let lock = session.lock("l").await.unwrap();
@@ -120,7 +120,7 @@ pub async fn a_lock_that_went_is_missed(store: &Store) {
 }
 
 /// An observer that was dropped at any point returns the missed value the next time.
-pub async fn an_observer_may_be_dropped(store: &Store) {
+pub async fn observer_is_cancel_safe(store: &Store) {
     let client = &store.client;
     let session = client.session(60).await.unwrap();
     let lead = session.election("e").campaign("begin").await.unwrap();
@@ -132,16 +132,16 @@ pub async fn an_observer_may_be_dropped(store: &Store) {
         if round % 2 == 0 {
             // Drops the future after a number of polls; every other round drops it after a time.
             let mut next = Box::pin(observer.next());
-            let mut told = None;
+            let mut observed = None;
             for _ in 0..round / 2 {
                 if let std::task::Poll::Ready(leader) = futures_util::poll!(next.as_mut()) {
-                    told = Some(leader.unwrap());
+                    observed = Some(leader.unwrap());
                     break;
                 }
                 tokio::task::yield_now().await;
             }
             drop(next);
-            if let Some(leader) = told {
+            if let Some(leader) = observed {
                 assert_eq!(leader.value, value);
                 continue;
             }
@@ -154,7 +154,7 @@ pub async fn an_observer_may_be_dropped(store: &Store) {
 }
 
 /// A watcher that is not read uses only its own share of the connection's flow control.
-pub async fn an_unread_watcher_stalls_nobody(store: &Store) {
+pub async fn unread_watcher_does_not_block_other_calls(store: &Store) {
     let client = &store.client;
     let start = client.list("").await.unwrap().revision + 1;
     let range_end = quorate::client::prefix_end(b"w/");
@@ -169,7 +169,7 @@ pub async fn an_unread_watcher_stalls_nobody(store: &Store) {
     assert_eq!(client.list("w/").await.unwrap().kvs.len(), 200);
     let mut seen = 0;
     while seen < 200 {
-        let message = unread.next().await.unwrap().expect("the watch goes on");
+        let message = unread.next().await.unwrap().expect("the watch is still open");
         let quorate::client::WatchMessage::Events(events) = message else { continue };
         seen += events.len();
     }
