@@ -1,4 +1,4 @@
-//! Backups from outside: made under load, on a schedule and on a full disk, restored elsewhere, and compared.
+//! End-to-end backup tests: backups are taken under load, on a schedule and on a full disk, then restored elsewhere and compared.
 //!
 //! `QUORATE_BACKUP_ROUNDS` sets the number of rounds of backup, kill and restore (default 3).
 #![cfg(feature = "cli")]
@@ -24,31 +24,31 @@ mod common;
 #[path = "crash/disk.rs"]
 mod disk;
 
-/// Time limit of every wait; a test that exceeds it fails.
-const PATIENCE: Duration = Duration::from_secs(120);
+/// Timeout for every wait.
+const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// By how much a restore in place raises the revision.
+/// The revision bump of an in-place restore.
 const BUMP: u64 = 1_000_000;
 
-async fn until(what: &str, mut is_so: impl AsyncFnMut() -> bool) {
+async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
     let began = Instant::now();
-    while !is_so().await {
-        assert!(began.elapsed() < PATIENCE, "{what}: not within {PATIENCE:?}");
+    while !condition().await {
+        assert!(began.elapsed() < TIMEOUT, "{what}: timed out after {TIMEOUT:?}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
-/// Puts a key, and retries that on timeouts: on a busy disk a put may exceed the request timeout.
+/// Puts a key, retrying on timeouts: on a busy disk a put may exceed the request timeout.
 async fn put(client: &Client, key: String, value: Vec<u8>) {
     let began = Instant::now();
     while let Err(err) = client.put(key.clone(), value.clone()).await {
-        let is_late = err.kind() == ErrorKind::OutcomeUnknown || err.kind().nothing_was_done();
-        assert!(is_late && began.elapsed() < PATIENCE, "{key}: {err}");
+        let is_retryable = err.kind() == ErrorKind::OutcomeUnknown || err.kind().nothing_was_done();
+        assert!(is_retryable && began.elapsed() < TIMEOUT, "{key}: {err}");
     }
 }
 
-/// A single member in this process, without a socket.
-fn alone(dir: &Path) -> Config {
+/// Configures a single in-process member without listeners.
+fn single_member_config(dir: &Path) -> Config {
     let mut config = Config::default();
     config.data_dir = Some(dir.to_owned());
     config.listen_client_urls.clear();
@@ -147,11 +147,11 @@ fn subject() -> Kind {
 
 /// Each round loads the member, backs it up, kills it during another backup, restores elsewhere and compares everything.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_restored_is_what_was_backed_up() {
+async fn restored_data_matches_backup() {
     let rounds: u64 = std::env::var("QUORATE_BACKUP_ROUNDS").map_or(3, |text| text.parse().unwrap());
     let mut member = Process::start(subject(), &[]).await;
     let home = tempfile::tempdir().unwrap();
-    let (mut writes, mut bytes, mut keys, mut cut_off, mut bumped) = (0, 0, 0, 0, 0);
+    let (mut writes, mut bytes, mut keys, mut interrupted, mut bumped) = (0, 0, 0, 0, 0);
     for round in 0..rounds {
         let client = remote(&member);
         let dir = home.path().join("backups");
@@ -182,7 +182,7 @@ async fn what_is_restored_is_what_was_backed_up() {
                 Ok(later) => assert!(later.revision >= made.revision),
                 Err(err) => {
                     assert!(matches!(err.kind(), ErrorKind::Unavailable | ErrorKind::OutcomeUnknown), "{err}");
-                    cut_off += 1;
+                    interrupted += 1;
                 }
             }
         }
@@ -203,20 +203,20 @@ async fn what_is_restored_is_what_was_backed_up() {
         let at = home.path().join("restored");
         let restored = restore(&made.path, &options(&at, 0)).unwrap();
         assert_eq!((restored.backup_revision, restored.revision, restored.aside.as_deref()), (made.revision, made.revision, None));
-        let server = Server::start(alone(&at)).await.unwrap();
-        let there = server.client();
-        assert_eq!(there.revision(), made.revision);
-        let found = there.hash_kv(0).await.unwrap();
+        let server = Server::start(single_member_config(&at)).await.unwrap();
+        let restored_client = server.client();
+        assert_eq!(restored_client.revision(), made.revision);
+        let found = restored_client.hash_kv(0).await.unwrap();
         assert_eq!(
             (found.hash, found.hash_revision, found.compact_revision),
             (hash.hash, made.revision, hash.compact_revision),
             "round {round}"
         );
-        assert!(content(there.range(all(0)).await.unwrap()) == expected, "round {round}: the contents differ");
+        assert!(content(restored_client.range(all(0)).await.unwrap()) == expected, "round {round}: the contents differ");
         let leases: std::collections::BTreeSet<i64> = expected.iter().map(|kv| kv.lease).filter(|lease| *lease != 0).collect();
-        let known = there.leases().await.unwrap();
+        let known = restored_client.leases().await.unwrap();
         assert!(leases.iter().all(|lease| known.contains(lease)), "round {round}: leases are missing");
-        assert_eq!(there.put("after", "1").await.unwrap().header.unwrap().revision, made.revision + 1);
+        assert_eq!(restored_client.put("after", "1").await.unwrap().header.unwrap().revision, made.revision + 1);
         server.shutdown().await.unwrap();
 
         // Restored in place, with a higher revision.
@@ -226,15 +226,15 @@ async fn what_is_restored_is_what_was_backed_up() {
             assert_ne!(again.cluster_id, restored.cluster_id);
             let revision = made.revision + BUMP as i64;
             assert_eq!((again.revision, again.aside.is_some()), (revision, true));
-            let server = Server::start(alone(&at)).await.unwrap();
-            let there = server.client();
-            assert_eq!((there.revision(), server.cluster_id()), (revision, again.cluster_id));
-            assert!(content(there.range(all(0)).await.unwrap()) == expected, "round {round}: the contents differ");
+            let server = Server::start(single_member_config(&at)).await.unwrap();
+            let restored_client = server.client();
+            assert_eq!((restored_client.revision(), server.cluster_id()), (revision, again.cluster_id));
+            assert!(content(restored_client.range(all(0)).await.unwrap()) == expected, "round {round}: the contents differ");
             let from =
                 WatchCreateRequest { key: "k/".into(), range_end: "k0".into(), start_revision: made.revision + 1, ..Default::default() };
-            let mut watcher = there.watch(from).unwrap();
+            let mut watcher = restored_client.watch(from).unwrap();
             assert_eq!(watcher.next().await.unwrap().unwrap(), WatchMessage::Compacted { revision });
-            assert_eq!(there.put("after", "1").await.unwrap().header.unwrap().revision, revision + 1);
+            assert_eq!(restored_client.put("after", "1").await.unwrap().header.unwrap().revision, revision + 1);
             server.shutdown().await.unwrap();
         }
         std::fs::remove_dir_all(&at).unwrap();
@@ -244,15 +244,15 @@ async fn what_is_restored_is_what_was_backed_up() {
     }
     member.kill();
     println!(
-        "{rounds} rounds: {writes} writes acknowledged, {bytes} bytes of backups, {keys} keys compared, {cut_off} backups cut off by a kill, \
+        "{rounds} rounds: {writes} writes acknowledged, {bytes} bytes of backups, {keys} keys compared, {interrupted} backups interrupted by a kill, \
          {bumped} restores with a higher revision: all equal"
     );
 }
 
 #[tokio::test]
-async fn a_schedule_makes_backups_and_forgets_them() {
+async fn schedule_creates_and_prunes_backups() {
     let home = tempfile::tempdir().unwrap();
-    let server = Server::start(alone(&home.path().join("data"))).await.unwrap();
+    let server = Server::start(single_member_config(&home.path().join("data"))).await.unwrap();
     server.client().put("a", "1").await.unwrap();
     let dir = home.path().join("backups");
     let mut config = BackupConfig::new(&dir);
@@ -279,7 +279,7 @@ async fn a_schedule_makes_backups_and_forgets_them() {
         listing.backups.iter().map(|backup| (backup.revision, &backup.soundness)).collect::<Vec<_>>(),
         [(2, &Soundness::Verified); 2]
     );
-    // A new instance finds the existing backups. It makes none by itself, which would be the last attempt then.
+    // A new instance finds the existing backups. Disable the schedule, since a new backup would replace the last attempt.
     config.schedule = None;
     let again = Backups::start(&server, config).unwrap();
     assert_eq!(again.status().await.unwrap().last_try, listing.last_try);
@@ -296,7 +296,7 @@ fn fill(path: &Path) {
 }
 
 #[tokio::test]
-async fn a_full_disk_costs_a_backup_and_no_more() {
+async fn full_disk_fails_only_the_backup() {
     let home = tempfile::tempdir().unwrap();
     let small = match disk::small_disk(&home.path().join("disk"), 8 << 20) {
         Ok(small) => small,
@@ -305,7 +305,7 @@ async fn a_full_disk_costs_a_backup_and_no_more() {
             return assert!(!common::on_ci(), "no test may be skipped with CI=true: {why}");
         }
     };
-    let server = Server::start(alone(&home.path().join("data"))).await.unwrap();
+    let server = Server::start(single_member_config(&home.path().join("data"))).await.unwrap();
     let client = server.client();
     for number in 0..3_u8 {
         put(&client, format!("large/{number}"), vec![number; 700 << 10]).await;
@@ -339,7 +339,7 @@ async fn a_full_disk_costs_a_backup_and_no_more() {
     assert_eq!((counters.backups.made.get(), backups.status().await.unwrap().backups), (1, vec![first.clone()]));
     assert!(client.put("meanwhile", "1").await.is_ok());
     std::fs::remove_file(&ballast).unwrap();
-    until("a backup with space again", async || counters.backups.made.get() >= 2).await;
+    until("a backup after space was freed", async || counters.backups.made.get() >= 2).await;
     backups.shutdown().await;
     let listing = backup::list_verified(&dir).unwrap();
     let newest = listing.backups.last().unwrap();
@@ -353,9 +353,9 @@ fn quorate(args: &[&str]) -> (i32, String, String) {
     (status.code().unwrap(), String::from_utf8(stdout).unwrap(), String::from_utf8(stderr).unwrap())
 }
 
-/// What `etcdctl snapshot save` makes of an etcd is restored with its history, leases, users and roles; and damage of any kind is an error.
+/// A file from `etcdctl snapshot save` is restored with its history, leases, users and roles. A damaged file is an error.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_snapshot_of_an_etcd_is_restored() {
+async fn etcd_snapshot_is_restored() {
     let Some(reference) = common::reference() else { return };
     let etcd = Process::start(Kind::Etcd(reference.etcd.clone()), &[]).await;
     let home = tempfile::tempdir().unwrap();
@@ -395,26 +395,26 @@ async fn a_snapshot_of_an_etcd_is_restored() {
 
     let restored = restore(&file, &options(&home.path().join("restored"), 0)).unwrap();
     assert_eq!((restored.backup_revision, restored.revision), (revision, revision));
-    let server = Server::start(alone(&home.path().join("restored"))).await.unwrap();
-    let there = server.client();
+    let server = Server::start(single_member_config(&home.path().join("restored"))).await.unwrap();
+    let restored_client = server.client();
     for (at, expected) in revisions.into_iter().zip(&expected) {
-        assert!(content(there.range(all(at)).await.unwrap()) == *expected, "the contents at revision {at} differ");
+        assert!(content(restored_client.range(all(at)).await.unwrap()) == *expected, "the contents at revision {at} differ");
     }
-    assert_eq!(there.range(all(compacted - 1)).await.unwrap_err().kind(), ErrorKind::Compacted);
-    let found = there.hash_kv(revision).await.unwrap();
+    assert_eq!(restored_client.range(all(compacted - 1)).await.unwrap_err().kind(), ErrorKind::Compacted);
+    let found = restored_client.hash_kv(revision).await.unwrap();
     assert_eq!((found.hash, found.compact_revision), (hash.hash, hash.compact_revision));
     let sorted = |mut leases: Vec<i64>| {
         leases.sort_unstable();
         leases
     };
-    assert_eq!(sorted(there.leases().await.unwrap()), sorted(leases));
-    let anna = there.as_user("anna").unwrap();
+    assert_eq!(sorted(restored_client.leases().await.unwrap()), sorted(leases));
+    let anna = restored_client.as_user("anna").unwrap();
     anna.get("k/001").await.unwrap();
     assert_eq!(anna.get("large").await.unwrap_err().kind(), ErrorKind::PermissionDenied);
     assert_eq!(anna.put("k/001", "").await.unwrap_err().kind(), ErrorKind::PermissionDenied);
     server.shutdown().await.unwrap();
 
-    // With a bump, as by default, nobody reads a revision twice.
+    // With a bump, which is the default, no revision is reused.
     let restored = restore(&file, &options(&home.path().join("bumped"), BUMP)).unwrap();
     assert_eq!((restored.revision, restored.keys), (revision + BUMP as i64, expected[2].len() as u64));
 
@@ -423,7 +423,7 @@ async fn a_snapshot_of_an_etcd_is_restored() {
         bytes.extend(sum);
         bytes
     };
-    // An etcd that was restored with a bump has a revision without a key.
+    // An etcd that was restored with a bump has no key at its current revision.
     let bumped = home.path().join("bumped.etcd");
     let args = ["snapshot", "restore", file.to_str().unwrap(), "--bump-revision=1000", "--mark-compacted", "--data-dir"];
     let run = Command::new(&reference.etcdutl).args(args).arg(&bumped).output().unwrap();
@@ -433,14 +433,14 @@ async fn a_snapshot_of_an_etcd_is_restored() {
     let restored = restore(&again, &options(&home.path().join("again"), 0)).unwrap();
     assert_eq!((restored.revision, restored.keys), (revision + 1000, expected[2].len() as u64));
 
-    // What is damaged has a right checksum here: the pages have to be looked at.
+    // The damaged files have a valid checksum, so the restore must validate the pages.
     let sound = std::fs::read(&file).unwrap();
     let cut = home.path().join("damaged.db");
     let mut refused = 0;
     for round in 0..40_usize {
         let mut bytes = sound[..sound.len() - 32].to_vec();
         for flip in 0..4 {
-            // The heads of pages, and their first elements.
+            // Page headers and first elements.
             let page = (round * 7919 + flip * 104_729) % (bytes.len() / 4096);
             bytes[page * 4096 + (round * 31 + flip * 17) % 64] ^= 1 << (round % 8);
         }
@@ -461,7 +461,7 @@ async fn a_snapshot_of_an_etcd_is_restored() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_binary_saves_lists_and_restores() {
+async fn cli_saves_lists_and_restores() {
     let mut member = Process::start(subject(), &[]).await;
     remote(&member).put("a", "1").await.unwrap();
     let home = tempfile::tempdir().unwrap();
@@ -498,7 +498,7 @@ async fn the_binary_saves_lists_and_restores() {
     assert_eq!(client.put("c", "3").await.unwrap().header.unwrap().revision, 1_000_000_003);
     member.kill();
     // The retained copy is a complete data directory.
-    let mut config = alone(Path::new(&aside));
+    let mut config = single_member_config(Path::new(&aside));
     config.name = name;
     let server = Server::start(config).await.unwrap();
     assert!(server.client().get("b").await.unwrap().is_some());
@@ -517,10 +517,10 @@ async fn the_binary_saves_lists_and_restores() {
 
 /// A restore can be repeated wherever it was interrupted; a failed restore leaves the existing data intact.
 #[tokio::test]
-async fn a_restore_changes_nothing_before_its_end() {
+async fn restore_is_atomic() {
     let home = tempfile::tempdir().unwrap();
     let data = home.path().join("data");
-    let server = Server::start(alone(&data)).await.unwrap();
+    let server = Server::start(single_member_config(&data)).await.unwrap();
     server.client().put("a", "1").await.unwrap();
     let backups = Backups::start(&server, BackupConfig::new(home.path().join("backups"))).unwrap();
     let made = backups.back_up().await.unwrap();
@@ -539,7 +539,7 @@ async fn a_restore_changes_nothing_before_its_end() {
     let aside = restored.aside.unwrap();
     assert_eq!(files(&data), ["member", aside.file_name().unwrap().to_str().unwrap()]);
     assert_eq!(files(&aside), ["member"]);
-    let server = Server::start(alone(&data)).await.unwrap();
+    let server = Server::start(single_member_config(&data)).await.unwrap();
     assert_eq!((server.cluster_id(), server.member_id()), (restored.cluster_id, restored.member_id));
     assert!(server.client().get("a").await.unwrap().is_some() && server.client().get("b").await.unwrap().is_none());
     server.shutdown().await.unwrap();
@@ -549,7 +549,7 @@ fn url(port: u16) -> String {
     format!("http://127.0.0.1:{port}")
 }
 
-fn of_several(dir: &Path, name: &str, port: u16, cluster: &str) -> Config {
+fn cluster_member_config(dir: &Path, name: &str, port: u16, cluster: &str) -> Config {
     let mut config = Config::default();
     config.name = name.into();
     config.data_dir = Some(dir.join(name));
@@ -562,9 +562,9 @@ fn of_several(dir: &Path, name: &str, port: u16, cluster: &str) -> Config {
 
 /// Three members restored from the same file form one cluster; a member that joins later gets the restored data.
 #[tokio::test(flavor = "multi_thread")]
-async fn three_members_are_restored_and_a_fourth_joins_them() {
+async fn restored_cluster_accepts_new_member() {
     let home = tempfile::tempdir().unwrap();
-    let source = Server::start(alone(&home.path().join("source"))).await.unwrap();
+    let source = Server::start(single_member_config(&home.path().join("source"))).await.unwrap();
     for number in 0..200 {
         put(&source.client(), format!("k/{number}"), vec![b'v'; 1000]).await;
     }
@@ -589,7 +589,7 @@ async fn three_members_are_restored_and_a_fourth_joins_them() {
     }
     assert!(clusters.len() == 1 && !clusters.contains(&old_cluster));
     for at in 0..3 {
-        servers.push(Server::start(of_several(home.path(), names[at], ports[at], &list(3))).await.unwrap());
+        servers.push(Server::start(cluster_member_config(home.path(), names[at], ports[at], &list(3))).await.unwrap());
     }
     let writer = servers[1].client();
     until("a write", async || writer.put("after", "1").await.is_ok()).await;
@@ -599,17 +599,17 @@ async fn three_members_are_restored_and_a_fourth_joins_them() {
     let add = MemberAddRequest { peer_urls: vec![url(ports[3])], is_learner: false };
     until("a fourth member is added", async || match cluster.member_add(add.clone()).await {
         Ok(_) => true,
-        // An attempt without an answer has added it.
+        // An earlier attempt added it, but the response was lost.
         Err(status) => status.message() == ApplyError::PeerUrlExists.to_string(),
     })
     .await;
-    let mut config = of_several(home.path(), "d", ports[3], &list(4));
+    let mut config = cluster_member_config(home.path(), "d", ports[3], &list(4));
     config.initial_cluster_state = ClusterState::Existing;
     servers.push(Server::start(config).await.unwrap());
     for server in &servers {
         let client = server.client();
         let here = || RangeRequest { serializable: true, ..all(0) };
-        until("it has all data", async || client.range(here()).await.is_ok_and(|answer| answer.kvs.len() == expected.len() + 1)).await;
+        until("the member has all data", async || client.range(here()).await.is_ok_and(|answer| answer.kvs.len() == expected.len() + 1)).await;
         let found = content(client.range(here()).await.unwrap());
         assert!(found.iter().filter(|kv| kv.key != "after").eq(&expected), "{}", server.member_id());
         assert!(client.revision() > made.revision + BUMP as i64);

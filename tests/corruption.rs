@@ -54,7 +54,7 @@ fn metric(server: &Server, name: &str) -> u64 {
 }
 
 /// Waits until all members have the same revision, and asserts that their histories are equal up to it.
-async fn are_equal(servers: &[&Server]) {
+async fn assert_consistent(servers: &[&Server]) {
     let clients: Vec<Client> = servers.iter().map(|server| server.client()).collect();
     let revision = insist("a put", || clients[0].put("last", "one")).await.header.unwrap().revision;
     let mut hashes = Vec::new();
@@ -62,13 +62,13 @@ async fn are_equal(servers: &[&Server]) {
         until("a member catches up", || client.revision() >= revision).await;
         let hash = client.hash_kv(revision).await.unwrap();
         hashes.push((hash.hash, hash.compact_revision, hash.hash_revision));
-        assert_eq!(own(client, "last").await.as_deref(), Some("one"));
+        assert_eq!(local_value(client, "last").await.as_deref(), Some("one"));
     }
     assert!(hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:x?}");
 }
 
 /// The value in the member's own store, by a serializable read.
-async fn own(client: &Client, key: &str) -> Option<String> {
+async fn local_value(client: &Client, key: &str) -> Option<String> {
     let request = RangeRequest { key: key.to_owned().into(), serializable: true, ..Default::default() };
     let found = client.range(request).await.unwrap();
     found.kvs.first().map(|kv| String::from_utf8(kv.decode().unwrap().value.to_vec()).unwrap())
@@ -82,8 +82,9 @@ fn log_file(dir: &Path, at: usize) -> PathBuf {
     files.pop().unwrap()
 }
 
-/// Returns when a member's log no longer starts at its first entry: the first entries were removed with their segment, or are marked as purged.
-async fn log_is_cut_off() {
+/// Waits until a member's log no longer starts at its first entry: the first entries were removed with their segment, or are marked as
+/// purged.
+async fn wait_for_log_purge() {
     // The state is synced every few seconds, and the log is purged after it.
     tokio::time::sleep(Duration::from_secs(12)).await;
 }
@@ -151,14 +152,14 @@ fn channel(server: &Server) -> Channel {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_damaged_state_is_fetched_from_the_others() {
+async fn damaged_state_is_fetched_from_peers() {
     let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
     let start = |at| Server::start(config(dir.path(), &ports, at));
     let mut servers: Vec<Option<Server>> = start_all(|at| config(dir.path(), &ports, at)).await.into_iter().map(Some).collect();
     let client = servers[0].as_ref().unwrap().client();
     let lease = insist("a lease", || client.lease_grant(0, 1000)).await.id;
     write(&client, "k", 100).await;
-    log_is_cut_off().await;
+    wait_for_log_purge().await;
     // First with bytes changed everywhere, then with the file missing, then with the directory empty.
     for round in 0..3 {
         servers[2].take().unwrap().shutdown().await.unwrap();
@@ -170,10 +171,10 @@ async fn a_damaged_state_is_fetched_from_the_others() {
         write(&client, &format!("without {round} "), 10).await;
         let back = start(2).await.unwrap();
         assert_eq!(metric(&back, "quorate_state_rebuilds_total"), 1);
-        are_equal(&[&back, servers[0].as_ref().unwrap(), servers[1].as_ref().unwrap()]).await;
+        assert_consistent(&[&back, servers[0].as_ref().unwrap(), servers[1].as_ref().unwrap()]).await;
         assert!(back.client().lease_time_to_live(lease).await.unwrap().is_some());
         servers[2] = Some(back);
-        log_is_cut_off().await;
+        wait_for_log_purge().await;
     }
     // The damaged state is retained; where nothing was left, nothing is retained.
     let mut left = list(&member_dir(dir.path(), 2));
@@ -185,11 +186,11 @@ async fn a_damaged_state_is_fetched_from_the_others() {
     flip(&state_file(dir.path(), 2), (100..).step_by(1000));
     let back = start(2).await.unwrap();
     assert_eq!(metric(&back, "quorate_state_rebuilds_total"), 1);
-    are_equal(&[&back, servers[0].as_ref().unwrap()]).await;
+    assert_consistent(&[&back, servers[0].as_ref().unwrap()]).await;
     // The repaired member is complete: it has all data when the member that served the snapshot is stopped.
     servers[0].take().unwrap().shutdown().await.unwrap();
     let other = start(1).await.unwrap();
-    are_equal(&[&other, &back]).await;
+    assert_consistent(&[&other, &back]).await;
     let client = back.client();
     assert!(insist("a get", || client.get("without 2 0009")).await.is_some());
     stop_all(vec![other, back]).await;
@@ -197,7 +198,7 @@ async fn a_damaged_state_is_fetched_from_the_others() {
 
 /// If the log starts at its first entry it is enough to rebuild the state. The member also keeps its vote, which is in the log.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_damaged_state_is_made_from_the_log_if_that_is_whole() {
+async fn damaged_state_is_rebuilt_from_complete_log() {
     let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
     let keeping = |at| three::config(dir.path(), &ports, at);
     let mut servers = start_all(keeping).await;
@@ -209,13 +210,13 @@ async fn a_damaged_state_is_made_from_the_log_if_that_is_whole() {
     flip(&state_file(dir.path(), 2), (100..).step_by(1000));
     let back = Server::start(keeping(2)).await.unwrap();
     assert!(back.client().last_status().raft_term >= term);
-    are_equal(&[&back, &servers[0], &servers[1]]).await;
+    assert_consistent(&[&back, &servers[0], &servers[1]]).await;
     servers.push(back);
     stop_all(servers).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_is_alone_is_refused_with_a_damaged_state() {
+async fn single_member_with_damaged_state_fails_to_start() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = Config::default();
     config.data_dir = Some(dir.path().to_owned());
@@ -233,7 +234,7 @@ async fn a_member_that_is_alone_is_refused_with_a_damaged_state() {
 
 /// The member may have acknowledged entries that no other log has. The error names the commands to run, and they work.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_damaged_log_is_refused_and_the_member_added_anew() {
+async fn member_with_damaged_log_fails_to_start_and_can_be_replaced() {
     let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
     let mut servers = start_all(|at| config(dir.path(), &ports, at)).await;
     write(&servers[0].client(), "k", 50).await;
@@ -258,13 +259,13 @@ async fn a_damaged_log_is_refused_and_the_member_added_anew() {
     // The operator runs the commands of the error message at the other members.
     let cluster = ClusterClient::new(channel(&servers[0]));
     let remove = async || cluster.clone().member_remove(MemberRemoveRequest { id }).await;
-    until_done("removing it", ApplyError::MemberNotFound, remove).await;
+    until_done("remove the member", ApplyError::MemberNotFound, remove).await;
     std::fs::remove_dir_all(dir.path().join("c")).unwrap();
     let port = free_port();
     let url = format!("http://127.0.0.1:{port}");
     let add = MemberAddRequest { peer_urls: vec![url.clone()], is_learner: false };
-    // Once it is added it is a voter that was never up, and no other may be added beside it.
-    until_done("adding it", ApplyError::NotEnoughStarted, async || cluster.clone().member_add(add.clone()).await).await;
+    // Once added, it is a voter that has never started, which blocks further additions.
+    until_done("add the member", ApplyError::NotEnoughStarted, async || cluster.clone().member_add(add.clone()).await).await;
     let mut again = config(dir.path(), &ports, 2);
     again.listen_peer_urls = vec![url.parse().unwrap()];
     again.initial_advertise_peer_urls = again.listen_peer_urls.clone();
@@ -272,13 +273,13 @@ async fn a_damaged_log_is_refused_and_the_member_added_anew() {
     again.initial_cluster_state = ClusterState::Existing;
     let back = Server::start(again).await.unwrap();
     assert_ne!(back.member_id(), id);
-    are_equal(&[&servers[0], &servers[1], &back]).await;
+    assert_consistent(&[&servers[0], &servers[1], &back]).await;
     servers.push(back);
     stop_all(servers).await;
 }
 
-/// Retries a membership change while the cluster is unsettled. An attempt without an answer may have made it: then the next one
-/// gets the error `done`.
+/// Retries a membership change while the cluster is unavailable. If an attempt was applied but its response was lost, the retry fails with
+/// `done`, which counts as success.
 async fn until_done<T>(what: &str, done: ApplyError, mut change: impl AsyncFnMut() -> Result<T, tonic::Status>) {
     for attempt in 0..1200 {
         match change().await {
@@ -288,15 +289,15 @@ async fn until_done<T>(what: &str, done: ApplyError, mut change: impl AsyncFnMut
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    panic!("{what}: not in time");
+    panic!("{what}: timed out");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_differs_does_not_start() {
+async fn diverged_member_fails_to_start() {
     let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
     let mut servers = start_all(|at| config(dir.path(), &ports, at)).await;
     write(&servers[0].client(), "k", 30).await;
-    log_is_cut_off().await;
+    wait_for_log_purge().await;
     servers.pop().unwrap().shutdown().await.unwrap();
     tamper(dir.path(), 2, "k0007");
     let checking = || {
@@ -312,48 +313,49 @@ async fn a_member_that_differs_does_not_start() {
     let back = Server::start(checking()).await.unwrap();
     assert!(metric(&back, "quorate_corruption_compared_total") >= 2);
     assert_eq!(metric(&back, "quorate_corruption_mismatches_total"), 0);
-    are_equal(&[&servers[0], &servers[1], &back]).await;
+    assert_consistent(&[&servers[0], &servers[1], &back]).await;
     servers.push(back);
     stop_all(servers).await;
 }
 
-/// How a difference is detected while members run.
+/// How divergence is detected while members run.
 #[derive(Clone, Copy, Debug)]
-enum Found {
+enum Detection {
     AtCompaction,
     Periodically,
 }
 
-/// What happens to the member that differs.
+/// What the operator does with the diverged member.
 #[derive(Clone, Copy, Debug)]
-enum Then {
-    Mended,
+enum Remedy {
+    Repaired,
     Removed,
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_difference_is_found_at_compactions() {
-    a_difference_is_found(Found::AtCompaction, false, Then::Mended).await;
+async fn divergence_is_detected_at_compaction() {
+    check_divergence(Detection::AtCompaction, false, Remedy::Repaired).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_difference_is_found_in_a_leader() {
-    a_difference_is_found(Found::AtCompaction, true, Then::Mended).await;
+async fn divergence_is_detected_in_leader() {
+    check_divergence(Detection::AtCompaction, true, Remedy::Repaired).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_difference_is_found_periodically() {
-    a_difference_is_found(Found::Periodically, false, Then::Mended).await;
+async fn divergence_is_detected_periodically() {
+    check_divergence(Detection::Periodically, false, Remedy::Repaired).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_differs_is_removed() {
-    a_difference_is_found(Found::Periodically, false, Then::Removed).await;
+async fn diverged_member_can_be_removed() {
+    check_divergence(Detection::Periodically, false, Remedy::Removed).await;
 }
 
-/// With one of three members down, two that differ are both right as far as anybody knows. Writes go on, and the third one decides when it is back.
+/// With one of three members down, there is no majority to show which of the other two has diverged. Writes continue, and the third member
+/// breaks the tie when it returns.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_difference_is_decided_by_the_member_that_was_away() {
+async fn returning_member_breaks_hash_tie() {
     let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
     let comparing = |at| {
         let mut config = config(dir.path(), &ports, at);
@@ -362,7 +364,7 @@ async fn a_difference_is_decided_by_the_member_that_was_away() {
     };
     let mut servers = start_all(comparing).await;
     write(&servers[0].client(), "k", 30).await;
-    log_is_cut_off().await;
+    wait_for_log_purge().await;
     servers.pop().unwrap().shutdown().await.unwrap();
     tamper(dir.path(), 2, "k0007");
     let wrong = Server::start(comparing(2)).await.unwrap();
@@ -371,39 +373,39 @@ async fn a_difference_is_decided_by_the_member_that_was_away() {
     let revision = insist("a put", || client.put("x", "y")).await.header.unwrap().revision;
     until("the member has this revision", || wrong.client().revision() >= revision).await;
     insist("compacting", || client.compact(revision)).await;
-    // Each comparison skips the member that is away.
+    // Each comparison skips the stopped member.
     let compared = || [&servers[0], &wrong].map(|server| metric(server, "quorate_corruption_compared_total")).iter().sum::<u64>();
-    until("it was compared a few times", || compared() >= 5).await;
+    until("the hashes were compared five times", || compared() >= 5).await;
     assert_eq!(client.last_alarms(), []);
     insist("a put", || client.put("x", "z")).await;
     let back = Server::start(comparing(1)).await.unwrap();
     let expected = [AlarmMember { member_id: wrong.member_id(), alarm: AlarmType::Corrupt as i32 }];
-    until("the alarm names the one that differs", || client.last_alarms() == expected).await;
+    until("the alarm names the diverged member", || client.last_alarms() == expected).await;
     insist("a put", || client.put("x", "on")).await;
     servers.extend([back, wrong]);
     stop_all(servers).await;
 }
 
-/// The differing member is named, and refuses all clients; the other members continue.
-async fn a_difference_is_found(found: Found, leads: bool, then: Then) {
+/// The alarm names the diverged member, which refuses all clients; the other members continue.
+async fn check_divergence(detection: Detection, is_leader: bool, remedy: Remedy) {
     let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
     let comparing = |at| {
         let mut config = config(dir.path(), &ports, at);
-        match found {
-            Found::AtCompaction => (config.compact_hash_check, config.compact_hash_check_time) = (true, Duration::from_millis(500)),
-            Found::Periodically => config.corrupt_check_time = Duration::from_millis(500),
+        match detection {
+            Detection::AtCompaction => (config.compact_hash_check, config.compact_hash_check_time) = (true, Duration::from_millis(500)),
+            Detection::Periodically => config.corrupt_check_time = Duration::from_millis(500),
         }
         config
     };
     let mut servers = start_all(comparing).await;
     write(&servers[0].client(), "k", 30).await;
-    log_is_cut_off().await;
+    wait_for_log_purge().await;
     servers.pop().unwrap().shutdown().await.unwrap();
     tamper(dir.path(), 2, "k0007");
     let wrong = Server::start(comparing(2)).await.unwrap();
     let (client, id) = (servers[0].client(), wrong.member_id());
     let mut watch = wrong.client().watch(WatchCreateRequest { key: "w".into(), ..Default::default() }).unwrap();
-    if leads {
+    if is_leader {
         for _ in 0..600 {
             let leader = servers.iter().chain([&wrong]).find(|server| server.member_id() == server.client().last_status().leader);
             match leader {
@@ -416,7 +418,7 @@ async fn a_difference_is_found(found: Found, leads: bool, then: Then) {
     }
     let revision = insist("a put", || client.put("x", "y")).await.header.unwrap().revision;
     until("the member has this revision", || wrong.client().revision() >= revision).await;
-    if matches!(found, Found::AtCompaction) {
+    if matches!(detection, Detection::AtCompaction) {
         insist("compacting", || client.compact(revision)).await;
     }
     let expected = [AlarmMember { member_id: id, alarm: AlarmType::Corrupt as i32 }];
@@ -428,30 +430,30 @@ async fn a_difference_is_found(found: Found, leads: bool, then: Then) {
     assert!(mismatches >= 1);
     // It refuses every kind of request.
     let refused = |err: Error| assert!(matches!(err, Error::Apply(ApplyError::Corrupt)), "{err}");
-    until_so("the member refuses clients", async || wrong.client().get("x").await.is_err()).await;
+    until_async("the member refuses clients", async || wrong.client().get("x").await.is_err()).await;
     let own = RangeRequest { key: "x".into(), serializable: true, ..Default::default() };
     refused(wrong.client().range(own).await.unwrap_err());
     refused(wrong.client().get("x").await.unwrap_err());
     refused(wrong.client().put("x", "z").await.unwrap_err());
     refused(wrong.client().backup().await.map(drop).unwrap_err());
     // The other members continue, with one of them as the leader.
-    until("another leads", || client.last_status().leader != id && client.last_status().leader != 0).await;
-    // Its watches have ended, before there are new events.
+    until("another member is the leader", || client.last_status().leader != id && client.last_status().leader != 0).await;
+    // Its watches were closed before any new event.
     refused(watch.next().await.unwrap_err());
     insist("a put", || client.put("w", "on")).await;
     assert!(insist("a get", || client.get("w")).await.is_some());
-    if matches!(then, Then::Removed) {
+    if matches!(remedy, Remedy::Removed) {
         // The alarm stays until it is disarmed, and does not affect the remaining members.
         let admin = ClusterClient::new(channel(&servers[0]));
         let remove = async || admin.clone().member_remove(MemberRemoveRequest { id }).await;
-        until_done("removing it", ApplyError::MemberNotFound, remove).await;
+        until_done("remove the member", ApplyError::MemberNotFound, remove).await;
         let _ = wrong.shutdown().await;
         assert_eq!(client.last_alarms(), expected);
         for other in [&clients["a"], &clients["b"]] {
             insist("a put", || other.put("x", "without it")).await;
         }
         assert_eq!(insist("disarming", || client.alarm_disarm(expected[0])).await, expected);
-        are_equal(&[&servers[0], &servers[1]]).await;
+        assert_consistent(&[&servers[0], &servers[1]]).await;
         return stop_all(servers).await;
     }
     // The operator repairs the member as the log message says.
@@ -460,31 +462,31 @@ async fn a_difference_is_found(found: Found, leads: bool, then: Then) {
     let back = Server::start(comparing(2)).await.unwrap();
     assert_eq!(metric(&back, "quorate_state_rebuilds_total"), 1);
     assert_eq!(insist("disarming", || client.alarm_disarm(expected[0])).await, expected);
-    until_so("the member serves clients", async || back.client().get("w").await.is_ok()).await;
-    are_equal(&[&servers[0], &servers[1], &back]).await;
+    until_async("the member serves clients", async || back.client().get("w").await.is_ok()).await;
+    assert_consistent(&[&servers[0], &servers[1], &back]).await;
     servers.push(back);
     stop_all(servers).await;
 }
 
-async fn until_so(what: &str, is_so: impl AsyncFn() -> bool) {
+async fn until_async(what: &str, condition: impl AsyncFn() -> bool) {
     for _ in 0..1200 {
-        if is_so().await {
+        if condition().await {
             return;
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    panic!("{what}: not in time");
+    panic!("{what}: timed out");
 }
 
 /// The member bootstraps its cluster again while the others are down; when they are back, they refuse it.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_without_its_data_is_refused_by_the_others() {
+async fn member_that_lost_its_data_is_refused_by_peers() {
     let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
     let servers = start_all(|at| config(dir.path(), &ports, at)).await;
     write(&servers[0].client(), "k", 10).await;
     let (id, clients) = (servers[2].member_id(), servers.iter().map(Server::client).collect::<Vec<_>>());
     for client in &clients {
-        until("all are published", || client.last_members().iter().filter(|member| !member.client_urls.is_empty()).count() == 3).await;
+        until("all members have published their client URLs", || client.last_members().iter().filter(|member| !member.client_urls.is_empty()).count() == 3).await;
     }
     drop(clients);
     stop_all(servers).await;
@@ -498,6 +500,6 @@ async fn a_member_without_its_data_is_refused_by_the_others() {
     let _ = without.shutdown().await;
     let client = others[0].client();
     assert!(insist("a get", || client.get("k0009")).await.is_some());
-    are_equal(&[&others[0], &others[1]]).await;
+    assert_consistent(&[&others[0], &others[1]]).await;
     stop_all(others.into()).await;
 }

@@ -100,8 +100,8 @@ impl PowerDisk {
 
     /// Allocates all remaining space in a file, without writing data.
     pub fn fill(&self, ballast: &Path) -> Result<(), String> {
-        let complain = |err: std::io::Error| format!("{}: {err}", ballast.display());
-        let file = std::fs::File::create(ballast).map_err(complain)?;
+        let describe = |err: std::io::Error| format!("{}: {err}", ballast.display());
+        let file = std::fs::File::create(ballast).map_err(describe)?;
         let (mut end, mut step) = (0, 1 << 30);
         while step >= 4096 {
             match rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), end, step) {

@@ -34,10 +34,10 @@ struct Served {
 
 async fn served(member: &Member) -> Served {
     let mut client = member.client();
-    let hash = client.hash().await.expect("HashKV is answered");
+    let hash = client.hash().await.expect("HashKV succeeds");
     let Found { header, items } = read_all(&mut client, 0).await;
     let events = replay(&mut client, hash.1 + 1, header.revision).await;
-    let leases = client.leases().await.expect("LeaseLeases is answered");
+    let leases = client.leases().await.expect("LeaseLeases succeeds");
     Served { hash, items, events, leases }
 }
 
@@ -51,7 +51,7 @@ fn files(dir: &Path) -> Vec<PathBuf> {
             if path.is_dir() {
                 dirs.push(path);
             } else {
-                found.push(path.strip_prefix(dir).expect("it is below").to_owned());
+                found.push(path.strip_prefix(dir).expect("the path is inside the directory").to_owned());
             }
         }
     }
@@ -68,13 +68,13 @@ fn kind(file: &Path) -> String {
 /// The length up to the last byte that is not zero; the rest is preallocated.
 fn used(file: &Path) -> u64 {
     const CHUNK: usize = 1 << 16;
-    let file = File::open(file).expect("it is there");
-    let mut end = file.metadata().expect("it has a length").len();
+    let file = File::open(file).expect("the file exists");
+    let mut end = file.metadata().expect("the file has metadata").len();
     let mut chunk = vec![0; CHUNK];
     while end > 0 {
         let start = (end - 1) / CHUNK as u64 * CHUNK as u64;
         let part = &mut chunk[..(end - start) as usize];
-        file.read_exact_at(part, start).expect("it can be read");
+        file.read_exact_at(part, start).expect("the file can be read");
         if let Some(last) = part.iter().rposition(|byte| *byte != 0) {
             return start + last as u64 + 1;
         }
@@ -85,10 +85,10 @@ fn used(file: &Path) -> u64 {
 
 /// Flips bits of one byte; a second call restores it.
 fn flip(file: &Path, at: u64, mask: u8) {
-    let open = File::options().read(true).write(true).open(file).expect("it is there");
+    let open = File::options().read(true).write(true).open(file).expect("the file exists");
     let mut byte = [0];
-    open.read_exact_at(&mut byte, at).expect("it can be read");
-    open.write_all_at(&[byte[0] ^ mask], at).expect("it can be written");
+    open.read_exact_at(&mut byte, at).expect("the file can be read");
+    open.write_all_at(&[byte[0] ^ mask], at).expect("the file can be written");
 }
 
 /// Copies a directory without preallocated space, which is faster.
@@ -99,23 +99,23 @@ fn copy(from: &Path, to: &Path) {
 }
 
 /// Offsets to flip: both ends, where the formats have their headers and their newest records, and random ones in between.
-fn places(used: u64, count: u64, rng: &mut StdRng) -> Vec<u64> {
+fn offsets(used: u64, count: u64, rng: &mut StdRng) -> Vec<u64> {
     if used <= count {
         return (0..used).collect();
     }
-    let place = |number| match number % 4 {
+    let offset = |number| match number % 4 {
         0 => rng.random_range(0..used.min(64)),
         1 => used - 1 - rng.random_range(0..used.min(600)),
         _ => rng.random_range(0..used),
     };
-    (0..count).map(place).collect()
+    (0..count).map(offset).collect()
 }
 
 /// Whether the last frame of a segment is followed by a sync mark; None if there is no frame. `wal/frame.rs` describes the format.
 fn is_marked(segment: &Path) -> Option<bool> {
     const HEADER: u64 = 64;
     const FRAME_HEADER: u64 = 40;
-    let file = File::open(segment).expect("it is there");
+    let file = File::open(segment).expect("the file exists");
     let magic_and_length = |at| {
         let mut bytes = [0; 8];
         file.read_exact_at(&mut bytes, at).ok()?;
@@ -147,8 +147,8 @@ async fn template(program: &Program, home: &Home, name: &str, rng: &mut StdRng, 
     let mut ledger = Ledger::new();
     member.start().await;
     // Two runs, because after a clean stop the log has no entry that the state lacks: then damaged entries would exist nowhere else.
-    for life in 0..2 {
-        if life > 0 {
+    for pass in 0..2 {
+        if pass > 0 {
             member.stop().await;
             member.start().await;
         }
@@ -166,13 +166,13 @@ async fn template(program: &Program, home: &Home, name: &str, rng: &mut StdRng, 
         let mut client = member.client();
         for number in 0..8 {
             let op = Op::Put { key: Text::new("late"), value: Text::new(format!("value {number}")), lease: 0 };
-            client.send(&op).await.expect("a Put is answered");
+            client.send(&op).await.expect("a Put succeeds");
         }
     }
     let served = served(&member).await;
     if killed {
-        // The log records a tenth of a second after a write that it is on disk. If the member is killed before that, a flipped byte looks like a
-        // write that never completed, and this test has one fault at a time.
+        // The log writes its sync mark 100 ms after a write. If the member is killed before that, a flipped byte is indistinguishable from
+        // a torn write, and this test injects one fault at a time.
         if !program.is_etcd {
             await_mark(&data.join("member/wal")).await;
         }
@@ -188,7 +188,7 @@ async fn start_damaged(program: &Program, home: &Home, data: &Path, file: &Path,
     let mut member = Member::new(program, home.path(), data, &[]);
     match member.try_start().await {
         Ok(()) => {
-            assert_eq!(&served(&member).await, expected, "what is served");
+            assert_eq!(&served(&member).await, expected, "the served data");
             member.kill();
             false
         }
@@ -206,12 +206,12 @@ async fn start_damaged(program: &Program, home: &Home, data: &Path, file: &Path,
 }
 
 #[test]
-fn a_flipped_byte_is_found_or_harmless() {
+fn flipped_byte_is_detected_or_harmless() {
     run(flips(false));
 }
 
 #[test]
-fn a_flipped_byte_is_found_or_harmless_after_a_kill() {
+fn flipped_byte_is_detected_or_harmless_after_kill() {
     run(flips(true));
 }
 
@@ -224,7 +224,7 @@ async fn flips(killed: bool) {
     let mut tally: BTreeMap<String, (u64, u64)> = BTreeMap::new();
     for file in files(&data) {
         let used = used(&data.join(&file));
-        for at in places(used, count, &mut rng) {
+        for at in offsets(used, count, &mut rng) {
             let mask = 1 << rng.random_range(0..8);
             let what = format!("{how}: {} at {at} of {used}, bits {mask:#04x}", file.display());
             let damaged = home.path().join("damaged");
@@ -237,7 +237,7 @@ async fn flips(killed: bool) {
                 flip(&damaged.join(&file), at, mask);
                 let mut member = Member::new(&program, home.path(), &damaged, &[]);
                 member.start().await;
-                assert_eq!(served(&member).await, expected, "what is served once the byte is flipped back");
+                assert_eq!(served(&member).await, expected, "the served data after the byte is flipped back");
                 member.kill();
             }
             let (all, refusals) = tally.entry(kind(&file)).or_default();

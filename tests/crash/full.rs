@@ -20,8 +20,8 @@ const DISK_BYTES: u64 = 160 << 20;
 /// A quota that the load exhausts quickly.
 const QUOTA: &str = "--quota-backend-bytes=16777216";
 
-/// Time limit for a member to notice that space has run out or is available again, and for any progress of the load.
-const NOTICE: Duration = Duration::from_secs(30);
+/// Timeout for a member to notice that space has run out or is available again, and for any progress of the load.
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The number of refused requests to wait for, which shows that the member keeps running.
 const REFUSALS: u64 = 40;
@@ -58,12 +58,12 @@ async fn load_until(
     let mut progress = (Instant::now(), 0);
     let begun = Instant::now();
     while !count(&load) {
-        let said = load.acknowledged() + load.no_space();
-        if said > progress.1 {
-            progress = (Instant::now(), said);
+        let responses = load.acknowledged() + load.no_space();
+        if responses > progress.1 {
+            progress = (Instant::now(), responses);
         }
-        assert!(progress.0.elapsed() < NOTICE, "{what}: no response after {said} others, {:#?}:\n{}", load.unknown(), tail(&member.log()));
-        assert!(begun.elapsed() < 4 * NOTICE, "{what}: not within {:?}, after {said} answers:\n{}", 4 * NOTICE, tail(&member.log()));
+        assert!(progress.0.elapsed() < TIMEOUT, "{what}: no response after {responses} others, {:#?}:\n{}", load.unknown(), tail(&member.log()));
+        assert!(begun.elapsed() < 4 * TIMEOUT, "{what}: timed out after {:?} and {responses} responses:\n{}", 4 * TIMEOUT, tail(&member.log()));
         assert!(member.exited().is_none(), "{what}: the member has exited:\n{}", tail(&member.log()));
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
@@ -92,9 +92,9 @@ async fn free_space(member: &mut Member, ledger: &mut Ledger, rng: &mut StdRng) 
     loop {
         let load = Load::start(member, ledger, LIGHT, rng).await;
         let started = Instant::now();
-        // A writer ends with the first request that is not answered.
+        // A writer stops at its first unanswered request.
         while started.elapsed() < Duration::from_secs(2) || (load.acknowledged() < ACKNOWLEDGED && load.unknown().is_empty()) {
-            assert!(started.elapsed() < 4 * NOTICE, "only {} requests are acknowledged:\n{}", load.acknowledged(), tail(&member.log()));
+            assert!(started.elapsed() < 4 * TIMEOUT, "only {} requests are acknowledged:\n{}", load.acknowledged(), tail(&member.log()));
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         let round = load.finish().await;
@@ -113,7 +113,7 @@ async fn free_space(member: &mut Member, ledger: &mut Ledger, rng: &mut StdRng) 
         if was_tried && unanswered.is_none() && ledger.compacted > compacted {
             return;
         }
-        assert!(begun.elapsed() < 4 * NOTICE, "too few requests are answered, or there is no compaction: {unanswered:?}");
+        assert!(begun.elapsed() < 4 * TIMEOUT, "too few requests are answered, or there is no compaction: {unanswered:?}");
     }
 }
 
@@ -121,7 +121,7 @@ async fn full_disk(restarted: bool) {
     let mut rng = random();
     let (home, program) = (Home::new("full"), subject());
     if program.is_etcd {
-        return; // etcd dies of a full disk.
+        return; // etcd exits when the disk is full.
     }
     let disk = match small_disk(&home.path().join("disk"), DISK_BYTES) {
         Ok(disk) => disk,
@@ -141,7 +141,7 @@ async fn full_disk(restarted: bool) {
 
     free_space(&mut member, &mut ledger, &mut rng).await;
     std::fs::remove_file(&ballast).expect("the ballast can be removed");
-    let round = load_until(&mut member, &ledger, LIGHT, &mut rng, "space again", |load| load.puts() >= PUTS).await;
+    let round = load_until(&mut member, &ledger, LIGHT, &mut rng, "space freed", |load| load.puts() >= PUTS).await;
     ledger.settle(&member, round, &mut rng).await;
     restart(&mut member, &mut ledger, &mut rng).await;
     compare(&member, &mut ledger, &home).await;
@@ -150,27 +150,27 @@ async fn full_disk(restarted: bool) {
 }
 
 #[test]
-fn a_full_disk_is_survived() {
+fn survives_full_disk() {
     run(full_disk(false));
 }
 
 #[test]
-fn a_full_disk_is_survived_across_a_crash() {
+fn survives_crash_on_full_disk() {
     run(full_disk(true));
 }
 
 #[test]
-fn a_used_up_quota_heals() {
+fn recovers_from_exceeded_quota() {
     run(async {
         let mut rng = random();
         let (home, program) = (Home::new("quota"), subject());
         if program.is_etcd {
-            return; // etcd's alarm is taken back by hand.
+            return; // etcd's alarm must be disarmed manually.
         }
         let mut member = Member::new(&program, home.path(), &home.path().join("data"), &[QUOTA]);
         let mut ledger = Ledger::new();
         member.start().await;
-        let round = load_until(&mut member, &ledger, HEAVY, &mut rng, "quota used up", |load| load.no_space() >= REFUSALS).await;
+        let round = load_until(&mut member, &ledger, HEAVY, &mut rng, "quota exceeded", |load| load.no_space() >= REFUSALS).await;
         ledger.settle(&member, round, &mut rng).await;
         assert!(has_alarm(&member).await, "no alarm");
         restart(&mut member, &mut ledger, &mut rng).await;
@@ -180,11 +180,11 @@ fn a_used_up_quota_heals() {
         let again = Shape { compact: true, ..HEAVY };
         let round = load_until(&mut member, &ledger, again, &mut rng, "room within the quota", |load| load.puts() >= PUTS).await;
         ledger.settle(&member, round, &mut rng).await;
-        let round = load_until(&mut member, &ledger, LIGHT, &mut rng, "little used", |load| load.puts() >= 4 * PUTS).await;
+        let round = load_until(&mut member, &ledger, LIGHT, &mut rng, "low usage", |load| load.puts() >= 4 * PUTS).await;
         ledger.settle(&member, round, &mut rng).await;
         let begun = Instant::now();
         while has_alarm(&member).await {
-            assert!(begun.elapsed() < NOTICE, "the alarm stays");
+            assert!(begun.elapsed() < TIMEOUT, "the alarm was not cleared");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         restart(&mut member, &mut ledger, &mut rng).await;
@@ -194,5 +194,5 @@ fn a_used_up_quota_heals() {
 }
 
 async fn has_alarm(member: &Member) -> bool {
-    member.client().has_alarm().await.expect("Alarm is answered")
+    member.client().has_alarm().await.expect("Alarm succeeds")
 }

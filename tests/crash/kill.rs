@@ -1,4 +1,4 @@
-//! kill -9 at random, and SIGTERM: the process ends, the operating system keeps running.
+//! kill -9 at random times, and SIGTERM: the process exits, but the operating system keeps running.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +11,7 @@ use crate::member::{Home, Member, reference, subject};
 use crate::{random, run, setting, unavailable};
 
 /// The largest number of requests in a round. More would show nothing new.
-const MOST: u64 = 800;
+const MAX_REQUESTS: u64 = 800;
 
 /// A load whose parameters vary between rounds.
 pub fn shape(rng: &mut StdRng) -> Shape {
@@ -26,13 +26,13 @@ pub fn shape(rng: &mut StdRng) -> Shape {
 /// Runs the load until a random number of requests is acknowledged, and sometimes for several seconds, during which the log is purged.
 pub async fn run_for_a_while(load: &Load, rng: &mut StdRng) {
     /// Even a slow disk acknowledges requests within this time.
-    const PATIENCE: Duration = Duration::from_secs(10);
+    const TIMEOUT: Duration = Duration::from_secs(10);
     let begun = Instant::now();
     if rng.random_ratio(1, 10) {
         tokio::time::sleep(Duration::from_millis(rng.random_range(5_000..7_000))).await;
     }
-    let wanted = rng.random_range(0..MOST);
-    while load.acknowledged() < wanted && begun.elapsed() < PATIENCE {
+    let wanted = rng.random_range(0..MAX_REQUESTS);
+    while load.acknowledged() < wanted && begun.elapsed() < TIMEOUT {
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
     tokio::time::sleep(Duration::from_millis(rng.random_range(0..20))).await;
@@ -55,7 +55,7 @@ async fn killed_under_load(name: &str, rounds: u64, mirrored: bool, one_writer: 
     let mut mirror = None;
     if mirrored {
         let Some(reference) = reference() else {
-            return unavailable("QUORATE_REFERENCE_DIR is not set, so that there is nothing to compare HashKV with");
+            return unavailable("QUORATE_REFERENCE_DIR is not set, so there is nothing to compare HashKV with");
         };
         mirror = Some(Mirror::start(&reference, home.path()).await);
     }
@@ -81,19 +81,19 @@ async fn killed_under_load(name: &str, rounds: u64, mirrored: bool, one_writer: 
 
 /// Many writers. If there is a reference, it gets the same requests in the same order, and HashKV is compared after each round.
 #[test]
-fn killed_at_random_nothing_is_lost() {
+fn killed_member_loses_nothing() {
     let rounds = setting("QUORATE_KILL_ROUNDS", 5, 20);
     run(killed_under_load("kill", rounds, reference().is_some(), false));
 }
 
 /// One writer, whose requests the reference gets one at a time.
 #[test]
-fn killed_at_random_the_hash_equals_the_references() {
+fn killed_member_hash_matches_reference() {
     run(killed_under_load("kill-one-writer", setting("QUORATE_KILL_ROUNDS", 5, 20).div_ceil(5), true, true));
 }
 
 #[test]
-fn told_to_stop_it_ends_well_and_loses_nothing() {
+fn sigterm_exits_cleanly_and_loses_nothing() {
     run(async {
         let mut rng = random();
         let (home, program) = (Home::new("stop"), subject());
@@ -104,7 +104,7 @@ fn told_to_stop_it_ends_well_and_loses_nothing() {
             let load = Load::start(&member, &ledger, shape(&mut rng), &mut rng).await;
             run_for_a_while(&load, &mut rng).await;
             let status = member.stop().await;
-            // etcd ends itself by the same signal instead.
+            // etcd re-raises the signal instead.
             assert!(program.is_etcd || status.code() == Some(0), "{status}: {}", member.log());
             member.assert_calm();
             let round = load.finish().await;
@@ -117,7 +117,7 @@ fn told_to_stop_it_ends_well_and_loses_nothing() {
 }
 
 #[test]
-fn a_second_server_on_a_directory_is_refused() {
+fn second_server_on_same_directory_is_refused() {
     run(async {
         let (home, program) = (Home::new("two"), subject());
         if program.is_etcd {
@@ -127,7 +127,7 @@ fn a_second_server_on_a_directory_is_refused() {
         let mut first = Member::new(&program, home.path(), &data, &[]);
         let mut second = Member::new(&program, home.path(), &data, &[]);
         first.start().await;
-        let refusal = second.try_start().await.expect_err("the directory is taken");
+        let refusal = second.try_start().await.expect_err("the directory is in use");
         assert_eq!(refusal.status.code(), Some(1), "{refusal:?}");
         assert!(refusal.log.contains(&*data.to_string_lossy()) && refusal.log.contains("in use"), "{refusal:?}");
         assert!(first.answers().await);

@@ -64,7 +64,7 @@ pub struct Ledger {
     /// The ids of cluster and member.
     ids: Option<(u64, u64)>,
     /// The applied requests in order, with their revisions if they made any; the mirror takes them.
-    carried_out: Vec<(Op, Option<i64>)>,
+    applied: Vec<(Op, Option<i64>)>,
 }
 
 impl Ledger {
@@ -79,7 +79,7 @@ impl Ledger {
             history: BTreeMap::new(),
             term: 0,
             ids: None,
-            carried_out: Vec::new(),
+            applied: Vec::new(),
         }
     }
 
@@ -100,7 +100,7 @@ impl Ledger {
         check_below_compaction(&mut client, compacted).await;
 
         if compacted > self.compacted {
-            self.carried_out.push((Op::Compact { revision: compacted }, None));
+            self.applied.push((Op::Compact { revision: compacted }, None));
         }
         self.history.extend(history);
         self.history = self.history.split_off(&(compacted + 1));
@@ -119,7 +119,7 @@ impl Ledger {
     }
 
     async fn check_compaction(&self, client: &mut Client, round: &Round, head: i64) -> i64 {
-        let (_, compacted, _) = client.hash().await.expect("HashKV is answered");
+        let (_, compacted, _) = client.hash().await.expect("HashKV succeeds");
         let mut least = self.compacted;
         let mut possible = vec![self.compacted];
         for entry in &round.compactions {
@@ -154,7 +154,7 @@ impl Ledger {
         history
     }
 
-    /// Finds the request behind each revision, and checks the recorded reads at each revision.
+    /// Finds the request that created each revision, and checks the recorded reads at each revision.
     async fn attribute(
         &mut self,
         client: &mut Client,
@@ -186,7 +186,7 @@ impl Ledger {
         }
         let beyond = round.sightings.iter().find(|sighting| sighting.revision > head);
         assert!(beyond.is_none(), "a read came from revision {:?}; now the newest is {head}", beyond.map(|it| it.revision));
-        let found = client.leases().await.expect("LeaseLeases is answered");
+        let found = client.leases().await.expect("LeaseLeases succeeds");
         for queue in waiting {
             for entry in queue {
                 self.skip(entry, head, &found);
@@ -198,12 +198,12 @@ impl Ledger {
     /// Takes requests from a writer's queue up to the one that made this revision.
     fn take_author(&mut self, queue: &mut VecDeque<&Entry>, revision: i64, events: &[Event]) {
         loop {
-            let entry = queue.pop_front().unwrap_or_else(|| panic!("revision {revision} is invented: {events:?}"));
+            let entry = queue.pop_front().unwrap_or_else(|| panic!("revision {revision} matches no request: {events:?}"));
             let effects = self.state.effects(&entry.op, revision);
             match &entry.outcome {
                 Outcome::Refused => self.totals.refused += 1,
                 Outcome::Unknown(why) => {
-                    assert_eq!(effects, events, "revision {revision} is not that of {:?}, which ended with {why}", entry.op);
+                    assert_eq!(effects, events, "revision {revision} does not match {:?}, which failed with {why}", entry.op);
                     self.totals.unknown += 1;
                     self.totals.unknown_done += 1;
                 }
@@ -229,7 +229,7 @@ impl Ledger {
             }
             assert!(revision > entry.floor, "{:?} got revision {revision}, but was sent after {} was acknowledged", entry.op, entry.floor);
             self.state.absorb_lease(&entry.op);
-            self.carried_out.push((entry.op.clone(), Some(revision)));
+            self.applied.push((entry.op.clone(), Some(revision)));
             return;
         }
     }
@@ -249,18 +249,18 @@ impl Ledger {
                     assert!(self.state.effects(&entry.op, last + 1).is_empty(), "{:?} was applied partially: its keys exist", entry.op);
                     self.totals.unknown_done += 1;
                     self.state.absorb_lease(&entry.op);
-                    self.carried_out.push((entry.op.clone(), None));
+                    self.applied.push((entry.op.clone(), None));
                 }
             }
             Outcome::Done(answer) => {
                 let effects = self.state.effects(&entry.op, answer.revision);
                 assert!(effects.is_empty(), "lost: {:?}, acknowledged at {}; the newest revision is {last}", entry.op, answer.revision);
                 assert!((entry.floor..=last).contains(&answer.revision), "{entry:?} changed nothing and was sent before revision {last}");
-                assert_eq!((answer.deleted, answer.succeeded), (0, self.state.succeeds(&entry.op)), "the answer to {:?}", entry.op);
+                assert_eq!((answer.deleted, answer.succeeded), (0, self.state.succeeds(&entry.op)), "the response to {:?}", entry.op);
                 self.totals.acknowledged += 1;
                 if matches!(entry.op, Op::Grant { .. } | Op::Revoke { .. }) {
                     self.state.absorb_lease(&entry.op);
-                    self.carried_out.push((entry.op.clone(), None));
+                    self.applied.push((entry.op.clone(), None));
                 }
             }
         }
@@ -268,9 +268,9 @@ impl Ledger {
 
     async fn check_leases(&self, client: &mut Client, rng: &mut StdRng) {
         let expected: Vec<i64> = self.state.leases.keys().copied().collect();
-        assert_eq!(client.leases().await.expect("LeaseLeases is answered"), expected, "the leases");
+        assert_eq!(client.leases().await.expect("LeaseLeases succeeds"), expected, "the leases");
         for id in expected.sample(rng, LEASE_READS) {
-            let (left, granted, keys) = client.lease(*id).await.expect("LeaseTimeToLive is answered");
+            let (left, granted, keys) = client.lease(*id).await.expect("LeaseTimeToLive succeeds");
             assert_eq!((granted, keys), (self.state.leases[id], self.state.attached(*id)), "lease {id:x}");
             assert!((1..=granted).contains(&left), "lease {id:x} has {left} s left");
         }
@@ -286,7 +286,7 @@ impl Ledger {
     pub fn summary(&self, name: &str) -> String {
         let t = &self.totals;
         format!(
-            "{name}: {} rounds, {} requests acknowledged, 0 lost, {} refused; {} unknown, of which {} were carried out; {} revisions, \
+            "{name}: {} rounds, {} requests acknowledged, 0 lost, {} refused; {} unknown, of which {} were applied; {} revisions, \
              {} seen by the watch and {} reads checked; slowest start {} ms",
             t.rounds,
             t.acknowledged,
@@ -303,7 +303,7 @@ impl Ledger {
 
 /// All keys at a revision (0: now).
 pub async fn read_all(client: &mut Client, revision: i64) -> Found {
-    client.read("", revision).await.unwrap_or_else(|err| panic!("reading all at revision {revision}: {err}"))
+    client.read("", revision).await.unwrap_or_else(|err| panic!("failed to read all keys at revision {revision}: {err}"))
 }
 
 /// All events from one revision to another, read by a watch.
@@ -317,7 +317,7 @@ pub async fn replay(client: &mut Client, from: i64, head: i64) -> BTreeMap<i64, 
     while history.last_key_value().is_none_or(|(revision, _)| *revision < head) {
         let message = tokio::time::timeout(Duration::from_secs(30), stream.next()).await;
         let message = message.unwrap_or_else(|_| panic!("the watch from {from} stops at {:?} of {head}", history.last_key_value()));
-        let message = message.expect("a watch goes on").expect("a watch goes on");
+        let message = message.expect("the watch is still open").expect("the watch is still open");
         for (revision, events) in message {
             let newest = history.last_key_value().map_or(from - 1, |(newest, _)| *newest);
             assert!((newest + 1..=head).contains(&revision), "revision {revision} after {newest}, head {head}");
@@ -355,12 +355,12 @@ impl Mirror {
     /// When they differ.
     pub async fn compare(&mut self, ledger: &mut Ledger, member: &Member) {
         let mut client = self.member.client();
-        for (op, revision) in std::mem::take(&mut ledger.carried_out) {
-            let answer = client.send(&op).await.unwrap_or_else(|err| panic!("the reference refuses {op:?}: {err}"));
-            assert!(revision.is_none_or(|revision| answer.revision == revision), "{op:?} made {revision:?}, here it made {answer:?}");
+        for (op, revision) in std::mem::take(&mut ledger.applied) {
+            let answer = client.send(&op).await.unwrap_or_else(|err| panic!("the reference refused {op:?}: {err}"));
+            assert!(revision.is_none_or(|revision| answer.revision == revision), "{op:?} created revision {revision:?}, but the reference returned {answer:?}");
         }
-        let theirs = client.hash().await.expect("HashKV is answered");
-        let ours = member.client().hash().await.expect("HashKV is answered");
+        let theirs = client.hash().await.expect("HashKV succeeds");
+        let ours = member.client().hash().await.expect("HashKV succeeds");
         assert_eq!(ours, theirs, "revision, compaction and HashKV of {} and of the reference", member.program.path.display());
     }
 }

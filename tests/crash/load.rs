@@ -132,7 +132,7 @@ pub struct Load {
     shared: Arc<Shared>,
     writers: Vec<JoinHandle<Vec<Entry>>>,
     janitor: JoinHandle<Vec<Entry>>,
-    onlookers: Vec<JoinHandle<()>>,
+    observers: Vec<JoinHandle<()>>,
 }
 
 impl Load {
@@ -156,13 +156,13 @@ impl Load {
             let writer = Writer { number, state, shape, shared: shared.clone(), rng: seeded(), entries: Vec::new() };
             writers.push(tokio::spawn(writer.run(member.client())));
         }
-        let janitor = tokio::spawn(tidy(member.client(), shared.clone(), shape, ledger.compacted, seeded()));
-        let onlookers = vec![
+        let janitor = tokio::spawn(run_janitor(member.client(), shared.clone(), shape, ledger.compacted, seeded()));
+        let observers = vec![
             tokio::spawn(witness(member.client(), shared.clone(), ledger.head + 1)),
             tokio::spawn(read(member.client(), shared.clone(), shape, seeded())),
         ];
         println!("{shape:?}");
-        Load { shared, writers, janitor, onlookers }
+        Load { shared, writers, janitor, observers }
     }
 
     pub fn acknowledged(&self) -> u64 {
@@ -184,7 +184,7 @@ impl Load {
         locked(&self.shared.unknown).clone()
     }
 
-    /// Ends the load, unless the member's end already has, and returns the record.
+    /// Stops the load, unless the member's exit already has, and returns the record.
     ///
     /// # Panics
     /// When a read was stale, or the watch sent a revision twice.
@@ -195,8 +195,8 @@ impl Load {
             round.writers.push(writer.await.expect("a writer does not panic"));
         }
         round.compactions = self.janitor.await.expect("the janitor does not panic");
-        for onlooker in self.onlookers {
-            onlooker.await.expect("nothing stale or repeated is seen");
+        for observer in self.observers {
+            observer.await.expect("nothing stale or repeated is seen");
         }
         round.witnessed = std::mem::take(&mut *locked(&self.shared.witnessed));
         round.sightings = std::mem::take(&mut *locked(&self.shared.sightings));
@@ -220,9 +220,9 @@ impl Shared {
     async fn send(&self, client: &mut Client, op: Op) -> Entry {
         let floor = self.newest.load(SeqCst);
         let sent = Instant::now();
-        let unknown = |what: String| {
-            locked(&self.unknown).push(format!("{op:.60?} after {:?}: {what}", sent.elapsed()));
-            Outcome::Unknown(what)
+        let unknown = |reason: String| {
+            locked(&self.unknown).push(format!("{op:.60?} after {:?}: {reason}", sent.elapsed()));
+            Outcome::Unknown(reason)
         };
         let outcome = match tokio::time::timeout(REQUEST_LIMIT, client.send(&op)).await {
             Ok(Ok(answer)) => {
@@ -238,7 +238,7 @@ impl Shared {
                 Outcome::Refused
             }
             Ok(Err(status)) => unknown(status.to_string()),
-            Err(_) => unknown(format!("no answer within {REQUEST_LIMIT:?}")),
+            Err(_) => unknown(format!("no response within {REQUEST_LIMIT:?}")),
         };
         Entry { op, floor, sent, outcome }
     }
@@ -344,7 +344,7 @@ fn filled(serial: u64, size: usize) -> Text {
 }
 
 /// Compacts only revisions that the witness has seen, so that the record has every revision.
-async fn tidy(mut client: Client, shared: Arc<Shared>, shape: Shape, mut compacted: i64, mut rng: StdRng) -> Vec<Entry> {
+async fn run_janitor(mut client: Client, shared: Arc<Shared>, shape: Shape, mut compacted: i64, mut rng: StdRng) -> Vec<Entry> {
     let mut entries = Vec::new();
     let mut defragments = u32::from(shape.defragment);
     while !shared.stopped() {

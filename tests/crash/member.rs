@@ -17,10 +17,10 @@ use tempfile::TempDir;
 
 use crate::wire::Client;
 
-/// Time limit of a start or a stop.
+/// Timeout for a start or a stop.
 pub const LIMIT: Duration = Duration::from_secs(60);
 
-/// Time limit of a request; beyond it the outcome is unknown. It exceeds the 7 seconds after which a member itself gives up.
+/// Request timeout, after which the outcome is unknown. It exceeds the member's own timeout of 7 seconds.
 pub const REQUEST_LIMIT: Duration = Duration::from_secs(20);
 
 const CLIENT_PORT: u16 = 12379;
@@ -75,7 +75,7 @@ impl Drop for Home {
     }
 }
 
-/// A start that ended without a serving member.
+/// A start that failed: the process exited before it served.
 #[derive(Debug)]
 pub struct Refusal {
     pub status: ExitStatus,
@@ -158,7 +158,7 @@ impl Member {
 
     /// Starts the process without waiting for it.
     pub fn spawn(&mut self) {
-        assert!(self.child.is_none(), "the member runs already");
+        assert!(self.child.is_none(), "the member is already running");
         let log = self.log();
         if self.earlier.len() + log.len() > 1 << 20 {
             self.earlier.clear();
@@ -195,7 +195,7 @@ impl Member {
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        panic!("the member neither serves nor exits within {LIMIT:?}:\n{}", tail(&self.log()));
+        panic!("the member neither served nor exited within {LIMIT:?}:\n{}", tail(&self.log()));
     }
 
     /// Starts the member, waits until it serves, and returns the time that this took.
@@ -226,12 +226,12 @@ impl Member {
     }
 
     pub fn signal(&self, signal: Signal) {
-        kill_process(self.pid(), signal).expect("one may signal one's own child");
+        kill_process(self.pid(), signal).expect("failed to signal the child");
     }
 
     /// The exit status, if the process has exited.
     pub fn exited(&mut self) -> Option<ExitStatus> {
-        self.child.as_mut()?.try_wait().expect("one may wait for one's own child")
+        self.child.as_mut()?.try_wait().expect("failed to wait for the child")
     }
 
     /// Kills the process.
@@ -239,14 +239,14 @@ impl Member {
         if let Some(mut child) = self.child.take() {
             // An error means that it has already exited.
             let _ = child.kill();
-            child.wait().expect("one may wait for one's own child");
+            child.wait().expect("failed to wait for the child");
         }
     }
 
-    /// Waits until the process exits by itself.
+    /// Waits until the process exits on its own.
     ///
     /// # Panics
-    /// When it does not in time.
+    /// On timeout.
     pub async fn wait(&mut self) -> ExitStatus {
         let begun = Instant::now();
         while begun.elapsed() < LIMIT {
@@ -256,7 +256,7 @@ impl Member {
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        panic!("the member does not exit within {LIMIT:?}:\n{}", tail(&self.log()));
+        panic!("the member did not exit within {LIMIT:?}:\n{}", tail(&self.log()));
     }
 
     /// Sends SIGTERM and waits for the exit.

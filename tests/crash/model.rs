@@ -170,7 +170,7 @@ impl State {
 }
 
 #[test]
-fn a_store_in_small() {
+fn model_applies_puts_and_txns() {
     let put = |key: &str| Op::Put { key: Text::new(key), value: Text::new("v"), lease: 0 };
     let mut state = State::default();
     for (revision, key) in [(2, "a"), (3, "b"), (4, "a")] {

@@ -14,7 +14,7 @@ use crate::{random, run, setting, unavailable};
 const DISK_BYTES: u64 = 3 << 30;
 
 #[test]
-fn power_lost_at_random_nothing_is_lost() {
+fn power_loss_loses_no_acknowledged_data() {
     run(async {
         let mut rng = random();
         let (home, program) = (Home::new("power"), subject());

@@ -18,7 +18,7 @@ use crate::{random, run, setting, unavailable};
 struct Fault {
     strace: Child,
     trace: PathBuf,
-    complaints: PathBuf,
+    stderr_path: PathBuf,
     /// The thread whose calls matter; None for any.
     thread: Option<String>,
 }
@@ -27,37 +27,37 @@ impl Fault {
     /// Makes these calls fail with EIO in all threads, each with its own counter. The fault has occurred when a call of `thread` has failed, if
     /// there is a thread of that name.
     fn inject(member: &Member, home: &Home, inject: &str, thread: Option<&str>) -> Result<Fault, String> {
-        let (trace, complaints) = (home.path().join("trace"), home.path().join("strace"));
+        let (trace, stderr_path) = (home.path().join("trace"), home.path().join("strace"));
         let _ = std::fs::remove_file(&trace);
-        let log = File::create(&complaints).map_err(|err| err.to_string())?;
+        let log = File::create(&stderr_path).map_err(|err| err.to_string())?;
         let mut command = Command::new("strace");
         command.arg("-f").args(["-p", &member.pid().as_raw_nonzero().to_string()]).arg("-o").arg(&trace);
         let calls = inject.split(':').next().unwrap_or(inject);
         command.args(["-e", &format!("trace={calls}"), "-e", &format!("inject={inject}")]);
         let strace = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn().map_err(|err| format!("strace: {err}"))?;
         let tasks = std::fs::read_dir(format!("/proc/{}/task", member.pid().as_raw_nonzero())).map_err(|err| err.to_string())?;
-        let is_meant = |task: &std::fs::DirEntry| {
+        let is_target = |task: &std::fs::DirEntry| {
             std::fs::read_to_string(task.path().join("comm")).is_ok_and(|name| thread.is_some_and(|thread| name.trim_end() == thread))
         };
-        let thread = tasks.flatten().find(is_meant).map(|task| task.file_name().to_string_lossy().into_owned());
-        Ok(Fault { strace, trace, complaints, thread })
+        let thread = tasks.flatten().find(is_target).map(|task| task.file_name().to_string_lossy().into_owned());
+        Ok(Fault { strace, trace, stderr_path, thread })
     }
 
-    fn has_struck(&self) -> bool {
+    fn has_triggered(&self) -> bool {
         let trace = std::fs::read(&self.trace).unwrap_or_default();
-        let is_meant = |line: &str| self.thread.as_ref().is_none_or(|thread| line.split_whitespace().next() == Some(thread));
-        String::from_utf8_lossy(&trace).lines().any(|line| line.contains("(INJECTED)") && is_meant(line))
+        let is_target = |line: &str| self.thread.as_ref().is_none_or(|thread| line.split_whitespace().next() == Some(thread));
+        String::from_utf8_lossy(&trace).lines().any(|line| line.contains("(INJECTED)") && is_target(line))
     }
 
     /// Waits until a call has failed. Returns an error if strace does not work here.
-    async fn strike(&mut self, member: &mut Member) -> Result<(), String> {
+    async fn wait_for_trigger(&mut self, member: &mut Member) -> Result<(), String> {
         let begun = Instant::now();
-        while !self.has_struck() && member.exited().is_none() {
-            let ended = self.strace.try_wait().expect("one may wait for one's own child");
+        while !self.has_triggered() && member.exited().is_none() {
+            let ended = self.strace.try_wait().expect("failed to wait for strace");
             if let Some(status) = ended
                 && member.exited().is_none()
             {
-                return Err(format!("strace: {status}: {}", std::fs::read_to_string(&self.complaints).unwrap_or_default()));
+                return Err(format!("strace: {status}: {}", std::fs::read_to_string(&self.stderr_path).unwrap_or_default()));
             }
             assert!(begun.elapsed() < LIMIT, "no such call within {LIMIT:?}");
             tokio::time::sleep(Duration::from_millis(1)).await;
@@ -101,11 +101,11 @@ const KINDS: [Kind; 6] = [
     Kind::log("writes fail after a while", "pwrite64,pwritev,pwritev2:error=EIO:when=20+"),
     Kind::state("every sync fails", "fdatasync,fsync:error=EIO"),
     Kind::state("one sync fails, the next would not", "fdatasync,fsync:error=EIO:when=1"),
-    Kind { fatal: false, ..Kind::state("what the store takes for a sync fails", "sync_file_range:error=EIO") },
+    Kind { fatal: false, ..Kind::state("sync_file_range, which the store uses as a sync, fails", "sync_file_range:error=EIO") },
 ];
 
 #[test]
-fn after_a_failed_sync_nothing_is_acknowledged_or_lost() {
+fn failed_sync_stops_acknowledgements_and_loses_nothing() {
     run(async {
         let mut rng = random();
         let (home, program) = (Home::new("sync"), subject());
@@ -130,10 +130,10 @@ fn after_a_failed_sync_nothing_is_acknowledged_or_lost() {
                     Ok(fault) => fault,
                     Err(why) => return unavailable(&why),
                 };
-                if let Err(why) = fault.strike(&mut member).await {
+                if let Err(why) = fault.wait_for_trigger(&mut member).await {
                     return unavailable(&why);
                 }
-                let struck = Instant::now();
+                let triggered = Instant::now();
                 if kind.fatal {
                     // The load continues until the member has exited, or reports that it is unhealthy.
                     let status = member.wait().await;
@@ -151,7 +151,7 @@ fn after_a_failed_sync_nothing_is_acknowledged_or_lost() {
                 drop(fault);
                 let round = load.finish().await;
                 if kind.log || program.is_etcd {
-                    let late = round.entries().find(|entry| entry.sent > struck && matches!(entry.outcome, Outcome::Done(_)));
+                    let late = round.entries().find(|entry| entry.sent > triggered && matches!(entry.outcome, Outcome::Done(_)));
                     assert!(late.is_none(), "acknowledged after the failure: {late:?}");
                 }
                 start_again(&mut member, &mut ledger, &mut rng).await;

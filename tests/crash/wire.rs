@@ -18,8 +18,8 @@ use tonic::{Status, Streaming};
 
 use crate::model::{Answer, Event, Item, Op, Text};
 
-/// Time limit of a connection attempt.
-const CONNECT_LIMIT: Duration = Duration::from_secs(5);
+/// Timeout for a connection attempt.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Start and end of the range of all keys.
 const ALL: &[u8] = b"\0";
@@ -40,10 +40,10 @@ pub struct Found {
 }
 
 impl Client {
-    /// Connects with the first request.
+    /// Creates a client that connects lazily.
     pub fn new(url: &str) -> Client {
         let endpoint = Endpoint::from_shared(url.to_owned()).expect("a valid URL");
-        let channel = endpoint.connect_timeout(CONNECT_LIMIT).connect_lazy();
+        let channel = endpoint.connect_timeout(CONNECT_TIMEOUT).connect_lazy();
         Client {
             kv: KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX),
             watch: WatchClient::new(channel.clone()).max_decoding_message_size(usize::MAX),
@@ -106,7 +106,7 @@ impl Client {
         let request = WatchCreateRequest { key: ALL.into(), range_end: ALL.into(), start_revision, ..Default::default() };
         let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(request)) };
         let (requests, receiver) = tokio::sync::mpsc::channel(1);
-        requests.send(request).await.expect("there is room for one");
+        requests.send(request).await.expect("the channel has capacity");
         let answers = self.watch.watch(tokio_stream::wrappers::ReceiverStream::new(receiver)).await?.into_inner();
         Ok(Watching { answers, _requests: requests })
     }
@@ -147,7 +147,7 @@ impl Client {
 /// An open watch.
 pub struct Watching {
     answers: Streaming<WatchResponse>,
-    /// Kept, because the watch ends when it is dropped.
+    /// Dropping this would close the watch.
     _requests: tokio::sync::mpsc::Sender<WatchRequest>,
 }
 
@@ -155,7 +155,7 @@ impl Watching {
     /// The next events by revision; `None` at the end of the stream.
     pub async fn next(&mut self) -> Result<Option<Vec<(i64, Vec<Event>)>>, Status> {
         let Some(answer) = self.answers.message().await? else { return Ok(None) };
-        assert!(!answer.canceled, "a watch is cancelled: {}, compacted at {}", answer.cancel_reason, answer.compact_revision);
+        assert!(!answer.canceled, "the watch was cancelled: {}, compacted at {}", answer.cancel_reason, answer.compact_revision);
         let mut revisions: Vec<(i64, Vec<Event>)> = Vec::new();
         for event in &answer.events {
             let (key, item) = item(event.kv.as_ref().expect("an event has a key"));
