@@ -20,7 +20,7 @@ use ports::free_port;
 
 /// The scenario of the README: of five nodes three are servers; one server stops, then a second, then one returns.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn five_nodes_have_one_cluster() {
+async fn five_nodes_form_one_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let places = places(5);
     let configs: Vec<_> = (0..5).map(|at| config(dir.path(), at, places[at], join(&places))).collect();
@@ -120,7 +120,7 @@ async fn refused_until(config: &EmbedConfig, wanted: &[&str]) {
 
 /// A failed start names the missing nodes, leaves nothing behind, and can be repeated.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_start_can_be_tried_again() {
+async fn failed_start_can_be_retried() {
     let dir = tempfile::tempdir().unwrap();
     let places = places(3);
     let mut first = config(dir.path(), 0, places[0], join(&places));
@@ -176,7 +176,7 @@ async fn remove(cluster: &mut ClusterClient<Channel>, id: u64) {
 /// A server that has lost its state waits for a snapshot from the others, but no longer than the start timeout; then it releases all its
 /// resources.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_start_does_not_wait_for_ever() {
+async fn start_times_out_waiting_for_snapshot() {
     let dir = tempfile::tempdir().unwrap();
     let places = places(3);
     let configs = (0..3).map(|at| {
@@ -211,7 +211,7 @@ async fn a_start_does_not_wait_for_ever() {
             Ok(node) => node.shutdown().await.unwrap(),
             Err(err) => panic!("{err}"),
         }
-        assert!(began.elapsed() < PATIENCE, "the log is never purged");
+        assert!(began.elapsed() < PATIENCE, "the log was never purged");
     }
     // The next attempts start immediately, because nothing holds the directory or the ports.
     for _ in 0..2 {
@@ -227,7 +227,7 @@ async fn a_start_does_not_wait_for_ever() {
 
 /// A removed server reports that, keeps its host running, and never bootstraps or joins a cluster again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_removed_server_leaves_a_tombstone() {
+async fn removed_server_leaves_tombstone() {
     let dir = tempfile::tempdir().unwrap();
     let places = places(3);
     let configs: Vec<_> = (0..3).map(|at| config(dir.path(), at, places[at], join(&places))).collect();
@@ -242,14 +242,14 @@ async fn a_removed_server_leaves_a_tombstone() {
     remove(&mut cluster, gone.id).await;
     let removed = nodes.pop().unwrap();
     let mut availability = removed.availability();
-    let told = availability.wait_for(|now| now.access == Access::ReadOnly && now.reason.contains("removed"));
-    tokio::time::timeout(PATIENCE, told).await.unwrap().unwrap();
+    let reported = availability.wait_for(|now| now.access == Access::ReadOnly && now.reason.contains("removed"));
+    tokio::time::timeout(PATIENCE, reported).await.unwrap().unwrap();
     let why = tokio::time::timeout(PATIENCE, removed.stopped()).await.unwrap();
     assert!(matches!(why, Err(Error::Removed)), "{why:?}");
     let _ = removed.shutdown().await;
     let again = Node::start(configs[2].clone()).await;
     assert!(matches!(again, Err(Error::Removed)), "{again:?}");
-    // A node in its own process does not keep running without effect: it logs the reason, and exits with code 1.
+    // A removed node in its own process does not linger: it logs the reason, and exits with code 1.
     let mut binary = std::process::Command::new(env!("CARGO_BIN_EXE_quorate"));
     binary.arg("embed").env_clear().env("JOIN", join(&places).join(",")).env("ADVERTISE_IP", "127.0.0.1");
     binary.env("KV_PEER_PORT", places[1].0.to_string()).env("KV_CLIENT_PORT", places[1].1.to_string()).env("KV_TOKEN", "a secret");
@@ -265,7 +265,7 @@ async fn a_removed_server_leaves_a_tombstone() {
         if let Some(ended) = child.0.try_wait().unwrap() {
             break ended;
         }
-        assert!(began.elapsed() < PATIENCE, "the process does not exit");
+        assert!(began.elapsed() < PATIENCE, "the process did not exit");
         tokio::time::sleep(Duration::from_millis(50)).await;
     };
     assert_eq!(ended.code(), Some(1));
@@ -281,7 +281,7 @@ async fn a_removed_server_leaves_a_tombstone() {
 
 /// The table of requirements names tests; each of them must exist.
 #[test]
-fn the_requirements_name_tests_that_there_are() {
+fn requirements_name_existing_tests() {
     fn sources(dir: &Path, text: &mut String) {
         for entry in std::fs::read_dir(dir).unwrap() {
             let path = entry.unwrap().path();

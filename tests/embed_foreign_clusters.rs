@@ -26,7 +26,7 @@ async fn refused_until(config: &EmbedConfig, words: &[&str]) {
     loop {
         match Node::start(config.clone()).await {
             Err(Error::Founding(why)) if words.iter().all(|word| why.contains(word)) => return,
-            Err(Error::Founding(why)) => assert!(began.elapsed() < PATIENCE, "{why}, without one of {words:?}"),
+            Err(Error::Founding(why)) => assert!(began.elapsed() < PATIENCE, "{why}, wanted all of {words:?}"),
             other => panic!("{other:?}"),
         }
     }
@@ -35,7 +35,7 @@ async fn refused_until(config: &EmbedConfig, words: &[&str]) {
 /// Two clusters in one list. A new node names both and joins neither; nodes of one cluster report the other in their health; and when an
 /// operator has removed one of them, the node joins the other.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_two_clusters_a_node_joins_neither() {
+async fn node_joins_neither_of_two_clusters() {
     let dir = tempfile::tempdir().unwrap();
     let places = places(3);
     let (a, b) = (places[0].0, places[1].0);
@@ -91,10 +91,10 @@ async fn of_two_clusters_a_node_joins_neither() {
     }
 }
 
-/// A waiting node reports the reason: another number of servers and other entries are distinguished, and a node that is not in the list reports
-/// that itself.
+/// A waiting node reports the reason: it distinguishes a different server count from different entries, and reports when it is not in the
+/// list itself.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn it_is_said_what_differs() {
+async fn waiting_node_reports_config_mismatch() {
     let dir = tempfile::tempdir().unwrap();
     let places = places(3);
     let mut other = config(dir.path(), "b", places[1], &places);

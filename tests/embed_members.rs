@@ -1,4 +1,4 @@
-//! Changes of a cluster's servers: growing from one to three, replacing a dead server, removing one, and servers that move.
+//! Membership changes in embedded mode: growing from one server to three, replacing a dead server, removing one, and changing addresses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -30,7 +30,8 @@ fn at(config: &EmbedConfig) -> String {
     format!("{}:{}", config.advertise_ip.unwrap(), config.peer_port)
 }
 
-/// A cluster with this many servers, bootstrapped by the first nodes, and this many clients. The nodes are `n0`, `n1` and so on, servers first.
+/// Configures a cluster with `servers` servers, which bootstrap it, and `clients` clients. The nodes are `n0`, `n1` and so on, servers
+/// first.
 fn configs(dir: &Path, servers: usize, clients: usize) -> Vec<EmbedConfig> {
     let mut configs: Vec<EmbedConfig> = (0..servers + clients).map(|n| config(dir, &format!("n{n}"), &[])).collect();
     let join: Vec<String> = configs[..servers].iter().map(at).collect();
@@ -46,7 +47,7 @@ async fn restart(nodes: &mut Vec<Node>, at: usize, config: &EmbedConfig) {
     nodes.insert(at, start(config).await.unwrap());
 }
 
-async fn until_written(node: &Node) {
+async fn until_writable(node: &Node) {
     until_access(node, Access::ReadWrite).await;
 }
 
@@ -75,17 +76,17 @@ async fn until_endpoints(node: &Node, configs: &[&EmbedConfig]) {
     until(&format!("{node:?} knows {wanted:?}"), async || endpoints.borrow().iter().cloned().collect::<BTreeSet<_>>() == wanted).await;
 }
 
-/// Asserts that a request is refused for this reason. Other errors are temporary: during an election, while a dead server is not detected yet,
-/// or while an earlier request whose response was lost is still being carried out.
-async fn refused(expected: &str, order: impl AsyncFn() -> Result<(), Error>) {
+/// Asserts that a request is refused for this reason. Other errors are transient: during an election, while a dead server is not detected
+/// yet, or while an earlier request whose response was lost is still in progress.
+async fn refused(expected: &str, request: impl AsyncFn() -> Result<(), Error>) {
     let began = Instant::now();
     loop {
-        match order().await {
+        match request().await {
             Ok(()) => panic!("the request was not refused: {expected}"),
             Err(Error::Ineligible { reason, .. }) if reason == expected => return,
             Err(err) => {
-                println!("{err}, and not yet {expected}");
-                assert!(began.elapsed() < PATIENCE, "{err}, and not {expected}");
+                println!("{err}; waiting for {expected}");
+                assert!(began.elapsed() < PATIENCE, "{err}; expected {expected}");
             }
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -93,10 +94,10 @@ async fn refused(expected: &str, order: impl AsyncFn() -> Result<(), Error>) {
 }
 
 /// Retries a request until it succeeds. Refusals may be temporary, for example until a server is detected as dead, or as alive again.
-async fn carried_out(order: impl AsyncFn() -> Result<(), Error>) {
+async fn until_accepted(request: impl AsyncFn() -> Result<(), Error>) {
     let (began, mut unknown) = (Instant::now(), false);
     loop {
-        match order().await {
+        match request().await {
             Ok(()) => return,
             // An earlier attempt succeeded, and its response was lost.
             Err(Error::Ineligible { reason, .. })
@@ -112,7 +113,7 @@ async fn carried_out(order: impl AsyncFn() -> Result<(), Error>) {
                 println!("{err}");
             }
         }
-        assert!(began.elapsed() < PATIENCE, "the request does not succeed");
+        assert!(began.elapsed() < PATIENCE, "the request did not succeed in time");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
@@ -203,7 +204,7 @@ impl Load {
 
 /// Under load, at the request of a client; the new servers restart at different times, and again before they vote.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_server_becomes_three() {
+async fn single_server_grows_to_three() {
     let dir = tempfile::tempdir().unwrap();
     let configs = configs(dir.path(), 1, 3);
     let mut nodes = start_all(&configs).await;
@@ -215,7 +216,7 @@ async fn one_server_becomes_three() {
     refused("NotAClient", async || nodes[3].grow(&[&b, &at(&configs[0])]).await).await;
     refused("Unreachable", async || nodes[3].grow(&[&b, "127.0.0.1:1"]).await).await;
     assert!(!*nodes[1].promoted().borrow());
-    carried_out(async || nodes[3].grow(&[&b, &c]).await).await;
+    until_accepted(async || nodes[3].grow(&[&b, &c]).await).await;
     until_promoted(&nodes[1], true).await;
     until_promoted(&nodes[2], true).await;
     refused("Busy", async || nodes[0].grow(&[&b, &c]).await).await;
@@ -224,7 +225,7 @@ async fn one_server_becomes_three() {
     for _ in 0..2 {
         restart(&mut nodes, 1, &configs[1]).await;
         assert_eq!(nodes[1].role(), Role::Server);
-        until("the first has the data", async || nodes[1].local().unwrap().last_status().raft_applied_index > 3).await;
+        until("the first new server has the data", async || nodes[1].local().unwrap().last_status().raft_applied_index > 3).await;
         until_voters(&nodes[0], &["n0"]).await;
     }
     // The first server restarts, too: the intended change is persistent.
@@ -236,14 +237,14 @@ async fn one_server_becomes_three() {
     // The other new server starts, and is killed as soon as it is running, whether or not it votes by then.
     nodes.remove(2).shutdown().await.unwrap();
     let process = Process::start(&configs[2]);
-    let has_come = || nodes[0].local().unwrap().last_members().iter().any(|member| member.name == "n2");
-    until("the second server has started", async || has_come()).await;
+    let has_joined = || nodes[0].local().unwrap().last_members().iter().any(|member| member.name == "n2");
+    until("the second server has started", async || has_joined()).await;
     drop(process);
     nodes.insert(2, start(&configs[2]).await.unwrap());
     for node in &nodes[..3] {
         until_voters(node, &["n0", "n1", "n2"]).await;
     }
-    // At no time were two servers to vote. The log is read now, because writes have it purged soon.
+    // The membership never had exactly two voters. Read the log now, because further writes will soon purge it.
     let mut seen = Vec::new();
     until("the change is complete", async || {
         seen = memberships(&configs[0]);
@@ -253,7 +254,7 @@ async fn one_server_becomes_three() {
     assert!(seen.contains(&vec![1, 3]) && !seen.iter().any(|sets| sets.contains(&2)), "{seen:?}");
     for node in &nodes {
         until_endpoints(node, &[&configs[0], &configs[1], &configs[2]]).await;
-        until_written(node).await;
+        until_writable(node).await;
     }
     // One server is not a quorum any more, and any single one may be missing.
     let gone = nodes.remove(0);
@@ -266,9 +267,9 @@ async fn one_server_becomes_three() {
         restart(&mut nodes, at, &configs[at + 1]).await;
         assert_eq!(nodes[at].role(), Role::Server);
     }
-    until_written(&nodes[0]).await;
+    until_writable(&nodes[0]).await;
     shut_down(nodes).await;
-    // The node that bootstrapped the cluster alone does not do so again when it has lost its data.
+    // The node that bootstrapped the cluster alone must not bootstrap again after losing its data.
     std::fs::remove_dir_all(configs[0].data_dir.join("server")).unwrap();
     let why = start(&configs[0]).await.unwrap_err().to_string();
     assert!(why.contains("its data is gone, and the cluster has other servers"), "{why}");
@@ -276,14 +277,14 @@ async fn one_server_becomes_three() {
 
 /// A dead server is replaced, while all remaining nodes restart in between. When the dead server returns it learns that it was removed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_dead_server_is_replaced() {
+async fn dead_server_is_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let configs = configs(dir.path(), 3, 1);
     let mut nodes = start_all(&configs).await;
     until_endpoints(&nodes[3], &[&configs[0], &configs[1], &configs[2]]).await;
     for node in &nodes[..3] {
         until_voters(node, &["n0", "n1", "n2"]).await;
-        until_written(node).await;
+        until_writable(node).await;
     }
     put(nodes[3].client(), "before", "1").await;
     let new = at(&configs[3]);
@@ -308,7 +309,7 @@ async fn a_dead_server_is_replaced() {
 
     let client = nodes.pop().unwrap();
     nodes.pop().unwrap().shutdown().await.unwrap();
-    carried_out(async || client.replace("n2", &new).await).await;
+    until_accepted(async || client.replace("n2", &new).await).await;
     until_promoted(&client, true).await;
     let remaining = std::mem::take(&mut nodes);
     shut_down(remaining).await;
@@ -332,21 +333,21 @@ async fn a_dead_server_is_replaced() {
     let again = start(&configs[2]).await;
     assert!(matches!(again, Err(Error::Removed)), "{again:?}");
     std::fs::remove_dir_all(&configs[2].data_dir).unwrap();
-    let anew = start(&configs[2]).await.unwrap();
-    assert_eq!(anew.role(), Role::Client);
-    assert_eq!(get(anew.client(), "before").await.as_deref(), Some("1"));
+    let fresh = start(&configs[2]).await.unwrap();
+    assert_eq!(fresh.role(), Role::Client);
+    assert_eq!(get(fresh.client(), "before").await.as_deref(), Some("1"));
     // It replaces a server that is alive, because the operator requests it.
-    carried_out(async || anew.replace_alive("n3", &at(&configs[2])).await).await;
-    until_promoted(&anew, true).await;
-    anew.shutdown().await.unwrap();
-    let anew = start(&configs[2]).await.unwrap();
-    until_voters(&anew, &["n0", "n1", "n2"]).await;
+    until_accepted(async || fresh.replace_alive("n3", &at(&configs[2])).await).await;
+    until_promoted(&fresh, true).await;
+    fresh.shutdown().await.unwrap();
+    let fresh = start(&configs[2]).await.unwrap();
+    until_voters(&fresh, &["n0", "n1", "n2"]).await;
     let out = nodes.pop().unwrap();
     let why = tokio::time::timeout(PATIENCE, out.stopped()).await.unwrap();
     assert!(matches!(why, Err(Error::Removed)), "{why:?}");
     let _ = out.shutdown().await;
-    until_written(&anew).await;
-    anew.shutdown().await.unwrap();
+    until_writable(&fresh).await;
+    fresh.shutdown().await.unwrap();
     shut_down(nodes).await;
     let seen = memberships(&configs[0]);
     assert!(seen.iter().all(|sets| sets.iter().all(|set| *set == 3)) && seen.contains(&vec![3, 3]), "{seen:?}");
@@ -355,13 +356,13 @@ async fn a_dead_server_is_replaced() {
 /// A promoted node that never starts as a server is removed, together with the other one, which has started; both are clients then, and can be
 /// promoted again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_promoted_node_that_never_starts_is_removed() {
+async fn promoted_node_that_never_starts_is_removed() {
     let dir = tempfile::tempdir().unwrap();
     let mut configs = configs(dir.path(), 1, 2);
     configs[0].promote_timeout = Duration::from_secs(10);
     let mut nodes = start_all(&configs).await;
     let (b, c) = (at(&configs[1]), at(&configs[2]));
-    carried_out(async || nodes[0].grow(&[&b, &c]).await).await;
+    until_accepted(async || nodes[0].grow(&[&b, &c]).await).await;
     until_promoted(&nodes[1], true).await;
     until_promoted(&nodes[2], true).await;
     restart(&mut nodes, 1, &configs[1]).await;
@@ -382,7 +383,7 @@ async fn a_promoted_node_that_never_starts_is_removed() {
     // With a longer timeout.
     configs[0].promote_timeout = PATIENCE;
     restart(&mut nodes, 0, &configs[0]).await;
-    carried_out(async || nodes[1].grow(&[&b, &c]).await).await;
+    until_accepted(async || nodes[1].grow(&[&b, &c]).await).await;
     for at in [1, 2] {
         until_promoted(&nodes[at], true).await;
         restart(&mut nodes, at, &configs[at]).await;
@@ -391,9 +392,9 @@ async fn a_promoted_node_that_never_starts_is_removed() {
     shut_down(nodes).await;
 }
 
-/// `quorate embed` is a host that restarts a promoted node by itself, so one request is enough. It still exits on SIGTERM.
+/// `quorate embed` restarts a promoted node automatically, so one request is enough. It still exits on SIGTERM.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_promoted_process_becomes_a_server_by_itself() {
+async fn promoted_process_restarts_as_server() {
     let dir = tempfile::tempdir().unwrap();
     let configs = configs(dir.path(), 1, 2);
     let first = start(&configs[0]).await.unwrap();
@@ -425,7 +426,7 @@ async fn a_promoted_process_becomes_a_server_by_itself() {
     first.shutdown().await.unwrap();
 }
 
-/// What a node reports about automatic replacement.
+/// A node's automatic replacement status.
 fn replacement(node: &Node) -> serde_json::Value {
     node.health_json()["replacement"].clone()
 }
@@ -441,34 +442,35 @@ async fn one_promoted(nodes: &[Node], among: &[usize]) -> usize {
 /// promoted client does not start and is demoted, and another one is tried before it is tried again. The dead server learns of its removal when
 /// it returns.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_dead_server_is_replaced_by_itself() {
+async fn dead_server_is_replaced_automatically() {
     let dir = tempfile::tempdir().unwrap();
-    let mut patient = configs(dir.path(), 3, 2);
-    for config in &mut patient {
+    let mut long_timeouts = configs(dir.path(), 3, 2);
+    for config in &mut long_timeouts {
         (config.replace_after, config.promote_timeout) = (Some(2 * PATIENCE), 2 * PATIENCE);
     }
-    let mut impatient = patient.clone();
-    for config in &mut impatient {
+    let mut short_timeouts = long_timeouts.clone();
+    for config in &mut short_timeouts {
         config.replace_after = Some(Duration::from_secs(1));
     }
-    let mut nodes = start_all(&patient).await;
+    let mut nodes = start_all(&long_timeouts).await;
     for node in &nodes[..3] {
         until_voters(node, &["n0", "n1", "n2"]).await;
-        until_written(node).await;
+        until_writable(node).await;
     }
     put(nodes[3].client(), "before", "1").await;
-    restart(&mut nodes, 2, &patient[2]).await;
-    until_written(&nodes[2]).await;
+    restart(&mut nodes, 2, &long_timeouts[2]).await;
+    until_writable(&nodes[2]).await;
     put(nodes[3].client(), "before", "2").await;
     assert!(nodes.iter().all(|node| replacement(node)["begun"] == 0 && !*node.promoted().borrow()));
     assert_eq!(voters(&nodes[2]).len(), 3);
 
-    // It stops, and so do the clients. From here on two servers are left, and a node that reaches a quorum can consider only that one dead.
+    // It stops, and so do the clients. Only two servers are left, so a node that reaches a quorum can only consider the stopped server
+    // dead.
     while nodes.len() > 2 {
         nodes.pop().unwrap().shutdown().await.unwrap();
     }
     for at in [0, 1] {
-        restart(&mut nodes, at, &impatient[at]).await;
+        restart(&mut nodes, at, &short_timeouts[at]).await;
     }
     let wanting = |node: &Node| {
         let wanted = replacement(node)["wanted"].clone();
@@ -481,47 +483,47 @@ async fn a_dead_server_is_replaced_by_itself() {
     assert_eq!(voters(&nodes[0]).len(), 3);
 
     // Neither is in the servers' JOIN.
-    nodes.extend(start_all(&impatient[3..]).await.into_iter());
+    nodes.extend(start_all(&short_timeouts[3..]).await.into_iter());
     let first = one_promoted(&nodes, &[2, 3]).await;
     let counts = |nodes: &[Node], what: &str| nodes.iter().any(|node| replacement(node)[what].as_u64().unwrap() >= 1);
-    until("the replacement is counted, and none is wanted any more", async || counts(&nodes, "begun") && !nodes.iter().any(wanting)).await;
+    until("the replacement is counted, and none is pending", async || counts(&nodes, "begun") && !nodes.iter().any(wanting)).await;
     let second = 5 - first;
-    until("all know the first one", async || nodes[..2].iter().all(|node| node.local().unwrap().last_members().len() == 4)).await;
-    carried_out(async || nodes[0].remove(&at(&impatient[first + 1])).await).await;
+    until("both servers know the first replacement", async || nodes[..2].iter().all(|node| node.local().unwrap().last_members().len() == 4)).await;
+    until_accepted(async || nodes[0].remove(&at(&short_timeouts[first + 1])).await).await;
     one_promoted(&nodes, &[second]).await;
     until("the failure of the first replacement is counted", async || counts(&nodes, "failed")).await;
     // From here on a server that is only slow is not considered dead.
     for at in [0, 1] {
-        restart(&mut nodes, at, &patient[at]).await;
+        restart(&mut nodes, at, &long_timeouts[at]).await;
     }
-    restart(&mut nodes, second, &patient[second + 1]).await;
+    restart(&mut nodes, second, &long_timeouts[second + 1]).await;
     assert_eq!(nodes[second].role(), Role::Server);
     let name = format!("n{}", second + 1);
     for at in [0, 1, second] {
         until_voters(&nodes[at], &["n0", "n1", &name]).await;
-        until_endpoints(&nodes[at], &[&patient[0], &patient[1], &patient[second + 1]]).await;
+        until_endpoints(&nodes[at], &[&long_timeouts[0], &long_timeouts[1], &long_timeouts[second + 1]]).await;
     }
     assert_eq!(get(nodes[second].local().unwrap(), "before").await.as_deref(), Some("2"));
 
-    let back = start(&patient[2]).await;
+    let back = start(&long_timeouts[2]).await;
     if let Ok(back) = back {
         let why = tokio::time::timeout(PATIENCE, back.stopped()).await.unwrap();
         assert!(matches!(why, Err(Error::Removed)), "{why:?}");
         let _ = back.shutdown().await;
     }
-    std::fs::remove_dir_all(&patient[2].data_dir).unwrap();
-    let anew = start(&patient[2]).await.unwrap();
-    assert_eq!(anew.role(), Role::Client);
-    assert_eq!(get(anew.client(), "before").await.as_deref(), Some("2"));
-    anew.shutdown().await.unwrap();
+    std::fs::remove_dir_all(&long_timeouts[2].data_dir).unwrap();
+    let fresh = start(&long_timeouts[2]).await.unwrap();
+    assert_eq!(fresh.role(), Role::Client);
+    assert_eq!(get(fresh.client(), "before").await.as_deref(), Some("2"));
+    fresh.shutdown().await.unwrap();
     shut_down(nodes).await;
-    let seen = memberships(&patient[0]);
+    let seen = memberships(&long_timeouts[0]);
     assert!(seen.iter().all(|sets| sets.iter().all(|set| *set == 3)) && seen.contains(&vec![3, 3]), "{seen:?}");
 }
 
 /// Any node can request the removal, as long as the remaining servers have a quorum.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_is_removed() {
+async fn server_is_removed() {
     let dir = tempfile::tempdir().unwrap();
     let configs = configs(dir.path(), 3, 1);
     let mut nodes = start_all(&configs).await;
@@ -533,23 +535,23 @@ async fn a_server_is_removed() {
     // One server is down. Once its replacement is accepted it counts as dead, and none of the others may be removed.
     nodes.remove(2).shutdown().await.unwrap();
     let client = at(&configs[3]);
-    carried_out(async || nodes[2].replace("n2", &client).await).await;
+    until_accepted(async || nodes[2].replace("n2", &client).await).await;
     until_promoted(&nodes[2], true).await;
     refused("QuorumAtRisk", async || nodes[2].remove("n1").await).await;
     // That replacement is cancelled, and the dead server may be removed, also at the request of a program that is not a node and knows only a
     // client's address.
-    carried_out(async || nodes[2].remove(&client).await).await;
-    let (done, said) = command(&configs[3], &["remove", "n9"]);
-    assert!(!done && said.contains("NotAServer: \"n9\" is no server"), "{said}");
-    until("the command is carried out", async || {
-        let (done, said) = command(&configs[3], &["remove", "n2"]);
-        println!("{said}");
-        done || said.contains("NotAServer")
+    until_accepted(async || nodes[2].remove(&client).await).await;
+    let (done, output) = command(&configs[3], &["remove", "n9"]);
+    assert!(!done && output.contains("NotAServer: \"n9\" is no server"), "{output}");
+    until("the command succeeds", async || {
+        let (done, output) = command(&configs[3], &["remove", "n2"]);
+        println!("{output}");
+        done || output.contains("NotAServer")
     })
     .await;
     until_endpoints(&nodes[2], &[&configs[0], &configs[1]]).await;
-    // By its address. The server that carries out the request may itself be the one that is removed.
-    carried_out(async || nodes[2].remove(&at(&configs[1])).await).await;
+    // Remove by address. The server that handles the request may be the one that is removed.
+    until_accepted(async || nodes[2].remove(&at(&configs[1])).await).await;
     until_endpoints(&nodes[2], &[&configs[0]]).await;
     restart(&mut nodes, 2, &configs[3]).await;
     until_promoted(&nodes[2], false).await;
@@ -564,7 +566,7 @@ async fn a_server_is_removed() {
 
 /// One server moves, then all of them at once, then again with one common address in JOIN; clients find them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn servers_move() {
+async fn servers_change_addresses() {
     let dir = tempfile::tempdir().unwrap();
     let mut configs = configs(dir.path(), 3, 2);
     // One client never restarts: it knows the servers, and the other client.
@@ -587,7 +589,7 @@ async fn servers_move() {
     }
     put(nodes[4].client(), "key", "1").await;
 
-    // A node of another cluster listens at one of the addresses in everyone's list, too.
+    // The JOIN list also contains the address of a node from another cluster.
     let mut foreign = config(dir.path(), "foreign", &[]);
     (foreign.join, foreign.servers) = (vec![at(&foreign)], Servers::One);
     let foreign_node = start(&foreign).await.unwrap();

@@ -27,8 +27,8 @@ use secure::{Pki, Users};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// Time limit of calls and starts that are expected to fail.
-const IN_VAIN: Duration = Duration::from_secs(3);
+/// Timeout for calls and starts that are expected to fail.
+const SHORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A node without TLS and without a token.
 fn plain(dir: &Path, at: usize, places: &[Place]) -> EmbedConfig {
@@ -53,14 +53,14 @@ fn can_write(now: &Availability) -> bool {
     now.access == Access::ReadWrite
 }
 
-/// Retries the start until its error has, for each row, one of the row's texts about the missing nodes.
-async fn finds_nothing(mut config: EmbedConfig, wanted: &[&[&str]]) {
-    config.start_timeout = IN_VAIN;
+/// Retries the start until its error about the missing nodes contains one text from each row of `wanted`.
+async fn assert_bootstrap_fails(mut config: EmbedConfig, wanted: &[&[&str]]) {
+    config.start_timeout = SHORT_TIMEOUT;
     let began = Instant::now();
     loop {
         let why = match Node::start(config.clone()).await {
             Err(err @ Error::Founding(_)) => err.to_string(),
-            // An earlier start that was cancelled may not have ended yet.
+            // An earlier start that was cancelled may not have released its resources yet.
             Err(err @ (Error::Locked { .. } | Error::Io { .. })) => err.to_string(),
             other => panic!("{other:?}"),
         };
@@ -73,7 +73,7 @@ async fn finds_nothing(mut config: EmbedConfig, wanted: &[&[&str]]) {
 
 /// Asserts that a client's write fails without effect, and that the error contains one of these texts.
 async fn refused(url: &str, mut options: RemoteOptions, wanted: &[&str]) {
-    options.request_timeout = IN_VAIN;
+    options.request_timeout = SHORT_TIMEOUT;
     let began = Instant::now();
     loop {
         let client = Client::remote(vec![url.parse().unwrap()], options.clone()).unwrap();
@@ -103,7 +103,7 @@ const UNKNOWN: &[&str] = &["invalid peer certificate"];
 /// Five nodes bootstrap a cluster and write, without a shared token, with one CA for peers and another one for clients. Clients and nodes
 /// without a valid certificate or without TLS cannot join, write or read.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn five_nodes_found_one_cluster_in_tls() {
+async fn five_nodes_bootstrap_with_tls() {
     let (pki, peers, other) = (Pki::new(), Pki::new(), Pki::new());
     let (dir, places) = (tempfile::tempdir().unwrap(), places(5));
     let config = |at: usize| {
@@ -126,7 +126,7 @@ async fn five_nodes_found_one_cluster_in_tls() {
     assert!(local.get("nodes/4").await.unwrap().is_some());
     let revision = local.revision();
 
-    // At the ports of a server, and at those of a client, where other nodes would bootstrap with it.
+    // Try the ports of a server, and the peer port of a client, which other nodes use for bootstrapping.
     let client = (0..5).find(|at| !servers.contains(at)).unwrap();
     let url = |port: u16| format!("https://127.0.0.1:{port}");
     let peer_ports = [places[servers[0]].0, places[client].0];
@@ -146,16 +146,16 @@ async fn five_nodes_found_one_cluster_in_tls() {
         // At most a TLS alert.
         assert!(answer.is_empty() || answer[0] == 21, "{answer:?}");
     }
-    // The same as nodes: without TLS, with the files of another CA, and with another CA's certificate but trusting the right CA.
+    // The same for nodes: without TLS, with the files of another CA, and with another CA's certificate but trusting the right CA.
     let place = [places.clone(), vec![(free_port(), free_port())]].concat();
     let foreign_node = |name: &str, tls: TlsFiles| {
         let mut config = plain(&dir.path().join(name), 5, &place);
         config.tls = tls;
         config
     };
-    finds_nothing(foreign_node("plain", TlsFiles::default()), &[NEEDS_TLS]).await;
-    finds_nothing(foreign_node("other", files(&other)), &[UNKNOWN]).await;
-    finds_nothing(foreign_node("half", TlsFiles { ca: files(&peers).ca, ..files(&other) }), &[CERTIFICATE]).await;
+    assert_bootstrap_fails(foreign_node("plain", TlsFiles::default()), &[NEEDS_TLS]).await;
+    assert_bootstrap_fails(foreign_node("other", files(&other)), &[UNKNOWN]).await;
+    assert_bootstrap_fails(foreign_node("half", TlsFiles { ca: files(&peers).ca, ..files(&other) }), &[CERTIFICATE]).await;
 
     assert_eq!((local.revision(), local.last_members().len()), (revision, 3));
     for (at, node) in nodes.iter().enumerate() {
@@ -169,14 +169,14 @@ async fn five_nodes_found_one_cluster_in_tls() {
 /// Of three nodes that try to bootstrap, one has no TLS and one has a certificate from another CA: the error distinguishes them from nodes that
 /// are down. With the right files the bootstrap succeeds.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn plain_and_tls_are_told_apart() {
+async fn bootstrap_error_reports_tls_mismatch() {
     let (pki, other, dir, places) = (Pki::new(), Pki::new(), tempfile::tempdir().unwrap(), places(3));
     let others = [plain(dir.path(), 1, &places), secure(&other, dir.path(), 2, &places)];
     let [first, second] = others.clone().map(Node::start);
     tokio::select! {
         started = first => panic!("{started:?}"),
         started = second => panic!("{started:?}"),
-        () = finds_nothing(secure(&pki, dir.path(), 0, &places), &[NO_TLS, UNKNOWN, &["1 of 3"]]) => {}
+        () = assert_bootstrap_fails(secure(&pki, dir.path(), 0, &places), &[NO_TLS, UNKNOWN, &["1 of 3"]]) => {}
     }
     // The same error at the node without TLS.
     let alone = [secure(&pki, dir.path(), 0, &places)];
@@ -185,7 +185,7 @@ async fn plain_and_tls_are_told_apart() {
     plain.data_dir = dir.path().join("plain");
     tokio::select! {
         _ = first => panic!("one of three nodes has bootstrapped a cluster"),
-        () = finds_nothing(plain, &[NEEDS_TLS]) => {}
+        () = assert_bootstrap_fails(plain, &[NEEDS_TLS]) => {}
     }
     let nodes = start_all(&[0, 1, 2].map(|at| secure(&pki, dir.path(), at, &places))).await;
     for node in &nodes {
@@ -197,16 +197,16 @@ async fn plain_and_tls_are_told_apart() {
 
 /// Expired certificates are replaced before the bootstrap, and all certificates with their CA while the cluster runs, without restarting a node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn certificates_of_nodes_are_renewed_without_a_restart() {
+async fn node_certificates_are_reloaded_without_restart() {
     let (pki, dir, places) = (Pki::new(), tempfile::tempdir().unwrap(), places(4));
-    let (founders, hosts) = (&places[..3], ["localhost", "127.0.0.1"]);
+    let (initial_servers, hosts) = (&places[..3], ["localhost", "127.0.0.1"]);
     let old = pki.client_files();
     pki.ca.sign_expired("a node", &hosts).write(pki.dir.path(), "server");
-    let config = |at: usize| secure(&pki, dir.path(), at, founders);
+    let config = |at: usize| secure(&pki, dir.path(), at, initial_servers);
     let configs = [0, 1, 2].map(config);
     let starting = tokio::spawn(async move { start_all(&configs).await });
     // The nodes have read their files when they listen.
-    for (peer, _) in founders {
+    for (peer, _) in initial_servers {
         let began = Instant::now();
         while TcpStream::connect(("127.0.0.1", *peer)).await.is_err() {
             assert!(began.elapsed() < PATIENCE);
@@ -222,12 +222,12 @@ async fn certificates_of_nodes_are_renewed_without_a_restart() {
     }
     put(nodes[0].client(), "before", "x").await;
 
-    // First the next CA is trusted beside the old one, then it issues the certificates, and then it is the only one.
+    // First the new CA is trusted alongside the old one, then it issues the certificates, and then it is the only one.
     let next = Ca::new("the next CA");
     replace(&pki.ca_file, &format!("{}{}", pki.ca.pem, next.pem));
     next.sign("a node", &hosts).write(pki.dir.path(), "server");
     replace(&pki.ca_file, &next.pem);
-    // A new node that trusts only the new CA finds the others; and a node from before reconnects to them.
+    // A new node that trusts only the new CA finds the others, and a restarted node reconnects to them.
     let mut late = secure(&pki, dir.path(), 3, &places);
     late.join.truncate(3);
     let late = Node::start(late).await.unwrap();
@@ -239,9 +239,9 @@ async fn certificates_of_nodes_are_renewed_without_a_restart() {
     until_available(&nodes[2], can_write).await;
     put(nodes[2].client(), "and again", "x").await;
     // Certificates of the old CA are refused now.
-    let old_ones = TlsFiles { ca: Some(pki.ca_file.clone()), ..old };
+    let old_files = TlsFiles { ca: Some(pki.ca_file.clone()), ..old };
     for port in [places[0].0, places[0].1, places[3].0] {
-        refused(&format!("https://127.0.0.1:{port}"), with(old_ones.clone()), CERTIFICATE).await;
+        refused(&format!("https://127.0.0.1:{port}"), with(old_files.clone()), CERTIFICATE).await;
     }
     for node in &nodes {
         until_available(node, can_write).await;
@@ -253,7 +253,7 @@ async fn certificates_of_nodes_are_renewed_without_a_restart() {
 /// One server becomes three, and one of them is replaced, with one CA for peers and another one for clients: promoted nodes use the peer
 /// certificate from their first call as servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_become_servers_in_tls() {
+async fn clients_are_promoted_with_tls() {
     let (pki, peers) = (Pki::new(), Pki::new());
     let (dir, places) = (tempfile::tempdir().unwrap(), places(4));
     let config = |at: usize| {
@@ -271,18 +271,18 @@ async fn clients_become_servers_in_tls() {
         let mut wanted: Vec<String> = servers.iter().map(|at| format!("https://127.0.0.1:{}", places[*at].1)).collect();
         wanted.sort();
         let mut known = node.endpoints();
-        let is_so = |known: &Vec<String>| {
+        let matches_wanted = |known: &Vec<String>| {
             let mut known = known.clone();
             known.sort();
             known == wanted
         };
-        let waited = tokio::time::timeout(PATIENCE, known.wait_for(is_so)).await;
-        assert!(matches!(waited, Ok(Ok(_))), "{node:?} knows {:?}, and not {wanted:?}", node.endpoints().borrow());
+        let waited = tokio::time::timeout(PATIENCE, known.wait_for(matches_wanted)).await;
+        assert!(matches!(waited, Ok(Ok(_))), "{node:?} knows {:?}, expected {wanted:?}", node.endpoints().borrow());
     };
     // Each client is promoted, and restarted.
-    async fn ordered(order: impl AsyncFn() -> Result<(), Error>) {
+    async fn until_accepted(request: impl AsyncFn() -> Result<(), Error>) {
         let began = Instant::now();
-        while let Err(err) = order().await {
+        while let Err(err) = request().await {
             // Also accepts the error that follows when an earlier attempt succeeded and its response was lost.
             if matches!(&err, Error::Ineligible { reason, .. } if ["Busy", "NotAServer", "NotAClient", "AlreadyMember"].contains(&reason.as_str()))
             {
@@ -292,16 +292,16 @@ async fn clients_become_servers_in_tls() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
-    async fn come(nodes: &mut Vec<Node>, at: usize, config: EmbedConfig) {
+    async fn restart_as_server(nodes: &mut Vec<Node>, at: usize, config: EmbedConfig) {
         let mut promoted = nodes[at].promoted();
         tokio::time::timeout(PATIENCE, promoted.wait_for(|promoted| *promoted)).await.unwrap().unwrap();
         nodes.remove(at).shutdown().await.unwrap();
         nodes.insert(at, start(&config).await.unwrap());
         assert_eq!(nodes[at].role(), Role::Server);
     }
-    ordered(async || nodes[3].grow(&[&place(1), &place(2)]).await).await;
-    come(&mut nodes, 1, config(1)).await;
-    come(&mut nodes, 2, config(2)).await;
+    until_accepted(async || nodes[3].grow(&[&place(1), &place(2)]).await).await;
+    restart_as_server(&mut nodes, 1, config(1)).await;
+    restart_as_server(&mut nodes, 2, config(2)).await;
     for node in &nodes {
         endpoints(node, &[0, 1, 2]).await;
         until_available(node, can_write).await;
@@ -310,8 +310,8 @@ async fn clients_become_servers_in_tls() {
 
     let gone = nodes.remove(1);
     gone.shutdown().await.unwrap();
-    ordered(async || nodes[2].replace(&place(1), &place(3)).await).await;
-    come(&mut nodes, 2, config(3)).await;
+    until_accepted(async || nodes[2].replace(&place(1), &place(3)).await).await;
+    restart_as_server(&mut nodes, 2, config(3)).await;
     for node in &nodes {
         endpoints(node, &[0, 2, 3]).await;
         until_available(node, can_write).await;
@@ -328,9 +328,9 @@ async fn clients_become_servers_in_tls() {
     stop_all(nodes).await;
 }
 
-/// A cluster without TLS cannot continue with TLS, nor the other way round.
+/// A cluster that was bootstrapped without TLS cannot restart with TLS, and vice versa.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_keeps_to_what_it_was_founded_with() {
+async fn tls_mode_cannot_change_after_bootstrap() {
     let (pki, dir, places) = (Pki::new(), tempfile::tempdir().unwrap(), places(1));
     let (plain, tls) = (plain(&dir.path().join("plain"), 0, &places), secure(&pki, &dir.path().join("tls"), 0, &places));
     for (first, mut second, wanted) in [
@@ -339,8 +339,8 @@ async fn a_cluster_keeps_to_what_it_was_founded_with() {
     ] {
         Node::start(first.clone()).await.unwrap().shutdown().await.unwrap();
         second.data_dir = first.data_dir.clone();
-        let said = Node::start(second).await.unwrap_err().to_string();
-        assert!(said.contains(wanted), "{said}");
+        let message = Node::start(second).await.unwrap_err().to_string();
+        assert!(message.contains(wanted), "{message}");
         let node = Node::start(first).await.unwrap();
         until_available(&node, can_write).await;
         node.shutdown().await.unwrap();
@@ -349,37 +349,37 @@ async fn a_cluster_keeps_to_what_it_was_founded_with() {
 
 /// An invalid file is reported by its variable's name, before anything is changed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_wrong_file_of_a_node_is_named() {
+async fn invalid_tls_file_is_named_in_error() {
     let (pki, dir, places) = (Pki::new(), tempfile::tempdir().unwrap(), places(1));
     let at = |name: &str| Some(pki.dir.path().join(name));
     std::fs::write(at("empty").unwrap(), "").unwrap();
-    let unlike = pki.ca.sign("x", &[]).write(pki.dir.path(), "other").1;
+    let mismatched_key = pki.ca.sign("x", &[]).write(pki.dir.path(), "other").1;
     type Change<'a> = &'a dyn Fn(&mut EmbedConfig);
     let cases: &[(Change<'_>, &str, &str)] = &[
         (&|config| config.tls.cert = at("none"), "KV_TLS_CERT is ", "it cannot be read: No such file"),
         (&|config| config.tls.ca = at("empty"), "KV_TLS_CA is ", "there is no certificate in it"),
         (&|config| config.tls.key = config.tls.cert.clone(), "KV_TLS_KEY is ", "there is no private key in it"),
-        (&|config| config.tls.key = Some(unlike.clone()), "KV_TLS_CERT is ", "it does not match the key in KV_TLS_KEY"),
+        (&|config| config.tls.key = Some(mismatched_key.clone()), "KV_TLS_CERT is ", "it does not match the key in KV_TLS_KEY"),
         (&|config| config.peer_tls.ca = at("empty"), "KV_PEER_TLS_CA is ", "there is no certificate in it"),
         (&|config| config.peer_tls = TlsFiles { key: at("none"), ..files(&pki) }, "KV_PEER_TLS_KEY is ", "it cannot be read"),
     ];
     for (change, name, what) in cases {
         let mut config = secure(&pki, dir.path(), 0, &places);
         change(&mut config);
-        let said = Node::start(config).await.unwrap_err().to_string();
-        assert!(said.contains(name) && said.contains(what), "{said}, wanted {name} and {what}");
+        let message = Node::start(config).await.unwrap_err().to_string();
+        assert!(message.contains(name) && message.contains(what), "{message}, wanted {name} and {what}");
     }
     assert!(!dir.path().join("node-0").exists());
     let vars = [("KV_BACKEND", "etcd"), ("KV_ADDR", "https://127.0.0.1:1"), ("TLS_ETCD_CA", "/nowhere/at/all")];
     let config = EmbedConfig::from_vars(vars.map(|(name, value)| (name.to_owned(), value.to_owned()))).unwrap();
-    let said = Node::start(config).await.unwrap_err().to_string();
-    assert!(said.contains("TLS_ETCD_CA is /nowhere/at/all; it cannot be read"), "{said}");
+    let message = Node::start(config).await.unwrap_err().to_string();
+    assert!(message.contains("TLS_ETCD_CA is /nowhere/at/all; it cannot be read"), "{message}");
 }
 
 /// A node whose store is an etcd uses its certificate and logs in, also for its health probe. With a wrong password it reports that, and
 /// recovers when the password is right again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_is_a_user_of_an_etcd() {
+async fn node_authenticates_to_external_etcd() {
     let Some(reference) = common::reference() else { return };
     let pki = Pki::new();
     let process = Process::start_with_tls(Kind::Etcd(reference.etcd), &[], Some(pki.server_files())).await;

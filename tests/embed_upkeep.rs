@@ -33,14 +33,14 @@ async fn start_all(configs: &[EmbedConfig]) -> Vec<Node> {
 }
 
 /// A node with only itself in its list.
-fn alone(dir: &Path) -> EmbedConfig {
+fn single_node_config(dir: &Path) -> EmbedConfig {
     let place = places(1)[0];
     config(dir, 0, place, join(&[place]))
 }
 
 /// Three servers and a client share a backup directory; all data is lost; one node is restored, and the others join it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_are_backed_up_and_one_is_restored() {
+async fn cluster_is_restored_from_backup() {
     let dir = tempfile::tempdir().unwrap();
     let places = places(4);
     let store = dir.path().join("backups");
@@ -58,7 +58,7 @@ async fn nodes_are_backed_up_and_one_is_restored() {
     let client = nodes.iter().find(|node| node.role() == Role::Client).unwrap();
     put(client.client(), "volumes/a", "3 replicas").await;
 
-    // The leader makes the backups, all nodes see them, and old ones are deleted.
+    // The leader creates the backups, all nodes see them, and old ones are deleted.
     until("scheduled backups", async || client.backups().await.is_ok_and(|status| status.backups.len() >= 2)).await;
     let made = |node: &Node| node.metrics().counters.backups.made.get();
     assert_eq!(made(client), 0);
@@ -66,7 +66,7 @@ async fn nodes_are_backed_up_and_one_is_restored() {
     // On demand, on any node: the backup contains the existing data. It is copied at once, because the scheduled ones soon replace it.
     let kept = dir.path().join("kept.backup");
     let mut newest = None;
-    until("a backup of a client", async || {
+    until("a client takes a backup", async || {
         newest = client.back_up().await.ok();
         newest.as_ref().is_some_and(|newest| std::fs::copy(&newest.path, &kept).is_ok())
     })
@@ -74,7 +74,7 @@ async fn nodes_are_backed_up_and_one_is_restored() {
     let newest = newest.unwrap();
     assert!(newest.revision >= 2);
     for node in &nodes {
-        until("its health says so", async || node.backups().await.is_ok() && node.health_json()["backups"]["newestAt"].is_u64()).await;
+        until("the health report shows the backup", async || node.backups().await.is_ok() && node.health_json()["backups"]["newestAt"].is_u64()).await;
         assert!(node.metrics().text().contains("quorate_backup_newest_age_seconds"));
     }
     put(client.client(), "volumes/b", "written later").await;
@@ -89,23 +89,23 @@ async fn nodes_are_backed_up_and_one_is_restored() {
         node.shutdown().await.unwrap();
     }
 
-    // By the binary, with the variables of that node.
+    // Restore with the binary, using that node's variables.
     let mut binary = Command::new(env!("CARGO_BIN_EXE_quorate"));
     binary.args(["restore", kept.to_str().unwrap(), "--node"]).env_clear().stdin(Stdio::null());
     binary.env("JOIN", config.join.join(",")).env("ADVERTISE_IP", "127.0.0.1").env("HOSTNAME", &config.hostname);
     binary.env("KV_PEER_PORT", config.peer_port.to_string()).env("KV_CLIENT_PORT", config.client_port.to_string());
     let output = binary.env("KV_DATA_DIR", &config.data_dir).output().unwrap();
-    let said = String::from_utf8(output.stdout).unwrap();
+    let stdout = String::from_utf8(output.stdout).unwrap();
     let why = String::from_utf8(output.stderr).unwrap();
-    assert!(output.status.success(), "{said}{why}");
+    assert!(output.status.success(), "{stdout}{why}");
     let lines = ["with one server", "the previous data is kept in", "warning: writes of cluster"];
-    assert!(lines.iter().all(|line| said.contains(line)), "{said}");
+    assert!(lines.iter().all(|line| stdout.contains(line)), "{stdout}");
 
     // It serves the restored data, as a new cluster.
     let restored = start(config).await;
     until_access(&restored, Access::ReadWrite).await;
     let after = restored.cluster_id().unwrap();
-    assert!(restored.role() == Role::Server && after != before && said.contains(&after), "{said}");
+    assert!(restored.role() == Role::Server && after != before && stdout.contains(&after), "{stdout}");
     assert_eq!(get(restored.client(), "volumes/a").await.as_deref(), Some("3 replicas"));
     assert_eq!(get(restored.client(), "volumes/b").await, None);
     assert!(restored.local().unwrap().revision() >= BUMP_REVISION as i64 + newest.revision);
@@ -115,7 +115,7 @@ async fn nodes_are_backed_up_and_one_is_restored() {
     for at in &old {
         let node = start(&configs[*at]).await;
         assert_eq!(node.cluster_id().as_deref(), Some(before.as_str()));
-        // Writes fail from the start on, and immediately once the node has found the new cluster.
+        // Writes fail from the start, and fail fast once the node has found the new cluster.
         let early = node.client().put("volumes/c", "of the old one").await;
         assert!(early.is_err(), "{early:?}");
         until_access(&node, Access::ReadOnly).await;
@@ -125,7 +125,7 @@ async fn nodes_are_backed_up_and_one_is_restored() {
         std::fs::remove_dir_all(&configs[*at].data_dir).unwrap();
     }
     assert_eq!(get(restored.client(), "volumes/c").await, None);
-    // Without that memory they join.
+    // With their data removed, they join.
     for at in &old {
         let node = start(&configs[*at]).await;
         assert_eq!((node.role(), node.cluster_id().as_deref()), (Role::Client, Some(after.as_str())));
@@ -141,11 +141,11 @@ async fn nodes_are_backed_up_and_one_is_restored() {
     again.shutdown().await.unwrap();
 }
 
-/// If only the data below a node is restored, and not the node's own state, it is not served under the old cluster's name.
+/// If only the server's data is restored, and not the node's own state, the node refuses to serve it under the old cluster ID.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn half_a_restore_is_not_served() {
+async fn partial_restore_is_not_served() {
     let dir = tempfile::tempdir().unwrap();
-    let mut config = alone(dir.path());
+    let mut config = single_node_config(dir.path());
     config.backup = Some(BackupConfig::new(dir.path().join("backups")));
     let node = start(&config).await;
     until_access(&node, Access::ReadWrite).await;
@@ -158,11 +158,11 @@ async fn half_a_restore_is_not_served() {
 
 /// An unreachable backup store affects only backups.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_store_that_is_away_costs_backups_alone() {
+async fn unreachable_backup_store_affects_only_backups() {
     let dir = tempfile::tempdir().unwrap();
     let away = dir.path().join("away");
     std::fs::write(&away, "").unwrap();
-    let mut config = alone(dir.path());
+    let mut config = single_node_config(dir.path());
     assert!(start(&config).await.backups().await.is_err_and(|err| err.to_string().contains("KV_BACKUP_STORE")));
     let mut backup = BackupConfig::new(away.join("backups"));
     (backup.schedule, backup.jitter) = (Some("* * * * * *".into()), Duration::ZERO);
@@ -170,11 +170,11 @@ async fn a_store_that_is_away_costs_backups_alone() {
     let node = start(&config).await;
     until_access(&node, Access::ReadWrite).await;
     node.back_up().await.unwrap_err();
-    until("scheduled ones fail, too", async || node.health_json()["backups"]["failed"].as_u64() >= Some(2)).await;
+    until("scheduled backups fail", async || node.health_json()["backups"]["failed"].as_u64() >= Some(2)).await;
     node.client().put("volumes/a", "3 replicas").await.unwrap();
     assert_eq!(node.availability().borrow().access, Access::ReadWrite);
     std::fs::remove_file(&away).unwrap();
-    until("one with the store back", async || node.health_json()["backups"]["made"].as_u64() >= Some(1)).await;
+    until("a backup succeeds once the store is back", async || node.health_json()["backups"]["made"].as_u64() >= Some(1)).await;
     node.shutdown().await.unwrap();
 }
 
@@ -188,7 +188,7 @@ fn member(node: &Node) -> u64 {
     node.local().unwrap().last_status().header.unwrap().member_id
 }
 
-/// Waits until all servers know the same leader. Returns its place among them, and the term.
+/// Waits until all servers agree on the leader. Returns its index, and the term.
 async fn known_leader(nodes: &[Node]) -> (usize, u64) {
     let mut known = None;
     until("all know the leader", async || {
@@ -203,7 +203,7 @@ async fn known_leader(nodes: &[Node]) -> (usize, u64) {
 
 /// A leader that stops transfers its leadership first. An election would take far longer than the stop.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_shutdown_transfers_the_leadership() {
+async fn shutdown_transfers_leadership() {
     let dir = tempfile::tempdir().unwrap();
     let places = places(3);
     let configs = (0..3).map(|at| {
@@ -218,7 +218,7 @@ async fn a_shutdown_transfers_the_leadership() {
         assert!(round < 5, "no leadership was transferred");
         let (at, term) = known_leader(&nodes).await;
         let stopped = nodes.remove(at);
-        let config = configs.iter().find(|config| is_of(config, &stopped)).unwrap();
+        let config = configs.iter().find(|config| is_config_of(config, &stopped)).unwrap();
         stopped.shutdown().await.unwrap();
         // Immediately, without waiting: one of the others is the leader in the next term.
         let leads = |node: &&Node| leader(node).0 == member(node) && leader(node).1 > term;
@@ -236,16 +236,16 @@ async fn a_shutdown_transfers_the_leadership() {
 }
 
 /// Whether a node has this configuration, by the name of its member.
-fn is_of(config: &EmbedConfig, node: &Node) -> bool {
+fn is_config_of(config: &EmbedConfig, node: &Node) -> bool {
     let own = member(node);
     node.local().unwrap().last_members().iter().any(|member| member.id == own && member.name == config.hostname)
 }
 
-/// A stop ends within its time limit, reports what it interrupted, and releases everything.
+/// A shutdown finishes within its deadline, reports what it interrupted, and releases all resources.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stop_has_a_deadline() {
+async fn shutdown_respects_deadline() {
     let dir = tempfile::tempdir().unwrap();
-    let config = alone(dir.path());
+    let config = single_node_config(dir.path());
     for round in 0..3 {
         let node = start(&config).await;
         until_access(&node, Access::ReadWrite).await;
@@ -264,7 +264,8 @@ async fn a_stop_has_a_deadline() {
     assert_eq!(get(node.client(), "volumes/a").await.as_deref(), Some("2"));
     node.shutdown().await.unwrap();
 
-    // A leader without time for the transfer reports that; the others elect one. With this election timeout it still leads then.
+    // A leader with no time for the transfer reports that, and the others elect a new one. The long election timeout ensures that it is
+    // still the leader at shutdown.
     let places = places(3);
     let configs = (1..4).map(|at| {
         let mut config = self::config(dir.path(), at, places[at - 1], join(&places));
@@ -284,7 +285,7 @@ async fn a_stop_has_a_deadline() {
 
 /// Without a quorum a write fails within the request timeout, and immediately while the node is read-only; reads continue.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writes_fail_fast_without_a_quorum() {
+async fn writes_fail_fast_without_quorum() {
     let dir = tempfile::tempdir().unwrap();
     let places = places(4);
     let configs = (0..4).map(|at| {
@@ -297,13 +298,13 @@ async fn writes_fail_fast_without_a_quorum() {
     put(nodes[0].client(), "volumes/a", "3 replicas").await;
     nodes.sort_by_key(|node| node.role() == Role::Client);
     let client = nodes.pop().unwrap();
-    let config = configs.iter().find(|config| is_of(config, &nodes[2])).unwrap();
+    let config = configs.iter().find(|config| is_config_of(config, &nodes[2])).unwrap();
     for node in nodes.drain(1..) {
         node.shutdown().await.unwrap();
     }
     let survivor = nodes.pop().unwrap();
 
-    // The request timeout is seven seconds at a server, and ten at a remote client; here both are far higher.
+    // The request timeout is seven seconds at a server, and ten at a remote client; the limit here is far higher.
     let began = Instant::now();
     for node in [&survivor, &client] {
         let why = node.client().put("volumes/a", "lost").await.unwrap_err();
@@ -329,7 +330,7 @@ async fn writes_fail_fast_without_a_quorum() {
         until("a read", async || here.range(read.clone()).await.is_ok_and(|answer| answer.count == 1)).await;
         let reads = RequestOp { request: Some(request_op::Request::RequestRange(read)) };
         let reads = TxnRequest { success: vec![reads], ..TxnRequest::default() };
-        until("reads together", async || here.txn(reads.clone()).await.is_ok_and(|answer| answer.responses.len() == 1)).await;
+        until("a read-only Txn", async || here.txn(reads.clone()).await.is_ok_and(|answer| answer.responses.len() == 1)).await;
     }
 
     let back = start(config).await;
@@ -353,13 +354,13 @@ fn fetch(port: u16, path: &str) -> Option<(u16, String)> {
     Some((head.split(' ').nth(1)?.parse().ok()?, body.to_owned()))
 }
 
-async fn got(port: u16, path: &'static str) -> (u16, String) {
+async fn http_get(port: u16, path: &'static str) -> (u16, String) {
     tokio::task::spawn_blocking(move || fetch(port, path)).await.unwrap().unwrap_or_default()
 }
 
 /// Every node has a health port, if configured, and stays live with or without a quorum.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_node_tells_how_it_is() {
+async fn every_node_serves_health_endpoints() {
     let dir = tempfile::tempdir().unwrap();
     let places = places(2);
     let ports = [free_port(), free_port()];
@@ -371,9 +372,9 @@ async fn every_node_tells_how_it_is() {
     let configs: Vec<_> = configs.collect();
     // While a node waits for another it is live, but not ready.
     let early = tokio::spawn(Node::start(configs[0].clone()));
-    until("the node is live", async || got(ports[0], "/livez").await == (200, "ok\n".into())).await;
-    assert_eq!(got(ports[0], "/readyz").await.0, 503);
-    let (code, health) = got(ports[0], "/v1/health").await;
+    until("the node is live", async || http_get(ports[0], "/livez").await == (200, "ok\n".into())).await;
+    assert_eq!(http_get(ports[0], "/readyz").await.0, 503);
+    let (code, health) = http_get(ports[0], "/v1/health").await;
     assert!(code == 200 && health.contains("\"starting\""), "{health}");
     let late = start(&configs[1]).await;
     let early = early.await.unwrap().unwrap();
@@ -386,12 +387,12 @@ async fn every_node_tells_how_it_is() {
     let [(server, server_port), (client, client_port)] = nodes;
     for (port, node) in [(server_port, &server), (client_port, &client)] {
         for path in ["/livez", "/readyz", "/health", "/version"] {
-            until(path, async || got(port, path).await.0 == 200).await;
+            until(path, async || http_get(port, path).await.0 == 200).await;
         }
-        assert_eq!(got(port, "/nothing").await.0, 404);
-        let health: serde_json::Value = serde_json::from_str(&got(port, "/v1/health").await.1).unwrap();
+        assert_eq!(http_get(port, "/nothing").await.0, 404);
+        let health: serde_json::Value = serde_json::from_str(&http_get(port, "/v1/health").await.1).unwrap();
         assert_eq!((health["role"].as_str(), health["cluster"].as_str()), (Some(&*node.role().to_string()), node.cluster_id().as_deref()));
-        let metrics = got(port, "/metrics").await.1;
+        let metrics = http_get(port, "/metrics").await.1;
         assert!(metrics.contains("quorate_node_can_write 1") && metrics.contains("process_open_fds"), "{metrics}");
         assert_eq!(metrics.contains("etcd_server_has_leader 1"), node.role() == Role::Server);
     }
@@ -399,23 +400,23 @@ async fn every_node_tells_how_it_is() {
     until("the server is measured", async || client.peers().iter().any(|peer| peer.is_alive && peer.latency.is_some())).await;
     assert_eq!((client.peers().len(), server.peers().len()), (1, 0));
     assert_eq!(Some(&client.peers()[0].endpoint), client.endpoints().borrow().first());
-    let metrics = got(client_port, "/metrics").await.1;
+    let metrics = http_get(client_port, "/metrics").await.1;
     assert!(metrics.contains("quorate_endpoint_up{endpoint=") && metrics.contains("quorate_endpoint_latency_seconds{"), "{metrics}");
 
     // The only server has stopped, and its port is closed. The client is still live.
     server.shutdown().await.unwrap();
-    assert_eq!(got(server_port, "/livez").await.0, 0);
-    until("it is not ready", async || got(client_port, "/readyz").await.0 == 503).await;
-    assert_eq!(got(client_port, "/livez").await, (200, "ok\n".into()));
-    until("the server is missed", async || client.health_json()["servers"][0]["status"] == "unavailable").await;
-    until("the metrics say so", async || got(client_port, "/metrics").await.1.contains("quorate_node_can_write 0")).await;
+    assert_eq!(http_get(server_port, "/livez").await.0, 0);
+    until("the client is not ready", async || http_get(client_port, "/readyz").await.0 == 503).await;
+    assert_eq!(http_get(client_port, "/livez").await, (200, "ok\n".into()));
+    until("the server is reported unavailable", async || client.health_json()["servers"][0]["status"] == "unavailable").await;
+    until("the metrics show that the node cannot write", async || http_get(client_port, "/metrics").await.1.contains("quorate_node_can_write 0")).await;
     client.shutdown().await.unwrap();
-    assert_eq!(got(client_port, "/livez").await.0, 0);
+    assert_eq!(http_get(client_port, "/livez").await.0, 0);
 }
 
 /// The log filter is validated before anything is changed.
 #[test]
-fn a_wrong_filter_is_named() {
+fn invalid_log_filter_is_named_in_error() {
     for name in ["KV_LOG_FILTER", "LOG_FILTER"] {
         let mut binary = Command::new(env!("CARGO_BIN_EXE_quorate"));
         binary.arg("embed").env_clear().env("JOIN", "127.0.0.1").env(name, "quorate=loud").stdin(Stdio::null());
