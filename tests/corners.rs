@@ -1,7 +1,7 @@
 //! Cases that random requests do not reach, on real etcd and on the member under test: expiring leases, responses too large for one message,
 //! requests at the size limits, long-lived streams, and responses that are not about keys.
 //!
-//! Each test is a script that writes down what it observes; the output must be the same for both members.
+//! Each test is a script that records what it observes; the output must be the same for both members.
 
 mod common;
 
@@ -32,8 +32,8 @@ async fn compare(script: impl AsyncFn(&mut Process, &mut String)) {
     }
 }
 
-/// Runs a script about what is new in etcd 3.7 on the member under test. It has to write this text, which etcd 3.7.4 has written; so does
-/// the reference, if it is no older.
+/// Runs a script that uses features new in etcd 3.7 on the member under test, and on the reference unless it is older. The output must
+/// equal `expected`, which was recorded from etcd 3.7.4.
 async fn expect(expected: &str, script: impl AsyncFn(&mut Process, &mut String)) {
     let reference = common::reference();
     let is_new = |reference: &common::Reference| {
@@ -62,7 +62,7 @@ async fn put_note(c: &mut Clients, out: &mut String, request: PutRequest) {
 
 /// An expired lease deletes its keys in one revision, in order, and not before its TTL has passed.
 #[tokio::test]
-async fn leases_run_out() {
+async fn leases_expire() {
     compare(async |process, out| {
         let mut c = process.clients().await;
         let mut stream = WatchStream::open(&c.watch).await;
@@ -76,12 +76,12 @@ async fn leases_run_out() {
         // The second lease is kept alive until the first has expired with its two keys.
         let events = |n| move |seen: &[WatchResponse]| seen.iter().map(|r| r.events.len()).sum::<usize>() == n;
         while !stream.until(Duration::from_millis(500), events(10)).await {
-            let mut beats =
+            let mut renewals =
                 c.lease.lease_keep_alive(tokio_stream::iter([LeaseKeepAliveRequest { id: 2 }])).await.expect("a stream").into_inner();
-            assert_eq!(beats.message().await.expect("a beat").expect("a beat").ttl, 25);
+            assert_eq!(renewals.message().await.expect("a keep-alive response").expect("a keep-alive response").ttl, 25);
         }
         note!(out, "{}", contents(&mut c).await);
-        assert!(stream.until(Duration::from_secs(60), events(12)).await, "the second lease does not expire");
+        assert!(stream.until(Duration::from_secs(60), events(12)).await, "the second lease did not expire");
         for answer in stream.seen.drain(..) {
             note!(out, "{}", render::watch(&answer));
         }
@@ -90,9 +90,9 @@ async fn leases_run_out() {
             let request = LeaseTimeToLiveRequest { id, keys: true };
             note!(out, "{}", render::outcome(c.lease.lease_time_to_live(request).await, render::ttl));
         }
-        let mut beats =
+        let mut renewals =
             c.lease.lease_keep_alive(tokio_stream::iter([LeaseKeepAliveRequest { id: 1 }])).await.expect("a stream").into_inner();
-        note!(out, "{:?}", beats.message().await.expect("a beat").map(|b| b.ttl));
+        note!(out, "{:?}", renewals.message().await.expect("a keep-alive response").map(|b| b.ttl));
     })
     .await;
 }
@@ -166,7 +166,7 @@ async fn sizes() {
     compare(async |process, out| {
         let mut c = process.clients().await;
         let big = |size| PutRequest { key: "big".into(), value: blob(size), ..Default::default() };
-        // The last one that every etcd takes, and the first one that none takes: in between, its member id decides.
+        // Includes the largest size that every etcd accepts and the smallest that none does: in between, it depends on the member ID.
         for size in [1_000_000, 1_500_000, 1_572_837, 1_572_839, 1_900_000, 2_097_000, 2_097_200, 3_000_000] {
             put_note(&mut c, out, big(size)).await;
         }
@@ -192,7 +192,7 @@ async fn sizes() {
 
 /// One KeepAlive stream for many leases, some of which do not exist.
 #[tokio::test]
-async fn a_long_keep_alive_stream() {
+async fn long_lived_keep_alive_stream() {
     compare(async |process, out| {
         let mut c = process.clients().await;
         for id in [1, 2] {
@@ -200,18 +200,18 @@ async fn a_long_keep_alive_stream() {
         }
         let (requests, to_send) = tokio::sync::mpsc::channel(16);
         // The first request is queued before the call, which may return only after the first response.
-        requests.send(LeaseKeepAliveRequest { id: 1 }).await.expect("room for one");
-        let mut beats = c.lease.lease_keep_alive(ReceiverStream::new(to_send)).await.expect("a stream").into_inner();
-        note!(out, "{:?}", beats.message().await.expect("a beat").map(|b| render::keep_alive(&b)));
+        requests.send(LeaseKeepAliveRequest { id: 1 }).await.expect("the channel has capacity");
+        let mut renewals = c.lease.lease_keep_alive(ReceiverStream::new(to_send)).await.expect("a stream").into_inner();
+        note!(out, "{:?}", renewals.message().await.expect("a keep-alive response").map(|b| render::keep_alive(&b)));
         for id in [2, 3, 0, 1, 1, -1] {
             requests.send(LeaseKeepAliveRequest { id }).await.expect("an open stream");
-            note!(out, "{:?}", beats.message().await.expect("a beat").map(|b| render::keep_alive(&b)));
+            note!(out, "{:?}", renewals.message().await.expect("a keep-alive response").map(|b| render::keep_alive(&b)));
         }
         c.lease.lease_revoke(LeaseRevokeRequest { id: 2 }).await.expect("a revoke");
         requests.send(LeaseKeepAliveRequest { id: 2 }).await.expect("an open stream");
-        note!(out, "{:?}", beats.message().await.expect("a beat").map(|b| render::keep_alive(&b)));
+        note!(out, "{:?}", renewals.message().await.expect("a keep-alive response").map(|b| render::keep_alive(&b)));
         drop(requests);
-        note!(out, "{:?}", beats.message().await.expect("the end").map(|b| render::keep_alive(&b)));
+        note!(out, "{:?}", renewals.message().await.expect("the end").map(|b| render::keep_alive(&b)));
     })
     .await;
 }
@@ -248,10 +248,10 @@ async fn watch_streams() {
         // The client closed its sending half right after one request.
         let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(watch("b", "", 0))) };
         let mut answers = c.watch.watch(tokio_stream::iter([request])).await.expect("a stream").into_inner();
-        let created = answers.message().await.expect("an answer").expect("an answer");
+        let created = answers.message().await.expect("a response").expect("a response");
         note!(out, "{}", render::watch(&created));
         c.kv.put(put("b", "1")).await.expect("a put");
-        let event = answers.message().await.expect("an answer").expect("an answer");
+        let event = answers.message().await.expect("a response").expect("a response");
         note!(out, "{}", render::watch(&event));
     })
     .await;
@@ -259,7 +259,7 @@ async fn watch_streams() {
 
 /// The server cancels a watch below the compacted revision; its id is free again when the client has canceled it, too.
 #[tokio::test]
-async fn watches_of_what_is_compacted() {
+async fn watches_from_compacted_revisions() {
     compare(async |process, out| {
         let mut c = process.clients().await;
         for i in 0..5 {
@@ -302,7 +302,7 @@ async fn watches_of_what_is_compacted() {
 
 /// A watch from a future revision gets neither earlier events nor progress notifications.
 #[tokio::test]
-async fn watches_of_the_future() {
+async fn watches_from_future_revisions() {
     compare(async |process, out| {
         let mut c = process.clients().await;
         let mut stream = WatchStream::open(&c.watch).await;
@@ -367,7 +367,7 @@ async fn maintenance() {
             (size, left, last) = (size + length, Some(part.remaining_bytes), length);
         }
         assert!(ended <= 2, "after the last part of the data there is only the checksum");
-        // etcdctl takes data of this length for a snapshot with a checksum at its end, and refuses any other.
+        // etcdctl uses the length to recognize a snapshot that ends with a checksum, and refuses any other.
         note!(out, "ends with {last} bytes, of a length that is {} modulo 512, {left:?} left, {headers} headers", size % 512);
     })
     .await;
@@ -484,7 +484,7 @@ async fn alarms() {
     .await;
 }
 
-/// RangeStream: the chunks together are the response of a Range. Where they are cut is the server's business.
+/// RangeStream: the concatenated chunks equal the Range response. The server chooses the chunk boundaries.
 #[tokio::test]
 async fn range_streams() {
     let expected = r#"
@@ -546,7 +546,7 @@ async fn read_stream(c: &mut Clients, request: RangeRequest) -> Result<String, t
     Ok(text)
 }
 
-/// Clients that compress what they send. Their messages have the same limit as others, however small they are on the way.
+/// Compressed requests are subject to the same size limit as others, however small they are on the wire.
 #[tokio::test]
 async fn compressed_requests() {
     let expected = r#"
@@ -569,21 +569,21 @@ renewed 2: 0
         note!(out, "RANGE {} bytes", common::pb::kv(&found.kvs[0]).value.len());
         note!(out, "TXN {}", kv.txn(txn([put("a", "").op()])).await.expect("a txn").into_inner().succeeded);
         for (name, size) in [("too large", 2_000_000), ("larger than a message", 20_000_000)] {
-            let refused = kv.put(big(size)).await.expect_err("it is too large");
+            let refused = kv.put(big(size)).await.expect_err("the request is too large");
             note!(out, "{name}: {:?} {}", refused.code(), refused.message());
         }
         let mut lease = c.lease.clone().send_compressed(gzip).accept_compressed(gzip);
         lease.lease_grant(LeaseGrantRequest { id: 1, ttl: 1000 }).await.expect("a grant");
         let requests = [1, 2].map(|id| LeaseKeepAliveRequest { id });
-        let mut beats = lease.lease_keep_alive(tokio_stream::iter(requests)).await.expect("a stream").into_inner();
-        while let Some(beat) = beats.message().await.expect("a beat") {
-            note!(out, "renewed {}: {}", beat.id, beat.ttl);
+        let mut renewals = lease.lease_keep_alive(tokio_stream::iter(requests)).await.expect("a stream").into_inner();
+        while let Some(renewal) = renewals.message().await.expect("a keep-alive response") {
+            note!(out, "renewed {}: {}", renewal.id, renewal.ttl);
         }
     })
     .await;
 }
 
-/// A downgrade is enabled for the whole cluster, and stays enabled over a restart.
+/// A downgrade can be validated, enabled and canceled, and Status reports its state.
 #[tokio::test]
 async fn downgrades() {
     let expected = r#"
@@ -602,7 +602,7 @@ false ""
 "#;
     expect(expected, async |process, out| {
         let mut c = process.clients().await;
-        // A new etcd decides on its version in its first seconds.
+        // A new etcd determines its storage version during its first seconds.
         while c.maintenance.status(StatusRequest {}).await.expect("a status").into_inner().storage_version != "3.7.0" {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
@@ -623,7 +623,7 @@ false ""
         for (action, version) in steps {
             if action == -1 {
                 let info =
-                    c.maintenance.status(StatusRequest {}).await.expect("a status").into_inner().downgrade_info.expect("it is there");
+                    c.maintenance.status(StatusRequest {}).await.expect("a status").into_inner().downgrade_info.expect("downgrade info");
                 note!(out, "{} {:?}", info.enabled, info.target_version);
                 continue;
             }

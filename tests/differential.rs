@@ -45,7 +45,7 @@ struct Side {
 }
 
 /// The number of events in a watch's first response, by stream and id, where that response lacks the previous values.
-type Silent = BTreeMap<(usize, i64), usize>;
+type MissingPrev = BTreeMap<(usize, i64), usize>;
 
 impl Side {
     async fn start(kind: Kind) -> Side {
@@ -117,9 +117,9 @@ impl Side {
             }
             Op::Alarms(r) => outcome(maintenance.alarm(r).await, render::alarm),
             Op::Watch(stream, r) => {
-                let earlier = r.prev_kv;
+                let wants_prev = r.prev_kv;
                 let created = self.streams[stream].create(r).await;
-                if earlier && !created.canceled {
+                if wants_prev && !created.canceled {
                     self.fresh.insert((stream, created.watch_id));
                 }
                 render::watch(&created)
@@ -135,7 +135,7 @@ impl Side {
                 self.fresh.retain(|watch| watch.0 != stream);
                 "REOPENED".into()
             }
-            Op::Barrier | Op::FullState => unreachable!("made of other steps"),
+            Op::Barrier | Op::FullState => unreachable!("composed of other steps"),
         }
     }
 
@@ -146,24 +146,24 @@ impl Side {
     }
 
     /// First responses, not printed yet, that should have previous values and have none.
-    fn silent(&self) -> Silent {
+    fn missing_prev(&self) -> MissingPrev {
         let mut fresh = self.fresh.clone();
-        let mut silent = Silent::new();
+        let mut missing_prev = MissingPrev::new();
         for (i, stream) in self.streams.iter().enumerate() {
             for answer in stream.seen.iter().filter(|a| !a.events.is_empty()) {
                 let first = fresh.remove(&(i, answer.watch_id));
-                let must = |e: &Event| e.r#type == 1 || e.kv.as_ref().is_some_and(|kv| common::pb::kv(kv).version > 1);
-                if first && answer.events.iter().any(must) && answer.events.iter().all(|e| e.prev_kv.is_none()) {
-                    silent.insert((i, answer.watch_id), answer.events.len());
+                let needs_prev = |e: &Event| e.r#type == 1 || e.kv.as_ref().is_some_and(|kv| common::pb::kv(kv).version > 1);
+                if first && answer.events.iter().any(needs_prev) && answer.events.iter().all(|e| e.prev_kv.is_none()) {
+                    missing_prev.insert((i, answer.watch_id), answer.events.len());
                 }
             }
         }
-        silent
+        missing_prev
     }
 
-    /// Prints the received events by stream and watch, without the previous values that `silent` names.
-    fn events(&mut self, silent: &Silent) -> String {
-        let mut silent = silent.clone();
+    /// Prints the received events by stream and watch, without the previous values that `missing_prev` names.
+    fn events(&mut self, missing_prev: &MissingPrev) -> String {
+        let mut missing_prev = missing_prev.clone();
         let mut out = String::new();
         for (i, stream) in self.streams.iter_mut().enumerate() {
             check_order(&stream.seen, &mut self.newest[i]);
@@ -179,7 +179,7 @@ impl Side {
                     self.fresh.remove(&(i, answer.watch_id));
                 }
                 for mut event in answer.events {
-                    if let Some(left) = silent.get_mut(&(i, answer.watch_id)).filter(|left| **left > 0) {
+                    if let Some(left) = missing_prev.get_mut(&(i, answer.watch_id)).filter(|left| **left > 0) {
                         *left -= 1;
                         event.prev_kv = None;
                     }
@@ -224,7 +224,7 @@ async fn deliver(stream: &mut WatchStream, revision: i64) {
             }
         }
     }
-    panic!("not all answers up to revision {revision}; seen: {:#?}", stream.seen.iter().map(render::watch).collect::<Vec<_>>());
+    panic!("missing responses up to revision {revision}; seen: {:#?}", stream.seen.iter().map(render::watch).collect::<Vec<_>>());
 }
 
 /// A revision must not be split, unless the response is a fragment, and a watch must not receive an event twice.
@@ -244,7 +244,7 @@ fn check_order(seen: &[WatchResponse], newest: &mut BTreeMap<i64, (i64, bool)>) 
     }
 }
 
-/// Both members, and the test's knowledge about them.
+/// Both members, and the state that the test tracks for them.
 struct Pair {
     reference: Side,
     subject: Side,
@@ -255,7 +255,7 @@ struct Pair {
     ops: usize,
     /// The number of differences found, and the number at which the test stops.
     differences: u64,
-    bearable: u64,
+    max_differences: u64,
     /// How often each kind of step and each error occurred.
     tally: BTreeMap<String, usize>,
 }
@@ -264,8 +264,8 @@ impl Pair {
     async fn start(reference: Kind, subject: Kind, seed: u64, ops: usize) -> Pair {
         let (reference, subject) = tokio::join!(Side::start(reference), Side::start(subject));
         let known = Known { revision: 1, compacted: -1, ..Default::default() };
-        let bearable = setting("QUORATE_DIFF_STOP_AT", 1);
-        Pair { reference, subject, known, seed, count: 0, ops, differences: 0, bearable, tally: BTreeMap::new() }
+        let max_differences = setting("QUORATE_DIFF_STOP_AT", 1);
+        Pair { reference, subject, known, seed, count: 0, ops, differences: 0, max_differences, tally: BTreeMap::new() }
     }
 
     /// Prints a difference, and fails the test when the limit is reached.
@@ -281,7 +281,7 @@ impl Pair {
             found.lines().nth(first),
         );
         self.differences += 1;
-        assert!(self.differences < self.bearable, "{message}");
+        assert!(self.differences < self.max_differences, "{message}");
         println!("{message}\n");
     }
 
@@ -307,7 +307,7 @@ impl Pair {
         match &op {
             Op::Barrier => return self.barrier().await,
             Op::FullState => return self.full_state().await,
-            // The events of a watch that ends, or of a compacted history, must not depend on timing.
+            // The events of a canceled watch, or of a compacted history, must not depend on timing.
             Op::Compact(_) | Op::CancelWatch(..) | Op::Reopen(_) => self.barrier().await,
             _ => {}
         }
@@ -343,15 +343,15 @@ impl Pair {
         }
         let revision = self.known.revision;
         tokio::join!(self.reference.delivered(revision), self.subject.delivered(revision));
-        let silent = self.reference.silent();
-        *self.tally.entry("first answers without earlier values".into()).or_default() += silent.len();
-        let (expected, found) = (self.reference.events(&silent), self.subject.events(&silent));
+        let missing_prev = self.reference.missing_prev();
+        *self.tally.entry("first responses without previous values".into()).or_default() += missing_prev.len();
+        let (expected, found) = (self.reference.events(&missing_prev), self.subject.events(&missing_prev));
         if expected != found {
             self.differ(&format!("all events up to revision {revision}"), &expected, &found);
         }
         *self.tally.entry("events".into()).or_default() += expected.lines().filter(|l| l.contains("prev: ")).count();
         *self.tally.entry("watches canceled by compaction".into()).or_default() += expected.matches("rev=0 ").count();
-        // Watches below the compacted revision have ended by now.
+        // Watches below the compacted revision have been canceled by now.
         let compacted = self.known.compacted;
         for watches in &mut self.known.watches {
             watches.retain(|w| w.1 == 0 || w.1 >= compacted || !expected.contains(&format!("rev=0 id={} ", w.0)));
@@ -401,7 +401,8 @@ fn setting(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, |v| v.parse().unwrap_or_else(|e| panic!("{name}={v}: {e}")))
 }
 
-/// One seed, from two empty members to the comparison after their restart, and of their snapshots. Returns how often each kind of step occurred.
+/// Runs one seed, from two empty members to the comparison after their restart, and of their snapshots. Returns how often each kind of step
+/// occurred.
 async fn run_seed(reference: &Reference, subject: Kind, seed: u64, ops: usize) -> BTreeMap<String, usize> {
     let mut pair = Pair::start(Kind::Etcd(reference.etcd.clone()), subject, seed, ops).await;
     let mut generator = Generator::new(seed);
@@ -414,11 +415,11 @@ async fn run_seed(reference: &Reference, subject: Kind, seed: u64, ops: usize) -
     }
     pair.full_state().await;
     pair.restart().await;
-    // An etcd reads both snapshots.
+    // Restore both snapshots into etcd.
     let restored = async |side: &Side| content(&moved(reference, &side.process, Kind::Etcd(reference.etcd.clone())).await).await;
     compare(seed, "the snapshots", &restored(&pair.reference).await, &restored(&pair.subject).await);
     assert_eq!(pair.differences, 0, "differences were printed above");
-    println!("seed {seed}: {} operations, the same; revision {}, compacted {}", pair.count, pair.known.revision, pair.known.compacted);
+    println!("seed {seed}: {} operations, no differences; revision {}, compacted {}", pair.count, pair.known.revision, pair.known.compacted);
     pair.tally
 }
 
@@ -443,7 +444,7 @@ fn random_requests() {
         let tallies: Vec<_> = std::thread::scope(|threads| {
             let running: Vec<_> = some.iter().map(|seed| threads.spawn(move || run(*seed))).collect();
             // The failed thread has already printed its error.
-            running.into_iter().map(|thread| thread.join().expect("the members do not differ")).collect()
+            running.into_iter().map(|thread| thread.join().expect("the members should not differ")).collect()
         });
         for (what, count) in tallies.into_iter().flatten() {
             *tally.entry(what).or_default() += count;

@@ -1,4 +1,4 @@
-//! There and back: what a member has goes as a snapshot into an etcd, and what that has into a member, whole each time.
+//! Snapshot round trips: data moves between quorate and etcd through snapshots, in both directions, without loss.
 //!
 //! `QUORATE_SNAPSHOT_SEEDS` sets the number of random histories (default 2); `QUORATE_SNAPSHOT_SEED` runs only that one.
 #![cfg(feature = "cli")]
@@ -18,10 +18,10 @@ use quorate::proto::authpb::Permission;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tonic::transport::Channel;
 
-/// Changes of a random history.
+/// The number of changes in a random history.
 const CHANGES: usize = 400;
 
-/// Puts, deletions, Txns, leases and compactions; then users and roles.
+/// Applies random puts, deletes, Txns, lease operations and compactions; then adds a user and a role.
 async fn change(member: &Process, rng: &mut StdRng) {
     let Clients { mut kv, mut lease, channel, .. } = member.clients().await;
     let mut revision =
@@ -34,7 +34,7 @@ async fn change(member: &Process, rng: &mut StdRng) {
         let delete = DeleteRangeRequest { key: key.into(), ..Default::default() };
         let header = match rng.random_range(0..20) {
             0 => {
-                // The leases of the earlier history are there.
+                // Let the server choose the ID, because leases from the earlier history still exist.
                 let granted = lease.lease_grant(LeaseGrantRequest { id: 0, ttl: rng.random_range(1000..90_000) }).await.unwrap();
                 leases.push(granted.into_inner().id);
                 continue;
@@ -44,7 +44,7 @@ async fn change(member: &Process, rng: &mut StdRng) {
                 lease.lease_revoke(LeaseRevokeRequest { id }).await.unwrap().into_inner().header
             }
             2 => {
-                // Refused if there was a later one.
+                // Fails if a later revision was already compacted.
                 let _ =
                     kv.compact(CompactionRequest { revision: revision - rng.random_range(0..50), physical: rng.random_bool(0.5) }).await;
                 continue;
@@ -78,14 +78,14 @@ fn seeds() -> std::ops::RangeInclusive<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn there_and_back() {
+async fn snapshots_round_trip_through_etcd() {
     let Some(reference) = common::reference() else { return };
     let subject = Kind::subject(Some(&reference)).unwrap();
     for seed in seeds() {
         let mut rng = StdRng::seed_from_u64(seed);
         let etcd = Kind::Etcd(reference.etcd.clone());
         let mut member = Process::start(etcd.clone(), &[]).await;
-        // The last reads a file that quorate has written, and etcd has gone on with.
+        // The last step restores data that quorate wrote and etcd then modified.
         for (step, into) in [&subject, &etcd, &subject].into_iter().enumerate() {
             change(&member, &mut rng).await;
             let expected = content(&member).await;
@@ -95,9 +95,9 @@ async fn there_and_back() {
     }
 }
 
-/// `etcdutl` of 3.5 has no `hashkv`. The etcd that it restores from the file tells the hash with every release.
+/// `etcdutl` 3.5 has no `hashkv`, so the test also queries an etcd restored from the file, which works with every release.
 #[tokio::test(flavor = "multi_thread")]
-async fn etcd_hashes_a_snapshot_as_the_member_does() {
+async fn etcd_computes_same_hash_for_snapshot() {
     let Some(reference) = common::reference() else { return };
     let has_hashkv = run(&reference.etcdutl, &["--help"]).contains("hashkv");
     let hash_of = async |member: &Process| {
@@ -107,25 +107,25 @@ async fn etcd_hashes_a_snapshot_as_the_member_does() {
     for seed in seeds() {
         let member = Process::start(Kind::subject(Some(&reference)).unwrap(), &[]).await;
         change(&member, &mut StdRng::seed_from_u64(seed)).await;
-        // At a compaction's own revision a member answers with the hash of before.
+        // Advance the revision: at the compaction revision itself a member returns the hash from before the compaction.
         run(&reference.etcdctl, &["--endpoints", &member.url(), "put", "a", "1"]);
         let expected = hash_of(&member).await;
         let etcd = moved(&reference, &member, Kind::Etcd(reference.etcd.clone())).await;
         assert_eq!(hash_of(&etcd).await, expected, "seed {seed}");
         if has_hashkv {
-            // A file of its own: the command writes to it.
+            // Use a separate file, because the command writes to it.
             let file = member.scratch().join("hashed.db");
             let path = file.to_str().unwrap();
             run(&reference.etcdctl, &["--endpoints", &member.url(), "snapshot", "save", path]);
-            let said: serde_json::Value = serde_json::from_str(&run(&reference.etcdutl, &["hashkv", path, "-w", "json"])).unwrap();
-            let field = |name: &str| said[name].as_i64().unwrap_or_else(|| panic!("{said}"));
+            let output: serde_json::Value = serde_json::from_str(&run(&reference.etcdutl, &["hashkv", path, "-w", "json"])).unwrap();
+            let field = |name: &str| output[name].as_i64().unwrap_or_else(|| panic!("{output}"));
             assert_eq!((field("hash"), field("hashRevision"), field("compactRevision")), expected, "seed {seed}");
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn alarms_go_along() {
+async fn alarms_survive_snapshot_restore() {
     let Some(reference) = common::reference() else { return };
     let mut member = Process::start(Kind::Etcd(reference.etcd.clone()), &[]).await;
     let alarm = AlarmRequest { action: alarm_request::AlarmAction::Activate as i32, member_id: 7, alarm: AlarmType::Nospace as i32 };
@@ -141,14 +141,14 @@ async fn alarms_go_along() {
     member.clients().await.kv.put(put).await.unwrap();
 }
 
-/// With users enabled, and with nothing at all.
+/// Snapshots of an empty store, and of a store with authentication enabled.
 #[tokio::test(flavor = "multi_thread")]
-async fn passwords_and_an_empty_store() {
+async fn empty_store_and_passwords_survive_restore() {
     let Some(reference) = common::reference() else { return };
     let subject = Kind::subject(Some(&reference)).unwrap();
     let first = Process::start(subject, &[]).await;
     let empty = moved(&reference, &first, Kind::Etcd(reference.etcd.clone())).await;
-    compare(0, "nothing", &content(&first).await, &content(&empty).await);
+    compare(0, "an empty store", &content(&first).await, &content(&empty).await);
     for args in ["put a 1", "user add root:secret", "user grant-role root root", "auth enable"] {
         run(&reference.etcdctl, &[&["--endpoints", &first.url()], &args.split(' ').collect::<Vec<_>>()[..]].concat());
     }
@@ -162,7 +162,7 @@ async fn passwords_and_an_empty_store() {
     let cluster = format!("{}={peer}", second.name);
     let args = ["snapshot", "restore", path, "--data-dir", data_dir.to_str().unwrap(), "--name", &second.name];
     run(&reference.etcdutl, &[&args[..], &["--initial-cluster", &cluster, "--initial-advertise-peer-urls", &peer]].concat());
-    // It answers nobody without a password, as the start expects.
+    // Start etcd directly: the readiness check of `Process` sends no password, and would be refused.
     let client = ["--endpoints", &second.url(), "--user", "root:secret", "get", "a"].map(str::to_owned);
     let mut etcd = Command::new(&reference.etcd)
         .args(["--name", &second.name, "--data-dir", data_dir.to_str().unwrap(), "--initial-cluster", &cluster])
@@ -184,7 +184,7 @@ async fn passwords_and_an_empty_store() {
     assert_eq!(found, "a\n1\n");
 }
 
-/// Writes until the member does not answer any more. Returns the newest acknowledged value of each key, by number, and the one that was under way.
+/// Writes until the member stops responding. Returns, for each key, the last acknowledged value and the value in flight, if any.
 async fn write_until_killed(mut kv: KvClient<Channel>, writer: usize) -> BTreeMap<String, (u64, Option<u64>)> {
     let mut written: BTreeMap<String, (u64, Option<u64>)> = BTreeMap::new();
     for number in 1.. {
@@ -200,9 +200,9 @@ async fn write_until_killed(mut kv: KvClient<Channel>, writer: usize) -> BTreeMa
     written
 }
 
-/// However an etcd has ended, its data directory has all that it acknowledged, some of it in the log alone.
+/// However etcd exited, its data directory has everything that it acknowledged, some of it only in the WAL.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_killed_etcd_is_imported() {
+async fn killed_etcd_is_imported() {
     let Some(reference) = common::reference() else { return };
     let subject = Kind::subject(Some(&reference)).unwrap();
     if subject.is_etcd() {
@@ -225,10 +225,10 @@ async fn a_killed_etcd_is_imported() {
             command.arg("import").arg(&from).arg("--data-dir").arg(&to).args(["--name", &member.name, "--initial-cluster", &cluster]);
             command.output().unwrap()
         };
-        // Not while it runs.
+        // The import is refused while etcd runs.
         let refused = import();
         assert!(!refused.status.success() && String::from_utf8_lossy(&refused.stderr).contains("in use"), "{refused:?}");
-        // Less history to compare, and a compaction that may be in the log alone.
+        // Compacting leaves less history to compare, and the compaction may exist only in the WAL.
         let revision = kv.range(load).await.unwrap().into_inner().header.unwrap().revision - 30;
         kv.compact(CompactionRequest { revision, physical: false }).await.unwrap();
         tokio::time::sleep(Duration::from_millis(seed % 20)).await;
@@ -239,16 +239,16 @@ async fn a_killed_etcd_is_imported() {
         let mut kv = member.clients().await.kv;
         let mut writes = 0;
         for writer in writers {
-            for (key, (acknowledged, open)) in writer.await.unwrap() {
+            for (key, (acknowledged, in_flight)) in writer.await.unwrap() {
                 let found = kv.range(RangeRequest { key: key.clone().into(), ..Default::default() }).await.unwrap().into_inner();
                 let value = found.kvs.first().map(|found| String::from_utf8(kv_of(found).value.to_vec()).unwrap().parse::<u64>().unwrap());
                 let value = value.unwrap_or(0);
-                assert!(value == acknowledged || Some(value) == open, "seed {seed}, {key}: {value}, and {acknowledged} was acknowledged");
+                assert!(value == acknowledged || Some(value) == in_flight, "seed {seed}, {key}: found {value}, but {acknowledged} was acknowledged");
                 writes += acknowledged;
             }
         }
         assert!(writes >= 45, "{writes}");
-        // The etcd itself comes to the same.
+        // etcd itself recovers the same state.
         etcd.restart().await;
         compare(seed, "imported", &content(&etcd).await, &content(&member).await);
     }

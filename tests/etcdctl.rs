@@ -6,7 +6,7 @@
 //!
 //! | Line | Meaning |
 //! |---|---|
-//! | `$ words` | run `etcdctl words` to its end; compare its output, its error output, and its exit code |
+//! | `$ words` | run `etcdctl words` to completion; compare its output, its error output, and its exit code |
 //! | `$? words` | the same without the error output, which has sizes and times |
 //! | `$% words` | the same, but the results of measurements are ignored, because they depend on the machine |
 //! | `< text` | a line of input for the command above |
@@ -33,11 +33,11 @@ use std::time::{Duration, Instant};
 use common::pb::{AlarmRequest, MemberListRequest, StatusRequest};
 use common::{Kind, Process};
 
-/// Time limit of a command; the slow one needs a minute.
-const LIMIT: Duration = Duration::from_secs(150);
+/// Timeout for a command; the slow one needs a minute.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(150);
 
-/// Time limit for expected output.
-const OUTPUT_LIMIT: Duration = Duration::from_secs(60);
+/// Timeout for expected output.
+const OUTPUT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The output of `etcdctl version`, whatever the member's own version.
 const ETCDCTL_VERSION: &str = "3.5.30";
@@ -108,7 +108,7 @@ impl Side {
         if !line.contains("--endpoints") {
             command.arg("--endpoints").arg(self.process.url());
         }
-        // The defaults are too short for a busy machine. A line may have its own: the last flag counts.
+        // The defaults are too short for a busy machine. A line may override them: the last flag wins.
         command.args(["--dial-timeout=60s", "--command-timeout=60s"]);
         let dest = self.dest.as_ref().map_or(String::new(), |d| d.url());
         for word in words(line) {
@@ -120,7 +120,7 @@ impl Side {
         command
     }
 
-    /// Runs a command to its end and returns its output with placeholders.
+    /// Runs a command to completion and returns its output with placeholders.
     fn run(&mut self, line: &str, input: &str, with_stderr: bool) -> String {
         let mut child = self.command(line).spawn().expect("etcdctl starts");
         let mut stdin = child.stdin.take().expect("stdin is piped");
@@ -128,7 +128,7 @@ impl Side {
         let _ = stdin.write_all(input.as_bytes());
         drop(stdin);
         let (out, err) = (collect(child.stdout.take()), collect(child.stderr.take()));
-        let deadline = Instant::now() + LIMIT;
+        let deadline = Instant::now() + COMMAND_TIMEOUT;
         let status = loop {
             if let Some(status) = child.try_wait().expect("waiting for a child works") {
                 break status.to_string();
@@ -136,7 +136,7 @@ impl Side {
             if Instant::now() > deadline {
                 let _ = child.kill();
                 let _ = child.wait();
-                break format!("not ended after {LIMIT:?}");
+                break format!("timed out after {COMMAND_TIMEOUT:?}");
             }
             std::thread::sleep(Duration::from_millis(2));
         };
@@ -159,7 +159,7 @@ impl Side {
         std::thread::spawn(move || {
             let mut buffer = [0; 4096];
             while let Ok(n @ 1..) = stdout.read(&mut buffer) {
-                to.lock().expect("no panic while it is held").extend_from_slice(&buffer[..n]);
+                to.lock().expect("the mutex is not poisoned").extend_from_slice(&buffer[..n]);
             }
         });
         let stdin = child.stdin.take();
@@ -172,22 +172,22 @@ impl Side {
 
     /// Waits until a background command has printed `lines` lines, stops it and returns them.
     fn finish(&mut self, name: &str, lines: usize) -> String {
-        let deadline = Instant::now() + OUTPUT_LIMIT;
+        let deadline = Instant::now() + OUTPUT_TIMEOUT;
         let process = self.process.name.clone();
         let running = self.running(name);
         loop {
-            let printed = String::from_utf8_lossy(&running.printed.lock().expect("no panic while it is held")).into_owned();
+            let printed = String::from_utf8_lossy(&running.printed.lock().expect("the mutex is not poisoned")).into_owned();
             if printed.lines().count() >= lines {
                 break;
             }
-            assert!(Instant::now() < deadline, "{process}: {name} has not printed {lines} lines within {OUTPUT_LIMIT:?}:\n{printed}");
+            assert!(Instant::now() < deadline, "{process}: {name} has not printed {lines} lines within {OUTPUT_TIMEOUT:?}:\n{printed}");
             std::thread::sleep(Duration::from_millis(5));
         }
         let pid = rustix::process::Pid::from_child(&running.child);
         // SIGTERM instead of an interrupt, which background processes of a shell and their children ignore.
         let _ = rustix::process::kill_process(pid, rustix::process::Signal::TERM);
         let _ = running.child.wait();
-        let printed = String::from_utf8_lossy(&running.printed.lock().expect("no panic while it is held")).into_owned();
+        let printed = String::from_utf8_lossy(&running.printed.lock().expect("the mutex is not poisoned")).into_owned();
         self.mask(&printed)
     }
 
@@ -374,7 +374,7 @@ async fn step(side: &mut Side, line: &str, input: &str) -> String {
             side.finish(name, lines.parse().expect("a number of lines"))
         }
         "?" => {
-            let deadline = Instant::now() + OUTPUT_LIMIT;
+            let deadline = Instant::now() + OUTPUT_TIMEOUT;
             while Instant::now() < deadline {
                 let printed = side.run(rest, input, false);
                 if printed.lines().count() > 1 {
@@ -382,16 +382,16 @@ async fn step(side: &mut Side, line: &str, input: &str) -> String {
                 }
                 std::thread::sleep(Duration::from_millis(50));
             }
-            panic!("{line} printed nothing within {OUTPUT_LIMIT:?}")
+            panic!("{line} printed nothing within {OUTPUT_TIMEOUT:?}")
         }
         ">" => {
-            assert_eq!(rest, "alarm nospace", "the only other step there is");
+            assert_eq!(rest, "alarm nospace", "unknown step");
             let mut clients = side.process.clients().await;
             let own = clients.cluster.member_list(MemberListRequest::default()).await.expect("a member list").into_inner().members[0].id;
             clients.maintenance.alarm(AlarmRequest { action: 1, alarm: 1, member_id: own }).await.expect("an alarm");
             String::new()
         }
-        _ => panic!("what is {line:?}?"),
+        _ => panic!("unknown line {line:?}"),
     }
 }
 
@@ -424,7 +424,7 @@ async fn run_file(name: &str, file: &str) {
             commands += 1;
         }
     }
-    println!("{name}: {commands} steps, the same");
+    println!("{name}: {commands} steps, no differences");
 }
 
 /// Generates a test for each file.

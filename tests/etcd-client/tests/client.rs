@@ -1,5 +1,5 @@
-//! The etcd-client crate, the most common Rust client of etcd, against a quorate server: the program that `QUORATE_BIN` names, or else what `cargo build`
-//! makes. Run it in this folder with `cargo test`.
+//! Runs the etcd-client crate, the most common Rust client for etcd, against a quorate server: the program that `QUORATE_BIN` names, or
+//! else the output of `cargo build`. Run it in this directory with `cargo test`.
 
 use std::net::TcpListener;
 use std::path::Path;
@@ -28,7 +28,7 @@ impl Drop for Server {
 }
 
 #[tokio::test]
-async fn the_etcd_client_crate_works_unchanged() {
+async fn etcd_client_crate_works_unchanged() {
     let dir = tempfile::tempdir().unwrap();
     let ports = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
     let [client_url, peer_url] = ports.each_ref().map(|port| format!("http://{}", port.local_addr().unwrap()));
@@ -37,7 +37,7 @@ async fn the_etcd_client_crate_works_unchanged() {
     let mut client = Client::connect([&client_url], None).await.unwrap();
     let began = Instant::now();
     while let Err(err) = client.get("", Some(GetOptions::new().with_all_keys())).await {
-        assert!(began.elapsed() < Duration::from_secs(30), "the server does not answer: {err}");
+        assert!(began.elapsed() < Duration::from_secs(30), "the server did not respond: {err}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 
@@ -78,7 +78,7 @@ async fn the_etcd_client_crate_works_unchanged() {
     while let Some(part) = snapshot.message().await.unwrap() {
         bytes += part.blob().len();
     }
-    assert_eq!(bytes % 512, 32, "padded, and a sha256 behind it");
+    assert_eq!(bytes % 512, 32, "expected padded data followed by a SHA-256");
     assert_eq!(client.member_list().await.unwrap().members().len(), 1);
     client.compact(3, None).await.unwrap();
 
