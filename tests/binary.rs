@@ -1,4 +1,4 @@
-//! The binary from outside: its output, exit codes and signal handling.
+//! Black-box tests of the binary: its output, exit codes and signal handling.
 #![cfg(feature = "cli")]
 
 use std::io::{BufRead, BufReader, Read};
@@ -71,7 +71,7 @@ fn help_and_version_go_to_stdout() {
 }
 
 #[test]
-fn a_wrong_configuration_exits_with_2_and_names_the_culprit() {
+fn invalid_config_exits_with_2_and_names_the_setting() {
     for (args, culprit) in [
         (&["--nope"][..], "--nope"),
         (&["--listen-client-url=x"], "--listen-client-urls"),
@@ -97,7 +97,7 @@ fn a_wrong_configuration_exits_with_2_and_names_the_culprit() {
 }
 
 #[test]
-fn a_start_that_fails_exits_with_1() {
+fn failed_start_exits_with_1() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("taken"), "").unwrap();
     let (code, _, stderr) = outcome(quorate(dir.path(), &["--data-dir=taken/data"]).output().unwrap());
@@ -110,7 +110,7 @@ fn a_start_that_fails_exits_with_1() {
 }
 
 #[test]
-fn a_signal_stops_it_cleanly() {
+fn signal_triggers_clean_shutdown() {
     for signal in ["-TERM", "-INT"] {
         let dir = tempfile::tempdir().unwrap();
         let mut command = quorate(dir.path(), &["--name=a", "--max-wals=3", "--memory-mlock"]);
@@ -141,7 +141,7 @@ fn a_signal_stops_it_cleanly() {
 
 /// etcd's own unit has `Type=notify`.
 #[test]
-fn systemd_is_told_when_it_is_ready() {
+fn notifies_systemd_when_ready() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("notify");
     let socket = std::os::unix::net::UnixDatagram::bind(&path).unwrap();
@@ -149,42 +149,42 @@ fn systemd_is_told_when_it_is_ready() {
     let mut command = quorate(dir.path(), &["--name=a"]);
     command.env("NOTIFY_SOCKET", &path);
     let (mut child, _stderr, _) = start(command);
-    let heard = || {
+    let next_notification = || {
         let mut state = [0; 64];
         let len = socket.recv(&mut state).unwrap();
         String::from_utf8(state[..len].to_vec()).unwrap()
     };
-    assert_eq!(heard(), "READY=1");
+    assert_eq!(next_notification(), "READY=1");
     send("-TERM", &child);
-    assert_eq!(heard(), "STOPPING=1");
+    assert_eq!(next_notification(), "STOPPING=1");
     assert_eq!(child.0.wait().unwrap().code(), Some(0));
 }
 
 #[test]
-fn the_watchdog_is_fed_by_a_member_and_by_a_node() {
+fn member_and_node_ping_watchdog() {
     for args in [&["--listen-client-urls=http://127.0.0.1:0", "--listen-peer-urls=http://127.0.0.1:0"][..], &["embed"]] {
         let dir = tempfile::tempdir().unwrap();
         let socket = std::os::unix::net::UnixDatagram::bind(dir.path().join("notify")).unwrap();
         socket.set_read_timeout(Some(std::time::Duration::from_secs(120))).unwrap();
-        // The node's etcd never answers, which is no reason to restart the node.
+        // The node's etcd never responds, which must not cause a restart.
         let etcd = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let mut command = quorate(dir.path(), args);
         command.envs([("NOTIFY_SOCKET", "notify"), ("WATCHDOG_USEC", "300000"), ("KV_BACKEND", "etcd")]);
         let child = Running(command.env("KV_ADDR", etcd.local_addr().unwrap().to_string()).spawn().unwrap());
-        let heard = std::iter::repeat_with(|| {
+        let notifications = std::iter::repeat_with(|| {
             let mut state = [0; 64];
             let len = socket.recv(&mut state).unwrap();
             String::from_utf8(state[..len].to_vec()).unwrap()
         });
-        let mut heard = heard.skip_while(|state| state == "WATCHDOG=1");
-        assert_eq!(heard.by_ref().take(4).collect::<Vec<_>>(), ["READY=1", "WATCHDOG=1", "WATCHDOG=1", "WATCHDOG=1"], "{args:?}");
+        let mut notifications = notifications.skip_while(|state| state == "WATCHDOG=1");
+        assert_eq!(notifications.by_ref().take(4).collect::<Vec<_>>(), ["READY=1", "WATCHDOG=1", "WATCHDOG=1", "WATCHDOG=1"], "{args:?}");
         send("-TERM", &child);
-        assert_eq!(heard.find(|state| state != "WATCHDOG=1").unwrap(), "STOPPING=1");
+        assert_eq!(notifications.find(|state| state != "WATCHDOG=1").unwrap(), "STOPPING=1");
     }
 }
 
 #[test]
-fn a_crowded_metrics_port_keeps_no_peer_out() {
+fn saturated_metrics_port_does_not_block_peers() {
     use std::io::Write;
     use std::os::unix::net::UnixStream;
     let dir = tempfile::tempdir().unwrap();
@@ -193,18 +193,18 @@ fn a_crowded_metrics_port_keeps_no_peer_out() {
     command.arg(format!("--listen-metrics-urls=unix://{}/metrics", dir.path().display()));
     command.current_dir(dir.path()).env_clear().stderr(Stdio::piped());
     let (_child, _stderr, lines) = start(command);
-    fn answers(mut stream: impl Read + Write) -> bool {
+    fn responds(mut stream: impl Read + Write) -> bool {
         stream.write_all(b"GET /version HTTP/1.1\r\nHost: a\r\n\r\n").and_then(|()| stream.read_exact(&mut [0])).is_ok()
     }
-    let crowd: Vec<_> =
-        (0..200).map(|_| UnixStream::connect(dir.path().join("metrics")).unwrap()).take_while(|stream| answers(stream)).collect();
-    assert!((16..200).contains(&crowd.len()), "{}", crowd.len());
+    let connections: Vec<_> =
+        (0..200).map(|_| UnixStream::connect(dir.path().join("metrics")).unwrap()).take_while(|stream| responds(stream)).collect();
+    assert!((16..200).contains(&connections.len()), "{}", connections.len());
     let ready: serde_json::Value = serde_json::from_str(lines.last().unwrap()).unwrap();
-    assert!(answers(std::net::TcpStream::connect(ready["peers"].as_str().unwrap().trim_matches(['[', ']'])).unwrap()));
+    assert!(responds(std::net::TcpStream::connect(ready["peers"].as_str().unwrap().trim_matches(['[', ']'])).unwrap()));
 }
 
 #[test]
-fn the_log_goes_where_it_is_told() {
+fn log_is_written_to_all_outputs() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("log"), "before\n").unwrap();
     std::fs::write(
@@ -218,13 +218,13 @@ fn the_log_goes_where_it_is_told() {
     stderr.read_to_string(&mut rest).unwrap();
     child.0.stdout.take().unwrap().read_to_string(&mut stdout).unwrap();
     assert_eq!(child.0.wait().unwrap().code(), Some(0));
-    let said = lines.concat() + &rest;
-    assert_eq!(stdout, said);
-    assert_eq!(std::fs::read_to_string(dir.path().join("log")).unwrap(), format!("before\n{said}"));
+    let logged = lines.concat() + &rest;
+    assert_eq!(stdout, logged);
+    assert_eq!(std::fs::read_to_string(dir.path().join("log")).unwrap(), format!("before\n{logged}"));
 }
 
 #[test]
-fn errors_alone_are_logged_when_asked() {
+fn error_log_level_suppresses_warnings() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("taken"), "").unwrap();
     let args = ["--data-dir=taken/data", "--log-level=error", "--log-format=console", "--memory-mlock"];
@@ -234,7 +234,7 @@ fn errors_alone_are_logged_when_asked() {
 }
 
 #[test]
-fn a_full_log_is_replaced() {
+fn full_log_file_is_rotated() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("q.log"), vec![b'x'; 1 << 20]).unwrap();
     let args = ["--log-outputs=stderr,q.log", "--enable-log-rotation", "--log-rotation-config-json={\"maxsize\":1}"];

@@ -21,8 +21,8 @@ mod ports;
 #[path = "common/three.rs"]
 mod three;
 
-/// A member that keeps its leader while the machine stalls for some seconds, and gives each request 25 s.
-fn patient(dir: &Path, ports: &[u16; 3], at: usize) -> Config {
+/// Configures a member that keeps its leader through a stall of several seconds, and has a request timeout of 25 s.
+fn stall_tolerant_config(dir: &Path, ports: &[u16; 3], at: usize) -> Config {
     let mut config = config(dir, ports, at);
     config.election_timeout_ms = 10_000;
     config
@@ -39,7 +39,7 @@ async fn get(client: &Client, key: &str) -> Option<String> {
 
 /// Once a command is in the log every member has to apply it, so the leader validates commands that other members forward.
 #[tokio::test(flavor = "multi_thread")]
-async fn commands_of_other_members_are_checked() {
+async fn forwarded_commands_are_validated() {
     let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
     let alone = || {
         let mut config = config(dir.path(), &ports, 0);
@@ -86,7 +86,7 @@ async fn commands_of_other_members_are_checked() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn any_member_takes_every_request() {
+async fn any_member_serves_any_request() {
     let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
     let servers = start_all(|at| config(dir.path(), &ports, at)).await;
     let clients: Vec<Client> = servers.iter().map(Server::client).collect();
@@ -103,13 +103,13 @@ async fn any_member_takes_every_request() {
     }
     let lease = insist("a grant", || clients[0].lease_grant(0, 1000)).await;
     for client in &clients {
-        let left = insist("a look", || client.lease_time_to_live(lease.id)).await.unwrap();
+        let left = insist("a TTL query", || client.lease_time_to_live(lease.id)).await.unwrap();
         assert!(left.remaining > 500, "{left:?}");
     }
     // A lease expires whichever member granted it, even if the leader had no leases before.
     insist("a revocation", || async {
         match clients[0].lease_revoke(lease.id).await {
-            // An earlier attempt without an answer has revoked it.
+            // An earlier attempt revoked it, but the response was lost.
             Err(Error::Apply(ApplyError::LeaseNotFound)) => Ok(()),
             revoked => revoked.map(drop),
         }
@@ -125,11 +125,11 @@ async fn any_member_takes_every_request() {
         .await;
         let began = std::time::Instant::now();
         while get(client, &key).await.is_some() {
-            assert!(began.elapsed() < std::time::Duration::from_secs(60), "the lease granted by member {at} does not expire");
+            assert!(began.elapsed() < std::time::Duration::from_secs(60), "the lease granted by member {at} did not expire");
             tokio::time::sleep(std::time::Duration::from_millis(50)).await;
         }
     }
-    three::until("all know the same leader", || {
+    three::until("all members agree on the leader", || {
         let leaders: Vec<u64> = clients.iter().map(|client| client.last_status().leader).collect();
         leaders.iter().all(|leader| *leader == leaders[0] && *leader != 0)
     })
@@ -138,7 +138,7 @@ async fn any_member_takes_every_request() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn any_member_may_be_gone() {
+async fn cluster_survives_loss_of_any_member() {
     let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
     let mut servers: Vec<Option<Server>> = start_all(|at| config(dir.path(), &ports, at)).await.into_iter().map(Some).collect();
     put(&servers[0].as_ref().unwrap().client(), "before", "0").await;
@@ -170,15 +170,15 @@ async fn any_member_may_be_gone() {
 
 /// Many concurrent requests to followers, which forward them in batches: each request gets its own result, errors included.
 #[tokio::test(flavor = "multi_thread")]
-async fn each_of_many_gets_its_own_outcome() {
-    const MANY: usize = 1500;
+async fn batched_requests_get_their_own_results() {
+    const REQUESTS: usize = 1500;
     let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
-    let servers = start_all(|at| patient(dir.path(), &ports, at)).await;
+    let servers = start_all(|at| stall_tolerant_config(dir.path(), &ports, at)).await;
     put(&servers[0].client(), "first", "0").await;
-    let mut asked = tokio::task::JoinSet::new();
-    for number in 0..MANY {
+    let mut tasks = tokio::task::JoinSet::new();
+    for number in 0..REQUESTS {
         let client = servers[number % 3].client();
-        asked.spawn(async move {
+        tasks.spawn(async move {
             let key = Bytes::from(format!("key {}", number % 700));
             let value = Bytes::from(number.to_string());
             match number % 3 {
@@ -204,14 +204,14 @@ async fn each_of_many_gets_its_own_outcome() {
             }
         });
     }
-    while let Some(done) = asked.join_next().await {
+    while let Some(done) = tasks.join_next().await {
         done.unwrap();
     }
     // The same for lease renewals, of existing and missing leases.
     let lease = servers[0].client().lease_grant(0, 100).await.unwrap().id;
-    for number in 0..MANY {
+    for number in 0..REQUESTS {
         let client = servers[number % 3].client();
-        asked.spawn(async move {
+        tasks.spawn(async move {
             let renewed = client.lease_keep_alive(if number % 2 == 0 { lease } else { 4711 }).await;
             match renewed {
                 Ok(ttl) => assert_eq!((number % 2, ttl), (0, 100)),
@@ -219,7 +219,7 @@ async fn each_of_many_gets_its_own_outcome() {
             }
         });
     }
-    while let Some(done) = asked.join_next().await {
+    while let Some(done) = tasks.join_next().await {
         done.unwrap();
     }
     stop_all(servers).await;
@@ -227,7 +227,7 @@ async fn each_of_many_gets_its_own_outcome() {
 
 /// Without a quorum, writes and linearizable reads fail, and serializable reads still work.
 #[tokio::test(flavor = "multi_thread")]
-async fn without_a_quorum_nothing_is_promised() {
+async fn only_serializable_reads_work_without_quorum() {
     let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
     let mut servers = start_all(|at| config(dir.path(), &ports, at)).await;
     let client = servers[0].client();
@@ -243,7 +243,7 @@ async fn without_a_quorum_nothing_is_promised() {
 
 /// The space quota applies to the whole cluster, whichever member receives the writes: when there is room again, all members accept writes.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_quota_that_is_used_up_at_a_follower_heals() {
+async fn cluster_recovers_from_quota_exceeded_via_follower() {
     let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
     let small = |at| {
         let mut config = config(dir.path(), &ports, at);
@@ -272,7 +272,7 @@ async fn a_quota_that_is_used_up_at_a_follower_heals() {
         insist("a read", || follower.range(RangeRequest { key: "first".into(), ..Default::default() })).await.header.unwrap().revision;
     insist("a compaction", || async {
         match follower.compact(revision).await {
-            // By an earlier attempt without an answer.
+            // An earlier attempt compacted, but the response was lost.
             Err(Error::Apply(ApplyError::Compacted)) => Ok(()),
             compacted => compacted.map(drop),
         }
@@ -285,9 +285,9 @@ async fn a_quota_that_is_used_up_at_a_follower_heals() {
     stop_all(servers).await;
 }
 
-/// Members that know only a token find each other at another cluster, whose discovery then is full.
+/// Members that share only a token discover each other through another cluster. A late member is refused because the cluster is full.
 #[tokio::test(flavor = "multi_thread")]
-async fn members_find_each_other_by_a_token() {
+async fn members_bootstrap_via_discovery() {
     let (dir, other, ports) = (tempfile::tempdir().unwrap(), ports(), ports());
     let mut config_of_service = Config::default();
     config_of_service.data_dir = Some(dir.path().join("service"));
@@ -322,20 +322,20 @@ fn series(server: &Server, name: &str) -> Vec<(String, f64)> {
     split.map(|(labels, value)| (labels.to_owned(), value.parse().unwrap())).collect()
 }
 
-/// Members count their traffic with each other in metrics with the names and labels of three real etcd members.
+/// Peer traffic metrics have the same names and labels as in a three-member etcd cluster.
 #[tokio::test(flavor = "multi_thread")]
-async fn members_count_each_other() {
+async fn peer_metrics_match_etcd() {
     let sum = |server: &Server, name: &str| series(server, name).iter().map(|(_, value)| value).sum::<f64>();
     let mut tries = 0;
     let (_dir, mut servers) = loop {
         let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
-        let servers = start_all(|at| patient(dir.path(), &ports, at)).await;
+        let servers = start_all(|at| stall_tolerant_config(dir.path(), &ports, at)).await;
         put(&servers[0].client(), "key", "value").await;
         // Each member has received messages from the two others.
         for server in &servers {
-            three::until("the others are there", || sum(server, "etcd_network_active_peers") == 2.0).await;
+            three::until("both peers are active", || sum(server, "etcd_network_active_peers") == 2.0).await;
             assert!(sum(server, "etcd_network_peer_round_trip_time_seconds_count") >= 2.0);
-            three::until("it has a leader", || {
+            three::until("the member has a leader", || {
                 sum(server, "etcd_server_has_leader") == 1.0 && sum(server, "etcd_server_leader_changes_seen_total") >= 1.0
             })
             .await;
@@ -343,19 +343,19 @@ async fn members_count_each_other() {
         if servers.iter().all(|server| sum(server, "etcd_network_disconnected_peers_total") == 0.0) {
             break (dir, servers);
         }
-        // On a busy machine a member may take too long to answer, which counts for good.
+        // On a busy machine a member may respond too late, which counts as a disconnect and cannot be reset.
         tries += 1;
-        assert!(tries < 5, "in each cluster members were disconnected");
+        assert!(tries < 5, "members were disconnected in every attempt");
         stop_all(servers).await;
     };
-    three::until("all have applied as much", || {
+    three::until("all members have applied the same entries", || {
         let applied = |server| sum(server, "etcd_server_proposals_applied_total");
         servers.iter().all(|server| applied(server) >= 1.0 && applied(server) == sum(server, "etcd_server_proposals_committed_total"))
             && servers.iter().all(|server| applied(server) == applied(&servers[0]))
     })
     .await;
     let mut leads = None;
-    three::until("one of them leads", || {
+    three::until("exactly one member is the leader", || {
         let leaders: Vec<usize> = (0..3).filter(|at| sum(&servers[*at], "etcd_server_is_leader") == 1.0).collect();
         leads = leaders.first().copied().filter(|_| leaders.len() == 1);
         leads.is_some()
@@ -400,7 +400,7 @@ async fn members_count_each_other() {
     gone.shutdown().await.unwrap();
     let remote = format!("{{Local=\"{:x}\",Remote=\"{id:x}\"}}", leader.member_id());
     let of = |name: &str, labels: &str| series(&leader, name).into_iter().find(|(found, _)| found == labels).unwrap().1;
-    three::until("it is missed", || {
+    three::until("the peer is reported as disconnected", || {
         of("etcd_network_active_peers", &remote) == 0.0 && of("etcd_network_disconnected_peers_total", &remote) >= 1.0
     })
     .await;

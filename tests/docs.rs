@@ -1,20 +1,21 @@
-//! The commands in the documentation, run as they are written, and compared with the output that the page shows.
+//! Runs the commands in the documentation verbatim, and compares their output with what the page shows.
 //!
-//! Each page is one shell session: the commands of all its `console` blocks run one after the other in bash, in a directory, a network and a
-//! process namespace of their own. So they can use the ports that they name, and whatever they start ends with the page.
+//! Each page is one shell session: the commands of all its `console` blocks run in sequence in bash, with their own directory, network
+//! namespace and PID namespace. So they can use the ports that they name, and every process that they start is killed at the end of the
+//! page.
 //!
 //! ```text
-//! $ etcdctl get greeting           a command; it goes on in the next line after a backslash
-//! greeting                         what it prints. A command without shown output may print anything
+//! $ etcdctl get greeting           a command; a backslash continues it on the next line
+//! greeting                         its output. A command without shown output may print anything
 //! hello
 //! ```
 //!
-//! - A command has to succeed. One that fails, or prints something else, is run again until [`PATIENCE`] is over: servers need time to start.
+//! - A command must succeed. If it fails, or prints something else, it is retried until [`TIMEOUT`] expires: servers need time to start.
 //! - In shown output `...` stands for any text, and as a line of its own for any number of lines. A word of eight characters or more with
 //!   a digit in it (an id, a date, the name of a backup) matches every other such word.
-//! - Commands that cannot run here are listed in [`ELSEWHERE`], with the reason. So every new command is either run or listed.
+//! - Commands that cannot run here are listed in [`EXCEPTIONS`], with the reason. So every new command is either run or listed.
 //!
-//! The pages need the binaries of the reference etcd (see `common`) and network namespaces; without them they are skipped, with a line that says so.
+//! The pages need the reference etcd binaries (see `common`) and network namespaces; without them they are skipped with a message.
 
 mod common;
 
@@ -28,21 +29,21 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
-/// How long a command may take until it does as the page says. Other tests keep the machine busy.
-const PATIENCE: Duration = Duration::from_secs(120);
+/// Timeout for a command to produce the output that the page shows. Generous, because other tests keep the machine busy.
+const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Commands that are not run: how they begin, what runs instead, and why.
-const ELSEWHERE: &[(&str, &str, &str)] = &[
+/// Commands that are not run, as (prefix, substitute command, reason).
+const EXCEPTIONS: &[(&str, &str, &str)] = &[
     ("cargo run --release", "quorate 2>quorate.log &", "a release build takes minutes; this build's member serves instead"),
-    ("cargo ", "", "it compiles, or runs tests and benchmarks; CI has steps of its own for most of them"),
+    ("cargo ", "", "it compiles, or runs tests and benchmarks; CI has separate steps for most of them"),
     ("QUORATE_", "", "the same, with variables"),
     (".ci/reference", "", "it downloads packages"),
     ("tests/etcd-suites/run", "", "it builds etcd, and takes half an hour"),
-    ("deploy/package/", "", "`tests/deploy/run` makes the packages"),
-    ("sudo ", "", "it changes the machine; `tests/deploy/run` installs the package into a Debian of its own"),
+    ("deploy/package/", "", "`tests/deploy/run` builds the packages"),
+    ("sudo ", "", "it changes the machine; `tests/deploy/run` installs the package in an isolated Debian system"),
     ("skopeo copy", "", "it needs a registry"),
     ("kubectl ", "", "it needs Kubernetes; `tests/deploy/run` runs the manifests' processes"),
-    ("export AWS_ACCESS_KEY_ID", "", "it is about an object store, which `tests/objects.rs` plays"),
+    ("export AWS_ACCESS_KEY_ID", "", "it needs an object store; `tests/objects.rs` tests against a fake one"),
     ("quorate backup save s3://", "", "the same"),
     ("quorate restore s3://", "", "the same"),
 ];
@@ -90,7 +91,7 @@ fn read(page: &str) -> String {
     fs::read_to_string(root().join(page)).unwrap_or_else(|err| panic!("{page}: {err}"))
 }
 
-/// One command of a page, and the lines that it is shown to print.
+/// One command of a page, and the output that the page shows for it.
 struct Step {
     command: String,
     shown: Vec<String>,
@@ -104,7 +105,7 @@ fn steps(page: &str) -> Vec<Step> {
         match (&block, line.strip_prefix("```")) {
             (None, Some(language)) => {
                 let known = ["console", "rust", "toml", "text"].iter().any(|known| language.starts_with(known));
-                assert!(known, "{page}: a block has the language {language:?}; commands belong into `console` blocks");
+                assert!(known, "{page}: a block has the language {language:?}; commands belong in `console` blocks");
                 block = Some(language.to_owned());
             }
             (Some(_), Some(_)) => block = None,
@@ -117,19 +118,19 @@ fn steps(page: &str) -> Vec<Step> {
             _ => {}
         }
     }
-    assert!(block.is_none(), "{page}: a block has no end");
+    assert!(block.is_none(), "{page}: unterminated code block");
     steps
 }
 
-fn elsewhere(command: &str) -> Option<&'static (&'static str, &'static str, &'static str)> {
-    ELSEWHERE.iter().find(|(start, ..)| command.starts_with(start))
+fn exception_for(command: &str) -> Option<&'static (&'static str, &'static str, &'static str)> {
+    EXCEPTIONS.iter().find(|(start, ..)| command.starts_with(start))
 }
 
 fn run_page(page: &str) {
     let mut steps = steps(page);
     for step in &mut steps {
-        if let Some((_, instead, _)) = elsewhere(&step.command) {
-            *step = Step { command: (*instead).to_owned(), shown: Vec::new() };
+        if let Some((_, substitute, _)) = exception_for(&step.command) {
+            *step = Step { command: (*substitute).to_owned(), shown: Vec::new() };
         }
     }
     steps.retain(|step| !step.command.is_empty());
@@ -138,7 +139,7 @@ fn run_page(page: &str) {
     }
     let Some(reference) = common::reference() else { return };
     let Some(mut shell) = Shell::start(&reference.etcdctl) else {
-        println!("skipped: network namespaces cannot be made here");
+        println!("skipped: cannot create network namespaces");
         return;
     };
     for step in &steps {
@@ -149,7 +150,7 @@ fn run_page(page: &str) {
                 break;
             }
             assert!(
-                began.elapsed() < PATIENCE,
+                began.elapsed() < TIMEOUT,
                 "{page}:\n$ {}\n{}\n---- but it {}:\n{}\n{}",
                 step.command,
                 step.shown.join("\n"),
@@ -162,7 +163,7 @@ fn run_page(page: &str) {
     }
 }
 
-/// A bash in namespaces of its own. It and all that it has started end when this is dropped.
+/// A bash process in its own namespaces. Dropping this kills it and everything that it started.
 struct Shell {
     child: Child,
     input: ChildStdin,
@@ -172,7 +173,7 @@ struct Shell {
 }
 
 impl Shell {
-    /// None where namespaces cannot be made.
+    /// Returns `None` if namespaces cannot be created.
     fn start(etcdctl: &Path) -> Option<Shell> {
         let namespaces =
             [&["--net", "--pid", "--fork", "--kill-child"][..], &["--user", "--map-root-user", "--net", "--pid", "--fork", "--kill-child"]];
@@ -211,10 +212,10 @@ impl Shell {
             .spawn()
             .unwrap();
         let (input, output) = (child.stdin.take().unwrap(), child.stdout.take().unwrap());
-        let (tell, statuses) = channel();
+        let (sender, statuses) = channel();
         std::thread::spawn(move || {
             for status in BufReader::new(output).lines().map_while(Result::ok) {
-                let _ = tell.send(status);
+                let _ = sender.send(status);
             }
         });
         let mut shell = Shell { child, input, statuses, dir };
@@ -227,26 +228,26 @@ impl Shell {
         self.dir.path().join("output")
     }
 
-    /// Runs a command in the shell itself, so that variables, functions and jobs remain: whether it succeeded, and what it printed.
+    /// Runs a command in the shell itself, so that variables, functions and jobs persist. Returns whether it succeeded, and its output.
     fn run(&mut self, command: &str) -> (bool, Vec<String>) {
         write!(self.input, "{{ {command}\n}} >{} 2>&1 </dev/null\necho $?\n", self.output().display()).unwrap();
-        let status = match self.statuses.recv_timeout(PATIENCE) {
+        let status = match self.statuses.recv_timeout(TIMEOUT) {
             Ok(status) => status,
-            Err(RecvTimeoutError::Timeout) => "no end".to_owned(),
-            Err(RecvTimeoutError::Disconnected) => panic!("bash has ended:\n{}", self.logs()),
+            Err(RecvTimeoutError::Timeout) => "timed out".to_owned(),
+            Err(RecvTimeoutError::Disconnected) => panic!("bash exited:\n{}", self.logs()),
         };
         let printed = String::from_utf8_lossy(&fs::read(self.output()).unwrap_or_default()).into_owned();
         let printed: Vec<String> = printed.trim_end().lines().map(str::to_owned).collect();
         assert!(
-            status != "no end",
-            "$ {command}\nhas not ended after {PATIENCE:?}; until then it printed\n{}\n{}",
+            status != "timed out",
+            "$ {command}\ndid not finish within {TIMEOUT:?}; output so far:\n{}\n{}",
             printed.join("\n"),
             self.logs()
         );
         (status == "0", printed)
     }
 
-    /// The ends of the logs that the page's commands have written.
+    /// The last lines of the logs that the page's commands have written.
     fn logs(&self) -> String {
         let mut text = String::new();
         let written = fs::read_dir(self.dir.path().join("work")).into_iter().flatten().flatten().map(|entry| entry.path());
@@ -261,7 +262,7 @@ impl Shell {
 
 impl Drop for Shell {
     fn drop(&mut self) {
-        // `--kill-child` ends the shell with it, and the namespace everything else.
+        // `--kill-child` also kills the shell, which tears down the PID namespace and everything in it.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
@@ -271,24 +272,24 @@ fn same_lines(shown: &[String], printed: &[String]) -> bool {
     match (shown.split_first(), printed.split_first()) {
         (None, None) => true,
         (Some((any, rest)), _) if any == "..." => (0..=printed.len()).any(|from| same_lines(rest, &printed[from..])),
-        (Some((line, shown)), Some((other, printed))) => same_text(&plain(line), &plain(other)) && same_lines(shown, printed),
+        (Some((line, shown)), Some((other, printed))) => same_text(&normalize(line), &normalize(other)) && same_lines(shown, printed),
         _ => false,
     }
 }
 
-/// A line with `#` in place of each long word that has a digit, and of the spaces with which etcdctl pads an id that begins with zeros.
-fn plain(line: &str) -> String {
+/// Replaces each long word that contains a digit with `#`, and drops the spaces with which etcdctl pads an ID that has leading zeros.
+fn normalize(line: &str) -> String {
     let is_inside = |c: char| c.is_ascii_alphanumeric() || "-_.:".contains(c);
     let mut text = String::new();
     let mut rest = line.trim_end();
     while !rest.is_empty() {
-        let (word, behind) = rest.split_at(rest.find(|c| !is_inside(c)).unwrap_or(rest.len()));
+        let (word, after) = rest.split_at(rest.find(|c| !is_inside(c)).unwrap_or(rest.len()));
         let is_id = word.len() >= 8 && word.bytes().any(|byte| byte.is_ascii_digit());
         if is_id && text.ends_with("  ") {
             text.truncate(text.trim_end().len() + 1);
         }
         text += if is_id { "#" } else { word };
-        let (between, next) = behind.split_at(behind.find(is_inside).unwrap_or(behind.len()));
+        let (between, next) = after.split_at(after.find(is_inside).unwrap_or(after.len()));
         text += between;
         rest = next;
     }
@@ -296,13 +297,13 @@ fn plain(line: &str) -> String {
 }
 
 fn same_text(shown: &str, printed: &str) -> bool {
-    let Some((before, behind)) = shown.split_once("...") else { return shown == printed };
+    let Some((before, after)) = shown.split_once("...") else { return shown == printed };
     let Some(rest) = printed.strip_prefix(before) else { return false };
-    (0..=rest.len()).any(|from| rest.is_char_boundary(from) && same_text(behind, &rest[from..]))
+    (0..=rest.len()).any(|from| rest.is_char_boundary(from) && same_text(after, &rest[from..]))
 }
 
 #[test]
-fn outputs_are_compared_by_the_rule() {
+fn output_comparison_handles_wildcards_and_ids() {
     let lines = |text: &str| text.lines().map(str::to_owned).collect::<Vec<_>>();
     for (shown, printed, same) in [
         ("OK", "OK", true),
@@ -319,7 +320,7 @@ fn outputs_are_compared_by_the_rule() {
     }
 }
 
-/// Each page has its test, each exception its command, and each link its target.
+/// Every page has a test, every exception matches a command, and every link has a target.
 #[test]
 fn pages_and_exceptions_are_complete() {
     let files = fs::read_dir(root().join("docs")).unwrap().map(|entry| format!("docs/{}", entry.unwrap().file_name().display()));
@@ -327,9 +328,9 @@ fn pages_and_exceptions_are_complete() {
     assert_eq!(pages, PAGES.iter().map(|page| (*page).to_owned()).collect());
 
     let commands: Vec<String> = PAGES.iter().flat_map(|page| steps(page)).map(|step| step.command).collect();
-    for exception in ELSEWHERE {
-        let is_used = commands.iter().any(|command| elsewhere(command) == Some(exception));
-        assert!(is_used, "no page has a command that begins with {:?}: remove it from ELSEWHERE", exception.0);
+    for exception in EXCEPTIONS {
+        let is_used = commands.iter().any(|command| exception_for(command) == Some(exception));
+        assert!(is_used, "no page has a command that begins with {:?}: remove it from EXCEPTIONS", exception.0);
     }
 
     for page in PAGES {
@@ -340,7 +341,7 @@ fn pages_and_exceptions_are_complete() {
                 continue;
             }
             let file = if path.is_empty() { root().join(page) } else { root().join(page).with_file_name("").join(path) };
-            assert!(file.exists(), "{page} links to {target}, which is not there");
+            assert!(file.exists(), "{page} links to {target}, which does not exist");
             let anchor = |line: &str| {
                 let title = line.trim_start_matches('#').trim().to_lowercase();
                 title
@@ -349,14 +350,14 @@ fn pages_and_exceptions_are_complete() {
                     .map(|c| if c == ' ' { '-' } else { c })
                     .collect::<String>()
             };
-            let is_there = heading.is_empty()
+            let has_heading = heading.is_empty()
                 || fs::read_to_string(&file).unwrap().lines().any(|line| line.starts_with('#') && anchor(line) == heading);
-            assert!(is_there, "{page} links to {target}, but there is no such heading");
+            assert!(has_heading, "{page} links to {target}, but there is no such heading");
         }
     }
 }
 
-/// `docs/configuration.md` has every flag with its default, and every variable.
+/// `docs/configuration.md` lists every flag with its default, and every variable.
 #[test]
 fn settings_are_documented() {
     let help = |args: &[&str]| {
@@ -388,7 +389,7 @@ fn settings_are_documented() {
 }
 
 #[test]
-fn each_threat_names_a_test_that_exists() {
+fn each_threat_names_an_existing_test() {
     let page = read("docs/threat-model.md");
     let tables = page.split("\n\n").filter(|block| block.starts_with("| threat |"));
     let threats: Vec<&str> = tables.flat_map(|table| table.lines().skip(2)).collect();
