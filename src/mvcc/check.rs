@@ -16,7 +16,7 @@ impl Store {
         leased_keys(&self.state().index).collect()
     }
 
-    /// Checks the invariants of the [store](super)'s head against a scan of the whole history. It holds the state's lock throughout.
+    /// Checks the invariants of the [store](super) against a scan of the whole history. Holds the state lock throughout.
     pub fn check(&self) -> Result<(), String> {
         let compaction = lock(&self.compaction);
         let state = self.state();
@@ -26,10 +26,10 @@ impl Store {
         state.index.check_invariants();
         let mut indexed = BTreeMap::new();
         for (key, entry) in state.index.range(&[], Bound::Unbounded) {
-            entry.check().map_err(|what| format!("key {:02x?}: {what}", key.to_vec()))?;
+            entry.check().map_err(|defect| format!("key {:02x?}: {defect}", key.to_vec()))?;
             for (revision, tombstone) in entry.revisions() {
                 if indexed.insert(revision, (key.to_vec(), tombstone)).is_some() {
-                    return Err(format!("revision {revision:?} stands under two keys"));
+                    return Err(format!("revision {revision:?} is indexed under two keys"));
                 }
             }
         }
@@ -43,7 +43,7 @@ impl Store {
         // An unfinished compaction has already removed these from the index.
         for revision in compaction.pass.iter().flat_map(|pass| &pass.dying) {
             if stored.remove(revision).is_none() {
-                return Err(format!("revision {revision:?} is to be marked dead, and is not there"));
+                return Err(format!("revision {revision:?} is due to be marked dead, but is missing from the history"));
             }
         }
         if indexed != stored {

@@ -8,12 +8,12 @@
 //!
 //! ```text
 //! records   2 {a}  3 {b}  4 {a}  5+ {b}      compacted at 3, hashed up to 5
-//! counted                 4      5+          2 and 3 lie below, and would not be kept at 5
+//! counted                 4      5+          2 and 3 are compacted, and would not be kept at 5
 //! ```
 //!
-//! # Remembered hashes
-//! A compaction at *C* remembers the hash up to *C* of the history before it, and the previous compaction. Members compare these hashes:
-//! they are equal, no matter when each member compacts. HashKV of such a revision returns the remembered hash.
+//! # Cached hashes
+//! A compaction at *C* caches the hash up to *C* of the history before the compaction, along with the previous compaction's revision.
+//! Members compare these hashes, which are equal no matter when each member compacts. HashKV of such a revision returns the cached hash.
 //!
 //! # Source
 //! etcd's `server/storage/mvcc/hash.go`; `tests/differential.rs` compares the results with those of a running etcd.
@@ -28,8 +28,8 @@ use crate::storage::{Record, Revision};
 use super::tree::Bound;
 use super::{Pin, STEP_KEYS, Store};
 
-/// The number of remembered compaction hashes, as in etcd; beyond it the oldest is dropped.
-const REMEMBERED: usize = 10;
+/// The number of cached compaction hashes, as in etcd; beyond it the oldest is dropped.
+const CACHED_HASHES_MAX: usize = 10;
 
 /// Every hash begins with these bytes, the name of etcd's bucket.
 const SEED: &[u8] = b"key";
@@ -51,9 +51,9 @@ pub(crate) struct KvHash {
 enum Keep {
     /// The last one of each key up to the hashed revision, unless it is a tombstone.
     Live,
-    /// The same, and tombstones at the hashed revision itself.
+    /// Like `Live`, plus tombstones at the hashed revision itself.
     LiveAndLast,
-    /// All that the compaction has kept, since there is no live key.
+    /// All records that the compaction has kept; used when there is no live key.
     Left,
 }
 
@@ -72,7 +72,7 @@ impl HashScan {
         HashScan { upto, compacted, keep, next: Revision::default(), crc: crc32c::crc32c(SEED) }
     }
 
-    /// The hash that a compaction at `upto` remembers; `compacted` is the previous compaction.
+    /// The hash that a compaction at `upto` caches; `compacted` is the previous compaction.
     pub fn of_compaction(upto: i64, compacted: i64) -> Self {
         HashScan::new(upto, compacted, Keep::LiveAndLast)
     }
@@ -80,17 +80,17 @@ impl HashScan {
     /// Hashes up to `max` records, or fewer once they reach `max_bytes`. Returns whether there are more. After an error the caller can
     /// repeat the step.
     pub fn step(&mut self, store: &Store, max: usize, max_bytes: usize) -> Result<bool> {
-        let (mut looked_at, mut bytes) = (0, 0);
+        let (mut visited, mut bytes) = (0, 0);
         let mut more = None;
         let mut crc = self.crc;
         let from = self.next;
         let end = Revision { main: self.upto.saturating_add(1).max(0), sub: 0 };
         store.history.scan(from, end, &mut |revision, record| {
-            if looked_at == max || bytes >= max_bytes {
+            if visited == max || bytes >= max_bytes {
                 more = Some(revision);
                 return Ok(false);
             }
-            looked_at += 1;
+            visited += 1;
             bytes += record.bytes.len();
             if revision.main > self.compacted || self.keeps(store, revision, record)? {
                 let mut key = [0u8; 18];
@@ -131,7 +131,7 @@ pub(crate) struct Hashing {
     scan: HashScan,
     /// Protects the hashed revision from compaction. `None` if there is nothing to hash.
     pin: Option<Pin>,
-    /// The newest revision at the beginning.
+    /// The newest revision when hashing started.
     newest: i64,
 }
 
@@ -151,7 +151,7 @@ impl Hashing {
 }
 
 impl Store {
-    /// The hash of the history up to `at` (0: all), as etcd's HashKV computes it. It takes long, but does not block other requests.
+    /// The hash of the history up to `at` (0: all), as etcd's HashKV computes it. This is slow, but does not block other requests.
     ///
     /// # Errors
     /// `Compacted` or `FutureRevision`; or a record that cannot be read.
@@ -165,13 +165,13 @@ impl Store {
         Ok(hashing.finish())
     }
 
-    /// The hash that a compaction has remembered for a revision.
+    /// The hash that a compaction has cached for a revision.
     pub fn known_hash(&self, at: i64) -> Option<KvHash> {
         lock(&self.hashes).iter().find(|known| known.hashed == at).map(|known| KvHash { revision: self.revision(), ..*known })
     }
 
-    /// Begins a hash that the caller computes in steps, and pins its revision. It ignores remembered hashes, which differ if the revision
-    /// is the deletion of the last live key. So members must compare either computed hashes with each other, or remembered ones.
+    /// Starts a hash that the caller computes in steps, and pins its revision. It ignores cached hashes, which differ if the revision
+    /// deletes the last live key. Members must therefore never compare a computed hash with a cached one.
     ///
     /// # Errors
     /// As [`hash`](Self::hash).
@@ -190,7 +190,7 @@ impl Store {
         Ok(Hashing { store: self.clone(), pin: Some(pin), newest, scan: HashScan::new(upto, compacted.min(upto), keep) })
     }
 
-    /// The remembered compaction hashes, oldest first.
+    /// The cached compaction hashes, oldest first.
     pub fn compaction_hashes(&self) -> Vec<KvHash> {
         lock(&self.hashes).iter().copied().collect()
     }
@@ -216,7 +216,7 @@ impl Store {
         let hash = scan.finish(0);
         let mut hashes = lock(&self.hashes);
         hashes.push_back(hash);
-        if hashes.len() > REMEMBERED {
+        if hashes.len() > CACHED_HASHES_MAX {
             hashes.pop_front();
         }
     }

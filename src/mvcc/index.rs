@@ -12,9 +12,9 @@
 //! older    2   3   5+                  (+ marks a tombstone)
 //! ```
 //!
-//! A read at revision 4 finds 3; at 5 or 6, nothing; at 1, nothing. After a compaction at 4 the entry keeps what can be read at 4 or later:
-//! `3 5+ 7`. After one at 5 it keeps `5+ 7`: no read at 5 finds the key, but a watch may start there and must receive the deletion. After
-//! one at 6 it keeps `7`.
+//! A read at revision 4 finds 3; at 5 or 6, nothing; at 1, nothing. After a compaction at 4 the entry keeps the revisions readable at 4 or
+//! later: `3 5+ 7`. After a compaction at 5 it keeps `5+ 7`: no read at 5 finds the key, but a watch may start there and must receive the
+//! deletion. After a compaction at 6 it keeps `7`.
 //!
 //! # Invariants (`KeyIndex::check`)
 //! - revisions of an entry ascend strictly, from the oldest in `older` to the current one;
@@ -81,7 +81,7 @@ impl Weighted for KeyIndex {
 }
 
 impl KeyIndex {
-    /// An entry for a key's first known write: a creation, or a record read at start.
+    /// An entry for a key's first known write: a creation, or a record read at startup.
     pub fn first(revision: Revision, meta: Option<Meta>) -> Self {
         let Meta { created, version, lease } = meta.unwrap_or(Meta { created: 0, version: 0, lease: 0 });
         KeyIndex { main: revision.main, sub: revision.sub, created, version, lease, older: None }
@@ -143,7 +143,7 @@ impl KeyIndex {
         (!tombstone || revision.main == at).then_some(revision)
     }
 
-    /// Whether [`compact`](Self::compact) at this revision would drop anything. The usual answer, no, costs two comparisons.
+    /// Whether [`compact`](Self::compact) at this revision may drop anything. The common case, false, costs two comparisons.
     pub fn compactable(&self, at: i64) -> bool {
         self.older.is_some() || (self.created == 0 && self.main < at)
     }
@@ -184,7 +184,7 @@ impl KeyIndex {
         older.iter().map(|past| (past.revision(), past.tombstone)).chain(std::iter::once((self.revision(), self.created == 0)))
     }
 
-    /// Checks the invariants in the module's head.
+    /// Checks the invariants in the module docs.
     #[cfg(any(test, fuzzing))]
     pub fn check(&self) -> Result<(), String> {
         let mut last: Option<(Revision, bool)> = None;
@@ -201,10 +201,10 @@ impl KeyIndex {
         }
         let live = self.created != 0;
         if live && !(1 <= self.created && self.created <= self.main && self.version >= 1) {
-            return Err(format!("live entry {self:?}"));
+            return Err(format!("invalid live entry {self:?}"));
         }
         if !live && (self.version != 0 || self.lease != 0) {
-            return Err(format!("deleted entry {self:?}"));
+            return Err(format!("invalid deleted entry {self:?}"));
         }
         Ok(())
     }

@@ -1,14 +1,14 @@
 //! A map from ranges of byte strings to values that finds all ranges that contain a key.
 //!
-//! # Idea
+//! # Design
 //!
 //! A range is half-open, `[start, end)`; without an end it is unbounded. The ranges are in an AVL tree, ordered by start and then by end
 //! (no end is the greatest). Each node also stores which range in its subtree, itself included, ends last ([`IntervalNode::reach`]), and
 //! which one does without the right child's subtree ([`IntervalNode::lower`]).
 //!
 //! A search for a key follows one path, to the key's position among the starts. All ranges to the left of the path start at or before the
-//! key, so only their ends matter: the search enters a subtree if its reach ends after the key, that is, if it contains a hit. That makes
-//! O(log n) nodes for the path and at most as many again for each hit; neighbouring hits share theirs.
+//! key, so only their ends matter: the search enters a subtree if its reach ends after the key, that is, if it contains a hit. This visits
+//! O(log n) nodes on the path and at most O(log n) more per hit; neighbouring hits share nodes.
 //!
 //! The nodes are in one vector and refer to each other by index. A removal moves the last node into the gap, so there is no free list, and
 //! each element of the vector is a node of the tree.
@@ -23,16 +23,16 @@
 //! spans.entry("c".into(), None).push("all from c");
 //!
 //!            [b, d)  reach [c, ∞), lower [b, d)     stab("b"): the path goes to [b, d), then towards [c, ∞), which starts
-//!           /      \                                           behind b. To its left: [a, c) and [b, d), both end behind b
+//!           /      \                                           after b. To its left: [a, c) and [b, d), both end after b
 //!      [a, c)      [c, ∞)                            stab("c"): the path goes through [b, d) to [c, ∞). Both are hits; the
-//!                                                              reach of what is left of [b, d) is c: not entered
+//!                                                              reach of the left subtree of [b, d) is c: not entered
 //! ```
 //!
 //! # Invariants (`Intervals::check`, in the tests)
 //!
 //! - Each node of the vector is in the tree exactly once, and ranges ascend strictly from left to right.
-//! - The heights of a node's two subtrees differ by at most one, thus the height, and with it the depth of all recursion, is below 1.45
-//!   log2(n + 2): 46 for as many nodes as 32 bits can number.
+//! - The heights of a node's two subtrees differ by at most one, so the height, and with it the depth of all recursion, is below 1.45
+//!   log2(n + 2): 46 for 2^32 nodes.
 //! - `reach` refers to the range that ends last among the non-empty ones of a subtree, or to none if all are empty; `lower` does the same
 //!   for the node and its left subtree.
 //!
@@ -59,7 +59,7 @@ const SPARE_NODES: usize = 64;
 const LEFT: usize = 0;
 const RIGHT: usize = 1;
 
-/// A map from ranges of byte strings to `T`. See the module's head.
+/// A map from ranges of byte strings to `T` that finds all ranges containing a key.
 #[derive(Debug)]
 pub(crate) struct Intervals<T> {
     nodes: Vec<IntervalNode<T>>,
@@ -81,11 +81,11 @@ struct IntervalNode<T> {
 }
 
 impl<T> IntervalNode<T> {
-    fn is_void(&self) -> bool {
+    fn is_empty(&self) -> bool {
         self.end.as_ref().is_some_and(|end| *end <= self.start)
     }
 
-    fn ends_behind(&self, key: &[u8]) -> bool {
+    fn ends_after(&self, key: &[u8]) -> bool {
         self.end.as_ref().is_none_or(|end| key < end.as_ref())
     }
 
@@ -103,7 +103,7 @@ fn order_ends(a: Option<&Bytes>, b: Option<&Bytes>) -> Ordering {
 }
 
 /// Copies both bounds into one allocation.
-fn side_by_side(start: &[u8], end: Option<&[u8]>) -> (Bytes, Option<Bytes>) {
+fn copy_bounds(start: &[u8], end: Option<&[u8]>) -> (Bytes, Option<Bytes>) {
     let mut both = BytesMut::with_capacity(start.len() + end.map_or(0, <[u8]>::len));
     both.extend_from_slice(start);
     both.extend_from_slice(end.unwrap_or_default());
@@ -138,8 +138,8 @@ impl<T> Intervals<T> {
             Some(at) => at,
             None => {
                 let new = u32::try_from(self.nodes.len()).unwrap_or(NIL);
-                assert!(new != NIL, "{} ranges, more than can be numbered", self.nodes.len());
-                let (start, end) = side_by_side(&start, end.as_deref());
+                assert!(new != NIL, "{} ranges exceed the 32-bit node index", self.nodes.len());
+                let (start, end) = copy_bounds(&start, end.as_deref());
                 self.nodes.push(IntervalNode { start, end, value: T::default(), child: [NIL; 2], reach: NIL, lower: NIL, height: 0 });
                 self.root = self.link(self.root, new);
                 new
@@ -156,21 +156,21 @@ impl<T> Intervals<T> {
 
     /// Removes exactly this range and returns its value, if it exists. O(log n).
     pub fn remove(&mut self, start: &Bytes, end: Option<&Bytes>) -> Option<T> {
-        let gone = self.find(start, end)?;
-        self.root = self.unlink(self.root, gone);
-        // The vector has at least the removed node, and no more nodes than `entry` could number.
-        self.rename(self.nodes.len() as u32 - 1, gone);
-        let value = self.nodes.swap_remove(gone as usize).value;
-        let (len, room) = (self.nodes.len(), self.nodes.capacity());
-        if room > SPARE_NODES && len < room / 4 {
-            // The vector is half full afterwards, so that the next reallocation is as many changes away as there are nodes.
+        let removed = self.find(start, end)?;
+        self.root = self.unlink(self.root, removed);
+        // The vector contains at least the removed node, and `entry` ensures that all indexes fit in 32 bits.
+        self.rename(self.nodes.len() as u32 - 1, removed);
+        let value = self.nodes.swap_remove(removed as usize).value;
+        let (len, capacity) = (self.nodes.len(), self.nodes.capacity());
+        if capacity > SPARE_NODES && len < capacity / 4 {
+            // Leave the vector half full, so that the cost of reallocating is amortized over O(n) changes.
             self.nodes.shrink_to((2 * len).max(SPARE_NODES));
         }
         Some(value)
     }
 
     /// Calls `visit` with the start and the value of each range that contains `key`, in the order of (start, end).
-    /// O(log n) and at most as much again for each hit; see the module's head.
+    /// O(log n), plus at most O(log n) per hit; see the module docs.
     pub fn stab<'a>(&'a self, key: &[u8], visit: &mut dyn FnMut(&'a Bytes, &'a T)) {
         let mut at = self.root;
         while at != NIL {
@@ -186,23 +186,23 @@ impl<T> Intervals<T> {
 
     /// Visits the hits in a node and its left subtree, all of which start at or before the key.
     fn visit_lower<'a>(&'a self, node: &'a IntervalNode<T>, key: &[u8], visit: &mut dyn FnMut(&'a Bytes, &'a T)) {
-        if !self.ends_behind(node.lower, key) {
+        if !self.ends_after(node.lower, key) {
             return;
         }
         let mut at = node.child[LEFT];
-        while at != NIL && self.ends_behind(self.node(at).reach, key) {
+        while at != NIL && self.ends_after(self.node(at).reach, key) {
             let below = self.node(at);
             self.visit_lower(below, key, visit);
             at = below.child[RIGHT];
         }
-        if node.ends_behind(key) {
+        if node.ends_after(key) {
             visit(&node.start, &node.value);
         }
     }
 
     /// Whether the range of a node ends after the key; false for no node.
-    fn ends_behind(&self, at: u32, key: &[u8]) -> bool {
-        at != NIL && self.node(at).ends_behind(key)
+    fn ends_after(&self, at: u32, key: &[u8]) -> bool {
+        at != NIL && self.node(at).ends_after(key)
     }
 
     fn node(&self, at: u32) -> &IntervalNode<T> {
@@ -246,11 +246,11 @@ impl<T> Intervals<T> {
     }
 
     /// Removes node `gone` from the subtree of `at`, which contains it. Returns the new root of the subtree.
-    fn unlink(&mut self, at: u32, gone: u32) -> u32 {
+    fn unlink(&mut self, at: u32, removed: u32) -> u32 {
         let child = self.node(at).child;
-        if at != gone {
-            let side = side(self.order(at, gone));
-            self.node_mut(at).child[side] = self.unlink(child[side], gone);
+        if at != removed {
+            let side = side(self.order(at, removed));
+            self.node_mut(at).child[side] = self.unlink(child[side], removed);
             return self.balance(at);
         }
         match child {
@@ -332,7 +332,7 @@ impl<T> Intervals<T> {
     fn refresh(&mut self, at: u32) {
         let node = self.node(at);
         let [left, right] = node.child;
-        let own = if node.is_void() { NIL } else { at };
+        let own = if node.is_empty() { NIL } else { at };
         let lower = self.last_to_end(own, self.reach(left));
         let reach = self.last_to_end(lower, self.reach(right));
         let height = 1 + self.height(left).max(self.height(right));
@@ -344,7 +344,7 @@ impl<T> Intervals<T> {
         if at == NIL { NIL } else { self.node(at).reach }
     }
 
-    /// Which range of two nodes ends later; either may be no node. The first, which is nearer, if they end alike.
+    /// The node whose range ends later; either may be `NIL`. On a tie, returns the first, which is nearer.
     fn last_to_end(&self, a: u32, b: u32) -> u32 {
         if b == NIL || (a != NIL && self.order_ends(a, b).is_ge()) { a } else { b }
     }

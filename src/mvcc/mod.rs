@@ -22,13 +22,13 @@
 //! delete a       -> revision 4                 4+ {a}
 //! range a..z     -> b=1               a is gone, b is as it was
 //! range at 3     -> a=2, b=1
-//! compact 4      -> 2 and 3.0 may go; 4+ stays until the next compaction, for watches that start at 4
+//! compact 4      -> 2 and 3.0 are removed; 4+ stays until the next compaction, for watches that start at 4
 //! ```
 //!
 //! # Invariants (`check.rs`)
 //! - the index equals the one that a scan of the history builds;
-//! - `compacted <= revision`, and both only grow;
-//! - a request that writes creates one main revision, one that does not write creates none.
+//! - `compacted <= revision`, and neither ever decreases;
+//! - a request that writes creates exactly one main revision; any other request creates none.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Deref;
@@ -69,7 +69,7 @@ use txn::Tally;
 /// more steps, and other threads wait for one step at most. Tests take many small steps.
 pub(crate) const STEP_KEYS: usize = if cfg!(any(test, fuzzing)) { 3 } else { 1024 };
 
-/// Revisions that a compaction collects before it marks them as dead: 16 MiB, exceeded at most by those of one step or of one key.
+/// Revisions that a compaction collects before it marks them as dead: 16 MiB, exceeded by at most one step's or one key's revisions.
 const DYING_MAX: usize = if cfg!(any(test, fuzzing)) { 20 } else { 1 << 20 };
 
 /// Keys that one step of a compaction changes, under the lock.
@@ -79,13 +79,13 @@ const COMPACT_KEYS: usize = if cfg!(any(test, fuzzing)) { 2 } else { 128 };
 const STEP_BYTES: usize = if cfg!(any(test, fuzzing)) { 100 } else { 1 << 20 };
 
 /// Name of the stored compaction mark: the requested revision, as 8 bytes, big-endian. Reads below it are refused at once; the background
-/// tasks remove the records later, also after a restart.
+/// tasks remove the records later, even across a restart.
 pub(crate) const META_COMPACTED: &[u8] = b"mvcc/compacted";
 
 /// An empty store is at this revision, as etcd's is.
 pub(crate) const FIRST_REVISION: i64 = 1;
 
-/// The keys that a request selects by its `key` and `range_end`: one key, `[start, end)`, or all keys from one on.
+/// The keys that a request selects by its `key` and `range_end`: one key, `[start, end)`, or all keys from `start` on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum KeyRange {
     Key(Bytes),
@@ -153,7 +153,7 @@ struct StoreState {
 struct Compaction {
     /// The revision of the last completed compaction; -1 before the first.
     done: i64,
-    /// The revision of the last one that was hashed, or is being hashed.
+    /// The revision of the last compaction that was hashed, or is being hashed.
     hashed: i64,
     pass: Option<Pass>,
 }
@@ -162,25 +162,25 @@ struct Compaction {
 struct Pass {
     /// The revision up to which it compacts.
     upto: i64,
-    /// The hash to remember, until it is computed. This comes first, since it covers the records that the pass removes.
+    /// The hash to cache, while it is being computed. This comes first, since it covers the records that the pass removes.
     hash: Option<HashScan>,
     /// The key to continue from; `None` once the pass has visited all keys.
     from: Option<Vec<u8>>,
-    /// Revisions that are no longer in the index but not yet marked as dead in the history. The pass collects them from many keys, up to
-    /// [`DYING_MAX`], and then marks them in the order of revisions: so a block of the history is marked once, and is mostly removed whole,
-    /// instead of once for each key that has a record in it. It marks them in steps, so that the history can be written out in between.
-    /// After a crash, which loses some of them, the next pass finds them again. The restart finds valid keys, since the revisions of each
-    /// key are marked in ascending order: those that remain are the end of its history.
+    /// Revisions that are no longer in the index but not yet marked as dead in the history. The pass collects up to [`DYING_MAX`] of them
+    /// from many keys, and then marks them in revision order. A history block is thus marked once, and usually removed whole, instead of
+    /// once for each key that has a record in it. Marking proceeds in steps, so that the history can be written out in between. If a crash
+    /// loses some marks, the next pass finds those revisions again. Keys stay valid after the restart, since each key's revisions are
+    /// marked in ascending order: the remaining ones are a suffix of its history.
     dying: Vec<Revision>,
     /// Whether `dying` is sorted for marking: in descending order, so that each step takes its revisions off the end.
     is_sorted: bool,
 }
 
-/// The revisioned store. See the module's head.
+/// The multi-version key-value store: an in-memory index over the history of records.
 pub(crate) struct Store {
     state: RwLock<StoreState>,
     history: History,
-    /// The compaction mark that the storage held at start; -1 for none.
+    /// The compaction mark found in storage at startup; -1 for none.
     restored: i64,
     /// Revisions that long reads have pinned, each with the number of pins.
     pins: Mutex<BTreeMap<i64, usize>>,
@@ -261,7 +261,7 @@ impl Store {
                 && (kv.mod_revision != rev.main || kv.create_revision < 1 || kv.create_revision > rev.main || kv.version < 1)
             {
                 return Err(damaged(format!(
-                    "it says mod_revision {}, create_revision {}, version {}",
+                    "invalid metadata: mod_revision {}, create_revision {}, version {}",
                     kv.mod_revision, kv.create_revision, kv.version
                 )));
             }
@@ -314,7 +314,7 @@ impl Store {
         let Some((start, end)) = range.span() else { return 1 };
         let (mut count, mut from) = (0, start.to_vec());
         while count < max {
-            // In steps, between which requests that write get their turn.
+            // Count in steps, releasing the lock in between so that writers are not blocked.
             let (state, step) = (self.state(), STEP_KEYS.min(max - count));
             let mut entries = state.index.range(&from, end);
             count += entries.by_ref().take(step).count();
@@ -324,7 +324,8 @@ impl Store {
         count
     }
 
-    /// Whether a compaction at `at` keeps a record, however far it has come. `at` has to be [pinned](Self::pin), so that no later one begins.
+    /// Whether a compaction at `at` keeps a record, regardless of the compaction's progress. `at` must be [pinned](Self::pin), so that no
+    /// later compaction starts.
     ///
     /// # Errors
     /// A record that cannot be read.
@@ -339,7 +340,7 @@ impl Store {
 
     /// Pins revision `at` (0: the newest) for a read in several steps.
     pub fn pin(self: &Arc<Self>, at: i64) -> Result<Pin, ApplyError> {
-        // Under one lock: a compaction raises its mark first, which this sees, or looks at the pins afterwards.
+        // Check and pin under one lock: either this sees a compaction's new mark, or the compaction sees this pin.
         let state = read(&self.state);
         let at = if at <= 0 { state.revision } else { at };
         state.check(at)?;
@@ -398,7 +399,7 @@ impl Store {
                     Some(found) => found,
                 }
             };
-            // A compaction may have run between the two lookups. Then the index gives another answer now.
+            // A compaction may run between the two lookups, in which case the index returns a different result on retry.
             if let Some(record) = self.history.get(found.revision)? {
                 return Ok(Some(EncodedKv::from_encoded(record.bytes)));
             }
@@ -424,7 +425,7 @@ impl Store {
         self.begin_with(LockedState::Exclusive(write(&self.state)))
     }
 
-    /// Begins a request that writes nothing, beside others that read.
+    /// Begins a read-only request, concurrently with other readers.
     fn begin_reading(&self) -> Writer<'_> {
         self.begin_with(LockedState::Shared(read(&self.state)))
     }
@@ -470,8 +471,9 @@ impl Store {
                 if upto <= compaction.done {
                     return Ok(None);
                 }
-                // Up to the requested revision, also if a pin blocks a part of the way: other members have no such pin, and compare this hash with
-                // theirs. After a restart part of the history below may be missing, and the remembered hashes are lost.
+                // Hash up to the requested revision even if a pin stops the pass short of it: other members have no such pin, and compare
+                // this hash with theirs. After a restart, part of the history below the mark may be missing, and the cached hashes are
+                // lost.
                 let is_hashed = wanted <= compaction.hashed.max(self.restored).max(0);
                 let hash = (!is_hashed).then(|| HashScan::of_compaction(wanted, compaction.done.max(self.restored)));
                 compaction.hashed = wanted;
@@ -516,7 +518,7 @@ impl Store {
         Ok(dying.len())
     }
 
-    /// Removes the revisions from the index, starting at key `from`, that no read can see after a compaction at `upto`. Returns the key to
+    /// Removes from the index the revisions that no read can see after a compaction at `upto`, starting at key `from`. Returns the key to
     /// continue from.
     fn drop_superseded(&self, from: &[u8], upto: i64, dying: &mut Vec<Revision>) -> Option<Vec<u8>> {
         // Search under the shared lock, and take the exclusive lock only for the keys that have revisions to drop.
@@ -524,8 +526,8 @@ impl Store {
         let mut next = None;
         {
             let state = self.state();
-            for (looked_at, (key, entry)) in state.index.range(from, Bound::Unbounded).enumerate() {
-                if looked_at == STEP_KEYS || candidates.len() == COMPACT_KEYS {
+            for (visited, (key, entry)) in state.index.range(from, Bound::Unbounded).enumerate() {
+                if visited == STEP_KEYS || candidates.len() == COMPACT_KEYS {
                     next = Some(key.to_vec());
                     break;
                 }
@@ -569,7 +571,7 @@ pub(crate) fn write_entry(entry: Option<&mut KeyIndex>, revision: Revision, meta
 }
 
 impl StoreState {
-    /// Checks that a read at `at` (0: the newest) can be answered.
+    /// Checks that a read at `at` (0: the newest) can be served.
     fn check(&self, at: i64) -> Result<(), ApplyError> {
         if at > self.revision {
             Err(ApplyError::FutureRevision)
@@ -581,7 +583,7 @@ impl StoreState {
     }
 }
 
-/// The state, as long as a request needs it unchanged.
+/// The lock that a request holds on the state.
 enum LockedState<'a> {
     Shared(RwLockReadGuard<'a, StoreState>),
     Exclusive(RwLockWriteGuard<'a, StoreState>),
@@ -598,7 +600,7 @@ impl Deref for LockedState<'_> {
     }
 }
 
-/// An unfinished request that writes. It reads its own writes; others see them when it is [finished](Self::finish).
+/// A write request in progress. It reads its own writes; others see them once it is [finished](Self::finish).
 pub(crate) struct Writer<'a> {
     store: &'a Store,
     state: LockedState<'a>,
@@ -606,7 +608,7 @@ pub(crate) struct Writer<'a> {
     sub: u32,
     events: Vec<Event>,
     leases: Vec<(Bytes, i64, i64)>,
-    /// The operations it has performed so far, also if it is refused in the end.
+    /// The operations performed so far, counted even if the request is eventually refused.
     pub tally: Tally,
 }
 
@@ -654,7 +656,7 @@ impl Writer<'_> {
     }
 
     fn record(&mut self, key: &Bytes, revision: Revision, meta: Option<Meta>, record: Record) {
-        let LockedState::Exclusive(state) = &mut self.state else { unreachable!("a request that only reads has written") };
+        let LockedState::Exclusive(state) = &mut self.state else { unreachable!("write in a read-only request") };
         self.store.history.append(revision, record);
         state.index.update(key, |entry| write_entry(entry, revision, meta));
         self.sub += 1;

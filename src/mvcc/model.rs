@@ -1,15 +1,15 @@
 //! A reference model of the store, and an interpreter that runs the two side by side.
 //!
-//! The [`Model`] keeps a map with the whole store for each revision, and answers by searching all of it: too slow for production, but easy
-//! to verify. [`run`] decodes operations from any bytes, executes them on the store and on the model, and compares every field of the
-//! results. In between it simulates the life of a member on the store: log entries end, records are written out, synced and collected,
-//! compactions take a step, the disk is full, the power fails. Watches run at the same time, with queues so small that they fall back to
-//! reading the history all the time.
+//! The [`Model`] keeps a map of the whole store for each revision, and serves requests by scanning it: too slow for production, but easy to
+//! verify. [`run`] decodes operations from arbitrary bytes, executes them on the store and on the model, and compares every field of the
+//! results. In between it simulates a member's background activity: log entry boundaries, write-outs, syncs, garbage collection, compaction
+//! steps, a full disk and power failures. Watches run at the same time, with queues so small that they constantly fall back to reading the
+//! history.
 //!
 //! ```text
 //! bytes   03 00 05 ..    put a/b=10 lease=1      store: revision 7, created 4     model: the same, or panic
 //!         0b 02          write out
-//!         0f 01          lose power, keep one batch; open again; apply the log from there on: the same answers again
+//!         0f 01          lose power, keep one batch; reopen; replay the log from there: the same responses
 //! ```
 //!
 //! # What is compared
@@ -21,8 +21,8 @@
 //!
 //! # Caveats
 //! - The store and the model share the message types of requests and responses, but no code that executes a request, and the model
-//!   interprets key ranges itself, without [`KeyRange`](super::KeyRange). Where both misunderstand etcd they agree: the differential test
-//!   against etcd is there to find that.
+//!   interprets key ranges itself, without [`KeyRange`](super::KeyRange). A misreading of etcd that both share goes unnoticed here; the
+//!   differential test against etcd covers that.
 //! - Time is not simulated: leases are granted and revoked, and never expire.
 
 use std::cmp::Ordering;
@@ -72,7 +72,7 @@ enum Answer {
     Done,
 }
 
-/// The store as a list of maps. See the module's head.
+/// The reference model: one map of all keys per revision.
 struct Model {
     /// The store at each revision, from 1 on, at which it is empty.
     states: Vec<State>,
@@ -222,7 +222,7 @@ fn check_request(request: &Request, budget: usize) -> Result<(), ApplyError> {
 fn written(ops: &[RequestOp]) -> Result<(BTreeSet<Bytes>, Vec<(Bytes, Bytes)>), ApplyError> {
     let (mut puts, mut deletes) = (BTreeSet::new(), Vec::new());
     let clash = |key: &Bytes, puts: &BTreeSet<Bytes>, deletes: &[(Bytes, Bytes)]| {
-        // A delete without upper bound, whose end is one zero byte, looks empty here.
+        // A delete with no upper bound (its end is one zero byte) is treated as empty here.
         let deleted = |(start, end): &(Bytes, Bytes)| if end.is_empty() { key == start } else { key >= start && key < end };
         if puts.contains(key) || deletes.iter().any(deleted) { Err(ApplyError::DuplicateKey) } else { Ok(()) }
     };
@@ -251,7 +251,7 @@ fn written(ops: &[RequestOp]) -> Result<(BTreeSet<Bytes>, Vec<(Bytes, Bytes)>), 
     Ok((puts, deletes))
 }
 
-/// An unfinished request that writes.
+/// A write request in progress.
 struct Draft<'a> {
     model: &'a Model,
     state: State,
@@ -298,15 +298,15 @@ impl Draft<'_> {
         DeleteRangeResponse { header: header(self.at()), deleted: gone.len() as i64, prev_kvs }
     }
 
-    /// `heed_ranges`: whether an invalid revision of a Range refuses the Txn.
-    fn txn(&mut self, txn: &TxnRequest, before: &State, heed_ranges: bool) -> Result<TxnResponse, ApplyError> {
+    /// `check_ranges`: whether a Range with an invalid revision fails the Txn.
+    fn txn(&mut self, txn: &TxnRequest, before: &State, check_ranges: bool) -> Result<TxnResponse, ApplyError> {
         let succeeded = txn.compare.iter().all(|compare| holds(compare, before));
         let mut responses = Vec::new();
         for op in if succeeded { &txn.success } else { &txn.failure } {
             let response = match op.request.as_ref().unwrap() {
                 Request::RequestPut(put) => Response::ResponsePut(self.put(put, true)?),
                 Request::RequestDeleteRange(delete) => Response::ResponseDeleteRange(self.delete(delete)),
-                Request::RequestTxn(nested) => Response::ResponseTxn(self.txn(nested, before, heed_ranges)?),
+                Request::RequestTxn(nested) => Response::ResponseTxn(self.txn(nested, before, check_ranges)?),
                 Request::RequestRange(range) => {
                     let at = range.revision;
                     let refused = if at > self.model.newest() {
@@ -315,7 +315,7 @@ impl Draft<'_> {
                         (at != 0 && at < self.model.compacted).then_some(ApplyError::Compacted)
                     };
                     let mut response = match refused {
-                        Some(err) if heed_ranges => return Err(err),
+                        Some(err) if check_ranges => return Err(err),
                         Some(_) => RangeResponse::default(),
                         None if at <= 0 => range_over(&self.state, range),
                         None => range_over(self.model.state(at), range),
@@ -353,7 +353,7 @@ impl Model {
         &self.changes[revision as usize - 1]
     }
 
-    /// The revision at which a read at `at` reads.
+    /// Resolves the revision of a read at `at`.
     fn readable(&self, at: i64) -> Result<i64, ApplyError> {
         match at {
             at if at <= 0 => Ok(self.newest()),
@@ -450,6 +450,6 @@ pub fn run(bytes: &[u8]) {
         both.step(&mut source);
         both.check();
     }
-    both.calm();
+    both.quiesce();
     both.check();
 }

@@ -50,7 +50,7 @@ fn pair_bytes(key: &[u8], value_bytes: usize) -> usize {
 struct OwnPuts<'a> {
     /// The size of each key's value.
     values: BTreeMap<&'a [u8], usize>,
-    /// The same in the order of the operations, to undo a branch.
+    /// The same puts in operation order, for undoing a branch.
     order: Vec<(&'a [u8], usize)>,
     /// The size of the largest pair.
     largest: usize,
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn only_ranges_that_return_an_earlier_put_count() {
+    fn only_reads_of_earlier_puts_count() {
         let after_put = |range, times| checked(&[put("k", 1 << 20), reads(range, times)]);
         assert_eq!(after_put(span("k", ""), 47), Ok(()));
         for range in [span("k", ""), span("a", "z"), span("a", "\0"), RangeRequest { limit: 1, revision: -1, ..span("a", "z") }] {
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_bounds_the_pairs() {
+    fn limit_bounds_counted_pairs() {
         let puts: Vec<_> = (0..10).flat_map(|number| put(&format!("k{number}"), 100_000)).collect();
         let with_limit = |limit| checked(&[puts.clone(), reads(RangeRequest { limit, ..span("k", "l") }, 100)]);
         assert_eq!((with_limit(5), with_limit(6), with_limit(0)), (Ok(()), TOO_LARGE, TOO_LARGE));
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn the_cost_of_the_check_is_bounded() {
+    fn check_cost_is_bounded() {
         let puts: Vec<_> = (0..1000).flat_map(|number| put(&format!("k{number}"), 0)).collect();
         let pair = || nested(reads(span("k", "l"), 400), reads(span("k", "l"), 400));
         assert_eq!(checked(&[puts.clone(), pair()]), Ok(()));

@@ -29,24 +29,24 @@ use super::index::{KeyIndex, KeyState, Meta};
 use super::txn::{Budget, PAIR_OVERHEAD_BYTES, READ_COST, VISIT_COST};
 use super::{KeyRange, Pin, STEP_KEYS, Store, StoreState, Writer};
 
-/// Bytes of values that one Range holds before its response is written; values beyond it are fetched a second time then.
+/// Bytes of values that one Range holds in memory. Values beyond this are fetched again when the response is written.
 pub(crate) const HOLD_BYTES: usize = 8 << 20;
 
 /// Bytes of values that a sort by value holds.
 const SORT_HOLD_BYTES: usize = 64 << 20;
 
-/// Bytes that such a sort holds of each value after that.
+/// Bytes of each value that a sort holds once [`SORT_HOLD_BYTES`] is reached.
 const SORT_PREFIX_BYTES: usize = 64;
 
 /// Keys that [`RangeScan::start`] visits on the calling thread; see [`STEP_KEYS`].
 pub(crate) const INLINE_KEYS: usize = STEP_KEYS;
 
-/// Records that [`RangeScan::start`] reads from the backend, and bytes that it fetches in all. A Range that needs more continues on a
-/// thread that may wait for the disk. One read takes some 0.1 ms; large values, which take up to 10 ms, are read there from the start.
+/// Records that [`RangeScan::start`] reads from the backend, and bytes that it fetches in total. A Range that needs more continues on a
+/// thread that may block. One read takes about 0.1 ms; large values, which take up to 10 ms, are always read on that thread.
 const INLINE_READS: usize = 2;
 const INLINE_BYTES: usize = 1 << 20;
 
-/// The remainder of the inline limits, which all reads of one Txn share.
+/// The remaining inline limits, shared by all reads of one Txn.
 pub(super) struct InlineBudget<'a> {
     state: &'a StoreState,
     reader: Reader<'a>,
@@ -94,7 +94,7 @@ impl<'a> InlineBudget<'a> {
     }
 }
 
-/// Subtracts `amount` from `left`, unless it is larger.
+/// Subtracts `amount` from `left`. Returns false, leaving `left` unchanged, if `amount` is larger.
 fn take(left: &mut usize, amount: usize) -> bool {
     left.checked_sub(amount).map(|rest| *left = rest).is_some()
 }
@@ -118,7 +118,7 @@ pub(crate) struct Hit {
     meta: Option<Meta>,
     /// The key-value pair of the response, if it is held.
     pub kv: Option<EncodedKv>,
-    /// Size of this pair in bytes, once it was fetched.
+    /// Size of the pair in bytes, once it has been fetched.
     pub len: usize,
 }
 
@@ -139,30 +139,30 @@ impl Filter {
 }
 
 impl Hit {
-    /// The key-value pair of the response: the one that is held, or read at the revision that `pin` protects.
+    /// The key-value pair for the response: taken from memory if held, otherwise read at the revision that `pin` protects.
     ///
     /// # Errors
-    /// Errors of reading the storage.
+    /// A storage read failed.
     pub fn fetch(self, pin: Option<&Pin>, keys_only: bool) -> Result<EncodedKv> {
         match (self.kv, pin) {
             (Some(kv), _) => Ok(kv),
             (None, Some(pin)) => answer(pin.store(), self.revision, keys_only),
-            (None, None) => Err(Error::Failed(format!("the record {:?} is neither held nor kept", self.revision))),
+            (None, None) => Err(Error::Failed(format!("failed to fetch record {:?}: it is neither in memory nor pinned", self.revision))),
         }
     }
 }
 
-/// An unfinished Range. See the module's head.
+/// A Range in progress, which walks the index, chooses the keys and fetches their values.
 #[derive(Debug)]
 pub(crate) struct RangeScan {
     range: KeyRange,
     at: i64,
-    /// Whether the newest revision was asked for.
+    /// Whether the request is for the newest revision.
     is_newest: bool,
     limit: usize,
     sort: Option<(SortTarget, bool)>,
     /// Whether to apply the limit before the sort: etcd does if a request has a sort target without an order.
-    sort_what_fits: bool,
+    limit_before_sort: bool,
     filter: Filter,
     keys_only: bool,
     count_only: bool,
@@ -216,7 +216,8 @@ impl RangeResult {
 }
 
 impl RangeScan {
-    /// A Range at revision `at`, which the caller has checked and pinned; or a newer one, if the request has none. It has passed [`check`].
+    /// Creates a scan at revision `at`, which the caller has checked and pinned. If the request names no revision, the scan may read a
+    /// newer one. The request must have passed [`check`].
     pub fn new(request: &RangeRequest, at: i64, hold_bytes: usize) -> Self {
         let order = SortOrder::try_from(request.sort_order).unwrap_or_default();
         let target = SortTarget::try_from(request.sort_target).unwrap_or_default();
@@ -237,7 +238,7 @@ impl RangeScan {
             is_newest: request.revision <= 0,
             limit: usize::try_from(request.limit).unwrap_or(0),
             sort,
-            sort_what_fits: order == SortOrder::None,
+            limit_before_sort: order == SortOrder::None,
             filter,
             keys_only: request.keys_only,
             count_only: request.count_only,
@@ -253,14 +254,14 @@ impl RangeScan {
         }
     }
 
-    /// The same, holding fewer bytes.
+    /// Sets the number of value bytes that the scan may hold.
     pub fn holding(self, hold_bytes: usize) -> Self {
         RangeScan { hold_bytes, ..self }
     }
 
     /// Whether the Range must visit the whole range before it can choose the first key.
     pub(super) fn selects(&self) -> bool {
-        (self.sort.is_some() && !self.sort_what_fits) || self.filter != Filter::default()
+        (self.sort.is_some() && !self.limit_before_sort) || self.filter != Filter::default()
     }
 
     /// The number of keys that the walk collects.
@@ -295,12 +296,12 @@ impl RangeScan {
         };
         let wanted = self.wanted();
         let from = self.cursor.take();
-        for (looked_at, (key, entry)) in state.index.range(from.as_deref().unwrap_or(start), end).enumerate() {
+        for (visited, (key, entry)) in state.index.range(from.as_deref().unwrap_or(start), end).enumerate() {
             if self.hits.len() >= wanted && self.at == newest {
                 self.count = i64::try_from(state.index.count_live(start, end)).unwrap_or(i64::MAX);
                 return false;
             }
-            if looked_at == max {
+            if visited == max {
                 self.cursor = Some(key.to_vec());
                 return true;
             }
@@ -379,17 +380,17 @@ impl RangeScan {
         };
         values.sort_by(|a, b| {
             let common = a.0.len().min(b.0.len());
-            let alike = !(a.1 && b.1) && a.0[..common] == b.0[..common];
-            let order = if alike { whole(a).cmp(&whole(b)) } else { a.0.cmp(&b.0) };
+            let same_prefix = !(a.1 && b.1) && a.0[..common] == b.0[..common];
+            let order = if same_prefix { whole(a).cmp(&whole(b)) } else { a.0.cmp(&b.0) };
             if descending { order.reverse() } else { order }
         });
         self.hits.extend(values.into_iter().map(|(.., hit)| hit));
         failed.map_or(Ok(()), Err)
     }
 
-    /// Fetches the pairs that are missing, and holds at most `hold_bytes` of them. With `on_the_spot` it stops at the inline limits and
-    /// returns false if there are more.
-    fn fetch(&mut self, store: &Store, on_the_spot: bool) -> Result<bool> {
+    /// Fetches the missing pairs, and holds at most `hold_bytes` of them. If `inline` is set, it stops at the inline limits and returns
+    /// false if pairs remain.
+    fn fetch(&mut self, store: &Store, inline: bool) -> Result<bool> {
         let mut reader = store.history().reader();
         let (mut reads, mut bytes) = (0, 0);
         while let Some(hit) = self.hits.get_mut(self.fetched) {
@@ -398,7 +399,7 @@ impl RangeScan {
                 None => {
                     let record = match reader.get_cached(hit.revision) {
                         Some(record) => record,
-                        None if on_the_spot && (reads == INLINE_READS || reader.is_large(hit.revision)) => return Ok(false),
+                        None if inline && (reads == INLINE_READS || reader.is_large(hit.revision)) => return Ok(false),
                         None => {
                             reads += 1;
                             store.fetch_with(&mut reader, hit.revision)?
@@ -414,7 +415,7 @@ impl RangeScan {
                 hit.kv = Some(kv);
             }
             self.fetched += 1;
-            if on_the_spot && bytes > INLINE_BYTES {
+            if inline && bytes > INLINE_BYTES {
                 return Ok(self.fetched == self.hits.len());
             }
         }
@@ -434,14 +435,14 @@ impl RangeScan {
         Ok(self.result())
     }
 
-    /// Whether `choose` must read records, of which each may be large.
+    /// Whether `choose` must read records, each of which may be large.
     fn is_long_choice(&self) -> bool {
         let by_value = matches!(self.sort, Some((SortTarget::Value, _)));
         let needs_metas = self.sort.is_some() || self.selects();
         self.hits.len() > 1 && (by_value || (needs_metas && self.hits.iter().any(|hit| hit.meta.is_none())))
     }
 
-    /// Runs within a request that writes, in one step: the writer holds the lock anyway.
+    /// Runs within a write request, in one step, since the writer already holds the lock.
     pub fn run_in(mut self, writer: &Writer<'_>) -> Result<RangeResult> {
         self.walk(&writer.state, writer.at(), usize::MAX);
         self.finish(writer.store)
@@ -494,12 +495,12 @@ impl RangeScan {
 
     /// Takes the first step on the calling thread. `Ok` is the whole result; `Err` returns the scan if it needs more, so that the caller
     /// can [continue](Self::run) it on a thread that may block.
-    #[allow(clippy::result_large_err, reason = "the scan goes on where it is, not up a chain of callers")]
+    #[allow(clippy::result_large_err, reason = "the direct caller resumes the scan; it is never propagated")]
     pub fn start(mut self, store: &Store) -> Result<Result<RangeResult>, Self> {
         self.walking = {
             let state = store.state();
             if self.is_newest {
-                // Others may have written since the pin, and the index counts only at the newest revision.
+                // Writes may have happened since the pin, and the index can count only at the newest revision.
                 self.at = state.revision;
             }
             self.walk(&state, state.revision, INLINE_KEYS)

@@ -4,10 +4,10 @@
 //! same lock, with the code that apply uses. Otherwise it pins the revision and returns a [`LongTxn`].
 //!
 //! # Invariants
-//! - A long Txn holds the lock for one step of [`STEP_KEYS`] keys at a time, and reads records without it. Another thread alone would not
-//!   be enough: apply runs on Raft's thread and would wait there for the lock.
-//! - All compares and ranges see the revision and the compaction mark of the call to [`start`], whatever is applied later.
-//! - A long Txn is never refused for a limit that [`txn::txn`] would let it pass.
+//! - A long Txn holds the lock for one step of [`STEP_KEYS`] keys at a time, and reads records without it. Moving it to another thread
+//!   would not be enough: apply runs on Raft's thread, which would block on the lock.
+//! - All compares and ranges see the revision and the compaction mark as of the call to [`start`], regardless of later writes.
+//! - A long Txn is never refused for a limit under which [`txn::txn`] would accept it.
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
-//! Golden scripts of requests (`tests/scripts/txn`) and of watches (`tests/scripts/watch`), whose commands the README.txt in these
-//! directories explains; the store compared with its [model]; and watches during concurrent writes.
+//! Golden scripts for requests (`tests/scripts/txn`) and watches (`tests/scripts/watch`), whose commands are described in each directory's
+//! README.txt; a comparison of the store with its [model]; and watches during concurrent writes.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -21,7 +21,7 @@ mod commands;
 mod interleavings;
 mod read_txns;
 
-/// Nested Txns multiply them: without a bound, one request of a megabyte would stop all members for minutes.
+/// Nested Txns multiply the walks: without a bound, a one-megabyte request could stall all members for minutes.
 #[test]
 fn walks_at_old_revisions_are_counted() {
     let store = open(&Arc::new(Mem::new()));
@@ -42,7 +42,7 @@ fn walks_at_old_revisions_are_counted() {
     let inner = TxnRequest { success: vec![range(3, "d"), range(3, "")], failure: vec![range(3, "\0")], ..TxnRequest::default() };
     let nested = RequestOp { request: Some(Request::RequestTxn(inner)) };
     let txn = TxnRequest { success: vec![range(0, "\0"), nested.clone(), nested], ..TxnRequest::default() };
-    // Twice b and c, and b to e.
+    // Each of the two nested Txns visits b and c, and then b to e.
     assert_eq!((txn::subtract_walks(&txn, &store, 12), txn::subtract_walks(&txn, &store, 11)), (Some(0), None));
 }
 
@@ -159,7 +159,7 @@ impl Script {
             }
             "txn" => {
                 let txn = parse_txn(&mut words);
-                assert_eq!(words.0.next(), None, "the txn ends");
+                assert_eq!(words.0.next(), None, "unexpected words after the txn");
                 match txn::check_txn(&txn, 8) {
                     Ok(()) => self.write(|writer, leases| txn::txn(writer, &txn, leases), show_txn),
                     Err(err) => refused(err),
@@ -218,7 +218,7 @@ impl Script {
                         "records-read" => &mut limits.catch_up_records,
                         "bytes-read" => &mut limits.catch_up_bytes,
                         "events-read" => &mut limits.catch_up_events,
-                        other => panic!("there is no limit {other}"),
+                        other => panic!("unknown limit {other}"),
                     } = value.parse().unwrap();
                 }
                 self.streams.clear();
@@ -263,7 +263,7 @@ impl Script {
                 };
                 polled.into_iter().map(line).collect()
             }
-            other => panic!("there is no command {other}"),
+            other => panic!("unknown command {other}"),
         }
     }
 
@@ -324,13 +324,13 @@ fn put_many(store: &Store, times: usize) {
     }
 }
 
-/// All superseded records belong to one key, and are still marked a few at a time; after a crash the store finds the lost ones again.
+/// Even the superseded records of a single key are marked a few at a time; after a crash the store finds the unmarked ones again.
 #[test]
 fn one_key_with_many_revisions_is_compacted_in_steps() {
     let mem = Arc::new(Mem::new());
     let mut store = open(&mem);
     put_many(&store, 100);
-    // The key is deleted in the end, and must not reappear when only a part of its revisions is marked.
+    // The key is finally deleted, and must not reappear when only some of its revisions are marked.
     let mut writer = store.begin();
     writer.delete(&Bytes::from_static(b"key"));
     writer.finish().unwrap();
@@ -364,9 +364,9 @@ fn one_key_with_many_revisions_is_compacted_in_steps() {
     assert_eq!((store.history().stats().live_records, store.history().pending_dead_records()), (1, 0));
 }
 
-/// A reader that pins an old revision at one member must not keep it from being compared with the others.
+/// A reader that pins an old revision on one member must not prevent comparing that member's hash with the others'.
 #[test]
-fn a_pin_does_not_change_the_hash_of_a_compaction() {
+fn pin_does_not_change_compaction_hash() {
     let hashes = |is_pinned: bool| {
         let store = open(&Arc::new(Mem::new()));
         put_many(&store, 20);
@@ -382,7 +382,7 @@ fn a_pin_does_not_change_the_hash_of_a_compaction() {
     assert_eq!((hashes(true), hashes(true).len()), (hashes(false), 1));
 }
 
-/// With large records a step of the hash reads fewer of them, and the hash is the same.
+/// With large records a hash step reads fewer of them, and the hash is unchanged.
 #[test]
 fn hash_step_is_bounded_in_bytes() {
     let store = open(&Arc::new(Mem::new()));
@@ -427,7 +427,7 @@ fn watch_receives_every_event_during_writes() {
     for (key, range_end) in [("k", "l"), ("k3", "")] {
         session.create(&WatchCreateRequest { key: key.into(), range_end: range_end.into(), start_revision: 2, ..Default::default() });
     }
-    let mut told: BTreeMap<i64, Vec<i64>> = BTreeMap::new();
+    let mut received: BTreeMap<i64, Vec<i64>> = BTreeMap::new();
     std::thread::scope(|threads| {
         threads.spawn(|| {
             for number in 0..PUTS {
@@ -447,7 +447,7 @@ fn watch_receives_every_event_during_writes() {
             // Load this first: once the writer is done, all its events have been published.
             let last = done.load(Ordering::Acquire);
             while let Some(answer) = poll(&mut session) {
-                told.entry(answer.watch_id).or_default().extend(answer.batches.iter().map(|batch| batch.revision));
+                received.entry(answer.watch_id).or_default().extend(answer.batches.iter().map(|batch| batch.revision));
             }
             if last {
                 break;
@@ -456,16 +456,16 @@ fn watch_receives_every_event_during_writes() {
         }
     });
     let all: Vec<i64> = (2..2 + PUTS).collect();
-    assert_eq!(told[&0], all);
-    assert_eq!(told[&1], all.into_iter().filter(|revision| (revision - 2) % 8 == 3).collect::<Vec<_>>());
+    assert_eq!(received[&0], all);
+    assert_eq!(received[&1], all.into_iter().filter(|revision| (revision - 2) % 8 == 3).collect::<Vec<_>>());
 }
 
-/// A store with this many keys, `k000000` and on.
+/// A store with the given number of keys, starting at `k000000`.
 fn filled(keys: usize) -> Arc<Store> {
     let store = open(&Arc::new(Mem::new()));
-    for some in (0..keys).collect::<Vec<_>>().chunks(1000) {
+    for chunk in (0..keys).collect::<Vec<_>>().chunks(1000) {
         let mut writer = store.begin();
-        for number in some {
+        for number in chunk {
             writer.put(&format!("k{number:06}").into(), &format!("v{}", number % 7).into(), 0);
         }
         writer.finish();
@@ -482,7 +482,7 @@ fn all_keys() -> RangeRequest {
     RangeRequest { key: "k".into(), range_end: "l".into(), ..RangeRequest::default() }
 }
 
-/// Txns whose work or whose responses multiply are refused before they have done much, whatever their operations.
+/// Txns whose work or response size multiplies are refused early, whatever their operations.
 #[test]
 fn txn_work_and_response_are_bounded() {
     let store = filled(20_000);
@@ -495,7 +495,7 @@ fn txn_work_and_response_are_bounded() {
     let nested = TxnRequest { success: vec![in_txn(Request::RequestTxn(compares.clone())); 60], ..TxnRequest::default() };
     assert!(super::txn::txn(&mut store.begin(), &compares, &|_| true).unwrap().succeeded);
     assert_eq!(refused(&nested), ApplyError::TooManyOps);
-    // Keys alone count as a response, too.
+    // Keys-only ranges also count towards the response size.
     let names = RangeRequest { keys_only: true, ..all_keys() };
     let txn = TxnRequest { success: vec![in_txn(Request::RequestRange(names)); 100], ..TxnRequest::default() };
     assert_eq!(refused(&txn), ApplyError::ResponseTooLarge);
@@ -509,7 +509,7 @@ fn txn_work_and_response_are_bounded() {
 
 /// A Txn measures the pairs that a sorted range returns after the limit, not the first ones by key.
 #[test]
-fn txn_measures_the_pairs_that_it_returns() {
+fn txn_measures_returned_pairs() {
     let store = filled(100);
     let mut writer = store.begin();
     writer.put(&"k999999".into(), &vec![b'z'; 1 << 20].into(), 0);

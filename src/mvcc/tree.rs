@@ -1,17 +1,17 @@
 //! An ordered map from byte strings to values that counts the live entries of a range in O(log n).
 //!
-//! # Idea
+//! # Design
 //!
 //! A B+ tree. Leaves hold up to 64 entries: the keys packed without their common prefix (`keys`), the values in an array in the same order,
 //! and one bit per entry that says whether its value is *live* ([`Weighted::live`]; a key whose newest revision is a deletion stays in the
 //! index but is not live). Inner nodes (`inner`) store the number of live entries below each child. So the number of live entries before a
 //! key is a sum along one path, and the count of a range is the difference of two such sums.
 //!
-//! Nodes are in two pools and refer to each other by number; leaves also link to their neighbours, so that an iterator steps from leaf to
+//! Nodes are in two pools and refer to each other by index; leaves also link to their neighbours, so that an iterator steps from leaf to
 //! leaf without the inner nodes.
 //!
-//! Memory per entry in addition to the key's bytes and a value of 48 bytes: about 15 bytes if keys are inserted in random order, 9 if in
-//! ascending order; less than nothing where neighbours share a prefix, which is stored once per leaf.
+//! The overhead per entry, on top of the key's bytes and a 48-byte value, is about 15 bytes if keys are inserted in random order and 9 if
+//! in ascending order. It is negative where neighbours share a prefix, which is stored once per leaf.
 //!
 //! # Example
 //!
@@ -25,7 +25,7 @@
 //! for (number, key) in [(2, "pods/a"), (3, "pods/b"), (4, "services/a")] {
 //!     index.insert(key.as_bytes(), Revision { number, deleted: false });
 //! }
-//! // One descent: look, change, and put in or take out if need be.
+//! // One descent: find the entry, then modify, insert or remove it.
 //! let previous = index.update(b"pods/a", |found| match found {
 //!     Some(revision) => (Edit::Keep, Some(std::mem::replace(revision, Revision { number: 5, deleted: true }).number)),
 //!     None => (Edit::Keep, None),
@@ -34,7 +34,7 @@
 //! assert_eq!((index.len(), index.live()), (3, 2));
 //! assert_eq!(index.count_live(b"pods/", Bound::Before(b"pods0")), 1);
 //!
-//! // A walk in steps: remember the last key, let go of the lock, go on from the next possible one.
+//! // A walk in steps: remember the last key, release the lock, resume at the next possible key.
 //! let step = |last: &[u8]| index.range(&[last, b"\0"].concat(), Bound::Unbounded).next().map(|(key, _)| key.to_vec());
 //! assert_eq!(step(b"pods/a").as_deref(), Some(&b"pods/b"[..]));
 //! ```
@@ -107,7 +107,7 @@ struct DescentStep {
     at: usize,
 }
 
-/// An ordered map with counts. See the module head.
+/// An ordered map from byte strings to `V` that counts the live entries of a range in O(log n).
 pub struct Tree<V> {
     leaves: Pool<Leaf<V>>,
     inners: Pool<Inner>,
@@ -290,7 +290,7 @@ impl<V: Weighted> Tree<V> {
         }
     }
 
-    /// Adds or subtracts one live entry in the counts along `path`.
+    /// Increments or decrements the live counts along `path`.
     fn count(&mut self, more: bool) {
         let by = |n: usize| if more { n + 1 } else { n - 1 };
         self.live = by(self.live);
@@ -332,10 +332,10 @@ impl<V: Weighted> Tree<V> {
             leaf.insert_value(i, value);
             return;
         }
-        let behind = leaf.insert_divided(i, key, value);
-        let mut added = Vec::with_capacity(behind.len());
+        let split = leaf.insert_divided(i, key, value);
+        let mut added = Vec::with_capacity(split.len());
         let mut left = id;
-        for leaf in behind {
+        for leaf in split {
             let separator = separator(self.leaves.at(left).keys.last(), leaf.keys.first());
             let live = leaf.live_count();
             let right = self.leaves.add(leaf);
@@ -349,8 +349,8 @@ impl<V: Weighted> Tree<V> {
         self.adopt(id, self.leaves.at(id).live_count(), added, at_end);
     }
 
-    /// Inserts new neighbours after the node at the end of `path`, which now has `live` live entries, and splits the nodes above as
-    /// necessary. `at_end` says that the last of them is the last of the tree.
+    /// Inserts new siblings after the node at the end of `path`, which now has `live` live entries, and splits the nodes above as
+    /// necessary. `at_end` is true if the last of them is the last node of the tree.
     fn adopt(&mut self, mut id: u32, mut live: usize, mut added: Vec<Child>, at_end: bool) {
         while let Some(DescentStep { node, at }) = self.path.pop() {
             let inner = self.inners.at_mut(node);
@@ -409,12 +409,12 @@ impl<V: Weighted> Tree<V> {
                 continue;
             }
             let Some(keys) = left_leaf.keys.joined(&right_leaf.keys) else { continue };
-            let behind = self.take_leaf(right);
+            let merged = self.take_leaf(right);
             let leaf = self.leaves.at_mut(left);
-            leaf.live |= behind.live << leaf.len();
+            leaf.live |= merged.live << leaf.len();
             leaf.keys = keys;
-            leaf.values.reserve_exact(behind.values.len());
-            leaf.values.extend(behind.values);
+            leaf.values.reserve_exact(merged.values.len());
+            leaf.values.extend(merged.values);
             let live = leaf.live_count();
             self.inners.at_mut(node).set_live(at, live);
             self.remove_child(at + 1);
@@ -450,8 +450,8 @@ impl<V: Weighted> Tree<V> {
             let (left, right) = (parent.child(left_at), parent.child(left_at + 1));
             let between = parent.separators()[left_at].clone();
             let live = parent.live(left_at) + parent.live(left_at + 1);
-            let behind = self.take_inner(right);
-            self.inners.at_mut(left).append(between, behind);
+            let merged = self.take_inner(right);
+            self.inners.at_mut(left).append(between, merged);
             self.inners.at_mut(above.node).set_live(left_at, live);
             at = left_at + 1;
         }
@@ -463,7 +463,7 @@ impl<V: Weighted> Tree<V> {
         }
     }
 
-    /// Panics with a description unless the invariants of the module head hold. O(n).
+    /// Panics with a description unless the invariants in the module docs hold. O(n).
     #[cfg(any(test, fuzzing))]
     pub fn check_invariants(&self) {
         let mut chain = Vec::new();
@@ -491,7 +491,7 @@ impl<V: Weighted> Tree<V> {
                 assert!(leaf.keys.key(i).cmp_bytes(low).is_ge(), "{:?} is below its leaf's {:?}", leaf.keys.key(i), low);
                 assert!(high.is_none_or(|high| leaf.keys.key(i).cmp_bytes(high).is_lt()), "{:?} is not below {high:?}", leaf.keys.key(i));
             }
-            assert_eq!(leaf.live_count(), leaf.live_before(leaf.len()), "live bits behind the last entry of leaf {id}");
+            assert_eq!(leaf.live_count(), leaf.live_before(leaf.len()), "live bits after the last entry of leaf {id}");
             return (leaf.len(), leaf.live_count());
         }
         let inner = self.inners.at(id);

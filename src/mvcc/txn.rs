@@ -1,13 +1,13 @@
 //! Put, DeleteRange and Txn: their checks, in etcd's order, and their execution.
 //!
-//! A request is checked in two stages. *By itself*, before it is proposed ([`check_put`] and its siblings): a request that can never
-//! succeed costs no log entry. *Against the state*, when it is applied and before it changes anything ([`txn`] walks the branches that it
-//! will take): so a Txn is executed completely or not at all. After these checks the steps that write cannot be refused any more.
+//! A request is checked in two stages. First *on its own*, before it is proposed ([`check_put`] and its siblings), so that a request that
+//! can never succeed costs no log entry. Then *against the state*, when it is applied and before it changes anything ([`txn`] walks the
+//! branches that it will take), so that a Txn is executed completely or not at all. After these checks the writes can no longer be refused.
 //!
 //! ```text
 //! txn  if version(a) > 0             compared with the state before the Txn, nested ones too
 //!      then put b=1                  3.0
-//!           delete c                 3.1    (a tombstone, if c is there)
+//!           delete c                 3.1    (a tombstone, if c exists)
 //!           range a..z               sees b=1 and no c
 //!      else get a
 //! ```
@@ -37,8 +37,8 @@ use super::range::{self, INLINE_KEYS, RangeScan};
 use super::tree::Bound;
 use super::{KeyRange, Store, Writer, own_reads};
 
-/// The maximum depth of nested Txns; a deeper one is refused as having too many operations. Decoding a message stops at a depth of 100, at
-/// two levels for each Txn and some for the log entry around it, and every entry in the log must be decodable.
+/// The maximum depth of nested Txns; a deeper one is refused as having too many operations. Protobuf decoding stops at a depth of 100, each
+/// Txn takes two levels and the enclosing log entry a few more, and every entry in the log must be decodable.
 pub(crate) const NESTING_MAX: usize = 32;
 
 /// Maximum bytes of key-value pairs in the response to one Txn or DeleteRange. They are held in memory until the response is sent, and
@@ -48,12 +48,12 @@ pub(crate) const ANSWER_BYTES_MAX: usize = 48 << 20;
 /// Pairs that a response may have without being measured beforehand: each is at most as large as a request.
 pub(super) const PAIRS_UNMEASURED: usize = 32;
 
-/// Bytes that each pair of a response counts in addition to its encoding, for the memory that it takes. Frozen: it decides outcomes of apply.
+/// Memory overhead charged for each pair of a response, in addition to its encoding. Frozen: it affects the outcome of apply.
 pub(super) const PAIR_OVERHEAD_BYTES: usize = 96;
 
 /// The maximum cost of evaluating one Txn: visiting a key costs 1, reading a record [`READ_COST`]. This is about a second of work; a Txn
-/// that needs more is refused as having too many operations before it has changed anything. As all members evaluate it at the same place in
-/// the log, all refuse it alike.
+/// that needs more is refused as having too many operations before it has changed anything. All members evaluate it at the same log
+/// position, so all of them refuse it.
 const WORK_MAX: usize = 8 << 20;
 
 /// The cost of reading a record, in addition to that of visiting its key.
@@ -62,7 +62,7 @@ pub(super) const READ_COST: usize = 8;
 /// The cost of a key that a range finds: `count`, `measure` and `execute` each visit it.
 pub(super) const VISIT_COST: usize = 3;
 
-/// The remainder of the bounds on one Txn.
+/// The work and response bytes that one Txn may still use.
 pub(super) struct Budget {
     work: usize,
     bytes: usize,
@@ -73,7 +73,7 @@ impl Budget {
         Budget { work: WORK_MAX, bytes: ANSWER_BYTES_MAX }
     }
 
-    /// Subtracts work from the remainder.
+    /// Charges work to the budget.
     pub(super) fn work(&mut self, work: usize) -> Result<()> {
         let left = self.work.checked_sub(work);
         // The work up to the bound has been done, so the tally counts it.
@@ -81,15 +81,15 @@ impl Budget {
         left.map(drop).ok_or_else(|| ApplyError::TooManyOps.into())
     }
 
-    /// Subtracts bytes of the response from the remainder.
+    /// Charges response bytes to the budget.
     pub(super) fn answer(&mut self, bytes: usize) -> Result<()> {
         self.bytes = self.bytes.checked_sub(bytes).ok_or(ApplyError::ResponseTooLarge)?;
         Ok(())
     }
 }
 
-/// Operations performed, as etcd counts them: those in a Txn like those outside, a compare as a Range, a DeleteRange as one, however many
-/// keys it deletes.
+/// Operation counts, as etcd counts them: operations inside a Txn count like those outside, a compare counts as a Range, and a DeleteRange
+/// counts once, however many keys it deletes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Tally {
     pub puts: u64,
@@ -105,8 +105,8 @@ pub(crate) struct Tally {
 }
 
 impl Tally {
-    /// Ends a transaction of the store in etcd's sense. Only one with more than one operation is counted: a Put that returns the previous
-    /// pair, but not a Txn of one Put.
+    /// Ends a store transaction in etcd's sense. It is counted only if it had more than one operation: a Put that returns the previous pair
+    /// counts, but a Txn of one Put does not.
     pub fn end_txn(&mut self) {
         let done = self.puts + self.deletes + self.ranges;
         self.txns += u64::from(done - self.before > 1);
@@ -178,13 +178,13 @@ fn check_ops(txn: &TxnRequest, max_ops: usize, depth: usize) -> Result<(), Apply
         Some(Request::RequestPut(request)) => check_put(request),
         Some(Request::RequestDeleteRange(request)) => check_delete(request),
         Some(Request::RequestTxn(request)) => check_ops(request, left, depth),
-        // For an operation without content etcd answers as if its key did not exist.
+        // etcd treats an empty operation as if its key did not exist.
         None => Err(ApplyError::KeyNotFound),
     })
 }
 
-/// A set of keys: single ones, and spans, no two of which touch. Adding and looking up take logarithmic time, in whatever order a request
-/// lists its keys.
+/// A set of single keys and disjoint, non-adjacent spans. Insertion and lookup take logarithmic time, regardless of the order in which a
+/// request lists its keys.
 #[derive(Default)]
 pub(super) struct KeySet<'a> {
     pub(super) keys: BTreeSet<&'a [u8]>,
@@ -240,7 +240,7 @@ fn writes(ops: &[RequestOp]) -> Result<Writes<'_>, ApplyError> {
         if let Some(Request::RequestDeleteRange(delete)) = &op.request {
             match &delete.range_end[..] {
                 b"" => _ = all.deleted.keys.insert(&delete.key),
-                // Only in this check etcd takes an end of one zero byte literally: no key is below it. See the module's head.
+                // In this check only, etcd takes an end of one zero byte literally, so no key is below it. See the module docs.
                 end => all.deleted.add_span(&delete.key, Some(end)),
             }
         }
@@ -266,8 +266,9 @@ fn writes(ops: &[RequestOp]) -> Result<Writes<'_>, ApplyError> {
     Ok(all)
 }
 
-/// Refuses a Txn whose ranges at old revisions visit too many keys. There the index has to look at each key, and where it is evaluated that costs
-/// no [work](WORK_MAX): members of earlier releases would come to another result. So it is checked before the Txn gets into the log.
+/// Refuses a Txn whose ranges at old revisions visit too many keys. Such a range has to visit each index entry, and apply cannot charge
+/// [work](WORK_MAX) for that: members running earlier releases would reach a different result. So this is checked before the Txn is
+/// proposed.
 ///
 /// # Errors
 /// `TooManyOps`.
@@ -275,12 +276,12 @@ pub(crate) fn check_walks(txn: &TxnRequest, store: &Store) -> Result<(), ApplyEr
     subtract_walks(txn, store, WORK_MAX).map(drop).ok_or(ApplyError::TooManyOps)
 }
 
-/// Whether such ranges visit so few keys that [`check_walks`] is not needed. This takes one step at most.
+/// Whether the ranges at old revisions visit so few keys that [`check_walks`] is not needed. This takes one step at most.
 pub(crate) fn has_short_walks(txn: &TxnRequest, store: &Store) -> bool {
     subtract_walks(txn, store, INLINE_KEYS).is_some()
 }
 
-/// Whether a Txn has such ranges.
+/// Whether a Txn has multi-key ranges at old revisions.
 pub(crate) fn has_walks(txn: &TxnRequest) -> bool {
     txn.success.iter().chain(&txn.failure).any(|op| match &op.request {
         Some(Request::RequestRange(range)) => is_walk(range),
@@ -293,7 +294,7 @@ fn is_walk(range: &RangeRequest) -> bool {
     range.revision > 0 && !range.range_end.is_empty()
 }
 
-/// Subtracts the keys that they visit, in both branches. None if there are more.
+/// Subtracts from `left` the keys that ranges at old revisions visit, in both branches. `None` if they exceed `left`.
 pub(super) fn subtract_walks(txn: &TxnRequest, store: &Store, left: usize) -> Option<usize> {
     txn.success.iter().chain(&txn.failure).try_fold(left, |left, op| match &op.request {
         Some(Request::RequestRange(range)) if is_walk(range) => {
@@ -309,12 +310,12 @@ pub(crate) fn is_read_only(txn: &TxnRequest) -> bool {
     txn.success.iter().chain(&txn.failure).all(|op| matches!(op.request, Some(Request::RequestRange(_))))
 }
 
-/// Whether all reads of a read-only Txn are serializable, so that this member may answer them from its own state. Not one that only compares: nothing
-/// in it says that an old state will do, although etcd takes it for that. An empty one reads nothing.
+/// Whether all reads of a read-only Txn are serializable, so that this member may serve them from its local state. A Txn with only compares
+/// is not, unlike in etcd: nothing in it permits a stale read. An empty Txn is, since it reads nothing.
 pub(crate) fn is_serializable(txn: &TxnRequest) -> bool {
     let mut ops = txn.success.iter().chain(&txn.failure).peekable();
-    let may_be_old = txn.compare.is_empty() || ops.peek().is_some();
-    may_be_old && ops.all(|op| matches!(&op.request, Some(Request::RequestRange(range)) if range.serializable))
+    let may_be_stale = txn.compare.is_empty() || ops.peek().is_some();
+    may_be_stale && ops.all(|op| matches!(&op.request, Some(Request::RequestRange(range)) if range.serializable))
 }
 
 pub(super) fn header(revision: i64) -> Option<ResponseHeader> {
@@ -436,7 +437,7 @@ fn txn_within(
 struct TakenBranches<'a> {
     /// Whether the compares hold: of the Txn, and of those nested in the branches taken, in order.
     outcomes: Vec<bool>,
-    /// The operations of these branches in order, those of nested Txns in the place of the Txn.
+    /// The operations of these branches in order, with nested Txns flattened.
     ops: Vec<&'a Request>,
 }
 
@@ -464,7 +465,7 @@ pub(super) fn branch(txn: &TxnRequest, holds: bool) -> &[RequestOp] {
     if holds { &txn.success } else { &txn.failure }
 }
 
-/// Whether a compare holds: for every key of its range, or, if the range is empty, for the values that stand for a missing key.
+/// Whether a compare holds for every key of its range or, if the range is empty, for a missing key.
 fn compare_one(writer: &Writer<'_>, compare: &Compare, budget: &mut Budget) -> Result<bool> {
     let mut check = |found| holds_for_key(writer.store, compare, found, budget);
     let range = KeyRange::new(&compare.key, &compare.range_end);
@@ -474,20 +475,20 @@ fn compare_one(writer: &Writer<'_>, compare: &Compare, budget: &mut Budget) -> R
         return check(found);
     }
     let (start, end) = range.span().unwrap_or((b"", Bound::Before(b"")));
-    let (mut looked_at, mut all_hold) = (0, true);
+    let (mut visited, mut all_hold) = (0, true);
     // Count live keys only: how many deleted ones the index still has depends on the progress of this member's compaction.
     for found in writer.state.index.range(start, end).filter_map(|(_, entry)| entry.current()) {
-        looked_at += 1;
+        visited += 1;
         all_hold = check(found)?;
-        if !all_hold || looked_at > WORK_MAX {
+        if !all_hold || visited > WORK_MAX {
             break;
         }
     }
-    budget.work(looked_at)?;
-    Ok(if looked_at == 0 { holds_for_missing_key(compare) } else { all_hold })
+    budget.work(visited)?;
+    Ok(if visited == 0 { holds_for_missing_key(compare) } else { all_hold })
 }
 
-/// Whether a compare holds for one key. It reads the record for the value, and for the numbers of a state that is not the current one.
+/// Whether a compare holds for one key. Reads the record for a value compare, and for the metadata of a superseded state.
 pub(super) fn holds_for_key(store: &Store, compare: &Compare, found: KeyState, budget: &mut Budget) -> Result<bool> {
     let target = CompareTarget::try_from(compare.target);
     if target != Ok(CompareTarget::Value) {
@@ -505,13 +506,13 @@ pub(super) fn holds_for_key(store: &Store, compare: &Compare, found: KeyState, b
     Ok(ordering(compare, range::decode(store, found.revision)?.value.as_ref().cmp(wanted)))
 }
 
-/// A compare of values never holds for a missing key; the numbers of a missing key are all 0.
+/// A value compare never holds for a missing key; its numeric fields are all 0.
 pub(super) fn holds_for_missing_key(compare: &Compare) -> bool {
     let target = CompareTarget::try_from(compare.target);
     target != Ok(CompareTarget::Value) && holds(compare, target, Meta { created: 0, version: 0, lease: 0 }, 0)
 }
 
-/// Compares a number of a key with the requested one; a union of another kind than the target counts as 0.
+/// Compares a numeric field of a key with the requested value. A union variant that does not match the target counts as 0.
 fn holds(compare: &Compare, target: Result<CompareTarget, prost::UnknownEnumValue>, meta: Meta, modified: i64) -> bool {
     let (has, wanted) = match (target, &compare.target_union) {
         (Ok(CompareTarget::Version), Some(TargetUnion::Version(wanted))) => (meta.version, *wanted),
@@ -541,7 +542,7 @@ fn ordering(compare: &Compare, ordering: std::cmp::Ordering) -> bool {
 
 /// Checks the puts of the branches taken: that the key exists if `ignore_value` or `ignore_lease` is set, and that the lease exists.
 fn check_puts(writer: &mut Writer<'_>, ops: &[&Request], lease_exists: &dyn Fn(i64) -> bool) -> Result<(), ApplyError> {
-    // What earlier operations will have deleted.
+    // The keys that earlier operations will have deleted.
     let mut deleted = KeySet::default();
     for op in ops {
         match op {
@@ -567,8 +568,8 @@ fn check_puts(writer: &mut Writer<'_>, ops: &[&Request], lease_exists: &dyn Fn(i
     Ok(())
 }
 
-/// The maximum number of pairs in the responses of the branches taken, by the state before the Txn. The writes of the Txn itself are not
-/// counted, here and in [`measure`]: [`own_reads`] bounds them before the Txn is proposed.
+/// The maximum number of pairs in the responses of the branches taken, based on the state before the Txn. Neither this nor [`measure`]
+/// counts the Txn's own writes: [`own_reads`] bounds them before the Txn is proposed.
 fn count(writer: &Writer<'_>, ops: &[&Request], budget: &mut Budget) -> Result<usize> {
     let mut pairs = 0;
     for op in ops {
@@ -577,8 +578,8 @@ fn count(writer: &Writer<'_>, ops: &[&Request], budget: &mut Budget) -> Result<u
                 let at = if range.revision <= 0 { writer.at() } else { range.revision };
                 let limit = usize::try_from(range.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
                 // A sort or a filter visits the whole range, whatever the limit.
-                let looks = if RangeScan::new(range, at, 0).selects() { usize::MAX } else { limit };
-                count_range(writer, &KeyRange::new(&range.key, &range.range_end), looks, at, budget)?.min(limit)
+                let visit_limit = if RangeScan::new(range, at, 0).selects() { usize::MAX } else { limit };
+                count_range(writer, &KeyRange::new(&range.key, &range.range_end), visit_limit, at, budget)?.min(limit)
             }
             Request::RequestDeleteRange(delete) if delete.prev_kv => {
                 count_range(writer, &KeyRange::new(&delete.key, &delete.range_end), usize::MAX, writer.at(), budget)?
@@ -617,7 +618,7 @@ fn measure(writer: &Writer<'_>, ops: &[&Request], budget: &mut Budget) -> Result
     Ok(())
 }
 
-/// Subtracts the size of each current pair of a range from the remainder.
+/// Charges the size of each current pair of a range to the budget.
 fn measure_now(writer: &Writer<'_>, key: &Bytes, range_end: &Bytes, budget: &mut Budget) -> Result<()> {
     let request = RangeRequest { key: key.clone(), range_end: range_end.clone(), ..RangeRequest::default() };
     RangeScan::new(&request, writer.at(), 0).measure_in(writer, budget)
@@ -640,7 +641,7 @@ fn execute(writer: &mut Writer<'_>, txn: &TxnRequest, path: &mut std::slice::Ite
     Ok(TxnResponse { header: Some(ResponseHeader::default()), succeeded, responses })
 }
 
-/// Checks that a Range in a Txn may read at revision `at`. Unlike a Range alone, a Txn accepts only 0 for the newest.
+/// Checks that a Range in a Txn may read at revision `at`. Unlike a standalone Range, a Txn accepts only 0 for the newest.
 pub(super) fn check_revision(at: i64, newest: i64, compacted: i64) -> Result<(), ApplyError> {
     if at == 0 {
         Ok(())

@@ -27,10 +27,10 @@ impl<T> Intervals<T> {
         })
     }
 
-    /// Checks the invariants of the module's head. O(n log n).
+    /// Checks the invariants in the module docs. O(n log n).
     ///
     /// # Errors
-    /// The first violated invariant, with the numbers of the nodes.
+    /// The first violated invariant, with the indexes of the nodes.
     pub fn check(&self) -> Result<(), String> {
         let mut seen = vec![false; self.nodes.len()];
         self.check_below(self.root, &mut seen)?;
@@ -42,7 +42,7 @@ impl<T> Intervals<T> {
             if let Some((s, e)) = before
                 && s.cmp(start).then_with(|| order_ends(e, end)).is_ge()
             {
-                return Err(format!("[{s:?}, {e:?}) stands before [{start:?}, {end:?})"));
+                return Err(format!("[{s:?}, {e:?}) is out of order before [{start:?}, {end:?})"));
             }
             before = Some((start, end));
         }
@@ -68,9 +68,9 @@ impl<T> Intervals<T> {
             return Err(format!("node {at} has height {} above {} and {}", node.height, heights[LEFT], heights[RIGHT]));
         }
         let [left, right] = node.child.map(|child| self.reach(child));
-        let own = if node.is_void() { NIL } else { at };
+        let own = if node.is_empty() { NIL } else { at };
         for (name, found, candidates) in [("lower", node.lower, [own, left, NIL]), ("reach", node.reach, [own, left, right])] {
-            // If several end alike, any of them is correct; but it must be one of these, or it might be outside the subtree.
+            // On a tie any candidate is correct, but it must be a candidate, or it might be outside the subtree.
             let best = candidates.into_iter().fold(NIL, |best, next| self.last_to_end(best, next));
             if !candidates.contains(&found) || self.last_to_end(found, best) != found {
                 return Err(format!("node {at} has {found} for its {name} instead of {best}"));
@@ -124,7 +124,7 @@ fn number(n: u32) -> Bytes {
     Bytes::copy_from_slice(&n.to_be_bytes())
 }
 
-/// The numbers below `count` in a shuffled order, the same each time: `count` is a power of two.
+/// The numbers below `count` in a fixed shuffled order. `count` must be a power of two.
 fn shuffled(count: u32) -> impl Iterator<Item = u32> {
     (0..count).scan(1, move |at, _| {
         *at = (*at * 5 + 12345) % count;
@@ -142,7 +142,7 @@ enum Op {
     Stab(Bytes),
 }
 
-/// Short keys of few different bytes, so that many bounds are related: equal, prefixes of each other, empty, extremes.
+/// Short keys over a small alphabet, so that many bounds are related: equal, prefixes of each other, empty, extreme.
 fn key() -> impl Strategy<Value = Bytes> {
     prop::collection::vec(prop::sample::select(vec![0u8, b'a', b'b', 255]), 0..4).prop_map(Bytes::from)
 }
@@ -246,7 +246,7 @@ fn many_ranges_are_added_and_removed() {
         assert!(spans.height(spans.root) <= 25, "height {}", spans.height(spans.root));
         assert_eq!(hits(&spans, &number(500)), [(number(499), 499), (number(500), 500)]);
 
-        // Removing all but each 64th range also releases the memory.
+        // Removing all but every 64th range also releases the memory.
         for &n in order.iter().filter(|&n| n % 64 != 0) {
             assert_eq!(spans.remove(&number(n), Some(&number(n + 2))), Some(u64::from(n)));
         }
@@ -263,13 +263,13 @@ fn many_ranges_are_added_and_removed() {
 
 #[test]
 fn check_detects_each_violation() {
-    let broken = |harm: fn(&mut Intervals<u64>)| {
+    let broken = |corrupt: fn(&mut Intervals<u64>)| {
         let mut spans = Intervals::new();
         for n in 0..7 {
             *spans.entry(number(n), Some(number(n + 1))) = 0;
         }
         assert_eq!(spans.check(), Ok(()));
-        harm(&mut spans);
+        corrupt(&mut spans);
         spans.check().expect_err("the tree is damaged")
     };
     // Node 3 is the root, 1 and 5 are below it.
@@ -281,10 +281,10 @@ fn check_detects_each_violation() {
     assert_eq!(broken(|spans| spans.node_mut(1).lower = 0), "node 1 has 0 for its lower instead of 1");
     assert_eq!(broken(|spans| spans.node_mut(3).reach = NIL), format!("node 3 has {NIL} for its reach instead of 6"));
     let misplaced = broken(|spans| (spans.node_mut(0).start, spans.node_mut(0).end) = (number(1), Some(number(2))));
-    assert!(misplaced.contains("stands before"), "{misplaced}");
+    assert!(misplaced.contains("out of order"), "{misplaced}");
 }
 
-/// Prints what a search costs: `cargo test --release intervals -- --ignored --nocapture measure`.
+/// Prints the cost of a search: `cargo test --release intervals -- --ignored --nocapture measure`.
 #[test]
 #[ignore = "a measurement"]
 #[allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "it measures time")]

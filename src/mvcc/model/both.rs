@@ -1,4 +1,4 @@
-//! A member without a network and its model, which execute the same operations.
+//! Runs the same operations on a member without a network and on its model.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -33,14 +33,14 @@ use crate::storage::{Backend, Revision};
 struct Watch {
     request: WatchCreateRequest,
     next: i64,
-    ended: bool,
+    canceled: bool,
 }
 
 /// One stream of watches, and its outstanding requests.
 struct Stream {
     session: Session,
     /// Requested watches, each with its start revision, that the session has not yet confirmed.
-    asked: VecDeque<(WatchCreateRequest, i64)>,
+    requested: VecDeque<(WatchCreateRequest, i64)>,
     cancels: BTreeSet<i64>,
     progress: usize,
     open: BTreeMap<i64, Watch>,
@@ -50,18 +50,18 @@ struct Stream {
 
 impl Stream {
     fn new(session: Session) -> Stream {
-        let (asked, cancels, open, parts) = (VecDeque::new(), BTreeSet::new(), BTreeMap::new(), BTreeMap::new());
-        Stream { session, asked, cancels, progress: 0, open, parts }
+        let (requested, cancels, open, parts) = (VecDeque::new(), BTreeSet::new(), BTreeMap::new(), BTreeMap::new());
+        Stream { session, requested, cancels, progress: 0, open, parts }
     }
 }
 
-/// Steps of catching up that a member would run on another thread.
-type Away = Arc<Mutex<Vec<PendingStep>>>;
+/// Catch-up steps that a member would run on another thread.
+type DeferredSteps = Arc<Mutex<Vec<PendingStep>>>;
 
-fn session(hub: &Arc<WatchHub>, store: &Arc<Store>, away: Option<&Away>) -> Session {
+fn session(hub: &Arc<WatchHub>, store: &Arc<Store>, deferred: Option<&DeferredSteps>) -> Session {
     let session = Session::new(hub.clone(), store.clone());
-    match away.cloned() {
-        Some(away) => session.reading_elsewhere(Arc::new(move |step| lock(&away).push(step))),
+    match deferred.cloned() {
+        Some(deferred) => session.reading_elsewhere(Arc::new(move |step| lock(&deferred).push(step))),
         None => session,
     }
 }
@@ -75,7 +75,7 @@ struct Long {
     expected: RangeResponse,
 }
 
-/// A member without a network: the store and its companions, the log, and the model.
+/// A member without a network: the store, the watch hub, the lessor and the log, along with the model.
 pub(super) struct Both {
     mem: Arc<Mem>,
     store: Arc<Store>,
@@ -86,7 +86,7 @@ pub(super) struct Both {
     /// The applied commands and their results. A crash loses state, but never the log.
     log: Vec<(Op, Result<Answer, ApplyError>)>,
     /// `None` if the polling thread also reads the history.
-    away: Option<Away>,
+    deferred: Option<DeferredSteps>,
     stream: Stream,
     long: Option<Long>,
 }
@@ -108,8 +108,8 @@ pub(in crate::mvcc) fn on_the_wire(answer: &WatchAnswer, store: &Store) -> Watch
         events: Vec::new(),
     };
     let mut bytes = Vec::new();
-    encode_answer(&head, &answer.bodies(store).expect("the history can be read"), &mut bytes).expect("a vector has room");
-    WatchResponse::decode(bytes.as_slice()).expect("an encoded response can be decoded")
+    encode_answer(&head, &answer.bodies(store).expect("read the history"), &mut bytes).expect("encode into a Vec");
+    WatchResponse::decode(bytes.as_slice()).expect("decode the encoded response")
 }
 
 /// A waker that records that it was called.
@@ -129,7 +129,7 @@ pub(crate) fn poll(session: &mut Session) -> Option<WatchAnswer> {
     loop {
         called.0.store(false, Ordering::Relaxed);
         match session.poll_next(&mut Context::from_waker(&waker)) {
-            Poll::Ready(answer) => return Some(answer.expect("the history can be read")),
+            Poll::Ready(answer) => return Some(answer.expect("read the history")),
             Poll::Pending if called.0.load(Ordering::Relaxed) => {}
             Poll::Pending => return None,
         }
@@ -141,18 +141,18 @@ pub(in crate::mvcc) fn collect(result: RangeResult, pin: &Pin, keys_only: bool, 
     assert_eq!(result.held, result.hits.iter().map(|hit| hit.len).sum::<usize>() <= hold);
     let fetch = |hit: range::Hit| {
         assert!(hit.kv.is_some() || !result.held);
-        let kv = hit.kv.unwrap_or_else(|| range::answer(pin.store(), hit.revision, keys_only).expect("the history can be read"));
+        let kv = hit.kv.unwrap_or_else(|| range::answer(pin.store(), hit.revision, keys_only).expect("read the history"));
         assert_eq!(kv.encoded_len(), hit.len);
         kv
     };
     RangeResponse { header: None, kvs: result.hits.into_iter().map(fetch).collect(), more: result.more, count: result.count }
 }
 
-/// Opens the storage of a member. Returns its state and the number of commands of the log that it contains.
+/// Opens a member's storage. Returns its state and the number of log commands that the state includes.
 fn open(mem: &Arc<Mem>) -> (Arc<Store>, Lessor, usize) {
     let mut attached = Vec::new();
     let options = HistoryOptions { cache_bytes: 1, ..HistoryOptions::default() };
-    let (store, saved) = Store::open(mem.clone(), options, &mut |lease, key| attached.push((lease, key))).expect("the storage is sound");
+    let (store, saved) = Store::open(mem.clone(), options, &mut |lease, key| attached.push((lease, key))).expect("open the store");
     let (applied, revision) = saved.applied.map_or((0, 1), |bytes| {
         let (applied, revision) = bytes.split_at(8);
         (u64::from_be_bytes(applied.try_into().unwrap()), i64::from_be_bytes(revision.try_into().unwrap()))
@@ -180,22 +180,22 @@ impl Both {
         let mem = Arc::new(Mem::new());
         let (store, lessor, _) = open(&mem);
         let hub = Arc::new(WatchHub::with_limits(store.revision(), limits));
-        let away = source.one_in(2).then(Away::default);
-        let stream = Stream::new(session(&hub, &store, away.as_ref()));
-        Both { away, mem, store, hub, lessor, limits, model: Model::new(), log: Vec::new(), stream, long: None }
+        let deferred = source.one_in(2).then(DeferredSteps::default);
+        let stream = Stream::new(session(&hub, &store, deferred.as_ref()));
+        Both { deferred, mem, store, hub, lessor, limits, model: Model::new(), log: Vec::new(), stream, long: None }
     }
 
-    /// Runs the steps that the session left to another thread; a later poll returns their results. Returns whether there were any.
-    fn read_away(&self) -> bool {
-        let steps = self.away.as_ref().map(|away| std::mem::take(&mut *lock(away))).unwrap_or_default();
+    /// Runs the steps that the session deferred to another thread; a later poll returns their results. Returns whether there were any.
+    fn run_deferred(&self) -> bool {
+        let steps = self.deferred.as_ref().map(|deferred| std::mem::take(&mut *lock(deferred))).unwrap_or_default();
         let any = !steps.is_empty();
         steps.into_iter().for_each(PendingStep::read);
         any
     }
 
     pub fn step(&mut self, source: &mut Source<'_>) {
-        if self.away.as_ref().is_some_and(|away| !lock(away).is_empty()) && source.one_in(2) {
-            self.read_away();
+        if self.deferred.as_ref().is_some_and(|deferred| !lock(deferred).is_empty()) && source.one_in(2) {
+            self.run_deferred();
         }
         match source.below(36) {
             0..7 => self.execute(Op::Put(source.put())),
@@ -218,8 +218,8 @@ impl Both {
                 self.check_records(false);
             }
             24 => self.commit(),
-            25 => self.store.history().write_out().map(|_| ()).expect("the disk takes it"),
-            26 => self.store.history().sync().map(|_| ()).expect("the disk takes it"),
+            25 => self.store.history().write_out().map(|_| ()).expect("write to the backend"),
+            26 => self.store.history().sync().map(|_| ()).expect("write to the backend"),
             27 => self.collect_blocks(source),
             28 => self.fill_disk(source),
             29 => self.crash(source),
@@ -227,7 +227,7 @@ impl Both {
                 let request = source.watch(&self.model);
                 let start = if request.start_revision == 0 { self.model.newest() + 1 } else { request.start_revision };
                 self.stream.session.create(&request);
-                self.stream.asked.push_back((request, start));
+                self.stream.requested.push_back((request, start));
             }
             31 => {
                 let id = source.pick(&[0, 1, 2, 3, 7, -2]);
@@ -237,7 +237,7 @@ impl Both {
             32..34 => {
                 for _ in 0..=source.below(4) {
                     if let Some(answer) = poll(&mut self.stream.session) {
-                        self.told(&answer);
+                        self.check_response(&answer);
                     }
                 }
             }
@@ -246,12 +246,12 @@ impl Both {
                 self.stream.session.progress();
             }
             34 => self.stream.session.notify_progress(),
-            _ if source.one_in(4) => self.calm(),
+            _ if source.one_in(4) => self.quiesce(),
             _ => {}
         }
     }
 
-    // Operations of clients.
+    // Client operations.
 
     fn execute(&mut self, op: Op) {
         let checked = match &op {
@@ -279,7 +279,7 @@ impl Both {
             Op::Compaction(request) => self.store.compact(request.revision).map(|()| Answer::Done).map_err(Error::from),
             Op::LeaseGrant(LeaseGrantRequest { id, ttl }) => {
                 self.lessor.grant(*id, *ttl, Duration::ZERO)?;
-                let lease = self.lessor.lease(*id).expect("it was just granted");
+                let lease = self.lessor.lease(*id).expect("the lease was just granted");
                 self.store.history().put_meta(&lease_name(*id), Some(Bytes::copy_from_slice(&lease.encode())));
                 Ok(Answer::Done)
             }
@@ -293,7 +293,7 @@ impl Both {
                 })
                 .map(|()| Answer::Done)
             }
-            other => panic!("the model does not know {other:?}"),
+            other => panic!("the model does not support {other:?}"),
         };
         answer.map_err(|err| match err {
             Error::Apply(refused) => refused,
@@ -330,13 +330,13 @@ impl Both {
         let answer = match range::check(request).and_then(|()| self.store.pin(request.revision)) {
             Err(err) => Err(err),
             Ok(pin) => match RangeScan::new(request, pin.at(), hold).start(&self.store) {
-                Ok(result) => Ok(collect(result.expect("the history can be read"), &pin, request.keys_only, hold)),
+                Ok(result) => Ok(collect(result.expect("read the history"), &pin, request.keys_only, hold)),
                 Err(scan) if postpone && self.long.is_none() => {
                     let expected = expected.expect("a refused Range never starts");
                     self.long = Some(Long { scan, pin, request: request.clone(), hold, expected });
                     return;
                 }
-                Err(scan) => Ok(collect(scan.run(&pin).expect("the history can be read"), &pin, request.keys_only, hold)),
+                Err(scan) => Ok(collect(scan.run(&pin).expect("read the history"), &pin, request.keys_only, hold)),
             },
         };
         assert_eq!(answer, expected, "{request:?}");
@@ -345,7 +345,7 @@ impl Both {
     /// Completes a Range that took its first step some operations ago: later changes must not affect it.
     fn finish_long(&mut self) {
         if let Some(Long { scan, pin, request, hold, expected }) = self.long.take() {
-            let result = scan.run(&pin).expect("the history can be read");
+            let result = scan.run(&pin).expect("read the history");
             assert_eq!(collect(result, &pin, request.keys_only, hold), expected, "{request:?}");
         }
     }
@@ -359,11 +359,11 @@ impl Both {
     }
 
     fn compact_step(&self) -> bool {
-        self.store.compact_step().expect("the history can be read").is_some()
+        self.store.compact_step().expect("read the history").is_some()
     }
 
     fn collect_blocks(&mut self, source: &mut Source<'_>) {
-        self.store.history().collect(source.pick(&[1, 1000, 1 << 20])).expect("the disk takes it");
+        self.store.history().collect(source.pick(&[1, 1000, 1 << 20])).expect("write to the backend");
         self.store.history().check_invariants();
         self.check_records(false);
     }
@@ -376,49 +376,49 @@ impl Both {
             assert!(err.is_disk_full(), "{err}");
             self.check();
         }
-        self.mem.reopen().expect("memory can be opened");
-        self.store.history().write_out().expect("there is space again");
+        self.mem.reopen().expect("reopen the in-memory backend");
+        self.store.history().write_out().expect("write out after space was freed");
     }
 
     /// Simulates a power failure, which loses some of the unsynced data; restarts, and applies the log from the stored position on.
     fn crash(&mut self, source: &mut Source<'_>) {
         self.finish_long();
-        let hash = self.store.hash(0).expect("the history can be read");
+        let hash = self.store.hash(0).expect("read the history");
         self.mem.crash(source.below(self.mem.unsynced() + 1));
         let (store, lessor, applied) = open(&self.mem);
         self.hub = Arc::new(WatchHub::with_limits(store.revision(), self.limits));
-        self.stream = Stream::new(session(&self.hub, &store, self.away.as_ref()));
+        self.stream = Stream::new(session(&self.hub, &store, self.deferred.as_ref()));
         (self.store, self.lessor) = (store, lessor);
-        for (op, answered) in self.log.split_off(applied) {
-            assert_eq!(self.apply(&op), answered, "applied once more: {op:?}");
-            self.log.push((op, answered));
+        for (op, expected) in self.log.split_off(applied) {
+            assert_eq!(self.apply(&op), expected, "replayed: {op:?}");
+            self.log.push((op, expected));
         }
         self.commit();
-        assert_eq!(self.store.hash(0).expect("the history can be read"), hash);
+        assert_eq!(self.store.hash(0).expect("read the history"), hash);
         self.store.history().check_invariants();
         self.check_records(false);
     }
 
     /// Completes all pending work: then the watches have received every event, and the history holds no unneeded records.
-    pub fn calm(&mut self) {
+    pub fn quiesce(&mut self) {
         self.finish_long();
         while self.compact_step() {}
         self.commit();
-        self.store.history().sync().expect("the disk takes it");
-        while self.store.history().collect(1 << 20).expect("the disk takes it") {}
+        self.store.history().sync().expect("write to the backend");
+        while self.store.history().collect(1 << 20).expect("write to the backend") {}
         self.store.history().check_invariants();
         self.check_records(true);
         loop {
             while let Some(answer) = poll(&mut self.stream.session) {
-                self.told(&answer);
+                self.check_response(&answer);
             }
-            if !self.read_away() {
+            if !self.run_deferred() {
                 break;
             }
         }
-        assert!(self.stream.asked.is_empty() && self.stream.parts.is_empty());
+        assert!(self.stream.requested.is_empty() && self.stream.parts.is_empty());
         for (id, watch) in &self.stream.open {
-            self.nothing_untold(*id, watch, self.model.newest());
+            self.assert_no_missed_events(*id, watch, self.model.newest());
         }
     }
 
@@ -434,19 +434,19 @@ impl Both {
         self.lessor.keys_point_back(attached.iter().map(|(key, lease)| (key.as_ref(), *lease))).unwrap();
         let leased = model.state(model.newest()).values().filter(|kv| kv.lease != 0).map(|kv| (kv.key.clone(), kv.lease));
         assert_eq!(attached, leased.collect::<Vec<_>>());
-        // Check one key at one older revision, others each time, and all keys at the newest.
+        // Check one key, a different one each time, at an older revision, and all keys at the newest.
         let key = KEYS[self.log.len() % KEYS.len()];
         let oldest = model.compacted.max(1);
         let at = oldest + (self.log.len() as i64 * 7) % (model.newest() - oldest + 1);
-        let kv = self.store.get(key, at).expect("the history can be read").map(|kv| kv.decode().unwrap());
+        let kv = self.store.get(key, at).expect("read the history").map(|kv| kv.decode().unwrap());
         assert_eq!(kv.as_ref(), model.state(at).get(key), "{} at {at}", key.escape_ascii());
         for (key, kv) in model.state(model.newest()) {
-            let current = self.store.get(key, 0).expect("the history can be read").map(|kv| kv.decode().unwrap());
+            let current = self.store.get(key, 0).expect("read the history").map(|kv| kv.decode().unwrap());
             assert_eq!(current.as_ref(), Some(kv));
         }
     }
 
-    /// Checks that the history holds all records that the compaction keeps; and no others, once it is complete.
+    /// Checks that the history holds all records that the compaction keeps and, once the compaction is complete, no others.
     fn check_records(&self, compacted: bool) {
         let mut stored = BTreeMap::new();
         let to = Revision { main: i64::MAX, sub: 0 };
@@ -454,7 +454,7 @@ impl Both {
             stored.insert(revision, record.tombstone);
             Ok(true)
         });
-        scanned.expect("the history can be read");
+        scanned.expect("read the history");
         let needed = self.model.records(self.model.compacted);
         if compacted {
             assert_eq!(stored, needed);
@@ -484,20 +484,20 @@ impl Both {
         (all.into_iter().map(|at| &changes[at]).collect(), kept)
     }
 
-    fn nothing_untold(&self, id: i64, watch: &Watch, upto: i64) {
-        for revision in watch.next..=if watch.ended { 0 } else { upto } {
+    fn assert_no_missed_events(&self, id: i64, watch: &Watch, upto: i64) {
+        for revision in watch.next..=if watch.canceled { 0 } else { upto } {
             let kept = self.wanted(watch, revision).1;
             assert!(kept.is_empty(), "watch {id} did not receive {kept:?} at {revision}");
         }
     }
 
     /// Compares a response with the requests of the stream and the changes since.
-    fn told(&mut self, answer: &WatchAnswer) {
+    fn check_response(&mut self, answer: &WatchAnswer) {
         let response = on_the_wire(answer, &self.store);
         let (id, revision) = (response.watch_id, response.header.as_ref().unwrap().revision);
         assert!(revision <= self.model.newest());
         if response.created {
-            let (request, start) = self.stream.asked.pop_front().expect("the stream has requested a watch");
+            let (request, start) = self.stream.requested.pop_front().expect("the stream has requested a watch");
             let key: &[u8] = if request.key.is_empty() { b"\0" } else { &request.key };
             let refused = if request.start_revision < 0 {
                 "etcdserver: mvcc: required revision has been compacted"
@@ -513,18 +513,18 @@ impl Both {
                 assert_eq!(id, NO_WATCH);
             } else {
                 assert!(request.watch_id == 0 || request.watch_id == id);
-                let before = self.stream.open.insert(id, Watch { request, next: start, ended: false });
-                assert!(before.is_none(), "id {id} is given twice");
+                let before = self.stream.open.insert(id, Watch { request, next: start, canceled: false });
+                assert!(before.is_none(), "id {id} was assigned twice");
             }
         } else if response.canceled {
-            let mut watch = self.stream.open.remove(&id).expect("only a watch that is open is canceled");
+            let mut watch = self.stream.open.remove(&id).expect("the canceled watch is open");
             self.stream.parts.remove(&id);
             if response.compact_revision == 0 {
                 assert!(self.stream.cancels.contains(&id));
             } else {
                 let compacted = response.compact_revision;
-                assert!(!watch.ended && watch.next < compacted && compacted <= self.model.compacted && revision == 0);
-                watch.ended = true;
+                assert!(!watch.canceled && watch.next < compacted && compacted <= self.model.compacted && revision == 0);
+                watch.canceled = true;
                 self.stream.open.insert(id, watch);
             }
         } else if id == NO_WATCH {
@@ -540,31 +540,31 @@ impl Both {
                 return;
             }
             let events = self.stream.parts.remove(&id).unwrap_or_default();
-            self.told_events(id, revision, &events);
+            self.check_events(id, revision, &events);
         }
     }
 
     /// Checks that the watch has received every event up to `revision`, as the response claims.
     fn progressed(&mut self, id: i64, revision: i64) {
         let mut watch = self.stream.open.remove(&id).expect("the watch is open");
-        self.nothing_untold(id, &watch, revision);
+        self.assert_no_missed_events(id, &watch, revision);
         watch.next = watch.next.max(revision + 1);
         self.stream.open.insert(id, watch);
     }
 
-    fn told_events(&mut self, id: i64, header: i64, events: &[Event]) {
+    fn check_events(&mut self, id: i64, header: i64, events: &[Event]) {
         if events.is_empty() {
             let watch = &self.stream.open[&id];
-            assert!(watch.request.progress_notify && !watch.ended);
+            assert!(watch.request.progress_notify && !watch.canceled);
             return self.progressed(id, header);
         }
         let mut watch = self.stream.open.remove(&id).expect("the watch is open");
-        assert!(!watch.ended, "watch {id} was canceled");
+        assert!(!watch.canceled, "watch {id} was canceled");
         let mod_revision = |event: &Event| event.kv.as_ref().unwrap().decode().unwrap().mod_revision;
         for events in events.chunk_by(|a, b| mod_revision(a) == mod_revision(b)) {
             let revision = mod_revision(&events[0]);
             assert!(watch.next <= revision && revision <= header, "watch {id} is at {} and received {revision}", watch.next);
-            self.nothing_untold(id, &watch, revision - 1);
+            self.assert_no_missed_events(id, &watch, revision - 1);
             let (all, kept) = self.wanted(&watch, revision);
             let same = |event: &Event, (key, kv): &Change| {
                 (event.r#type == EventType::Put as i32) == kv.is_some()
@@ -581,7 +581,7 @@ impl Both {
                 let wanted = watch.request.prev_kv && kv.create_revision != revision;
                 let before = self.model.state(revision - 1).get(&kv.key).filter(|_| wanted);
                 let lost = revision - 1 < self.model.compacted && prev.is_none();
-                assert!(lost || prev.as_ref() == before, "watch {id}, revision {revision}: before was {prev:?} instead of {before:?}");
+                assert!(lost || prev.as_ref() == before, "watch {id}, revision {revision}: prev_kv is {prev:?} instead of {before:?}");
             }
             watch.next = revision + 1;
         }

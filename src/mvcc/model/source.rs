@@ -1,6 +1,6 @@
-//! Decodes bytes into operations: each decision takes a byte.
+//! Decodes bytes into operations; each choice consumes one byte.
 //!
-//! The operations are mostly valid and sometimes absurd: empty keys, revisions far away, enums out of range.
+//! The operations are mostly valid, with occasional invalid input: empty keys, extreme revisions, out-of-range enums.
 
 use bytes::Bytes;
 
@@ -9,7 +9,7 @@ use crate::proto::etcdserverpb::compare::TargetUnion;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest};
 
-/// The bytes that decide the operations; zeros after their end.
+/// The input bytes that select the operations. Yields zeros once exhausted.
 pub(super) struct Source<'a>(pub &'a [u8]);
 
 impl Source<'_> {

@@ -79,8 +79,8 @@ pub(super) fn number(text: &str) -> i64 {
 }
 
 pub(super) fn parse_put(words: &mut Words<'_>) -> PutRequest {
-    let what = words.next();
-    let (key, value) = what.split_once('=').unwrap_or((what, ""));
+    let pair = words.next();
+    let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
     let mut put = PutRequest { key: bytes(key), value: bytes(value), ..PutRequest::default() };
     for option in words.options() {
         match option.split_once('=').unwrap_or((option, "")) {
@@ -143,7 +143,7 @@ pub(super) fn parse_compare(text: &str) -> Compare {
         "value" => (3, TargetUnion::Value(bytes(wanted))),
         "lease" => (4, TargetUnion::Lease(number(wanted))),
         "unheard-of" => (9, TargetUnion::Version(number(wanted))),
-        _ => panic!("nothing to compare: {text}"),
+        _ => panic!("unknown compare target: {text}"),
     };
     Compare { result, target, key, range_end, target_union: Some(target_union) }
 }
@@ -176,10 +176,10 @@ pub(super) fn parse_ops(words: &mut Words<'_>) -> Vec<RequestOp> {
             "nothing" => None,
             "{" => {
                 let txn = parse_txn(words);
-                assert!(words.take("}"), "a nested txn ends with }}");
+                assert!(words.take("}"), "a nested txn must end with }}");
                 Some(Request::RequestTxn(txn))
             }
-            other => panic!("a txn cannot {other}"),
+            other => panic!("unknown txn operation {other}"),
         };
         ops.push(RequestOp { request });
         if !words.take(";") {
@@ -267,32 +267,32 @@ pub(super) fn show_txn(response: &TxnResponse) -> Vec<String> {
 
 pub(super) fn show_answer(answer: &WatchAnswer, store: &Store) -> Vec<String> {
     let response = on_the_wire(answer, store);
-    let who = if response.watch_id == NO_WATCH { "no watch".to_owned() } else { format!("watch {}", response.watch_id) };
+    let name = if response.watch_id == NO_WATCH { "no watch".to_owned() } else { format!("watch {}", response.watch_id) };
     let revision = response.header.as_ref().unwrap().revision;
     if response.canceled {
         let created = if response.created { "created and " } else { "" };
         let compacted = if response.compact_revision > 0 { format!(", compacted at {}", response.compact_revision) } else { String::new() };
         let reason = if response.cancel_reason.is_empty() { String::new() } else { format!(": {}", response.cancel_reason) };
-        return vec![format!("{who}: {created}canceled{compacted}{reason}, revision {revision}")];
+        return vec![format!("{name}: {created}canceled{compacted}{reason}, revision {revision}")];
     }
     if response.created {
-        return vec![format!("{who}: created, revision {revision}")];
+        return vec![format!("{name}: created, revision {revision}")];
     }
     if response.events.is_empty() {
         return vec![format!(
             "{}: nothing more up to revision {revision}",
-            if response.watch_id == NO_WATCH { "all watches" } else { &who }
+            if response.watch_id == NO_WATCH { "all watches" } else { &name }
         )];
     }
-    let mut lines = vec![format!("{who}: events, revision {revision}{}", if response.fragment { ", to be continued" } else { "" })];
+    let mut lines = vec![format!("{name}: events, revision {revision}{}", if response.fragment { ", to be continued" } else { "" })];
     for event in &response.events {
         let kv = event.kv.as_ref().unwrap().decode().unwrap();
         let was = event.prev_kv.as_ref().map_or_else(String::new, |kv| format!(", was {}", show(&kv.decode().unwrap().value)));
-        let what = match EventType::try_from(event.r#type).unwrap() {
+        let change = match EventType::try_from(event.r#type).unwrap() {
             EventType::Put => format!("put {}={}", show(&kv.key), show(&kv.value)),
             EventType::Delete => format!("delete {}", show(&kv.key)),
         };
-        lines.push(format!("  {} {what}{was}", kv.mod_revision));
+        lines.push(format!("  {} {change}{was}", kv.mod_revision));
     }
     lines
 }

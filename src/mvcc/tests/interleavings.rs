@@ -1,6 +1,7 @@
-//! The store under [many schedules](crate::lock::interleavings) of the threads that share it: the applier, the background writer and readers.
+//! Tests the store under [many schedules](crate::lock::interleavings) of the threads that share it: the applier, the background writer and
+//! readers.
 //!
-//! Each revision puts all keys, with its number as their value, so that a reader can tell by itself whether it has seen one revision whole.
+//! Each revision puts all keys with the revision number as their value, so a reader can check that it saw exactly one revision.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -18,10 +19,10 @@ use crate::proto::etcdserverpb::{RangeRequest, WatchCreateRequest};
 use crate::storage::history::HistoryOptions;
 use crate::storage::mem::Mem;
 
-/// More than a step of a range takes.
+/// More keys than one step of a range visits.
 const KEYS: [&str; 4] = ["a", "b", "c", "d"];
 
-/// The revision that is there at the start, and the last one.
+/// The initial and the final revision.
 const FIRST: i64 = 2;
 const LAST: i64 = 6;
 
@@ -33,7 +34,7 @@ struct Running {
 }
 
 impl Running {
-    /// The cache holds one block, and a watch's queue two revisions. After each of `compactions` the applier compacts up to it.
+    /// The cache holds one block, and a watch's queue two revisions. The applier compacts at each revision in `compactions`.
     fn start(compactions: &'static [i64]) -> Running {
         let options = HistoryOptions { cache_bytes: 1, ..HistoryOptions::default() };
         let store = Arc::new(Store::open(Arc::new(Mem::new()), options, &mut |_, _| {}).unwrap().0);
@@ -74,7 +75,7 @@ fn apply(store: &Store, hub: &WatchHub, revision: i64) {
     store.history().commit(Bytes::new());
 }
 
-/// The revision that has written a pair.
+/// The revision that wrote a pair.
 fn written_by(kv: &EncodedKv) -> i64 {
     let kv = kv.decode().unwrap();
     assert_eq!(kv.value, kv.mod_revision.to_string());
@@ -82,13 +83,13 @@ fn written_by(kv: &EncodedKv) -> i64 {
 }
 
 #[test]
-fn a_range_sees_one_revision_whole() {
+fn range_sees_a_single_revision() {
     explore(|| {
         let running = Running::start(&[4, 6]);
         let request = RangeRequest { key: "a".into(), range_end: "z".into(), ..RangeRequest::default() };
         for _ in 0..4 {
             let pin = running.store.pin(0).unwrap();
-            // It holds no value, so that each is read twice.
+            // The scan holds no values, so each is read twice.
             let hits = RangeScan::new(&request, pin.at(), 0).run(&pin).unwrap().hits;
             let seen: Vec<_> = hits.into_iter().map(|hit| written_by(&hit.fetch(Some(&pin), false).unwrap())).collect();
             assert_eq!(seen, [pin.at(); KEYS.len()]);
@@ -98,7 +99,7 @@ fn a_range_sees_one_revision_whole() {
 }
 
 #[test]
-fn a_get_without_a_pin_is_never_stale() {
+fn unpinned_get_is_never_stale() {
     explore(|| {
         let running = Running::start(&[3, 4, 5, 6]);
         for key in KEYS.into_iter().cycle().take(12) {
@@ -122,7 +123,7 @@ fn next(session: &mut Session) -> WatchAnswer {
     answer.unwrap()
 }
 
-/// Watches all keys from the first revision on. Returns the last revision that came before the watch was cancelled, if it was.
+/// Watches all keys from the first revision on. Returns the last revision received before the watch completed or was cancelled.
 fn watch(running: &Running) -> i64 {
     let mut session = Session::new(running.hub.clone(), running.store.clone());
     session.create(&WatchCreateRequest { key: "a".into(), range_end: "z".into(), start_revision: FIRST, ..Default::default() });
@@ -142,7 +143,7 @@ fn watch(running: &Running) -> i64 {
 }
 
 #[test]
-fn a_watch_gets_each_event_once_and_in_order() {
+fn watch_gets_each_event_once_in_order() {
     explore(|| {
         let running = Running::start(&[]);
         assert_eq!(watch(&running), LAST);
@@ -151,7 +152,7 @@ fn a_watch_gets_each_event_once_and_in_order() {
 }
 
 #[test]
-fn a_watch_beside_compactions_has_no_gap() {
+fn watch_has_no_gap_during_compaction() {
     explore(|| {
         let running = Running::start(&[4, 6]);
         watch(&running);

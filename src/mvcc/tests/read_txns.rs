@@ -1,4 +1,4 @@
-//! Read-only Txns: the choice of the thread, and long Txns compared with the evaluation in apply.
+//! Read-only Txns: which thread runs them, and whether long Txns match the evaluation in apply.
 
 use super::super::read_txn::{self, LongTxn, Started};
 use super::*;
@@ -116,7 +116,7 @@ fn branch() -> impl Strategy<Value = Vec<RequestOp>> {
 proptest! {
     /// The writes and the compaction between the start and the run also show that a waiting Txn holds no lock.
     #[test]
-    fn a_long_txn_sees_the_state_at_its_start(
+    fn long_txn_sees_state_at_start(
         before in changes(),
         compacted in 0..8i64,
         after in changes(),

@@ -3,11 +3,11 @@
 //! Child `i` holds the keys from separator `i - 1` (included) to separator `i` (excluded); the first child has no lower limit, the last no
 //! upper limit. Separators are byte strings, as short as possible, that need not be keys.
 //!
-//! As in a leaf, a search compares numbers that are stored in the node itself, because each separator that it reads costs a cache miss.
-//! `heads` has the eight bytes after the prefix that all separators share. Keys of several directories in one node often have these in
-//! common too: `/registry/pods/...` and `/registry/services/...` in one node leave many with the head `pods/def`. So each group with the
-//! same head has its own shared length (`depth`) and the eight bytes after that (`deeper`). Then the search reads one separator for the
-//! shared bytes, and nearly always none for the rest:
+//! As in a leaf, a search compares integers stored in the node itself, because each separator that it reads costs a cache miss. `heads`
+//! holds the eight bytes after the prefix that all separators share. If a node has keys of several directories, these bytes are often equal
+//! too: with `/registry/pods/...` and `/registry/services/...` in one node, many separators have the head `pods/def`. So each group with
+//! the same head has its own shared length (`depth`) and the eight bytes after that (`deeper`). The search then reads one separator for the
+//! shared bytes, and almost never another:
 //!
 //! ```text
 //! separators  /registry/pods/default/a7   /registry/pods/default/c   /registry/services/b
@@ -136,7 +136,7 @@ impl Inner {
         if high == low + 1 {
             return low + usize::from(separators[low][self.prefix_len..] <= *rest);
         }
-        // Several separators have this head. They share even more: compare that once, and continue with the number after it.
+        // Several separators have this head, and may share a longer prefix: compare that once, then search the `deeper` heads.
         let shared = &separators[low][..self.depth[low]];
         let Some(rest) = key.strip_prefix(shared) else {
             return if key < shared { low } else { high };
@@ -203,7 +203,7 @@ impl Inner {
         self.refresh();
     }
 
-    /// Computes `deeper` and `depth` from the separators for the group with the head of `low`, its first. Returns the end of this group.
+    /// Computes `deeper` and `depth` for the group of separators with equal heads that starts at `low`. Returns the end of the group.
     fn refresh_group(&mut self, low: usize) -> usize {
         let heads = &self.heads[..self.separators.len()];
         let group = low..low + heads[low..].iter().take_while(|head| **head == heads[low]).count();
@@ -236,7 +236,7 @@ impl Inner {
         }
     }
 
-    /// Panics unless the invariants of the module head hold.
+    /// Panics unless the invariants in the module docs hold.
     #[cfg(any(test, fuzzing))]
     pub(super) fn check_invariants(&self) {
         assert!(self.len() <= CHILDREN_MAX, "{} children", self.len());

@@ -18,7 +18,7 @@ use std::cmp::Ordering;
 use std::fmt;
 use std::ops::Range;
 
-/// Maximum number of keys in a leaf: one for each bit of a `u64`, which stores what is live. A full leaf is split.
+/// Maximum number of keys in a leaf: one for each bit of the `u64` that marks live entries. A full leaf is split.
 pub(super) const KEYS_MAX: usize = 64;
 
 /// Maximum total bytes of the rests of a leaf's keys: `starts` are 16 bits, and inserting a key moves half of these bytes on average. A
@@ -59,7 +59,7 @@ impl<'a> Parts<'a> {
     pub(super) fn cmp_bytes(self, other: &[u8]) -> Ordering {
         match other.split_at_checked(self.prefix.len()) {
             Some((front, back)) => self.prefix.cmp(front).then_with(|| self.rest.cmp(back)),
-            // `other` is shorter than the prefix: either they differ in its length, or `other` is a proper prefix of this key.
+            // `other` is shorter than the prefix: either they differ within its length, or `other` is a proper prefix of this key.
             None => self.prefix.cmp(other),
         }
     }
@@ -97,7 +97,7 @@ impl fmt::Debug for Parts<'_> {
     }
 }
 
-/// The shortest byte string `s` with `left < s <= right`; `left < right` is given.
+/// The shortest byte string `s` with `left < s <= right`. Requires `left < right`.
 pub(super) fn separator(left: Parts<'_>, right: Parts<'_>) -> Box<[u8]> {
     let mut bytes = right.to_vec();
     bytes.truncate(left.common(right) + 1);
@@ -121,7 +121,7 @@ fn head(rest: &[u8]) -> u32 {
     }
 }
 
-/// Up to [`KEYS_MAX`] keys in ascending order. See the module head.
+/// The packed keys of one leaf: up to [`KEYS_MAX`], in ascending order, with their common prefix stored once.
 pub(super) struct Keys {
     heads: [u32; KEYS_MAX],
     starts: [u16; KEYS_MAX],
@@ -158,7 +158,7 @@ impl Keys {
         self.bytes.len() - self.prefix_len
     }
 
-    /// The start of rest `i` in `bytes`; `i == len` gives the end of all.
+    /// The start of rest `i` in `bytes`; `i == len` gives the end of the last one.
     #[inline]
     fn start(&self, i: usize) -> usize {
         if i < self.len { self.prefix_len + usize::from(self.starts[i]) } else { self.bytes.len() }
@@ -216,7 +216,7 @@ impl Keys {
         }
         let shared = if key.starts_with(self.prefix()) { self.prefix_len } else { common(self.prefix(), key) };
         let rest = &key[shared..];
-        // The size of the other rests once the prefix ends at `shared`, without overflow even for absurd lengths.
+        // The size of the other rests once the prefix ends at `shared`. Saturates, so that extreme lengths cannot overflow.
         let others = self.rests_bytes().saturating_add(self.len.saturating_mul(self.prefix_len - shared));
         if self.len == KEYS_MAX || others.saturating_add(rest.len()) > RESTS_BYTES_MAX {
             return false;
@@ -269,8 +269,8 @@ impl Keys {
     }
 
     /// Where to split a full leaf so that `key`, which belongs at position `i`, fits its half: near the middle, between the two neighbours
-    /// that share least, since both halves then keep the longest prefixes and the separator is short. `None` if one half would still be too
-    /// long.
+    /// with the shortest common prefix, since both halves then keep the longest prefixes and the separator is short. `None` if one half
+    /// would still be too long.
     pub(super) fn cut_for(&self, i: usize, key: &[u8]) -> Option<usize> {
         let window = self.len * 3 / 8..self.len * 5 / 8 + 1;
         let cut = window.filter(|cut| (1..self.len).contains(cut)).min_by_key(|cut| {
@@ -330,14 +330,14 @@ impl Keys {
         packed
     }
 
-    /// Panics unless the invariants of the module head hold.
+    /// Panics unless the invariants in the module docs hold.
     #[cfg(any(test, fuzzing))]
     pub(super) fn check_invariants(&self) {
         assert!(self.len <= KEYS_MAX, "{} keys in a leaf", self.len);
         assert!(self.prefix_len <= self.bytes.len(), "prefix of {} in {} bytes", self.prefix_len, self.bytes.len());
         assert!(self.rests_bytes() <= RESTS_BYTES_MAX, "rests of {} bytes", self.rests_bytes());
         for i in 0..self.len {
-            assert!(self.start(i) <= self.start(i + 1), "start {} of {i} behind {}", self.start(i), self.start(i + 1));
+            assert!(self.start(i) <= self.start(i + 1), "start {} of {i} is after {}", self.start(i), self.start(i + 1));
             assert_eq!(self.heads[i], head(self.rest(i)), "head of {:?}", self.key(i));
             assert!(i == 0 || self.rest(i - 1) < self.rest(i), "{:?} before {:?}", self.key(i.max(1) - 1), self.key(i));
         }

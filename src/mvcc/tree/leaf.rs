@@ -3,8 +3,8 @@
 use super::Weighted;
 use super::keys::Keys;
 
-/// How many values a leaf reserves memory for when it is full. Small, because a value takes far more than the rest of its entry; the price
-/// is a reallocation of at most 64 values every few insertions.
+/// The number of slots by which a leaf's value array grows when it is full. Small, because a value takes far more memory than the rest of
+/// its entry; the cost is a reallocation of at most 64 values every few insertions.
 const VALUES_STEP: usize = 4;
 
 /// Means "no leaf" in the links between leaves.
@@ -93,11 +93,11 @@ impl<V: Weighted> Leaf<V> {
             return vec![one];
         }
         if i > 0 {
-            let behind = self.split_off(i);
-            return vec![one, behind];
+            let tail = self.split_off(i);
+            return vec![one, tail];
         }
-        let behind = std::mem::replace(self, one);
-        (self.prev, self.next) = (behind.prev, behind.next);
-        vec![behind]
+        let tail = std::mem::replace(self, one);
+        (self.prev, self.next) = (tail.prev, tail.next);
+        vec![tail]
     }
 }

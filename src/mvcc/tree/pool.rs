@@ -1,13 +1,13 @@
-//! A pool of nodes that refer to each other by number instead of by reference.
+//! A pool of nodes that refer to each other by index instead of by reference.
 
-/// Nodes by number. Their addresses never change, and growth never copies them.
+/// Nodes by index. Their addresses never change, and growth never copies them.
 pub(super) struct Pool<T> {
     chunks: Vec<Vec<T>>,
     free: Vec<u32>,
 }
 
 impl<T> Pool<T> {
-    /// Nodes per chunk; a power of two, so that shifts split a number into chunk and position.
+    /// Nodes per chunk; a power of two, so that shifts split an index into chunk and position.
     const CHUNK: usize = 32;
 
     pub(super) const fn new() -> Pool<T> {
@@ -38,7 +38,7 @@ impl<T> Pool<T> {
         u32::try_from(full + chunk.len() - 1).expect("2^32 nodes of hundreds of bytes do not fit into memory")
     }
 
-    /// Removes and returns node `id`, and leaves `vacant` in its place until the place is reused.
+    /// Removes and returns node `id`, and leaves `vacant` in its slot until the slot is reused.
     pub(super) fn take(&mut self, id: u32, vacant: T) -> T {
         self.free.push(id);
         std::mem::replace(self.at_mut(id), vacant)
@@ -56,7 +56,7 @@ impl<T> Pool<T> {
         self.chunks.iter().map(Vec::len).sum::<usize>() - self.free.len()
     }
 
-    /// All nodes, also those that were taken.
+    /// All nodes, including vacant slots.
     #[cfg(test)]
     pub(super) fn nodes(&self) -> impl Iterator<Item = &T> {
         self.chunks.iter().flatten()

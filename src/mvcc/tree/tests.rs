@@ -97,14 +97,14 @@ fn heap_bytes<V: Weighted>(tree: &Tree<V>) -> usize {
 }
 
 /// xorshift64*: a cheap generator with a fixed sequence for the long tests.
-struct Dice(u64);
+struct XorShift(u64);
 
-impl Dice {
-    fn roll(&mut self, sides: usize) -> usize {
+impl XorShift {
+    fn below(&mut self, bound: usize) -> usize {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
         self.0 ^= self.0 << 17;
-        (self.0.wrapping_mul(0x2545_F491_4F6C_DD1D) >> 33) as usize % sides
+        (self.0.wrapping_mul(0x2545_F491_4F6C_DD1D) >> 33) as usize % bound
     }
 }
 
@@ -119,7 +119,7 @@ enum Op {
     Flip(Vec<u8>),
     FlipRange(Vec<u8>, Vec<u8>),
     SetOrTake(Vec<u8>, bool),
-    Look(Vec<u8>, Option<Vec<u8>>),
+    Query(Vec<u8>, Option<Vec<u8>>),
 }
 
 /// Difficult keys: empty, runs of 0 and 0xff, equal heads, long shared prefixes, rests too long for one leaf.
@@ -148,7 +148,7 @@ fn op() -> impl Strategy<Value = Op> {
         3 => key().prop_map(Op::Flip),
         1 => (key(), key()).prop_map(|(a, b)| Op::FlipRange(a, b)),
         3 => (key(), any::<bool>()).prop_map(|(key, set)| Op::SetOrTake(key, set)),
-        3 => (key(), prop::option::of(key())).prop_map(|(a, b)| Op::Look(a, b)),
+        3 => (key(), prop::option::of(key())).prop_map(|(a, b)| Op::Query(a, b)),
     ]
 }
 
@@ -184,7 +184,7 @@ proptest! {
                     keys.iter().for_each(|key| both.flip(key));
                 }
                 Op::SetOrTake(key, set) => both.set_or_take(&key, set),
-                Op::Look(start, end) => both.compare_range(&start, end.as_deref()),
+                Op::Query(start, end) => both.compare_range(&start, end.as_deref()),
             }
             both.tree.check_invariants();
         }
@@ -198,7 +198,7 @@ proptest! {
     }
 
     #[test]
-    fn key_in_two_parts_compares_like_its_bytes(
+    fn split_key_compares_like_its_bytes(
         (a, cut_a) in (prop::collection::vec(0u8..2, 0..9), 0usize..9), (b, cut_b) in (prop::collection::vec(0u8..2, 0..9), 0usize..9)
     ) {
         let (a, b) = (&a[..], &b[..]);
@@ -228,7 +228,7 @@ fn common_prefix_is_counted_across_blocks() {
     assert_eq!(keys::common(&a, &a), 200);
 }
 
-/// The example of the module head, as code.
+/// The example in the module docs.
 #[test]
 fn worked_example() {
     struct Revision {
@@ -261,13 +261,13 @@ fn grows_and_shrinks_through_all_levels() {
     let n = 12_000usize;
     let name = |i: usize| format!("/registry/{}/ns-{}/name-{i}", ["pods", "leases", "events"][i % 3], i % 17).into_bytes();
     for (fill, drain) in [("up", "down"), ("down", "up"), ("any", "any"), ("any", "up"), ("up", "any")] {
-        let mut dice = Dice(0xfeed);
+        let mut rng = XorShift(0xfeed);
         let mut order = |order: &str| {
             let mut keys: Vec<_> = (0..n).map(name).collect();
             match order {
                 "up" => keys.sort(),
                 "down" => keys.sort_by(|a, b| b.cmp(a)),
-                _ => (1..n).for_each(|i| keys.swap(i, dice.roll(i + 1))),
+                _ => (1..n).for_each(|i| keys.swap(i, rng.below(i + 1))),
             }
             keys
         };
@@ -320,9 +320,9 @@ fn entry_overhead_is_at_most_twenty_bytes() {
             self.0[0] > 0
         }
     }
-    let (n, mut dice, mut tree) = (60_000usize, Dice(99), Tree::new());
+    let (n, mut rng, mut tree) = (60_000usize, XorShift(99), Tree::new());
     for _ in 0..n {
-        let key: Vec<u8> = (0..32).map(|_| dice.roll(256) as u8).collect();
+        let key: Vec<u8> = (0..32).map(|_| rng.below(256) as u8).collect();
         tree.insert(&key, Wide([1; 6]));
     }
     let each = heap_bytes(&tree) / n;
@@ -334,7 +334,7 @@ fn very_long_keys_work_and_are_stored_once() {
     let long = vec![b'k'; 1_500_000];
     let name = |i: u8| [&long[..], &[i]].concat();
     let mut both = Both::default();
-    // More keys than fit a leaf that differ only at the end; then some that would shorten the shared prefix.
+    // Insert more keys than fit in a leaf, differing only in the last byte; then some that would shorten the shared prefix.
     (0..70).for_each(|i| both.insert(&name(i), true));
     both.compare();
     for other in [&b""[..], b"a", b"z", &long[..7], &long, &[&long[..1000], b"z"].concat()] {
@@ -377,7 +377,7 @@ fn iteration_continues_while_the_tree_changes() {
 }
 
 #[test]
-fn ranges_that_end_before_they_start_are_empty() {
+fn inverted_ranges_are_empty() {
     let mut both = Both::default();
     (0..300).for_each(|i| both.insert(format!("{i:03}").as_bytes(), true));
     for (start, end) in [("200", "100"), ("200", "200"), ("100", ""), ("", ""), ("4", "3"), ("0640", "064")] {

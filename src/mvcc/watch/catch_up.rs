@@ -1,5 +1,5 @@
 //! One bounded [`CatchUpStep`]: reads the history for the watches of a stream that are behind, on any thread, and returns the events by
-//! group. The head of [watch](super) has the costs.
+//! group. The [watch](super) module docs describe the cost.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -17,11 +17,11 @@ use crate::mvcc::{Event, KeyRange, Store, deleted};
 use crate::proto::{EncodedKv, leading_key};
 use crate::storage::Revision;
 
-/// The watches that a step reads for, and which of them match a key.
+/// The watches that a step reads for, indexed by key range.
 pub(super) struct BehindWatches {
     /// Their ids and serial numbers, ascending by id.
     pub(super) watches: Vec<(i64, u64)>,
-    /// The group of each. Watches of one range with the same filters share their events.
+    /// The group of each watch. Watches with the same range and filters share their events.
     pub(super) groups: Vec<usize>,
     /// For each group its filter, and whether any of its watches wants previous key-values.
     pub(super) options: Vec<(EventFilter, bool)>,
@@ -53,7 +53,7 @@ impl BehindWatches {
         watches_behind
     }
 
-    /// Replaces the content of `into` by the groups whose ranges contain the key.
+    /// Replaces the contents of `into` with the groups whose ranges contain the key.
     pub(super) fn matching(&self, key: &[u8], into: &mut Vec<usize>) {
         into.clear();
         into.extend(self.keys.get(key).into_iter().flatten());
@@ -61,7 +61,7 @@ impl BehindWatches {
     }
 }
 
-/// A step of catching up. It can be read on any thread, since it touches neither the session nor the hub.
+/// One catch-up step. It can run on any thread, since it touches neither the session nor the hub.
 pub(super) struct CatchUpStep {
     pub(super) store: Arc<Store>,
     pub(super) limits: WatchLimits,
@@ -91,7 +91,7 @@ pub(super) struct GroupHistory<T> {
     /// The lowest revision that any of its watches reads next.
     pub(super) from: i64,
     pub(super) batches: Vec<T>,
-    /// The revision that is left, with everything later, to the next step.
+    /// The first revision that is deferred to the next step.
     pub(super) cut: Option<i64>,
 }
 
@@ -111,7 +111,7 @@ impl CatchUpStep {
         let (mut records, mut read, mut matched, mut events) = (0, 0, 0, 0);
         let mut last = from - 1;
         let mut whole = true;
-        // The group that gets a revision whole, however large it is, so that each step makes progress.
+        // The one group that always gets the complete revision, however large, so that each step makes progress.
         let mut first = None;
         history.scan_lazy(Revision { main: from, sub: 0 }, Revision { main: upto + 1, sub: 0 }, &mut |revision, lazy| {
             let main = revision.main;
@@ -180,7 +180,7 @@ impl CatchUpStep {
         let mut done = Vec::with_capacity(histories.len());
         for (GroupHistory { from, batches, cut }, (_, prev_kv)) in histories.into_iter().zip(&watches_behind.options) {
             let batches: Vec<_> = batches.into_iter().map(|(main, events)| Batch::new(main, events)).collect();
-            // Here, not on the thread that sends the response: that serves other requests, and previous key-values are anywhere on the disk.
+            // Encode here, not on the sending thread: that thread serves other requests, and previous key-values need random disk reads.
             for batch in &batches {
                 batch.body(*prev_kv, &store)?;
             }
@@ -190,12 +190,12 @@ impl CatchUpStep {
     }
 }
 
-/// The result of a step that another thread reads, once it is there.
+/// The slot for the result of a step that runs on another thread.
 pub(super) type PendingResult = Arc<Mutex<Option<Result<CatchUpResult>>>>;
 
 /// A step that a session hands to another thread.
 ///
-/// Dropping it wakes the session. If it was not read, as when the server stops, or has panicked, the result is an error, so that the
+/// Dropping it wakes the session. If the step never ran, as when the server stops, or if it panicked, the result is an error, so that the
 /// session never waits forever.
 pub(crate) struct PendingStep {
     pub(super) step: Option<CatchUpStep>,
@@ -203,12 +203,12 @@ pub(crate) struct PendingStep {
     pub(super) queue: Arc<EventQueue>,
     /// The step is overdue once the store has this revision: if it waited longer, its watches would fall further behind.
     pub due_revision: i64,
-    /// The events of the session's last step. Freeing them takes as long as sending them, so the thread that reads does it.
+    /// The events of the session's last step. Freeing them takes as long as sending them, so the reading thread does it.
     pub(super) delivered_events: Vec<GroupHistory<Arc<Batch>>>,
 }
 
 impl PendingStep {
-    /// Reads the step, up to what is the newest revision by now.
+    /// Runs the step, reading up to the current revision.
     pub fn read(mut self) {
         self.delivered_events.clear();
         let Some(mut step) = self.step.take() else { return };
@@ -222,7 +222,7 @@ impl PendingStep {
         self.step.as_ref().is_some_and(|step| step.store.revision() >= self.due_revision)
     }
 
-    /// Whether its session has ended.
+    /// Whether its session has been dropped.
     pub fn is_abandoned(&self) -> bool {
         Arc::strong_count(&self.result) == 1
     }

@@ -1,5 +1,5 @@
-//! The events of one revision on their way to the watchers: a [`Batch`], which all of them share. The first stream that sends it encodes it;
-//! one that comes from the history is encoded by the step that reads it.
+//! A [`Batch`] holds the events of one revision, shared by all their watchers. The first stream that sends a batch encodes it; a batch from
+//! the history is encoded by the step that reads it.
 
 use std::sync::{Arc, OnceLock};
 
@@ -11,16 +11,16 @@ use crate::error::Result;
 use crate::mvcc::{Event, Store};
 use crate::proto::EncodedKv;
 
-/// What one queued batch counts for beside its events' bytes.
+/// Bytes charged for each queued batch, in addition to its events.
 pub(super) const BATCH_OVERHEAD: usize = 64;
 
-/// Events with previous pairs that are encoded where they are sent. More take so long that another thread does it.
+/// Maximum number of events with previous pairs that the sending thread encodes. Larger batches are encoded on another thread.
 const PREV_INLINE: usize = 256;
 
-/// Bytes of one revision's events after which no previous pairs are added: a deletion of everything would need all of it in memory.
+/// Bytes of one revision's events after which previous pairs are omitted: deleting all keys would otherwise load the whole store.
 const PREV_BYTES_MAX: usize = 256 << 20;
 
-/// Numbers of the fields that are written by hand: `WatchResponse.events`, and `Event`'s own.
+/// Field numbers for the hand-written encoding of `WatchResponse.events` and `Event`.
 const EVENTS_FIELD: u32 = 11;
 const EVENT_TYPE_FIELD: u32 = 1;
 const EVENT_KV_FIELD: u32 = 2;
@@ -63,12 +63,12 @@ impl Batch {
         store.before(&event.key, event.revision.main)
     }
 
-    /// Whether the first [`body`](Self::body) with previous pairs takes long.
+    /// Whether the first call of [`body`](Self::body) with previous pairs is expensive.
     pub(super) fn is_long(&self) -> bool {
         self.events.len() > PREV_INLINE && self.with_prev.get().is_none()
     }
 
-    /// The encoded events; encoded with the first call.
+    /// The encoded events, cached after the first call.
     pub(super) fn body(&self, prev_kv: bool, store: &Store) -> Result<&EncodedEvents> {
         let cell = if prev_kv { &self.with_prev } else { &self.plain };
         if let Some(body) = cell.get() {
@@ -78,7 +78,7 @@ impl Batch {
         Ok(cell.get_or_init(|| body))
     }
 
-    /// Encodes the events, with previous pairs as long as all of it has less than `prev_bytes`.
+    /// Encodes the events, including previous pairs while the output is smaller than `prev_bytes`.
     pub(super) fn encode(&self, prev_bytes: usize, store: &Store) -> Result<EncodedEvents> {
         let mut bytes = BytesMut::with_capacity(self.cost());
         let mut ends = Vec::with_capacity(self.events.len());

@@ -21,8 +21,8 @@ use crate::metrics::Counters;
 use crate::mvcc::intervals::Intervals;
 use crate::mvcc::{Committed, KeyRange, Store};
 
-/// Bound on the events of one commit that are collected for all matching groups together, in full queues. Beyond it the groups that
-/// still have events to come fall behind.
+/// Limit on the events of one commit collected for all matching groups together, as a multiple of the queue size. Beyond it, groups that
+/// match further events fall behind.
 pub(super) const COMMIT_QUEUES: usize = 8;
 
 /// Watchers of one range with the same filters: by session and watch id.
@@ -36,25 +36,25 @@ struct WatchGroup {
 /// The events of a commit that match a group.
 pub(super) struct MatchedEvents<'a> {
     group: &'a WatchGroup,
-    /// Indexes into the commit's events: cheap to collect for a group that overflows in the end.
+    /// Indexes into the commit's events, which are cheap to collect even if the group later overflows.
     pub(super) events: Vec<u32>,
     cost: usize,
-    /// There are more than a queue can hold: the events were dropped, and the watchers read them from the history.
+    /// Whether the events exceed a queue's capacity. If so, they were dropped, and the watchers read them from the history.
     pub(super) overflows: bool,
 }
 
 type GroupsByFilter = BTreeMap<EventFilter, WatchGroup>;
 
-/// All watches of a server. See the module's head.
+/// Tracks all watches of a server, and delivers each commit to those that it matches.
 pub(crate) struct WatchHub {
     pub(super) registry: Mutex<Registry>,
-    /// Counts replaced stores. It grows under the lock; a session that sees a new value asks for the store.
+    /// The number of store replacements. Incremented under the lock; a session that sees a new value fetches the new store.
     pub(super) stores: AtomicU64,
     pub(super) limits: WatchLimits,
     pub(super) counters: Arc<Counters>,
 }
 
-/// Numbers of watches, for metrics.
+/// Watch statistics, for metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct WatchFigures {
     pub streams: usize,
@@ -68,7 +68,7 @@ pub(crate) struct WatchFigures {
 pub(super) struct Registry {
     keys: BTreeMap<Bytes, GroupsByFilter>,
     spans: Intervals<GroupsByFilter>,
-    /// The revision published last.
+    /// The last published revision.
     published: i64,
     watches: usize,
     pub(super) sessions: BTreeMap<u64, Arc<EventQueue>>,
@@ -80,18 +80,18 @@ pub(super) struct Registry {
 impl Registry {
     /// Collects the events of a commit by the groups that they match.
     ///
-    /// Ranges may overlap, so an event can be collected many times. What is larger than a queue is dropped on the way, and so is
-    /// everything that still grows once all of it is larger than [`COMMIT_QUEUES`] queues.
+    /// Ranges may overlap, so an event can be collected many times. A group's events are dropped as soon as they exceed one queue, or if
+    /// the group matches another event after the total has exceeded [`COMMIT_QUEUES`] queues.
     pub(super) fn match_events(&self, committed: &Committed, limits: WatchLimits) -> Vec<MatchedEvents<'_>> {
         let mut shares: Vec<MatchedEvents<'_>> = Vec::new();
         let mut total = 0usize;
-        let mut concerned: Vec<&GroupsByFilter> = Vec::new();
+        let mut matching: Vec<&GroupsByFilter> = Vec::new();
         for (number, event) in (0u32..).zip(&committed.events) {
             let cost = event.kv.encoded_len();
-            concerned.clear();
-            concerned.extend(self.keys.get(&event.key));
-            self.spans.stab(&event.key, &mut |_, groups| concerned.push(groups));
-            let groups = concerned.iter().copied().flatten().filter(|(filters, _)| filters.passes(event.delete));
+            matching.clear();
+            matching.extend(self.keys.get(&event.key));
+            self.spans.stab(&event.key, &mut |_, groups| matching.push(groups));
+            let groups = matching.iter().copied().flatten().filter(|(filters, _)| filters.passes(event.delete));
             for (_, group) in groups {
                 let place = group.share.get().unwrap_or(shares.len());
                 if place == shares.len() {
@@ -150,11 +150,11 @@ impl WatchHub {
 
     /// Delivers a commit to its watchers. Every commit is published, in the order of revisions.
     pub fn publish(&self, committed: &Committed) {
-        // Only now, when they find the locks free: on other threads they run at once.
+        // Wake the sessions only after releasing the locks: on other threads they run at once.
         self.queue(committed).into_iter().for_each(Waker::wake);
     }
 
-    /// Queues a commit for its watchers. Returns what wakes them.
+    /// Queues a commit for its watchers. Returns their wakers.
     fn queue(&self, committed: &Committed) -> Vec<Waker> {
         let mut woken = Vec::new();
         let mut registry = lock(&self.registry);
@@ -194,11 +194,11 @@ impl WatchHub {
     /// Switches to another store, whose history continues that of the present one. The caller publishes nothing meanwhile.
     pub fn replace(&self, store: &Arc<Store>) {
         let mut registry = lock(&self.registry);
-        let told = std::mem::replace(&mut registry.published, store.revision());
+        let published = std::mem::replace(&mut registry.published, store.revision());
         registry.store = Some(store.clone());
         self.stores.fetch_add(1, Ordering::Release);
         for queue in registry.sessions.values() {
-            lock(&queue.state).mark_all_behind(told);
+            lock(&queue.state).mark_all_behind(published);
             queue.waker.wake();
         }
     }
@@ -256,7 +256,7 @@ impl WatchHub {
         registry.watches -= usize::from(left);
     }
 
-    /// Marks those watches of a session as synced whose next revision was not published yet. Returns whether all are.
+    /// Marks the given watches as synced if their next revision has not been published yet. Returns whether all of them are synced.
     pub(super) fn mark_synced(&self, queue: &EventQueue, watches: impl IntoIterator<Item = (i64, i64)>) -> bool {
         let registry = lock(&self.registry);
         let mut state = lock(&queue.state);
@@ -274,7 +274,7 @@ impl WatchHub {
         all
     }
 
-    /// The revision up to which a session has received everything; none while events wait or a watch is behind.
+    /// The revision up to which a session has received everything; `None` while events are queued or a watch is behind.
     pub(super) fn synced_revision(&self, queue: &EventQueue) -> Option<i64> {
         let registry = lock(&self.registry);
         let state = lock(&queue.state);

@@ -1,5 +1,5 @@
-//! The [`EventQueue`], between the hub and one session: the hub pushes what was published, the session pops it. In it, each watch of the
-//! session has its own [`WatchQueue`].
+//! The [`EventQueue`] between the hub and one session: the hub pushes published events, and the session pops them. It holds one
+//! [`WatchQueue`] per watch of the session.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -11,7 +11,7 @@ use super::WatchLimits;
 use super::events::Batch;
 use crate::lock::lock;
 
-/// What waits for one session. The hub pushes, the session pops.
+/// The events queued for one session. The hub pushes, the session pops.
 pub(super) struct EventQueue {
     pub session: u64,
     pub limits: WatchLimits,
@@ -28,8 +28,8 @@ pub(super) struct SessionQueueState {
     pub queued: QueuedSize,
 }
 
-/// Exactly the watches with queued events, in the order in which they got the first. Each has a ticket, by which it can leave without a search:
-/// all watches of a stalled stream may leave at once, under the hub's lock.
+/// The watches that have queued events, in FIFO order. Each has a ticket by which it can be removed without a scan, since all watches of a
+/// stalled stream may be removed at once, under the hub's lock.
 #[derive(Default)]
 pub(super) struct ReadyWatches {
     by_ticket: BTreeMap<u64, i64>,
@@ -41,7 +41,7 @@ impl ReadyWatches {
         self.by_ticket.is_empty()
     }
 
-    /// Puts a watch at the end. Returns its ticket.
+    /// Appends a watch. Returns its ticket.
     fn push(&mut self, id: i64) -> u64 {
         self.last_ticket += 1;
         self.by_ticket.insert(self.last_ticket, id);
@@ -49,7 +49,7 @@ impl ReadyWatches {
     }
 }
 
-/// The size of what is queued.
+/// The total size of the queued events.
 #[derive(Default)]
 pub(super) struct QueuedSize {
     pub bytes: usize,
@@ -79,7 +79,7 @@ impl SessionQueueState {
         }
     }
 
-    /// Marks a watch as behind from `revision`, or from its first queued event on, which is dropped with the others.
+    /// Marks a watch as behind from its first queued event, or from `revision` if it has none, and drops its queued events.
     pub fn mark_behind(&mut self, id: i64, revision: i64) {
         let Some(watch) = self.watches.get_mut(&id) else { return };
         let from = watch.waiting.first().map_or(revision, |first| first.revision);
@@ -101,18 +101,18 @@ impl SessionQueueState {
     }
 }
 
-/// What waits for one watch of the session.
+/// The events queued for one watch of the session.
 #[derive(Default)]
 pub(super) struct WatchQueue {
     /// The watch gets no events before this revision.
     pub next: i64,
     pub waiting: Vec<Arc<Batch>>,
-    /// Its last ticket in [`ReadyWatches`], or 0. No other watch ever gets the same.
+    /// Its last ticket in [`ReadyWatches`], or 0. Tickets are never reused.
     ticket: u64,
 }
 
 impl EventQueue {
-    /// Queues events for a watch. Returns what wakes the session, for when no lock is held.
+    /// Queues events for a watch. Returns the session's waker, which the caller wakes after releasing all locks.
     #[must_use]
     pub fn push(&self, id: i64, batch: &Arc<Batch>, cost: usize) -> Option<Waker> {
         let mut state = lock(&self.state);

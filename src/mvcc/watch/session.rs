@@ -1,5 +1,5 @@
-//! A [`Session`]: the watches of one client stream, polled by the task that sends to the client. It pops published events from its
-//! queue, and lets the watches that are behind [catch up](super::catch_up). The head of [watch](super) has the whole picture.
+//! A [`Session`]: the watches of one client stream, polled by the task that sends to the client. It pops published events from its queue,
+//! and lets the watches that are behind [catch up](super::catch_up). See the [watch](super) module docs for an overview.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::Ordering;
@@ -21,7 +21,7 @@ use crate::mvcc::{KeyRange, Store};
 use crate::proto::etcdserverpb::watch_create_request::FilterType;
 use crate::proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 
-/// References to batches of events that one step of catching up adds to the answers of all watches together.
+/// Batch references that one catch-up step adds to the responses of all watches together. Beyond it, watches wait for the next step.
 const DELIVERED_MAX: usize = if cfg!(test) { 3 } else { 1 << 20 };
 
 /// One response to a watching client, before it is encoded.
@@ -38,14 +38,14 @@ pub(crate) struct WatchAnswer {
     pub fragment: bool,
     /// The events, in order; the in-process client takes them from here without encoding.
     pub batches: Vec<Arc<Batch>>,
-    /// Whether previous key-values were asked for.
+    /// Whether the watch requested previous key-values.
     pub prev_kv: bool,
     /// Part of the encoded events, if this is one of several fragments.
     part: Option<Bytes>,
 }
 
 impl WatchAnswer {
-    /// Whether [`bodies`](Self::bodies) takes so long that it belongs on a thread that may wait for the disk.
+    /// Whether [`bodies`](Self::bodies) is expensive enough to belong on a thread that may block.
     pub fn is_long(&self) -> bool {
         self.prev_kv && self.part.is_none() && self.batches.iter().any(|batch| batch.is_long())
     }
@@ -75,7 +75,7 @@ struct OpenWatch {
     compacted: bool,
 }
 
-/// The watches of one client stream. Dropping it ends them.
+/// The watches of one client stream. Dropping it cancels them.
 pub(crate) struct Session {
     hub: Arc<WatchHub>,
     store: Arc<Store>,
@@ -86,11 +86,11 @@ pub(crate) struct Session {
     next_id: i64,
     /// Watches created so far.
     created: u64,
-    /// Runs a step of catching up on another thread; none: in `poll_next`.
+    /// Runs catch-up steps on another thread. If `None`, they run in `poll_next`.
     executor: Option<StepExecutor>,
-    /// The step that another thread reads. Until its result is there its watches stay behind.
+    /// The step in flight on another thread. Its watches stay behind until the result arrives.
     step: Option<PendingResult>,
-    /// The watches of the last step: the next one is mostly for the same.
+    /// The watches of the last step, cached because the next step usually has the same ones.
     watches_behind: Option<Arc<BehindWatches>>,
     /// How many revisions the last step has read, if it did not reach the newest.
     last_step_revisions: Option<i64>,
@@ -98,7 +98,7 @@ pub(crate) struct Session {
     delivered_events: Vec<GroupHistory<Arc<Batch>>>,
     /// Responses that go before all queued events: creations, cancellations, fragments.
     answers: VecDeque<WatchAnswer>,
-    /// A progress response was asked for when this was the newest revision; it goes out when nothing is queued before it.
+    /// The newest revision when a progress response was requested. The response is sent once nothing is queued before it.
     progress: Option<i64>,
     /// Alternates between queued events and catching up; flips with each poll.
     turn: bool,
@@ -113,7 +113,7 @@ impl Drop for Session {
     }
 }
 
-/// Runs a step on a thread that may wait for the disk.
+/// Runs a step on a thread that may block.
 pub(crate) type StepExecutor = Arc<dyn Fn(PendingStep) + Send + Sync>;
 
 impl Session {
@@ -147,13 +147,13 @@ impl Session {
         }
     }
 
-    /// Reads the history on threads that may wait for the disk, instead of in [`poll_next`](Self::poll_next).
+    /// Reads the history on threads that may block, instead of in [`poll_next`](Self::poll_next).
     pub fn reading_elsewhere(mut self, executor: StepExecutor) -> Self {
         self.executor = Some(executor);
         self
     }
 
-    /// Responses that wait to be polled; the caller takes no further requests while there are many.
+    /// The number of responses waiting to be polled. The caller stops reading requests while it is high.
     pub fn backlog(&self) -> usize {
         self.answers.len()
     }
@@ -162,7 +162,7 @@ impl Session {
         &self.store
     }
 
-    /// Switches to the newest store when the hub has.
+    /// Switches to the newest store if the hub has replaced it.
     fn refresh(&mut self) {
         if self.stores != self.hub.stores.load(Ordering::Acquire) {
             let (stores, store) = self.hub.store();
@@ -183,12 +183,12 @@ impl Session {
         }
     }
 
-    /// Adds a watch. Returns its id and the newest revision, or why it is refused.
+    /// Adds a watch. Returns its id and the newest revision, or the reason for refusing it.
     fn add(&mut self, request: &WatchCreateRequest) -> std::result::Result<(i64, i64), String> {
         if request.start_revision < 0 {
             return Err(ApplyError::Compacted.to_string());
         }
-        // No key means the first there can be.
+        // An empty key means the smallest possible key.
         let key = if request.key.is_empty() { Bytes::from_static(&[0]) } else { request.key.clone() };
         let range = KeyRange::new(&key, &request.range_end);
         if matches!(&range, KeyRange::Span(start, end) if start >= end) {
@@ -215,7 +215,7 @@ impl Session {
         }
         let mut revision = self.store.revision();
         let start = if request.start_revision == 0 { revision + 1 } else { request.start_revision };
-        // Behind at first, whatever the start: whether it is synced is decided under the hub's lock, below.
+        // Every watch starts as behind: whether it is synced is decided below, under the hub's lock.
         lock(&self.queue.state).add(id, start);
         // Watches canceled for a compaction have left the hub, but still take memory here.
         if self.watchers.len() >= WATCHES_MAX || !self.hub.add(&range, filters, &self.queue, id) {
@@ -225,9 +225,9 @@ impl Session {
         if request.watch_id == 0 {
             self.next_id += 1;
         }
-        // At once, not with the first poll: a compaction in between would cancel a watch that starts now.
+        // Sync immediately, not on the first poll: a compaction in between would cancel a watch that starts at the current revision.
         if !self.hub.mark_synced(&self.queue, [(id, start)]) && request.start_revision == 0 {
-            // Another thread has published a commit meanwhile: now is after that.
+            // Another thread has published a commit in the meantime: start after it.
             loop {
                 self.refresh();
                 revision = self.store.revision();
@@ -252,7 +252,7 @@ impl Session {
         Ok((id, revision))
     }
 
-    /// Answers a request for a watch with a refusal.
+    /// Queues a response that refuses a watch creation request.
     pub fn refuse(&mut self, cancel_reason: String) {
         let answer = WatchAnswer { revision: self.store.revision(), created: true, canceled: true, ..WatchAnswer::default() };
         self.answers.push_back(WatchAnswer { watch_id: NO_WATCH, cancel_reason, ..answer });
@@ -288,8 +288,8 @@ impl Session {
         lock(&self.queue.state).remove(id);
     }
 
-    /// Asks for one progress response for the whole stream. It comes when every watch has received everything; as in etcd there is
-    /// none if a watch is behind or starts at a future revision.
+    /// Requests one progress response for the whole stream. It is sent once every watch has received everything. As in etcd, none is sent
+    /// if a watch is behind or starts at a future revision.
     pub fn progress(&mut self) {
         self.refresh();
         // A watch that is marked as behind may have nothing left to read.
@@ -303,7 +303,7 @@ impl Session {
         }
     }
 
-    /// Periodic progress: a response for each synced watch that asked for it and got no events since the last time.
+    /// Periodic progress: queues a response for each synced watch that requested it and has had no events since the last call.
     pub fn notify_progress(&mut self) {
         let Some(revision) = self.hub.synced_revision(&self.queue) else { return };
         for (id, watcher) in &mut self.watchers {
@@ -318,7 +318,7 @@ impl Session {
     /// The next response.
     ///
     /// # Errors
-    /// When the history cannot be read: a fault of the member, which ends the stream.
+    /// The history cannot be read. This is a fault of the member, and closes the stream.
     pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<WatchAnswer>> {
         self.queue.waker.register(cx.waker());
         self.refresh();
@@ -331,7 +331,7 @@ impl Session {
             None => !lock(&self.queue.state).behind.is_empty(),
         };
         if !behind {
-            // No further step will free them.
+            // No further step will free these events.
             self.delivered_events.clear();
         }
         self.turn = !self.turn;
@@ -340,7 +340,7 @@ impl Session {
             self.answer(id, batches, 0)?;
         } else if behind {
             self.catch_up()?;
-            // There may be more to read; other tasks run first.
+            // There may be more to read; yield to other tasks first.
             cx.waker().wake_by_ref();
         }
         if self.answers.is_empty()
@@ -360,7 +360,7 @@ impl Session {
         }
     }
 
-    /// Queues the response with these events, in fragments if the watch asked for them. `revision` 0 means that of the last batch.
+    /// Queues a response with these events, in fragments if the watch requested them. `revision` 0 means that of the last batch.
     fn answer(&mut self, id: i64, batches: Vec<Arc<Batch>>, revision: i64) -> Result<()> {
         let Some(watcher) = self.watchers.get_mut(&id) else { return Ok(()) };
         watcher.busy = true;
@@ -395,7 +395,7 @@ impl Session {
         Ok(())
     }
 
-    /// Marks watches with nothing left to read as synced. Not while a step reads for them: its events would come twice.
+    /// Marks watches with nothing left to read as synced. Skipped while a step is in flight, whose events would be delivered twice.
     fn sync_caught_up(&mut self) {
         if self.step.is_some() {
             return;
@@ -434,14 +434,15 @@ impl Session {
         };
         let result = PendingResult::default();
         self.step = Some(result.clone());
-        // A short step, as for a watch that follows a list, is due at once. Another waits while half as much is written as it will read.
+        // A short step, as for a watch that follows a list, is due at once. A longer one is due once half as many revisions have been
+        // written as it is expected to read.
         let revisions = self.last_step_revisions.unwrap_or(self.hub.limits.catch_up_records as i64);
         let due_revision = if step.upto - step.from < revisions / 4 { step.upto } else { step.upto + revisions / 2 };
         executor(PendingStep { step: Some(step), result, queue: self.queue.clone(), due_revision, delivered_events });
         Ok(())
     }
 
-    /// The next step for the watches that are behind; none if there are none.
+    /// The next step for the watches that are behind, if there are any.
     pub(super) fn next_step(&self) -> Option<CatchUpStep> {
         let mut watches = Vec::new();
         let mut nexts = Vec::new();
@@ -492,14 +493,14 @@ impl Session {
         let mut positions = Vec::new();
         let mut delivered = 0;
         for (id, next, history) in done {
-            // The others have not got anything, and remain behind for the next step.
+            // The remaining watches have received nothing, and stay behind for the next step.
             if delivered > DELIVERED_MAX {
                 break;
             }
             let upto = history.cut.map_or(position, |cut| cut - 1);
-            let news: Vec<_> = history.batches.iter().filter(|batch| batch.revision >= next).cloned().collect();
-            delivered += news.len();
-            for batches in news.chunks(self.hub.limits.response_revisions) {
+            let unsent: Vec<_> = history.batches.iter().filter(|batch| batch.revision >= next).cloned().collect();
+            delivered += unsent.len();
+            for batches in unsent.chunks(self.hub.limits.response_revisions) {
                 self.answer(id, batches.to_vec(), if whole && history.cut.is_none() { upto } else { 0 })?;
             }
             positions.push((id, next.max(upto + 1)));

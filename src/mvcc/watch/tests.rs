@@ -33,7 +33,7 @@ pub(crate) fn from(start_revision: i64, watch: WatchCreateRequest) -> WatchCreat
     WatchCreateRequest { start_revision, ..watch }
 }
 
-/// Puts keys in one revision, and tells the hub.
+/// Puts keys in one revision, and publishes the commit.
 pub(crate) fn put(store: &Store, hub: &WatchHub, keys: impl IntoIterator<Item = String>, value: &Bytes) {
     let mut writer = store.begin();
     for key in keys {
@@ -43,9 +43,9 @@ pub(crate) fn put(store: &Store, hub: &WatchHub, keys: impl IntoIterator<Item = 
     store.history().commit(Bytes::new());
 }
 
-/// A deletion of everything must not need all of it in memory.
+/// Deleting all keys must not load all of them into memory.
 #[test]
-fn previous_pairs_are_added_up_to_a_bound() {
+fn previous_pairs_are_bounded() {
     let (_backend, store, hub) = furnished(LIMITS);
     put(&store, &hub, ["a", "b", "c"].map(String::from), &Bytes::from(vec![b'x'; 100]));
     let mut writer = store.begin();
@@ -62,20 +62,19 @@ fn previous_pairs_are_added_up_to_a_bound() {
     assert_eq!((has_prev(0), has_prev(150), has_prev(1000)), (vec![false; 3], vec![true, true, false], vec![true; 3]));
 }
 
-/// How many events each watch is told of, when all is told.
-fn told(session: &mut Session) -> BTreeMap<i64, usize> {
-    let mut told = BTreeMap::new();
+/// Polls the session until it is idle, and returns the number of events that each watch received.
+fn drain(session: &mut Session) -> BTreeMap<i64, usize> {
+    let mut counts = BTreeMap::new();
     while let Some(answer) = poll(session) {
         assert!(!answer.canceled, "{}", answer.cancel_reason);
-        *told.entry(answer.watch_id).or_default() += answer.batches.iter().map(|batch| batch.events.len()).sum::<usize>();
+        *counts.entry(answer.watch_id).or_default() += answer.batches.iter().map(|batch| batch.events.len()).sum::<usize>();
     }
-    told
+    counts
 }
 
-/// Large values are spread over many places of the disk. Of those that nobody watches only the beginning is read, and
-/// not of many in one go.
+/// Large values span many chunks on disk. Only the first chunk of an unwatched value is read, and only a few per step.
 #[test]
-fn what_nobody_watches_is_not_read_whole() {
+fn unwatched_values_are_not_read_in_full() {
     let (backend, store, hub) = furnished(LIMITS);
     let value = Bytes::from(vec![b'x'; 300_000]);
     for number in 0..100 {
@@ -89,51 +88,51 @@ fn what_nobody_watches_is_not_read_whole() {
     assert!(session.poll_next(&mut Context::from_waker(Waker::noop())).is_pending());
     let one_step = backend.calls().gets - before;
     assert!((1..=20).contains(&one_step), "{one_step} reads in one step");
-    assert_eq!(told(&mut session), BTreeMap::new());
+    assert_eq!(drain(&mut session), BTreeMap::new());
     assert!(session.behind().is_empty());
     let all = backend.calls().gets - before;
-    assert!((100..200).contains(&all), "{all} reads in all");
-    // And if somebody watches one of them, that one is read: 19 pieces.
+    assert!((100..200).contains(&all), "{all} reads in total");
+    // A watched value is read in full: 19 chunks.
     session.create(&from(2, watch("k7".to_owned(), "")));
     let before = backend.calls().gets;
-    assert_eq!(told(&mut session), [(1, 1)].into());
+    assert_eq!(drain(&mut session), [(1, 1)].into());
     let all = backend.calls().gets - before;
-    assert!((119..220).contains(&all), "{all} reads in all");
+    assert!((119..220).contains(&all), "{all} reads in total");
 }
 
-/// What is published, canceled and asked for while a step is away, and a step that never comes back.
+/// Covers publishing, canceling and creating watches while a step is in flight, and a step that is dropped without running.
 #[test]
-fn whoever_polls_reads_nothing() {
+fn polling_thread_does_not_read_history() {
     let (backend, store, hub) = furnished(LIMITS);
     let value = Bytes::from_static(b"value");
     for number in 0..100 {
         put(&store, &hub, [format!("k{}", number % 10)], &value);
     }
     store.history().sync().unwrap();
-    let away: Arc<Mutex<Vec<PendingStep>>> = Arc::default();
-    let to = away.clone();
+    let deferred: Arc<Mutex<Vec<PendingStep>>> = Arc::default();
+    let to = deferred.clone();
     let mut session = Session::new(hub.clone(), store.clone()).reading_elsewhere(Arc::new(move |step| lock(&to).push(step)));
     let before = backend.calls().gets;
     session.create(&from(2, watch("k".to_owned(), "l")));
     session.create(&from(2, WatchCreateRequest { watch_id: 7, ..watch("k3".to_owned(), "") }));
-    assert_eq!(told(&mut session), [(0, 0), (7, 0)].into());
-    assert_eq!((backend.calls().gets - before, lock(&away).len()), (0, 1));
-    // While it is away one watch gets another range, and all get news: before it is read, and after.
+    assert_eq!(drain(&mut session), [(0, 0), (7, 0)].into());
+    assert_eq!((backend.calls().gets - before, lock(&deferred).len()), (0, 1));
+    // While the step is in flight, one watch is recreated with another range, and all get new events both before and after it runs.
     session.cancel(7);
     assert!(poll(&mut session).unwrap().canceled);
     session.create(&from(2, WatchCreateRequest { watch_id: 7, ..watch("k4".to_owned(), "") }));
     put(&store, &hub, ["k3".to_owned(), "k4".to_owned()], &value);
-    let step = lock(&away).pop().unwrap();
+    let step = lock(&deferred).pop().unwrap();
     step.read();
     put(&store, &hub, ["k4".to_owned()], &value);
     let before = backend.calls().gets;
-    let mut sum = told(&mut session);
+    let mut sum = drain(&mut session);
     assert_eq!(sum, [(0, 102), (7, 0)].into());
     assert_eq!(backend.calls().gets, before);
     loop {
-        let Some(step) = lock(&away).pop() else { break };
+        let Some(step) = lock(&deferred).pop() else { break };
         step.read();
-        for (id, events) in told(&mut session) {
+        for (id, events) in drain(&mut session) {
             *sum.entry(id).or_default() += events;
         }
     }
@@ -142,15 +141,15 @@ fn whoever_polls_reads_nothing() {
     // The server stops: the step is dropped, and the stream ends.
     session.create(&from(2, watch("k5".to_owned(), "")));
     assert!(poll(&mut session).unwrap().created);
-    assert_eq!(told(&mut session), BTreeMap::new());
-    lock(&away).clear();
+    assert_eq!(drain(&mut session), BTreeMap::new());
+    lock(&deferred).clear();
     let end = session.poll_next(&mut Context::from_waker(Waker::noop()));
     assert!(matches!(end, Poll::Ready(Err(Error::Stopped))));
 }
 
-/// A snapshot takes the store's place: whoever watches is told of every revision once and in order, or that it was compacted.
+/// After a snapshot replaces the store, each watch receives every revision once and in order, or is canceled as compacted.
 #[test]
-fn another_store_goes_on_where_the_old_one_was() {
+fn watches_continue_after_store_is_replaced() {
     let value = Bytes::from_static(b"value");
     let key = |number: i64| [format!("k{}", number % 3)];
     let ((_, old, hub), (_, new, other)) = (furnished(LIMITS), furnished(LIMITS));
@@ -162,7 +161,7 @@ fn another_store_goes_on_where_the_old_one_was() {
         put(&old, &hub, key(number), &value);
     }
     let mut session = Session::new(hub.clone(), old.clone());
-    // From now on, from what will be compacted, from what will not, from what only the new store has, and from what is to come.
+    // Start revisions: current, about to be compacted, not compacted, only in the new store, and in the future.
     for start in [0, 2, 5, 12, 22] {
         session.create(&from(start, watch("k".to_owned(), "l")));
     }
@@ -173,7 +172,7 @@ fn another_store_goes_on_where_the_old_one_was() {
         put(&old, &hub, key(number), &value);
     }
     hub.replace(&new);
-    // Whoever asked for the store before that watches the new one all the same.
+    // A session created with the old store still watches the new one.
     let mut later = Session::new(hub.clone(), old);
     later.create(&watch("k".to_owned(), "l"));
     put(&new, &hub, key(20), &value);
@@ -189,13 +188,13 @@ fn another_store_goes_on_where_the_old_one_was() {
     for (id, first) in [(0, 7), (2, 5), (3, 12), (4, 22)] {
         assert_eq!(seen[&id], (first..=22).collect::<Vec<_>>(), "watch {id}");
     }
-    assert_eq!(told(&mut later), [(0, 1)].into());
+    assert_eq!(drain(&mut later), [(0, 1)].into());
     assert!(session.behind().is_empty() && later.behind().is_empty());
 }
 
-/// A large revision under many overlapping ranges: no step holds it for all of them, and all get it whole.
+/// With a large revision and many overlapping ranges, no step holds the revision for all ranges, yet every watch receives all of it.
 #[test]
-fn a_step_is_bounded_whoever_watches() {
+fn step_is_bounded_with_overlapping_ranges() {
     const KEYS: usize = 300;
     const RANGES: usize = 20;
     let limits = WatchLimits { catch_up_events: 500, ..LIMITS };
@@ -206,7 +205,7 @@ fn a_step_is_bounded_whoever_watches() {
     let mut session = Session::new(hub.clone(), store.clone());
     for number in 0..RANGES {
         session.create(&from(2, watch(format!("k{number:04}"), "l")));
-        // One more of the same costs nothing.
+        // A duplicate watch costs nothing extra.
         session.create(&from(2, watch(format!("k{number:04}"), "l")));
     }
     let found = session.next_step().unwrap().read().unwrap();
@@ -214,12 +213,12 @@ fn a_step_is_bounded_whoever_watches() {
     assert!((KEYS..=500 + KEYS).contains(&events), "{events} events in one step");
     assert_eq!((found.histories.len(), found.nexts.len()), (RANGES, 2 * RANGES));
     let expected = (0..2 * RANGES).map(|id| (id as i64, KEYS - id / 2 + 1));
-    assert_eq!(told(&mut session), expected.collect());
+    assert_eq!(drain(&mut session), expected.collect());
 }
 
-/// A step encodes the events for each range, so a large value must not be there for all of them at once.
+/// A step encodes the events for each range, so it must not hold a large value for all ranges at once.
 #[test]
-fn a_step_holds_a_large_value_for_few_ranges() {
+fn step_holds_large_value_for_few_ranges() {
     const RANGES: usize = 20;
     let (_, store, hub) = furnished(WatchLimits { queue_bytes: 25_000, ..LIMITS });
     put(&store, &hub, ["k9".to_owned()], &Bytes::from(vec![0; 10_000]));
@@ -229,21 +228,21 @@ fn a_step_holds_a_large_value_for_few_ranges() {
     }
     let found = session.next_step().unwrap().read().unwrap();
     assert_eq!(found.histories.iter().map(|history| history.batches.len()).sum::<usize>(), 3);
-    assert_eq!(told(&mut session), (0..RANGES).map(|id| (id as i64, 1)).collect());
+    assert_eq!(drain(&mut session), (0..RANGES).map(|id| (id as i64, 1)).collect());
 }
 
 #[test]
-fn the_shares_of_a_commit_are_bounded() {
+fn matched_events_of_a_commit_are_bounded() {
     const KEYS: usize = 2000;
     const RANGES: usize = 50;
     let limits = WatchLimits { queue_bytes: 10_000, ..LIMITS };
     let (_, store, hub) = furnished(limits);
     let mut session = Session::new(hub.clone(), store.clone());
     for number in 0..RANGES {
-        // Overlapping ranges, each another one: all end at the same key.
+        // Distinct overlapping ranges that all end at the same key.
         session.create(&watch(format!("k{number:04}"), "l"));
     }
-    // And one that few of the keys concern.
+    // Plus a range that matches only a few keys.
     session.create(&watch("k0000".to_owned(), "k0004"));
     let mut writer = store.begin();
     for number in 0..KEYS {
@@ -257,16 +256,16 @@ fn the_shares_of_a_commit_are_bounded() {
         let kept: usize = shares.iter().map(|share| share.events.len()).sum();
         assert!(kept * committed.events[0].kv.encoded_len() <= limits.queue_bytes * COMMIT_QUEUES, "{kept} events are kept");
         assert_eq!(shares.iter().filter(|share| !share.overflows).count(), 1);
-        assert!(registry.match_events(&committed, limits).iter().all(|share| share.events.len() <= 4), "the same once more");
+        assert!(registry.match_events(&committed, limits).iter().all(|share| share.events.len() <= 4), "a second call matches too");
     }
     hub.publish(&committed);
     let behind = session.behind();
     assert_eq!(behind, (0..RANGES as i64).map(|id| (id, committed.revision)).collect());
 }
 
-/// A watch that is canceled or falls behind gives up its turn, and leaves nothing that would hold up progress notifications.
+/// A watch that is canceled or falls behind gives up its turn, and leaves nothing that would block progress notifications.
 #[test]
-fn watches_with_queued_events_keep_their_order_when_others_leave() {
+fn ready_watches_keep_order_when_others_are_removed() {
     let (_, store, hub) = furnished(WatchLimits { response_revisions: 1, ..LIMITS });
     let mut session = Session::new(hub.clone(), store.clone());
     let queue = lock(&hub.registry).sessions.values().next().unwrap().clone();
