@@ -8,12 +8,12 @@
 //! *Replicated state*: which leases exist, their TTL, their last checkpoint, and their keys. It changes only when a log entry is applied
 //! (`grant`, `revoke`, `attach`, `detach`, `set_checkpoint`), is the same on every member, and never depends on `now`.
 //!
-//! *Local state*: when each lease expires. Only the *primary*, which is the leader, has expiries. It looks for [`expired`](Lessor::expired)
-//! leases and proposes their revocation; a lease is removed when that entry is applied, not before. Expiries are never replicated, so a new
-//! leader gives every lease its whole TTL again (or the remaining time of its checkpoint): a lease may live longer than its TTL, and never
-//! shorter.
+//! *Local state*: when each lease expires. Only the *primary*, which is the leader, tracks expiries. It polls for
+//! [`expired`](Lessor::expired) leases and proposes their revocation; a lease is removed when that entry is applied, not before. Expiries
+//! are never replicated, so a new leader gives every lease its full TTL again (or the remaining time of its checkpoint): a lease may
+//! outlive its TTL, but never expires early.
 //!
-//! # The life of a lease on the primary
+//! # Lease lifecycle on the primary
 //!
 //! ```text
 //!            renew                   not applied within `revoke_retry`: offered again
@@ -21,7 +21,7 @@
 //! grant ──► waiting ──── expired() offers it ──► revoking ──── revoke ──► gone
 //! ```
 //!
-//! A lease that `expired` has returned, or whose expiry has passed, cannot be renewed any more: `renew` answers [`Renewal::Expired`], since
+//! A lease that `expired` has returned, or whose expiry has passed, cannot be renewed any more: `renew` returns [`Renewal::Expired`], since
 //! the revocation may already be in the log. It returns to `waiting` only through [`promote`](Lessor::promote).
 //!
 //! # Example, in the commands of `tests/scripts/lease/*.txt`
@@ -33,7 +33,7 @@
 //! > attach 7 locks/a
 //! > renew 7 now=6s
 //! ttl=10
-//! > expired now=15.999s            # 6 s + 10 s is not over
+//! > expired now=15.999s            # 6 s + 10 s has not elapsed
 //! none
 //! > expired now=16s
 //! 7
@@ -44,7 +44,7 @@
 //! # Invariants
 //!
 //! - `Lessor::each_lease_queued_once`: on the primary each lease is in exactly one of the queues `waiting` and `revoking`, at the time
-//!   that its own entry states; on other members the queues are empty.
+//!   recorded in its entry; on other members the queues are empty.
 //! - `Lessor::keys_point_back`: a lease lists a key if and only if the store has this lease for the key.
 //! - `expired` returns a lease at or after its expiry, never before; a renewal never moves an expiry backwards.
 //!
@@ -70,7 +70,7 @@ pub const NO_LEASE: i64 = 0;
 /// The largest TTL in seconds; a grant that asks for more is refused.
 pub const MAX_TTL: i64 = 9_000_000_000;
 
-/// Checkpoints in one batch of [`Lessor::checkpoints_due`]; the next call returns the others.
+/// Maximum number of checkpoints that [`Lessor::checkpoints_due`] returns at once; the next call returns the rest.
 pub const MAX_CHECKPOINTS: usize = 1000;
 
 /// The settings of a [`Lessor`].
@@ -78,8 +78,8 @@ pub const MAX_CHECKPOINTS: usize = 1000;
 pub struct LessorOptions {
     /// The minimum of [`Lessor::raised_ttl`], in seconds. etcd: 1.5 election timeouts, rounded up. Default 2; at least 1.
     pub min_ttl: i64,
-    /// How often the remaining time of a long lease is checkpointed; leases with no more than this remaining are not. Default 300 s, `None`
-    /// (or zero) for never.
+    /// How often the remaining time of a long lease is checkpointed. Leases with at most this much time left are skipped. Default 300 s;
+    /// `None` or zero disables checkpoints.
     pub checkpoint_interval: Option<Duration>,
     /// `expired` returns a lease again if its revocation has not been applied after this time. Default 3 s; at least 1 ms.
     pub revoke_retry: Duration,
@@ -91,19 +91,19 @@ impl Default for LessorOptions {
     }
 }
 
-/// The stored part of a lease. Its keys are not stored with it: the store finds them by the lease ids of the keys.
+/// The persistent part of a lease. Its keys are not stored with it: the store finds them by their lease ids.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lease {
     /// Never [`NO_LEASE`]; negative ids are legal.
     pub id: i64,
     /// The granted TTL in seconds, from 1 to [`MAX_TTL`].
     pub ttl: i64,
-    /// The last checkpoint in seconds, from 1 to `ttl`; 0 if there is none and the whole TTL counts.
+    /// The last checkpoint in seconds, from 1 to `ttl`; 0 if there is none and the full TTL applies.
     pub remaining_ttl: i64,
 }
 
 impl Lease {
-    /// Bytes of an encoded lease.
+    /// The size of an encoded lease in bytes.
     pub const ENCODED: usize = 29;
     const FORMAT: u8 = 1;
 
@@ -130,33 +130,33 @@ impl Lease {
     /// Decodes the result of [`encode`](Lease::encode).
     ///
     /// # Errors
-    /// A text that says what is wrong with the bytes; the caller adds where they were read, as an `Error::Corrupt`.
+    /// A description of the defect. The caller wraps it in an `Error::Corrupt` with the location of the bytes.
     pub fn decode(bytes: &[u8]) -> Result<Lease, String> {
         if bytes.len() != Lease::ENCODED {
             return Err(format!("a stored lease has {} bytes instead of {}", bytes.len(), Lease::ENCODED));
         }
         let (mut fields, mut crc) = bytes.split_at(Lease::ENCODED - 4);
         if crc.get_u32_le() != crc32c::crc32c(fields) {
-            return Err("a stored lease fails its checksum".into());
+            return Err("a stored lease has a checksum mismatch".into());
         }
         let format = fields.get_u8();
         if format != Lease::FORMAT {
             return Err(format!("a stored lease has format {format}, this release reads {}", Lease::FORMAT));
         }
         let lease = Lease { id: fields.get_i64_le(), ttl: fields.get_i64_le(), remaining_ttl: fields.get_i64_le() };
-        let sound = lease.id != NO_LEASE && (1..=MAX_TTL).contains(&lease.ttl) && (0..=lease.ttl).contains(&lease.remaining_ttl);
-        if sound { Ok(lease) } else { Err(format!("a stored lease has impossible values: {lease:?}")) }
+        let is_valid = lease.id != NO_LEASE && (1..=MAX_TTL).contains(&lease.ttl) && (0..=lease.ttl).contains(&lease.remaining_ttl);
+        if is_valid { Ok(lease) } else { Err(format!("a stored lease has impossible values: {lease:?}")) }
     }
 }
 
 /// The outcome of [`Lessor::renew`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Renewal {
-    /// The lease lives for `ttl` seconds from now. If `clear_checkpoint`, the answer must wait until `set_checkpoint(id, 0)` has
+    /// The lease expires `ttl` seconds from now. If `clear_checkpoint` is set, the response must wait until `set_checkpoint(id, 0)` has
     /// been proposed and applied: until then a new leader would count from the checkpoint and expire the lease too early.
     Renewed { ttl: i64, clear_checkpoint: bool },
-    /// The lease is past its expiry and about to be revoked. The answer must wait for the revocation to be applied (then it is
-    /// "not found"), or for the loss of leadership (then the lease may live on and the request goes to the new leader).
+    /// The lease is past its expiry and about to be revoked. The response must wait until the revocation is applied (and is then "not
+    /// found"), or until leadership is lost (the lease may then survive, and the request goes to the new leader).
     Expired,
 }
 
@@ -171,7 +171,7 @@ pub struct TimeToLive {
     pub keys: Vec<Bytes>,
 }
 
-/// The times of one lease on the primary.
+/// The deadlines of one lease on the primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Clock {
     expiry: Duration,
@@ -185,7 +185,7 @@ struct Clock {
 struct Entry {
     ttl: i64,
     remaining_ttl: i64,
-    /// `Some` exactly on the primary.
+    /// `Some` if and only if this member is the primary.
     clock: Option<Clock>,
     /// `checkpoints_due` has returned a checkpoint since the promotion and none has been applied since: one may still be in the log.
     checkpoint_offered: bool,
@@ -203,7 +203,7 @@ impl Entry {
     }
 }
 
-/// All leases, ordered by when each needs attention. Each queue is an ordered set of (time, id), so that a renewal costs O(log n).
+/// All leases, ordered by deadline. Each queue is an ordered set of (time, id), so that a renewal costs O(log n).
 #[derive(Debug, Default)]
 struct Queues {
     waiting: BTreeSet<(Duration, i64)>,
@@ -239,7 +239,7 @@ impl Queues {
     }
 }
 
-/// The leases of one member. See the module's head.
+/// The leases of one member and, on the primary, their expiry times.
 #[derive(Debug)]
 pub struct Lessor {
     options: LessorOptions,
@@ -249,7 +249,7 @@ pub struct Lessor {
 }
 
 impl Lessor {
-    /// A lessor without leases that is not primary. Settings below their minimum are raised to it.
+    /// Creates an empty lessor that is not primary. Settings below their minimum are raised to it.
     pub fn new(mut options: LessorOptions) -> Self {
         options.min_ttl = options.min_ttl.clamp(1, MAX_TTL);
         options.checkpoint_interval = options.checkpoint_interval.filter(|interval| !interval.is_zero());
@@ -316,7 +316,7 @@ impl Lessor {
         Ok(entry.keys.into_iter().collect())
     }
 
-    /// Attaches `key` to this lease. A key has one lease: the caller, who knows the old one, detaches the key from it first.
+    /// Attaches `key` to this lease. A key has at most one lease, so the caller must first detach the key from its old one.
     ///
     /// # Errors
     /// `LeaseNotFound`. A Txn must check with [`contains`](Lessor::contains) before it writes anything.
@@ -325,14 +325,14 @@ impl Lessor {
         Ok(())
     }
 
-    /// Detaches `key` from this lease. Returns whether it was attached: false also when the lease no longer exists, as while the keys of a
-    /// revoked lease are deleted.
+    /// Detaches `key` from this lease and returns whether it was attached. Also returns false if the lease no longer exists, as happens
+    /// while the keys of a revoked lease are being deleted.
     pub fn detach(&mut self, id: i64, key: &[u8]) -> bool {
         self.leases.get_mut(&id).is_some_and(|entry| entry.keys.remove(key))
     }
 
-    /// Sets the remaining time of a lease, in seconds, for the next promotion; 0 for its whole TTL. Expiries do not move. Values are
-    /// clamped to between 0 and the TTL. Returns the lease to store, or `None` if the lease no longer exists, which is no error.
+    /// Sets the remaining time of a lease, in seconds, for the next promotion; 0 means its full TTL. Expiries do not move. Values are
+    /// clamped to between 0 and the TTL. Returns the lease to store, or `None` if the lease no longer exists, which is not an error.
     pub fn set_checkpoint(&mut self, id: i64, remaining_ttl: i64) -> Option<Lease> {
         let entry = self.leases.get_mut(&id)?;
         entry.remaining_ttl = remaining_ttl.clamp(0, entry.ttl);
@@ -348,7 +348,7 @@ impl Lessor {
         self.leases = leases.into_iter().map(|lease| (lease.id, Entry::new(lease.ttl, lease.remaining_ttl))).collect();
     }
 
-    /// The keys that are attached to a lease; none if it does not exist.
+    /// The keys attached to a lease; `None` if the lease does not exist.
     pub fn keys(&self, id: i64) -> Option<&BTreeSet<Bytes>> {
         self.leases.get(&id).map(|entry| &entry.keys)
     }
@@ -358,12 +358,12 @@ impl Lessor {
         self.leases.contains_key(&id)
     }
 
-    /// The part of a lease that is stored.
+    /// The persistent part of a lease.
     pub fn lease(&self, id: i64) -> Option<Lease> {
         self.leases.get(&id).map(|entry| Lease { id, ttl: entry.ttl, remaining_ttl: entry.remaining_ttl })
     }
 
-    /// The stored parts of all leases, by id.
+    /// The persistent parts of all leases, ordered by id.
     pub fn stored(&self) -> impl Iterator<Item = Lease> + '_ {
         self.leases.iter().map(|(id, entry)| Lease { id: *id, ttl: entry.ttl, remaining_ttl: entry.remaining_ttl })
     }
@@ -375,14 +375,14 @@ impl Lessor {
 
     // Local state of the primary.
 
-    /// Whether this member is the primary, which has the expiries.
+    /// Whether this member is the primary, which tracks the expiries.
     pub fn is_primary(&self) -> bool {
         self.primary
     }
 
-    /// Makes this member the primary, when it has become leader: every lease gets its whole TTL, or the remaining time of its checkpoint,
-    /// and `extend` (etcd: one election timeout, in which clients could not reach a leader). Call it when all entries of earlier terms have
-    /// been applied, so that no old checkpoint follows. Costs O(n log n), once per election.
+    /// Makes this member the primary after it has become leader. Every lease gets its full TTL, or the remaining time of its checkpoint,
+    /// plus `extend` (etcd: one election timeout, during which clients could not reach a leader). Call it once all entries of earlier terms
+    /// have been applied, so that no old checkpoint follows. Costs O(n log n), once per election.
     pub fn promote(&mut self, now: Duration, extend: Duration) {
         self.primary = true;
         let interval = self.options.checkpoint_interval;
@@ -394,7 +394,7 @@ impl Lessor {
             entry.clock = Some(clock);
             entry.checkpoint_offered = false;
         }
-        // Collecting into a set sorts once and builds it whole: several times faster than 100,000 insertions.
+        // Collecting into a set sorts once and builds it in bulk: several times faster than 100,000 insertions.
         self.queues =
             Queues { waiting: waiting.into_iter().collect(), revoking: BTreeSet::new(), checkpoints: checkpoints.into_iter().collect() };
     }
@@ -407,7 +407,7 @@ impl Lessor {
         self.queues.waiting = self.queues.waiting.iter().map(|(expiry, id)| (expiry.saturating_add(by), *id)).collect();
     }
 
-    /// Ends the role of primary, when this member has lost leadership: no lease expires here until the next promotion. Costs O(n).
+    /// Gives up the primary role after a loss of leadership: no lease expires here until the next promotion. Costs O(n).
     pub fn demote(&mut self) {
         self.primary = false;
         self.queues = Queues::default();
@@ -417,7 +417,7 @@ impl Lessor {
         }
     }
 
-    /// Gives a lease its whole TTL from `now` on. O(log n).
+    /// Renews a lease for its full TTL from `now`. O(log n).
     ///
     /// # Errors
     /// `NotLeader` if the member is not primary, `LeaseNotFound`.
@@ -465,9 +465,8 @@ impl Lessor {
         self.queues.next().map(|(at, _)| at)
     }
 
-    /// Returns up to [`MAX_CHECKPOINTS`] checkpoints to propose: (id, remaining seconds, rounded up). It returns each lease again after
-    /// another interval, whether the checkpoint was applied or not, as long as more than an interval remains and no client renews the
-    /// lease.
+    /// Returns up to [`MAX_CHECKPOINTS`] checkpoints to propose: (id, remaining seconds, rounded up). Each lease is returned again after
+    /// another interval, whether or not the checkpoint was applied, as long as more than an interval remains and no client renews it.
     pub fn checkpoints_due(&mut self, now: Duration) -> Vec<(i64, i64)> {
         let mut due = Vec::new();
         while due.len() < MAX_CHECKPOINTS
@@ -495,7 +494,7 @@ impl Lessor {
         self.queues.checkpoints.first().map(|(at, _)| *at)
     }
 
-    /// The times of a lease, and its keys if `want_keys`; `None` if it does not exist, which etcd's API reports as TTL -1 and no error.
+    /// The TTL of a lease, and its keys if `want_keys`; `None` if it does not exist, which etcd's API reports as TTL -1 and no error.
     pub fn time_to_live(&self, id: i64, now: Duration, want_keys: bool) -> Option<TimeToLive> {
         let entry = self.leases.get(&id)?;
         let remaining = entry.clock.map_or(entry.full(), |clock| whole(clock.expiry.saturating_sub(now)));
@@ -516,13 +515,13 @@ impl Lessor {
         ids
     }
 
-    // Invariants, for tests. Each check looks at all leases and keys.
+    // Invariants, for tests. Each check scans all leases and keys.
 
     /// On the primary each lease is in exactly one of the queues `waiting` and `revoking`, at its own time, and in the checkpoint queue if
     /// it has a checkpoint time; on other members all queues are empty.
     ///
     /// # Errors
-    /// A text that names the first lease that violates this.
+    /// A description of the first violation.
     #[cfg(any(test, fuzzing))]
     pub fn each_lease_queued_once(&self) -> Result<(), String> {
         let mut expected = Queues::default();
@@ -533,12 +532,12 @@ impl Lessor {
                 clock => return Err(format!("lease {id} has clock {clock:?} while primary is {}", self.primary)),
             }
         }
-        for (name, is, should) in [
+        for (name, is, wanted) in [
             ("waiting", &self.queues.waiting, &expected.waiting),
             ("revoking", &self.queues.revoking, &expected.revoking),
             ("checkpoint", &self.queues.checkpoints, &expected.checkpoints),
         ] {
-            if let Some(odd) = is.symmetric_difference(should).next() {
+            if let Some(odd) = is.symmetric_difference(wanted).next() {
                 return Err(format!("{name} queue: {odd:?} is {}", if is.contains(odd) { "left over" } else { "missing" }));
             }
         }
@@ -548,7 +547,7 @@ impl Lessor {
     /// `attached` is the store's view: each live key and its lease id, which may be [`NO_LEASE`]. Both views must be the same.
     ///
     /// # Errors
-    /// A text that names the first key, or the counts, in which they differ.
+    /// A description of the first key, or the counts, in which the views differ.
     #[cfg(any(test, fuzzing))]
     pub fn keys_point_back<'a>(&self, attached: impl IntoIterator<Item = (&'a [u8], i64)>) -> Result<(), String> {
         let mut count = 0;
@@ -563,8 +562,8 @@ impl Lessor {
     }
 }
 
-/// The times of a lease that has just received a new expiry. The checkpoint interval counts from now, so a lease that is renewed more often
-/// than that is never checkpointed, and needs no log entries at all.
+/// The deadlines of a lease that has just received a new expiry. The checkpoint interval counts from now, so a lease that is renewed more
+/// often than that is never checkpointed, and needs no log entries at all.
 fn new_clock(interval: Option<Duration>, now: Duration, expiry: Duration) -> Clock {
     let checkpoint = interval.filter(|interval| expiry.saturating_sub(now) > *interval).map(|interval| now.saturating_add(interval));
     Clock { expiry, retry: None, checkpoint }
