@@ -27,13 +27,13 @@
 //! header   offset  bytes  field
 //!               0      4  format, u32: 1
 //!               4      8  cluster id, u64
-//!              12      8  member id, u64: the member that made it
-//!              20      8  revision, i64: the main revision it shows
+//!              12      8  member id, u64: the member that created it
+//!              20      8  revision, i64: the main revision of the store
 //!              28      8  compact revision, i64
 //!              36     24  applied log position: term u64, node u64, index u64
 //!              60      8  created at, u64: seconds since 1970
 //!              68      1  length of the version, at most 64
-//!              69      …  version of quorate that made it, UTF-8
+//!              69      …  version of quorate that created it, UTF-8
 //!
 //! items    one or more of these, at most 64 KiB together, or a single one that is larger
 //!   meta        1  tag: 1
@@ -69,15 +69,15 @@
 //!
 //! # Invariants
 //!
-//! - [`Decoder::next_item`] returns `None` only if every frame's checksum, the sequence, the order of the items, the counts, the
-//!   padding and the sha256 are right and nothing follows. A truncated stream is an error.
+//! - [`Decoder::next_item`] returns `None` only if every frame's checksum, the sequence, the order of the items, the counts, the padding
+//!   and the sha256 are valid and no data follows. A truncated stream is an error.
 //! - Encoder and decoder check the order of items with the same code, so the decoder accepts whatever the encoder accepts.
-//! - Whatever the bytes, the decoder neither panics nor allocates more than about twice what it has read of one frame.
+//! - For any input, the decoder neither panics nor allocates more than about twice the bytes that it has read of one frame.
 //!
 //! # Caveats
 //!
-//! - Items are returned before the end was verified. A restore must write them to a store that is used only after
-//!   `None` was returned; or run [`verify`] first.
+//! - Items are returned before the end has been verified. A restore must either write them to a store that is used only after `None` is
+//!   returned, or run [`verify`] first.
 //! - Checksums detect damage, not forgery.
 //! - A record is a slice of its frame, and keeps the whole frame in memory.
 //! - The total size is not known until the end.
@@ -103,7 +103,7 @@ pub const CHUNK: usize = 64 << 10;
 /// The largest meta (key and value) or record. The encoder refuses larger ones.
 pub const ITEM_MAX: usize = 32 << 20;
 
-// Whatever a request may store has to fit, with its revisions and lease: one larger record would end all snapshots and backups.
+// Any value that a request may store must fit, with its revisions and lease: a single larger record would break all snapshots and backups.
 const _: () = assert!(crate::config::REQUEST_BYTES_MAX + 1024 <= ITEM_MAX);
 
 /// Payload bytes up to which items share a frame. An item that does not fit gets a frame of its own.
@@ -133,11 +133,11 @@ mod tag {
     pub const TOMBSTONE: u8 = 3;
 }
 
-/// The description of a snapshot at its beginning.
+/// The header at the start of a snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Header {
     pub cluster_id: u64,
-    /// The member that made the snapshot.
+    /// The member that created the snapshot.
     pub member_id: u64,
     /// The revision of the store at the time of the snapshot; not negative.
     pub revision: i64,
@@ -145,9 +145,9 @@ pub struct Header {
     pub compact_revision: i64,
     /// The last applied log entry; all zero before the first one.
     pub applied: LogPosition,
-    /// Seconds since 1970, by the clock of the member that made it.
+    /// Seconds since the Unix epoch, by the clock of the member that created the snapshot.
     pub created_unix_s: u64,
-    /// The version of this crate that made it, at most 64 bytes.
+    /// The version of this crate that created the snapshot, at most 64 bytes.
     pub version: String,
 }
 
@@ -170,7 +170,7 @@ pub struct Summary {
     pub content_bytes: u64,
     /// Bytes of the whole stream.
     pub size: u64,
-    /// The last 32 bytes of the stream: the hash of all others.
+    /// The last 32 bytes of the stream: the hash of all preceding bytes.
     pub sha256: [u8; 32],
 }
 
@@ -186,30 +186,30 @@ struct ItemChecker {
 }
 
 impl ItemChecker {
-    /// Counts an item, or describes why it must not follow the ones before it.
+    /// Counts an item, or returns why it is invalid at this position.
     fn take(&mut self, item: &Item) -> std::result::Result<(), String> {
         let bytes = match item {
             Item::Meta { key, value } => {
                 if self.last_record.is_some() {
-                    return Err(format!("meta \"{}\" after the first record", key.escape_ascii()));
+                    return Err(format!("meta \"{}\" is out of order after the first record", key.escape_ascii()));
                 }
                 if let Some(last) = self.last_meta.as_ref().filter(|last| *last >= key) {
-                    return Err(format!("meta \"{}\" after \"{}\"", key.escape_ascii(), last.escape_ascii()));
+                    return Err(format!("meta \"{}\" is out of order after \"{}\"", key.escape_ascii(), last.escape_ascii()));
                 }
                 key.len() + value.len()
             }
             Item::Record { main, sub, bytes, .. } => {
                 if *main < 1 || *main > self.revision {
-                    return Err(format!("record {main}.{sub} in a snapshot of revision {}", self.revision));
+                    return Err(format!("record {main}.{sub} is out of range for a snapshot at revision {}", self.revision));
                 }
                 if let Some(last) = self.last_record.filter(|last| *last >= (*main, *sub)) {
-                    return Err(format!("record {main}.{sub} after {}.{}", last.0, last.1));
+                    return Err(format!("record {main}.{sub} is out of order after {}.{}", last.0, last.1));
                 }
                 bytes.len()
             }
         };
         if bytes > ITEM_MAX {
-            return Err(format!("an item of {bytes} bytes; at most {ITEM_MAX} are allowed"));
+            return Err(format!("an item of {bytes} bytes exceeds the limit of {ITEM_MAX}"));
         }
         match item {
             Item::Meta { key, .. } => {
@@ -234,10 +234,10 @@ impl ItemChecker {
 impl Header {
     fn check(&self) -> std::result::Result<(), String> {
         if self.revision < 0 || self.compact_revision > self.revision {
-            return Err(format!("revision {} compacted to {}", self.revision, self.compact_revision));
+            return Err(format!("invalid header: revision {}, compact revision {}", self.revision, self.compact_revision));
         }
         if self.version.len() > VERSION_MAX {
-            return Err(format!("a version of {} bytes", self.version.len()));
+            return Err(format!("a version of {} bytes exceeds the limit of {VERSION_MAX}", self.version.len()));
         }
         Ok(())
     }
@@ -258,7 +258,7 @@ impl Header {
         out
     }
 
-    /// Reads what follows the format number.
+    /// Decodes the fields after the format number.
     fn decode(mut payload: Bytes) -> std::result::Result<Header, String> {
         let mut fixed = || {
             let header = Header {
@@ -274,7 +274,7 @@ impl Header {
         };
         let (mut header, version_len) = fixed().map_err(|_| "the header is too short".to_string())?;
         if payload.len() != usize::from(version_len) {
-            return Err(format!("the header has {} bytes of version instead of {version_len}", payload.len()));
+            return Err(format!("the version in the header has {} bytes instead of {version_len}", payload.len()));
         }
         header.version = String::from_utf8(payload.into()).map_err(|_| "the version is not UTF-8".to_string())?;
         header.check()?;
@@ -286,13 +286,13 @@ fn frame_head(kind: u8, sequence: u64, payload: &[u8]) -> [u8; FRAME_HEAD] {
     let mut head = [0; FRAME_HEAD];
     let (fields, mut crc) = head.split_at_mut(FRAME_HEAD - 4);
     let mut put = &mut *fields;
-    put.put_u32_le(payload.len() as u32); // at most ITEM_MAX and a few
+    put.put_u32_le(payload.len() as u32); // at most RECORD_HEAD + ITEM_MAX
     put.put_u8(kind);
     put.put_u64_le(sequence);
     crc.put_u32_le(crc32c::crc32c_append(crc32c::crc32c(fields), payload));
     head
 }
 
-fn refused(what: String) -> Error {
-    Error::Failed(format!("a snapshot cannot be made: {what}"))
+fn refused(reason: String) -> Error {
+    Error::Failed(format!("failed to create a snapshot: {reason}"))
 }

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::error::{Error, Result};
 
-/// Reads a snapshot. See the invariants in the module's head.
+/// Reads a snapshot item by item, and verifies it along the way.
 pub struct Decoder<R> {
     frames: FrameReader<R>,
     header: Header,
@@ -92,7 +92,7 @@ impl<R: Read> Decoder<R> {
     /// As [`next_item`](Decoder::next_item).
     pub fn finish(&mut self) -> Result<Summary> {
         while self.next_item()?.is_some() {}
-        self.summary().cloned().ok_or_else(|| self.frames.corrupt(self.frames.offset, "the snapshot has no end"))
+        self.summary().cloned().ok_or_else(|| self.frames.corrupt(self.frames.offset, "the snapshot has no end frame"))
     }
 
     fn advance(&mut self) -> Result<Option<Item>> {
@@ -110,11 +110,11 @@ impl<R: Read> Decoder<R> {
                     self.state = DecoderState::Done(summary);
                     return Ok(None);
                 }
-                _ => return Err(self.frames.corrupt(at, format!("a frame of kind {found} among the items"))),
+                _ => return Err(self.frames.corrupt(at, format!("unexpected frame of kind {found} among the items"))),
             }
         }
         let at = self.frame_end - self.frame.len() as u64;
-        let item = parse_item(&mut self.frame).ok_or_else(|| self.frames.corrupt(at, "an item that does not fit its frame"))?;
+        let item = parse_item(&mut self.frame).ok_or_else(|| self.frames.corrupt(at, "an item is malformed or overruns its frame"))?;
         if self.single && !self.frame.is_empty() {
             return Err(self.frames.corrupt(at, "several items in a frame of more than 64 KiB"));
         }
@@ -128,22 +128,22 @@ impl<R: Read> Decoder<R> {
         let counted = [checker.metas, checker.records, checker.content_bytes];
         let stated = counted.map(|_| end.try_get_u64_le().unwrap_or_default()); // its length has been checked
         if stated != counted {
-            return Err(self.frames.corrupt(at, format!("the end counts metas, records and bytes as {stated:?}, there were {counted:?}")));
+            return Err(self.frames.corrupt(at, format!("expected {stated:?} metas, records and bytes, found {counted:?}")));
         }
         let at = self.frames.offset;
         let (found, zeros) = self.frames.next()?;
         if found != kind::PADDING || !self.frames.offset.is_multiple_of(BLOCK) || zeros.iter().any(|byte| *byte != 0) {
-            return Err(self.frames.corrupt(at, "the end is not followed by the right padding"));
+            return Err(self.frames.corrupt(at, "invalid padding after the end frame"));
         }
         let at = self.frames.offset;
         let sha256: [u8; SHA_LEN] = self.frames.sha.clone().finalize().into();
         let mut stored = [0; SHA_LEN];
         self.frames.fill(&mut stored)?;
         if stored != sha256 {
-            return Err(self.frames.corrupt(at, "the sha256 of the whole is wrong"));
+            return Err(self.frames.corrupt(at, "sha256 mismatch"));
         }
         if !self.frames.read_up_to(1)?.is_empty() {
-            return Err(self.frames.corrupt(at + SHA_LEN as u64, "something follows the end"));
+            return Err(self.frames.corrupt(at + SHA_LEN as u64, "unexpected data after the end of the snapshot"));
         }
         Ok(checker.summary(&self.header, at + SHA_LEN as u64, sha256))
     }
@@ -165,7 +165,7 @@ pub(super) struct FrameReader<R> {
     /// Bytes read so far.
     pub(super) offset: u64,
     pub(super) sequence: u64,
-    /// Of all bytes read so far.
+    /// The hash of all bytes read so far.
     pub(super) sha: Sha256,
 }
 
@@ -182,20 +182,20 @@ impl<R: Read> FrameReader<R> {
             kind::ITEMS => (META_HEAD..=RECORD_HEAD + ITEM_MAX).contains(&len),
             kind::END => len == END_LEN,
             kind::PADDING => len < BLOCK as usize,
-            _ => return Err(self.corrupt(at, format!("a frame of unknown kind {kind}"))),
+            _ => return Err(self.corrupt(at, format!("unknown frame kind {kind}"))),
         };
         if !possible {
-            return Err(self.corrupt(at, format!("a frame of kind {kind} with {len} bytes")));
+            return Err(self.corrupt(at, format!("invalid length {len} for a frame of kind {kind}")));
         }
         let payload = self.read_up_to(len)?;
         if payload.len() < len {
-            return Err(self.corrupt(self.offset, "the snapshot is cut off"));
+            return Err(self.corrupt(self.offset, "the snapshot is truncated"));
         }
         if head != frame_head(kind, sequence, &payload) {
-            return Err(self.corrupt(at, "a frame fails its checksum"));
+            return Err(self.corrupt(at, "frame checksum mismatch"));
         }
         if sequence != self.sequence {
-            return Err(self.corrupt(at, format!("frame {sequence} where frame {} belongs", self.sequence)));
+            return Err(self.corrupt(at, format!("expected frame {}, found frame {sequence}", self.sequence)));
         }
         self.sequence += 1;
         Ok((kind, payload.into()))
@@ -204,7 +204,7 @@ impl<R: Read> FrameReader<R> {
     fn fill(&mut self, buffer: &mut [u8]) -> Result<()> {
         let found = self.read_up_to(buffer.len())?;
         if found.len() < buffer.len() {
-            return Err(self.corrupt(self.offset, "the snapshot is cut off"));
+            return Err(self.corrupt(self.offset, "the snapshot is truncated"));
         }
         buffer.copy_from_slice(&found);
         Ok(())
@@ -224,7 +224,7 @@ impl<R: Read> FrameReader<R> {
     }
 }
 
-/// Takes one item from the front of a frame; `None` if there is no whole one.
+/// Takes one item from the front of a frame; `None` if it is incomplete or has an unknown tag.
 fn parse_item(frame: &mut Bytes) -> Option<Item> {
     let split = |len: usize, frame: &mut Bytes| (len <= frame.len()).then(|| frame.split_to(len));
     match frame.try_get_u8().ok()? {

@@ -9,7 +9,7 @@ use super::{
 };
 use crate::error::Result;
 
-/// Makes a snapshot, item by item.
+/// Encodes a snapshot, item by item.
 ///
 /// ```text
 /// let mut encoder = Encoder::new(&header)?;
@@ -17,11 +17,11 @@ use crate::error::Result;
 ///     encoder.push(&item)?;
 ///     while let Some(chunk) = encoder.next_chunk() { send(chunk) }
 /// }
-/// encoder.finish()?;
+/// encoder.finish();
 /// while let Some(chunk) = encoder.next_chunk() { send(chunk) }
 /// ```
 ///
-/// If the producer fails half-way it just stops: without its end, the stream is not a snapshot.
+/// If the producer fails halfway it can simply stop: without its end frame, the stream is not a valid snapshot.
 pub struct Encoder {
     header: Header,
     checker: ItemChecker,
@@ -40,7 +40,7 @@ impl Encoder {
     /// Starts a snapshot.
     ///
     /// # Errors
-    /// `Error::Failed` if the header contradicts itself or its version is too long.
+    /// `Error::Failed` if the header is inconsistent or its version is too long.
     pub fn new(header: &Header) -> Result<Encoder> {
         Encoder::with_frame_max(header, FRAME_MAX)
     }
@@ -70,7 +70,7 @@ impl Encoder {
     /// the snapshot is finished. All but the first are bugs of the caller.
     pub fn push(&mut self, item: &Item) -> Result<()> {
         if self.summary.is_some() || self.out.len() >= CHUNK {
-            return Err(refused("an item after the end, or before all chunks were taken".into()));
+            return Err(refused("an item was pushed after the end, or before all chunks were taken".into()));
         }
         self.checker.take(item).map_err(refused)?;
         let len = match item {
@@ -123,7 +123,7 @@ impl Encoder {
         self.summary.insert(summary).clone()
     }
 
-    /// The next [`CHUNK`] bytes, if there are as many; after [`finish`](Encoder::finish) also the smaller rest.
+    /// The next [`CHUNK`] bytes, if available. After [`finish`](Encoder::finish), also the final partial chunk.
     pub fn next_chunk(&mut self) -> Option<Bytes> {
         let ready = if self.summary.is_some() { self.out.len().min(CHUNK) } else { CHUNK };
         (ready > 0 && self.out.len() >= ready).then(|| self.out.split_to(ready).freeze())
@@ -161,7 +161,7 @@ fn padding(size: u64) -> usize {
 /// Writes a whole snapshot, for tests. `path` is named in errors.
 ///
 /// # Errors
-/// The items' own, the encoder's, and `Error::Io`.
+/// Errors from `items` or the encoder, and `Error::Io`.
 #[cfg(any(test, fuzzing))]
 pub fn write(
     header: &Header,

@@ -75,7 +75,7 @@ fn read_all(bytes: &[u8]) -> Result<(Vec<Item>, Summary)> {
                 return Ok((items, decoder.summary().cloned().unwrap()));
             }
             Err(e) => {
-                assert_eq!(decoder.next_item().unwrap_err().to_string(), e.to_string(), "an error stays");
+                assert_eq!(decoder.next_item().unwrap_err().to_string(), e.to_string(), "the error is sticky");
                 assert!(decoder.summary().is_none());
                 return Err(e);
             }
@@ -83,7 +83,7 @@ fn read_all(bytes: &[u8]) -> Result<(Vec<Item>, Summary)> {
     }
 }
 
-/// The error of a stream that must not be taken: always one that names the file.
+/// The error for a stream that must be rejected. Checks that it names the file.
 fn error(bytes: &[u8]) -> String {
     match read_all(bytes).unwrap_err() {
         Error::Corrupt { path, offset: Some(offset), what } => {
@@ -99,7 +99,7 @@ fn error(bytes: &[u8]) -> String {
     }
 }
 
-/// Where the frames are.
+/// The byte ranges of the frames.
 fn frames(bytes: &[u8]) -> Vec<Range<usize>> {
     let (mut at, mut all) = (MAGIC.len(), vec![]);
     while at < bytes.len() - SHA_LEN {
@@ -113,7 +113,7 @@ fn frames(bytes: &[u8]) -> Vec<Range<usize>> {
 /// A frame's kind and payload.
 type Part = (u8, Vec<u8>);
 
-/// A stream of these frames with everything made right that can be: checksums, sequence, sha256.
+/// Builds a stream of these frames with valid checksums, sequence numbers and sha256.
 fn forge(frames: &[Part]) -> Vec<u8> {
     let mut out = MAGIC.to_vec();
     for (sequence, (kind, payload)) in (0..).zip(frames) {
@@ -130,10 +130,10 @@ fn parts(bytes: &[u8]) -> Vec<Part> {
 }
 
 #[test]
-fn a_snapshot_round_trips() {
+fn snapshot_round_trips() {
     let bytes = stream();
     assert!(frames(&bytes).len() > 7, "the sample has many frames");
-    assert_eq!(bytes.len() % 512, 32, "as etcdctl wants it");
+    assert_eq!(bytes.len() % 512, 32, "etcdctl requires this size");
     let (items, summary) = read_all(&bytes).unwrap();
     assert_eq!(items, sample());
     assert_eq!(summary.header, header());
@@ -141,7 +141,7 @@ fn a_snapshot_round_trips() {
     assert_eq!(summary.content_bytes, 5 + 7 + 7 + 11 + 9 + 4 + 300);
     assert_eq!(summary.sha256, bytes[bytes.len() - 32..]);
     assert_eq!(summary.sha256, <[u8; 32]>::from(Sha256::digest(&bytes[..bytes.len() - 32])));
-    assert_eq!(forge(&parts(&bytes)), bytes, "the tests below change only what they say");
+    assert_eq!(forge(&parts(&bytes)), bytes, "forging unmodified frames reproduces the stream");
     let (items, summary) = read_all(&stream_with(&Header::default(), &[], FRAME_MAX)).unwrap();
     assert_eq!((items, summary.records, summary.header), (vec![], 0, Header::default()));
 }
@@ -164,10 +164,10 @@ fn frozen_format() {
 
 #[test]
 fn every_flipped_bit_is_detected() {
-    let sound = stream();
-    for at in 0..sound.len() {
+    let valid = stream();
+    for at in 0..valid.len() {
         for flip in [0x01, 0x80, 0xff] {
-            let mut bytes = sound.clone();
+            let mut bytes = valid.clone();
             bytes[at] ^= flip;
             error(&bytes);
         }
@@ -176,68 +176,68 @@ fn every_flipped_bit_is_detected() {
 
 #[test]
 fn truncated_and_extended_streams_are_rejected() {
-    let sound = stream();
-    for len in 0..sound.len() {
-        assert_eq!(error(&sound[..len]), format!("{len}: the snapshot is cut off"));
+    let valid = stream();
+    for len in 0..valid.len() {
+        assert_eq!(error(&valid[..len]), format!("{len}: the snapshot is truncated"));
     }
-    for tail in [&b"\0"[..], &sound, &[0; 512]] {
-        assert_eq!(error(&[&sound, tail].concat()), format!("{}: something follows the end", sound.len()));
+    for tail in [&b"\0"[..], &valid, &[0; 512]] {
+        assert_eq!(error(&[&valid, tail].concat()), format!("{}: unexpected data after the end of the snapshot", valid.len()));
     }
 }
 
 #[test]
 fn missing_repeated_and_swapped_frames_are_detected() {
-    let sound = stream();
-    let frames = frames(&sound);
+    let valid = stream();
+    let frames = frames(&valid);
     for (place, frame) in frames.iter().enumerate() {
-        let mut without = sound.clone();
+        let mut without = valid.clone();
         without.drain(frame.clone());
         error(&without);
-        let twice = [&sound[..frame.end], &sound[frame.start..]].concat();
+        let twice = [&valid[..frame.end], &valid[frame.start..]].concat();
         error(&twice);
         if let Some(next) = frames.get(place + 1) {
-            let swapped = [&sound[..frame.start], &sound[next.clone()], &sound[frame.clone()], &sound[next.end..]].concat();
+            let swapped = [&valid[..frame.start], &valid[next.clone()], &valid[frame.clone()], &valid[next.end..]].concat();
             error(&swapped);
         }
     }
-    let twice = [&sound[..frames[2].end], &sound[frames[2].start..]].concat();
-    assert_eq!(error(&twice), format!("{}: frame 2 where frame 3 belongs", frames[2].end));
+    let twice = [&valid[..frames[2].end], &valid[frames[2].start..]].concat();
+    assert_eq!(error(&twice), format!("{}: expected frame 3, found frame 2", frames[2].end));
 }
 
-/// Streams whose checksums are right and whose content is not.
+/// Streams with valid checksums but invalid content.
 #[test]
 fn forged_content_is_refused() {
-    let sound = parts(&stream());
-    let (last, end) = (sound.len() - 1, sound.len() - 2);
+    let valid = parts(&stream());
+    let (last, end) = (valid.len() - 1, valid.len() - 2);
     let changed = |change: &dyn Fn(&mut Vec<Part>)| {
-        let mut frames = sound.clone();
+        let mut frames = valid.clone();
         change(&mut frames);
         error(&forge(&frames))
     };
-    let ends_with = |text: String, what: &str| assert!(text.ends_with(what), "{text:?} instead of {what:?}");
+    let ends_with = |text: String, suffix: &str| assert!(text.ends_with(suffix), "{text:?} does not end with {suffix:?}");
 
     assert_eq!(changed(&|frames| frames[0].1[0] = 2), "snapshot format 2; this release reads 1");
-    ends_with(changed(&|frames| frames[0].1[68] = 4), "the header has 5 bytes of version instead of 4");
+    ends_with(changed(&|frames| frames[0].1[68] = 4), "the version in the header has 5 bytes instead of 4");
     ends_with(changed(&|frames| frames[0].1[69] = 0xff), "the version is not UTF-8");
-    ends_with(changed(&|frames| frames[0].1[27] = 0x80), "revision -9223372036854775799 compacted to 3");
-    ends_with(changed(&|frames| frames[0].1[28] = 10), "revision 9 compacted to 10");
+    ends_with(changed(&|frames| frames[0].1[27] = 0x80), "revision -9223372036854775799, compact revision 3");
+    ends_with(changed(&|frames| frames[0].1[28] = 10), "revision 9, compact revision 10");
     ends_with(changed(&|frames| _ = frames.remove(0)), "the first frame is not a header");
-    ends_with(changed(&|frames| frames.insert(1, sound[0].clone())), "a frame of kind 1 among the items");
-    ends_with(changed(&|frames| frames[1].0 = 9), "a frame of unknown kind 9");
-    ends_with(changed(&|frames| frames[1].1.clear()), "a frame of kind 2 with 0 bytes");
-    ends_with(changed(&|frames| frames[1].1[0] = 9), "an item that does not fit its frame");
-    ends_with(changed(&|frames| frames[1].1[1] = 200), "an item that does not fit its frame");
-    ends_with(changed(&|frames| frames[1].1[4] = 0xff), "an item that does not fit its frame");
-    ends_with(changed(&|frames| frames[1].1.push(1)), "an item that does not fit its frame");
-    ends_with(changed(&|frames| frames.swap(1, 2)), r#"meta "" after "lease/7""#);
-    ends_with(changed(&|frames| frames.swap(2, 3)), r#"meta "lease/7" after the first record"#);
-    ends_with(changed(&|frames| _ = frames.remove(2)), "metas, records and bytes as [3, 4, 343], there were [2, 4, 325]");
-    ends_with(changed(&|frames| frames[end].1[8] += 1), "metas, records and bytes as [3, 5, 343], there were [3, 4, 343]");
-    ends_with(changed(&|frames| _ = frames[end].1.pop()), "a frame of kind 3 with 23 bytes");
-    changed(&|frames| _ = frames.pop()); // the sha256 stands where a frame belongs; what it says there is chance
-    ends_with(changed(&|frames| frames[last].1[3] = 1), "the end is not followed by the right padding");
-    ends_with(changed(&|frames| _ = frames[last].1.pop()), "the end is not followed by the right padding");
-    ends_with(changed(&|frames| frames[last].1.resize(512, 0)), "a frame of kind 4 with 512 bytes");
+    ends_with(changed(&|frames| frames.insert(1, valid[0].clone())), "unexpected frame of kind 1 among the items");
+    ends_with(changed(&|frames| frames[1].0 = 9), "unknown frame kind 9");
+    ends_with(changed(&|frames| frames[1].1.clear()), "invalid length 0 for a frame of kind 2");
+    ends_with(changed(&|frames| frames[1].1[0] = 9), "an item is malformed or overruns its frame");
+    ends_with(changed(&|frames| frames[1].1[1] = 200), "an item is malformed or overruns its frame");
+    ends_with(changed(&|frames| frames[1].1[4] = 0xff), "an item is malformed or overruns its frame");
+    ends_with(changed(&|frames| frames[1].1.push(1)), "an item is malformed or overruns its frame");
+    ends_with(changed(&|frames| frames.swap(1, 2)), r#"meta "" is out of order after "lease/7""#);
+    ends_with(changed(&|frames| frames.swap(2, 3)), r#"meta "lease/7" is out of order after the first record"#);
+    ends_with(changed(&|frames| _ = frames.remove(2)), "expected [3, 4, 343] metas, records and bytes, found [2, 4, 325]");
+    ends_with(changed(&|frames| frames[end].1[8] += 1), "expected [3, 5, 343] metas, records and bytes, found [3, 4, 343]");
+    ends_with(changed(&|frames| _ = frames[end].1.pop()), "invalid length 23 for a frame of kind 3");
+    changed(&|frames| _ = frames.pop()); // the sha256 is parsed as a frame, so the message is arbitrary
+    ends_with(changed(&|frames| frames[last].1[3] = 1), "invalid padding after the end frame");
+    ends_with(changed(&|frames| _ = frames[last].1.pop()), "invalid padding after the end frame");
+    ends_with(changed(&|frames| frames[last].1.resize(512, 0)), "invalid length 512 for a frame of kind 4");
 
     let with = |item: fn() -> Vec<u8>| changed(&|frames| frames.insert(3, (kind::ITEMS, item())));
     fn raw(tag: u8, main: i64, len: u32) -> Vec<u8> {
@@ -248,15 +248,15 @@ fn forged_content_is_refused() {
         out.resize(RECORD_HEAD + len as usize, 0);
         out
     }
-    ends_with(with(|| raw(2, 0, 0)), "record 0.0 in a snapshot of revision 9");
-    ends_with(with(|| raw(2, 10, 0)), "record 10.0 in a snapshot of revision 9");
-    ends_with(with(|| raw(2, 2, 0)), "record 2.0 after 2.0");
+    ends_with(with(|| raw(2, 0, 0)), "record 0.0 is out of range for a snapshot at revision 9");
+    ends_with(with(|| raw(2, 10, 0)), "record 10.0 is out of range for a snapshot at revision 9");
+    ends_with(with(|| raw(2, 2, 0)), "record 2.0 is out of order after 2.0");
     ends_with(with(|| [raw(2, 1, 70_000), raw(2, 2, 0)].concat()), "several items in a frame of more than 64 KiB");
-    ends_with(with(|| raw(2, 1, ITEM_MAX as u32 + 1)), "a frame of kind 2 with 33554450 bytes");
+    ends_with(with(|| raw(2, 1, ITEM_MAX as u32 + 1)), "invalid length 33554450 for a frame of kind 2");
 }
 
 #[test]
-fn a_wrong_length_does_not_allocate_memory() {
+fn wrong_length_does_not_allocate() {
     let mut bytes = stream()[..MAGIC.len()].to_vec();
     bytes.extend(frame_head(kind::HEADER, 0, &header().encode()));
     bytes.extend(header().encode());
@@ -267,21 +267,21 @@ fn a_wrong_length_does_not_allocate_memory() {
     let found = frames.read_up_to(ITEM_MAX).unwrap();
     assert_eq!(found, bytes);
     assert!(found.capacity() <= 2 * FRAME_MAX, "{}", found.capacity());
-    assert_eq!(error(&bytes), format!("{}: the snapshot is cut off", bytes.len()));
+    assert_eq!(error(&bytes), format!("{}: the snapshot is truncated", bytes.len()));
 }
 
 #[test]
-fn a_refused_item_changes_nothing() {
+fn refused_item_changes_nothing() {
     let refusal = |encoder: &mut Encoder, item: &Item| encoder.push(item).unwrap_err().to_string();
     let mut encoder = Encoder::new(&header()).unwrap();
     encoder.push(&meta("b", "")).unwrap();
-    assert!(refusal(&mut encoder, &meta("b", "")).ends_with(r#"meta "b" after "b""#));
+    assert!(refusal(&mut encoder, &meta("b", "")).ends_with(r#"meta "b" is out of order after "b""#));
     let large = Item::Meta { key: Bytes::from_static(b"c"), value: vec![0; ITEM_MAX].into() };
-    assert!(refusal(&mut encoder, &large).ends_with("an item of 33554433 bytes; at most 33554432 are allowed"));
+    assert!(refusal(&mut encoder, &large).ends_with("an item of 33554433 bytes exceeds the limit of 33554432"));
     encoder.push(&record(2, 0, "x")).unwrap();
-    assert!(refusal(&mut encoder, &meta("c", "")).ends_with(r#"meta "c" after the first record"#));
-    assert!(refusal(&mut encoder, &record(2, 0, "x")).ends_with("record 2.0 after 2.0"));
-    assert!(refusal(&mut encoder, &record(10, 0, "x")).ends_with("record 10.0 in a snapshot of revision 9"));
+    assert!(refusal(&mut encoder, &meta("c", "")).ends_with(r#"meta "c" is out of order after the first record"#));
+    assert!(refusal(&mut encoder, &record(2, 0, "x")).ends_with("record 2.0 is out of order after 2.0"));
+    assert!(refusal(&mut encoder, &record(10, 0, "x")).ends_with("record 10.0 is out of range for a snapshot at revision 9"));
     encoder.finish();
     assert!(refusal(&mut encoder, &record(3, 0, "x")).contains("after the end"));
     let bytes: Vec<u8> = std::iter::from_fn(|| encoder.next_chunk()).flatten().collect();
@@ -293,7 +293,7 @@ fn a_refused_item_changes_nothing() {
     assert!(Encoder::new(&Header { compact_revision: 10, ..header() }).is_err());
 }
 
-/// The largest item, those around the size of a frame, and that chunks are bounded and must be taken.
+/// Covers the largest item and items around the frame size, and checks that chunks are bounded and must be taken.
 #[test]
 fn large_items_and_bounded_chunks() {
     let sizes = [0, FRAME_MAX - RECORD_HEAD - 1, FRAME_MAX - RECORD_HEAD, FRAME_MAX - RECORD_HEAD + 1, FRAME_MAX, 3 * FRAME_MAX + 5, 1];
@@ -322,7 +322,7 @@ fn large_items_and_bounded_chunks() {
 }
 
 #[test]
-fn an_item_that_fails_ends_the_snapshot() {
+fn item_error_aborts_snapshot() {
     let items = [Ok(meta("a", "b")), Err(Error::Stopped), Ok(meta("c", "d"))];
     let mut out = vec![];
     assert!(matches!(write(&header(), items, &mut out, Path::new("backup")), Err(Error::Stopped)));
@@ -330,7 +330,7 @@ fn an_item_that_fails_ends_the_snapshot() {
 }
 
 #[test]
-fn files() {
+fn file_round_trip_and_errors() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("backup");
     let mut file = File::create(&path).unwrap();
@@ -339,7 +339,7 @@ fn files() {
     assert_eq!(std::fs::metadata(&path).unwrap().len(), written.size);
     file.write_all(b"x").unwrap();
     let error = verify(&path).unwrap_err().to_string();
-    assert_eq!(error, format!("{} is damaged at byte {}: something follows the end", path.display(), written.size));
+    assert_eq!(error, format!("{} is damaged at byte {}: unexpected data after the end of the snapshot", path.display(), written.size));
     std::fs::write(&path, b"GIF89a, surely").unwrap();
     assert_eq!(verify(&path).unwrap_err().to_string(), format!("{}: the file is not a snapshot", path.display()));
     assert!(matches!(verify(&folder.path().join("none")), Err(Error::Io { what: "open", .. })));
@@ -355,10 +355,10 @@ fn files() {
     assert!(write(&header(), [], Full, &path).unwrap_err().is_disk_full());
 }
 
-/// A source that gives a few bytes at a time and is interrupted in between.
-struct Dribble<'a>(&'a [u8], usize);
+/// A reader that returns a few bytes at a time, with interruptions in between.
+struct SlowReader<'a>(&'a [u8], usize);
 
-impl Read for Dribble<'_> {
+impl Read for SlowReader<'_> {
     fn read(&mut self, out: &mut [u8]) -> std::io::Result<usize> {
         self.1 += 1;
         if self.1.is_multiple_of(3) {
@@ -382,11 +382,11 @@ fn items() -> impl Strategy<Value = Vec<Item>> {
 
 proptest! {
     #[test]
-    fn any_items_survive(items in items(), frame_max in 1usize..3000) {
+    fn arbitrary_items_round_trip(items in items(), frame_max in 1usize..3000) {
         let header = Header { revision: 50, ..header() };
         let bytes = stream_with(&header, &items, frame_max);
         prop_assert_eq!(bytes.len() % 512, 32);
-        let mut decoder = Decoder::new(Dribble(&bytes, 0), Path::new("backup")).unwrap();
+        let mut decoder = Decoder::new(SlowReader(&bytes, 0), Path::new("backup")).unwrap();
         for item in &items {
             let read = decoder.next_item().unwrap();
             prop_assert_eq!(read.as_ref(), Some(item));
@@ -395,12 +395,12 @@ proptest! {
     }
 
     #[test]
-    fn foreign_bytes_are_refused(bytes in prop::collection::vec(any::<u8>(), 0..600), valid_start in any::<bool>()) {
+    fn arbitrary_bytes_are_rejected(bytes in prop::collection::vec(any::<u8>(), 0..600), valid_start in any::<bool>()) {
         let start = if valid_start { MAGIC.to_vec() } else { vec![] };
         error(&[start, bytes].concat());
     }
 
-    /// Right checksums around anything: reaches what lies behind them.
+    /// Valid checksums around arbitrary payloads exercise the code after the checksum check.
     #[test]
     fn forged_frames_never_panic(
         payloads in prop::collection::vec((1u8..5, prop::collection::vec(0u8..6, 0..90)), 0..6),
@@ -414,13 +414,13 @@ proptest! {
 
     #[test]
     fn any_damage_is_detected(at in 0usize..10_000, damage in prop::collection::vec(any::<u8>(), 1..40)) {
-        let sound = stream();
-        let at = at % sound.len();
-        let mut bytes = sound.clone();
+        let valid = stream();
+        let at = at % valid.len();
+        let mut bytes = valid.clone();
         for (byte, damage) in bytes[at..].iter_mut().zip(damage) {
             *byte = damage;
         }
-        prop_assume!(bytes != sound);
+        prop_assume!(bytes != valid);
         error(&bytes);
     }
 }
