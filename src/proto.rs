@@ -1,15 +1,14 @@
 //! The protobuf messages: etcd's packages as Rust types, and quorate's own for the log and the peer ports.
 //!
-//! Everything here but this file's own code is generated at build time from `proto/**/*.proto` (see `proto/build.rs`).
-//! Package, message and field names, numbers and types are etcd's v3.7; keys and values are [`Bytes`], so decoding a
-//! request shares the buffer it came in instead of copying. Enum fields are plain `i32` as the wire has them: a client may
-//! send any number, so compare with `Enum::try_from` and refuse what is unknown.
+//! The submodules are generated at build time from `proto/**/*.proto` (see `proto/build.rs`). Package, message and field names, numbers and
+//! types are those of etcd v3.7. Keys and values are [`Bytes`], so a decoded request shares its input buffer instead of copying. Enum
+//! fields are plain `i32`, as on the wire: a client may send any number, so convert with `Enum::try_from` and reject unknown values.
 //!
 //! # A key-value pair is encoded once
 //!
-//! `mvccpb.KeyValue` is two types. [`KeyValue`] is the plain struct. [`EncodedKv`] stands in every generated message where
-//! etcd has a `KeyValue`, and holds the *encoded* pair: the same bytes that the history keeps on disk. To answer a range of
-//! a thousand keys is to copy a thousand byte strings; nothing is taken apart and put together again.
+//! `mvccpb.KeyValue` maps to two types. [`KeyValue`] is the plain struct. [`EncodedKv`] replaces `KeyValue` in every generated message, and
+//! holds the *encoded* pair: the same bytes that the history stores on disk. Responding to a range of a thousand keys thus copies a
+//! thousand byte strings, with no decoding or re-encoding.
 //!
 //! ```
 //! use prost::Message;
@@ -28,16 +27,16 @@
 //!
 //! # Invariants
 //!
-//! - *Canonical*: what [`EncodedKv::encode`] makes, and what decoding a message makes, has its fields in ascending order and
-//!   leaves defaults out, which is byte for byte what etcd writes. Unknown fields follow at the end, as received.
+//! - *Canonical*: a pair produced by [`EncodedKv::encode`], or by decoding a message, has its fields in ascending order and omits defaults,
+//!   which matches etcd's output byte for byte. Unknown fields follow at the end, as received.
 //! - Decoding takes time and memory in proportion to the message, whatever order or number of fields a peer sends.
-//! - Decoding foreign bytes gives a value or a [`DecodeError`], never a panic.
+//! - Decoding untrusted bytes returns a value or a [`DecodeError`], and never panics.
 //!
 //! # Caveats
 //!
-//! - [`EncodedKv::from_encoded`] does not check its bytes: if they are no `KeyValue`, they are sent as they are, and only
+//! - [`EncodedKv::from_encoded`] does not check its bytes: if they are not a valid `KeyValue`, they are sent unchanged, and only
 //!   [`decode`](EncodedKv::decode) and [`view`](EncodedKv::view) fail.
-//! - A small `Bytes` cut out of a large buffer keeps the whole buffer alive. Copy what is kept for long.
+//! - A small `Bytes` slice of a large buffer keeps the whole buffer alive. Copy long-lived data.
 
 use std::fmt;
 use std::hash::{Hash, Hasher};
@@ -77,8 +76,8 @@ pub mod v3electionpb {
     tonic::include_proto!("v3electionpb");
 }
 
-// Generated code names other packages by their position in this tree (`super::super::etcdserverpb`), so a package with
-// dots needs as many modules; the outer ones are of no use to anybody else.
+// Generated code refers to other packages by their position in this tree (`super::super::etcdserverpb`), so a dotted package name needs one
+// module per segment. The outer modules have no other use.
 mod grpc {
     pub mod health {
         #[allow(missing_docs, clippy::all, clippy::pedantic)]
@@ -119,8 +118,8 @@ pub use self::quorate::internal;
 #[doc(inline)]
 pub use self::quorate::peer;
 
-/// The public packages as an encoded `google.protobuf.FileDescriptorSet`, imports included and comments left out: what
-/// server reflection serves.
+/// The public packages as an encoded `google.protobuf.FileDescriptorSet`, with imports and without comments. Server reflection serves this
+/// set.
 pub const FILE_DESCRIPTOR_SET: &[u8] = tonic::include_file_descriptor_set!("quorate_descriptor");
 
 /// One version of one key, decoded. `proto/mvccpb/kv.proto` describes the message.
@@ -134,7 +133,7 @@ pub struct KeyValue {
     /// Revision of the put that created the key.
     #[prost(int64, tag = "2")]
     pub create_revision: i64,
-    /// Revision of the write that made this version.
+    /// Revision of the write that created this version.
     #[prost(int64, tag = "3")]
     pub mod_revision: i64,
     /// Number of puts since the key was created, this one included.
@@ -148,14 +147,14 @@ pub struct KeyValue {
     pub lease: i64,
 }
 
-/// A [`KeyValue`] that borrows its bytes: what [`EncodedKv::view`] gives. Fields mean the same.
+/// A [`KeyValue`] that borrows its bytes, returned by [`EncodedKv::view`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct KeyValueRef<'a> {
     /// The key.
     pub key: &'a [u8],
     /// Revision of the put that created the key.
     pub create_revision: i64,
-    /// Revision of the write that made this version.
+    /// Revision of the write that created this version.
     pub mod_revision: i64,
     /// Number of puts since the key was created, this one included.
     pub version: i64,
@@ -165,12 +164,12 @@ pub struct KeyValueRef<'a> {
     pub lease: i64,
 }
 
-/// An encoded `mvccpb.KeyValue`, in the place of that message in every generated type.
+/// An encoded `mvccpb.KeyValue`, which replaces that message in every generated type.
 ///
-/// It writes its bytes to the wire as they are. A clone of one that was made by [`encode`](Self::encode) or
-/// [`from_encoded`](Self::from_encoded) costs a reference count.
+/// Its bytes are written to the wire unchanged. Cloning a value created by [`encode`](Self::encode) or [`from_encoded`](Self::from_encoded)
+/// only increments a reference count.
 ///
-/// Two are equal when they write the same bytes.
+/// Two values are equal if their encodings are.
 ///
 /// ```
 /// use quorate::proto::{EncodedKv, KeyValue};
@@ -183,13 +182,13 @@ pub struct EncodedKv {
     form: Form,
 }
 
-/// Bytes that come from the wire arrive field by field. To add each to an encoding would mean to search it for an earlier
-/// one of the same number and shift what follows, again and again; so they are collected apart and encoded when needed.
+/// Bytes from the wire arrive field by field. Merging each field into an encoding would mean searching for an earlier field with the same
+/// number and shifting the rest, every time. So received fields are collected separately and encoded on demand.
 #[derive(Clone)]
 enum Form {
     /// As stored.
     Encoded(Bytes),
-    /// As received. Boxed, so that the stored form, of which answers hold thousands, stays at four words.
+    /// As received. Boxed, so that the stored form, of which a response may hold thousands, stays at four words.
     Received(Box<Received>),
 }
 
@@ -236,7 +235,7 @@ impl Received {
     }
 }
 
-/// Reads from one buffer and copies all that is read, so that `skip_field` becomes "keep field".
+/// Reads from a buffer and copies everything read, so that `skip_field` can be used to keep a field.
 struct Recorder<'a, B> {
     from: &'a mut B,
     to: &'a mut Vec<u8>,
@@ -257,17 +256,17 @@ impl<B: Buf> Buf for Recorder<'_, B> {
 }
 
 impl EncodedKv {
-    /// Encodes a pair: fields in ascending order, defaults left out. The buffer is exactly as long as the encoding.
+    /// Encodes a pair: fields in ascending order, defaults omitted. The buffer is exactly as long as the encoding.
     pub fn encode(kv: &KeyValue) -> Self {
         Self::from_encoded(kv.encode_to_vec().into())
     }
 
-    /// Takes bytes that [`to_bytes`](Self::to_bytes) returned, such as a record of the history. They are not checked.
+    /// Wraps bytes returned by [`to_bytes`](Self::to_bytes), such as a history record. They are not checked.
     pub fn from_encoded(bytes: Bytes) -> Self {
         Self { form: Form::Encoded(bytes) }
     }
 
-    /// The encoded pair. Free for what was stored; encodes what was received from the wire.
+    /// The encoded pair. Cheap for a stored pair; a pair received from the wire is encoded on each call.
     pub fn to_bytes(&self) -> Bytes {
         match &self.form {
             Form::Encoded(bytes) => bytes.clone(),
@@ -278,8 +277,8 @@ impl EncodedKv {
     /// Decodes the pair. Key and value share the bytes of `self`; unknown fields are dropped.
     ///
     /// # Errors
-    /// The bytes given to [`from_encoded`](Self::from_encoded) are no `mvccpb.KeyValue`. Never for one that was decoded
-    /// from the wire.
+    /// The bytes given to [`from_encoded`](Self::from_encoded) are not a valid `mvccpb.KeyValue`. A pair received from the wire never
+    /// fails.
     pub fn decode(&self) -> Result<KeyValue, DecodeError> {
         match &self.form {
             Form::Encoded(bytes) => KeyValue::decode(bytes.clone()),
@@ -287,8 +286,8 @@ impl EncodedKv {
         }
     }
 
-    /// Decodes the pair with borrowed bytes: as [`decode`](Self::decode), but without allocations and reference counts. Time does
-    /// not depend on the length of key and value.
+    /// Like [`decode`](Self::decode), but borrows the bytes, without allocations or reference counting. The cost does not depend on the
+    /// length of the key and value.
     ///
     /// # Errors
     /// As [`decode`](Self::decode).
@@ -308,7 +307,7 @@ impl EncodedKv {
     }
 }
 
-/// The key of an encoded pair of which only the beginning is at hand; `None` when the key is not wholly in it.
+/// Extracts the key from a prefix of an encoded pair; `None` if the prefix does not contain the whole key.
 pub(crate) fn leading_key(head: &Bytes) -> Option<Bytes> {
     let mut rest = head.as_ref();
     let (1, WireType::LengthDelimited) = decode_key(&mut rest).ok()? else { return None };
@@ -355,7 +354,7 @@ fn take_int64(wire_type: WireType, rest: &mut &[u8]) -> Result<i64, DecodeError>
 
 fn take_bytes<'a>(wire_type: WireType, tag: u32, rest: &mut &'a [u8]) -> Result<&'a [u8], DecodeError> {
     check_wire_type(WireType::LengthDelimited, wire_type)?;
-    // prost makes the errors and checks the length; the field is then what lies between the length and the next field.
+    // prost checks the length and produces the errors; the field is then the bytes between the length and the next field.
     let mut field = *rest;
     skip_field(wire_type, tag, rest, DecodeContext::default())?;
     let length = decode_varint(&mut field)? as usize;
@@ -371,7 +370,7 @@ impl Message for EncodedKv {
     }
 
     fn merge_field(&mut self, tag: u32, wire_type: WireType, buf: &mut impl Buf, ctx: DecodeContext) -> Result<(), DecodeError> {
-        // After an error the value is empty; prost promises nothing about it either.
+        // After an error the value is empty, which prost permits.
         let mut received = match mem::take(&mut self.form) {
             Form::Encoded(bytes) => Box::new(Received::parse(bytes, ctx.clone())?),
             Form::Received(received) => received,
@@ -411,7 +410,7 @@ impl fmt::Debug for EncodedKv {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.decode() {
             Ok(kv) => kv.fmt(f),
-            Err(error) => write!(f, "EncodedKv({} bytes that are no KeyValue: {error})", self.encoded_len()),
+            Err(error) => write!(f, "EncodedKv({} bytes, invalid KeyValue: {error})", self.encoded_len()),
         }
     }
 }

@@ -18,7 +18,7 @@ impl Problem {
         }
     }
 
-    /// A clause about the member.
+    /// A description of the problem, as a clause whose subject is the member.
     pub(crate) fn description(self) -> &'static str {
         match self {
             Problem::None => "it is fit",

@@ -6,7 +6,7 @@ use prost::encoding::{encode_key, encode_varint};
 use super::etcdserverpb::{PutResponse, RangeResponse};
 use super::*;
 
-/// etcd's methods: packages and services with their methods; a star marks a stream, on the client's or server's side.
+/// etcd's methods by service. A leading star marks a client stream, a trailing star a server stream.
 const METHODS: &str = "
     etcdserverpb.KV: Range RangeStream* Put DeleteRange Txn Compact
     etcdserverpb.Watch: *Watch*
@@ -21,7 +21,7 @@ const METHODS: &str = "
 ";
 
 #[test]
-fn the_descriptor_holds_every_method() {
+fn descriptor_lists_every_method() {
     let set = prost_types::FileDescriptorSet::decode(FILE_DESCRIPTOR_SET).unwrap();
     let mut found = BTreeSet::new();
     for file in &set.file {
@@ -43,21 +43,21 @@ fn the_descriptor_holds_every_method() {
 }
 
 #[test]
-fn the_descriptor_keeps_private_packages_and_comments_to_itself() {
+fn descriptor_omits_private_packages_and_comments() {
     let set = prost_types::FileDescriptorSet::decode(FILE_DESCRIPTOR_SET).unwrap();
     assert!(set.file.iter().all(|file| !file.package().starts_with("quorate") && file.source_code_info.is_none()));
     let names = set.file.iter().flat_map(|file| &file.message_type).flat_map(|message| &message.field).map(|field| field.name());
-    assert_eq!(names.filter(|name| *name == "peerURLs").count(), 3, "etcd's spelling, whatever the Rust field is called");
+    assert_eq!(names.filter(|name| *name == "peerURLs").count(), 3, "the descriptor keeps etcd's field name");
 }
 
 #[test]
-fn reflection_takes_the_descriptor() {
+fn reflection_accepts_descriptor() {
     let builder = tonic_reflection::server::Builder::configure().register_encoded_file_descriptor_set(FILE_DESCRIPTOR_SET);
     assert!(builder.build_v1().is_ok());
 }
 
 #[test]
-fn encoding_by_hand() {
+fn encoding_matches_known_bytes() {
     let kv = KeyValue { key: "foo".into(), create_revision: 2, mod_revision: 300, version: 5, value: "bar".into(), lease: 0x1234 };
     let bytes = b"\x0a\x03foo\x10\x02\x18\xac\x02\x20\x05\x2a\x03bar\x30\xb4\x24";
     assert_eq!(&EncodedKv::encode(&kv).to_bytes()[..], bytes);
@@ -68,13 +68,13 @@ fn encoding_by_hand() {
 }
 
 #[test]
-fn stored_bytes_go_out_as_they_are() {
-    // Out of order, a default written out, a field twice: not what we would write, but not ours to change.
+fn stored_bytes_are_sent_unchanged() {
+    // Out of order, an explicit default and a repeated field: not canonical, but passed through unchanged.
     let bytes = Bytes::from_static(b"\x20\x00\x0a\x01b\x0a\x01a\x7a\x01x");
     let kv = EncodedKv::from_encoded(bytes.clone());
     assert_eq!(PutResponse { header: None, prev_kv: Some(kv.clone()) }.encode_to_vec(), [b"\x12\x0b", &bytes[..]].concat());
     assert_eq!((kv.view().unwrap().key, &kv.decode().unwrap().key[..]), (&b"a"[..], &b"a"[..]));
-    // From the wire the same bytes come in order, with the unknown field last.
+    // Received from the wire, the same bytes are reordered, with the unknown field last.
     assert_eq!(&received(&bytes).unwrap().to_bytes()[..], b"\x0a\x01a\x7a\x01x");
 }
 
@@ -89,19 +89,19 @@ fn decoding_shares_bytes() {
 }
 
 #[test]
-fn merging_keeps_what_was_there() {
+fn merge_keeps_existing_fields() {
     let mut kv = EncodedKv::from_encoded(Bytes::from_static(b"\x0a\x01a\x10\x02\x7a\x01x"));
     kv.merge(&b"\x10\x03\x18\x04"[..]).unwrap();
     assert_eq!(&kv.to_bytes()[..], b"\x0a\x01a\x10\x03\x18\x04\x7a\x01x");
     kv.clear();
     assert_eq!(kv, EncodedKv::default());
-    // A singular message that comes twice is merged, as protobuf wants it.
+    // A singular message that occurs twice is merged, as protobuf requires.
     let twice = PutResponse::decode(&b"\x12\x03\x0a\x01a\x12\x02\x10\x02"[..]).unwrap().prev_kv.unwrap();
     assert_eq!(&twice.to_bytes()[..], b"\x0a\x01a\x10\x02");
 }
 
 #[test]
-fn damage_is_an_error() {
+fn malformed_bytes_are_rejected() {
     for bytes in [
         &b"\x0a"[..],                                     // no length
         b"\x0a\x05abc",                                   // too short
@@ -117,15 +117,15 @@ fn damage_is_an_error() {
         let kv = EncodedKv::from_encoded(Bytes::from_static(bytes));
         assert!(kv.decode().is_err() && kv.view().is_err() && received(bytes).is_err(), "{bytes:?}");
         assert!(kv.clone().merge(&b"\x10\x01"[..]).is_err(), "{bytes:?}");
-        assert!(format!("{kv:?}").contains("no KeyValue"), "{kv:?}");
+        assert!(format!("{kv:?}").contains("invalid KeyValue"), "{kv:?}");
     }
-    // Groups within groups end at a fixed depth, before the stack does.
+    // Nested groups fail at a fixed depth, before the stack overflows.
     assert!(received(&[0x7b; 100_000]).is_err());
 }
 
-/// Linear, not quadratic: a megabyte of value, then half a million more fields, would otherwise copy it as often.
+/// Decoding must be linear: otherwise a megabyte value followed by half a million fields would be copied once per field.
 #[test]
-fn many_fields_cost_no_more_than_their_bytes() {
+fn many_fields_decode_in_linear_time() {
     let mut bytes = KeyValue { key: "k".into(), value: vec![7; 1 << 20].into(), ..Default::default() }.encode_to_vec();
     bytes.extend(b"\x10\x05\x78\x01".repeat(1 << 18));
     let kv = received(&bytes).unwrap();
@@ -139,15 +139,15 @@ fn wire(kv: &[u8]) -> Vec<u8> {
     [&wire, kv].concat()
 }
 
-/// What a client makes of an answer that holds these bytes as its only pair.
+/// Decodes, as a client would, a response that holds these bytes as its only pair.
 fn received(kv: &[u8]) -> Result<EncodedKv, DecodeError> {
     let mut answer = RangeResponse::decode(wire(kv).as_slice())?;
     assert_eq!(answer.kvs.len(), 1);
     Ok(answer.kvs.remove(0))
 }
 
-/// The same with the buffer in two pieces, as it may come from the network.
-fn received_in_pieces(kv: &[u8], cut: usize) -> Result<EncodedKv, DecodeError> {
+/// Like `received`, with the buffer split into two chunks, as it may arrive from the network.
+fn received_in_chunks(kv: &[u8], cut: usize) -> Result<EncodedKv, DecodeError> {
     let wire = wire(kv);
     let (head, tail) = wire.split_at(cut.min(wire.len()));
     Ok(RangeResponse::decode(head.chain(tail))?.kvs.remove(0))
@@ -168,7 +168,7 @@ prop_compose! {
     }
 }
 
-/// A well-formed field with any number: the first six as a `KeyValue` has them, others of any kind.
+/// A well-formed field with any number: 1 to 6 have their `KeyValue` types, others any wire type.
 fn some_field() -> impl Strategy<Value = (u32, Vec<u8>)> {
     let number = |tag, number: i64| {
         let mut field = Vec::new();
@@ -206,7 +206,7 @@ fn some_field() -> impl Strategy<Value = (u32, Vec<u8>)> {
     ]
 }
 
-/// Whatever the bytes, the three ways to look at a pair agree, and nothing panics.
+/// For any bytes, the three ways to decode a pair agree, and none panics.
 fn check_any(bytes: &[u8], cut: usize) {
     let stored = EncodedKv::from_encoded(Bytes::copy_from_slice(bytes));
     let plain = KeyValue::decode(bytes).ok();
@@ -216,10 +216,10 @@ fn check_any(bytes: &[u8], cut: usize) {
     assert_eq!(stored.to_bytes(), bytes);
     let arrived = received(bytes).ok();
     assert_eq!(arrived.as_ref().map(|kv| kv.decode().unwrap()), plain);
-    assert_eq!(received_in_pieces(bytes, cut).ok(), arrived);
+    assert_eq!(received_in_chunks(bytes, cut).ok(), arrived);
     if let Some(arrived) = arrived {
         assert_eq!(arrived.encoded_len(), arrived.to_bytes().len());
-        // What arrived is canonical: to send it on and receive it again changes nothing.
+        // A received pair is canonical: sending and receiving it again changes nothing.
         assert_eq!(received(&arrived.to_bytes()).unwrap(), arrived);
         assert_eq!(EncodedKv::from_encoded(arrived.to_bytes()), arrived);
     }
