@@ -1,11 +1,11 @@
-//! Metrics: etcd's names, of this server alone.
+//! Per-server Prometheus metrics, under etcd's names.
 //!
-//! A [`Metrics`] belongs to one server and is handed to what counts; nothing here is global, so that many servers live
-//! in one process and a host can add a server's metrics to its own registry ([`Metrics::register`]).
+//! A [`Metrics`] belongs to one server and is passed to the components that record values. Nothing here is global, so one process can run
+//! many servers, and a host can add a server's metrics to its own registry ([`Metrics::register`]).
 //!
-//! Values come from three places. What happens often is *counted* where it happens, in an atomic that was looked up once
-//! ([`MethodMetrics`], [`Counters`]): no lock, no label to hash. What other modules know anyway is *read* on a scrape ([`Gauges`]). What the
-//! system knows of the process comes from `/proc`.
+//! Values come from three sources. Frequent events are *counted* where they occur, in an atomic that is looked up once ([`MethodMetrics`],
+//! [`Counters`]), with no lock and no label to hash. State that other modules already track is *read* on a scrape ([`Gauges`]). Process
+//! statistics come from `/proc`.
 //!
 //! ```text
 //! GET /metrics -> Metrics::text -> prometheus_client's encoding -> plain text format 0.0.4
@@ -15,12 +15,12 @@
 //! ```
 //!
 //! # Invariants
-//! - Names, types and label names are etcd's; what etcd does not have begins with `quorate_`.
-//! - Every series exists from the start, with 0: rates need a first value.
-//! - Number and length of the series do not depend on what clients send.
+//! - Names, types and label names are etcd's; metrics that etcd does not have start with `quorate_`.
+//! - Every series exists from startup, at 0, because rates need an initial value.
+//! - The number and size of the series do not depend on client input.
 //!
 //! # Caveats
-//! - etcd's metrics of Go's runtime, of the v2 store and of its proxy are missing: there is nothing behind them.
+//! - etcd's metrics for the Go runtime, the v2 store and the proxy are omitted: quorate has none of these.
 //! - `etcd_disk_backend_commit_duration_seconds` is how long one commit of the background writer takes; no request waits for it.
 
 use std::fmt;
@@ -57,17 +57,17 @@ pub const TEXT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8; escaping=
 /// Reads the gauges on a scrape.
 type GaugeSource = Arc<dyn Fn() -> Gauges + Send + Sync>;
 
-/// The same for the alarms.
+/// Reads the alarms on a scrape.
 type AlarmSource = Arc<dyn Fn() -> AlarmGauges + Send + Sync>;
 
-/// The metrics of one server. See the module's head.
+/// The metrics of one server.
 pub struct Metrics {
-    /// What is counted where it happens.
+    /// Counters and histograms that are updated as events occur.
     pub counters: Arc<Counters>,
     catalogue: Arc<Catalogue>,
 }
 
-/// All metrics, in a form that any registry takes.
+/// All metrics, in a form that can be added to any registry.
 struct Catalogue {
     /// etcd's version and the cluster's; `None` if this process has no server.
     versions: Option<(&'static str, &'static str)>,
@@ -79,25 +79,25 @@ struct Catalogue {
 }
 
 impl Metrics {
-    /// Metrics of a server that claims these versions: etcd's in full (`3.7.4`) and the cluster's in short (`3.7`).
+    /// Creates the metrics of a server that reports the given etcd version (`3.7.4`) and cluster version (`3.7`).
     pub fn new(etcd_version: &'static str, cluster_version: &'static str) -> Arc<Self> {
-        Metrics::make(Some((etcd_version, cluster_version)))
+        Metrics::with_versions(Some((etcd_version, cluster_version)))
     }
 
-    /// Metrics of a process without a server, such as a client node of the embedded mode: without those that would look like a server that
-    /// has no leader.
+    /// Creates the metrics of a process without a server, such as an embedded client node. Server metrics are omitted, since they would
+    /// suggest a server that has no leader.
     pub(crate) fn of_client() -> Arc<Self> {
-        Metrics::make(None)
+        Metrics::with_versions(None)
     }
 
-    fn make(versions: Option<(&'static str, &'static str)>) -> Arc<Self> {
+    fn with_versions(versions: Option<(&'static str, &'static str)>) -> Arc<Self> {
         let counters = Arc::new(Counters::default());
         let (health_checks, methods, source) = (HealthChecks::default(), Mutex::default(), Mutex::default());
         let catalogue = Catalogue { versions, counters: counters.clone(), health_checks, methods, source, alarms: Mutex::default() };
         Arc::new(Metrics { counters, catalogue: Arc::new(catalogue) })
     }
 
-    /// The counters of a method, to be kept by its handler. The same for each call with the same names.
+    /// The counters of a gRPC method, for its handler to keep. Calls with the same names return the same counters.
     pub fn method(&self, service: &'static str, method: &'static str, kind: MethodKind) -> Arc<MethodMetrics> {
         let mut methods = lock(&self.catalogue.methods);
         if let Some(known) = methods.iter().find(|known| known.service == service && known.method == method) {
@@ -108,7 +108,7 @@ impl Metrics {
         new
     }
 
-    /// How long the unary calls of a service have taken, by method.
+    /// The latency histograms of a service's unary methods.
     pub(crate) fn latencies(&self, service: &str) -> Vec<Histogram> {
         lock(&self.catalogue.methods).iter().filter(|method| method.service == service).filter_map(|method| method.latency()).collect()
     }
@@ -118,10 +118,10 @@ impl Metrics {
         &self.catalogue.health_checks
     }
 
-    /// Sets the source of the gauges, or removes it. It is called on each scrape, on the scraper's thread, and must not block;
-    /// what it holds lives as long as these metrics, unless it is removed.
+    /// Sets or removes the source of the gauges. It is called on each scrape, on the scraper's thread, and must not block. Anything that it
+    /// captures lives as long as these metrics, or until the source is removed.
     pub fn set_source(&self, source: Option<GaugeSource>) {
-        // The old one may hold anything: it is not dropped under the lock.
+        // The old source may own arbitrary values, so drop it outside the lock.
         let old = std::mem::replace(&mut *lock(&self.catalogue.source), source);
         drop(old);
     }
@@ -152,7 +152,7 @@ struct Shared(Arc<Catalogue>);
 
 impl fmt::Debug for Shared {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a server's metrics")
+        f.write_str("server metrics")
     }
 }
 

@@ -1,4 +1,4 @@
-//! Metrics of backups: how many were made, how many failed, and when the newest good one was made.
+//! Backup metrics: the number of successes and failures, and the time of the newest good backup.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,33 +13,33 @@ use crate::lock::lock;
 /// How long a scheduled backup may take before it counts as missed, unless the next one is due sooner.
 const GRACE: Duration = Duration::from_secs(3600);
 
-/// What the status page says of backups.
+/// The state of backups, for the status page.
 #[derive(Clone, Debug)]
 pub(crate) struct BackupState {
     pub newest: Option<SystemTime>,
-    /// The first scheduled time since then, if its backup should be there by now.
+    /// The first scheduled time after the newest backup, if the backup for that time is overdue.
     pub missed: Option<SystemTime>,
-    /// Why this process's last attempt has failed, unless a backup was made since.
+    /// The error of this process's last attempt, unless a backup has been made since.
     pub failure: Option<String>,
 }
 
-/// See the module's head. All times are seconds since 1970; 0 stands for never.
+/// Backup counters and timestamps. All times are seconds since the Unix epoch; 0 means never.
 #[derive(Debug, Default)]
 pub struct Backups {
     /// Backups made and verified.
     pub made: Counter,
     /// Backups that failed.
     pub failed: Counter,
-    /// Since when backups are enabled.
+    /// When backups were enabled.
     since: AtomicU64,
     newest: AtomicU64,
-    /// The schedule, and how much later a backup may be begun and noticed.
+    /// The schedule, and the maximum delay until a scheduled backup has started and is visible here.
     expected: Mutex<Option<(Cron, Duration)>>,
     failure: Mutex<Option<(SystemTime, String)>>,
 }
 
 impl Backups {
-    /// Backups are enabled from now on; the newest existing one was made at this time.
+    /// Marks backups as enabled from `now`. `newest` is the time of the newest existing backup.
     pub(crate) fn begin(&self, now: SystemTime, newest: Option<SystemTime>) {
         self.since.store(seconds(now), Ordering::Relaxed);
         if let Some(newest) = newest {
@@ -47,19 +47,19 @@ impl Backups {
         }
     }
 
-    /// A good backup was made at this time. It is the newest, even if the clock was ahead before.
+    /// Records a successful backup. It becomes the newest, even if the clock was ahead before.
     pub(crate) fn note(&self, made: SystemTime) {
         self.newest.store(seconds(made), Ordering::Relaxed);
         *lock(&self.failure) = None;
     }
 
-    /// An attempt has failed.
-    pub(crate) fn fail(&self, now: SystemTime, why: String) {
+    /// Records a failed attempt.
+    pub(crate) fn fail(&self, now: SystemTime, error: String) {
         self.failed.inc();
-        *lock(&self.failure) = Some((now, why));
+        *lock(&self.failure) = Some((now, error));
     }
 
-    /// Backups are due by this schedule, whichever node makes them, and known here at most `delay` later.
+    /// Sets the schedule by which backups are due on any node. Each becomes visible here at most `delay` later.
     pub(crate) fn expect(&self, schedule: Option<Cron>, delay: Duration) {
         *lock(&self.expected) = schedule.map(|schedule| (schedule, delay));
     }
@@ -74,22 +74,22 @@ impl Backups {
             (now > SystemTime::from(late) + *delay).then(|| due.into())
         });
         let newest = newest.map(SystemTime::from);
-        let failure = lock(&self.failure).clone().filter(|(at, _)| Some(*at) > newest).map(|(_, why)| why);
+        let failure = lock(&self.failure).clone().filter(|(at, _)| Some(*at) > newest).map(|(_, error)| error);
         Some(BackupState { newest, missed, failure })
     }
 
-    /// The newest backup found in the store; other members may have made it, or removed older ones.
+    /// Records the newest backup found in the store; other members may have made it, or removed older ones.
     pub(crate) fn see(&self, newest: Option<SystemTime>) {
         self.newest.store(newest.map_or(0, seconds), Ordering::Relaxed);
     }
 
-    /// When the newest was made.
+    /// When the newest backup was made.
     pub fn newest(&self) -> u64 {
         self.newest.load(Ordering::Relaxed)
     }
 
-    /// The age of the newest backup in seconds. Without any it is the time since backups were enabled, so that one alert finds both a backup
-    /// that is too old and one that was never made; 0 if backups are not enabled.
+    /// The age of the newest backup in seconds. If there is none, this is the time since backups were enabled, so that one alert covers
+    /// both a stale backup and a missing one. 0 if backups are not enabled.
     pub fn age(&self, now: SystemTime) -> u64 {
         let newest = self.newest();
         let from = if newest == 0 { self.since.load(Ordering::Relaxed) } else { newest };
@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_backup_is_missed_by_its_schedule() {
+    fn missed_backup_follows_schedule() {
         // 2 January 1970 was a Friday.
         let at = |day: u64, minute: u64| SystemTime::UNIX_EPOCH + Duration::from_secs((day - 1) * 86_400 + minute * 60);
         let backups = Backups::default();
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn the_age_is_that_of_the_newest_or_of_the_wish() {
+    fn age_falls_back_to_time_since_enabled() {
         let at = |seconds| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
         let backups = Backups::default();
         assert_eq!((backups.age(at(500)), backups.newest()), (0, 0));
@@ -131,7 +131,7 @@ mod tests {
         backups.note(at(9000));
         backups.note(at(450));
         assert_eq!((backups.age(at(500)), backups.newest()), (50, 450));
-        assert_eq!(backups.age(at(440)), 0, "a clock that was set back");
+        assert_eq!(backups.age(at(440)), 0, "the clock was set back");
         backups.see(Some(at(470)));
         assert_eq!(backups.age(at(500)), 30);
         backups.see(None);

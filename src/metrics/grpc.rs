@@ -1,4 +1,4 @@
-//! What is counted of gRPC calls, by method.
+//! Per-method gRPC metrics.
 
 use std::fmt;
 use std::sync::Arc;
@@ -11,10 +11,10 @@ use super::Counters;
 use super::instruments::{Counter, Histogram, Latency};
 use super::text::{Page, encode_counter, encode_histogram};
 
-/// Upper bounds, in seconds, of gRPC's histograms of handling times.
+/// Bucket bounds, in seconds, of the gRPC handling time histograms.
 const RPC_BUCKETS: [f64; 11] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
 
-/// The names of gRPC's status codes as Go has them, by number.
+/// The names of the gRPC status codes as Go spells them, indexed by code.
 const CODES: [&str; 17] = [
     "OK",
     "Canceled",
@@ -76,7 +76,7 @@ impl MethodMetrics {
         MethodMetrics { service, method, kind, started, handled, received, sent, took: Latency::new(&RPC_BUCKETS), counters }
     }
 
-    /// How long the calls have taken, unless they are streams.
+    /// The latency histogram; `None` for streaming methods.
     pub(super) fn latency(&self) -> Option<Histogram> {
         (self.kind == MethodKind::Unary).then(|| self.took.histogram())
     }
@@ -85,14 +85,14 @@ impl MethodMetrics {
         [("grpc_method", self.method), ("grpc_service", self.service), ("grpc_type", self.kind.name())]
     }
 
-    /// Begins a call. It counts as canceled unless [`InFlight::finish`] is called before the guard is dropped.
+    /// Starts a call. It counts as canceled unless [`InFlight::finish`] is called before the guard is dropped.
     pub fn start(self: &Arc<Self>) -> InFlight {
         self.started.inc();
         InFlight { metrics: self.clone(), began: Instant::now(), finished: AtomicBool::new(false) }
     }
 }
 
-/// A call under way.
+/// A guard for a call in flight.
 #[derive(Debug)]
 pub struct InFlight {
     metrics: Arc<MethodMetrics>,
@@ -101,7 +101,7 @@ pub struct InFlight {
 }
 
 impl InFlight {
-    /// How long it has taken so far.
+    /// The time since the call started.
     pub fn elapsed(&self) -> Duration {
         self.began.elapsed()
     }
@@ -111,19 +111,19 @@ impl InFlight {
         self.metrics.method
     }
 
-    /// Counts a received message of so many bytes.
+    /// Counts a received message of the given size.
     pub fn received(&self, bytes: usize) {
         self.metrics.received.inc();
         self.metrics.counters.grpc_received_bytes.add(bytes as u64);
     }
 
-    /// Counts a sent message of so many bytes.
+    /// Counts a sent message of the given size.
     pub fn sent(&self, bytes: usize) {
         self.metrics.sent.inc();
         self.metrics.counters.grpc_sent_bytes.add(bytes as u64);
     }
 
-    /// Counts the end of the call. Only the first of several counts.
+    /// Records the call's status and duration. Later calls have no effect.
     pub fn finish(&self, code: tonic::Code) {
         if self.finished.swap(true, Ordering::Relaxed) {
             return;

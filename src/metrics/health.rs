@@ -1,4 +1,4 @@
-//! How the checks of `/livez` and `/readyz` ended, under etcd's names. Those of `/health` are counted with the server's.
+//! Results of the `/livez` and `/readyz` checks, under etcd's names. `/health` is counted in the server metrics.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,24 +10,24 @@ use super::instruments::Counter;
 use super::text::{Page, encode_counter};
 use crate::lock::lock;
 
-/// The checks by path and name, from the first time each has run.
+/// The checks by path and name. A check appears after its first run.
 #[derive(Debug, Default)]
 pub(crate) struct HealthChecks(Mutex<BTreeMap<(&'static str, &'static str), HealthCheck>>);
 
 #[derive(Debug, Default)]
 struct HealthCheck {
-    is_well: bool,
+    passed: bool,
     successes: Counter,
     errors: Counter,
 }
 
 impl HealthChecks {
     /// Counts one run of a check, such as `readyz` and `data_corruption`.
-    pub fn record(&self, path: &'static str, name: &'static str, is_well: bool) {
+    pub fn record(&self, path: &'static str, name: &'static str, passed: bool) {
         let mut checks = lock(&self.0);
         let check = checks.entry((path, name)).or_default();
-        check.is_well = is_well;
-        if is_well { &check.successes } else { &check.errors }.inc();
+        check.passed = passed;
+        if passed { &check.successes } else { &check.errors }.inc();
     }
 }
 
@@ -40,7 +40,7 @@ pub(super) fn encode(page: &mut Page<'_>, checks: &HealthChecks) -> fmt::Result 
     let labels = |(path, name): &(&'static str, &'static str)| vec![("type", *path), ("name", *name)];
     let mut last = page.family("etcd_server_healthcheck", "The result of each kind of healthcheck", MetricType::Gauge)?;
     for (check, known) in checks.iter() {
-        last.encode_family(&labels(check))?.encode_gauge(&i64::from(known.is_well))?;
+        last.encode_family(&labels(check))?.encode_gauge(&i64::from(known.passed))?;
     }
     let mut total = page.family("etcd_server_healthchecks", "The total number of each kind of healthcheck", MetricType::Counter)?;
     for (check, known) in checks.iter() {

@@ -1,19 +1,19 @@
-//! Counters and histograms that many threads add to.
+//! Thread-safe counters and histograms.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Upper bounds, in seconds, of etcd's histograms of the log's and the backend's syncs.
+/// Bucket bounds, in seconds, of etcd's histograms for log and backend syncs.
 pub const SYNC_BUCKETS: [f64; 14] = [0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.256, 0.512, 1.024, 2.048, 4.096, 8.192];
 
-/// Those of defragmentation.
+/// Bucket bounds, in seconds, for defragmentation.
 pub const REWRITE_BUCKETS: [f64; 13] = [0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 6.4, 12.8, 25.6, 51.2, 102.4, 204.8, 409.6];
 
-/// Those of hashes of the store, and of snapshots.
+/// Bucket bounds, in seconds, for store hashes and snapshots.
 pub const LONG_BUCKETS: [f64; 17] =
     [0.01, 0.02, 0.04, 0.08, 0.16, 0.32, 0.64, 1.28, 2.56, 5.12, 10.24, 20.48, 40.96, 81.92, 163.84, 327.68, 655.36];
 
-/// A number that only grows.
+/// A monotonic counter.
 #[derive(Debug, Default)]
 pub struct Counter(AtomicU64);
 
@@ -23,12 +23,12 @@ impl Counter {
         self.add(1);
     }
 
-    /// Adds some.
+    /// Adds `count`.
     pub fn add(&self, count: u64) {
         self.0.fetch_add(count, Ordering::Relaxed);
     }
 
-    /// The sum so far.
+    /// The current value.
     pub fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
@@ -38,7 +38,7 @@ impl Counter {
 #[derive(Debug)]
 pub struct Latency {
     bounds: &'static [f64],
-    /// One for each bound, and one for what is longer than all.
+    /// One per bound, plus one for durations above the last bound.
     buckets: Box<[AtomicU64]>,
     nanos: AtomicU64,
 }
@@ -49,7 +49,7 @@ impl Latency {
         Latency { bounds, buckets: (0..=bounds.len()).map(|_| AtomicU64::new(0)).collect(), nanos: AtomicU64::new(0) }
     }
 
-    /// Adds one duration.
+    /// Records one duration.
     pub fn observe(&self, took: Duration) {
         let seconds = took.as_secs_f64();
         let bucket = self.bounds.iter().position(|bound| seconds <= *bound).unwrap_or(self.bounds.len());
@@ -70,7 +70,7 @@ impl Latency {
 pub struct Histogram {
     /// Upper bounds, ascending.
     pub bounds: &'static [f64],
-    /// How many values are up to each bound and above the one before; one more for those above all bounds.
+    /// The number of values in each bucket (not cumulative), plus one count for values above the last bound.
     pub counts: Vec<u64>,
     /// The sum of all values.
     pub sum: f64,

@@ -1,12 +1,12 @@
-//! Metrics of a node of the embedded mode: whether it can read and write the store, how far away each server is, and which dead servers it
-//! has replaced automatically, if that is enabled.
+//! Metrics of an embedded node: whether it can read and write the store, its latency to each server, and its automatic replacements of dead
+//! servers, if enabled.
 //!
 //! ```text
 //! set_access(true, false)          quorate_node_can_read 1, quorate_node_can_write 0
 //! follow([http://10.0.0.1:5706])   quorate_endpoint_up{endpoint="http://10.0.0.1:5706"} 1, its latency, and its 99th percentile
 //! ```
 //!
-//! A server outside the embedded mode has none of these series. Unknown latencies are left out.
+//! A server outside the embedded mode has none of these series. Unknown latencies are omitted.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -19,12 +19,12 @@ use prometheus_client::metrics::MetricType;
 use super::text::Page;
 use crate::lock::lock;
 
-/// How a server answers this node's probes.
+/// The results of this node's probes of one server.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EndpointFigures {
-    /// Whether it has answered the last probe.
+    /// Whether the server responded to the last probe.
     pub is_up: bool,
-    /// How long its last answer took.
+    /// The latency of its last response.
     pub latency: Option<Duration>,
     /// The 99th percentile of its latency.
     pub p99: Option<Duration>,
@@ -33,25 +33,25 @@ pub struct EndpointFigures {
 /// Automatic replacements of dead servers by this server, while it was the leader. See `embed::replacement`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReplacementFigures {
-    /// Replacements begun: a client was promoted in a server's place.
+    /// Replacements started: a client was promoted in a server's place.
     pub begun: u64,
-    /// Those that failed: the client was demoted before it became a voter.
+    /// Replacements that failed: the client was demoted before it became a voter.
     pub failed: u64,
-    /// A server has to be replaced now, but no client can take its place.
+    /// Whether a server needs to be replaced now, but no client can take its place.
     pub is_wanting: bool,
 }
 
 /// Whether the store can be written.
 #[derive(Clone, Debug)]
 pub(crate) struct WriteAccess {
-    /// Why not.
+    /// The reason why writes are refused, if they are.
     pub refusal: Option<String>,
-    /// Since when it can, or cannot.
+    /// When the store last became writable or unwritable.
     pub since: SystemTime,
 }
 
 impl WriteAccess {
-    /// Replaces what was known by what is so now.
+    /// Updates `known` with the current state. `since` changes only if writability does.
     pub fn update(known: &mut Option<WriteAccess>, refusal: Option<String>) -> &WriteAccess {
         let unchanged = known.as_ref().filter(|known| known.refusal.is_some() == refusal.is_some());
         let since = unchanged.map_or_else(SystemTime::now, |known| known.since);
@@ -59,7 +59,7 @@ impl WriteAccess {
     }
 }
 
-/// See the module's head.
+/// The metrics of an embedded node.
 #[derive(Debug, Default)]
 pub struct NodeFigures {
     access: Mutex<Option<(bool, bool)>>,
@@ -70,12 +70,12 @@ pub struct NodeFigures {
 }
 
 impl NodeFigures {
-    /// Whether the store can be read, and written.
+    /// Sets whether the store is readable and writable.
     pub fn set_access(&self, read: bool, write: bool) {
         *lock(&self.access) = Some((read, write));
     }
 
-    /// Why the node's host cannot write, if it cannot.
+    /// Sets the reason why the node's host cannot write; `None` if it can.
     pub(crate) fn set_write_refusal(&self, refusal: Option<&str>) {
         WriteAccess::update(&mut lock(&self.write_access), refusal.map(str::to_owned));
     }
@@ -84,17 +84,17 @@ impl NodeFigures {
         lock(&self.write_access).clone()
     }
 
-    /// Whether the node belongs to no cluster yet.
+    /// Sets whether the node has yet to join or bootstrap a cluster.
     pub(crate) fn set_bootstrapping(&self, is_bootstrapping: bool) {
         *lock(&self.is_bootstrapping) = Some(is_bootstrapping);
     }
 
-    /// Sets the figures of automatic replacements.
+    /// Sets the statistics of automatic replacements.
     pub fn set_replacements(&self, figures: ReplacementFigures) {
         *lock(&self.replacements) = Some(figures);
     }
 
-    /// Sets the servers, by their URLs.
+    /// Replaces the probe results, keyed by server URL.
     pub fn follow(&self, endpoints: BTreeMap<String, EndpointFigures>) {
         *lock(&self.endpoints) = endpoints;
     }
@@ -102,26 +102,26 @@ impl NodeFigures {
 
 /// Writes the families of a node, if there is one.
 pub(super) fn encode(page: &mut Page<'_>, node: &NodeFigures) -> fmt::Result {
-    if let Some(is_so) = *lock(&node.is_bootstrapping) {
-        page.gauge("quorate_node_bootstrapping", "Whether this node still waits for other nodes to start", i64::from(is_so))?;
+    if let Some(waiting) = *lock(&node.is_bootstrapping) {
+        page.gauge("quorate_node_bootstrapping", "Whether this node is still waiting for other nodes to start", i64::from(waiting))?;
     }
     let Some((read, write)) = *lock(&node.access) else { return Ok(()) };
     page.gauge("quorate_node_can_read", "Whether this node can read the store", i64::from(read))?;
     page.gauge("quorate_node_can_write", "Whether this node can write the store", i64::from(write))?;
     if let Some(figures) = *lock(&node.replacements) {
-        let help = "Automatic replacements of dead servers that this node has begun as leader";
+        let help = "Automatic replacements of dead servers that this node has started as leader";
         page.counter("quorate_replacements_begun", help, figures.begun)?;
         let help = "Automatic replacements that failed: the new server was demoted before it became a voter";
         page.counter("quorate_replacements_failed", help, figures.failed)?;
-        let help = "Whether this node is the leader, a server has to be replaced, and no client can take its place";
+        let help = "Whether this node is the leader, a server needs to be replaced, and no client can take its place";
         page.gauge("quorate_replacement_wanting", help, i64::from(figures.is_wanting))?;
     }
     let endpoints = lock(&node.endpoints).clone();
-    let help = "Whether a server answers this node";
+    let help = "Whether a server responds to this node";
     family(page, "quorate_endpoint_up", help, &endpoints, |found| Some(i64::from(found.is_up)))?;
-    let help = "Latency of the last answer of a server to this node";
+    let help = "Latency of a server's last response to this node";
     family(page, "quorate_endpoint_latency_seconds", help, &endpoints, |found| found.latency.map(|took| took.as_secs_f64()))?;
-    let help = "99th percentile of the latency of a server's answers to this node";
+    let help = "99th percentile of the latency of a server's responses to this node";
     family(page, "quorate_endpoint_latency_p99_seconds", help, &endpoints, |found| found.p99.map(|took| took.as_secs_f64()))
 }
 
@@ -150,7 +150,7 @@ mod tests {
     use crate::metrics::Metrics;
 
     #[test]
-    fn a_node_reports_the_latency_of_each_server() {
+    fn node_reports_latency_per_server() {
         for metrics in [Metrics::new("3.7.4", "3.7"), Metrics::of_client()] {
             assert!(!metrics.text().contains("quorate_node") && !metrics.text().contains("quorate_endpoint"));
             let node = &metrics.counters.node;
@@ -177,9 +177,9 @@ mod tests {
         }
     }
 
-    /// Alerts would take a client with a server's metrics for a server that has lost its leader.
+    /// With server metrics, alerts would mistake a client for a server that has lost its leader.
     #[test]
-    fn a_client_does_not_look_like_a_server() {
+    fn client_exports_no_server_metrics() {
         let text = Metrics::of_client().text();
         assert!(!text.contains("etcd_") && !text.contains("grpc_"), "{text}");
         for name in ["quorate_build_info", "quorate_backup_newest_age_seconds 0", "process_open_fds"] {

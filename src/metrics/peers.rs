@@ -1,4 +1,4 @@
-//! Metrics of each of the other members, under etcd's names, with the member's id as label.
+//! Per-peer metrics, under etcd's names and labeled with the peer's member id.
 //!
 //! ```text
 //! follow([b, c])                       the membership: series of b and c, from 0
@@ -7,7 +7,7 @@
 //! ```
 //!
 //! # Invariants
-//! - Only members have series: what other callers send creates none.
+//! - Only members have series: traffic from other callers creates none.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -22,17 +22,17 @@ use super::instruments::{Counter, Latency};
 use super::text::{Page, encode_counter, encode_histogram};
 use crate::lock::lock;
 
-/// Upper bounds, in seconds, of etcd's histogram of round trips.
+/// Bucket bounds, in seconds, of etcd's round-trip histogram.
 const ROUND_TRIP_BUCKETS: [f64; 16] =
     [0.0001, 0.0002, 0.0004, 0.0008, 0.0016, 0.0032, 0.0064, 0.0128, 0.0256, 0.0512, 0.1024, 0.2048, 0.4096, 0.8192, 1.6384, 3.2768];
 
-/// Those of sending or receiving a snapshot.
+/// Bucket bounds, in seconds, for sending or receiving a snapshot.
 const SNAPSHOT_BUCKETS: [f64; 10] = [0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 6.4, 12.8, 25.6, 51.2];
 
 /// Snapshots sent to a member, or received from it.
 #[derive(Debug)]
 pub struct Transfers {
-    under_way: AtomicU64,
+    in_flight: AtomicU64,
     successes: Counter,
     failures: Counter,
     took: Latency,
@@ -41,11 +41,11 @@ pub struct Transfers {
 impl Default for Transfers {
     fn default() -> Self {
         let took = Latency::new(&SNAPSHOT_BUCKETS);
-        Transfers { under_way: AtomicU64::new(0), successes: Counter::default(), failures: Counter::default(), took }
+        Transfers { in_flight: AtomicU64::new(0), successes: Counter::default(), failures: Counter::default(), took }
     }
 }
 
-/// One of them, under way. It counts as failed unless [`done`](Self::done) is called.
+/// A guard for a snapshot transfer in flight. It counts as failed unless [`done`](Self::done) is called.
 #[derive(Debug)]
 pub struct Transfer {
     peer: Arc<PeerMetrics>,
@@ -55,7 +55,7 @@ pub struct Transfer {
 }
 
 impl Transfer {
-    /// The snapshot has arrived completely.
+    /// Marks the transfer as successful.
     pub fn done(mut self) {
         self.done = true;
     }
@@ -64,7 +64,7 @@ impl Transfer {
 impl Drop for Transfer {
     fn drop(&mut self) {
         let transfers = (self.of)(&self.peer);
-        transfers.under_way.fetch_sub(1, Ordering::Relaxed);
+        transfers.in_flight.fetch_sub(1, Ordering::Relaxed);
         if self.done {
             transfers.successes.inc();
             transfers.took.observe(self.began.elapsed());
@@ -77,11 +77,11 @@ impl Drop for Transfer {
 /// The metrics of one other member.
 #[derive(Debug)]
 pub struct PeerMetrics {
-    /// Messages to it and from it, in bytes; requests and responses alike.
+    /// Bytes of messages sent to and received from the member, both requests and responses.
     pub sent_bytes: Counter,
     #[allow(missing_docs)]
     pub received_bytes: Counter,
-    /// Messages without an answer.
+    /// Messages that got no response.
     pub sent_failures: Counter,
     round_trip: Latency,
     is_active: AtomicBool,
@@ -106,36 +106,36 @@ impl Default for PeerMetrics {
 }
 
 impl PeerMetrics {
-    /// Counts an answer to a message that needs no work, such as a heartbeat, after this time.
+    /// Records the round-trip time of a message that needs no processing, such as a heartbeat.
     pub fn answered(&self, took: Duration) {
         self.round_trip.observe(took);
         self.is_active.store(true, Ordering::Relaxed);
     }
 
-    /// Counts a message without an answer.
+    /// Records a message that got no response, and marks the member as inactive.
     pub fn lost(&self) {
         if self.is_active.swap(false, Ordering::Relaxed) {
             self.disconnected.inc();
         }
     }
 
-    /// Begins to send a snapshot to the member.
+    /// Records the start of sending a snapshot to the member.
     pub fn begin_sending(self: &Arc<Self>) -> Transfer {
         self.begin(|peer| &peer.sent_snapshots)
     }
 
-    /// Begins to receive a snapshot from the member.
+    /// Records the start of receiving a snapshot from the member.
     pub fn begin_receiving(self: &Arc<Self>) -> Transfer {
         self.begin(|peer| &peer.received_snapshots)
     }
 
     /// Whether a snapshot is being sent to the member.
     pub fn is_sent_snapshot(&self) -> bool {
-        self.sent_snapshots.under_way.load(Ordering::Relaxed) > 0
+        self.sent_snapshots.in_flight.load(Ordering::Relaxed) > 0
     }
 
     fn begin(self: &Arc<Self>, of: fn(&PeerMetrics) -> &Transfers) -> Transfer {
-        of(self).under_way.fetch_add(1, Ordering::Relaxed);
+        of(self).in_flight.fetch_add(1, Ordering::Relaxed);
         Transfer { peer: self.clone(), of, began: Instant::now(), done: false }
     }
 }
@@ -144,7 +144,7 @@ impl PeerMetrics {
 #[derive(Debug, Default)]
 pub struct Peers {
     members: Mutex<BTreeMap<u64, Arc<PeerMetrics>>>,
-    /// The members that are unfit, this one too, each with the cause.
+    /// The unfit members, including this one, each with the cause.
     unfit: Mutex<Vec<(u64, &'static str)>>,
 }
 
@@ -214,7 +214,7 @@ pub(super) fn encode(page: &mut Page<'_>, peers: &Peers, local: u64) -> fmt::Res
         family(&name("failures"), &help, counter, labels, &move |out, labels, peer| encode_counter(out, labels, &of(peer).failures))?;
         let help = format!("Total number of inflight snapshot {done}s");
         family(&name("inflights_total"), &help, gauge, labels, &move |out, labels, peer| {
-            number(out, labels, of(peer).under_way.load(Ordering::Relaxed))
+            number(out, labels, of(peer).in_flight.load(Ordering::Relaxed))
         })?;
         let help = format!("Total latency distributions of v3 snapshot {done}s");
         family(&name("total_duration_seconds"), &help, histogram, labels, &move |out, labels, peer| {
@@ -224,7 +224,7 @@ pub(super) fn encode(page: &mut Page<'_>, peers: &Peers, local: u64) -> fmt::Res
     Ok(())
 }
 
-/// Makes the labels of a member's series.
+/// Builds the labels of a member's series.
 type Labels<'a> = dyn Fn(&str) -> Vec<(String, String)> + 'a;
 
 /// Writes a member's series.
@@ -240,7 +240,7 @@ mod tests {
     use crate::metrics::{Gauges, Metrics};
 
     #[test]
-    fn series_follow_the_members() {
+    fn series_follow_membership() {
         let metrics = Metrics::new("3.7.4", "3.7");
         metrics.set_source(Some(Arc::new(|| Gauges { member_id: 0xa, ..Gauges::default() })));
         let peers = &metrics.counters.peers;
@@ -251,11 +251,11 @@ mod tests {
         b.answered(Duration::from_micros(300));
         b.begin_sending().done();
         drop(b.begin_receiving());
-        let under_way = b.begin_sending();
+        let in_flight = b.begin_sending();
         let has = |lines: &[&str]| {
             let text = metrics.text();
             for line in lines {
-                assert!(text.lines().any(|told| told == *line), "{line}\n{text}");
+                assert!(text.lines().any(|found| found == *line), "{line}\n{text}");
             }
         };
         has(&[
@@ -273,7 +273,7 @@ mod tests {
             r#"etcd_network_snapshot_receive_failures{From="b"} 1"#,
             r#"etcd_network_snapshot_send_total_duration_seconds_count{To="b"} 1"#,
         ]);
-        drop(under_way);
+        drop(in_flight);
         b.lost();
         b.lost();
         has(&[r#"etcd_network_disconnected_peers_total{Local="a",Remote="b"} 1"#, r#"etcd_network_snapshot_send_failures{To="b"} 1"#]);

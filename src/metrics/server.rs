@@ -9,10 +9,10 @@ use super::node::NodeFigures;
 use super::peers::Peers;
 use super::text::Page;
 
-/// Declares [`Counters`]. Names are without the `_total` that most of them end in.
+/// Declares [`Counters`]. Names omit the `_total` suffix that most of them get.
 macro_rules! counters {
     ($($field:ident = $name:literal, $help:literal;)*) => {
-        /// What happens in one server, counted where it happens.
+        /// The counters and histograms of one server, updated as events occur.
         #[derive(Debug)]
         pub struct Counters {
             $(#[doc = $help] pub $field: Counter,)*
@@ -26,11 +26,11 @@ macro_rules! counters {
             pub snapshot: Latency,
             /// How long hashes of the store take.
             pub hash_rev: Latency,
-            /// Backups.
+            /// Backup metrics.
             pub backups: Backups,
             /// The node of the embedded mode that the server belongs to, if any.
             pub node: NodeFigures,
-            /// The other members.
+            /// Per-peer metrics.
             pub peers: Peers,
         }
 
@@ -89,7 +89,7 @@ counters! {
     corruption_compared = "quorate_corruption_compared", "Corruption checks that compared another member's state with this member's";
     corruption_skipped = "quorate_corruption_skipped", "Corruption checks that could not compare another member's state";
     corruption_mismatches = "quorate_corruption_mismatches", "Corruption checks that found different states";
-    state_rebuilds = "quorate_state_rebuilds", "Damaged state databases that this start has quarantined and rebuilt";
+    state_rebuilds = "quorate_state_rebuilds", "Damaged state databases quarantined and rebuilt at startup";
 }
 
 /// Declares [`Gauges`].
@@ -102,7 +102,7 @@ macro_rules! gauges {
             pub member_id: u64,
             /// How long the log's syncs took.
             pub wal_fsync: Histogram,
-            /// Bytes written to the backend since the start.
+            /// Bytes written to the backend since startup.
             pub backend_written_bytes: u64,
             $(#[doc = $help] pub $field: $type,)*
         }
@@ -142,12 +142,12 @@ gauges! {
     wal_segments: u64 = "quorate_wal_segments", "Segment files of the Raft log";
     wal_disk_bytes: u64 = "quorate_wal_disk_bytes", "Size of the Raft log on disk, in bytes";
     wal_cache_bytes: u64 = "quorate_wal_cache_bytes", "Size of the Raft log entries cached in memory, in bytes";
-    wal_queued_bytes: u64 = "quorate_wal_queued_bytes", "Size of the Raft log entries that wait to be synced, in bytes";
+    wal_queued_bytes: u64 = "quorate_wal_queued_bytes", "Size of the Raft log entries waiting to be synced, in bytes";
     tail_records: u64 = "quorate_tail_records", "Records that are applied but not yet written to the backend";
     tail_bytes: u64 = "quorate_tail_bytes", "Size of the records that are applied but not yet written to the backend, in bytes";
     block_cache_bytes: u64 = "quorate_block_cache_bytes", "Size of the block cache, in bytes";
-    connections: u64 = "quorate_client_connections", "Open connections of clients; a JSON call under way counts as one more";
-    streams: u64 = "quorate_client_streams", "Open requests and streams of clients";
+    connections: u64 = "quorate_client_connections", "Open client connections; each JSON call in flight counts as one more";
+    streams: u64 = "quorate_client_streams", "Open client requests and streams";
 }
 
 /// Writes all families that belong to the server itself.
@@ -172,7 +172,7 @@ pub(super) fn encode(page: &mut Page<'_>, counters: &Counters, gauges: &Gauges) 
     Ok(())
 }
 
-/// What stops writes while there is a leader. No part of [`Gauges`], which programs may build field by field.
+/// Conditions that block writes even with a leader. Separate from [`Gauges`], which programs may construct field by field.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct AlarmGauges {
     pub nospace: bool,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::*;
 
-/// A strict reader of the text format 0.0.4: families with their type, and the names and labels of their samples.
+/// A strict parser for text format 0.0.4. Returns the families with their type, and the names and labels of their samples.
 fn parse(text: &str) -> BTreeMap<String, (String, BTreeSet<String>)> {
     let mut families: BTreeMap<String, (String, BTreeSet<String>)> = BTreeMap::new();
     let mut helped = None;
@@ -17,7 +17,7 @@ fn parse(text: &str) -> BTreeMap<String, (String, BTreeSet<String>)> {
             ["#", "TYPE", name, kind] => {
                 assert_eq!(helped.take(), Some(name), "{line}");
                 assert!(["counter", "gauge", "histogram", "summary", "untyped"].contains(&kind), "{line}");
-                assert!(families.insert(name.into(), (kind.into(), BTreeSet::new())).is_none(), "twice: {line}");
+                assert!(families.insert(name.into(), (kind.into(), BTreeSet::new())).is_none(), "duplicate: {line}");
                 current = Some((name, kind));
             }
             _ => {
@@ -33,37 +33,37 @@ fn parse(text: &str) -> BTreeMap<String, (String, BTreeSet<String>)> {
                     assert!(label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_'), "{line}");
                     assert!(!value.contains('\n'));
                 }
-                assert!(families.get_mut(family).unwrap().1.insert(series.into()), "twice: {line}");
+                assert!(families.get_mut(family).unwrap().1.insert(series.into()), "duplicate: {line}");
             }
         }
     }
     families
 }
 
-fn some() -> Arc<Metrics> {
+fn sample_metrics() -> Arc<Metrics> {
     let metrics = Metrics::new("3.7.4", "3.7");
     metrics.method("etcdserverpb.KV", "Put", MethodKind::Unary);
     metrics.method("etcdserverpb.Watch", "Watch", MethodKind::BidiStream);
     metrics
 }
 
-/// What a real etcd 3.5.30 shows: every family of ours that is not our own is there with its type, and has the same series if it has
-/// labels of the kind that we know beforehand.
+/// Compares with the output of etcd 3.5.30: each family without the `quorate_` prefix exists there with the same type, and with the same
+/// series where the label values are known in advance.
 #[test]
-fn names_types_and_series_are_etcds() {
-    let ours = parse(&some().text());
+fn names_types_and_series_match_etcd() {
+    let ours = parse(&sample_metrics().text());
     let theirs = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/compat/metrics.txt")).unwrap();
     let theirs = parse(&theirs.lines().filter(|line| !line.starts_with("## ")).map(|line| format!("{line}\n")).collect::<String>());
     for (name, (kind, series)) in ours.iter().filter(|(name, _)| !name.starts_with("quorate_")) {
         let (etcds_kind, etcds_series) = theirs.get(name).unwrap_or_else(|| panic!("etcd has no {name}"));
         assert_eq!(kind, etcds_kind, "{name}");
-        // These say who and which version it is.
+        // The labels of these families depend on the member id and the version.
         if !["etcd_server_id", "etcd_server_version", "etcd_cluster_version"].contains(&name.as_str()) {
-            let strange: Vec<_> = series.difference(etcds_series).collect();
-            assert!(strange.is_empty(), "{strange:?}");
+            let unexpected: Vec<_> = series.difference(etcds_series).collect();
+            assert!(unexpected.is_empty(), "{unexpected:?}");
         }
     }
-    // What the mixin's rules and dashboards ask for, but for the peers' metrics, which one member has not.
+    // The metrics that the mixin's rules and dashboards use, except the peer metrics, which a single member does not have.
     for name in [
         "etcd_server_has_leader",
         "etcd_server_leader_changes_seen_total",
@@ -96,7 +96,7 @@ fn names_types_and_series_are_etcds() {
 
 #[test]
 fn values() {
-    let metrics = some();
+    let metrics = sample_metrics();
     let put = metrics.method("etcdserverpb.KV", "Put", MethodKind::Unary);
     let call = put.start();
     call.received(100);
@@ -150,9 +150,9 @@ fn values() {
 }
 
 #[test]
-fn a_host_takes_them_into_its_own_registry() {
+fn metrics_register_in_host_registry() {
     let mut registry = Registry::default();
-    some().register(registry.sub_registry_with_label(("server".into(), "one".into())));
+    sample_metrics().register(registry.sub_registry_with_label(("server".into(), "one".into())));
     let mut text = String::new();
     prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
     assert!(text.contains("etcd_server_has_leader{server=\"one\"} 0\n"));

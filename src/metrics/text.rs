@@ -30,7 +30,7 @@ impl Page<'_> {
         self.0.encode_descriptor(name, help, None, kind)
     }
 
-    /// `name` is without `_total`.
+    /// `name` omits the `_total` suffix.
     pub fn counter(&mut self, name: &str, help: &str, value: u64) -> fmt::Result {
         self.family(name, help, MetricType::Counter)?.encode_counter::<NoLabelSet, u64, u64>(&value, None)
     }
@@ -102,8 +102,8 @@ pub(super) fn plain(text: &str) -> String {
     out
 }
 
-/// Takes a bucket's bound out of its labels, to write it as etcd does: at the end, and a whole number without ".0", since Prometheus would
-/// otherwise take the series for another one than etcd's.
+/// Splits a bucket's bound from its labels so that it can be written as etcd does: last, and without ".0" for whole numbers. Otherwise
+/// Prometheus would treat the series as distinct from etcd's.
 fn bucket(labels: &str) -> Option<(&str, &str)> {
     let (labels, bound) = match labels.strip_prefix("le=\"") {
         Some(rest) => rest.split_once('"').map(|(bound, labels)| (labels.trim_start_matches(','), bound))?,
@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_hosts_own_metrics_are_translated() {
+    fn host_metrics_are_translated() {
         let open = "# HELP a A.\n# TYPE a counter\n# UNIT a bytes\na_total{x=\"1.0\"} 1 # {id=\"3\"} 1.0 2.0\n# TYPE b unknown\nb 1\n\
                     # TYPE c info\nc_info{le=\"q.0\"} 1\n# TYPE d histogram\nd_bucket{x=\"y\",le=\"10.0\"} 1\n# EOF\n";
         let expected = "# HELP a_total A.\n# TYPE a_total counter\na_total{x=\"1.0\"} 1\n# TYPE b untyped\nb 1\n\
