@@ -1,4 +1,4 @@
-//! The status page: what one node knows of its cluster, what is wrong with it, and what to do.
+//! The status page: one node's view of its cluster, with the problems found and their remedies.
 //!
 //! ```text
 //! StatusSource ──> Status ──> problems ──> html, at /status
@@ -7,9 +7,9 @@
 //! ```
 //!
 //! # Invariants
-//! - A status needs no quorum, and waits for no server longer than [`SERVER_TIMEOUT`]: it is read when things are broken.
-//! - It has no key, no value and no user's name.
-//! - However often the page is asked for, the servers are asked once in [`REUSE`].
+//! - A status needs no quorum, and waits at most [`SERVER_TIMEOUT`] for any server, since it is read during outages.
+//! - It contains no keys, values or user names.
+//! - However often the page is requested, the servers are queried at most once per [`CACHE_TTL`].
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -34,13 +34,13 @@ mod tests;
 
 pub(crate) use format::unix_ms;
 
-/// How long a server may take to report its state. Beyond it the page says that it does not answer.
+/// How long a server may take to report its state. After this the page shows it as not answering.
 pub(crate) const SERVER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// For how long a status is shown again.
-const REUSE: Duration = Duration::from_secs(1);
+/// How long a status is cached.
+const CACHE_TTL: Duration = Duration::from_secs(1);
 
-/// What a node knows at one time.
+/// A node's view of its cluster at one point in time.
 #[derive(Clone, Debug)]
 pub(crate) struct Status {
     pub at: SystemTime,
@@ -48,15 +48,15 @@ pub(crate) struct Status {
     pub role: NodeRole,
     pub access: WriteAccess,
     pub servers: Vec<ServerStatus>,
-    /// What one server says of the store: this node, or else the leader, or else any that answers.
+    /// The store status from one server: this node, or else the leader, or else any server that responds.
     pub store: Option<StatusResponse>,
     pub backups: Option<BackupState>,
     pub history: Vec<history::Sample>,
-    /// Addresses in `JOIN` at which another cluster answers.
+    /// Addresses in `JOIN` that belong to another cluster.
     pub foreign_nodes: Vec<String>,
 }
 
-/// How a node takes part. It decides which commands are advised.
+/// The role of a node, which determines the commands that the page recommends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NodeRole {
     /// A member outside the embedded mode.
@@ -65,25 +65,25 @@ pub(crate) enum NodeRole {
     Client,
     /// A client of an external etcd.
     EtcdClient,
-    /// An embedded node that has not finished its start.
+    /// An embedded node that is still starting.
     Starting,
 }
 
 /// One server, as this node sees it.
 #[derive(Clone, Debug)]
 pub(crate) struct ServerStatus {
-    /// Of a server that no member list names, only its client URL.
+    /// For a server that is in no member list, only the client URL is set.
     pub member: Member,
-    /// Or why there is none.
+    /// The server's response, or the reason why there is none.
     pub answer: Result<ServerAnswer, String>,
 }
 
-/// A server's answer.
+/// A server's response to a status query.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ServerAnswer {
     /// `None` for this node itself.
     pub round_trip: Option<Duration>,
-    /// The newest log entry that it has applied; the first release does not tell its peers.
+    /// The newest log entry that it has applied. The first release does not report this to its peers.
     pub applied: Option<u64>,
     /// Why it is unfit, if this node knows it to be.
     pub problem: Option<Problem>,
@@ -122,7 +122,7 @@ impl Status {
         }
     }
 
-    /// By how many log entries a server is behind the one that has applied most.
+    /// The number of log entries by which a server trails the most advanced one.
     fn lag_of(&self, server: &ServerStatus) -> Option<u64> {
         Some(self.servers.iter().filter_map(ServerStatus::applied).max()? - server.applied()?)
     }
@@ -130,18 +130,18 @@ impl Status {
     /// The bytes that count against the quota, and the quota if one is known.
     fn space(&self) -> Option<(u64, Option<u64>)> {
         let store = self.store.as_ref()?;
-        // etcd counts its whole file, quorate only what is in use.
+        // etcd counts its whole file, quorate only the space in use.
         let used = if self.role == NodeRole::EtcdClient { store.db_size } else { store.db_size_in_use };
         Some((used.unsigned_abs(), u64::try_from(store.db_size_quota).ok().filter(|quota| *quota > 0)))
     }
 }
 
-/// A node that can find out its status.
+/// A node that can collect its status.
 pub(crate) trait StatusSource: Send + Sync + 'static {
     fn status(&self) -> BoxFuture<'_, Status>;
 }
 
-/// A source with its last status.
+/// Caches the last status of a source.
 pub(crate) struct StatusCache {
     source: Arc<dyn StatusSource>,
     last: Mutex<Option<(Instant, Arc<Status>)>>,
@@ -152,10 +152,10 @@ impl StatusCache {
         StatusCache { source, last: Mutex::default() }
     }
 
-    /// The status, at most [`REUSE`] old.
+    /// The status, at most [`CACHE_TTL`] old.
     pub async fn get(&self) -> Arc<Status> {
         let mut last = self.last.lock().await;
-        if let Some((_, status)) = last.as_ref().filter(|(at, _)| at.elapsed() < REUSE) {
+        if let Some((_, status)) = last.as_ref().filter(|(at, _)| at.elapsed() < CACHE_TTL) {
             return status.clone();
         }
         let status = Arc::new(self.source.status().await);

@@ -1,10 +1,10 @@
-//! Numbers and times as people read them.
+//! Human-readable numbers and times.
 
 use std::time::{Duration, SystemTime};
 
 use chrono::DateTime;
 
-/// Milliseconds since 1970, which is how JSON has times.
+/// Milliseconds since the Unix epoch, the format of times in the JSON.
 pub(crate) fn unix_ms(time: SystemTime) -> u64 {
     let since = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
@@ -20,7 +20,7 @@ pub(super) fn past(then: SystemTime, now: SystemTime) -> String {
     format!("{} ({} ago)", time(then), duration(now.duration_since(then).unwrap_or_default()))
 }
 
-/// In the largest unit of which there are two.
+/// Formats a duration in the largest unit that fits into it at least twice.
 pub(super) fn duration(duration: Duration) -> String {
     let seconds = duration.as_secs();
     let units = [(86_400, "days"), (3600, "hours"), (60, "minutes")];
@@ -35,7 +35,7 @@ pub(super) fn bytes(bytes: u64) -> String {
     format!("{} {unit}", number(bytes as f64 / f64::from(1 << shift)))
 }
 
-/// With two digits that matter, or all before the point.
+/// Formats a number with two decimals below 1, one below 10, and none otherwise.
 pub(super) fn number(value: f64) -> String {
     match value {
         0.0 | 10.0.. => format!("{value:.0}"),

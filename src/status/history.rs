@@ -1,8 +1,8 @@
-//! Load and latency of the last hour, from counters that are kept anyway.
+//! Load and latency over the last hour, derived from existing counters.
 //!
 //! ```text
 //! Totals at 12:00:00   revision 100, 10 requests in 0.1 s
-//! Totals at 12:00:10   revision 150, 30 requests in 0.2 s    ->   Sample: 5 writes a second, 5 ms a request
+//! Totals at 12:00:10   revision 150, 30 requests in 0.2 s    ->   Sample: 5 writes per second, 5 ms per request
 //! ```
 
 use std::collections::VecDeque;
@@ -14,21 +14,21 @@ use tokio::time::Instant;
 use crate::lock::lock;
 use crate::metrics::Histogram;
 
-/// The least time between two samples.
+/// The minimum time between two samples.
 pub(crate) const INTERVAL: Duration = Duration::from_secs(10);
 
-/// How long a sample is kept. With the interval it bounds their number: 360.
+/// How long a sample is kept. Together with the interval, this limits the number of samples to 360.
 pub(super) const WINDOW: Duration = Duration::from_secs(3600);
 
 /// The key in JSON, the title and the unit of each of a sample's values.
 pub(super) const SERIES: [(&str, &str, &str); 4] = [
     ("writesPerSecond", "Writes to the cluster", "/s"),
     ("readsPerSecond", "Reads at this server", "/s"),
-    ("requestMs", "Mean time of a request", "ms"),
-    ("syncMs", "Mean time of a disk sync", "ms"),
+    ("requestMs", "Mean request latency", "ms"),
+    ("syncMs", "Mean disk sync latency", "ms"),
 ];
 
-/// What was counted since the start. `None` and 0: this node does not know.
+/// Cumulative counts since startup. `None` and 0 mean that this node does not know the value.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Totals {
     pub revision: Option<u64>,
@@ -37,7 +37,7 @@ pub(crate) struct Totals {
     pub syncs: Timed,
 }
 
-/// How many operations there were, and how long all have taken.
+/// A number of operations and their total duration.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Timed {
     pub count: u64,
@@ -64,7 +64,7 @@ pub(crate) struct Sample {
     pub values: Values,
 }
 
-/// See the module's head.
+/// The load and latency samples of the last hour.
 #[derive(Default)]
 pub(crate) struct History(Mutex<Recorded>);
 

@@ -1,7 +1,7 @@
-//! A status as one page: the verdict first, then each problem with its remedy, then the facts.
+//! Renders a status as an HTML page: the verdict first, then each problem with its remedy, then the details.
 //!
 //! # Invariants
-//! - It has no script, and loads nothing. No state is shown by colour alone.
+//! - The page has no scripts and loads no external resources. No state is shown by colour alone.
 //! - Names and errors come from other machines: each goes through [`escape`].
 
 use super::format::{bytes, number, past, percent, time};
@@ -13,7 +13,7 @@ use super::{NodeRole, ServerStatus, Status};
 const STYLE: &str = include_str!("page.css");
 
 impl Status {
-    /// The page. It refreshes itself only on request, because that takes the focus from who reads it with a keyboard.
+    /// Renders the page. Auto-refresh is opt-in, because a refresh takes the focus away from keyboard users.
     pub fn to_html(&self, refreshes: bool) -> String {
         let problems = self.problems();
         let worst = problems.first().map(|problem| problem.severity);
@@ -61,7 +61,7 @@ impl Status {
 
     fn servers_html(&self) -> String {
         if self.servers.is_empty() {
-            return "<p>None is known yet.</p>".into();
+            return "<p>No servers are known yet.</p>".into();
         }
         let head = ["Name", "Role", "State"].map(|title| format!(r#"<th scope="col">{title}</th>"#)).concat();
         let rows: String = self.servers.iter().map(|server| self.server_html(server)).collect();
@@ -72,7 +72,7 @@ impl Status {
         let (class, state) = match self.lag_of(server) {
             _ if server.answer.is_err() => ("critical", "Does not answer".into()),
             None => ("healthy", "Answers".into()),
-            // Those that are away may have more.
+            // Without a leader, unreachable servers may have more entries.
             Some(0) if self.leader().is_none() => ("healthy", "Answers".into()),
             Some(0) => ("healthy", "Up to date".into()),
             Some(1) => ("healthy", "1 entry behind".into()),
@@ -108,11 +108,11 @@ impl Status {
         match self.backups.as_ref().map(|backups| backups.newest) {
             None if self.role == NodeRole::Starting => "<p>Unknown until the node has started.</p>".into(),
             None if self.role == NodeRole::Member => {
-                "<p>This member makes none by itself: run <code>quorate backup save</code>.</p>".into()
+                "<p>This member makes no automatic backups: run <code>quorate backup save</code>.</p>".into()
             }
             None => "<p>Not configured: set <code>KV_BACKUP_STORE</code> and <code>KV_BACKUP_SCHEDULE</code>.</p>".into(),
-            Some(None) => "<p>This node sees none. If each node has its own directory, look at the leader's page.</p>".into(),
-            Some(Some(newest)) => format!("<p>The newest that this node sees was made at {}.</p>", past(newest, self.at)),
+            Some(None) => "<p>This node sees no backups. If each node has its own directory, check the leader's page.</p>".into(),
+            Some(Some(newest)) => format!("<p>The newest backup that this node sees was made at {}.</p>", past(newest, self.at)),
         }
     }
 
@@ -133,7 +133,7 @@ fn problem(problem: &Problem) -> String {
     )
 }
 
-/// Escapes a text, and marks what stands between backquotes as code.
+/// Escapes text, and marks the parts between backquotes as code.
 fn with_code(text: &str) -> String {
     escape(text).split('`').enumerate().map(|(at, part)| if at % 2 == 1 { format!("<code>{part}</code>") } else { part.into() }).collect()
 }

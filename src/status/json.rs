@@ -1,4 +1,4 @@
-//! A status as JSON. `docs/status-page.md` lists the keys; they only ever get more.
+//! Renders a status as JSON. `docs/status-page.md` lists the keys; keys may be added, but never removed.
 
 use serde_json::{Value, json};
 

@@ -1,11 +1,11 @@
-//! One series of the history as a small plot: inline SVG that is stretched to any width, with its figures as text beside it.
+//! Plots one series of the history as inline SVG that stretches to any width, with its values as text beside it.
 
 use std::time::Duration;
 
 use super::format::{duration, number};
 use super::history::{SERIES, Sample, WINDOW};
 
-/// The time axis is the first of these that has room for all samples, or else the whole window.
+/// The time axis spans the first of these that covers all samples, or else the whole window.
 const SPANS: [Duration; 2] = [Duration::from_secs(120), Duration::from_secs(900)];
 
 /// The plot of the series with this index, if it has a value.
@@ -27,7 +27,7 @@ pub(super) fn plot(samples: &[Sample], series: usize) -> Option<String> {
     let now = value(samples.last()?).map_or("none".into(), |now| format!("{} {unit}", number(now)));
     let (peak, span) = (number(peak), duration(span));
     Some(format!(
-        r#"<figure><figcaption>{title}<br><b>{now}</b> <small>now; at most {peak} {unit}</small></figcaption>
+        r#"<figure><figcaption>{title}<br><b>{now}</b> <small>now; peak {peak} {unit}</small></figcaption>
 <svg viewBox="0 0 100 100" preserveAspectRatio="none" aria-hidden="true"><path d="{path}"/></svg>
 <small class="axis"><span>{span} ago</span><span>now</span></small></figure>"#
     ))

@@ -1,4 +1,4 @@
-//! What is wrong, and what to do about it. Text between backquotes is a command or a setting.
+//! Detects problems and suggests remedies. Text between backquotes is a command or a setting.
 //!
 //! A cause is reported instead of its effects: without a quorum there is one problem, not one for each server and another for the writes.
 
@@ -6,10 +6,10 @@ use super::format::{bytes, past, percent};
 use super::{NodeRole, ServerStatus, Status};
 use crate::proto::stream::Problem as Cause;
 
-/// From this share of the quota on there is a warning.
+/// The quota usage, in percent, at which the page shows a warning.
 pub(super) const SPACE_WARNING_PERCENT: u64 = 80;
 
-/// Log entries by which a server may be behind. Servers answer at slightly different times, so under load they always differ by some.
+/// Log entries by which a server may lag. Servers respond at slightly different times, so under load there is always some lag.
 pub(super) const LAG_MAX: u64 = 1000;
 
 /// Worst first.
@@ -30,7 +30,7 @@ impl Severity {
 
 #[derive(Clone, Debug)]
 pub(super) struct Problem {
-    /// For programs; the texts may change.
+    /// A stable identifier for programs; the texts may change.
     pub id: &'static str,
     pub severity: Severity,
     pub title: String,
@@ -55,21 +55,21 @@ impl Status {
         };
         problems.extend([self.corruption(), self.space_problem(), self.backup_problem(), self.foreign_cluster()].into_iter().flatten());
         if let Some(reason) = self.access.refusal.as_ref().filter(|_| problems.iter().all(|found| found.severity != Severity::Critical)) {
-            let action = "An election ends by itself within seconds: refresh this page. If it lasts, read the servers' logs, and check \
+            let action = "An election finishes within seconds: refresh this page. If this persists, read the servers' logs, and check \
                           the free space on their disks and the network between them (docs/recovery.md).";
-            problems.push(critical("read-only", "Writes fail", format!("The reason: {reason}."), action));
+            problems.push(critical("read-only", "Writes fail", format!("Reason: {reason}."), action));
         }
         problems.sort_by_key(|problem| problem.severity);
         problems
     }
 
-    /// The flag that points a command at a server that answers.
+    /// The `--endpoints` flag that points a command at a reachable server.
     fn endpoints(&self) -> String {
         let server = self.servers.iter().find(|server| server.answer.is_ok() && !server.member.is_learner);
         format!("--endpoints {}", server.and_then(|server| server.member.client_urls.first()).map_or("URL", String::as_str))
     }
 
-    /// How many voters answer, and how many there are.
+    /// The number of reachable voters, and the total number of voters.
     fn voters(&self) -> (usize, usize) {
         let voters = || self.servers.iter().filter(|server| !server.member.is_learner);
         (voters().filter(|server| server.answer.is_ok()).count(), voters().count())
@@ -78,25 +78,26 @@ impl Status {
     fn no_cluster(&self) -> Option<Problem> {
         let reason = self.access.refusal.as_ref()?;
         if self.role == NodeRole::Starting {
-            let action = "Start the nodes that are missing. All need the same `JOIN` and the same token or CA, and have to reach each other's peer port.";
-            return Some(critical("starting", "This node is waiting for its cluster", format!("The reason: {reason}."), action));
+            let action = "Start the missing nodes. All need the same `JOIN` and the same token or CA, and must be able to reach each \
+                          other's peer port.";
+            return Some(critical("starting", "This node is waiting for its cluster", format!("Reason: {reason}."), action));
         }
         let (up, all) = self.voters();
         if up > all / 2 || all == 0 || self.leader().is_some() {
             return None;
         }
-        let away: Vec<&str> = self.servers.iter().filter(|server| server.answer.is_err()).map(ServerStatus::name).collect();
+        let unreachable: Vec<&str> = self.servers.iter().filter(|server| server.answer.is_err()).map(ServerStatus::name).collect();
         let last_resort = match self.role {
             NodeRole::EtcdClient => "restore the etcd cluster from a snapshot",
-            NodeRole::Member => "start the remaining one with `--force-new-cluster` (docs/recovery.md)",
+            NodeRole::Member => "start the remaining member with `--force-new-cluster` (docs/recovery.md)",
             _ if up == 0 => "restore the newest backup with `quorate restore FILE --node` (docs/recovery.md)",
-            _ => "stop the remaining one, save it with `quorate inspect --data-dir DIR --save FILE`, and restore that (docs/recovery.md)",
+            _ => "stop the last server, save it with `quorate inspect --data-dir DIR --save FILE`, and restore FILE (docs/recovery.md)",
         };
         let action = format!(
-            "Start them again with their data directories; writes resume by themselves. If they are running, check this node's network \
+            "Restart them with their data directories; writes resume automatically. If they are running, check this node's network \
              and certificates. Only if their data is lost for good, {last_resort}."
         );
-        let detail = format!("A write needs {} of {all} servers. No answer from: {}.", all / 2 + 1, away.join(", "));
+        let detail = format!("A write needs {} of {all} servers. No answer from: {}.", all / 2 + 1, unreachable.join(", "));
         let (id, title) = if up == 0 { ("no-server", "No server answers") } else { ("no-quorum", "There is no quorum") };
         Some(critical(id, title, detail, action))
     }
@@ -104,31 +105,31 @@ impl Status {
     fn server_problem(&self, server: &ServerStatus) -> Option<Problem> {
         let name = server.name();
         if let Some(cause) = server.answer.as_ref().ok().and_then(|answer| answer.problem) {
-            let detail = format!("The reason: {}. It does not lead while the others can do without it.", cause.description());
+            let detail = format!("Reason: {}. It does not lead as long as another server can.", cause.description());
             let action = match cause {
-                Cause::DiskFull => "Free space on its disk; it goes on by itself.",
+                Cause::DiskFull => "Free up space on its disk; it recovers automatically.",
                 Cause::LogStalled | Cause::StateStalled => "Check its disk, and the other programs that use it.",
                 Cause::LostEntries => {
-                    "It catches up by itself, and does not vote until then. Do not restore one member from a copy of its files."
+                    "It catches up automatically, and does not vote until then. Do not restore a single member from a copy of its files."
                 }
-                _ => "Read its log, and check its disk, its processor and its network.",
+                _ => "Read its log, and check its disk, CPU and network.",
             };
             return Some(warning("server-unfit", format!("Server {name} is unfit"), detail, action));
         }
         if server.answer.is_ok() {
             let lag = self.lag_of(server).filter(|lag| *lag > LAG_MAX)?;
             let detail = format!("It is {lag} log entries behind, so reads from it wait or are out of date.");
-            let action = "After a start it catches up by itself. If the number grows, check its disk and its network.";
-            return Some(warning("server-lags", format!("Server {name} lags"), detail, action));
+            let action = "After a restart it catches up automatically. If the lag grows, check its disk and network.";
+            return Some(warning("server-lags", format!("Server {name} is lagging"), detail, action));
         }
         let (up, all) = self.voters();
         let risk = if up <= all / 2 + 1 { " If one more fails, writes stop." } else { "" };
         let replace = match self.role {
             NodeRole::Server | NodeRole::Client => format!("promote a client in its place: `quorate node replace {name} CLIENT_HOST`"),
-            _ if server.member.id == 0 => "take it out of `KV_ADDR`".into(),
+            _ if server.member.id == 0 => "remove it from `KV_ADDR`".into(),
             _ => format!("remove it with `etcdctl member remove {:x} {}`, and add a new member", server.member.id, self.endpoints()),
         };
-        let action = format!("Start it again, or check the network to it. If it is lost for good, {replace}.");
+        let action = format!("Restart it, or check the network to it. If it is lost for good, {replace}.");
         Some(warning(
             "server-away",
             format!("Server {name} does not answer"),
@@ -143,15 +144,15 @@ impl Status {
     }
 
     fn corruption(&self) -> Option<Problem> {
-        let action = "`etcdctl alarm list` names the member. Stop it, move its `member/state` away, start it, and run \
+        let action = "`etcdctl alarm list` names the member. Stop it, move its `member/state` aside, start it, and run \
                       `etcdctl alarm disarm` (docs/clusters.md).";
-        self.has_alarm("CORRUPT").then(|| critical("corrupt", "Servers differ in their data", "The CORRUPT alarm is raised.", action))
+        self.has_alarm("CORRUPT").then(|| critical("corrupt", "Servers have inconsistent data", "The CORRUPT alarm is raised.", action))
     }
 
     fn space_problem(&self) -> Option<Problem> {
         let (revision, at) = (self.store.as_ref()?.header.as_ref()?.revision, self.endpoints());
         let rest = match self.role {
-            NodeRole::EtcdClient => "Then run `etcdctl defrag` at each member, and `etcdctl alarm disarm`.",
+            NodeRole::EtcdClient => "Then run `etcdctl defrag` on each member, and `etcdctl alarm disarm`.",
             NodeRole::Member => "Or raise `--quota-backend-bytes`, and restart the members one at a time.",
             _ => "Or raise `KV_QUOTA_BYTES`, and restart the servers one at a time.",
         };
@@ -163,16 +164,16 @@ impl Status {
             return Some(critical("no-space", "The quota is used up", detail, action));
         }
         let (used, Some(quota)) = self.space()? else { return None };
-        let detail = format!("{} of {} are in use. At the quota, writes stop.", bytes(used), bytes(quota));
+        let detail = format!("{} of {} are in use. Writes stop when the quota is reached.", bytes(used), bytes(quota));
         (percent(used, quota) >= SPACE_WARNING_PERCENT).then(|| warning("low-space", "The quota is nearly used up", detail, action))
     }
 
     fn backup_problem(&self) -> Option<Problem> {
         let backups = self.backups.as_ref()?;
-        let failure = backups.failure.as_ref().map(|why| format!("The last attempt of this node failed: {why}."));
+        let failure = backups.failure.as_ref().map(|why| format!("This node's last attempt failed: {why}."));
         let action = format!(
-            "Check that the backup store can be written and has room. The leader makes the backups: its status page says why they \
-             fail. Meanwhile make one by hand: `quorate backup save DIR {}`.",
+            "Check that the backup store is writable and has free space. The leader makes the backups: its status page shows why they \
+             fail. In the meantime, make one manually: `quorate backup save DIR {}`.",
             self.endpoints()
         );
         let Some(missed) = backups.missed else { return Some(warning("backup-failed", "A backup has failed", failure?, action)) };
@@ -184,7 +185,7 @@ impl Status {
     fn foreign_cluster(&self) -> Option<Problem> {
         let detail = format!("These entries of `JOIN` belong to it: {}. New nodes join neither.", self.foreign_nodes.join(", "));
         let action =
-            "Decide which cluster has the right data. Stop the other's nodes, move their data directories away, and start them again.";
+            "Decide which cluster has the right data. Stop the other cluster's nodes, move their data directories aside, and restart them.";
         (!self.foreign_nodes.is_empty()).then(|| warning("foreign-cluster", "There is a second cluster", detail, action))
     }
 }

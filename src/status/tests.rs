@@ -46,16 +46,16 @@ fn problems_begin_at_their_thresholds() {
 fn unfit_server_is_named_with_its_cause() {
     let mut status = healthy();
     status.servers[1].answer = Ok(ServerAnswer { round_trip: None, applied: Some(0), problem: Some(Problem::NotReplicating) });
-    let [problem] = &status.problems()[..] else { panic!("its lag is no second problem") };
+    let [problem] = &status.problems()[..] else { panic!("its lag must not be reported as a second problem") };
     assert_eq!((problem.id, &problem.title), ("server-unfit", &format!("Server {} is unfit", status.servers[1].name())));
     assert!(problem.detail.contains("takes no entries"), "{}", problem.detail);
 }
 
 #[test]
-fn a_cause_is_reported_instead_of_its_effects() {
-    let without_leader = |away: usize, alarm: &str| {
+fn cause_is_reported_instead_of_effects() {
+    let without_leader = |down: usize, alarm: &str| {
         problems(|status| {
-            status.servers.iter_mut().take(away).for_each(|server| server.answer = Err("down".into()));
+            status.servers.iter_mut().take(down).for_each(|server| server.answer = Err("down".into()));
             status.access.refusal = Some("no leader".into());
             let store = status.store.as_mut().unwrap();
             (store.leader, store.errors) = (0, vec![alarm.into()]);
@@ -69,7 +69,7 @@ fn a_cause_is_reported_instead_of_its_effects() {
 }
 
 #[test]
-fn foreign_text_is_never_markup() {
+fn untrusted_text_is_escaped() {
     let (mut status, text) = (healthy(), String::from("`\"><script>"));
     let member = Member { name: text.clone(), client_urls: vec![text.clone()], ..Member::default() };
     status.servers[2] = ServerStatus { member, answer: Err(text.clone()) };
@@ -80,7 +80,7 @@ fn foreign_text_is_never_markup() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_history_has_rates_and_means_of_one_hour() {
+async fn history_keeps_one_hour_of_rates_and_means() {
     let history = History::default();
     for step in 0..1000 {
         let requests = Timed { count: step * 4, seconds: step as f64 };
@@ -95,7 +95,7 @@ async fn the_history_has_rates_and_means_of_one_hour() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn many_readers_share_one_round_of_questions() {
+async fn concurrent_readers_share_one_query() {
     #[derive(Default)]
     struct Counted(AtomicUsize);
     impl StatusSource for Counted {
@@ -112,6 +112,6 @@ async fn many_readers_share_one_round_of_questions() {
     for round in 1..=2 {
         futures_util::future::join_all((0..100).map(|_| cache.get())).await;
         assert_eq!(source.0.load(Ordering::Relaxed), round);
-        tokio::time::advance(REUSE).await;
+        tokio::time::advance(CACHE_TTL).await;
     }
 }
