@@ -1,4 +1,4 @@
-//! The Auth service: what users and roles there are, and their changes. What they are good for is in [`auth`](crate::auth).
+//! The Auth service: queries and changes users and roles. See [`auth`](crate::auth) for how they are enforced.
 
 use std::sync::Arc;
 
@@ -51,7 +51,7 @@ pub(super) fn add_methods(router: Router, api: &Arc<Api>) -> Router {
 }
 
 impl Api {
-    /// Anybody may ask, but as in etcd an invalid token is refused.
+    /// Requires no permission, but as in etcd an invalid token is rejected.
     async fn auth_status(&self, caller: Caller) -> Result<AuthStatusResponse> {
         caller.check_token()?;
         let (enabled, auth_revision) = self.node.users.get(|auth| Ok((auth.is_enabled(), auth.revision()))).await?;

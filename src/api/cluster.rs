@@ -13,7 +13,7 @@ use crate::proto::etcdserverpb::{
 use super::{Api, status};
 
 impl Api {
-    /// All members, in the order of their ids.
+    /// All members, sorted by id.
     pub fn members(&self) -> Vec<Member> {
         let applied = self.node.machine.applied().membership;
         let membership = applied.membership();
@@ -21,7 +21,7 @@ impl Api {
         let members = membership.nodes().map(|(&id, member)| {
             let published = known.attributes(id);
             let client_urls = match published {
-                // A member knows its own URLs best: where it listens may change from one start to the next.
+                // Prefer this member's current URLs: they may change across restarts.
                 _ if id == self.node.identity.member_id => &self.info.client_urls,
                 Some(published) => &published.client_urls,
                 None => &member.client_urls,
@@ -73,7 +73,7 @@ impl Api {
     }
 }
 
-/// Services of which a learner serves nothing else than [`FOR_LEARNERS`].
+/// Services that a learner rejects, except for the methods in [`FOR_LEARNERS`].
 const FOR_VOTERS: [&str; 3] = ["/etcdserverpb.", "/v3lockpb.", "/v3electionpb."];
 
 /// Methods that a learner serves, as in etcd. Whether a Range is serializable is checked later.
@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn learners_serve_what_needs_no_vote() {
+    fn learners_serve_only_allowed_methods() {
         for (path, served) in [
             ("/etcdserverpb.KV/Range", true),
             ("/etcdserverpb.KV/Put", false),

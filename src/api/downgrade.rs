@@ -1,8 +1,8 @@
-//! Maintenance.Downgrade: the cluster is prepared for members of the release before.
+//! Maintenance.Downgrade: prepares the cluster for members of the previous release.
 //!
-//! In etcd members of two releases can run together if a downgrade is enabled. That concerns the whole cluster, so it is in the log: as the
-//! cluster's version, which is then lower than that of the members. Status reports it. Nothing else follows from it here: no data changes,
-//! for there is no quorate that would be an etcd 3.6.
+//! In etcd, members of two releases can run together while a downgrade is enabled. This is cluster-wide state, so it is stored in the log,
+//! as a cluster version lower than the members' version. Status reports it. It has no other effect here: no data changes, because no
+//! quorate release corresponds to etcd 3.6.
 //!
 //! ```text
 //! validate 3.6    3.7, if it could be enabled
@@ -18,7 +18,7 @@ use crate::error::{ApplyError, Error, Result};
 use crate::proto::etcdserverpb::downgrade_request::DowngradeAction;
 use crate::proto::etcdserverpb::{DowngradeInfo, DowngradeRequest, DowngradeResponse};
 
-/// Major and minor version. Others are not compared.
+/// Major and minor version. The other components are not compared.
 type Version = (i64, i64);
 
 impl Api {
@@ -34,7 +34,7 @@ impl Api {
             }
             Ok(DowngradeAction::Cancel) => {
                 self.node.reads.barrier().await?;
-                // If there is none, etcd only logs that, and says that it was cancelled.
+                // If no downgrade is enabled, etcd only logs that and reports success.
                 if self.downgrade_info().enabled {
                     self.node.set_cluster_version(String::new()).await?;
                 }
@@ -44,13 +44,13 @@ impl Api {
         Ok(DowngradeResponse { header: Some(self.node.header_now()), version: format!("{}.{}", own.0, own.1) })
     }
 
-    /// What Status reports.
+    /// The downgrade state that Status reports.
     pub(super) fn downgrade_info(&self) -> DowngradeInfo {
         let cluster = self.node.machine.cluster_version();
         enabled_target(own_version().ok(), &cluster.unwrap_or_default())
     }
 
-    /// The version in a request, if a downgrade to it could be enabled now.
+    /// Parses the requested version and checks that a downgrade to it can be enabled now.
     async fn downgrade_target(&self, own: Version, target: &str) -> Result<Version> {
         let target = version(target).ok_or(ApplyError::WrongDowngradeVersionFormat)?;
         self.node.reads.barrier().await?;
@@ -58,12 +58,12 @@ impl Api {
     }
 }
 
-/// The version of the etcd that this release is to its clients.
+/// The etcd version that this release reports to clients.
 fn own_version() -> Result<Version> {
     version(ETCD_VERSION).ok_or_else(|| Error::Failed(format!("{ETCD_VERSION:?} is not a version")))
 }
 
-/// The downgrade that the cluster's version, which is in the log, says.
+/// Derives the downgrade state from the cluster version in the log.
 fn enabled_target(own: Option<Version>, cluster: &[u8]) -> DowngradeInfo {
     let cluster = String::from_utf8_lossy(cluster);
     match version(&cluster) {
@@ -79,7 +79,7 @@ fn check_target(own: Version, target: Version, is_enabled: bool) -> Result<Versi
     if is_enabled { Err(ApplyError::DowngradeInProcess) } else { Ok(target) }
 }
 
-/// Major and minor version of a text such as `3.6`, `3.6.1` or `3.6.1-rc.0+build`, as etcd reads it.
+/// Parses the major and minor version from a string such as `3.6`, `3.6.1` or `3.6.1-rc.0+build`, as etcd does.
 fn version(text: &str) -> Option<Version> {
     let whole = |text: &str| {
         let (text, metadata) = text.split_once('+').unwrap_or((text, ""));
@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions_are_read_as_in_etcd() {
+    fn versions_are_parsed_as_in_etcd() {
         for (text, read) in [
             ("3.6", Some((3, 6))),
             ("3.6.9", Some((3, 6))),
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn one_minor_version_down_and_one_at_a_time() {
+    fn allows_one_downgrade_to_the_previous_minor_version() {
         assert_eq!(check_target((3, 7), (3, 6), false), Ok((3, 6)));
         assert_eq!(check_target((3, 7), (3, 6), true), Err(ApplyError::DowngradeInProcess));
         for target in [(3, 7), (3, 8), (3, 5), (2, 6), (4, 6)] {
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lower_version_of_the_cluster_is_a_downgrade() {
+    fn lower_cluster_version_means_downgrade() {
         let target = |cluster: &str| {
             Some(enabled_target(Some((3, 7)), cluster.as_bytes())).filter(|info| info.enabled).map(|info| info.target_version)
         };

@@ -1,6 +1,6 @@
-//! `grpc.health.v1`: whether the server serves. There is one service to ask about, the one without a name.
+//! `grpc.health.v1`: reports whether the server is serving. The only known service is the one with the empty name.
 //!
-//! A learner refuses most requests, so it is not serving, as `/readyz` says, too; it is from the moment when it votes.
+//! A learner rejects most requests, so it reports not serving until it is promoted, as `/readyz` does.
 
 use futures_util::StreamExt;
 use tonic::Code;
@@ -34,13 +34,13 @@ impl Api {
         HealthListResponse { statuses: [(String::new(), self.health_now())].into() }
     }
 
-    /// The state now, and each time it changes.
+    /// Streams the current state, then every change.
     pub(super) fn health_watch(&self, request: &HealthCheckRequest) -> Responses<HealthCheckResponse> {
         let stop = self.stop.clone().cancelled_owned();
         if !request.service.is_empty() {
             let unknown = HealthCheckResponse { status: ServingStatus::ServiceUnknown as i32 };
-            let for_ever = futures_util::stream::pending();
-            return futures_util::stream::iter([Ok(unknown)]).chain(for_ever).take_until(stop).boxed();
+            let forever = futures_util::stream::pending();
+            return futures_util::stream::iter([Ok(unknown)]).chain(forever).take_until(stop).boxed();
         }
         let begin = (self.node.clone(), self.node.health(), self.node.leadership.is_learner(), None);
         let states = futures_util::stream::unfold(begin, |(node, mut health, mut is_learner, last)| async move {

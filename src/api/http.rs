@@ -1,9 +1,9 @@
 //! Plain HTTP: `/health`, `/livez`, `/readyz`, `/version`, `/metrics`, `/debug/vars`, the [status page](status), and on a client
 //! port the [gateway](super::gateway).
 //!
-//! Bodies, codes and headers are etcd's to the byte, since load balancers and kubelets compare them; the recorded answers of
-//! a real etcd are in `tests/compat/http.txt`. But for the gateway's, responses depend on the path, the query and the member's state
-//! ([`Checks`]) only, and request bodies are ignored.
+//! Bodies, status codes and headers match etcd's byte for byte, since load balancers and kubelets compare them; responses recorded from a
+//! real etcd are in `tests/compat/http.txt`. Except for the gateway, responses depend only on the path, the query and the member's state
+//! ([`Checks`]), and request bodies are ignored.
 //!
 //! ```text
 //! GET /readyz?verbose&exclude=non_learner      200  [+]data_corruption ok
@@ -14,8 +14,8 @@
 //! ```
 //!
 //! # Differences from etcd
-//! - etcd prints checks in random order; quorate always in the same.
-//! - `/health` also fails at a member whose disk is full or has stalled, or that has lost entries.
+//! - etcd prints checks in random order; quorate uses a fixed order.
+//! - `/health` also fails on a member whose disk is full or has stalled, or that has lost entries.
 //! - `/version` has one more field, `quorate`. Over HTTP/2 these paths work without TLS too.
 
 use std::collections::BTreeSet;
@@ -48,29 +48,29 @@ const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 const NOSNIFF: (HeaderName, HeaderValue) = (HeaderName::from_static("x-content-type-options"), HeaderValue::from_static("nosniff"));
 
-/// What web pages may send, if their origin is allowed.
+/// The headers and methods that web pages from an allowed origin may use.
 const CORS: [(HeaderName, HeaderValue); 2] = [
     (HeaderName::from_static("access-control-allow-headers"), HeaderValue::from_static("accept, content-type, authorization")),
     (HeaderName::from_static("access-control-allow-methods"), HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE")),
 ];
 
-/// The state of the member that the paths report.
+/// The member state that the endpoints report.
 pub(crate) trait Checks: Send + Sync + 'static {
-    /// The alarms that are raised, as numbers of `AlarmType`, in the order etcd lists them: by type.
+    /// The active alarms, as `AlarmType` values, sorted by type as in etcd.
     fn alarms(&self) -> Vec<i32>;
 
-    /// Whether this member has lately heard from a leader, or as the leader from a quorum. Always true for a node without a server.
+    /// Whether this member has recently heard from a leader or, as the leader, from a quorum. Always true for a node without a server.
     fn has_leader(&self) -> bool;
 
     /// Whether this member is a learner.
     fn is_learner(&self) -> bool;
 
-    /// The problem that keeps this member from serving, although the cluster may.
+    /// A local problem that keeps this member from serving, even if the cluster is healthy.
     fn problem(&self) -> Option<Problem> {
         None
     }
 
-    /// Whether a client may show who it is by its certificate.
+    /// Whether clients may authenticate by certificate.
     fn knows_users_by_certificate(&self) -> bool {
         false
     }
@@ -125,16 +125,16 @@ impl Check {
     }
 }
 
-/// Of what a Go program publishes here, the part that is known, and belongs to nobody else: the command line may be a host's.
+/// The subset of Go's `/debug/vars` that is known and safe to publish: the command line may belong to a host application.
 fn variables() -> Response<Bytes> {
     let files = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
     respond(StatusCode::OK, JSON, serde_json::json!({ "file_descriptor_limit": files }).to_string())
 }
 
-/// Serves further paths, or replaces one of these: returns the content type and the body. It is called first.
+/// A handler that adds paths or overrides built-in ones. It is called first, and returns the content type and the body.
 pub(crate) type ExtraPaths = Arc<dyn Fn(&str) -> Option<(HeaderValue, String)> + Send + Sync>;
 
-/// Answers the plain HTTP paths.
+/// Serves the plain HTTP paths.
 pub(crate) struct Http {
     checks: Arc<dyn Checks>,
     metrics: Arc<Metrics>,
@@ -151,32 +151,32 @@ impl Http {
         Http { checks, metrics, versions, extra: None, access: Access::default(), gateway: None, status: None, transport: None }
     }
 
-    /// The same for some web pages and names only.
+    /// Restricts the allowed origins and host names.
     pub fn with_access(self, access: Access) -> Self {
         Http { access, ..self }
     }
 
-    /// The same with a gateway, if there is one.
+    /// Adds the gateway, if there is one.
     pub fn with_gateway(self, gateway: Option<Gateway>) -> Self {
         Http { gateway: gateway.map(Arc::new), ..self }
     }
 
-    /// The same with a status page.
+    /// Adds a status page.
     pub fn with_status(self, status: StatusPage) -> Self {
         Http { status: Some(status), ..self }
     }
 
-    /// The same for a peer port, where members open their streams.
+    /// Accepts streams from other members, for a peer port.
     pub fn with_streams(self, transport: Arc<Transport>) -> Self {
         Http { transport: Some(transport), ..self }
     }
 
-    /// The same with further paths.
+    /// Adds extra paths.
     pub fn with_paths(self, extra: ExtraPaths) -> Self {
         Http { extra: Some(extra), ..self }
     }
 
-    /// Answers a request that came over a connection with or without TLS.
+    /// Handles a request received over a plaintext or TLS connection.
     pub(super) async fn serve(
         &self,
         mut request: Request<RequestBody>,
@@ -187,7 +187,7 @@ impl Http {
             return response;
         }
         if !is_tls && let Some(host) = self.access.foreign_host(&request) {
-            let text = format!("this server is not to be called {host:?}: use TLS, or a name that --host-whitelist has\n");
+            let text = format!("host {host:?} is not allowed: use TLS, or a name listed in --host-whitelist\n");
             return plain_text(StatusCode::MISDIRECTED_REQUEST, text).map(ResponseBody::whole);
         }
         let origin = self.access.origin(request.headers());
@@ -226,7 +226,7 @@ impl Http {
         response
     }
 
-    /// Answers one of the paths of this module. It never fails, and waits only where a check reads.
+    /// Handles one of this module's paths. It never fails, and waits only if a check performs a read.
     pub async fn answer(&self, method: &Method, uri: &Uri) -> Response<Bytes> {
         let mut response = self.route(method, uri).await;
         if method == Method::HEAD {
@@ -284,7 +284,7 @@ impl Http {
         let serializable = values(query, "serializable").next().is_some_and(|value| value == "true");
         let alarms = self.checks.alarms();
         let alarm = alarms.iter().map(|alarm| alarm_name(*alarm)).find(|name| !excluded.contains(name));
-        // Liveness probes ask for `serializable`, and a restart would not help.
+        // Liveness probes set `serializable`, and a restart would not fix these problems.
         let is_counted = |problem: &Problem| !serializable && (*problem != Problem::DiskFull || !excluded.contains("NOSPACE"));
         let reason = match alarm {
             Some(name) => Some(format!("ALARM {name}")),
@@ -305,7 +305,7 @@ impl Http {
         }
     }
 
-    /// The newer health checks, all of a list or one of them, as the path says. `exclude` applies to a whole list only.
+    /// The newer health checks: runs a whole list or a single check, depending on the path. `exclude` applies only to a whole list.
     async fn check(&self, path: &str, checks: &[Check], query: &str) -> Response<Bytes> {
         let list = if path.starts_with("/livez") { "livez" } else { "readyz" };
         let excluded: BTreeSet<String> = values(query, "exclude").filter(|_| path.strip_prefix('/') == Some(list)).collect();
@@ -333,7 +333,7 @@ impl Http {
     }
 }
 
-/// The check with that name, with its slash, if it is in the list.
+/// Finds a check in the list by name. `name` includes the leading slash.
 fn named<'a>(list: &'a [Check], name: &str) -> &'a [Check] {
     let at = list.iter().position(|check| name.strip_prefix('/') == Some(check.name()));
     at.and_then(|at| list.get(at..=at)).unwrap_or_default()
@@ -382,7 +382,7 @@ fn only_get() -> Response<Bytes> {
     response
 }
 
-/// Plain text that browsers must not take for anything else.
+/// A plain text response, with MIME sniffing disabled.
 fn plain_text(code: StatusCode, body: impl Into<Bytes>) -> Response<Bytes> {
     let mut response = respond(code, TEXT, body);
     response.headers_mut().extend([NOSNIFF]);
@@ -396,9 +396,9 @@ mod tests {
     use super::super::testing::{State, VERSIONS};
     use super::*;
 
-    /// Plays the recorded answers of a real etcd.
+    /// Replays the responses recorded from a real etcd.
     #[tokio::test]
-    async fn recorded_answers() {
+    async fn responses_match_etcd_recording() {
         let text = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/compat/http.txt")).unwrap();
         let state = Arc::new(State::default());
         let http = Http::new(state.clone(), Metrics::new("3.7.4", "3.7"), VERSIONS);

@@ -1,9 +1,10 @@
-//! The reads of the KV service. Its other methods are the node's as they are.
+//! The read methods of the KV service. The other methods go directly to the node.
 //!
-//! A range that is too large to be held is read chunk by chunk, as the client takes it; the revision is pinned from the first chunk to the last.
-//! One that is held is sent in chunks, too, if it is large: other responses of the connection then go out between them. Range sends the chunks as one
-//! message, whose length is known beforehand. RangeStream sends each as a message of its own, the last one with the header, `more` and the count: it
-//! begins with few keys and grows towards [`CHUNK_BYTES`], so that the first keys are there at once and a large range costs few messages.
+//! A range that is too large to hold in memory is read chunk by chunk, as the client consumes it; the revision is pinned from the first
+//! chunk to the last. A large range that is in memory is also sent in chunks, so that other responses on the connection can interleave.
+//! Range sends the chunks as one message, whose length is known in advance. RangeStream sends each chunk as a separate message, the last
+//! one with the header, `more` and the count. Its chunks start with a few keys and grow towards [`CHUNK_BYTES`], so that the first keys
+//! arrive quickly and a large range needs few messages.
 
 use std::sync::Arc;
 
@@ -23,18 +24,19 @@ use crate::proto::etcdserverpb::{RangeRequest, RangeResponse, RangeStreamRespons
 use super::grpc::{CallInfo, MaybeStreamed, Responses, Streamed};
 use super::{permissions, status};
 
-/// Keys in the first chunk of a RangeStream; each later one may have twice as many as the one before.
+/// Keys in the first chunk of a RangeStream; the limit doubles with each later chunk.
 const CHUNK_KEYS: usize = 10;
 
 /// Bytes towards which the chunks of a RangeStream grow. A single pair may be larger, and is then a chunk of its own.
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// Bytes of a large Range's response that are read in one go.
-const PIECE_BYTES: usize = 256 << 10;
+/// Bytes read per chunk of a large Range response.
+const RANGE_CHUNK_BYTES: usize = 256 << 10;
 
-/// Bytes of pairs that are sent as a whole: of reads that took long fewer, because any number of them may wait for a client that reads nothing.
-const WHOLE_BYTES: usize = 1 << 20;
-const WHOLE_BYTES_OF_LONG: usize = 64 << 10;
+/// Maximum bytes of pairs that are sent without chunking. The limit is lower for long-running reads, because any number of them may be
+/// waiting on a client that does not read.
+const UNCHUNKED_BYTES: usize = 1 << 20;
+const LONG_READ_UNCHUNKED_BYTES: usize = 64 << 10;
 
 impl RangeAnswer {
     /// The whole response in memory.
@@ -48,16 +50,16 @@ impl RangeAnswer {
     }
 }
 
-/// The whole response in memory. What has to be read from the disk is read by another thread, so that this one is not blocked.
+/// Collects the whole response in memory. Disk reads run on a blocking thread.
 pub(crate) async fn collect(node: &Node, answer: RangeAnswer) -> Result<RangeResponse> {
     if answer.result.held { answer.collect() } else { node.blocking(move || answer.collect()).await? }
 }
 
-/// Looks at a read's credentials again after it was `refused`: the users may have changed while it waited, or were not known here before. As in etcd,
-/// the credentials may still count.
+/// Rechecks a read's credentials after it failed with `refused`: the users may have changed while it waited, or were not yet known here. As
+/// in etcd, the credentials may still be valid.
 ///
 /// # Errors
-/// The same, if they do not.
+/// `refused`, if the recheck yields the same caller.
 async fn identify_again(node: &Arc<Node>, call: &mut CallInfo, refused: ApplyError) -> Result<()> {
     let caller = permissions::identify(node, call.credentials()).await?;
     if std::mem::replace(&mut call.caller, caller) == call.caller { Err(refused.into()) } else { Ok(()) }
@@ -74,7 +76,7 @@ async fn read(node: &Arc<Node>, call: &mut CallInfo, request: &RangeRequest) -> 
     }
 }
 
-/// A Txn; one that only reads waits as a Range does.
+/// Runs a Txn. A read-only Txn waits like a Range.
 pub(super) async fn txn(node: Arc<Node>, mut call: CallInfo, request: TxnRequest) -> Result<TxnResponse> {
     while txn::is_read_only(&request) {
         match node.read_only_txn(&call.caller, &request).await {
@@ -90,20 +92,20 @@ pub(super) async fn txn(node: Arc<Node>, mut call: CallInfo, request: TxnRequest
 pub(super) async fn range(node: Arc<Node>, mut call: CallInfo, request: RangeRequest) -> Result<MaybeStreamed<RangeResponse>> {
     let mut answer = read(&node, &mut call, &request).await?;
     if answer.result.held {
-        let whole = if answer.held.is_some() { WHOLE_BYTES_OF_LONG } else { WHOLE_BYTES };
+        let whole = if answer.held.is_some() { LONG_READ_UNCHUNKED_BYTES } else { UNCHUNKED_BYTES };
         if answer.result.hits.iter().map(|hit| hit.len).sum::<usize>() <= whole {
             return answer.collect().map(MaybeStreamed::Message);
         }
         // Nothing is left to be read, so a slow client need not keep the revision from being compacted.
         answer.pin = None;
     }
-    // Encoded one after the other, the header and the chunks are the encoded response.
+    // The encoded header followed by the encoded chunks is a valid encoded response.
     let head = RangeResponse { header: Some(answer.header), ..RangeResponse::default() }.encode_to_vec();
     let tail = RangeResponse { more: answer.result.more, count: answer.result.count, ..RangeResponse::default() };
     let pairs: usize = answer.result.hits.iter().map(|hit| 1 + encoded_len_varint(hit.len as u64) + hit.len).sum();
     let len = head.len() + pairs + tail.encoded_len();
     let encode = |chunk: RangeResponse| Bytes::from(RangeResponse { header: None, ..chunk }.encode_to_vec());
-    let chunks = chunks(node, answer, usize::MAX, PIECE_BYTES, encode).map_err(status);
+    let chunks = chunks(node, answer, usize::MAX, RANGE_CHUNK_BYTES, encode).map_err(status);
     let head = futures_util::stream::once(std::future::ready(Ok(Bytes::from(head))));
     Ok(MaybeStreamed::Streamed(Streamed { len, chunks: head.chain(chunks).boxed() }))
 }
@@ -117,8 +119,8 @@ pub(super) async fn range_stream(node: Arc<Node>, mut call: CallInfo, request: R
     Ok(chunks(node, answer, CHUNK_KEYS, CHUNK_BYTES, |chunk| RangeStreamResponse { range_response: Some(chunk) }).boxed())
 }
 
-/// Reads the pairs of an answer in chunks of `keys` keys, doubled each time, and `bytes` bytes. The last chunk has the rest of the answer.
-/// `convert` runs on the thread that reads: what it copies does not block the connections.
+/// Reads the pairs of an answer in chunks of up to `keys` keys (doubled each time) and `bytes` bytes. The last chunk carries the remaining
+/// fields. `convert` runs on the reading thread, so that its copying does not block connections.
 fn chunks<T: Send + 'static>(
     node: Arc<Node>,
     answer: RangeAnswer,
@@ -154,8 +156,8 @@ fn chunks<T: Send + 'static>(
     })
 }
 
-/// What a RangeStream does not do, as in etcd: it neither sorts nor filters. A sort target without an order counts as no order, although it
-/// sorts.
+/// Returns the error for a request that sorts or filters, which RangeStream does not support, as in etcd. A sort target without an order is
+/// accepted, although it does sort.
 fn unsupported_in_stream(request: &RangeRequest) -> Option<&'static str> {
     let by_key = request.sort_order == SortOrder::Ascend as i32 && request.sort_target == SortTarget::Key as i32;
     if request.sort_order != SortOrder::None as i32 && !by_key {
@@ -169,7 +171,7 @@ fn unsupported_in_stream(request: &RangeRequest) -> Option<&'static str> {
 mod tests {
     use super::*;
 
-    /// The texts are those of etcd 3.7.4.
+    /// The messages are those of etcd 3.7.4.
     #[test]
     fn streams_neither_sort_nor_filter() {
         let request = RangeRequest::default();

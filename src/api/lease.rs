@@ -1,4 +1,4 @@
-//! The Lease service, as far as its responses hold more than the node returns.
+//! The Lease methods whose responses need more than the node returns.
 
 use crate::error::{ApplyError, Error, Result};
 use crate::lock::lock;
@@ -33,13 +33,14 @@ impl Api {
         })
     }
 
-    /// Lists the leases that this member knows, as in etcd without asking others: so it works without a quorum, and may miss the newest.
+    /// Lists the leases that this member knows. As in etcd, no other member is consulted, so it works without a quorum but may miss the
+    /// newest leases.
     pub async fn leases(&self) -> Result<LeaseLeasesResponse> {
         let leases = lock(&self.node.machine.lessor).leases().into_iter().map(|id| LeaseStatus { id }).collect();
         Ok(LeaseLeasesResponse { header: Some(self.node.header_now()), leases })
     }
 
-    /// The error for a request that only the leader answers: if it has timed out without one, that is said, as in etcd.
+    /// For requests that only the leader serves: maps a timeout to `NoLeader` if there is no leader, as in etcd.
     fn leaderless(&self, err: Error) -> Error {
         match err {
             Error::Timeout if !self.node.leadership.has_leader() => ApplyError::NoLeader.into(),

@@ -1,14 +1,14 @@
-//! Limits on what clients and peers can make a server hold, and the counts that are compared with them.
+//! Limits on the resources that clients and peers can make a server hold, and the counters that enforce them.
 //!
-//! [`ConnectionUsage`] counts what one connection holds, and [`Limits`] what all connections of a server do. Each count is a guard, which
-//! gives back what it counted when it is dropped:
+//! [`ConnectionUsage`] counts the resources of one connection, and [`Limits`] those of all connections of a server. Each count is held by a
+//! guard, which releases it on drop:
 //!
 //! | guard | counts | beyond the limit |
 //! |---|---|---|
 //! | [`OpenStream`] | a request or stream | it is refused with REFUSED_STREAM |
-//! | [`PartialBytes`] | what has come of an incomplete message | the request fails with ResourceExhausted |
-//! | [`HeldBytes`] | a response that waits for the peer's window | further requests of the connection wait |
-//! | [`HeaderBytes`] | large headers, until their request is over | the request is refused with 431, or the connection ends |
+//! | [`PartialBytes`] | the received part of an incomplete message | the request fails with ResourceExhausted |
+//! | [`HeldBytes`] | a response waiting for the peer's window | further requests of the connection wait |
+//! | [`HeaderBytes`] | large headers, until their request completes | the request is refused with 431, or the connection is closed |
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -18,52 +18,53 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
 use tonic::Status;
 
-/// Connections that share one [`Limits`] at the same time, unless the limit of open files leaves room for fewer. One that comes beyond
-/// it is closed at once, so that its client turns to another member.
+/// Maximum concurrent connections per [`Limits`], unless the open file limit allows fewer. Further connections are closed immediately, so
+/// that their clients try another member.
 const CONNECTIONS_MAX: usize = 50_000;
 
-/// Open files of the process that are left to everything but connections.
+/// File descriptors reserved for uses other than connections.
 const FILES_RESERVED: usize = 256;
 
-/// Ports for metrics and health get one of so many connections. Anyone may reach them, and must not take the files of peers and clients.
+/// Metrics and health ports get the connection limit divided by this. They are open to anyone, and must not use up the file descriptors
+/// that peers and clients need.
 const MONITORING_SHARE: usize = 8;
 
-/// Streams of all connections together. A request beyond it is refused with REFUSED_STREAM, which is safe to retry.
+/// Maximum streams across all connections. Further requests are refused with REFUSED_STREAM, which is safe to retry.
 const SERVER_STREAMS_MAX: usize = 262_144;
 
-/// Responses that wait for the peer's window, in bytes per connection. Beyond it the connection's further requests wait unread, and large
-/// responses unencoded.
+/// Maximum bytes per connection of responses waiting for the peer's window. Beyond it, the connection's further requests are not read and
+/// large responses are not encoded.
 pub(super) const HELD_BYTES_MAX: usize = 8 << 20;
 
-/// As above, all connections together. Beyond it a connection proceeds only while none of its own responses waits: so each gets its
-/// responses, one by one, whatever the others do.
+/// The same limit across all connections. Beyond it, a connection proceeds only while none of its own responses is waiting, so each still
+/// gets its responses one at a time, regardless of the others.
 const SERVER_HELD_BYTES_MAX: usize = 512 << 20;
 
 /// Bytes of incomplete requests, per connection. Beyond it a request is refused with ResourceExhausted.
 pub(super) const PARTIAL_BYTES_MAX: usize = 64 << 20;
 
-/// As above, all connections together.
+/// The same limit across all connections.
 const SERVER_PARTIAL_BYTES_MAX: usize = 512 << 20;
 
-/// What large headers may take, per connection, and all connections together. A connection with no more than [`HEADER_BYTES_FREE`] is not
-/// concerned, whatever the others have.
+/// Maximum memory for large headers, per connection and across all connections. A connection that uses at most [`HEADER_BYTES_FREE`] is
+/// exempt, regardless of the others.
 pub(super) const HEADER_BYTES_MAX: usize = 256 << 20;
 const SERVER_HEADER_BYTES_MAX: usize = 512 << 20;
 const HEADER_BYTES_FREE: usize = 4 << 20;
 
-/// A connection whose peer reads nothing although there is something to read is closed after this long.
+/// A connection is closed if its peer reads none of the pending data for this long.
 pub(super) const WRITE_STALL: Duration = Duration::from_secs(20);
 
-/// The part of the configuration that concerns connections.
+/// The connection settings.
 #[derive(Clone, Debug)]
 pub(crate) struct ServeOptions {
     /// Streams per connection, at most [`STREAMS_MAX`](super::transport).
     pub max_concurrent_streams: u32,
-    /// How often a peer is pinged, and how long it may take to answer; `None`: only once, at the start.
+    /// The ping interval and timeout; `None` pings only once, when the connection opens.
     pub keepalive: Option<(Duration, Option<Duration>)>,
 }
 
-/// Options and counts that a server's listeners for clients share; those for peers have others, and so have those for metrics.
+/// Options and counters shared by a group of listeners. A server has one each for clients, peers and metrics.
 pub(crate) struct Limits {
     pub(super) options: ServeOptions,
     pub(super) connections_max: usize,
@@ -73,7 +74,7 @@ pub(crate) struct Limits {
     pub(super) held_max: usize,
     pub(super) held: AtomicUsize,
     pub(super) headers: AtomicUsize,
-    /// For decompressing large requests: one at a time, because the threads for long work are few.
+    /// Large requests are decompressed one at a time, because blocking threads are scarce.
     pub(super) decompression: Arc<Semaphore>,
 }
 
@@ -113,7 +114,7 @@ impl Limits {
     }
 }
 
-/// What one connection holds; shared by its task and its calls.
+/// The resource usage of one connection; shared by its task and its calls.
 pub(super) struct ConnectionUsage {
     pub limits: Arc<Limits>,
     opened: Instant,
@@ -140,7 +141,7 @@ impl ConnectionUsage {
         })
     }
 
-    /// Records the common name in the client's certificate, which was verified.
+    /// Records the common name of the client's verified certificate.
     pub fn set_certificate(&self, name: Arc<str>) {
         let _ = self.certificate.set(name);
     }
@@ -161,7 +162,8 @@ impl ConnectionUsage {
         held == 0 || (held < HELD_BYTES_MAX && self.limits.held.load(Ordering::Relaxed) < self.limits.held_max)
     }
 
-    /// Waits until there is room. The caller has to hold its response, or to end, in the same poll: the next one in line is woken already.
+    /// Waits until there is room. The caller must hold its response, or finish, within the same poll, because the next waiter has already
+    /// been woken.
     pub async fn room(&self) {
         while !self.has_room() {
             self.released.notified().await;
@@ -169,7 +171,7 @@ impl ConnectionUsage {
         self.released.notify_one();
     }
 
-    /// Since when the socket has been full.
+    /// When the socket became full; `None` while it is writable.
     pub fn blocked_since(&self) -> Option<Instant> {
         let blocked = self.blocked.load(Ordering::Relaxed).checked_sub(1)?;
         Some(self.opened + Duration::from_millis(blocked))
@@ -180,12 +182,12 @@ impl ConnectionUsage {
         self.blocked_since().is_some_and(|since| since.elapsed() >= WRITE_STALL)
     }
 
-    /// The socket has taken bytes.
+    /// Records that the socket accepted bytes.
     pub fn note_written(&self) {
         self.blocked.store(0, Ordering::Relaxed);
     }
 
-    /// The socket is full.
+    /// Records that the socket is full.
     pub fn note_blocked(&self) {
         if self.blocked.load(Ordering::Relaxed) == 0 {
             self.blocked.store(self.opened.elapsed().as_millis() as u64 + 1, Ordering::Relaxed);
@@ -205,12 +207,12 @@ impl ConnectionUsage {
         (self.limits.streams.fetch_add(1, Ordering::Relaxed) < SERVER_STREAMS_MAX).then_some(open)
     }
 
-    /// Counts large headers, of which there are none yet.
+    /// Returns an empty counter for large headers.
     pub fn headers(self: &Arc<Self>) -> HeaderBytes {
         HeaderBytes { limits: self.limits.clone(), bytes: 0 }
     }
 
-    /// Counts an incomplete message, of which nothing has come yet.
+    /// Returns an empty counter for an incomplete message.
     pub fn partial(self: &Arc<Self>) -> PartialBytes {
         PartialBytes { usage: self.clone(), bytes: 0 }
     }
@@ -247,7 +249,7 @@ impl Drop for HeldBytes {
     }
 }
 
-/// Counts what large headers take until it is dropped.
+/// Counts the memory of large headers until it is dropped.
 pub(super) struct HeaderBytes {
     limits: Arc<Limits>,
     bytes: usize,
@@ -258,7 +260,7 @@ impl HeaderBytes {
         self.bytes
     }
 
-    /// Counts so many from now on. Returns whether that is within the limits.
+    /// Sets the count to `bytes`. Returns whether that is within the limits.
     pub fn set(&mut self, bytes: usize) -> bool {
         let all = self.limits.headers.fetch_add(bytes, Ordering::Relaxed) + bytes - self.bytes;
         self.limits.headers.fetch_sub(self.bytes, Ordering::Relaxed);
@@ -280,10 +282,10 @@ pub(super) struct PartialBytes {
 }
 
 impl PartialBytes {
-    /// Counts more.
+    /// Adds `bytes` to the count.
     ///
     /// # Errors
-    /// ResourceExhausted, if that is too much for the connection or the server.
+    /// ResourceExhausted, if the connection's or the server's limit is exceeded.
     pub fn grow(&mut self, bytes: usize) -> Result<(), Status> {
         self.bytes += bytes;
         let here = self.usage.partial.fetch_add(bytes, Ordering::Relaxed) + bytes;

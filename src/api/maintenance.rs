@@ -1,8 +1,8 @@
-//! The Maintenance service: Status, Hash, HashKV and Snapshot. Its other methods are the node's as they are.
+//! The Maintenance service: Status, Hash, HashKV and Snapshot. The other methods go directly to the node.
 //!
-//! Snapshot streams what the member has at one point of the log: to etcd's clients as [etcd does](crate::raft::transfer::etcd), to this crate's in the
-//! [format of its backups](crate::snapshot). It is made step by step, each when the client has taken the one before: a thread for long reads is occupied for the length of a step, never while the
-//! client is waited for, so that backups do not delay reads.
+//! Snapshot streams the member's state at one log position: in [etcd's format](crate::raft::transfer::etcd) to etcd's clients, and in the
+//! [backup format](crate::snapshot) to this crate's. It is produced in steps, each after the client has consumed the previous one. A
+//! blocking thread is occupied only during a step, never while waiting for the client, so that backups do not delay reads.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -24,14 +24,14 @@ use crate::throttle::Activity;
 use super::Api;
 use super::grpc::Responses;
 
-/// The header with which clients of this crate ask for a backup in its own format.
+/// The header with which this crate's clients request the native backup format.
 pub(crate) const BACKUP: &str = "quorate-backup";
 
-/// Snapshots that clients may take at the same time, over all connections. One more is refused with `too many requests`: each
-/// pins a revision, which compaction has to keep, and holds up to a step's bytes and one record.
+/// Maximum concurrent snapshots across all connections. Further requests are refused with `too many requests`: each snapshot pins a
+/// revision against compaction, and holds up to one step's bytes plus one record.
 pub(crate) const SNAPSHOTS_MAX: usize = 8;
 
-/// While clients write, a backup pauses after each step for this many times as long as the step took, so that it does not delay them. A
+/// While clients are writing, a backup pauses after each step for this multiple of the step's duration, so that it does not delay them. A
 /// backup of an idle member runs at full speed.
 const PAUSE_FACTOR: u32 = 2;
 
@@ -85,12 +85,12 @@ impl Api {
 
     pub(super) async fn snapshot(&self, headers: &HeaderMap) -> Result<Responses<SnapshotResponse>> {
         let permit = self.snapshots.clone().try_acquire_owned().map_err(|_| ApplyError::TooManyRequests)?;
-        // Nodes of the embedded mode name their cluster instead, also those of the first release.
+        // Embedded nodes, including those of the first release, send the cluster header instead.
         let is_backup = headers.contains_key(BACKUP) || headers.contains_key(CLUSTER);
         let mut backup = match is_backup {
             true => Backup::start(self.node.clone(), false).await?,
             false => {
-                // An etcd of the release before takes no other, which is what a downgrade is enabled for.
+                // The previous etcd release accepts only its own storage version; this is the purpose of enabling a downgrade.
                 let downgrade = self.downgrade_info();
                 let version = if downgrade.enabled { downgrade.target_version } else { STORAGE_VERSION.into() };
                 Backup::start_for_etcd(self.node.clone(), self.members(), version).await?
@@ -100,7 +100,7 @@ impl Api {
         let blobs = futures_util::stream::try_unfold((first, left, backup, permit), |(blob, left, mut backup, permit)| async move {
             let Some(blob) = blob else { return Ok(None) };
             let next = backup.next().await?;
-            // An estimate for a backup. Clients that stop at 0 must not do so before the end.
+            // For a backup the size is an estimate. Report 0 only at the end, because some clients stop there.
             let left = if next.is_some() { left.saturating_sub(blob.len() as u64).max(1) } else { 0 };
             let response = SnapshotResponse { blob, version: STORAGE_VERSION.into(), remaining_bytes: left, ..SnapshotResponse::default() };
             Ok(Some((response, (next, left, backup, permit))))
@@ -109,7 +109,7 @@ impl Api {
     }
 }
 
-/// What makes the chunks.
+/// The source of the chunks.
 enum Writer {
     Backup(Box<SnapshotWriter>),
     Etcd(Box<EtcdSnapshotWriter>),
@@ -131,26 +131,27 @@ impl Writer {
     }
 }
 
-/// A backup under way: everything that can be read at one revision or later, chunk by chunk.
+/// A backup in progress: yields, chunk by chunk, everything that is readable at one revision or later.
 ///
-/// It pins what it still has to read: compaction keeps that until the backup is dropped.
+/// It pins the data it has yet to read: compaction retains that data until the backup is dropped.
 pub(crate) struct Backup {
     node: Arc<Node>,
     began: Duration,
-    /// None while a step is under way, and after one was cancelled.
+    /// `None` while a step is running, and after a step was cancelled.
     writer: Option<Writer>,
-    /// Of all chunks together; for a backup an estimate.
+    /// Total size of all chunks; an estimate for the backup format.
     size: u64,
     ready: VecDeque<Bytes>,
-    /// Whether clients write, by the store's revision.
+    /// Detects client writes from changes in the store's revision.
     activity: Activity,
 }
 
 impl Backup {
-    /// Begins a backup of the state that this member has now; if `newest`, once that has all that was acknowledged before.
+    /// Starts a backup of this member's current state. With `newest`, first waits until that state includes all previously acknowledged
+    /// writes.
     ///
     /// # Errors
-    /// `Corrupt` if that is known to be wrong; `Stopped`; if `newest`, as a linearizable read.
+    /// `Corrupt` if the state is known to be corrupt; `Stopped`; with `newest`, the errors of a linearizable read.
     pub async fn start(node: Arc<Node>, newest: bool) -> Result<Backup> {
         let began = node.machine.now();
         let start = node.start_backup(newest).await?;
@@ -160,7 +161,7 @@ impl Backup {
         Ok(Backup::new(node, began, Writer::Backup(Box::new(writer)), size))
     }
 
-    /// Begins a snapshot of the state that this member has now, as etcd's, with these members, and of this version of its storage.
+    /// Starts a snapshot of this member's current state in etcd's format, with the given members and storage version.
     ///
     /// # Errors
     /// As [`start`](Self::start).
@@ -180,12 +181,12 @@ impl Backup {
         self.size
     }
 
-    /// The next chunk, of up to 64 KiB; `None` after the last, which is the checksum alone, as etcd sends it.
+    /// The next chunk, of up to 64 KiB; `None` after the last. As in etcd, the last chunk holds only the checksum.
     ///
-    /// If the future is dropped before it is ready, the backup is over: the next call fails.
+    /// Not cancel safe: if the future is dropped before it completes, the next call fails.
     ///
     /// # Errors
-    /// What reading the storage fails with, and `Stopped` when the member stops.
+    /// Storage read errors, and `Stopped` if the member stops.
     pub async fn next(&mut self) -> Result<Option<Bytes>> {
         loop {
             if let Some(chunk) = self.ready.pop_front() {
@@ -197,10 +198,10 @@ impl Backup {
                 return Ok(None);
             }
             let began = self.node.machine.now();
-            let beside_writes = self.activity.is_recent(began, self.node.store().revision());
+            let has_recent_writes = self.activity.is_recent(began, self.node.store().revision());
             let step = self.node.blocking(move || writer.step().map(|chunks| (writer, chunks))).await?;
             let (writer, chunks) = step?;
-            if !writer.is_finished() && beside_writes {
+            if !writer.is_finished() && has_recent_writes {
                 self.node.pause(PAUSE_FACTOR * self.node.machine.now().saturating_sub(began)).await?;
             }
             if writer.is_finished() {

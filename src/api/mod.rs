@@ -1,20 +1,20 @@
-//! The network interface: etcd's services on top of the node, plain HTTP, and the connections below them.
+//! The network interface: etcd's services on top of the node, plain HTTP, and the underlying connections.
 //!
-//! Each file of a service does three things only: it handles what concerns the protocol (headers, streams, limits), calls the
-//! [node](crate::node), and returns its result in etcd's form. What a request *means* is decided by the node.
+//! Each service module only handles protocol concerns (headers, streams, limits), calls the [node](crate::node), and returns the result in
+//! etcd's format. The node defines the *semantics* of a request.
 //!
 //! | modules | job |
 //! |---|---|
-//! | `limits` | what connections may hold |
-//! | `grpc/` | calls: from HTTP/2 streams to handlers, and back |
+//! | `limits` | resource limits of connections |
+//! | `grpc/` | dispatch from HTTP/2 streams to handlers, and back |
 //! | `kv`, `lease`, `watch`, `cluster`, `maintenance`, `downgrade`, `auth`, `health` | etcd's services |
-//! | `permissions` | who calls, and whether they may |
+//! | `permissions` | authentication and authorization of callers |
 //! | `services`, `peer` | the methods of the client port and of the peer port |
 //! | `http` | `/health`, `/metrics` and the like |
-//! | `gateway/` | the same services for HTTP and JSON |
+//! | `gateway/` | the same services over HTTP and JSON |
 //! | `transport/` | listeners and connections |
 //!
-//! The Lock and Election services are built on the client, and so in [`server`](crate::server).
+//! The Lock and Election services are built on the client, so they live in [`server`](crate::server).
 
 use std::sync::Arc;
 
@@ -49,25 +49,25 @@ pub(crate) use grpc::{CallInfo, Credentials, Responses, Router};
 pub(crate) use limits::{Limits, ServeOptions};
 pub(crate) use transport::{App, ConnectionThreads, Listener, Serving};
 
-/// What the services share.
+/// State shared by the services.
 #[derive(Clone)]
 pub(crate) struct Api {
     pub node: Arc<Node>,
     pub info: Arc<Info>,
-    /// Ends the streams when the server stops.
+    /// Closes the streams when the server stops.
     pub stop: tokio_util::sync::CancellationToken,
-    /// Permits for the snapshots that clients take.
+    /// Limits concurrent client snapshots.
     pub snapshots: Arc<tokio::sync::Semaphore>,
 }
 
-/// What the services report about this member, besides the node's state.
+/// Member settings that the services use in addition to the node's state.
 #[derive(Debug)]
 pub(crate) struct Info {
     pub client_urls: Vec<String>,
     pub watch_progress_interval: std::time::Duration,
 }
 
-/// The gRPC status of an error. Texts of etcd's own errors are kept to the letter: clients match on them.
+/// Converts an error to a gRPC status. The messages of etcd's own errors are kept verbatim, because clients match on them.
 pub(crate) fn status(err: Error) -> Status {
     match err {
         Error::Apply(err) => Status::new(Code::from_i32(err.code()), err.to_string()),

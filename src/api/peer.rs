@@ -23,16 +23,16 @@ use crate::proto::stream::Hello;
 
 mod admission;
 
-/// Answers the messages that nodes exchange to bootstrap a cluster, or to find it; see `proto/quorate/founding.proto`.
+/// Handles the messages that nodes exchange to bootstrap or discover a cluster; see `proto/quorate/founding.proto`.
 pub(crate) type BootstrapHandler = Arc<dyn Fn(Envelope) -> BoxFuture<'static, Result<Envelope, Status>> + Send + Sync>;
 
-/// The largest bootstrap message. Beyond it it is refused.
+/// Maximum size of a bootstrap message. Larger ones are refused.
 const BOOTSTRAP_BYTES_MAX: usize = 256 << 10;
 
 const BOOTSTRAP: &str = "quorate.founding.Founding";
 const PEER: &str = "quorate.peer.Peer";
 
-/// Expands `$then!` with the methods of the gRPC service, and the node's part and method that handle each.
+/// Expands `$then!` with each method of the gRPC service, and the node component and method that handle it.
 macro_rules! peer_methods {
     ($then:ident) => {
         $then! {
@@ -70,7 +70,7 @@ pub(crate) fn router(node: &Arc<Node>, bootstrap: Option<&BootstrapHandler>, slo
         if let Err(status) = &checked
             && let Some(unreported) = log.admit()
         {
-            // The caller goes on trying, and its log may not be read: so the cause can be found on either side.
+            // The caller keeps retrying, and its log may go unread, so log the cause on this side too.
             tracing::warn!(path, error = status.message(), unreported, "refused a call on the peer port");
         }
         checked.map(|()| Admission::Admitted(Caller::default()))
@@ -94,7 +94,7 @@ pub(crate) fn router(node: &Arc<Node>, bootstrap: Option<&BootstrapHandler>, slo
     }
 }
 
-/// Counts a request of another member. Returns that member's metrics.
+/// Counts a request from another member. Returns that member's metrics.
 fn received(node: &Node, headers: &HeaderMap, request: &impl Message) -> Option<Arc<PeerMetrics>> {
     let peer = node.counters().peers.get(unary::from_headers(headers).ok()??.from)?;
     peer.received_bytes.add(request.encoded_len() as u64);
@@ -104,7 +104,7 @@ fn received(node: &Node, headers: &HeaderMap, request: &impl Message) -> Option<
 /// Serves a node's streams. The node owns the transport, and so this handler.
 pub(crate) struct StreamHandler {
     node: Weak<Node>,
-    /// Refusals by this member, and of this member: each dial is refused again.
+    /// Rate limiters for refusals by this member and of this member, which recur on every dial.
     refusing: LogLimiter,
     refused: LogLimiter,
 }
@@ -150,7 +150,7 @@ impl Handler for StreamHandler {
         if reason != REMOVED
             && let Some(unreported) = self.refused.admit()
         {
-            tracing::warn!(peer = %format_args!("{by:x}"), error = reason, unreported, "a member refuses this one");
+            tracing::warn!(peer = %format_args!("{by:x}"), error = reason, unreported, "a peer refused a call from this member");
         }
         self.node.upgrade().inspect(|node| node.handle_refusal(reason));
     }
@@ -176,7 +176,7 @@ fn dispatch(node: Arc<Node>, method: Method, request: Bytes) -> BoxFuture<'stati
     peer_methods!(by_method)
 }
 
-/// Answers a unary call as the router would, in a simulation, which transports the bytes itself.
+/// Handles a unary call as the router would. Used by the simulation, which transports the bytes itself.
 #[cfg(feature = "simulation")]
 pub(crate) async fn serve(node: &Arc<Node>, call: crate::channel::transport::SimulatedCall) -> Result<Bytes, Status> {
     let crate::channel::transport::SimulatedCall { path, headers, message } = call;

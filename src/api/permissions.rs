@@ -1,11 +1,11 @@
-//! Who calls, and whether they may, as far as that is decided here and not where a command is applied.
+//! Identifies callers, and performs the permission checks that are not made when a command is applied.
 //!
 //! | request | needs |
 //! |---|---|
-//! | reads, puts, deletions, Txns, watches | the permission for the keys; checked by the [node](crate::node) and the [applier](crate::raft::apply) |
+//! | reads, puts, deletions, Txns, watches | key permissions; checked by [node](crate::node) and [applier](crate::raft::apply) |
 //! | leases | any user; with `keys`, and to renew or revoke one, the permission for its keys |
 //! | Authenticate, health checks | nothing |
-//! | AuthStatus | nothing, but no invalid token |
+//! | AuthStatus | nothing, but an invalid token is rejected |
 //! | Status, MemberList, listing alarms | any user |
 //! | everything else | the role `root` |
 
@@ -24,10 +24,10 @@ use crate::proto::etcdserverpb::{AlarmRequest, LeaseKeepAliveRequest, LeaseTimeT
 use super::grpc::{Admission, Credentials};
 use super::{Api, status};
 
-/// The login, for which credentials do not matter: a client may still send its old token.
+/// The login method. It ignores credentials, because a client may still send its old token.
 const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
 
-/// Finds out who makes a call. An invalid token is refused only by what needs one.
+/// Identifies the caller. An invalid token is rejected only by methods that need one.
 pub(super) fn admit(node: &Arc<Node>, path: &str, headers: &HeaderMap, certificate: Option<&Arc<str>>) -> Result<Admission, Status> {
     let is_enabled = node.machine.is_auth_enabled();
     if (!is_enabled && node.leadership.is_sole_voter()) || path == AUTHENTICATE || path.starts_with("/grpc.") {
@@ -47,10 +47,10 @@ pub(super) fn admit(node: &Arc<Node>, path: &str, headers: &HeaderMap, certifica
     }
 }
 
-/// Finds out who shows these credentials, however long it takes.
+/// Identifies the caller from its credentials, waiting as long as necessary.
 ///
 /// # Errors
-/// That this member cannot find out.
+/// If this member cannot determine the caller.
 pub(super) async fn identify(node: &Arc<Node>, credentials: Credentials) -> Result<Caller> {
     let identified = match credentials.unapplied_login(node) {
         Some(index) if !node.machine.is_auth_enabled() => Err(Unidentified::NotApplied(index)),
@@ -59,7 +59,7 @@ pub(super) async fn identify(node: &Arc<Node>, credentials: Credentials) -> Resu
     match identified {
         Ok(caller) => Ok(caller),
         Err(Unidentified::InvalidToken) => Ok(Caller::invalid()),
-        // Not on this thread, which serves all clients: one that makes up tokens would keep it busy.
+        // Verify on a blocking thread: this one serves all clients, and a client that sends forged tokens could keep it busy.
         Err(Unidentified::NotVerified) => {
             let verifying = node.clone();
             Ok(node.blocking(move || credentials.identify(&verifying, true)).await?.unwrap_or_else(|_| Caller::invalid()))
@@ -72,7 +72,8 @@ pub(super) async fn identify(node: &Arc<Node>, credentials: Credentials) -> Resu
 }
 
 impl Credentials {
-    /// The log entry with the token's login, if this member may have to catch up with it: it may not know either that authentication is enabled.
+    /// The log index of the token's login, if this member may still have to apply it. A lagging member may not know yet that authentication
+    /// is enabled, either.
     fn unapplied_login(&self, node: &Node) -> Option<u64> {
         let is_up_to_date = node.leadership.is_sole_voter() || node.leadership.is_learner();
         self.token.as_ref().filter(|_| !is_up_to_date).and_then(|token| node.users.unapplied_login(token.as_bytes()))
@@ -82,7 +83,7 @@ impl Credentials {
         node.users.identify(self.token.as_ref().map(|token| token.as_bytes()), self.certificate.as_deref(), can_wait)
     }
 
-    /// Who it is now, for a request of a stream. Its token was verified when the stream began, and that is remembered.
+    /// The current caller, for a request on a stream. The token was verified when the stream opened, and the result is cached.
     pub fn caller(&self, node: &Node) -> Result<Caller, ApplyError> {
         if self.is_refused && node.machine.is_auth_enabled() {
             return Err(ApplyError::InvalidAuthToken);

@@ -23,10 +23,10 @@ use super::grpc::{MESSAGE_OVERHEAD, Router, STREAM_STALL};
 use super::watch::{WatchService, requires_leader};
 use super::{Api, auth, kv, permissions, status};
 
-/// The start of the refusal of a call that is meant for another cluster; it was not carried out.
+/// Prefix of the error for a call addressed to another cluster. The call was not executed.
 pub(crate) const OTHER_CLUSTER: &str = "this member belongs to another cluster";
 
-/// Refuses a call that is meant for another cluster. Nodes of the embedded mode name the cluster in a header; etcd's clients do not.
+/// Refuses a call addressed to another cluster. Embedded nodes name the cluster in a header; etcd's clients do not.
 fn check_cluster(ours: u64, headers: &HeaderMap) -> Result<(), Status> {
     match headers.get(CLUSTER).and_then(|value| value.to_str().ok()) {
         Some(meant) if u64::from_str_radix(meant, 16) != Ok(ours) => {
@@ -39,7 +39,7 @@ fn check_cluster(ours: u64, headers: &HeaderMap) -> Result<(), Status> {
 /// The router of a client port. Unary requests that take longer than `slow` are logged.
 ///
 /// # Errors
-/// When the services cannot be described for reflection.
+/// If the reflection service cannot be built.
 pub(crate) fn router(api: &Api, slow: Duration, metrics: &Arc<Metrics>) -> Result<Router> {
     const KV: &str = "etcdserverpb.KV";
     const LEASE: &str = "etcdserverpb.Lease";
@@ -50,7 +50,7 @@ pub(crate) fn router(api: &Api, slow: Duration, metrics: &Arc<Metrics>) -> Resul
     let api = &Arc::new(api.clone());
     let limit = api.node.options.max_request_bytes + MESSAGE_OVERHEAD;
     let reflection = || tonic_reflection::server::Builder::configure().register_encoded_file_descriptor_set(FILE_DESCRIPTOR_SET);
-    let unusable = |err: tonic_reflection::server::Error| Error::Failed(format!("describing the services: {err}"));
+    let unusable = |err: tonic_reflection::server::Error| Error::Failed(format!("failed to build the reflection service: {err}"));
     let services = Routes::new(WatchService { api: api.clone(), max_request_bytes: limit })
         .add_service(reflection().build_v1().map_err(unusable)?)
         .add_service(reflection().build_v1alpha().map_err(unusable)?);
@@ -86,7 +86,7 @@ pub(crate) fn router(api: &Api, slow: Duration, metrics: &Arc<Metrics>) -> Resul
         .unary(LEASE, "LeaseTimeToLive", api, |api, call, request| async move {
             api.check_time_to_live(&call.caller, &request)?;
             let response = api.time_to_live(request).await?;
-            // What was read, too: this member may have been behind, and the lease may have got keys meanwhile.
+            // Also check the returned keys: this member may have been lagging, or keys may have been attached to the lease in the meantime.
             let auth = api.node.auth();
             if auth.check_admin(&call.caller).is_err() {
                 response.keys.iter().try_for_each(|key| auth.check_range(&call.caller, key, &[]))?;
@@ -132,7 +132,7 @@ pub(crate) fn router(api: &Api, slow: Duration, metrics: &Arc<Metrics>) -> Resul
             api.check_known(&call.caller)?;
             Ok::<_, Error>(api.status_now())
         })
-        // As etcd's, the responses of Defragment and MoveLeader have no header.
+        // As in etcd, the responses of Defragment and MoveLeader have no header.
         .unary(MAINTENANCE, "Defragment", api, |api, call, _: DefragmentRequest| async move {
             api.check_admin(&call.caller)?;
             api.node.background().defragment().await.map(|()| DefragmentResponse::default())
@@ -174,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_call_for_another_cluster_is_refused() {
+    fn call_for_another_cluster_is_refused() {
         let checked = |meant: Option<&'static str>| {
             let mut headers = HeaderMap::new();
             if let Some(meant) = meant {

@@ -1,4 +1,4 @@
-//! What the tests of this folder share: a server on a loopback port with a few methods, and a bare HTTP/2 client.
+//! Shared test helpers: a server on a loopback port with a few methods, and a bare HTTP/2 client.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -27,18 +27,18 @@ use crate::proto::etcdserverpb::{
 };
 use crate::proto::{EncodedKv, KeyValue};
 
-/// The largest message that the test server takes.
+/// The largest message that the test server accepts.
 pub const LIMIT: usize = 2 << 20;
 
-/// What takes longer is logged.
+/// Requests slower than this are logged.
 pub const SLOW: Duration = Duration::from_millis(300);
 
 /// The state of the test server's handlers.
 #[derive(Default)]
 pub struct State {
-    /// Handlers that were begun and dropped before they were done.
+    /// Handlers that were dropped before they completed.
     pub dropped: AtomicUsize,
-    /// Chunks of streamed answers that were made.
+    /// Chunks produced for streamed responses.
     pub chunks: AtomicUsize,
     pub alarms: std::sync::Mutex<Vec<i32>>,
     pub leaderless: AtomicBool,
@@ -70,7 +70,7 @@ impl Checks for State {
     }
 }
 
-/// Counts when it is dropped.
+/// Increments [`State::dropped`] on drop.
 struct Dropped(Arc<State>);
 
 impl Drop for Dropped {
@@ -79,7 +79,7 @@ impl Drop for Dropped {
     }
 }
 
-/// Answers with the key and the value it was sent. Keys say what else is to happen: `error`, `hang`, `token`, `later`, `mib`.
+/// Echoes the key and value. These keys trigger special behaviour: `error`, `hang`, `token`, `later`, `mib`.
 async fn put(state: Arc<State>, call: CallInfo, request: PutRequest) -> Result<PutResponse, Status> {
     let headers = call.headers;
     match &request.key[..] {
@@ -101,7 +101,8 @@ async fn put(state: Arc<State>, call: CallInfo, request: PutRequest) -> Result<P
     Ok(PutResponse { header: None, prev_kv: Some(EncodedKv::encode(&kv)) })
 }
 
-/// Answers with `limit` pairs of 1 KiB, or 1 MiB for the key `mib`, streamed; `count` is announced too large for the key `lie`, and the key `fail` breaks off.
+/// Streams `limit` pairs of 1 KiB, or of 1 MiB for the key `mib`. The key `lie` announces too large a length, and the key `fail` fails
+/// midway.
 async fn range(state: Arc<State>, _: CallInfo, request: RangeRequest) -> Result<MaybeStreamed<RangeResponse>, Status> {
     use prost::Message;
     if request.key.is_empty() {
@@ -115,7 +116,7 @@ async fn range(state: Arc<State>, _: CallInfo, request: RangeRequest) -> Result<
     let fail = &request.key[..] == b"fail";
     let chunks = futures_util::stream::iter(0..count).map(move |at| {
         state.chunks.fetch_add(1, Ordering::Relaxed);
-        if fail && at == 3 { Err(Status::data_loss("it is gone")) } else { Ok(one.clone()) }
+        if fail && at == 3 { Err(Status::data_loss("simulated data loss")) } else { Ok(one.clone()) }
     });
     Ok(MaybeStreamed::Streamed(Streamed { len, chunks: chunks.boxed() }))
 }
@@ -124,7 +125,7 @@ async fn txn(_: Arc<State>, _: CallInfo, _: TxnRequest) -> Result<TxnResponse, S
     Ok(TxnResponse::default())
 }
 
-/// A renewal whose TTL is the id; none for 0, and an endless one for -1.
+/// Responds with the id as the TTL. Fails for id 0, and hangs for id -1.
 async fn keep_alive(state: Arc<State>, _: Arc<Credentials>, request: LeaseKeepAliveRequest) -> Result<LeaseKeepAliveResponse, Status> {
     match request.id {
         0 => Err(Status::not_found("no lease")),
@@ -137,10 +138,10 @@ async fn keep_alive(state: Arc<State>, _: Arc<Credentials>, request: LeaseKeepAl
 }
 
 async fn delete(_: Arc<State>, _: CallInfo, _: DeleteRangeRequest) -> Result<DeleteRangeResponse, Status> {
-    panic!("a handler's bug")
+    panic!("simulated handler bug")
 }
 
-/// Answers each request of a watch with its own bytes' number; endless ones for an empty request.
+/// Responds to each watch request with its position in the stream; `created` is set unless the request is empty.
 struct Echo;
 
 #[tonic::async_trait]
@@ -156,7 +157,7 @@ impl Watch for Echo {
     }
 }
 
-/// Answers with messages of 1 KiB without end.
+/// Responds with an endless stream of 1 KiB messages.
 async fn endless(state: Arc<State>, _: CallInfo, _: PutRequest) -> Result<Responses<PutResponse>, Error> {
     let dropped = Dropped(state);
     let responses = futures_util::stream::repeat_with(move || {
@@ -217,17 +218,17 @@ impl TestServer {
         send.ready().await.unwrap()
     }
 
-    /// Waits until a condition holds; a test that waits for ever has failed.
-    pub async fn until(&self, what: impl Fn(&Self) -> bool) {
-        while !what(self) {
+    /// Waits until a condition holds. If it never does, the test hangs.
+    pub async fn until(&self, condition: impl Fn(&Self) -> bool) {
+        while !condition(self) {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     }
 
-    /// As above, with a clock that jumps ahead whenever there is nothing to do.
-    pub async fn until_later(&self, what: impl Fn(&Self) -> bool) {
+    /// Like [`until`](Self::until), with a paused clock that advances whenever the runtime is idle.
+    pub async fn until_later(&self, condition: impl Fn(&Self) -> bool) {
         tokio::time::pause();
-        while !what(self) {
+        while !condition(self) {
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
         tokio::time::resume();
@@ -246,7 +247,7 @@ pub fn message(message: &impl prost::Message) -> Bytes {
     bytes.freeze()
 }
 
-/// An answer as it came.
+/// A raw response.
 #[derive(Debug)]
 pub struct Answer {
     pub code: u16,
@@ -280,8 +281,8 @@ pub async fn post(send: &SendRequest<Bytes>, request: http::request::Builder, fr
                         return;
                     }
                 }
-                let piece = frame.split_to(stream.capacity().min(frame.len()));
-                let _ = stream.send_data(piece, at == last && frame.is_empty());
+                let chunk = frame.split_to(stream.capacity().min(frame.len()));
+                let _ = stream.send_data(chunk, at == last && frame.is_empty());
                 if frame.is_empty() {
                     break;
                 }
@@ -326,7 +327,7 @@ pub mod raw {
         [&len[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
     }
 
-    /// The preface, and settings: number and value.
+    /// The preface and a SETTINGS frame with the given ids and values.
     pub fn hello(settings: &[(u16, u32)]) -> Vec<u8> {
         let payload: Vec<u8> = settings.iter().flat_map(|(id, value)| [&id.to_be_bytes()[..], &value.to_be_bytes()].concat()).collect();
         [PREFACE, &frame(SETTINGS, 0, 0, &payload)].concat()
@@ -338,7 +339,7 @@ pub mod raw {
         [&[0x83, 0x86, 0x04, path.len() as u8][..], path.as_bytes(), &[0x0f, 0x10, kind.len() as u8], kind.as_bytes()].concat()
     }
 
-    /// Cuts received bytes into frames: kind and payload of each whole one.
+    /// Splits received bytes into frames. Returns the kind and payload of each complete frame.
     pub fn frames(mut bytes: &[u8]) -> Vec<(u8, Vec<u8>)> {
         let mut frames = Vec::new();
         while let [a, b, c, kind, _, _, _, _, _, rest @ ..] = bytes {

@@ -1,10 +1,10 @@
-//! The Watch service: one stream in each direction, any number of watches on it.
+//! The Watch service: one bidirectional stream that carries any number of watches.
 //!
-//! The stream is a state machine without a task of its own. When the connection can take a message, the stream is polled: it handles the
-//! client's requests, and then returns the next response of its [`Session`]. A client that does not read is not polled, and falls behind in
-//! its session alone.
+//! The stream is a state machine without a task of its own. It is polled when the connection can accept a message: it handles the client's
+//! requests, then returns the next response of its [`Session`]. The stream of a client that does not read is not polled, and only its own
+//! session falls behind.
 //!
-//! Responses are encoded by hand into the frame: a head for this watch, and the events' bytes that all watchers share.
+//! Responses are encoded by hand: a per-watch head, followed by the encoded events, which all watchers share.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -31,19 +31,18 @@ use crate::proto::etcdserverpb::{WatchRequest, WatchResponse};
 use super::grpc::Credentials;
 use super::{Api, status};
 
-/// Responses that may wait in a session before the client's next request is read. Beyond it the client has to read responses
-/// first: requests wait in the connection, and in the end at the client.
+/// Maximum responses queued in a session before the client's next request is read. Beyond it, the client has to read responses first: its
+/// requests wait in the connection, and eventually in the client.
 const BACKLOG_MAX: usize = 128;
 
-/// Bytes of a request in a stream that may be compressed. tonic decompresses on the connection's thread, which runs Raft as well, and keeps
-/// the buffer as long as the stream lasts.
+/// Maximum request size on a stream that may be compressed. tonic decompresses on the connection's thread, which also runs Raft, and keeps
+/// the buffer for the life of the stream.
 const COMPRESSED_REQUEST_MAX: usize = 64 << 10;
 
-/// Extra delay of a periodic progress response, in percent of the interval at most, so that those of many streams do not
-/// all come at once.
+/// Maximum jitter added to the progress interval, in percent, so that many streams do not all send their progress responses at once.
 const PROGRESS_JITTER_PERCENT: u32 = 10;
 
-/// A client that requires a leader gets an error when so many checks in a row, an election timeout apart, have found none, as in etcd.
+/// As in etcd, a client that requires a leader gets an error after this many consecutive checks, an election timeout apart, find no leader.
 const LEADERLESS_CHECKS: u32 = 3;
 
 /// Whether the client wants an error when this member knows no leader.
@@ -52,8 +51,8 @@ pub(super) fn requires_leader(headers: &HeaderMap) -> bool {
 }
 
 impl Api {
-    /// Returns why a stream that may last for ever has to end: because the server stops or, if the client requires a leader, because there has been
-    /// none for [`LEADERLESS_CHECKS`] election timeouts.
+    /// Resolves to an error when a long-lived stream must be closed: the server is stopping, or the client requires a leader and there has
+    /// been none for [`LEADERLESS_CHECKS`] election timeouts.
     pub(super) fn stream_end(&self, headers: &HeaderMap) -> SendFuture<'static, Error> {
         let (node, stop, requires_leader) = (self.node.clone(), self.stop.clone(), requires_leader(headers));
         let leaderless = async move {
@@ -76,7 +75,7 @@ impl Api {
     }
 }
 
-/// A response on its way to the wire.
+/// A response that is ready to be written.
 pub(crate) struct Frame {
     head: WatchResponse,
     bodies: Vec<Bytes>,
@@ -113,11 +112,11 @@ impl Encoder for WatchEncoder {
     }
 }
 
-/// The service, as tonic wants it.
+/// The tonic service.
 #[derive(Clone)]
 pub(crate) struct WatchService {
     pub api: Arc<Api>,
-    /// Bytes that a request may have.
+    /// Maximum size of a request, in bytes.
     pub max_request_bytes: usize,
 }
 
@@ -177,7 +176,7 @@ impl StreamingService<WatchRequest> for Open {
     }
 }
 
-/// Ticks from the next period on.
+/// An interval whose first tick is one period from now.
 fn ticks(period: Duration) -> Interval {
     let mut ticks = interval_at(tokio::time::Instant::now() + period, period);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -217,7 +216,7 @@ impl WatchStream {
         }
     }
 
-    /// Encodes the events of an answer: here, or if that takes long, on a thread that may wait for the disk.
+    /// Encodes the events of an answer: inline or, if that would be slow, on a blocking thread, which may wait for the disk.
     fn encode(&mut self, answer: WatchAnswer) -> Result<Option<Frame>, Status> {
         if !answer.is_long() {
             let bodies = answer.bodies(self.session.store()).map_err(status)?;
@@ -261,12 +260,12 @@ impl Stream for WatchStream {
             match requests.poll_next_unpin(cx) {
                 Poll::Ready(Some(Ok(request))) => this.take(request),
                 Poll::Ready(Some(Err(err))) => return Poll::Ready(Some(Err(err))),
-                // The client may still listen: its watches go on, as in etcd.
+                // The client may still be reading: its watches continue, as in etcd.
                 Poll::Ready(None) => this.requests = None,
                 Poll::Pending => break,
             }
         }
-        // Not while there is something to send: a client that reads slowly would find more and more of it.
+        // Skip this while responses are pending, or progress notifications would pile up for a slow reader.
         if this.session.backlog() == 0
             && let Some(progress) = &mut this.progress
             && progress.poll_tick(cx).is_ready()
@@ -284,7 +283,7 @@ impl Stream for WatchStream {
                 return Poll::Ready(Some(frame));
             }
         }
-        // Again, now that a change would wake this task.
+        // Check again, now that the waker is registered.
         if this.node.is_quarantined() {
             return Poll::Ready(Some(Err(status(ApplyError::Corrupt.into()))));
         }

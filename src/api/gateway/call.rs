@@ -1,20 +1,21 @@
-//! One gRPC call to this server itself, over a connection that exists for this call alone.
+//! A gRPC call to this same server, over a dedicated connection.
 //!
-//! The connection is a pipe in memory. One end is served as any client's connection is, so that limits, metrics and authentication are the
-//! same; the other is an HTTP/2 client:
+//! The connection is an in-memory pipe. One end is served like any client connection, so the same limits, metrics and authentication apply;
+//! the other end is an HTTP/2 client:
 //!
 //! ```text
 //! Call -- h2 client ==== pipe ==== transport::serve_pipe -- Router -- handler
 //!   \________________________________/
-//!     the driver: runs whenever the caller waits for a response, and at no other time
+//!     the driver: runs only while the caller waits for a response
 //! ```
 //!
-//! There is a pipe for each call, and not one for all, because then nothing has to be looked after: calls cannot hold each other up,
-//! nothing reconnects, and to drop a [`Call`] is to end all that belongs to it. The price is a handshake in memory for each call.
+//! Each call has its own pipe, so there is no shared connection to manage: calls cannot block each other, nothing reconnects, and dropping
+//! a [`Call`] releases all its resources. The cost is one in-memory handshake per call.
 //!
 //! # Invariants
-//! - No task is spawned. A caller that does not ask for the next response holds back the handler, as a client that does not read does.
-//! - A response has [`RESPONSE_MAX`] bytes at most, and is counted until it is printed
+//! - No task is spawned. A caller that does not poll for the next response applies backpressure to the handler, like a client that does not
+//!   read.
+//! - A response is at most [`RESPONSE_MAX`] bytes, and counts against the memory limits until it is serialized
 //!   ([`PartialBytes`](super::super::limits::PartialBytes)).
 
 use std::convert::Infallible;
@@ -35,20 +36,20 @@ use super::super::grpc::{PREFIX, Router};
 use super::super::limits::{ConnectionUsage, PartialBytes};
 use super::super::transport::serve_pipe;
 
-/// Bytes of one response. To print it takes a multiple of that, above all if it has many short keys. Beyond it the call fails with
-/// ResourceExhausted.
+/// Maximum size of one response. Serializing it takes several times as much memory, especially with many short keys. A larger response
+/// fails the call with ResourceExhausted.
 pub(super) const RESPONSE_MAX: usize = 16 << 20;
 
-/// Bytes under way in each direction of a pipe.
+/// Bytes in flight in each direction of a pipe.
 const PIPE_BYTES: usize = 64 << 10;
 
-/// What the server may send before it is read.
+/// Flow control window: the bytes that the server may send ahead of the reader.
 const WINDOW: u32 = 256 << 10;
 
-/// Both ends of a pipe, and what sends the request. It never ends: when the connection does, the response says so.
+/// Drives both ends of a pipe and sends the request. It never completes: a closed connection surfaces in the response.
 type Driver = Pin<Box<dyn Future<Output = Infallible> + Send>>;
 
-/// A call that was begun.
+/// A call in flight.
 pub(super) struct Call {
     driver: Driver,
     state: State,
@@ -58,25 +59,25 @@ pub(super) struct Call {
 enum State {
     Head(ResponseFuture),
     Body(Replies),
-    Over,
+    Done,
 }
 
 /// The messages of a response.
 struct Replies {
     body: RecvStream,
-    /// What has come of a message, and how it is counted.
+    /// The part of a message received so far, and its memory accounting.
     buf: BytesMut,
     partial: PartialBytes,
 }
 
-/// A message of a response. It remains counted until it is dropped: it may have to wait before it is printed.
+/// A response message. It stays counted until dropped, because it may have to wait to be serialized.
 pub(super) struct Reply {
     pub message: Bytes,
     _counted: PartialBytes,
 }
 
 impl Call {
-    /// Calls a method. `send` sends the request; it runs beside the call.
+    /// Calls a method. `send` sends the request, and runs concurrently with the call.
     ///
     /// # Errors
     /// ResourceExhausted, if the server has too many connections: a call counts as one.
@@ -93,12 +94,12 @@ impl Call {
         if usage.limits.connections() >= usage.limits.connections_max {
             return Err(Status::resource_exhausted("etcdserver: too many requests"));
         }
-        let broken = |err: &dyn std::fmt::Display| Status::internal(format!("calling {path}: {err}"));
+        let broken = |err: &dyn std::fmt::Display| Status::internal(format!("failed to call {path}: {err}"));
         let (near, far) = tokio::io::duplex(PIPE_BYTES);
         let served = Box::pin(serve_pipe(far, usage.limits.clone(), router));
         let mut builder = h2::client::Builder::new();
         builder.initial_window_size(WINDOW).initial_connection_window_size(WINDOW).enable_push(false);
-        // It only writes, and there is room for that.
+        // The handshake only writes, and fits in the pipe's buffer.
         let (mut client, connection) = builder.handshake(near).await.map_err(|err| broken(&err))?;
         let mut request = Request::new(());
         *request.method_mut() = http::Method::POST;
@@ -120,9 +121,9 @@ impl Call {
     /// # Errors
     /// The status of a call that has failed.
     pub async fn next(&mut self) -> Result<Option<Reply>, Status> {
-        let next = beside(&mut self.driver, self.state.next(&self.usage)).await;
+        let next = drive(&mut self.driver, self.state.next(&self.usage)).await;
         if !matches!(next, Ok(Some(_))) {
-            self.state = State::Over;
+            self.state = State::Done;
         }
         next
     }
@@ -131,8 +132,8 @@ impl Call {
 impl State {
     async fn next(&mut self, usage: &Arc<ConnectionUsage>) -> Result<Option<Reply>, Status> {
         if let State::Head(response) = self {
-            let (head, body) = response.await.map_err(broken_off)?.into_parts();
-            // An error that came before any message is in the headers.
+            let (head, body) = response.await.map_err(interrupted)?.into_parts();
+            // An error that precedes all messages is sent in the headers.
             if let Some(status) = Status::from_header_map(&head.headers) {
                 return finished(status);
             }
@@ -162,13 +163,13 @@ impl Replies {
                 }
             }
             let Some(data) = self.body.data().await else { break };
-            let data = data.map_err(broken_off)?;
+            let data = data.map_err(interrupted)?;
             let _ = self.body.flow_control().release_capacity(data.len());
             self.partial.grow(data.len())?;
             self.buf.extend_from_slice(&data);
         }
-        let trailers = self.body.trailers().await.map_err(broken_off)?;
-        finished(trailers.and_then(|trailers| Status::from_header_map(&trailers)).unwrap_or_else(|| broken_off("it has no status")))
+        let trailers = self.body.trailers().await.map_err(interrupted)?;
+        finished(trailers.and_then(|trailers| Status::from_header_map(&trailers)).unwrap_or_else(|| interrupted("the response has no status")))
     }
 }
 
@@ -176,19 +177,19 @@ fn finished(status: Status) -> Result<Option<Reply>, Status> {
     if status.code() == Code::Ok { Ok(None) } else { Err(status) }
 }
 
-fn broken_off(err: impl std::fmt::Display) -> Status {
-    Status::unavailable(format!("the call was broken off: {err}"))
+fn interrupted(err: impl std::fmt::Display) -> Status {
+    Status::unavailable(format!("the call was interrupted: {err}"))
 }
 
-/// Runs a future, and the driver beside it.
-async fn beside<T>(driver: &mut Driver, future: impl Future<Output = T>) -> T {
+/// Polls a future together with the driver.
+async fn drive<T>(driver: &mut Driver, future: impl Future<Output = T>) -> T {
     let mut future = pin!(future);
     poll_fn(|cx| {
         if let Poll::Ready(done) = future.as_mut().poll(cx) {
             return Poll::Ready(done);
         }
         let _ = driver.as_mut().poll(cx);
-        // What it has done may be what the future waits for.
+        // The driver's progress may have unblocked the future.
         future.as_mut().poll(cx)
     })
     .await

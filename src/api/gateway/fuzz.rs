@@ -9,11 +9,12 @@ use super::values::Values;
 
 static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| routes().expect("the routes are built in").values().cloned().collect());
 
-/// A body has the same values however it is cut, valid JSON is one of them, and any of them is converted or refused.
+/// Checks that a body yields the same values however it is chunked, that valid JSON yields exactly one, and that each value is either
+/// converted or rejected.
 pub fn json_gateway(input: &[u8]) {
-    let [route, piece, body @ ..] = input else { return };
+    let [route, chunk, body @ ..] = input else { return };
     let whole = split(body, usize::MAX);
-    assert_eq!(whole, split(body, usize::from(*piece) + 1));
+    assert_eq!(whole, split(body, usize::from(*chunk) + 1));
     if serde_json::from_slice::<serde_json::Value>(body).is_ok() {
         assert_eq!(whole.as_ref().map(Vec::len), Ok(1));
     }
@@ -22,10 +23,10 @@ pub fn json_gateway(input: &[u8]) {
     }
 }
 
-fn split(body: &[u8], piece: usize) -> Result<Vec<Bytes>, String> {
+fn split(body: &[u8], chunk: usize) -> Result<Vec<Bytes>, String> {
     let (mut values, mut found) = (Values::default(), Vec::new());
-    for piece in body.chunks(piece) {
-        values.push(piece);
+    for chunk in body.chunks(chunk) {
+        values.push(chunk);
         while let Some(value) = values.next()? {
             found.push(value);
         }

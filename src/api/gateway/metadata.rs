@@ -1,4 +1,4 @@
-//! The headers of a request as gRPC metadata.
+//! Converts HTTP request headers to gRPC metadata.
 //!
 //! | header | metadata |
 //! |---|---|
@@ -6,7 +6,7 @@
 //! | `Grpc-Metadata-NAME` | `NAME`, such as `hasleader`, `token` |
 //! | `Grpc-Timeout` | the call's deadline |
 //!
-//! etcd passes on more of them, which its services do not read.
+//! etcd forwards more headers, but its services do not read them.
 
 use http::header::{AUTHORIZATION, CONNECTION, HOST, TRANSFER_ENCODING, UPGRADE, USER_AGENT};
 use http::{HeaderMap, HeaderName, HeaderValue};
@@ -16,7 +16,7 @@ const PREFIX: &str = "grpc-metadata-";
 const TIMEOUT: &str = "grpc-timeout";
 
 /// # Errors
-/// InvalidArgument for a timeout that is none.
+/// InvalidArgument for a malformed timeout.
 pub(super) fn metadata(headers: &HeaderMap) -> Result<HeaderMap, Status> {
     let mut metadata = HeaderMap::new();
     for (name, value) in headers {
@@ -37,7 +37,7 @@ pub(super) fn metadata(headers: &HeaderMap) -> Result<HeaderMap, Status> {
     Ok(metadata)
 }
 
-/// Whether a name belongs to the connection or to gRPC itself. A client cannot set these by a header, as in Go's client.
+/// Whether a name is reserved for the connection or for gRPC itself. As in Go's client, these cannot be set through a header.
 fn is_reserved(name: &str) -> bool {
     let of_connection = [CONNECTION, HOST, TRANSFER_ENCODING, UPGRADE, USER_AGENT];
     name.starts_with("grpc-")
@@ -45,7 +45,7 @@ fn is_reserved(name: &str) -> bool {
         || of_connection.iter().any(|reserved| reserved == name)
 }
 
-/// A timeout in the form that gRPC allows: eight digits. `Some(None)`: zero, which means none here.
+/// Normalizes a timeout to the eight digits that gRPC allows. Returns `Some(None)` for zero, which means no timeout here.
 fn timeout(value: &HeaderValue) -> Option<Option<HeaderValue>> {
     const UNITS: [(char, u64); 6] = [('n', 1000), ('u', 1000), ('m', 1000), ('S', 60), ('M', 60), ('H', u64::MAX)];
     let text = value.to_str().ok()?;
@@ -55,7 +55,7 @@ fn timeout(value: &HeaderValue) -> Option<Option<HeaderValue>> {
     if amount == 0 {
         return Some(None);
     }
-    // One that has passed is the shortest that there is.
+    // A negative timeout has already expired: clamp it to zero.
     let mut amount = u64::try_from(amount).unwrap_or(0);
     while amount > 99_999_999 {
         let (_, next) = UNITS.get(at)?;
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_passed_on() {
+    fn forwards_only_allowed_headers() {
         let headers = [
             ("authorization", "secret"),
             ("grpc-metadata-hasleader", "true"),
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn timeouts_get_eight_digits() {
+    fn timeouts_are_normalized_to_eight_digits() {
         let of = |value: &str| of(&[("grpc-timeout", value)]);
         for (value, expected) in [("1m", "1m"), ("123456789n", "123456u"), ("-3S", "0S"), ("9223372036854775807n", "2562047H")] {
             assert_eq!(of(value).unwrap(), [format!("grpc-timeout: {expected}")]);

@@ -1,12 +1,12 @@
-//! The JSON gateway: etcd's API for those who have no gRPC, only HTTP and JSON.
+//! The JSON gateway: etcd's API over HTTP and JSON, for clients without gRPC.
 //!
 //! ```text
 //! $ curl -d '{"key":"Zm9v","value":"YmFy"}' http://127.0.0.1:2379/v3/kv/put
 //! {"header":{"cluster_id":"14841639068965178418","member_id":"10276657743932975437","revision":"2","raft_term":"2"}}
 //! ```
 //!
-//! Each request becomes a gRPC call to this server itself ([`call`]), so that what a method does, who may call it and how it is counted is
-//! decided in one place. Here is only what surrounds that:
+//! Each request becomes a gRPC call to this same server ([`call`]), so a method's behaviour, authorization and metrics are defined in one
+//! place. This module only translates:
 //!
 //! ```text
 //! POST /v3/kv/put  ->  routes: the method  ->  values: the body's JSON  ->  PutRequest  ->  call
@@ -15,25 +15,24 @@
 //!
 //! | | |
 //! |---|---|
-//! | errors | `{"code":3,"message":"etcdserver: key is not provided"}`, with the HTTP status that belongs to the code |
-//! | streams of responses | `{"result":..}`, one a line, and `{"error":..}` at the end of one that fails |
-//! | streams of requests | JSON values, one after the other. An invalid one ends the requests, not the responses |
+//! | errors | `{"code":3,"message":"etcdserver: key is not provided"}`, with the HTTP status that corresponds to the code |
+//! | response streams | one `{"result":..}` per line, and a final `{"error":..}` if the stream fails |
+//! | request streams | consecutive JSON values. An invalid value closes the request stream, but not the response stream |
 //! | headers | [`metadata`] |
 //! | WebSocket | [`websocket`] |
 //!
-//! Answers are those of etcd 3.7 to the byte. Only the space behind commas, which etcd prints in some builds and not in others, is never
-//! there.
+//! Responses match etcd 3.7 byte for byte, except that there is never a space after a comma (some etcd builds print one).
 //!
 //! # Invariants
-//! - A request's value has no more bytes than the largest message has in base64, and is counted while it comes ([`requests`]).
-//! - A response of some size waits for its turn: as long as the connection has no room for it, it is not printed. Large messages, of requests
-//!   too, are converted one at a time, on a thread where they hold up nobody.
-//! - When a client goes away, its call ends.
+//! - A request value is limited to the base64 size of the largest message, and is counted while it is received ([`requests`]).
+//! - A large response is not serialized until the connection has room for it. Large requests and responses are converted one at a time on a
+//!   blocking thread, so they do not delay other work.
+//! - A call is cancelled when its client disconnects.
 //!
 //! # Caveats
-//! - A response of more than [`RESPONSE_MAX`](call::RESPONSE_MAX) bytes is refused: ask for less with `limit`, or by gRPC.
-//! - A call costs more than by gRPC: its messages are converted, and pass a second connection.
-//! - The text of an error about a value of the wrong type is another one than etcd's.
+//! - A response of more than [`RESPONSE_MAX`](call::RESPONSE_MAX) bytes is rejected: request less with `limit`, or use gRPC.
+//! - A call costs more than over gRPC: its messages are converted and pass through a second connection.
+//! - The error message for a value of the wrong type differs from etcd's.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -69,40 +68,40 @@ use requests::Requests;
 use routes::Route;
 pub(super) use websocket::upgrade;
 
-/// What JSON may add to a message besides base64: names, numbers, space.
+/// Allowance for JSON overhead other than base64: field names, numbers and whitespace.
 const JSON_OVERHEAD: usize = 64 << 10;
 
-/// Messages up to this size are converted at once. Larger ones could delay other connections, and Raft, and go to another thread.
-const CONVERT_AT_ONCE_MAX: usize = 64 << 10;
+/// Messages up to this size are converted inline. Larger ones could delay other connections and Raft, so they go to a blocking thread.
+const CONVERT_INLINE_MAX: usize = 64 << 10;
 
-/// Printed bytes for each byte of a message, roughly: base64, names, numbers in decimal.
-const PRINTED: usize = 2;
+/// Approximate JSON bytes per byte of a message, due to base64, field names and decimal numbers.
+const JSON_EXPANSION: usize = 2;
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
-/// The metadata of a response, of which there is no more than that.
+/// The only metadata that a response carries.
 const METADATA: (HeaderName, HeaderValue) =
     (HeaderName::from_static("grpc-metadata-content-type"), HeaderValue::from_static("application/grpc"));
 
-/// Answers the paths below `/v3/`.
+/// Serves the paths under `/v3/`.
 pub(crate) struct Gateway {
     routes: &'static BTreeMap<&'static str, Route>,
     router: Arc<Router>,
-    /// Bytes of a request's value.
+    /// Maximum size of a request value, in bytes.
     limit: usize,
-    /// For converting large messages.
-    turns: Arc<Semaphore>,
+    /// Limits concurrent conversions of large messages.
+    permits: Arc<Semaphore>,
 }
 
 impl Gateway {
     /// # Errors
-    /// When the methods cannot be described.
+    /// If a method descriptor cannot be loaded.
     pub fn new(router: Arc<Router>, max_request_bytes: usize) -> Result<Self> {
         let limit = (max_request_bytes + MESSAGE_OVERHEAD) / 3 * 4 + JSON_OVERHEAD;
-        Ok(Gateway { routes: routes::routes()?, router, limit, turns: Arc::new(Semaphore::new(1)) })
+        Ok(Gateway { routes: routes::routes()?, router, limit, permits: Arc::new(Semaphore::new(1)) })
     }
 
-    /// The gateway's form of a path, if it is one of its paths. That of etcd 3.3, which began with `/v3beta/`, is one.
+    /// Returns the canonical form of a gateway path, or `None` for any other path. etcd 3.3's `/v3beta/` prefix is also accepted.
     pub(super) fn path(path: &str) -> Option<Cow<'_, str>> {
         match path.strip_prefix("/v3beta/") {
             Some(rest) => Some(format!("/v3/{rest}").into()),
@@ -110,7 +109,7 @@ impl Gateway {
         }
     }
 
-    /// Answers a request for a path that [`path`](Self::path) has returned.
+    /// Handles a request for a path returned by [`path`](Self::path).
     pub(super) async fn answer(&self, path: &str, request: Request<RequestBody>, usage: &Arc<ConnectionUsage>) -> Response<ResponseBody> {
         if let Some(clean) = clean(path) {
             return moved(&clean);
@@ -132,41 +131,41 @@ impl Gateway {
         let mut requests = Requests::new(body, self.limit, usage);
         let path = route.grpc_path();
         if route.takes_stream() {
-            let (route, turns, used) = (route.clone(), self.turns.clone(), usage.clone());
-            return Call::start(self.router.clone(), usage, &path, metadata, |send| forward(turns, route, requests, used, send)).await;
+            let (route, permits, used) = (route.clone(), self.permits.clone(), usage.clone());
+            return Call::start(self.router.clone(), usage, &path, metadata, |send| forward(permits, route, requests, used, send)).await;
         }
         // As in etcd, an empty body is an empty message, and what follows the first value is ignored.
         let json = requests.next(false).await?.unwrap_or_else(|| Bytes::from_static(b"{}"));
-        let message = encode(&self.turns, route, json, usage).await?;
+        let message = encode(&self.permits, route, json, usage).await?;
         let send = |mut send: SendStream<Bytes>| async move {
-            // An error shows in the response.
+            // A send error surfaces in the response.
             let _ = send.send_data(message, true);
         };
         Call::start(self.router.clone(), usage, &path, metadata, send).await
     }
 
-    /// Answers with the call's only message.
+    /// Responds with the call's single message.
     async fn message(&self, route: &Route, mut call: Call, usage: &Arc<ConnectionUsage>) -> Result<Response<ResponseBody>, Status> {
         let reply = call.next().await?.ok_or_else(|| Status::internal("the call has no response"))?;
         // The status comes last.
         while call.next().await?.is_some() {}
         drop(call);
         let mut held = None;
-        if reply.message.len() > CONVERT_AT_ONCE_MAX {
+        if reply.message.len() > CONVERT_INLINE_MAX {
             usage.room().await;
-            held = Some(usage.hold(reply.message.len() * PRINTED));
+            held = Some(usage.hold(reply.message.len() * JSON_EXPANSION));
         }
-        let json = print(&self.turns, route, reply).await?;
+        let json = print(&self.permits, route, reply).await?;
         let mut response = Response::new(ResponseBody::Whole { bytes: json.into(), held });
         response.headers_mut().insert(CONTENT_TYPE, JSON);
         response.headers_mut().extend([METADATA]);
         Ok(response)
     }
 
-    /// Answers with the call's messages as they come. The head waits for the first, since its status may be an error.
+    /// Streams the call's messages as they arrive. The response head waits for the first one, because the status may be an error.
     async fn stream(&self, route: &Route, mut call: Call) -> Response<ResponseBody> {
-        let turns = self.turns.clone();
-        let first = match next_line(&turns, route, &mut call).await {
+        let permits = self.permits.clone();
+        let first = match next_line(&permits, route, &mut call).await {
             Some(Ok(line)) => line,
             Some(Err(status)) => {
                 let mut response = Response::new(ResponseBody::whole(error_line(&status)));
@@ -176,10 +175,10 @@ impl Gateway {
             }
             None => return Response::new(ResponseBody::whole(Bytes::new())),
         };
-        let rest = stream::unfold(Some((call, route.clone(), turns)), |state| async move {
-            let (mut call, route, turns) = state?;
-            match next_line(&turns, &route, &mut call).await? {
-                Ok(line) => Some((line, Some((call, route, turns)))),
+        let rest = stream::unfold(Some((call, route.clone(), permits)), |state| async move {
+            let (mut call, route, permits) = state?;
+            match next_line(&permits, &route, &mut call).await? {
+                Ok(line) => Some((line, Some((call, route, permits)))),
                 Err(status) => Some((error_line(&status).into(), None)),
             }
         });
@@ -190,56 +189,56 @@ impl Gateway {
     }
 }
 
-/// Sends the requests of a body as they come.
-async fn forward(turns: Arc<Semaphore>, route: Route, mut requests: Requests, usage: Arc<ConnectionUsage>, mut send: SendStream<Bytes>) {
+/// Forwards the requests in a body as they arrive.
+async fn forward(permits: Arc<Semaphore>, route: Route, mut requests: Requests, usage: Arc<ConnectionUsage>, mut send: SendStream<Bytes>) {
     while let Ok(Some(json)) = requests.next(true).await {
-        let Ok(message) = encode(&turns, &route, json, &usage).await else { break };
+        let Ok(message) = encode(&permits, &route, json, &usage).await else { break };
         if send_all(&mut send, message, None).await.is_err() {
             return;
         }
     }
-    // An error means that the call is over.
+    // An error means that the call has already finished.
     let _ = send.send_data(Bytes::new(), true);
 }
 
-/// Converts a message of so many bytes: a small one at once, a large one in its turn on another thread.
-async fn convert<T: Send + 'static>(turns: &Arc<Semaphore>, len: usize, work: impl FnOnce() -> T + Send + 'static) -> Result<T, Status> {
-    if len <= CONVERT_AT_ONCE_MAX {
+/// Converts a message of `len` bytes: inline if it is small, otherwise on a blocking thread once a permit is available.
+async fn convert<T: Send + 'static>(permits: &Arc<Semaphore>, len: usize, work: impl FnOnce() -> T + Send + 'static) -> Result<T, Status> {
+    if len <= CONVERT_INLINE_MAX {
         return Ok(work());
     }
-    let turn = turns.clone().acquire_owned().await;
-    // The thread keeps its turn until it ends, even if the client has gone meanwhile.
+    let permit = permits.clone().acquire_owned().await;
+    // The thread holds the permit until it finishes, even if the client disconnects.
     let done = tokio::task::spawn_blocking(move || {
-        let _turn = turn;
+        let _permit = permit;
         work()
     });
-    done.await.map_err(|err| Status::internal(format!("converting a message: {err}")))
+    done.await.map_err(|err| Status::internal(format!("failed to convert a message: {err}")))
 }
 
-/// Encodes a request, which is counted until then.
-async fn encode(turns: &Arc<Semaphore>, route: &Route, json: Bytes, usage: &Arc<ConnectionUsage>) -> Result<Bytes, Status> {
+/// Encodes a request. Its JSON is counted until the conversion is done.
+async fn encode(permits: &Arc<Semaphore>, route: &Route, json: Bytes, usage: &Arc<ConnectionUsage>) -> Result<Bytes, Status> {
     let mut waiting = usage.partial();
     waiting.grow(json.len())?;
     let route = route.clone();
-    convert(turns, json.len(), move || route.request(&json)).await?.map_err(Status::invalid_argument)
+    convert(permits, json.len(), move || route.request(&json)).await?.map_err(Status::invalid_argument)
 }
 
-async fn print(turns: &Arc<Semaphore>, route: &Route, reply: Reply) -> Result<Vec<u8>, Status> {
+async fn print(permits: &Arc<Semaphore>, route: &Route, reply: Reply) -> Result<Vec<u8>, Status> {
     let route = route.clone();
-    convert(turns, reply.message.len(), move || route.response(reply.message)).await?
+    convert(permits, reply.message.len(), move || route.response(reply.message)).await?
 }
 
-/// The next message of a stream; `None` when it has ended well.
-async fn next_line(turns: &Arc<Semaphore>, route: &Route, call: &mut Call) -> Option<Result<Bytes, Status>> {
+/// The next message of a stream; `None` once the stream has completed successfully.
+async fn next_line(permits: &Arc<Semaphore>, route: &Route, call: &mut Call) -> Option<Result<Bytes, Status>> {
     let reply = match call.next().await.transpose()? {
         Ok(reply) => reply,
         Err(status) => return Some(Err(status)),
     };
-    let printed = print(turns, route, reply).await;
+    let printed = print(permits, route, reply).await;
     Some(printed.map(|json| [&b"{\"result\":"[..], &escape_html(json), b"}\n"].concat().into()))
 }
 
-/// Streams go through Go's `encoding/json`, which keeps texts from being taken for HTML.
+/// In etcd, streams go through Go's `encoding/json`, which escapes HTML characters.
 fn escape_html(json: Vec<u8>) -> Vec<u8> {
     if !json.iter().any(|byte| matches!(byte, b'<' | b'>' | b'&' | 0xe2)) {
         return json;
@@ -249,7 +248,7 @@ fn escape_html(json: Vec<u8>) -> Vec<u8> {
     pairs.into_iter().fold(text.into_owned(), |text, (from, to)| text.replace(from, to)).into_bytes()
 }
 
-/// An error as JSON, in the order and without the defaults of `google.rpc.Status`.
+/// Formats an error as JSON, in the field order of `google.rpc.Status` and omitting defaults.
 fn status_json(status: &Status) -> String {
     let code = (status.code() != Code::Ok).then(|| format!("\"code\":{}", status.code() as i32));
     let message = (!status.message().is_empty()).then(|| format!("\"message\":{}", serde_json::Value::from(status.message())));
@@ -290,7 +289,7 @@ fn http_status(code: Code) -> StatusCode {
     }
 }
 
-/// The path that is meant by one with empty segments, with `.` or `..`, or without its slash; `None` for any other.
+/// Normalizes a path that has empty, `.` or `..` segments, or is `/v3` without the trailing slash. Returns `None` if it is already clean.
 fn clean(path: &str) -> Option<String> {
     let mut kept: Vec<&str> = Vec::new();
     for segment in path.split('/') {

@@ -1,4 +1,4 @@
-//! The gateway of a build without the cargo feature `gateway`: it has no paths, so `/v3/...` is not found.
+//! Stub for builds without the cargo feature `gateway`. It serves no paths, so `/v3/...` returns 404.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use http::{Request, Response};
 use super::http::body::{RequestBody, ResponseBody};
 use super::limits::ConnectionUsage;
 
-/// There is none.
+/// Uninhabited: this build has no gateway.
 pub(crate) enum Gateway {}
 
 impl Gateway {
@@ -21,7 +21,7 @@ impl Gateway {
     }
 }
 
-/// Nor is there a WebSocket.
+/// Never upgrades: this build has no WebSocket support.
 pub(super) fn upgrade<B>(_: &Arc<Gateway>, _: &str, _: &mut Request<B>, _: &Arc<ConnectionUsage>) -> Option<Response<ResponseBody>> {
     None
 }

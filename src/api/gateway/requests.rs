@@ -1,4 +1,4 @@
-//! The requests in an HTTP body: JSON values, one after the other.
+//! Reads requests from an HTTP body, which holds consecutive JSON values.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,11 +15,11 @@ use super::values::Values;
 /// How long a value may take from its first byte to its last.
 const VALUE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The values of a body, as they come.
+/// Yields the values of a body as they arrive.
 pub(super) struct Requests {
     body: RequestBody,
     values: Values,
-    /// Bytes that a value may have.
+    /// Maximum size of a value, in bytes.
     limit: usize,
     usage: Arc<ConnectionUsage>,
 }
@@ -29,12 +29,12 @@ impl Requests {
         Requests { body, values: Values::default(), limit, usage: usage.clone() }
     }
 
-    /// The next value; `None` at the end of the body. With `may_idle` the client may take any time until it begins a value.
+    /// The next value; `None` at the end of the body. With `may_idle`, the timeout starts only at the value's first byte.
     ///
     /// # Errors
-    /// InvalidArgument for what is no JSON, ResourceExhausted for what is too large, DeadlineExceeded for what does not come in time.
+    /// InvalidArgument for invalid JSON, ResourceExhausted for an oversized value, DeadlineExceeded on timeout.
     pub async fn next(&mut self, may_idle: bool) -> Result<Option<Bytes>, Status> {
-        // Of a value that has begun: how it is counted, and until when the rest of it has to come.
+        // Memory accounting and deadline of a partially received value.
         let mut begun: Option<(PartialBytes, Instant)> = (!may_idle).then(|| (self.usage.partial(), Instant::now() + VALUE_TIMEOUT));
         loop {
             if let Some(value) = self.values.next().map_err(Status::invalid_argument)? {
@@ -59,7 +59,7 @@ impl Requests {
             };
             let Some(frame) = frame else { return self.values.last().map_err(Status::invalid_argument) };
             let frame = frame.map_err(|err| Status::invalid_argument(err.to_string()))?;
-            // Anything else would be trailers, which mean nothing here.
+            // Any other frame holds trailers, which are ignored.
             if let Ok(data) = frame.into_data() {
                 if let Some((partial, _)) = &mut begun {
                     partial.grow(data.len())?;
@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_value_has_a_limit() {
+    async fn oversized_value_is_rejected() {
         let usage = ConnectionUsage::new(Limits::new(ServeOptions { max_concurrent_streams: 10, keepalive: None }));
         for (body, values) in [("{\"a\":1}{\"b\":2} ", 2), ("{\"a\":1}{\"b\":\"123456789", 1)] {
             let body = Full::new(Bytes::from_static(body.as_bytes())).map_err(Into::into).boxed_unsync();

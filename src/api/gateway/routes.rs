@@ -1,6 +1,6 @@
-//! The gateway's paths: which method each of them calls, and its messages as JSON.
+//! The gateway's routes: the method that each path calls, and the JSON form of its messages.
 //!
-//! The mapping is protobuf's own (`prost-reflect`), with the options that etcd gives it: names as in the `.proto` files, defaults left out,
+//! This is protobuf's standard JSON mapping (`prost-reflect`) with etcd's options: field names as in the `.proto` files, defaults omitted,
 //! unknown fields ignored. 64-bit integers are strings, bytes are base64.
 //!
 //! ```text
@@ -74,16 +74,16 @@ const PATHS: [(&str, &str); 51] = [
     ("/v3/election/resign", "v3electionpb.Election/Resign"),
 ];
 
-/// What a path calls.
+/// The gRPC method that a path maps to.
 #[derive(Clone, Debug)]
 pub(super) struct Route {
     method: MethodDescriptor,
 }
 
-/// The routes by their paths. All servers of a process share them.
+/// The routes, keyed by path. Shared by all servers in the process.
 ///
 /// # Errors
-/// When a method is not described.
+/// If a method has no descriptor.
 pub(super) fn routes() -> Result<&'static BTreeMap<&'static str, Route>> {
     static ROUTES: LazyLock<Result<BTreeMap<&str, Route>, String>> = LazyLock::new(describe);
     ROUTES.as_ref().map_err(|why| Error::Failed(why.clone()))
@@ -91,11 +91,11 @@ pub(super) fn routes() -> Result<&'static BTreeMap<&'static str, Route>> {
 
 fn describe() -> Result<BTreeMap<&'static str, Route>, String> {
     let pool = DescriptorPool::decode(FILE_DESCRIPTOR_SET);
-    let pool = pool.map_err(|err| format!("describing the messages of the gateway: {err}"))?;
+    let pool = pool.map_err(|err| format!("failed to decode the gateway's message descriptors: {err}"))?;
     let route = |(path, called): (&'static str, &str)| {
         let (service, name) = called.split_once('/').unwrap_or_default();
         let method = pool.get_service_by_name(service).and_then(|service| service.methods().find(|method| method.name() == name));
-        let method = method.ok_or_else(|| format!("{called}, which the gateway calls, is not described"))?;
+        let method = method.ok_or_else(|| format!("no descriptor for gateway method {called}"))?;
         Ok((path, Route { method }))
     };
     PATHS.into_iter().map(route).collect()
@@ -115,10 +115,10 @@ impl Route {
         self.method.is_server_streaming()
     }
 
-    /// Encodes a request that came as JSON, with gRPC's prefix.
+    /// Encodes a JSON request as a length-prefixed gRPC message.
     ///
     /// # Errors
-    /// What does not fit the message.
+    /// If the JSON does not match the message type.
     pub fn request(&self, json: &[u8]) -> Result<Bytes, String> {
         let mut json = serde_json::Deserializer::from_slice(json);
         let options = DeserializeOptions::new().deny_unknown_fields(false);
@@ -127,15 +127,15 @@ impl Route {
         frame(&message).map_err(|status| status.message().to_owned())
     }
 
-    /// Prints a response as JSON.
+    /// Serializes a response as JSON.
     ///
     /// # Errors
-    /// Internal, if it is not what the method returns.
+    /// Internal, if the message is not of the method's response type.
     pub fn response(&self, message: Bytes) -> Result<Vec<u8>, Status> {
         let len = message.len();
         let unusable = |err: &dyn std::fmt::Display| Status::internal(format!("grpc: failed to unmarshal the received message: {err}"));
         let message = DynamicMessage::decode(self.method.output(), message).map_err(|err| unusable(&err))?;
-        // Base64 makes four bytes of three.
+        // Base64 turns three bytes into four.
         let mut json = Vec::with_capacity(len + len / 2 + 128);
         let options = SerializeOptions::new().use_proto_field_name(true);
         message.serialize_with_options(&mut serde_json::Serializer::new(&mut json), &options).map_err(|err| unusable(&err))?;
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_are_taken_as_protobuf_allows() {
+    fn requests_follow_the_protobuf_json_mapping() {
         let range = &routes().unwrap()["/v3/kv/range"];
         let expected =
             RangeRequest { key: b"\xfb\xff".as_slice().into(), limit: 7, sort_order: 2, serializable: true, ..Default::default() };
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn responses_are_printed_as_etcd_prints_them() {
+    fn responses_match_etcd_json() {
         let routes = routes().unwrap();
         let header = Some(ResponseHeader { cluster_id: u64::MAX, member_id: 1, revision: 2, raft_term: 0 });
         let kv =

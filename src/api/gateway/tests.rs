@@ -12,7 +12,7 @@ use super::*;
 use crate::api::http::Access;
 use crate::metrics::Metrics;
 
-/// A server with the gateway beside the methods of [`testing`](super::super::testing).
+/// Starts a server with the gateway in front of the methods of [`testing`](super::super::testing).
 async fn start(access: Access) -> TestServer {
     let listener = Listener::tcp(([127, 0, 0, 1], 0).into(), false).await.unwrap();
     let addr = listener.local_addr().unwrap();
@@ -27,14 +27,14 @@ async fn start(access: Access) -> TestServer {
 
 type Headers = BTreeMap<String, String>;
 
-/// Sends a request over HTTP/1. The answer is its code, its headers and its body.
+/// Sends a request over HTTP/1. Returns the status code, headers and body.
 async fn send(server: &TestServer, method: &str, path: &str, headers: &str, body: &str) -> (u16, Headers, String) {
     let mut stream = TcpStream::connect(server.addr).await.unwrap();
-    // With HTTP/1.0, the end of the connection is that of the body.
+    // With HTTP/1.0, the body ends when the connection closes.
     let request = format!("{method} {path} HTTP/1.0\r\nHost: x\r\nContent-Length: {}\r\n{headers}\r\n{body}", body.len());
     stream.write_all(request.as_bytes()).await.unwrap();
     let mut answer = Vec::new();
-    // A server that refuses a large body may end with a reset.
+    // A server that rejects a large body may reset the connection.
     let _ = stream.read_to_end(&mut answer).await;
     parse(&String::from_utf8(answer).unwrap())
 }
@@ -58,7 +58,7 @@ async fn unary_calls() {
     let (code, headers, body) = send(&server, "POST", "/v3/kv/put", "", r#"{"key":"aw==","value":"dg=="}ignored"#).await;
     assert_eq!((code, body.as_str()), (200, r#"{"prev_kv":{"key":"aw==","value":"dg=="}}"#));
     assert_eq!([&headers["content-type"], &headers["grpc-metadata-content-type"]], ["application/json", "application/grpc"]);
-    // Whether its answer is at hand or takes time, and by etcd 3.3's path.
+    // A handler that responds after a delay, called through etcd 3.3's path.
     assert_eq!(call(&server, "/v3beta/kv/put", r#"{"key":"bGF0ZXI="}"#).await.1, r#"{"prev_kv":{"key":"bGF0ZXI="}}"#);
     let empty = r#"{"code":3,"message":"etcdserver: key is not provided"}"#;
     for body in ["", " ", "{}", r#"{"ignore_lease":true}"#] {
@@ -119,9 +119,9 @@ async fn streams() {
     let lines =
         [r#"{"result":{"ID":"4","TTL":"4"}}"#, r#"{"result":{"ID":"5","TTL":"5"}}"#, r#"{"error":{"code":5,"message":"no lease"}}"#, ""];
     assert_eq!((code, body, headers["content-type"].as_str()), (200, lines.join("\n"), "application/json"));
-    // An error that comes first has a code of its own.
+    // An error before the first message sets the HTTP status.
     assert_eq!(call(&server, "/v3/lease/keepalive", "{}").await, (404, format!("{}\n", lines[2])));
-    // What is no request ends the requests.
+    // An invalid request closes the request stream.
     for nothing in ["", "x", "7"] {
         assert_eq!(call(&server, "/v3/lease/keepalive", nothing).await, (200, String::new()), "{nothing}");
     }
@@ -131,21 +131,21 @@ async fn streams() {
     assert_eq!(call(&server, "/v3/watch", watch).await, (200, expected.into()));
 }
 
-/// Requests are handled as they come, and responses sent as they are made.
+/// Requests are handled as they arrive, and responses are sent as they are produced.
 #[tokio::test]
-async fn a_bidirectional_stream() {
+async fn bidirectional_stream() {
     let server = start(Access::default()).await;
     let mut stream = TcpStream::connect(server.addr).await.unwrap();
     stream.write_all(b"POST /v3/lease/keepalive HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n").await.unwrap();
     let mut received = String::new();
     for id in 1..4 {
-        // In two pieces.
+        // In two chunks.
         stream.write_all(format!("4\r\n{{\"ID\r\n4\r\n\":{id}}}\r\n").as_bytes()).await.unwrap();
         while !received.ends_with(&format!("{{\"result\":{{\"ID\":\"{id}\",\"TTL\":\"{id}\"}}}}\n\r\n")) {
-            let mut piece = vec![0; 1000];
-            let read = stream.read(&mut piece).await.unwrap();
+            let mut chunk = vec![0; 1000];
+            let read = stream.read(&mut chunk).await.unwrap();
             assert!(read > 0, "{received}");
-            received += std::str::from_utf8(&piece[..read]).unwrap();
+            received += std::str::from_utf8(&chunk[..read]).unwrap();
         }
     }
     assert_eq!(server.limits.streams(), 1);
@@ -154,14 +154,14 @@ async fn a_bidirectional_stream() {
 }
 
 #[tokio::test]
-async fn a_call_ends_with_its_client() {
+async fn call_is_cancelled_when_client_disconnects() {
     let server = start(Access::default()).await;
     let hang = "{\"key\":\"aGFuZw==\"}";
     let mut stream = TcpStream::connect(server.addr).await.unwrap();
     let request = format!("POST /v3/kv/put HTTP/1.1\r\nHost: x\r\nContent-Length: {}\r\n\r\n{hang}", hang.len());
     stream.write_all(request.as_bytes()).await.unwrap();
     server.until(|server| server.limits.streams() == 1).await;
-    assert_eq!(server.limits.connections(), 2, "the client's and the pipe");
+    assert_eq!(server.limits.connections(), 2, "the client's connection and the pipe");
     drop(stream);
     server.until(|server| server.limits.connections() == 0 && server.state.dropped.load(Relaxed) == 1).await;
 
@@ -175,7 +175,7 @@ async fn a_call_ends_with_its_client() {
 }
 
 #[tokio::test]
-async fn the_same_over_http2() {
+async fn serves_http2() {
     let server = start(Access::default()).await;
     let client = server.connect().await;
     let to = |path: &str| http::Request::post(format!("http://x{path}")).header("content-type", "application/json");
@@ -197,7 +197,7 @@ async fn large_messages() {
     assert_eq!(json["kvs"][2]["value"].as_str().unwrap().len(), (1usize << 20).div_ceil(3) * 4);
     let (code, body) = call(&server, "/v3/kv/range", r#"{"key":"bWli","limit":17}"#).await;
     assert!(code == 429 && body.contains("received message larger than max"), "{code} {body}");
-    // As large as the largest message, and a little more.
+    // The largest allowed message, then a slightly larger one.
     let largest = "A".repeat((LIMIT - 100) / 3 * 4);
     assert_eq!(call(&server, "/v3/kv/put", &format!(r#"{{"key":"aw==","value":"{largest}"}}"#)).await.0, 200);
     let (code, body) = call(&server, "/v3/kv/put", &format!(r#"{{"key":"aw==","value":"{largest}AAAAAAAA{}"}}"#, "A".repeat(400))).await;
@@ -207,7 +207,7 @@ async fn large_messages() {
 }
 
 #[tokio::test]
-async fn a_body_that_does_not_come() {
+async fn incomplete_body_times_out() {
     let server = start(Access::default()).await;
     let mut stream = TcpStream::connect(server.addr).await.unwrap();
     stream.write_all(b"POST /v3/kv/put HTTP/1.0\r\nHost: x\r\nContent-Length: 10\r\n\r\n{").await.unwrap();
@@ -233,22 +233,22 @@ async fn hosts_and_origins() {
         let (code, _, body) = send(&server, "POST", path, "", "{}").await;
         assert!(code == 421 && body.contains("\"x\""), "{code} {body}");
     }
-    // What is no plain HTTP is not concerned.
+    // gRPC requests are not affected.
     let client = server.connect().await;
     let put = message(&crate::proto::etcdserverpb::PutRequest { key: "k".into(), ..Default::default() });
     assert_eq!(post(&client, request("/etcdserverpb.KV/Put"), vec![put]).await.unwrap().status(), (0, ""));
 }
 
 #[test]
-fn texts_are_no_html() {
+fn html_characters_are_escaped() {
     assert_eq!(escape_html("{\"a\":\"<b>&\u{2028}é\"}".into()), "{\"a\":\"\\u003cb\\u003e\\u0026\\u2028é\"}".as_bytes());
     assert_eq!(status_json(&Status::new(Code::Unknown, "")), r#"{"code":2}"#);
 }
 
-/// A member whose users show who they are by certificates.
-struct KnowsByCertificate(Arc<State>);
+/// A member that authenticates users by client certificate.
+struct CertificateAuth(Arc<State>);
 
-impl Checks for KnowsByCertificate {
+impl Checks for CertificateAuth {
     fn alarms(&self) -> Vec<i32> {
         self.0.alarms()
     }
@@ -271,10 +271,10 @@ impl Checks for KnowsByCertificate {
 }
 
 #[tokio::test]
-async fn a_certificate_is_no_login() {
+async fn client_certificate_login_is_rejected() {
     let (state, metrics) = (Arc::new(State::default()), Metrics::new("3.7.4", "3.7"));
     let gateway = Gateway::new(app(&state, &metrics).grpc.unwrap(), LIMIT).unwrap();
-    let http = Http::new(Arc::new(KnowsByCertificate(state)), metrics, VERSIONS).with_gateway(Some(gateway));
+    let http = Http::new(Arc::new(CertificateAuth(state)), metrics, VERSIONS).with_gateway(Some(gateway));
     let limits = Limits::new(ServeOptions { max_concurrent_streams: 10, keepalive: None });
     for (certificate, path, code) in [(None, "/v3/kv/put", 200), (Some("root"), "/v3/kv/put", 400), (Some("root"), "/health", 405)] {
         let usage = ConnectionUsage::new(limits.clone());

@@ -1,7 +1,7 @@
-//! Finds the JSON values in a body, while it is still coming.
+//! Incrementally splits a request body into JSON values.
 //!
-//! A stream of requests is one JSON value after the other, and each has to be handled when it is complete, not when the next one begins.
-//! [`Values`] gathers what comes, and cuts it behind each value. It looks at every byte once, however small the pieces are.
+//! A request stream is a sequence of JSON values, and each must be handled as soon as it is complete, not when the next one begins.
+//! [`Values`] buffers the input and splits it after each value. It scans every byte once, however small the chunks are.
 //!
 //! ```text
 //! `{"create_request":{"key":"Zm9v"}}  {"cancel_re`   ->  {"create_request":{"key":"Zm9v"}}
@@ -9,14 +9,14 @@
 //! `{"key"x`                                          ->  invalid character 'x' after object key
 //! ```
 //!
-//! What is wrong is said in the words of Go's `encoding/json`, which is what etcd answers.
+//! Error messages match those of Go's `encoding/json`, which etcd returns.
 
 use bytes::{Buf, Bytes, BytesMut};
 
-/// How deep values may be nested, as in Go.
+/// Maximum nesting depth, as in Go.
 const DEPTH_MAX: usize = 10_000;
 
-/// The values in what has come of a body, and has not been returned yet.
+/// Buffers the part of a body that has been received but not yet returned as values.
 #[derive(Debug, Default)]
 pub(super) struct Values {
     buf: BytesMut,
@@ -30,14 +30,14 @@ impl Values {
         self.buf.extend_from_slice(bytes);
     }
 
-    /// The next value, if all of it has come.
+    /// The next value, if it has been fully received.
     ///
     /// # Errors
-    /// What is wrong with it. Nothing can be read after that.
+    /// A description of the syntax error. No further values can be read.
     pub fn next(&mut self) -> Result<Option<Bytes>, String> {
         while let Some(&byte) = self.buf.get(self.seen) {
             if self.scanner.state == State::Start && is_space(byte) {
-                // Not kept, so that a value that has not begun takes no memory.
+                // Discard leading whitespace, so that it takes no memory.
                 self.buf.advance(1);
                 continue;
             }
@@ -53,22 +53,22 @@ impl Values {
         Ok(None)
     }
 
-    /// What is left when the body has ended, if that is a value.
+    /// Returns the remaining value, if any, at the end of the body.
     ///
     /// # Errors
-    /// It is the beginning of one.
+    /// If the body ends in the middle of a value.
     pub fn last(&mut self) -> Result<Option<Bytes>, String> {
         if self.buf.is_empty() {
             return Ok(None);
         }
-        // Only a number ends with the body: everything else has an end of its own.
+        // Only a number can be terminated by the end of the body; all other values are self-delimiting.
         match self.scanner.step(b' ') {
             Ok(Progress::EndedBefore) => Ok(Some(self.cut())),
             _ => Err("unexpected EOF".into()),
         }
     }
 
-    /// How much has come of a value that is not complete.
+    /// Bytes received of an incomplete value.
     pub fn incomplete(&self) -> usize {
         self.buf.len()
     }
@@ -79,19 +79,19 @@ impl Values {
     }
 }
 
-/// What a byte means for the value that it belongs to.
+/// The effect of a byte on the current value.
 enum Progress {
     Within,
-    /// It is the value's last.
+    /// The byte is the last of the value.
     Ended,
-    /// The value has ended with the byte before.
+    /// The value ended at the previous byte.
     EndedBefore,
 }
 
-/// What may come next.
+/// The input that the scanner expects next.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum State {
-    /// A value of the body.
+    /// A top-level value.
     #[default]
     Start,
     Value,
@@ -100,17 +100,17 @@ enum State {
     Key,
     /// A key, or the end of the object that has just begun.
     KeyOrEnd,
-    /// What separates or ends.
+    /// A separator or a closing bracket.
     AfterValue,
     Text,
     Escape,
-    /// So many digits of an escaped character.
+    /// The number of hex digits left in a `\u` escape.
     Hex(u8),
-    /// The rest of `true`, `false` or `null`, of which so many letters have come.
+    /// The rest of `true`, `false` or `null`, with the number of letters already read.
     Word(&'static str, usize),
-    /// Behind a sign.
+    /// After a sign.
     Integer,
-    /// Behind a leading zero.
+    /// After a leading zero.
     AfterZero,
     Digits,
     Point,
@@ -120,11 +120,11 @@ enum State {
     ExponentDigits,
 }
 
-/// What surrounds a value.
+/// The container that encloses a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Around {
+enum Container {
     Array,
-    /// The next thing is a key.
+    /// An object, at a key.
     ObjectKey,
     ObjectValue,
 }
@@ -132,7 +132,7 @@ enum Around {
 #[derive(Debug, Default)]
 struct Scanner {
     state: State,
-    open: Vec<Around>,
+    open: Vec<Container>,
 }
 
 impl Scanner {
@@ -190,8 +190,8 @@ impl Scanner {
                 if self.open.len() >= DEPTH_MAX {
                     return Err(invalid(byte, "exceeded max depth"));
                 }
-                let (around, state) = if byte == b'{' { (Around::ObjectKey, State::KeyOrEnd) } else { (Around::Array, State::ValueOrEnd) };
-                self.open.push(around);
+                let (container, state) = if byte == b'{' { (Container::ObjectKey, State::KeyOrEnd) } else { (Container::Array, State::ValueOrEnd) };
+                self.open.push(container);
                 state
             }
             b'"' => State::Text,
@@ -207,27 +207,27 @@ impl Scanner {
     }
 
     fn separate(&mut self, byte: u8) -> Result<Progress, String> {
-        let Some(around) = self.open.last_mut() else { return Ok(Progress::EndedBefore) };
-        self.state = match (*around, byte) {
+        let Some(container) = self.open.last_mut() else { return Ok(Progress::EndedBefore) };
+        self.state = match (*container, byte) {
             (_, byte) if is_space(byte) => State::AfterValue,
-            (Around::ObjectKey, b':') => {
-                *around = Around::ObjectValue;
+            (Container::ObjectKey, b':') => {
+                *container = Container::ObjectValue;
                 State::Value
             }
-            (Around::ObjectValue, b',') => {
-                *around = Around::ObjectKey;
+            (Container::ObjectValue, b',') => {
+                *container = Container::ObjectKey;
                 State::Key
             }
-            (Around::Array, b',') => State::Value,
-            (Around::ObjectValue, b'}') | (Around::Array, b']') => return Ok(self.close()),
-            (Around::ObjectKey, _) => return Err(invalid(byte, "after object key")),
-            (Around::ObjectValue, _) => return Err(invalid(byte, "after object key:value pair")),
-            (Around::Array, _) => return Err(invalid(byte, "after array element")),
+            (Container::Array, b',') => State::Value,
+            (Container::ObjectValue, b'}') | (Container::Array, b']') => return Ok(self.close()),
+            (Container::ObjectKey, _) => return Err(invalid(byte, "after object key")),
+            (Container::ObjectValue, _) => return Err(invalid(byte, "after object key:value pair")),
+            (Container::Array, _) => return Err(invalid(byte, "after array element")),
         };
         Ok(Progress::Within)
     }
 
-    /// An array or object has ended.
+    /// Closes the innermost array or object.
     fn close(&mut self) -> Progress {
         self.open.pop();
         self.end_value()
@@ -243,7 +243,7 @@ fn is_space(byte: u8) -> bool {
     matches!(byte, b' ' | b'\t' | b'\r' | b'\n')
 }
 
-/// Go's text for a byte that must not be there.
+/// Go's error message for an unexpected byte.
 fn invalid(byte: u8, place: &str) -> String {
     let shown = match byte {
         b'\'' => "\\'".into(),
@@ -267,12 +267,12 @@ fn invalid(byte: u8, place: &str) -> String {
 mod tests {
     use super::*;
 
-    /// All values of a body that comes in pieces of a size, and how it ends.
+    /// Feeds a body in chunks of `size` bytes. Returns its values and the final result.
     fn read(body: &[u8], size: usize) -> (Vec<String>, Result<(), String>) {
         let mut values = Values::default();
         let mut found = Vec::new();
-        for piece in body.chunks(size) {
-            values.push(piece);
+        for chunk in body.chunks(size) {
+            values.push(chunk);
             loop {
                 match values.next() {
                     Ok(Some(value)) => found.push(String::from_utf8_lossy(&value).into_owned()),
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn values_are_cut_however_they_come() {
+    fn values_are_split_at_any_chunk_size() {
         let cases: &[(&str, &[&str])] = &[
             ("", &[]),
             (" \r\n\t", &[]),
@@ -310,9 +310,9 @@ mod tests {
         }
     }
 
-    /// The texts are those of Go 1.26.
+    /// The messages are those of Go 1.26.
     #[test]
-    fn errors_are_go_s() {
+    fn errors_match_go() {
         let cases: &[(&[u8], &str)] = &[
             (b"x", "invalid character 'x' looking for beginning of value"),
             (b"{x", "invalid character 'x' looking for beginning of object key string"),
@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn space_is_not_kept() {
+    fn leading_whitespace_is_discarded() {
         let mut values = Values::default();
         values.push(&[b' '; 1000]);
         assert_eq!((values.next(), values.incomplete()), (Ok(None), 0));

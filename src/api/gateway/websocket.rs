@@ -1,16 +1,16 @@
-//! The gateway over WebSocket, for web pages and for programs that want to send further requests on a stream of responses.
+//! The gateway over WebSocket, for web pages and for programs that send further requests while reading a response stream.
 //!
 //! ```text
 //! GET /v3/watch, Upgrade: websocket   -> 101
-//! {"create_request":{"key":"Zm9v"}}   ->    a message is a JSON value of the request's body
-//!                                     <- {"result":{"header":{..},"created":true}}     and a line of the response's body is a message
+//! {"create_request":{"key":"Zm9v"}}   ->    each message is one JSON value of the request body
+//!                                     <- {"result":{"header":{..},"created":true}}     each line of the response body is one message
 //! ```
 //!
-//! As in etcd, the method is always POST, and the token comes as `Authorization`, as the subprotocol `Bearer, TOKEN`, or as a cookie named `token`,
-//! because a web page cannot set headers here.
+//! As in etcd, the method is always POST. The token is passed as `Authorization` or, because a web page cannot set headers here, as the
+//! subprotocol `Bearer, TOKEN` or a cookie named `token`.
 //!
 //! # Invariants
-//! - The session is a part of its connection's task, and ends with it, with the call, or when the client closes it.
+//! - The session runs in its connection's task. It stops when the connection closes, the call finishes, or the client closes it.
 
 use std::sync::Arc;
 
@@ -38,18 +38,18 @@ use super::super::limits::ConnectionUsage;
 use super::{Gateway, PIECE, ResponseBody};
 use crate::api::http::upgrade::{Session, switching_to};
 
-/// The largest message of a client: it is gathered before it can be counted. Larger requests go by plain HTTP.
+/// Maximum size of a client message, which is buffered before it can be counted. Larger requests must use plain HTTP.
 const MESSAGE_BYTES_MAX: usize = 64 << 10;
 
-/// What an idle session takes.
+/// The read buffer, which even an idle session holds.
 const READ_BUFFER_BYTES: usize = 4 << 10;
 
-/// What the protocol adds to a client's key before it is hashed, to show that the server speaks it.
+/// The GUID appended to the client's key before hashing, to prove that the server speaks WebSocket.
 const PROTOCOL_ID: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 
 const BEARER: &str = "Bearer";
 
-/// The key of a request that asks for a WebSocket.
+/// The key of a WebSocket upgrade request; `None` for any other request.
 fn key(headers: &HeaderMap) -> Option<&HeaderValue> {
     let has = |name: HeaderName, wanted: &str| {
         let values = headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok());
@@ -59,7 +59,7 @@ fn key(headers: &HeaderMap) -> Option<&HeaderValue> {
     headers.get(SEC_WEBSOCKET_KEY).filter(|_| asks)
 }
 
-/// The token of a client, from where a web page can put it.
+/// The client's token, from a cookie, the subprotocol or the `Authorization` header.
 fn authorization(headers: &HeaderMap) -> Option<HeaderValue> {
     let text = |name| headers.get(name).and_then(|value: &HeaderValue| value.to_str().ok());
     let cookies = text(COOKIE).into_iter().flat_map(|cookies| cookies.split(';'));
@@ -71,7 +71,7 @@ fn authorization(headers: &HeaderMap) -> Option<HeaderValue> {
     }
 }
 
-/// Answers a request that asks for a WebSocket; `None` for any other. The [`Session`] is among the response's extensions.
+/// Handles a WebSocket upgrade request; returns `None` for any other request. The [`Session`] is in the response's extensions.
 pub(in crate::api) fn upgrade<B>(
     gateway: &Arc<Gateway>,
     path: &str,
@@ -107,7 +107,7 @@ type Socket = WebSocketStream<TokioIo<hyper::upgrade::Upgraded>>;
 
 async fn run(gateway: &Gateway, path: &str, call: http::request::Builder, usage: &Arc<ConnectionUsage>, socket: Socket) {
     let (mut sink, mut messages) = socket.split();
-    // One message: the next is read when the call has taken it.
+    // Capacity 1: the next message is read once the call has consumed this one.
     let (requests, values) = mpsc::channel::<Bytes>(1);
     let read = async {
         while let Some(Ok(message)) = messages.next().await {
@@ -117,13 +117,13 @@ async fn run(gateway: &Gateway, path: &str, call: http::request::Builder, usage:
                 Message::Close(_) => break,
                 _ => continue,
             };
-            // A call that takes no more may still answer. Reading goes on, to see when the client leaves.
+            // A call that accepts no more requests may still respond. Keep reading, to detect a disconnect.
             let _ = requests.send(value).await;
         }
     };
     let answer = async {
         let values = stream::unfold(values, |mut values| async move { Some((values.recv().await?, values)) });
-        // The line break ends a value that has no end of its own, such as a number.
+        // The newline terminates values that are not self-delimiting, such as numbers.
         let frames =
             values.flat_map(|value| stream::iter([value, Bytes::from_static(b"\n")])).map(|bytes| Ok(http_body::Frame::data(bytes)));
         let Ok(call) = call.body(StreamBody::new(frames).boxed_unsync()) else { return };
@@ -147,13 +147,13 @@ async fn run(gateway: &Gateway, path: &str, call: http::request::Builder, usage:
     }
 }
 
-/// Sends a line as one message, in pieces that are soon out of memory.
+/// Sends a line as one message, in small frames so that little is buffered.
 async fn send_line(sink: &mut SplitSink<Socket, Message>, mut line: Bytes) -> Result<(), Error> {
     line.truncate(line.trim_ascii_end().len());
     let mut kind = Data::Text;
     loop {
-        let piece = line.split_to(line.len().min(PIECE));
-        sink.send(Message::Frame(Frame::message(piece, OpCode::Data(kind), line.is_empty()))).await?;
+        let chunk = line.split_to(line.len().min(PIECE));
+        sink.send(Message::Frame(Frame::message(chunk, OpCode::Data(kind), line.is_empty()))).await?;
         if line.is_empty() {
             return Ok(());
         }
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_whole_request_asks_for_it() {
+    fn upgrade_requires_all_headers() {
         let mut asked = headers(&[
             (CONNECTION, "keep-alive, Upgrade"),
             (UPGRADE, "WebSocket"),
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_come_in_three_ways() {
+    fn token_is_read_from_header_subprotocol_or_cookie() {
         let of = |pairs: &[(HeaderName, &'static str)]| authorization(&headers(pairs));
         let token = Some(HeaderValue::from_static("Bearer a.7"));
         assert_eq!(of(&[(AUTHORIZATION, "a.7")]), Some(HeaderValue::from_static("a.7")));

@@ -1,4 +1,4 @@
-//! One gRPC call: its request as it comes, and its responses as the peer takes them.
+//! A single gRPC call: receives its request and sends its responses under flow control.
 
 use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
@@ -22,17 +22,17 @@ use crate::metrics::InFlight;
 /// How long a request's message may take from its headers to its last byte.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A response for which the peer opens no window, although it may read other things, is abandoned after this long without a byte.
+/// A response is abandoned if the peer opens no window for it for this long, even if the peer reads other streams.
 pub(in crate::api) const STREAM_STALL: Duration = Duration::from_secs(60);
 
 /// The first byte of a message's prefix: how the message is encoded.
 const PLAIN: u8 = 0;
 const COMPRESSED: u8 = 1;
 
-/// Why a call has no response.
+/// The reason why a call has no response.
 pub(crate) enum Failure {
     Status(Status),
-    /// The client has reset the stream, or the server had to.
+    /// The stream was reset, by the client or by the server.
     Reset,
 }
 
@@ -53,9 +53,9 @@ pub(super) struct ServerCall {
     pub respond: SendResponse<Bytes>,
     pub body: RecvStream,
     pub headers: HeaderMap,
-    /// None: an anonymous caller. In a box, because it is part of each call's future.
+    /// `None` for an anonymous caller. Boxed, because it is part of each call's future.
     pub admitted: Option<Box<Admitted>>,
-    /// Whether the message has not come with the headers.
+    /// Whether the message did not arrive together with the headers.
     pub is_late: bool,
     pub deadline: Option<Instant>,
     /// The largest message that is accepted, in bytes.
@@ -64,7 +64,7 @@ pub(super) struct ServerCall {
 }
 
 impl ServerCall {
-    /// Receives the only message of a request, and runs the handler on it.
+    /// Receives the single message of a request and runs the handler on it.
     pub async fn handle<Req, Resp, Fut, E>(
         &mut self,
         in_flight: &InFlight,
@@ -90,7 +90,7 @@ impl ServerCall {
 
     async fn receive(&mut self, in_flight: &InFlight) -> Result<Bytes, Failure> {
         self.check_encoding()?;
-        // Nearly always everything is there by now, in one frame, and is not compressed.
+        // Fast path: the message has almost always arrived by now, uncompressed and in one frame.
         let first = poll_fn(|cx| Poll::Ready(self.body.poll_data(cx))).await;
         let message = match first {
             Poll::Ready(Some(Ok(mut frame))) => {
@@ -112,7 +112,7 @@ impl ServerCall {
         Ok(message)
     }
 
-    /// A message that comes in several frames, of which `first` has come, or is compressed.
+    /// Receives a message that is compressed or spans several frames. `first` is the data received so far.
     async fn gather(&mut self, first: Bytes) -> Result<Bytes, Failure> {
         self.is_late = true;
         let late = Instant::now() + REQUEST_TIMEOUT;
@@ -125,10 +125,10 @@ impl ServerCall {
         }
     }
 
-    /// The next message of a request, decompressed and without its prefix; `None` at the request's end. `buf` keeps what has come and is
-    /// not returned yet.
+    /// The next request message, decompressed and without its prefix; `None` at the end of the request. `buf` holds data that has been
+    /// received but not yet returned.
     pub async fn next_message(&mut self, buf: &mut BytesMut) -> Result<Option<Bytes>, Failure> {
-        // Of a message that has begun: how it is counted, and until when the rest of it has to come.
+        // Memory accounting and deadline of a partially received message.
         let mut begun: Option<(PartialBytes, Instant)> = None;
         loop {
             if let Some(len) = self.message_len(buf)?
@@ -165,7 +165,7 @@ impl ServerCall {
         }
     }
 
-    /// The length that the prefix announces; `None` while it is incomplete.
+    /// The message length from the prefix; `None` while the prefix is incomplete.
     fn message_len(&self, bytes: &[u8]) -> Result<Option<usize>, Status> {
         let [flags, a, b, c, d, ..] = *bytes else { return Ok(None) };
         let len = u32::from_be_bytes([a, b, c, d]) as usize;
@@ -188,7 +188,7 @@ impl ServerCall {
     }
 
     /// # Errors
-    /// That messages in the request's encoding cannot be read.
+    /// Unimplemented, if the request's encoding is not supported.
     pub fn check_encoding(&self) -> Result<(), Status> {
         match self.encoding() {
             b"" | b"identity" | b"gzip" => Ok(()),
@@ -206,7 +206,7 @@ impl ServerCall {
         }
     }
 
-    /// Answers with a status and nothing else.
+    /// Responds with a status only.
     pub fn fail(self, status: &Status, in_flight: &InFlight) {
         refuse(self.respond, StatusCode::OK, status);
         in_flight.finish(status.code());
@@ -241,11 +241,11 @@ pub(super) fn unless_reset<T>(
     })
 }
 
-/// Bytes of a connection's window that one stream claims at a time. More would keep it from the others until all of it was used: h2 grants each claim
-/// as a whole, in the order in which they came.
+/// Bytes of the connection's window that one stream claims at a time. A larger claim would starve other streams until it was used up,
+/// because h2 grants each claim in full, in arrival order.
 const CLAIM_BYTES: usize = 64 << 10;
 
-/// Sends bytes as the peer opens its window. Resets the stream if the peer does not for `stall`; `None`: it may take any time.
+/// Sends bytes as the peer opens its window. Resets the stream if the window stays closed for `stall`; `None` waits indefinitely.
 pub(in crate::api) async fn send_all(send: &mut SendStream<Bytes>, mut bytes: Bytes, stall: Option<Duration>) -> Result<(), Failure> {
     while !bytes.is_empty() {
         send.reserve_capacity(bytes.len().min(CLAIM_BYTES));
@@ -259,15 +259,15 @@ pub(in crate::api) async fn send_all(send: &mut SendStream<Bytes>, mut bytes: By
                 return Err(Failure::Reset);
             }
         }
-        let piece = bytes.split_to(send.capacity().min(bytes.len()));
-        if !piece.is_empty() {
-            send.send_data(piece, false).map_err(|_| Failure::Reset)?;
+        let chunk = bytes.split_to(send.capacity().min(bytes.len()));
+        if !chunk.is_empty() {
+            send.send_data(chunk, false).map_err(|_| Failure::Reset)?;
         }
     }
     Ok(())
 }
 
-/// Ends a response with its status.
+/// Finishes a response with its status.
 pub(super) fn finish(send: &mut SendStream<Bytes>, outcome: Result<(), Failure>, in_flight: &InFlight) {
     let (code, trailers) = match outcome {
         Ok(()) => (Code::Ok, trailers_ok()),
@@ -303,17 +303,17 @@ mod tests {
         [&[COMPRESSED][..], &(bytes.len() as u32).to_be_bytes(), &bytes].concat().into()
     }
 
-    /// Decompressed or not, a message has the same limit; and small and large ones are decompressed in different ways.
+    /// The size limit also applies after decompression. Small and large messages take different decompression paths.
     #[tokio::test]
-    async fn compressed_requests_are_taken() {
+    async fn compressed_requests_are_accepted() {
         let server = TestServer::start().await;
         let client = server.connect().await;
         let put = |len: usize| PutRequest { key: "k".into(), value: vec![b'x'; len].into(), ..Default::default() };
         let overhead = put(LIMIT / 2).encoded_len() - LIMIT / 2;
         for len in [0, 10, 1 << 20, LIMIT - overhead] {
             let body = compressed(&put(len));
-            for pieces in [vec![body.clone()], body.chunks(body.len() / 3 + 1).map(Bytes::copy_from_slice).collect()] {
-                let answer = post(&client, request("/etcdserverpb.KV/Put").header("grpc-encoding", "gzip"), pieces).await.unwrap();
+            for chunks in [vec![body.clone()], body.chunks(body.len() / 3 + 1).map(Bytes::copy_from_slice).collect()] {
+                let answer = post(&client, request("/etcdserverpb.KV/Put").header("grpc-encoding", "gzip"), chunks).await.unwrap();
                 assert_eq!(answer.status(), (0, ""), "{len}");
                 let response = PutResponse::decode(answer.body.slice(PREFIX..)).unwrap();
                 assert!(response.prev_kv.unwrap().decode().unwrap().value == put(len).value, "{len}");
@@ -327,7 +327,7 @@ mod tests {
         assert_eq!(refused(empty).await.unwrap().status(), (13, "grpc: failed to decompress the message: EOF"));
     }
 
-    /// Each message says for itself whether it is compressed.
+    /// The compression flag is per message.
     #[tokio::test]
     async fn streams_may_be_compressed() {
         let server = TestServer::start().await;

@@ -1,5 +1,5 @@
-//! gRPC's encoding on top of HTTP/2: messages with their prefix, headers, statuses and timeouts. Texts are those of Go's gRPC library, which
-//! etcd's clients know.
+//! The gRPC wire format on top of HTTP/2: length-prefixed messages, headers, statuses and timeouts. Error messages match Go's gRPC library,
+//! which etcd's clients expect.
 
 use std::fmt::Write as _;
 use std::io::{self, Read as _};
@@ -20,8 +20,8 @@ use crate::error::ApplyError;
 /// A message's prefix: one byte of flags, four of length.
 pub(in crate::api) const PREFIX: usize = 5;
 
-/// Bytes of a compressed message that are decompressed on the connection's thread, in some 0.2 ms. A larger one is left to a thread for long
-/// work: two kilobytes may hold two megabytes.
+/// Maximum output that is decompressed on the connection's thread, which takes about 0.2 ms. Larger messages go to a blocking thread: two
+/// kilobytes can expand to two megabytes.
 const INLINE_BYTES: usize = 64 << 10;
 
 const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
@@ -46,34 +46,34 @@ pub(super) fn prefix(len: usize) -> Result<[u8; PREFIX], Status> {
     Ok([0, a, b, c, d])
 }
 
-/// Decompresses a message. No more than `limit` bytes are ever made, and one more to find out that it has more.
+/// Decompresses a message. Produces at most `limit` bytes, plus one to detect an oversized message.
 ///
 /// # Errors
-/// ResourceExhausted if it is larger than that, or if too many wait to be decompressed; Internal if it is damaged.
+/// ResourceExhausted if the message exceeds `limit` or too many are waiting for decompression; Internal if it is corrupt.
 pub(super) async fn gunzip(compressed: Bytes, limit: usize, usage: &Arc<ConnectionUsage>) -> Result<Bytes, Status> {
     let mut message = Vec::new();
     if !Gunzip::new(compressed.clone()).read(&mut message, INLINE_BYTES.min(limit + 1))? {
-        // It begins anew in its turn, so that what waits is no larger than what has come.
+        // Discard the partial output and restart later, so that a waiting call holds only the bytes it received.
         message = Vec::new();
         let mut waiting = usage.partial();
         waiting.grow(compressed.len())?;
-        let turn = usage.limits.decompression.clone().acquire_owned().await;
-        // The turn lasts until the message is here, or, if the call is over by then, until the thread is done.
-        let all = tokio::task::spawn_blocking(move || (Gunzip::new(compressed).read(&mut message, limit + 1).map(|_| message), turn));
-        let (read, _turn) = all.await.map_err(|err| Status::internal(format!("grpc: failed to decompress the message: {err}")))?;
+        let permit = usage.limits.decompression.clone().acquire_owned().await;
+        // The permit is held until the result arrives here or, if the call is cancelled, until the thread finishes.
+        let all = tokio::task::spawn_blocking(move || (Gunzip::new(compressed).read(&mut message, limit + 1).map(|_| message), permit));
+        let (read, _permit) = all.await.map_err(|err| Status::internal(format!("grpc: failed to decompress the message: {err}")))?;
         message = read?;
     }
     if message.len() > limit {
         return Err(Status::resource_exhausted(format!("grpc: received message after decompression larger than max {limit}")));
     }
-    // In a buffer of its own size, because its keys and values may be kept as parts of it.
+    // Shrink the buffer to fit, because keys and values may be retained as slices of it.
     Ok(message.into_boxed_slice().into())
 }
 
 struct Gunzip {
     decoder: MultiGzDecoder<Reader<Bytes>>,
     is_empty: bool,
-    /// Whether it begins as it should.
+    /// Whether the input starts with a valid gzip header.
     has_header: bool,
 }
 
@@ -84,7 +84,7 @@ impl Gunzip {
         Gunzip { is_empty, has_header: decoder.header().is_some(), decoder }
     }
 
-    /// Appends to the message until that has `len` bytes, or is complete. Returns whether it is complete.
+    /// Appends to `message` until it has `len` bytes or is complete. Returns whether it is complete.
     fn read(&mut self, message: &mut Vec<u8>, len: usize) -> Result<bool, Status> {
         let missing = len.saturating_sub(message.len());
         match self.decoder.by_ref().take(missing as u64).read_to_end(message) {
@@ -107,7 +107,7 @@ impl Gunzip {
 
 pub(in crate::api) fn undecodable(err: prost::DecodeError) -> Status {
     let text = err.to_string();
-    // Only a Txn contains itself, so only a Txn goes that deep.
+    // Txn is the only recursive message, so only a Txn can nest this deeply.
     if text.contains("recursion limit reached") {
         return super::super::status(ApplyError::TooManyOps.into());
     }
@@ -144,7 +144,7 @@ pub(super) fn status_code(headers: &HeaderMap) -> Option<Code> {
     headers.get(GRPC_STATUS).map(|code| Code::from_bytes(code.as_bytes()))
 }
 
-/// As gRPC specifies it: printable ASCII stays as it is, except `%`.
+/// Percent-encodes as gRPC specifies: printable ASCII other than `%` is left unchanged.
 fn percent_encode(text: &str) -> String {
     let mut encoded = String::with_capacity(text.len());
     for byte in text.bytes() {
@@ -157,12 +157,12 @@ fn percent_encode(text: &str) -> String {
     encoded
 }
 
-/// Answers with a status and nothing else.
+/// Responds with a status only.
 pub(super) fn refuse(mut respond: SendResponse<Bytes>, code: StatusCode, status: &Status) {
     let mut response = head();
     *response.status_mut() = code;
     add_status(status, response.headers_mut());
-    // An error here means that the client has gone.
+    // An error here means that the client has disconnected.
     let _ = respond.send_response(response, true);
 }
 
@@ -176,9 +176,9 @@ pub(super) fn is_grpc(headers: &HeaderMap) -> bool {
 /// The client's timeout, from `grpc-timeout`: up to eight digits and a unit.
 pub(super) fn timeout(headers: &HeaderMap) -> Result<Option<Duration>, String> {
     let Some(value) = headers.get("grpc-timeout") else { return Ok(None) };
-    let malformed = |what: &str| {
+    let malformed = |reason: &str| {
         let value = String::from_utf8_lossy(value.as_bytes());
-        format!("malformed grpc-timeout: transport: timeout {what}: {value:?}")
+        format!("malformed grpc-timeout: transport: timeout {reason}: {value:?}")
     };
     let (digits, unit) = match value.as_bytes() {
         [] | [_] => return Err(malformed("string is too short")),
@@ -236,12 +236,12 @@ mod tests {
             let text = format!("grpc: received message after decompression larger than max {limit}");
             assert_eq!((refused.code(), refused.message()), (Code::ResourceExhausted, &*text), "{len}");
         }
-        // Several streams after each other are one message, as in Go.
+        // Concatenated gzip streams form one message, as in Go.
         assert_eq!(gunzip([compressed(b"one, "), compressed(b"two")].concat().into(), LIMIT).await.unwrap(), "one, two");
     }
 
     #[tokio::test]
-    async fn damaged_messages_are_refused() {
+    async fn corrupt_messages_are_rejected() {
         let whole = compressed(b"a message");
         let mut flipped = whole.clone();
         flipped[whole.len() - 8] ^= 1;

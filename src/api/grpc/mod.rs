@@ -1,8 +1,8 @@
-//! gRPC over HTTP/2, without a framework where speed counts: unary calls, server streams and lease renewals are served right here.
+//! gRPC over HTTP/2. For speed, unary calls, server streams and lease renewals are served directly, without a framework.
 //!
-//! A [`Router`] knows every method by its path. Each has a handler, an async function from message to message or to a stream of them;
-//! only Watch and server reflection belong to tonic services ([`proxy`]). Everything else is refused with the texts of Go's gRPC library,
-//! which is what etcd's clients know.
+//! A [`Router`] maps each method's path to a handler: an async function from a message to a message or a stream of messages. Only Watch and
+//! server reflection are tonic services ([`proxy`]). Other requests are rejected with the error messages of Go's gRPC library, which etcd's
+//! clients expect.
 //!
 //! ```text
 //! HEADERS :path=/etcdserverpb.KV/Put          -> Router: the method, its counters
@@ -10,19 +10,19 @@
 //!                                                handler(state, headers, PutRequest) -> PutResponse
 //! HEADERS content-type: application/grpc
 //! DATA    00 0000001c ..                       <- one buffer of exactly the right size
-//! HEADERS grpc-status: 0                       <- an error is these alone ("Trailers-Only"), with grpc-message
+//! HEADERS grpc-status: 0                       <- an error sends only these ("Trailers-Only"), with grpc-message
 //! ```
 //!
 //! # Invariants
-//! - No more than `limit` bytes of a message are ever gathered, and what is gathered is counted ([`limits`](super::limits)).
-//! - A call ends when its client resets it, when its connection ends or when its deadline (`grpc-timeout`) passes; its
-//!   handler is dropped then. A handler must therefore leave things whole at each of its `await`s.
-//! - Every call that was started is handled, once, in the counters; one that was dropped counts as `Canceled`.
+//! - At most `limit` bytes of a message are buffered, and buffered bytes are counted ([`limits`](super::limits)).
+//! - A call's handler is dropped when the client resets the stream, the connection closes or the deadline (`grpc-timeout`) passes. Handlers
+//!   must therefore be cancel safe.
+//! - Every started call is counted as handled exactly once; a dropped call counts as `Canceled`.
 //!
 //! # Caveats
 //! - Requests may be compressed with gzip. Responses never are: the thread that serves clients also runs Raft.
 //! - A message that follows the first of a unary request is ignored, as in Go.
-//! - `prost` gives up at 100 nested messages; a Txn nested that deep is answered `too many operations`.
+//! - `prost` stops at 100 levels of nesting; a Txn nested that deeply fails with `too many operations`.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -70,36 +70,36 @@ pub(crate) use stream::Responses;
 use unary::{IntoEncoded, SlowRequests};
 pub(super) use unary::{MaybeStreamed, Streamed};
 
-/// What a message may be larger than the largest request: room for what surrounds it, as in etcd.
+/// Bytes by which a message may exceed the largest request, to allow for its envelope, as in etcd.
 pub(super) const MESSAGE_OVERHEAD: usize = 512 << 10;
 
 /// One request, from its headers to the last byte of its response.
 pub(super) type CallFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// A call that is over already.
+/// A call that has already completed.
 pub(super) fn done() -> CallFuture {
     Box::pin(std::future::ready(()))
 }
 
-/// What a handler gets of a call beside its message.
+/// The call metadata that a handler receives with its message.
 pub(crate) struct CallInfo {
     pub headers: HeaderMap,
-    /// On whose behalf it is made, as the [guard](Router::guard) has found.
+    /// The caller, as identified by the [guard](Router::guard).
     pub caller: Caller,
     certificate: Option<Arc<str>>,
     admitted: Option<Box<Admitted>>,
 }
 
 impl CallInfo {
-    /// What the client has shown.
+    /// The credentials that the client presented.
     pub fn credentials(&self) -> Credentials {
         Credentials::new(&self.headers, self.certificate.as_ref())
     }
 
-    /// Finds out again who calls, because the users may have changed while the call's message came.
+    /// Identifies the caller again, because the users may have changed while the message was being received.
     ///
     /// # Errors
-    /// As the guard.
+    /// Any error that the guard returns.
     async fn identify_again(&mut self) -> Result<(), Error> {
         let Some(admitted) = &self.admitted else { return Ok(()) };
         let admission = (admitted.guard)(method(admitted.path.as_ref()), &self.headers, self.certificate.as_ref());
@@ -113,36 +113,36 @@ impl CallInfo {
     }
 }
 
-/// A caller with credentials, and what it takes to check them again. Each such request has one, so its size matters.
+/// A caller with credentials, and the state needed to recheck them. Every such request allocates one, so keep it small.
 struct Admitted {
     caller: Caller,
     guard: Guard,
     path: Option<PathAndQuery>,
 }
 
-/// What a client shows to say who it is: a token, and the name in the certificate of its connection. Streams keep it, because what it is good for
-/// may change while they last.
+/// A client's credentials: a token, and the name in its connection's certificate. Streams keep them, because the access they grant may
+/// change while the stream is open.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Credentials {
     pub token: Option<HeaderValue>,
     pub certificate: Option<Arc<str>>,
-    /// They were invalid when the stream began, and need not be looked at for each of its messages.
+    /// Whether they were invalid when the stream opened. If so, they need not be rechecked for each message.
     pub is_refused: bool,
 }
 
 impl Credentials {
     pub fn new(headers: &HeaderMap, certificate: Option<&Arc<str>>) -> Self {
         let token = headers.get("token").or_else(|| headers.get("authorization")).cloned();
-        // A gateway in front of the server has a certificate of its own, which must not stand for its clients.
+        // A gateway in front of the server has its own certificate, which must not authenticate its clients.
         let certificate = certificate.filter(|_| !headers.contains_key("grpcgateway-accept")).cloned();
         Credentials { token, certificate, is_refused: false }
     }
 }
 
-/// What the guard says about a call that it does not refuse.
+/// The guard's result for a call that it does not reject.
 pub(crate) enum Admission {
     Admitted(Caller),
-    /// Who calls is known a little later.
+    /// The caller is identified asynchronously.
     Pending(BoxFuture<'static, Result<Caller, Status>>),
 }
 
@@ -157,10 +157,10 @@ pub(crate) struct Router {
     slow: Arc<SlowRequests>,
 }
 
-/// Checks the path, the headers and the name in the client's certificate before anything else of a call.
+/// Checks a call's path, headers and client certificate name before any other processing.
 type Guard = Arc<dyn Fn(&str, &HeaderMap, Option<&Arc<str>>) -> Result<Admission, Status> + Send + Sync>;
 
-/// For the headers of a call, why its stream has to end, as soon as it has to.
+/// Given a call's headers, returns a future that resolves to an error when the stream must be closed.
 type StreamEnd = Arc<dyn Fn(&HeaderMap) -> BoxFuture<'static, Error> + Send + Sync>;
 
 enum Handler {
@@ -203,8 +203,8 @@ impl Router {
         })
     }
 
-    /// Adds a method that answers one request with a stream. A client that takes nothing for `stall` is given up: for streams that have an end,
-    /// and keep a revision from compaction until then. Others (`None`) may idle for days, and cost little while they do.
+    /// Adds a server-streaming method. Set `stall` for finite streams, which pin a revision against compaction: a client that reads nothing
+    /// for that long is dropped. Other streams (`None`) may idle for days at little cost.
     pub fn server_stream<S, F, Req, Fut, Resp, E>(
         self,
         service: &'static str,
@@ -230,7 +230,8 @@ impl Router {
         })
     }
 
-    /// Adds a method that answers each message of a stream with one, in order. The handler gets the credentials with each message, and checks them each time.
+    /// Adds a method that responds once to each message of a stream, in order. The handler receives the credentials with each message and
+    /// checks them each time.
     pub fn bidi_stream<S, F, Req, Fut, Resp, E>(self, service: &'static str, method: &'static str, state: &S, handler: F) -> Self
     where
         S: Clone + Send + Sync + 'static,
@@ -264,12 +265,12 @@ impl Router {
         Router { services: services.prepare(), ..self }
     }
 
-    /// Sets what checks every call first: it refuses it, or says who calls.
+    /// Sets the guard, which runs first on every call and either rejects it or identifies the caller.
     pub fn guard(self, guard: impl Fn(&str, &HeaderMap, Option<&Arc<str>>) -> Result<Admission, Status> + Send + Sync + 'static) -> Self {
         Router { guard: Some(Arc::new(guard)), ..self }
     }
 
-    /// Sets what ends streams that may last for ever, of the methods that are added after this.
+    /// Sets the condition that closes long-lived streams. Applies to methods added after this call.
     pub fn stream_end(self, end: impl Fn(&HeaderMap) -> BoxFuture<'static, Error> + Send + Sync + 'static) -> Self {
         Router { stream_end: Arc::new(end), ..self }
     }
@@ -300,7 +301,7 @@ impl Router {
                 let router = self.clone();
                 Box::pin(async move {
                     match admission.await {
-                        // Its client has given up: a write must not be proposed any more.
+                        // The deadline has passed: a write must no longer be proposed.
                         Ok(_) if deadline.is_some_and(|deadline| deadline <= Instant::now()) => {
                             refuse(respond, StatusCode::OK, &deadline_exceeded())
                         }
@@ -347,7 +348,7 @@ impl Router {
         }
     }
 
-    /// Checks what all calls have in common. Returns the client's timeout, and who calls.
+    /// Runs the checks common to all calls. Returns the client's timeout and the admission result.
     fn check(&self, head: &Parts, open: &OpenStream) -> Result<(Option<Duration>, Admission), (StatusCode, Status)> {
         if !is_grpc(&head.headers) {
             let found = head.headers.get(CONTENT_TYPE).map(|value| String::from_utf8_lossy(value.as_bytes())).unwrap_or_default();
@@ -380,7 +381,7 @@ impl Router {
     }
 }
 
-/// The method that a call names. A query belongs to the name, as in Go: no method has one.
+/// The method name of a call. As in Go, a query string is part of the name, and so matches no method.
 fn method(path: Option<&PathAndQuery>) -> &str {
     path.map_or("", PathAndQuery::as_str)
 }

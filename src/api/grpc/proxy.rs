@@ -1,7 +1,7 @@
 //! Calls that tonic services handle: Watch, and server reflection.
 //!
-//! A service receives the frames of the request as it asks for them, so that h2's window holds back a client that sends
-//! faster than the service reads; and its responses go out as the peer opens its window, one frame at a time.
+//! A service pulls request frames on demand, so h2's flow control slows a client that sends faster than the service reads. Responses are
+//! sent one frame at a time, as the peer opens its window.
 //!
 //! ```text
 //! RecvStream -> incoming -> tonic service -> send_body -> SendStream
@@ -9,7 +9,7 @@
 //! ```
 //!
 //! # Caveats
-//! - A peer may take its time, since a watch may idle for days. What waits for it meanwhile is one frame here, and what the service allows.
+//! - There is no stall timeout, because a watch may idle for days. A slow peer holds one frame here, plus whatever the service buffers.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -34,7 +34,7 @@ use super::call::{Failure, by, finish, send_all, unless_reset};
 use super::format::{PREFIX, refuse, status_code};
 use crate::metrics::InFlight;
 
-/// Serves a call by one of the services.
+/// Serves a call with one of the tonic services.
 pub(super) fn serve(
     mut services: Routes,
     request: Request<RecvStream>,
@@ -77,14 +77,14 @@ pub(super) fn serve(
     })
 }
 
-/// Sends a service's responses as they come and as the peer takes them; returns its trailers.
+/// Sends a service's responses under flow control, and returns its trailers.
 async fn send_body(send: &mut SendStream<Bytes>, body: Body, in_flight: &InFlight) -> Result<HeaderMap, Failure> {
     let mut body = pin!(body);
     let mut counter = MessageCounter::default();
     loop {
         let next = pin!(poll_fn(|cx| body.as_mut().poll_frame(cx)));
         let Some(frame) = unless_reset(next, |cx| send.poll_reset(cx)).await?.transpose()? else {
-            // No trailers: the service has broken off.
+            // No trailers: the service aborted.
             send.send_reset(Reason::INTERNAL_ERROR);
             return Err(Failure::Reset);
         };
@@ -102,7 +102,7 @@ async fn send_body(send: &mut SendStream<Bytes>, body: Body, in_flight: &InFligh
     }
 }
 
-/// A streaming request's body, as tonic wants it. The service keeps what has come of an incomplete message, so that is counted here.
+/// Adapts a streaming request body for tonic. The service buffers incomplete messages, so they are counted here.
 fn incoming(mut body: RecvStream, in_flight: Arc<InFlight>, usage: &Arc<ConnectionUsage>) -> Body {
     let mut counter = MessageCounter::default();
     let (usage, mut partial) = (usage.clone(), usage.partial());
@@ -131,15 +131,15 @@ fn incoming(mut body: RecvStream, in_flight: Arc<InFlight>, usage: &Arc<Connecti
 /// Finds the messages in a stream of bytes by their prefixes.
 #[derive(Default)]
 struct MessageCounter {
-    /// Bytes of the current message that have not come yet.
+    /// Bytes of the current message not yet received.
     left: usize,
     prefix: [u8; PREFIX],
-    /// Bytes of the prefix that have come.
+    /// Bytes of the prefix received so far.
     seen: usize,
 }
 
 impl MessageCounter {
-    /// Calls back with the length of each message that begins in these bytes.
+    /// Calls `message` with the length of each message that begins in `bytes`.
     fn count(&mut self, mut bytes: &[u8], mut message: impl FnMut(usize)) {
         while !bytes.is_empty() {
             let body = self.left.min(bytes.len());
@@ -167,14 +167,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_are_counted_however_they_are_cut() {
+    fn messages_are_counted_at_any_chunk_size() {
         let lengths = [0usize, 1, 5, 300];
         let bytes: Vec<u8> = lengths.iter().flat_map(|len| [&[0][..], &(*len as u32).to_be_bytes(), &vec![9; *len]].concat()).collect();
         for size in 1..=bytes.len() {
             let mut counter = MessageCounter::default();
             let mut seen = Vec::new();
-            for piece in bytes.chunks(size) {
-                counter.count(piece, |len| seen.push(len));
+            for chunk in bytes.chunks(size) {
+                counter.count(chunk, |len| seen.push(len));
             }
             assert_eq!(seen, lengths);
         }

@@ -1,7 +1,7 @@
-//! Streams that are served without tonic: responses of a server stream, and requests that are answered one by one.
+//! Streams served without tonic: server streams, and bidirectional streams with one response per request.
 //!
-//! A client that renews a thousand leases each second sends small messages on one stream, and what surrounds each of them would cost more
-//! than the renewal:
+//! A client that renews a thousand leases per second sends small messages on one stream, where a framework's per-message overhead would
+//! cost more than the renewal:
 //!
 //! ```text
 //! DATA [prefix id=7][prefix id=9]  -> handler(7) -> DATA [prefix 7, ttl]
@@ -10,9 +10,9 @@
 //! ```
 //!
 //! # Invariants
-//! - A message is made, or a request handled, when the response before it has been handed to h2: a client that reads no responses is not read
-//!   either.
-//! - What has come of an incomplete message is counted ([`PartialBytes`](super::super::limits::PartialBytes)) and has to be complete in time.
+//! - The next response is produced, or the next request handled, only after the previous response has been handed to h2. A client that
+//!   reads no responses is therefore not read from either.
+//! - An incomplete message is counted ([`PartialBytes`](super::super::limits::PartialBytes)) and subject to a timeout.
 
 use std::future::Future;
 use std::pin::pin;
@@ -31,7 +31,7 @@ use super::{CallFuture, CallInfo};
 use crate::error::Error;
 use crate::metrics::InFlight;
 
-/// The responses of a server stream. Each is made when the peer has taken the one before.
+/// The responses of a server stream. Each is produced once the peer has accepted the previous one.
 pub(crate) type Responses<M> = BoxStream<'static, Result<M, Error>>;
 
 /// Serves one request with a stream of responses.
@@ -67,7 +67,7 @@ where
     })
 }
 
-/// The output of a future, unless the stream has to end before.
+/// Awaits `future`, unless `end` resolves first.
 async fn unless_ended<T>(future: impl Future<Output = Result<T, Failure>>, end: &mut BoxFuture<'static, Error>) -> Result<T, Failure> {
     tokio::select! {
         biased;
@@ -76,7 +76,7 @@ async fn unless_ended<T>(future: impl Future<Output = Result<T, Failure>>, end: 
     }
 }
 
-/// Serves a stream of requests, and answers each with one response, in order, until `end` says why the stream has to end.
+/// Serves a stream of requests with one response each, in order, until `end` resolves to an error.
 pub(super) fn serve_requests<Req, Resp, Fut, E>(
     mut call: ServerCall,
     in_flight: InFlight,
@@ -119,7 +119,7 @@ async fn send_message(
     in_flight: &InFlight,
 ) -> Result<(), Failure> {
     let bytes = frame(&message)?;
-    // The peer may take its time, and one copy is enough to wait for it.
+    // The peer may be slow: keep only the encoded copy while waiting.
     drop(message);
     let len = bytes.len() - PREFIX;
     send_all(send, bytes, stall).await?;
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn each_message_is_answered_however_they_are_cut() {
+    async fn each_message_is_answered_at_any_frame_size() {
         let server = TestServer::start().await;
         let client = server.connect().await;
         let all = [renew(1), renew(300), renew(7)].concat();
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_error_ends_it() {
+    async fn error_closes_the_stream() {
         let server = TestServer::start().await;
         let client = server.connect().await;
         let cases: &[(&[u8], (i32, &str))] = &[
@@ -184,10 +184,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn ends_with_its_client_and_its_server() {
+    async fn closes_on_client_reset_and_server_stop() {
         let server = TestServer::start().await;
         let client = server.connect().await;
-        // A handler at work, an idle stream, and one whose message is incomplete.
+        // A running handler, an idle stream, and an incomplete message.
         for begin in [renew(-1), renew(1), renew(1).slice(..3)] {
             let (_response, mut stream) =
                 client.clone().ready().await.unwrap().send_request(request(PATH).body(()).unwrap(), false).unwrap();

@@ -21,9 +21,9 @@ fn put(key: &'static str, value: impl Into<Bytes>) -> PutRequest {
     PutRequest { key: key.into(), value: value.into(), ..Default::default() }
 }
 
-/// What is sent with which headers, and what a real etcd 3.5.30 answers to it: HTTP code, gRPC code, text. To gzip, it is etcd 3.7.4.
+/// Each case is a request and the response of a real etcd 3.5.30 (3.7.4 for gzip): HTTP status, gRPC code and message.
 #[tokio::test]
-async fn refusals() {
+async fn invalid_requests_are_rejected_as_in_etcd() {
     let server = TestServer::start().await;
     let client = server.connect().await;
     let cases: &[(&str, &[(&str, &str)], &[u8], (u16, i32, &str))] = &[
@@ -125,7 +125,7 @@ async fn generated_clients() {
         (Code::ResourceExhausted, "grpc: received message larger than max (2097153 vs. 2097152)")
     );
 
-    // Streamed answers: as long as announced, another length, an error on the way.
+    // Streamed responses: with the announced length, with a wrong length, and with an error midway.
     let range = |key: &'static str, limit| RangeRequest { key: key.into(), limit, ..Default::default() };
     assert_eq!(kv.range(range("", 0)).await.unwrap().into_inner(), RangeResponse { count: 7, ..Default::default() });
     for count in [0, 1, 20_000] {
@@ -159,9 +159,9 @@ async fn generated_clients() {
     assert_eq!((server.limits.connections(), server.limits.streams()), (0, 0));
 }
 
-/// Series cost memory here and in whatever scrapes: what clients send must not make any.
+/// Series cost memory here and in the scraper, so client input must not create any.
 #[tokio::test]
-async fn no_request_makes_a_series() {
+async fn requests_create_no_metric_series() {
     let server = TestServer::start().await;
     let client = server.connect().await;
     let series = || -> Vec<String> {
@@ -183,9 +183,9 @@ async fn no_request_makes_a_series() {
     assert_eq!(series(), before);
 }
 
-/// The prefix and the message may come in pieces of any size.
+/// The prefix and the message may arrive in frames of any size.
 #[tokio::test]
-async fn pieces() {
+async fn message_may_span_frames() {
     let server = TestServer::start().await;
     let client = server.connect().await;
     let whole = message(&put("key", "value"));
@@ -214,7 +214,7 @@ async fn a_reset_drops_the_handler() {
 }
 
 #[tokio::test]
-async fn a_panic_ends_its_connection_only() {
+async fn panic_closes_only_its_connection() {
     let server = TestServer::start().await;
     let (one, other) = (server.connect().await, server.connect().await);
     assert!(post(&one, request("/etcdserverpb.KV/DeleteRange"), vec![Bytes::from_static(b"\0\0\0\0\0")]).await.is_err());

@@ -1,6 +1,6 @@
-//! Unary calls: one request, one response, and nothing in between that a small call would have to pay for.
+//! Unary calls: one request and one response, with minimal overhead for small calls.
 //!
-//! A response is either in one buffer, or a [`Streamed`] one, made piece by piece as the peer takes it: never both.
+//! A response is either held in one buffer or [`Streamed`], that is, produced chunk by chunk as the peer reads it.
 
 use std::future::Future;
 use std::pin::pin;
@@ -20,15 +20,15 @@ use super::{CallFuture, CallInfo};
 use crate::log_limiter::LogLimiter;
 use crate::metrics::InFlight;
 
-/// Responses up to this size are handed to h2 at once if the peer's window allows; larger ones go in pieces as it takes them.
+/// Responses up to this size are handed to h2 at once if the peer's window allows; larger ones are sent in chunks as the peer reads.
 const DIRECT_MAX: usize = 64 << 10;
 
-/// A response that is made as the peer takes it: for those too large to be held.
+/// A response that is too large to hold in memory, and is produced as the peer reads it.
 pub(crate) struct Streamed {
-    /// The length of the encoded message, known before its first byte is made.
+    /// The length of the encoded message, known before its first byte is produced.
     pub len: usize,
-    /// Its bytes in order, in pieces of any size, each made when the one before was taken. All together `len` bytes. An
-    /// error ends the call with that status; the client then discards what it has.
+    /// The message in chunks of any size, `len` bytes in total. Each is produced once the previous one has been sent. An error fails the
+    /// call with that status, and the client discards the partial message.
     pub chunks: BoxStream<'static, Result<Bytes, Status>>,
 }
 
@@ -39,11 +39,11 @@ pub(crate) enum Encoded {
     Streamed(Streamed),
 }
 
-/// What a unary handler may return: a message, or a [`MaybeStreamed`] that may be streamed.
+/// The return type of a unary handler: a message or a [`MaybeStreamed`].
 pub(crate) trait IntoEncoded: Send + 'static {
     fn into_encoded(self) -> Result<Encoded, Status>;
 
-    /// Bytes that are held as soon as it is encoded.
+    /// Bytes of memory that the response holds once encoded.
     fn held_len(&self) -> usize;
 }
 
@@ -57,7 +57,7 @@ impl<M: prost::Message + 'static> IntoEncoded for M {
     }
 }
 
-/// A message, or one that is too large to be held.
+/// A response that is either held in memory or, if too large, streamed.
 pub(crate) enum MaybeStreamed<M> {
     Message(M),
     Streamed(Streamed),
@@ -74,13 +74,13 @@ impl<M: prost::Message + 'static> IntoEncoded for MaybeStreamed<M> {
     fn held_len(&self) -> usize {
         match self {
             MaybeStreamed::Message(message) => message.held_len(),
-            // Its pieces are counted as they are made.
+            // Its chunks are counted as they are produced.
             MaybeStreamed::Streamed(_) => 0,
         }
     }
 }
 
-/// Logs unary requests that take long.
+/// Logs slow unary requests.
 pub(super) struct SlowRequests {
     pub threshold: Duration,
     pub log: LogLimiter,
@@ -98,8 +98,8 @@ impl SlowRequests {
                 Err(Failure::Status(status)) => status.code(),
                 Err(Failure::Reset) => Code::Cancelled,
             };
-            // Without the request: keys may be confidential.
-            tracing::warn!(method = in_flight.method(), ?took, ?outcome, unreported, "request stats: a request took long");
+            // Do not log the request: keys may be confidential.
+            tracing::warn!(method = in_flight.method(), ?took, ?outcome, unreported, "request stats: slow request");
         }
     }
 }
@@ -117,13 +117,13 @@ where
     Fut: Future<Output = Result<Resp, E>> + Send + 'static,
     E: Into<Failure> + Send,
 {
-    // Its size matters: up to 1 kB it fits the allocator's quick lists. So what is rare is in boxes of its own, and nothing is moved into
-    // it twice.
+    // Keep this future small: up to 1 kB it fits the allocator's fast bins. Rare paths are therefore boxed separately, and nothing is moved
+    // into it twice.
     Box::pin(async move {
         let outcome = call.handle(&in_flight, handler).await;
         slow.check(&in_flight, &outcome);
         let encoded = match outcome {
-            // It is large, and others may have been answered since the request was accepted.
+            // The response is large, and other responses may have used up the room since the request was accepted.
             Ok(response) if !call.open.usage.has_room() && response.held_len() > DIRECT_MAX => {
                 let usage = call.open.usage.clone();
                 let room = Box::pin(async { call.until_reset(pin!(usage.room())).await }).await;
@@ -144,7 +144,7 @@ where
     })
 }
 
-/// Sends the response, if the peer's window takes it now, as it nearly always does. Otherwise returns what is left to do.
+/// Sends the response immediately if the peer's window allows, which is the common case. Otherwise returns a future that sends it.
 fn respond(mut call: ServerCall, encoded: Encoded, in_flight: InFlight) -> Option<CallFuture> {
     let mut send = call.respond.send_response(head(), false).ok()?;
     match encoded {
@@ -160,7 +160,7 @@ fn respond(mut call: ServerCall, encoded: Encoded, in_flight: InFlight) -> Optio
     }
 }
 
-/// Whether the peer's window takes so many bytes at once.
+/// Whether the peer's window has room for `len` bytes.
 fn has_window(send: &mut SendStream<Bytes>, len: usize) -> bool {
     send.reserve_capacity(len);
     send.capacity() >= len
@@ -184,7 +184,7 @@ async fn respond_slowly(call: ServerCall, mut send: SendStream<Bytes>, encoded: 
 async fn send_streamed(send: &mut SendStream<Bytes>, streamed: Streamed, usage: &Arc<ConnectionUsage>) -> Result<(), Failure> {
     let Streamed { len, mut chunks } = streamed;
     send_all(send, Bytes::copy_from_slice(&prefix(len)?), Some(STREAM_STALL)).await?;
-    // The first piece waits for room like any response; each later one takes the place of the one before.
+    // The first chunk waits for room like any response; each later chunk replaces the previous one.
     if !usage.has_room() {
         unless_reset(pin!(usage.room()), |cx| send.poll_reset(cx)).await?;
     }

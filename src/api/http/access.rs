@@ -1,13 +1,13 @@
-//! Which web pages may use the client port, and by which names it may be addressed.
+//! Restricts the origins that may use the client port, and the host names by which it may be addressed.
 //!
-//! A browser lets a page read an answer from elsewhere only if the answer's CORS headers name the page's origin. And a page may reach a
-//! server on the user's own machine by a name of its own that it points there ("DNS rebinding"): without TLS only the `Host` header tells,
-//! and a request whose host is not on the list is answered 421.
+//! A browser lets a page read a cross-origin response only if its CORS headers name the page's origin. A page can also reach a server on
+//! the user's machine by pointing its own host name there (DNS rebinding). Without TLS, only the `Host` header reveals this, so a request
+//! for an unlisted host is rejected with 421.
 
 use http::header::{HOST, ORIGIN};
 use http::{HeaderMap, HeaderValue, Request};
 
-/// In both lists `*` means all, and so does an empty list.
+/// The allowed origins and hosts. In both lists, `*` or an empty list allows all.
 #[derive(Debug, Default)]
 pub(crate) struct Access {
     pub origins: Vec<String>,
@@ -15,7 +15,7 @@ pub(crate) struct Access {
 }
 
 impl Access {
-    /// The origin that may read the answer to a request.
+    /// The origin that may read the response to a request.
     pub fn origin(&self, headers: &HeaderMap) -> Option<HeaderValue> {
         if allows(&self.origins, "*") {
             return Some(HeaderValue::from_static("*"));
@@ -24,7 +24,7 @@ impl Access {
         allows(&self.origins, origin.to_str().ok()?).then(|| origin.clone())
     }
 
-    /// The host that a request names, if that is not on the list.
+    /// The request's host, if it is not allowed.
     pub fn foreign_host<'a, T>(&self, request: &'a Request<T>) -> Option<&'a str> {
         let named = request.headers().get(HOST).map(|host| host.to_str().unwrap_or_default());
         let host = hostname(request.uri().authority().map(|authority| authority.as_str()).or(named).unwrap_or_default());
@@ -36,7 +36,7 @@ fn allows(list: &[String], item: &str) -> bool {
     list.is_empty() || list.iter().any(|allowed| allowed == "*" || allowed == item)
 }
 
-/// A host without its port, and without the brackets that only a port needs. What is neither stays as it is.
+/// Strips the port from a host, along with the IPv6 brackets that a port requires. Other input is returned unchanged.
 fn hostname(host: &str) -> &str {
     match host.rsplit_once(':') {
         Some((name, _)) => match name.strip_prefix('[').map(|name| name.strip_suffix(']')) {

@@ -12,7 +12,7 @@ use http_body_util::combinators::UnsyncBoxBody;
 
 use crate::api::limits::HeldBytes;
 
-/// Bytes of a response's body that are handed out at a time, so that the rest remains counted.
+/// Chunk size of a response body. The body stays counted while its chunks are sent.
 pub(in crate::api) const PIECE: usize = 64 << 10;
 
 /// The body of a request, from either version of HTTP.
@@ -20,7 +20,7 @@ pub(in crate::api) type RequestBody = UnsyncBoxBody<Bytes, Box<dyn std::error::E
 
 /// The body of a response.
 pub(in crate::api) enum ResponseBody {
-    /// Either counted here, and handed out in pieces, or counted by who sends it.
+    /// If `held` is set, the body is counted here and yielded in chunks; otherwise the sender counts it.
     Whole { bytes: Bytes, held: Option<HeldBytes> },
     #[cfg_attr(not(feature = "gateway"), expect(dead_code, reason = "for the gateway"))]
     Stream(BoxStream<'static, Bytes>),
@@ -40,8 +40,8 @@ impl http_body::Body for ResponseBody {
         match &mut *self {
             ResponseBody::Whole { bytes, .. } if bytes.is_empty() => Poll::Ready(None),
             ResponseBody::Whole { bytes, held } => {
-                let piece = bytes.split_to(if held.is_some() { bytes.len().min(PIECE) } else { bytes.len() });
-                Poll::Ready(Some(Ok(Frame::data(piece))))
+                let chunk = bytes.split_to(if held.is_some() { bytes.len().min(PIECE) } else { bytes.len() });
+                Poll::Ready(Some(Ok(Frame::data(chunk))))
             }
             ResponseBody::Stream(stream) => stream.poll_next_unpin(cx).map(|next| next.map(|bytes| Ok(Frame::data(bytes)))),
         }

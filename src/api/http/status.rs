@@ -1,7 +1,7 @@
 //! Serves the [status page](crate::status) at `/status`, and its data at `/status.json`.
 //!
-//! On a client port it takes what the Status call takes: any user, once authentication is enabled. Browsers have no token, so a name and a
-//! password are accepted, too (HTTP basic authentication). They are compared with what this member knows, which needs no quorum.
+//! On a client port, it has the same access rule as the Status call: any user, once authentication is enabled. Browsers have no token, so
+//! HTTP basic authentication is also accepted. The password is checked against this member's local state, which needs no quorum.
 
 use std::sync::Arc;
 
@@ -20,13 +20,13 @@ use crate::status::{StatusCache, StatusSource};
 
 const HTML: HeaderValue = HeaderValue::from_static("text/html; charset=utf-8");
 
-/// No script runs and nothing is loaded, whatever the page may contain.
+/// Forbids scripts and external resources, whatever the page contains.
 const POLICY: HeaderValue = HeaderValue::from_static("default-src 'none'; style-src 'unsafe-inline'; img-src data:; form-action 'none'");
 
-/// See the [module](self).
+/// Serves the status page and its JSON data.
 pub(crate) struct StatusPage {
     cache: StatusCache,
-    /// The member whose users may see it; `None` on a port without logins.
+    /// The member whose users may view the page; `None` on a port without authentication.
     users_of: Option<Arc<Node>>,
 }
 

@@ -1,4 +1,4 @@
-//! Connections that leave HTTP/1.1 for another protocol: WebSockets of the gateway, and streams between members.
+//! Upgrades from HTTP/1.1 to another protocol: the gateway's WebSockets, and streams between members.
 
 use std::sync::{Arc, Mutex};
 
@@ -21,7 +21,7 @@ impl Session {
         Session(Arc::new(Mutex::new(Some(session))))
     }
 
-    /// The session, the first time.
+    /// Takes the session; later calls return `None`.
     pub fn take(&self) -> Option<BoxFuture<'static, ()>> {
         lock(&self.0).take()
     }
@@ -35,7 +35,7 @@ pub(in crate::api) fn switching_to(protocol: &'static str) -> Response<ResponseB
     response
 }
 
-/// Answers a member's request for a stream; `None` for any other request.
+/// Handles a member's request for a stream; returns `None` for any other request.
 pub(super) fn to_peer_stream<B>(transport: &Arc<Transport>, request: &mut Request<B>) -> Option<Response<ResponseBody>> {
     let protocol = request.headers().get(UPGRADE)?;
     if request.method() != Method::GET || request.uri().path() != UPGRADE_PATH || protocol != UPGRADE_PROTOCOL {

@@ -1,15 +1,15 @@
-//! The check of a caller's ids, from a stream's hello or the headers of a unary call.
+//! Checks a caller's ids, taken from a stream's hello or the headers of a unary call.
 //!
-//! A member of another cluster, one that takes this member for another, and one that was removed are refused with FAILED_PRECONDITION and a
-//! text that names both sides. A node that is about to join does not know these ids yet, and calls Members without them. Bootstrap messages
-//! have none either; they are signed.
+//! A caller is refused if it belongs to another cluster, addresses a different member, or was removed. The status is FAILED_PRECONDITION,
+//! with a message that names both sides. A joining node does not know these ids yet, and calls Members without them. Bootstrap messages
+//! carry no ids either; they are signed.
 //!
-//! # A member without its data
-//! A member that comes back with another data directory than it had has lost what it voted for and acknowledged: with its vote a
-//! leader could be elected that lacks acknowledged writes. So a member sends which [incarnation](crate::storage::dir) its directory has,
-//! and the others refuse one that differs from the published one; and each sends which one it believes the called member to have, so that
-//! such a member refuses calls itself. A copy of the same directory from an earlier time is left to `node::lost_entries`. Not detected is a directory
-//! that was lost before all others had applied the entry with its incarnation, which is among the first of a cluster.
+//! # Lost data directories
+//! A member that restarts with a different data directory has lost its votes and acknowledged entries, so its vote could elect a leader
+//! that lacks acknowledged writes. Each caller therefore sends the [incarnation](crate::storage::dir) of its directory, and is refused if
+//! that differs from the published one. It also sends the incarnation that it expects of the callee, so that a member that lost its data
+//! refuses calls itself. An older copy of the same directory is handled by `node::lost_entries`. A loss goes undetected if it happens
+//! before all other members have applied the entry with the incarnation, which is among a cluster's first entries.
 
 use http::HeaderMap;
 use tonic::Status;
@@ -35,7 +35,7 @@ pub(super) fn check_headers(ours: &Identity, path: &str, headers: &HeaderMap, me
     }
 }
 
-/// Checks that a caller is a member of this cluster, and means this member.
+/// Checks that the caller is a member of this cluster and is addressing this member.
 pub(super) fn check(ours: &Identity, hello: &Hello, members: &Members) -> Result<(), Status> {
     let Hello { cluster, from, to, from_incarnation, to_incarnation, .. } = *hello;
     let differs = |one: u64, other: u64| one != 0 && other != 0 && one != other;
@@ -46,17 +46,17 @@ pub(super) fn check(ours: &Identity, hello: &Hello, members: &Members) -> Result
     } else if members.is_removed(from) {
         REMOVED.to_owned()
     } else if differs(from_incarnation, members.incarnation(from).unwrap_or(0)) {
-        without_its_data(from, members.attributes(from).map_or("", |attributes| &attributes.name))
+        lost_data_message(from, members.attributes(from).map_or("", |attributes| &attributes.name))
     } else if differs(to_incarnation, ours.incarnation) {
-        without_its_data(ours.member_id, &ours.name)
+        lost_data_message(ours.member_id, &ours.name)
     } else {
         return Ok(());
     };
     Err(Status::failed_precondition(refusal))
 }
 
-/// The refusal of a member that has lost its data directory, whichever side it is on.
-fn without_its_data(id: u64, name: &str) -> String {
+/// The error message for a member that has lost its data directory, whether caller or callee.
+fn lost_data_message(id: u64, name: &str) -> String {
     format!(
         "member {id:x} ({name:?}) {OTHER_DATA}, and so without what it has acknowledged: \
          remove it (etcdctl member remove {id:x}), delete its data directory, and add it anew (etcdctl member add)"
@@ -71,7 +71,7 @@ mod tests {
     use crate::proto::internal::MemberAttributes;
 
     #[test]
-    fn calls_of_other_members_are_refused() {
+    fn calls_with_wrong_ids_are_refused() {
         let ours = Identity { cluster_id: 0xc, member_id: 0xa, name: "ours".into(), joined: false, incarnation: 0x77 };
         let mut removed = Members::default();
         removed.load(b"member/removed/\0\0\0\0\0\0\0\x0d", &bytes::Bytes::new()).unwrap();
@@ -89,7 +89,7 @@ mod tests {
         assert_eq!(checked("c", "b", "b").unwrap_err(), "this is member a, not b");
         assert!(checked("c", "b", "x").unwrap_err().contains("quorate-to"));
         assert_eq!(checked("c", "d", "a").unwrap_err(), REMOVED);
-        // The incarnation of each data directory, where both are known.
+        // Incarnations are compared only when both are known.
         let incarnations = |from: Option<&str>, to: Option<&str>| {
             let mut headers = HeaderMap::new();
             let all = [(unary::CLUSTER, Some("c")), (unary::FROM, Some("b")), (unary::TO, Some("a"))];

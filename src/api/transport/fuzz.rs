@@ -1,4 +1,4 @@
-//! The fuzz target of a connection: frames of HTTP/2, and gRPC's messages in them.
+//! The fuzz target of a connection: HTTP/2 frames, and the gRPC messages in them.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, LazyLock};
@@ -14,7 +14,7 @@ use crate::error::Error;
 use crate::metrics::Metrics;
 use crate::proto::etcdserverpb::TxnRequest;
 
-/// The headers of a call of `/a/b` that may be compressed, in HPACK.
+/// The HPACK-encoded headers of a call to `/a/b` that may be compressed.
 const CALL: &[u8] = b"\x83\x86\x04\x04/a/b\x0f\x10\x10application/grpc\x00\x0dgrpc-encoding\x04gzip";
 
 static ROUTER: LazyLock<Arc<Router>> = LazyLock::new(|| {
@@ -22,9 +22,10 @@ static ROUTER: LazyLock<Arc<Router>> = LazyLock::new(|| {
     Arc::new(router.unary("a", "b", &(), |(), _, request: TxnRequest| async { Ok::<_, Error>(request) }))
 });
 
-/// Whatever a client sends, its connection ends when it is closed, and holds nothing then.
+/// Checks that, whatever a client sends, the connection task exits and releases everything once the client closes.
 ///
-/// The input is frames with short heads: kind, flags, stream and length, a byte each. Kinds from 128 on begin a call.
+/// The input is a sequence of frames with short headers: kind, flags, stream and length, one byte each. Kinds of 128 and above start a
+/// call.
 pub fn grpc_frames(mut input: &[u8]) {
     let mut frames = vec![[PREFACE, &b"\0\0\0\x04\0\0\0\0\0"[..]].concat()];
     while let [kind, flags, stream, len, rest @ ..] = input {
@@ -43,7 +44,7 @@ pub fn grpc_frames(mut input: &[u8]) {
         let _ = client.shutdown().await;
         let _ = client.read_to_end(&mut Vec::new()).await;
     };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().expect("a runtime");
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().expect("failed to build the runtime");
     runtime.block_on(async { tokio::join!(send, serve_pipe(server, limits.clone(), ROUTER.clone())) });
     drop(runtime);
     let bytes = [&limits.partial, &limits.held, &limits.headers].map(|bytes| bytes.load(Ordering::Relaxed));

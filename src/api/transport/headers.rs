@@ -1,23 +1,23 @@
-//! Counts what the headers of requests take before the server sees them.
+//! Accounts for the memory of request headers before the server sees them.
 //!
-//! h2 gathers a request's headers, which may be as large as a token that lists a user's every group, and keeps them until the request is
-//! accepted. [`HeaderMeter`] reads along, to find how large they are:
+//! h2 buffers a request's headers until the request is accepted, and they can be as large as a token that lists all of a user's groups.
+//! [`HeaderMeter`] inspects the incoming bytes to measure them:
 //!
 //! ```text
 //! HEADERS 16 KiB | CONTINUATION 16 KiB | CONTINUATION ..     one block: counted from its first byte
-//! HEADERS 90 B | DATA .. | HEADERS 70 B | ..                 small ones, as nearly all are: not counted
+//! HEADERS 90 B | DATA .. | HEADERS 70 B | ..                 small blocks, the common case: not counted
 //! ```
 //!
-//! Headers are compressed. A single byte may stand for a field that is known from before, and that field takes some memory of its own; so
-//! each byte of a block counts as [`EXPANSION`] bytes, up to what the largest block can take.
+//! Headers are compressed: a single byte can refer to a previously seen field, which takes memory of its own when decoded. Each byte of a
+//! block therefore counts as [`EXPANSION`] bytes, capped at the memory of the largest possible block.
 //!
 //! # Invariants
-//! - What is counted is given back when all requests that have come are calls, which count what they hold exactly.
-//! - A connection whose headers are more than it may hold ends. [`HeaderBytes`] has the limits.
+//! - The estimate is released once all received requests have become calls, which count their headers exactly.
+//! - A connection whose headers exceed the limits of [`HeaderBytes`] is closed.
 //!
 //! # Caveats
-//! - A client that does not read its responses, and sends some 700 more requests with headers of 5 KiB each meanwhile, is cut off: they count
-//!   as if they were the worst that there can be.
+//! - The estimate assumes the worst case. A client that sends about 700 requests with 5 KiB of headers each, without reading its responses,
+//!   is disconnected.
 
 use std::io;
 
@@ -27,13 +27,13 @@ use super::super::limits::HeaderBytes;
 use super::http2::HEADER_LIST_MAX;
 use super::socket::PREFACE;
 
-/// A block up to this size is not counted. That is as much as one stream may take beside its other records.
+/// Blocks up to this size are not counted. Each stream may use this much in addition to its other state.
 const BLOCK_FREE: usize = 1 << 10;
 
-/// Bytes that a byte of a block may take when it is decoded: an entry in a list of fields.
+/// Worst-case decoded size of one byte of a block: one entry in a field list.
 const EXPANSION: usize = 72;
 
-/// What a block may take at most: its bytes in a buffer that has doubled, and the fields that they are decoded to.
+/// Maximum memory of a block: its bytes in a buffer that has doubled, plus the decoded fields.
 const BLOCK_MAX: usize = 4 * HEADER_LIST_MAX as usize;
 
 const FRAME_HEAD: usize = 9;
@@ -41,31 +41,31 @@ const HEADERS: u8 = 1;
 const CONTINUATION: u8 = 9;
 const END_HEADERS: u8 = 4;
 
-/// Reads along with h2.
+/// Measures the header blocks in the bytes that h2 reads.
 pub(super) struct HeaderMeter {
-    /// What has come of a frame's head.
+    /// The part of the frame header received so far.
     head: [u8; FRAME_HEAD],
     seen: usize,
-    /// Bytes of the frame that are still to come, and whether they belong to a block.
+    /// Bytes remaining in the frame, and whether they belong to a header block.
     left: usize,
     is_block: bool,
-    /// The newest block, and whether more frames of it will come.
+    /// The size of the latest block, and whether more frames of it will follow.
     block: usize,
     is_open: bool,
-    /// What the blocks before it may take.
+    /// Estimated memory of the earlier blocks.
     waiting: usize,
     held: HeaderBytes,
 }
 
 impl HeaderMeter {
     pub fn new(held: HeaderBytes) -> Self {
-        // A connection begins with the preface, which is no frame.
+        // A connection starts with the preface, which is not a frame.
         let left = PREFACE.len();
         HeaderMeter { head: [0; FRAME_HEAD], seen: 0, left, is_block: false, block: 0, is_open: false, waiting: 0, held }
     }
 
     /// # Errors
-    /// The connection's headers take too much.
+    /// If the connection's headers exceed the limit.
     pub fn read(&mut self, mut bytes: &[u8]) -> io::Result<()> {
         while !bytes.is_empty() {
             if self.left > 0 {
@@ -96,7 +96,7 @@ impl HeaderMeter {
         self.left = u32::from_be_bytes([0, a, b, c]) as usize;
         self.is_block = matches!(kind, HEADERS | CONTINUATION);
         if kind == HEADERS {
-            self.waiting += taken(self.block);
+            self.waiting += estimate(self.block);
             self.block = 0;
         }
         if self.is_block {
@@ -105,8 +105,8 @@ impl HeaderMeter {
     }
 
     fn count(&mut self) -> io::Result<()> {
-        let taken = self.waiting + taken(self.block);
-        if taken == self.held.bytes() || self.held.set(taken) { Ok(()) } else { Err(io::Error::other("too many bytes of headers")) }
+        let estimate = self.waiting + estimate(self.block);
+        if estimate == self.held.bytes() || self.held.set(estimate) { Ok(()) } else { Err(io::Error::other("request headers exceed the memory limit")) }
     }
 
     /// Whether any block is counted.
@@ -114,19 +114,19 @@ impl HeaderMeter {
         self.held.bytes() > 0
     }
 
-    /// All requests whose headers are complete have been accepted, and are counted by their calls.
+    /// Releases the estimate for complete blocks. Call it once their requests have been accepted and are counted by their calls.
     pub fn accepted(&mut self) {
         self.waiting = 0;
         if !self.is_open && (!self.is_block || self.left == 0) {
             self.block = 0;
         }
-        // It is less than before.
-        self.held.set(taken(self.block));
+        // The count only decreases here, so the result can be ignored.
+        self.held.set(estimate(self.block));
     }
 }
 
-/// What a block of this size may take.
-fn taken(block: usize) -> usize {
+/// The worst-case memory of a block of this size.
+fn estimate(block: usize) -> usize {
     if block <= BLOCK_FREE { 0 } else { (block * EXPANSION).min(BLOCK_MAX) }
 }
 
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn blocks_are_found_however_they_come() {
+    fn blocks_are_measured_at_any_chunk_size() {
         let bytes = [
             hello(&[(4, 5)]),
             frame(HEADERS, END_HEADERS, 1, &[1; BLOCK_FREE]),
@@ -158,9 +158,9 @@ mod tests {
         for size in [1, 2, 7, 9, 1000, bytes.len()] {
             let (mut meter, limits) = meter();
             assert!(!meter.is_counting());
-            bytes.chunks(size).for_each(|piece| meter.read(piece).unwrap());
-            assert_eq!(limits.headers.load(Relaxed), 3500 * EXPANSION, "in pieces of {size}");
-            // The last one is not complete.
+            bytes.chunks(size).for_each(|chunk| meter.read(chunk).unwrap());
+            assert_eq!(limits.headers.load(Relaxed), 3500 * EXPANSION, "in chunks of {size}");
+            // The last block is incomplete.
             meter.accepted();
             assert_eq!(limits.headers.load(Relaxed), 1500 * EXPANSION);
             meter.read(&frame(CONTINUATION, END_HEADERS, 5, &[9; 500])).unwrap();
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn too_much_ends_the_connection() {
+    fn excess_headers_close_the_connection() {
         let (mut meter, limits) = meter();
         meter.read(&hello(&[])).unwrap();
         let block = frame(HEADERS, END_HEADERS, 1, &[1; 16 << 10]);

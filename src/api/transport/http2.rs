@@ -1,8 +1,8 @@
-//! One HTTP/2 connection, with everything that goes on in it, as one task.
+//! Runs one HTTP/2 connection and all its calls in a single task.
 //!
-//! Each request is a [`CallFuture`] that lives in the connection's task. Many calls that become ready together thus leave in one write, and
-//! to drop the task is to drop all calls. A request whose response is at hand (a read, a refusal) is answered in the very poll that took it
-//! from the socket. The others wait side by side in the connection's [`FuturesUnordered`].
+//! Each request is a [`CallFuture`] that lives in the connection's task. Responses that become ready together are therefore sent in one
+//! write, and dropping the task drops all calls. A request that can complete immediately (a read, a refusal) is answered in the same poll
+//! that read it from the socket. The others wait concurrently in the connection's [`FuturesUnordered`].
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -29,94 +29,94 @@ use super::socket::{ConnectionIo, SharedMeter, WriteBuffer};
 use super::{App, PREFACE_TIMEOUT};
 use crate::lock::lock;
 
-/// Streams that one connection may have open, if the configuration asks for no fewer. The peer is told, and its further
-/// requests wait in its own library. A stream beyond it is refused (RST_STREAM, REFUSED_STREAM).
+/// Maximum open streams per connection, unless configured lower. The limit is advertised, so the peer's library queues further requests. A
+/// stream beyond it is refused (RST_STREAM, REFUSED_STREAM).
 const STREAMS_MAX: u32 = 16_384;
 
-/// Bytes of one request's headers, decoded, as in Go: room for any token. Beyond it the request is answered 431, and a block that goes on
-/// for many times that (HEADERS with CONTINUATION without end) ends the connection. What all requests together may take is limited, too:
-/// see [`headers`](super::headers).
+/// Maximum decoded size of one request's headers, as in Go: enough for any token. Larger requests get a 431, and a block many times as
+/// large (HEADERS with endless CONTINUATION) closes the connection. The total across requests is limited too: see
+/// [`headers`](super::headers).
 pub(super) const HEADER_LIST_MAX: u32 = 16 << 20;
 
-/// Headers of a request that are not counted: so many bytes, with [`FIELD_BYTES`] for each field.
+/// A request's headers are not counted up to this size, including [`FIELD_BYTES`] of overhead per field.
 const HEADERS_FREE: usize = 32 << 10;
 const FIELD_BYTES: usize = 72;
 
-/// Streams that a peer opens and resets before the server has seen them. One more ends the connection with ENHANCE_YOUR_CALM: so a
-/// "rapid reset" flood ends at once, while a client whose deadlines pass all at the same moment survives.
+/// Maximum streams that a peer may open and reset before the server has seen them. One more closes the connection with ENHANCE_YOUR_CALM.
+/// This stops a "rapid reset" flood at once, but tolerates a client whose deadlines all expire together.
 const PENDING_RESETS_MAX: usize = 256;
 
-/// Streams that the server had to reset because of the peer's errors, over the connection's life; one more ends the connection, as above.
+/// Maximum streams that the server resets because of peer errors, over the connection's lifetime. One more closes the connection, as above.
 const ERROR_RESETS_MAX: usize = 1024;
 
-/// Streams that the server resets, remembered for [`RESET_MEMORY`] so that frames still under way to them are no error. Beyond it the
+/// Maximum locally reset streams to remember for [`RESET_MEMORY`], so that frames still in flight for them are not an error. Beyond it, the
 /// oldest is forgotten.
 const RESETS_REMEMBERED: usize = 128;
 const RESET_MEMORY: Duration = Duration::from_secs(1);
 
-/// What a peer may send on one stream before it is read. A larger request is read as it comes.
+/// Flow control window per stream. A larger request is read as it arrives.
 const STREAM_WINDOW: u32 = 512 << 10;
 
-/// What a peer may send on a connection before it is read: a few large requests at the same time at full speed.
+/// Flow control window per connection: enough for a few concurrent large requests at full speed.
 const CONNECTION_WINDOW: u32 = 2 << 20;
 
-/// The largest frame that is accepted: the smallest limit that the protocol allows, and what Go's gRPC sends at most. A frame is
-/// processed when it is complete, so this is also what a peer can make the server hold of an incomplete one.
+/// The largest frame that is accepted: the smallest limit that the protocol allows, and the most that Go's gRPC sends. A frame is processed
+/// only when complete, so this also bounds the memory of an incomplete frame.
 const FRAME_MAX: u32 = 16 << 10;
 
-/// Bytes of one stream's response that h2 keeps ready for the socket. A longer response waits and comes piece by piece.
+/// Bytes of one stream's response that h2 buffers for the socket. A longer response is handed over in chunks.
 const SEND_BUFFER: usize = 256 << 10;
 
-/// Requests taken from a connection before they are handled. More wait for the next turn.
+/// Maximum requests accepted from a connection before they are handled. The rest wait for the next turn.
 const ACCEPT_BATCH: usize = 256;
 
-/// Turns that a connection takes before it lets the other tasks of its thread run.
+/// Turns that a connection takes before it yields to the other tasks of its thread.
 const TURNS_MAX: usize = 8;
 
-/// How long a connection is polled again and again before its thread sleeps, if each request follows the last response within this time.
-/// To put a thread to sleep and wake it takes 50 us and more on a virtual machine, in latency and in CPU: one client's
-/// gets were found to be 1.7 times as many, at the same CPU for each. Beyond it, or for a client that thinks longer, it sleeps at once.
-/// Connections of one thread take turns: however many linger, it is that one thread that stays awake.
+/// How long a connection is busy-polled before its thread sleeps, provided that each request follows the previous response within this
+/// time. Parking and waking a thread costs 50 us or more of latency and CPU on a virtual machine; busy-polling was measured to give a
+/// single client 1.7 times as many gets, at the same CPU per get. For a slower client, the thread sleeps at once. The connections of a
+/// thread take turns, so however many linger, only that one thread stays awake.
 const LINGER: Duration = Duration::from_micros(200);
 
-/// How long a peer that speaks HTTP/2 may take to answer its first ping, if keepalive is off. It is sent at once, and distinguishes a
-/// client from something that has only sent the preface.
+/// Timeout for the first ping of an HTTP/2 connection, if keepalive is off. The ping is sent immediately, to distinguish a real client from
+/// a peer that only sent the preface.
 const FIRST_PONG_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How a connection ended: well, or why not.
+/// The outcome of a connection: a clean close, or the reason for the failure.
 type Ended = Result<(), &'static str>;
 
 struct Http2Connection {
     conn: h2::server::Connection<ConnectionIo, Bytes>,
-    /// What h2 has written and was not sent yet.
+    /// Bytes that h2 has written but that have not been sent yet.
     out: Arc<Mutex<WriteBuffer>>,
     calls: FuturesUnordered<CallFuture>,
-    /// Requests that are not handled yet; empty between two polls, unless the peer has to read responses first.
+    /// Requests not yet handled; empty between polls, unless the peer has to read responses first.
     incoming: VecDeque<(Request<RecvStream>, SendResponse<Bytes>)>,
     app: App,
     usage: Arc<ConnectionUsage>,
     meter: SharedMeter,
-    /// Whether this client has sent large headers, and whether h2 has handed out all that has come.
+    /// Whether this client has sent large headers, and whether h2 has yielded all received requests.
     has_large_headers: bool,
     has_accepted_all: bool,
     is_tls: bool,
-    /// Whether the peer is in this process: it cannot vanish, and its own peer has deadlines.
+    /// Whether the peer is in this process. Such a peer cannot vanish, and its own client connection has timeouts.
     is_pipe: bool,
     pings: Option<PingPong>,
-    /// When the answer to the ping under way is due.
+    /// The deadline for the pong to the outstanding ping.
     pong_due: Option<Instant>,
     /// When to ping next.
     ping_due: Option<Instant>,
-    /// Rings at the first of all that is due, or earlier.
-    alarm: Pin<Box<Sleep>>,
+    /// Fires at or before the earliest deadline.
+    timer: Pin<Box<Sleep>>,
     stop: Pin<Box<WaitForCancellationFutureOwned>>,
     stopping: bool,
-    /// Since when there has been nothing to do, and whether the last request came within [`LINGER`] of that.
+    /// When the connection became idle, and whether the last request arrived within [`LINGER`] of that.
     idle_since: Instant,
     is_eager: bool,
 }
 
-/// Serves an HTTP/2 connection to its end.
+/// Serves an HTTP/2 connection until it closes.
 pub(super) async fn serve(mut io: ConnectionIo, usage: Arc<ConnectionUsage>, app: App, stop: CancellationToken) {
     let options = &usage.limits.options;
     let mut builder = h2::server::Builder::new();
@@ -136,14 +136,14 @@ pub(super) async fn serve(mut io: ConnectionIo, usage: Arc<ConnectionUsage>, app
     let mut handshake = pin!(builder.handshake(io));
     let handshake = poll_fn(|cx| {
         let done = handshake.as_mut().poll(cx);
-        // An error shows when h2 reads.
+        // A write error surfaces when h2 reads.
         let _ = lock(&out).poll_flush(cx);
         done
     });
     let mut conn = match tokio::time::timeout(PREFACE_TIMEOUT, handshake).await {
         Ok(Ok(conn)) => conn,
         Ok(Err(err)) => return tracing::debug!(error = %err, "an HTTP/2 connection failed before its first request"),
-        Err(_) => return tracing::debug!("an HTTP/2 connection was idle from the start"),
+        Err(_) => return tracing::debug!("an HTTP/2 handshake timed out"),
     };
     let now = Instant::now();
     let mut pings = conn.ping_pong().filter(|_| !is_pipe);
@@ -158,7 +158,7 @@ pub(super) async fn serve(mut io: ConnectionIo, usage: Arc<ConnectionUsage>, app
         pings,
         pong_due: first.map(|()| now + timeout),
         ping_due: None,
-        alarm: Box::pin(tokio::time::sleep_until(now + timeout)),
+        timer: Box::pin(tokio::time::sleep_until(now + timeout)),
         stop: Box::pin(stop.cancelled_owned()),
         stopping: false,
         idle_since: now,
@@ -178,14 +178,14 @@ pub(super) async fn serve(mut io: ConnectionIo, usage: Arc<ConnectionUsage>, app
         });
         match step.await {
             Some(Ok(())) => return,
-            Some(Err(why)) => return tracing::debug!(why, "an HTTP/2 connection was cut off"),
-            // Back after all other tasks have had their turn, and the sockets have been polled.
+            Some(Err(why)) => return tracing::debug!(why, "an HTTP/2 connection was aborted"),
+            // Resumes after all other tasks have run and the sockets have been polled.
             None => tokio::task::yield_now().await,
         }
     }
 }
 
-/// What a request's headers take, if that is much.
+/// The memory of a request's headers, or 0 if it is at most [`HEADERS_FREE`].
 fn large_headers(headers: &HeaderMap) -> usize {
     let bytes: usize = headers.iter().map(|(name, value)| name.as_str().len() + value.len() + FIELD_BYTES).sum();
     if bytes > HEADERS_FREE { bytes } else { 0 }
@@ -225,21 +225,21 @@ async fn plain(http: Arc<Http>, request: Request<RecvStream>, mut respond: SendR
             }
         }
     }
-    // An error means that the client has gone.
+    // An error means that the client has disconnected.
     let _ = send.send_data(Bytes::new(), true);
 }
 
 impl Http2Connection {
-    /// Does what can be done, and sends what came of it. Ready when the connection is over.
+    /// Makes as much progress as possible, and flushes the output. Ready when the connection has closed.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Ended> {
-        // First what a full socket has left behind: until then no request is accepted.
+        // First flush what a full socket left buffered: no request is accepted until then.
         self.flush(cx)?;
         let ended = self.take_turns(cx);
         self.flush(cx)?;
         if ended.is_ready() { ended } else { self.poll_time(cx) }
     }
 
-    /// Whether to look for the next request instead of going to sleep.
+    /// Whether to poll for the next request instead of sleeping.
     fn lingers(&mut self) -> bool {
         self.is_eager &= self.calls.is_empty() && self.idle_since.elapsed() < LINGER;
         self.is_eager
@@ -248,21 +248,22 @@ impl Http2Connection {
     fn flush(&mut self, cx: &mut Context<'_>) -> Ended {
         match lock(&self.out).poll_flush(cx) {
             Poll::Ready(Err(err)) => {
-                tracing::debug!(error = %err, "writing to a connection failed");
+                tracing::debug!(error = %err, "failed to write to a connection");
                 Err("error")
             }
             Poll::Ready(Ok(())) | Poll::Pending => Ok(()),
         }
     }
 
-    /// Accepts requests and answers them, in turn.
+    /// Alternates between accepting requests and responding to them.
     fn take_turns(&mut self, cx: &mut Context<'_>) -> Poll<Ended> {
         if !self.stopping && self.stop.as_mut().poll(cx).is_ready() {
             self.stopping = true;
             self.conn.graceful_shutdown();
         }
-        // First of all, for h2 may fill the socket again at once, and no request is accepted while it is full: small ones would wait until the last large
-        // response is sent. One each time, so that a peer that reads slowly cannot make the server hold more and more.
+        // Start one request first: h2 may refill the socket at once, and no request is accepted while it is full, so small requests would
+        // otherwise wait until the last large response is sent. Start only one per poll, so that a slow reader cannot make the server hold
+        // ever more memory.
         if self.usage.may_accept()
             && let Some(request) = self.incoming.pop_front()
         {
@@ -273,7 +274,7 @@ impl Http2Connection {
                 cx.waker().wake_by_ref();
                 break;
             }
-            // All that has come is accepted before any of it is answered, since h2 writes each time it is asked for more.
+            // Accept all received requests before responding to any, because h2 writes each time it is polled for more.
             let may_accept = self.usage.may_accept();
             let ended = self.accept(cx);
             self.has_large_headers |= lock(&self.meter).is_counting();
@@ -281,21 +282,21 @@ impl Http2Connection {
                 self.is_eager = self.idle_since.elapsed() < LINGER;
             }
             let mut progress = false;
-            // Checked for each of them: one response may be all that there is room for.
+            // Recheck for each request: there may be room for only one response.
             while self.usage.may_accept()
                 && let Some(request) = self.incoming.pop_front()
             {
                 progress = true;
                 self.begin(request, cx);
             }
-            // From here on their calls count them.
+            // From here on, the calls count their own headers.
             if self.has_large_headers && self.has_accepted_all && self.incoming.is_empty() {
                 lock(&self.meter).accepted();
             }
             while let Poll::Ready(Some(())) = self.calls.poll_next_unpin(cx) {
                 progress = true;
             }
-            // What waited for room has it now, and nothing else might wake the task for it.
+            // Room has become available for waiting requests, and nothing else may wake the task for them.
             progress |= (!may_accept || !self.incoming.is_empty()) && self.usage.may_accept();
             if let Some(ended) = ended {
                 return Poll::Ready(ended);
@@ -315,7 +316,7 @@ impl Http2Connection {
         }
     }
 
-    /// Accepts the requests that have come, and has h2 read and write. Some when the connection is over.
+    /// Accepts the received requests, and drives h2's reads and writes. Returns `Some` once the connection has closed.
     fn accept(&mut self, cx: &mut Context<'_>) -> Option<Ended> {
         self.has_accepted_all = false;
         loop {
@@ -347,7 +348,7 @@ impl Http2Connection {
         }
     }
 
-    /// Begins to serve a request: gRPC by the router, anything else as plain HTTP.
+    /// Starts serving a request: gRPC through the router, anything else as plain HTTP.
     fn call(&self, request: Request<RecvStream>, mut respond: SendResponse<Bytes>) -> CallFuture {
         let Some(open) = self.usage.open_stream() else {
             respond.send_reset(Reason::REFUSED_STREAM);
@@ -360,7 +361,7 @@ impl Http2Connection {
         if !held.set(large_headers(request.headers())) {
             let mut response = Response::new(());
             *response.status_mut() = StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE;
-            // An error means that the client has gone.
+            // An error means that the client has disconnected.
             let _ = respond.send_response(response, true);
             return done();
         }
@@ -385,7 +386,7 @@ impl Http2Connection {
         }
     }
 
-    /// Pings, pongs and stalls.
+    /// Sends pings, and enforces the pong and write stall timeouts.
     fn poll_time(&mut self, cx: &mut Context<'_>) -> Poll<Ended> {
         if self.is_pipe {
             return Poll::Pending;
@@ -401,26 +402,26 @@ impl Http2Connection {
             let stall_due = self.usage.blocked_since().map(|since| since + WRITE_STALL);
             let due = [self.pong_due, self.ping_due, stall_due].into_iter().flatten().min();
             match due {
-                // A deadline that has moved away is found when the alarm rings for the old one.
-                Some(due) if due < self.alarm.deadline() || self.alarm.is_elapsed() => self.alarm.as_mut().reset(due),
+                // A postponed deadline is picked up when the timer fires for the old one.
+                Some(due) if due < self.timer.deadline() || self.timer.is_elapsed() => self.timer.as_mut().reset(due),
                 Some(_) => {}
-                None if self.alarm.is_elapsed() => return Poll::Pending,
+                None if self.timer.is_elapsed() => return Poll::Pending,
                 None => {}
             }
-            ready!(self.alarm.as_mut().poll(cx));
+            ready!(self.timer.as_mut().poll(cx));
             let now = Instant::now();
             if self.pong_due.is_some_and(|due| due <= now) {
-                return Poll::Ready(Err("the peer has not answered a ping"));
+                return Poll::Ready(Err("ping timed out"));
             }
             if stall_due.is_some_and(|due| due <= now) {
-                return Poll::Ready(Err("the peer does not read"));
+                return Poll::Ready(Err("the peer stopped reading"));
             }
             if self.ping_due.is_some_and(|due| due <= now) {
                 self.ping_due = None;
                 let sent = self.pings.as_mut().is_some_and(|pings| pings.send_ping(Ping::opaque()).is_ok());
                 let timeout = self.usage.limits.options.keepalive.and_then(|(_, timeout)| timeout);
                 self.pong_due = timeout.filter(|_| sent).map(|timeout| now + timeout);
-                // So that h2 writes it.
+                // Poll again, so that h2 writes the ping.
                 cx.waker().wake_by_ref();
             }
         }

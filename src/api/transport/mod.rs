@@ -1,8 +1,8 @@
-//! Listeners and connections: who may connect, how much of the server they may take, and when they are cut off.
+//! Listeners and connections: admission, resource limits and timeouts.
 //!
-//! One port speaks HTTP/2 (gRPC, by prior knowledge) and HTTP/1.1; health, metrics and the JSON gateway are there in both. The first bytes
-//! of a connection tell which. [`http2`] drives HTTP/2 on the `h2` crate itself: one task owns a connection and everything that goes on in
-//! it. Tasks may be spread over several [threads](threads).
+//! One port serves both HTTP/2 (gRPC, with prior knowledge) and HTTP/1.1; health, metrics and the JSON gateway are available over both. The
+//! protocol is detected from a connection's first bytes. [`http2`] drives HTTP/2 directly on the `h2` crate: one task owns a connection and
+//! all its calls. Tasks may be spread over several [threads](threads).
 //!
 //! ```text
 //!             accept           sniff         HTTP/2: accept streams -> calls -> flush    (one task)
@@ -10,42 +10,40 @@
 //!             limit            deadline      HTTP/1: hyper -> http.rs                    (one task)
 //! ```
 //!
-//! At an `https` URL a connection begins with a handshake, and what is sniffed and spoken comes out of TLS; see [`tls`](crate::tls). Where an
-//! `http` URL has the same address, its first byte tells. The gateway calls this server over connections in memory ([`serve_pipe`]), which
-//! count as any other.
+//! On an `https` URL, a connection starts with a TLS handshake, and the protocol is detected from the decrypted stream; see
+//! [`tls`](crate::tls). If an `http` URL shares the address, TLS is detected from the first byte. The gateway calls this server over
+//! in-memory connections ([`serve_pipe`]), which are counted like any other.
 //!
 //! # Invariants
-//! - *Owned*: every task belongs to a [`Serving`]. [`Serving::stop`] returns when all have ended; dropping it ends them.
-//! - *Bounded*: connections, streams, bytes of incomplete requests and bytes of unread responses have a named limit each. A peer that
-//!   reaches one has to wait or is refused, or its connection is cut; others do not notice.
+//! - *Owned*: every task belongs to a [`Serving`]. [`Serving::stop`] returns once all have exited; dropping it aborts them.
+//! - *Bounded*: connections, streams, bytes of incomplete requests and bytes of unread responses each have a named limit. A peer that
+//!   reaches one has to wait, is refused or is disconnected; other peers are unaffected.
 //! - *Live*: a peer that reads nothing is cut off after [`WRITE_STALL`] (the whole connection) or
-//!   [`STREAM_STALL`](super::grpc::STREAM_STALL) (a response that it opens no window for); one that says nothing at first, after
-//!   [`PREFACE_TIMEOUT`]; one that does not answer a ping, after the ping's timeout.
+//!   [`STREAM_STALL`](super::grpc::STREAM_STALL) (a response for which it opens no window). A new connection that sends nothing is closed
+//!   after [`PREFACE_TIMEOUT`], and an unanswered ping closes the connection after the ping timeout.
 //!
-//! # What a peer can make the server hold
-//! For each connection: [`CONNECTION_WINDOW`](http2) of data that is not read yet, [`PARTIAL_BYTES_MAX`](super::limits) of incomplete
-//! requests, [`HELD_BYTES_MAX`](super::limits) of responses (and the one that went beyond), 64 KiB that are about to be sent, one frame,
-//! [`HEADER_BYTES_MAX`](super::limits) of large headers, and h2's record of each open stream with its small ones
-//! ([`STREAMS_MAX`](http2) of them). A WebSocket of the [gateway](super::gateway) adds
-//! one message and the buffer it is read into.
+//! # Memory bounds
+//! Per connection: [`CONNECTION_WINDOW`](http2) of unread data, [`PARTIAL_BYTES_MAX`](super::limits) of incomplete requests,
+//! [`HELD_BYTES_MAX`](super::limits) of responses (plus the response that exceeded it), 64 KiB of buffered writes, one frame,
+//! [`HEADER_BYTES_MAX`](super::limits) of large headers, and h2's state and small headers for each open stream (up to
+//! [`STREAMS_MAX`](http2)). A WebSocket of the [gateway](super::gateway) adds one message and its read buffer.
 //!
-//! All connections that share one [`Limits`] together: [`SERVER_PARTIAL_BYTES_MAX`](super::limits) of incomplete requests,
-//! [`SERVER_HELD_BYTES_MAX`](super::limits) of responses (and one for each connection that has no other),
-//! [`SERVER_HEADER_BYTES_MAX`](super::limits) of large headers (and [`HEADER_BYTES_FREE`](super::limits) for each connection),
-//! [`SERVER_STREAMS_MAX`](super::limits) streams. A server has two: one for clients, one for peers and `listen-metrics-urls`.
+//! Across all connections that share one [`Limits`]: [`SERVER_PARTIAL_BYTES_MAX`](super::limits) of incomplete requests,
+//! [`SERVER_HELD_BYTES_MAX`](super::limits) of responses (plus one per connection that holds no other),
+//! [`SERVER_HEADER_BYTES_MAX`](super::limits) of large headers (plus [`HEADER_BYTES_FREE`](super::limits) per connection), and
+//! [`SERVER_STREAMS_MAX`](super::limits) streams. A server has three: one each for clients, peers and `listen-metrics-urls`.
 //!
-//! A response counts from when it is encoded until the peer has opened its window for all of it. Whether there is room is checked twice:
-//! before a request is handled, and, if its result took time, before a large response is encoded. A connection that has to wait has a
-//! response under way itself; when that is sent, or given up, the connection proceeds. No connection waits for another one's peer.
+//! A response is counted from when it is encoded until the peer has opened its window for all of it. Room is checked twice: before a
+//! request is handled and, if the handler had to wait, before a large response is encoded. A connection only has to wait while it has a
+//! response of its own in flight, and proceeds once that is sent or abandoned. No connection waits for another connection's peer.
 //!
 //! # Caveats
-//! - What a handler has found and not encoded yet is not counted: a request that waits for the log or for a thread brings its pairs
-//!   along when it is done, as slices of what the store holds or has read. The node bounds those of long reads.
-//! - Responses of up to 64 KiB for which the window is open are h2's at once and not counted; [`WRITE_STALL`] ends peers that do not read
+//! - Results that a handler has not encoded yet are not counted: a request that waited for the log or for a thread returns its pairs as
+//!   slices of data that the store holds or has read. The node bounds those of long reads.
+//! - Responses of up to 64 KiB that fit the window go to h2 at once and are not counted; [`WRITE_STALL`] disconnects peers that do not read
 //!   them.
-//! - A stream that a client opens and then leaves idle stays: an idle Watch is nothing unusual. Dead peers are found by pings, and where
-//!   HTTP/1 has none, by those of TCP.
-//! - A handler's panic ends the connection it came over, and nothing else.
+//! - Idle streams stay open, because an idle Watch is normal. Dead peers are detected by pings, or by TCP keepalive on HTTP/1.
+//! - A panic in a handler closes only the connection that the request came from.
 
 use std::convert::Infallible;
 use std::io;
@@ -86,33 +84,33 @@ mod threads;
 use socket::{ConnectionIo, SocketStream};
 pub(crate) use threads::ConnectionThreads;
 
-/// How long a new connection may take to say which protocol it speaks.
+/// How long a new connection may take to send the bytes that identify its protocol.
 const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The first byte of a connection that begins with a TLS handshake, which is that of no request.
+/// The first byte of a TLS handshake. No HTTP request starts with it.
 const TLS_HANDSHAKE: u8 = 22;
 
-/// How long an HTTP/1 request's head may take, and how long such a connection may idle: as in etcd.
+/// Timeout for an HTTP/1 request head and for an idle HTTP/1 connection, as in etcd.
 const HTTP1_HEAD_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Headers of an HTTP/1 request, and the bytes of its head: room for a long token. Beyond: 431, and the connection is closed.
+/// Maximum header count and head size of an HTTP/1 request: enough for a long token. Beyond them, the response is 431 and the connection is
+/// closed.
 const HTTP1_HEADERS_MAX: usize = 64;
 const HTTP1_HEAD_MAX: usize = 64 << 10;
 
-/// How long a connection may idle before the system asks whether its peer is still there, how often it asks, and how many questions may
-/// remain without an answer.
+/// TCP keepalive: the idle time before the first probe, the interval between probes, and the number of unanswered probes allowed.
 const TCP_PROBE_AFTER: Duration = Duration::from_secs(60);
 const TCP_PROBE_INTERVAL: Duration = Duration::from_secs(20);
 const TCP_PROBES: u32 = 3;
 
-/// Connections that the system accepts before the server does. Beyond it their clients try again.
+/// Connections that the kernel queues until the server accepts them. Beyond it, clients retry.
 const BACKLOG: u32 = 1024;
 
-/// How long to wait after `accept` has failed, at first and at most; it doubles from one failure to the next.
+/// Initial and maximum backoff after `accept` fails; it doubles with each consecutive failure.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(5);
 const ACCEPT_PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// What a listener serves. Both: the client port. HTTP alone: a metrics port.
+/// The services of a listener: both on a client port, only HTTP on a metrics port.
 #[derive(Clone, Default)]
 pub(crate) struct App {
     pub grpc: Option<Arc<Router>>,
@@ -126,7 +124,7 @@ pub(crate) enum Listener {
     Unix(UnixListener, Security, SocketPath),
 }
 
-/// Whether a listener's connections begin with a handshake.
+/// Whether a listener's connections start with a TLS handshake.
 #[derive(Clone)]
 pub(crate) enum Security {
     Plain,
@@ -136,8 +134,8 @@ pub(crate) enum Security {
 }
 
 impl Security {
-    /// Who does the handshake, if there is one.
-    #[cfg_attr(not(feature = "tls"), allow(unreachable_code, unused_variables, reason = "there is no acceptor then"))]
+    /// The TLS acceptor for a connection; `None` if it is plaintext.
+    #[cfg_attr(not(feature = "tls"), allow(unreachable_code, unused_variables, reason = "Acceptor is uninhabited without TLS"))]
     async fn acceptor(self, stream: &SocketStream) -> io::Result<Option<Acceptor>> {
         match (self, stream) {
             (Security::Tls(tls), _) => Ok(Some(tls)),
@@ -162,8 +160,8 @@ impl Drop for SocketPath {
 }
 
 impl Listener {
-    /// Listens on an address; port 0 lets the system choose one. If `shared`, other processes may listen there, too. Call it on the runtime that
-    /// will serve.
+    /// Listens on an address; port 0 lets the system choose. With `shared`, other processes may listen on it too. Call this on the runtime
+    /// that will serve the listener.
     ///
     /// # Errors
     /// `Io`, naming the address.
@@ -175,11 +173,11 @@ impl Listener {
             socket.bind(addr)?;
             socket.listen(BACKLOG)
         };
-        let listener = bind().map_err(|err: io::Error| Error::io("listening on", addr.to_string(), err))?;
+        let listener = bind().map_err(|err: io::Error| Error::io("listen on", addr.to_string(), err))?;
         Ok(Listener::Tcp(listener, Security::Plain))
     }
 
-    /// The same, with TLS.
+    /// Enables TLS on this listener.
     pub fn with_tls(self, tls: Acceptor) -> Self {
         match self {
             Listener::Tcp(listener, _) => Listener::Tcp(listener, Security::Tls(tls)),
@@ -187,30 +185,29 @@ impl Listener {
         }
     }
 
-    /// Serves connections with TLS and without from now on. Returns a second listener that does the same at the same address.
+    /// Makes this listener accept both TLS and plaintext connections. Returns a second such listener on the same address.
     ///
     /// # Errors
     /// `Io`, naming the address.
-    #[cfg_attr(not(feature = "tls"), allow(unreachable_code, unused_variables, reason = "there is no acceptor then"))]
+    #[cfg_attr(not(feature = "tls"), allow(unreachable_code, unused_variables, reason = "Acceptor is uninhabited without TLS"))]
     pub fn with_either(&mut self, tls: &Acceptor) -> Result<Self> {
         let Listener::Tcp(listener, security) = self else {
-            return Err(Error::Config("a Unix socket can be listened on once".into()));
+            return Err(Error::Config("a Unix socket cannot be shared by two listeners".into()));
         };
         let copy = || TcpListener::from_std(listener.as_fd().try_clone_to_owned()?.into());
         let name = || listener.local_addr().map_or_else(|_| "a socket".into(), |addr| addr.to_string());
-        let second = copy().map_err(|err| Error::io("listening again on", name(), err))?;
+        let second = copy().map_err(|err| Error::io("duplicate the listener on", name(), err))?;
         *security = Security::Either(tls.clone());
         Ok(Listener::Tcp(second, security.clone()))
     }
 
-    /// Listens on a Unix socket. Replaces a socket that a stopped server has left behind, but not one that is in use, nor another kind of
-    /// file.
+    /// Listens on a Unix socket. Replaces a stale socket left by a stopped server, but not a socket in use or another kind of file.
     ///
     /// # Errors
     /// `Io`, naming the path.
     pub async fn unix(path: &Path) -> Result<Self> {
         use std::os::unix::fs::FileTypeExt;
-        let fault = |err| Error::io("listening on", path, err);
+        let fault = |err| Error::io("listen on", path, err);
         if std::fs::symlink_metadata(path).is_ok_and(|file| file.file_type().is_socket()) {
             match UnixStream::connect(path).await {
                 Err(err) if err.kind() == io::ErrorKind::ConnectionRefused => std::fs::remove_file(path).map_err(fault)?,
@@ -238,9 +235,9 @@ impl Listener {
         match self {
             Listener::Tcp(listener, _) => {
                 let (stream, _) = listener.accept().await?;
-                // Responses are written whole; to wait for more to send would only delay them.
+                // Responses are written whole, so Nagle's algorithm would only delay them.
                 let _ = stream.set_nodelay(true);
-                // Without it, an idle connection whose peer is gone would remain for ever.
+                // Without TCP keepalive, an idle connection to a dead peer would stay open forever.
                 let _ = probe(&stream);
                 Ok(SocketStream::Tcp(stream))
             }
@@ -256,7 +253,7 @@ fn probe(stream: &TcpStream) -> rustix::io::Result<()> {
     sockopt::set_socket_keepalive(stream, true)
 }
 
-/// A listener at work, and the connections it has accepted.
+/// A running listener, and the connections it has accepted.
 pub(crate) struct Serving {
     tasks: TaskTracker,
     stop: CancellationToken,
@@ -264,12 +261,12 @@ pub(crate) struct Serving {
 }
 
 impl Serving {
-    /// Starts to accept, on the runtime it is called on, and serves there.
+    /// Starts accepting and serving connections on the current runtime.
     pub fn start(listener: Listener, limits: Arc<Limits>, app: App) -> Self {
         Self::start_on(Arc::default(), listener, limits, app)
     }
 
-    /// As [`start`](Self::start), and serves on these threads, too. They have to last until it has [stopped](Self::stop).
+    /// Like [`start`](Self::start), but also serves on `threads`, which must keep running until [`stop`](Self::stop) has returned.
     pub fn start_on(threads: Arc<ConnectionThreads>, listener: Listener, limits: Arc<Limits>, app: App) -> Self {
         let serving = Serving { tasks: TaskTracker::new(), stop: CancellationToken::new(), cut: CancellationToken::new() };
         let connections = Connections { threads, tasks: serving.tasks.clone(), cut: serving.cut.clone() };
@@ -277,9 +274,9 @@ impl Serving {
         serving
     }
 
-    /// Stops: accepts no more, tells peers to go away, lets requests end for as long as `drain`, then cuts off what is left.
+    /// Shuts down gracefully: stops accepting, asks peers to disconnect, waits up to `drain` for requests to finish, then aborts the rest.
     ///
-    /// A service has to end its streams itself; those that go on are cut off in the end. Returns whether any was.
+    /// Services must close their own streams; any still open after `drain` are aborted. Returns whether anything was aborted.
     pub async fn stop(&self, drain: Duration) -> bool {
         self.stop.cancel();
         self.tasks.close();
@@ -308,17 +305,17 @@ struct Connections {
 }
 
 impl Connections {
-    /// Serves a connection on the next thread, until it ends or is cut off.
+    /// Serves a connection on the next thread, until it closes or is aborted.
     ///
     /// # Errors
-    /// The socket could not be moved to the other thread.
+    /// If the socket cannot be moved to the other thread.
     fn spawn<F: Future<Output = ()> + Send + 'static>(
         &self,
         stream: SocketStream,
         serve: impl FnOnce(SocketStream) -> F + Send + 'static,
     ) -> io::Result<()> {
         let (runtime, counted) = self.threads.next();
-        // Of its own, whose lock no other thread takes with each poll.
+        // Use a child token, so that polling it does not contend for a lock with other threads.
         let cut = self.cut.child_token();
         let served = |connection: F| async move {
             tokio::select! {
@@ -332,7 +329,7 @@ impl Connections {
             self.tasks.spawn(served(serve(stream)));
             return Ok(());
         };
-        // It is registered with the event loop of the thread that polls it.
+        // The socket must be registered with the event loop of the thread that polls it.
         let socket = stream.detach()?;
         let _entered = runtime.enter();
         self.tasks.spawn_on(served(serve(socket.attach()?)), runtime);
@@ -346,11 +343,11 @@ async fn accept(listener: Listener, limits: Arc<Limits>, app: App, connections: 
     while let Some(accepted) = stop.run_until_cancelled(listener.accept()).await {
         let stream = match accepted {
             Ok(stream) => stream,
-            // The peer was gone before its connection was accepted.
+            // The peer disconnected before its connection was accepted.
             Err(err) if matches!(err.kind(), io::ErrorKind::ConnectionAborted | io::ErrorKind::Interrupted) => continue,
             Err(err) => {
-                // No files or no memory: both may be there again in a while, and until then the call fails at once each time.
-                tracing::warn!(error = %err, "accepting a connection failed");
+                // Out of file descriptors or memory. This may be temporary, but until then every call fails at once, so back off.
+                tracing::warn!(error = %err, "failed to accept a connection");
                 stop.run_until_cancelled(tokio::time::sleep(pause)).await;
                 pause = (pause * 2).min(ACCEPT_PAUSE_MAX);
                 continue;
@@ -366,7 +363,7 @@ async fn accept(listener: Listener, limits: Arc<Limits>, app: App, connections: 
         }
         let (security, usage, app, stop) = (listener.security(), ConnectionUsage::new(limits.clone()), app.clone(), stop.child_token());
         if let Err(err) = connections.spawn(stream, |stream| connection(stream, security, usage, app, stop)) {
-            tracing::warn!(error = %err, "a connection was closed: it cannot be served");
+            tracing::warn!(error = %err, "failed to move a connection to its thread; closed it");
         }
     }
 }
@@ -395,29 +392,29 @@ async fn connection(stream: SocketStream, security: Security, usage: Arc<Connect
         None => {}
         Some(Ok(Ok(true))) => http2::serve(io, usage, app, stop).await,
         Some(Ok(Ok(false))) => http1(io, usage, app, stop).await,
-        Some(Ok(Err(err))) => tracing::debug!(error = %err, "a connection ended before its first request"),
-        Some(Err(_)) => tracing::debug!("a connection was idle from the start"),
+        Some(Ok(Err(err))) => tracing::debug!(error = %err, "a connection closed before its first request"),
+        Some(Err(_)) => tracing::debug!("a connection timed out before its first request"),
     }
 }
 
-/// Serves gRPC over a pipe within the process, until the other end is dropped. To drop the future is to end the connection.
+/// Serves gRPC over an in-process pipe until the other end is dropped. Dropping the future closes the connection.
 #[cfg_attr(not(feature = "gateway"), expect(dead_code, reason = "for the gateway"))]
 pub(super) async fn serve_pipe(pipe: DuplexStream, limits: Arc<Limits>, router: Arc<Router>) {
     let usage = ConnectionUsage::new(limits);
     let io = ConnectionIo::new(SocketStream::Pipe(pipe), usage.clone());
-    // Its calls end with those that they are made for, so it needs no signal of its own to stop.
+    // Its calls finish with the gateway requests that made them, so it needs no stop signal of its own.
     http2::serve(io, usage, App { grpc: Some(router), http: None }, CancellationToken::new()).await;
 }
 
 async fn http1(io: ConnectionIo, usage: Arc<ConnectionUsage>, app: App, stop: CancellationToken) {
     let Some(http) = app.http else { return };
     let (is_tls, used) = (io.is_tls(), usage.clone());
-    // What goes on over the connection after its last response.
+    // The session that takes over the connection after an upgrade.
     let upgraded: Arc<OnceLock<Session>> = Arc::default();
     let session = upgraded.clone();
     let service = hyper::service::service_fn(move |request: Request<Incoming>| {
         let (http, used, session) = (http.clone(), used.clone(), session.clone());
-        // Where a path takes no body, hyper skips it, or closes the connection.
+        // If a handler ignores the body, hyper skips it or closes the connection.
         let request = request.map(|body| body.map_err(Into::into).boxed_unsync());
         async move {
             let mut response = http.serve(request, is_tls, &used).await;

@@ -1,7 +1,7 @@
-//! A connection's socket, with writes that are gathered.
+//! A connection's socket, with write batching.
 //!
-//! h2 writes each frame of some size by itself. [`WriteBuffer`] gathers what it writes, so that it leaves in one system call when the
-//! connection's task has done all it can ([`WriteBuffer::poll_flush`]):
+//! h2 writes each sizeable frame separately. [`WriteBuffer`] collects these writes, and sends them in one system call once the connection's
+//! task can make no more progress ([`WriteBuffer::poll_flush`]):
 //!
 //! ```text
 //! h2: HEADERS | DATA 300 B | HEADERS | HEADERS | DATA 300 B | HEADERS | flush
@@ -9,9 +9,9 @@
 //! ```
 //!
 //! # Invariants
-//! - Bytes leave in the order in which they were written, and none stays behind when the connection's task goes to sleep, unless the
-//!   socket is full. Then [`ConnectionUsage::blocked_since`] says since when, and the task is woken when the socket is writable.
-//! - No more than [`GATHER_MAX`] is gathered: beyond it a write goes to the socket, or waits for it.
+//! - Bytes are sent in the order in which they were written, and none stay buffered when the connection's task sleeps, unless the socket is
+//!   full. In that case [`ConnectionUsage::blocked_since`] records the time, and the task is woken when the socket is writable.
+//! - At most [`GATHER_MAX`] bytes are buffered: beyond it, a write goes to the socket or waits for it.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -27,11 +27,11 @@ use super::headers::HeaderMeter;
 use crate::lock::lock;
 use crate::tls::{self, ServerStream};
 
-/// Bytes that are gathered until the end of their connection's turn, to leave in one write. Beyond it they leave earlier, or wait in h2.
-/// The allocation may be twice that.
+/// Maximum bytes buffered for a single write at the end of a connection's turn. Beyond it, they are sent earlier or wait in h2. The
+/// allocation may be twice as large.
 const GATHER_MAX: usize = 64 << 10;
 
-/// What is kept allocated for them between two turns.
+/// Buffer capacity that is retained between turns.
 const GATHER_KEPT: usize = 8 << 10;
 
 /// A connected socket.
@@ -44,14 +44,14 @@ pub(super) enum SocketStream {
     Pipe(DuplexStream),
 }
 
-/// A socket that belongs to no thread's event loop.
+/// A socket that is not registered with any event loop.
 pub(super) enum DetachedSocket {
     Tcp(std::net::TcpStream),
     Unix(std::os::unix::net::UnixStream),
 }
 
 impl SocketStream {
-    /// Takes a socket that was just accepted away from the event loop of this thread.
+    /// Deregisters a newly accepted socket from this thread's event loop.
     pub fn detach(self) -> io::Result<DetachedSocket> {
         match self {
             SocketStream::Tcp(stream) => stream.into_std().map(DetachedSocket::Tcp),
@@ -62,7 +62,7 @@ impl SocketStream {
 }
 
 impl DetachedSocket {
-    /// Adds it to the event loop of the runtime that is entered.
+    /// Registers the socket with the event loop of the current runtime.
     pub fn attach(self) -> io::Result<SocketStream> {
         match self {
             DetachedSocket::Tcp(stream) => TcpStream::from_std(stream).map(SocketStream::Tcp),
@@ -74,7 +74,7 @@ impl DetachedSocket {
 enum ReadHalf {
     Tcp(tcp::OwnedReadHalf),
     Unix(unix::OwnedReadHalf),
-    /// TLS has one state for both directions. Only the connection's task uses them, in turn.
+    /// TLS shares one state between both directions. Only the connection's task uses it, so the lock is uncontended.
     Tls(Arc<Mutex<ServerStream>>),
     Pipe(tokio::io::ReadHalf<DuplexStream>),
 }
@@ -86,17 +86,17 @@ enum WriteHalf {
     Pipe(tokio::io::WriteHalf<DuplexStream>),
 }
 
-/// What has been written to a connection and has not left yet.
+/// Bytes written to a connection but not yet sent.
 pub(super) struct WriteBuffer {
     half: WriteHalf,
     gathered: Vec<u8>,
-    /// How many of these have left.
+    /// Bytes of `gathered` already sent.
     sent: usize,
     usage: Arc<ConnectionUsage>,
 }
 
 impl WriteBuffer {
-    /// Sends what was gathered. Ready when all of it has left.
+    /// Sends the buffered bytes. Ready once all have been sent.
     pub fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if let WriteHalf::Tls(stream) = &self.half {
             let mut stream = lock(stream);
@@ -116,7 +116,7 @@ impl WriteBuffer {
             let write = match &mut self.half {
                 WriteHalf::Tcp(half) => half.try_write(left),
                 WriteHalf::Unix(half) => half.try_write(left),
-                // Nothing is left.
+                // Unreachable: the TLS branch above has sent everything.
                 WriteHalf::Tls(_) => Ok(0),
                 WriteHalf::Pipe(_) => Err(io::ErrorKind::WouldBlock.into()),
             };
@@ -143,7 +143,7 @@ impl WriteBuffer {
         Poll::Ready(Ok(()))
     }
 
-    /// Takes some of what is written, at least a byte; if there is no room, what was gathered has to leave first.
+    /// Buffers at least one byte of `bufs`, flushing first if the buffer is full.
     fn poll_gather(&mut self, cx: &mut Context<'_>, bufs: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
         if self.gathered.len() >= GATHER_MAX {
             ready!(self.poll_flush(cx))?;
@@ -157,7 +157,7 @@ impl WriteBuffer {
     }
 }
 
-/// Sends what is left of these bytes, and the records that TLS makes of them.
+/// Writes the unsent part of `bytes`, and flushes the resulting TLS records.
 fn poll_send(tls: &mut ServerStream, cx: &mut Context<'_>, bytes: &[u8], sent: &mut usize) -> Poll<io::Result<()>> {
     while let Some(left) = bytes.get(*sent..).filter(|left| !left.is_empty()) {
         match ready!(Pin::new(&mut *tls).poll_write(cx, left))? {
@@ -168,15 +168,15 @@ fn poll_send(tls: &mut ServerStream, cx: &mut Context<'_>, bytes: &[u8], sent: &
     Pin::new(tls).poll_flush(cx)
 }
 
-/// What reads along with h2.
+/// The header meter, shared between the socket and the connection's task.
 pub(super) type SharedMeter = Arc<Mutex<HeaderMeter>>;
 
-/// A connection's bytes: first those that were read to detect its protocol, then the socket's.
+/// A connection's byte stream. Replays the bytes that were read to detect the protocol, then reads from the socket.
 pub(super) struct ConnectionIo {
     sniffed: Bytes,
     half: ReadHalf,
     out: Arc<Mutex<WriteBuffer>>,
-    /// Whether the connection's task flushes, and not h2.
+    /// Whether the connection's task flushes, rather than h2.
     is_gathering: bool,
     meter: Option<SharedMeter>,
 }
@@ -217,21 +217,21 @@ impl ConnectionIo {
         matches!(self.half, ReadHalf::Pipe(_))
     }
 
-    /// Counts the headers of all that is read from here on.
+    /// Starts measuring the headers in all subsequent reads.
     pub fn meter(&mut self, held: HeaderBytes) -> SharedMeter {
         self.meter.insert(Arc::new(Mutex::new(HeaderMeter::new(held)))).clone()
     }
 
-    /// Gathers writes from here on. The caller has to flush the buffer whenever the connection's task has nothing more to do.
+    /// Starts buffering writes. The caller must flush the buffer whenever the connection's task has nothing more to do.
     pub fn gather(&mut self) -> Arc<Mutex<WriteBuffer>> {
         self.is_gathering = true;
         self.out.clone()
     }
 
-    /// Reads until it is known whether the peer speaks HTTP/2. What was read is read again afterwards.
+    /// Reads enough bytes to detect whether the peer speaks HTTP/2. They are replayed to later reads.
     ///
     /// # Errors
-    /// The connection ended, or failed, before that.
+    /// If the connection closes or fails first.
     pub async fn is_http2(&mut self) -> io::Result<bool> {
         let mut seen = [0; PREFACE.len()];
         let mut len = 0;

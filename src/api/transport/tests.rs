@@ -34,16 +34,16 @@ async fn serves(server: &TestServer) {
     assert_eq!(answer.status(), (0, ""));
 }
 
-/// Writes bytes as far as the server reads them, and returns all that it answers.
+/// Writes as many of the bytes as the server reads, and returns its whole response.
 async fn send_raw(server: &TestServer, bytes: &[u8]) -> Vec<u8> {
     let (mut read, mut write) = TcpStream::connect(server.addr).await.unwrap().into_split();
     let mut received = Vec::new();
     let writing = async {
-        // It fails when the server cuts the connection.
+        // The write fails if the server closes the connection.
         let _ = write.write_all(bytes).await;
     };
     let reading = async {
-        // A server that has not read everything may end with a reset.
+        // A server that has not read everything may reset the connection.
         let _ = read.read_to_end(&mut received).await;
     };
     tokio::join!(writing, reading);
@@ -59,13 +59,13 @@ async fn rapid_reset() {
         bytes.extend(frame(RST_STREAM, 0, stream, &[0, 0, 0, 8]));
     }
     let received = send_raw(&server, &bytes).await;
-    // A reset connection may have lost what was written last.
+    // A reset connection may lose the last bytes written.
     assert!(received.is_empty() || frames(&received).len() < 1000);
     server.until(|server| server.limits.connections() == 0 && server.limits.streams() == 0).await;
     serves(&server).await;
 }
 
-/// Each stream is reset only after its handler has begun: h2 has no limit for these, but no handler outlives its stream.
+/// Each stream is reset only after its handler has started. h2 does not limit such resets, but no handler outlives its stream.
 #[tokio::test]
 async fn slow_reset() {
     let server = TestServer::start().await;
@@ -96,7 +96,7 @@ async fn too_many_streams() {
     while frames(&received).iter().filter(|(kind, _)| *kind == RST_STREAM).count() < 10 {
         assert!(stream.read_buf(&mut received).await.unwrap() > 0);
     }
-    // First of all; data on streams that are closed by then is refused as well.
+    // The refusals come first; data on the closed streams causes further resets.
     let resets: Vec<_> = frames(&received).into_iter().filter(|(kind, _)| *kind == RST_STREAM).collect();
     assert!(resets[..10].iter().all(|(_, reason)| reason[..] == [0, 0, 0, 7]), "REFUSED_STREAM");
     assert_eq!(server.limits.streams(), 10);
@@ -134,9 +134,9 @@ async fn large_headers() {
     serves(&server).await;
 }
 
-/// Large headers count while their request is served, and as long as it waits to be.
+/// Large headers are counted while their request is queued or being served.
 #[tokio::test]
-async fn large_headers_of_many_requests() {
+async fn large_headers_are_counted_until_the_call_finishes() {
     let server = TestServer::start().await;
     let client = server.connect().await;
     let hang = |size: usize| {
@@ -151,9 +151,9 @@ async fn large_headers_of_many_requests() {
     server.until(|server| server.limits.headers.load(Relaxed) == 0).await;
 }
 
-/// A client that sends requests and reads nothing: the responses made for it are bounded, and in the end it is cut off.
+/// A client sends requests and reads nothing. The responses produced for it are bounded, and it is eventually disconnected.
 #[tokio::test]
-async fn never_reads() {
+async fn client_that_never_reads_is_disconnected() {
     let server = TestServer::start().await;
     let mut stream = TcpStream::connect(server.addr).await.unwrap();
     let most = (1 << 31) - 1;
@@ -167,13 +167,13 @@ async fn never_reads() {
     server.until_later(|server| server.limits.connections() == 0).await;
     assert_eq!(server.limits.streams(), 0);
     let made = server.state.chunks.load(Relaxed);
-    assert!(made < 64 << 10, "{made} KiB of 100 GiB were made");
+    assert!(made < 64 << 10, "{made} KiB of 100 GiB were produced");
     drop(stream);
 }
 
-/// A client that reads, but opens no window: its responses are given up one by one, its connection stays.
+/// A client reads, but opens no window. Its responses are abandoned one by one, and its connection stays open.
 #[tokio::test]
-async fn gives_no_window() {
+async fn responses_without_window_are_abandoned() {
     let server = TestServer::start().await;
     let mut stream = TcpStream::connect(server.addr).await.unwrap();
     stream.write_all(&hello(&[(4, 0)])).await.unwrap();
@@ -195,7 +195,7 @@ async fn gives_no_window() {
     assert!(server.state.chunks.load(Relaxed) <= 1);
 }
 
-/// Requests with responses of 1 MiB each, over a connection without window.
+/// Sends requests for responses of 1 MiB each, over a connection with a zero window.
 async fn ask_for_mibs(server: &TestServer, key: &'static str, count: u32) -> TcpStream {
     let mut stream = TcpStream::connect(server.addr).await.unwrap();
     let mut bytes = hello(&[(4, 0)]);
@@ -207,18 +207,18 @@ async fn ask_for_mibs(server: &TestServer, key: &'static str, count: u32) -> Tcp
     stream
 }
 
-/// All requests come in one packet; however their responses are made, no more of them than the limit are held.
+/// All requests arrive in one packet. Whether the handlers complete at once or later, the held responses stay within the limit.
 #[tokio::test]
-async fn asks_for_much_at_once() {
+async fn held_responses_are_bounded() {
     for key in ["mib", "mib later"] {
         let server = TestServer::start().await;
         let mut stream = ask_for_mibs(&server, key, 100).await;
         server.until(|server| server.limits.held.load(Relaxed) >= HELD_BYTES_MAX).await;
-        // Whatever else would be made is made by then.
+        // Allow time for any further responses to be produced.
         tokio::time::sleep(Duration::from_millis(100)).await;
         let held = server.limits.held.load(Relaxed);
         assert!(held <= HELD_BYTES_MAX + (1 << 20), "{key}: {held} bytes are held");
-        // The window opens, and every one of them is answered.
+        // Once the window opens, every request is answered.
         let most = (1u32 << 31) - 1;
         stream.write_all(&frame(4, 0, 0, &[&[0, 4][..], &most.to_be_bytes()].concat())).await.unwrap();
         stream.write_all(&frame(WINDOW_UPDATE, 0, 0, &(most - 65_535).to_be_bytes())).await.unwrap();
@@ -234,9 +234,9 @@ async fn asks_for_much_at_once() {
     }
 }
 
-/// As above, with responses that are made in pieces, and a window for no more than their prefixes.
+/// As above, with streamed responses and a window that fits only their prefixes.
 #[tokio::test]
-async fn asks_for_many_streamed_answers() {
+async fn held_streamed_responses_are_bounded() {
     let server = TestServer::start().await;
     let mut stream = TcpStream::connect(server.addr).await.unwrap();
     let mut bytes = hello(&[(4, 5)]);
@@ -254,7 +254,7 @@ async fn asks_for_many_streamed_answers() {
     server.until(|server| server.limits.held.load(Relaxed) == 0).await;
 }
 
-/// Connections are served wherever they are, and no thread outlives its connections' listener.
+/// Connections are served on every thread, and no thread outlives the listener.
 #[tokio::test]
 async fn several_threads_serve() {
     let (state, metrics) = (Arc::new(State::default()), crate::metrics::Metrics::new("3.7.4", "3.7"));
@@ -280,7 +280,7 @@ async fn several_threads_serve() {
 }
 
 #[tokio::test]
-async fn held_answers_of_all_connections() {
+async fn held_responses_are_bounded_across_connections() {
     let (state, metrics) = (Arc::new(State::default()), crate::metrics::Metrics::new("3.7.4", "3.7"));
     let mut limits = Limits::new(ServeOptions { max_concurrent_streams: 100, keepalive: None });
     Arc::get_mut(&mut limits).unwrap().held_max = 2 << 20;
@@ -293,11 +293,11 @@ async fn held_answers_of_all_connections() {
         peers.push(ask_for_mibs(&server, key, 10).await);
     }
     server.until(|server| server.limits.held.load(Relaxed) >= 4 << 20).await;
-    // Whatever else would be made is made by then.
+    // Allow time for any further responses to be produced.
     tokio::time::sleep(Duration::from_millis(100)).await;
     let held = server.limits.held.load(Relaxed);
-    assert!((4 << 20..7 << 20).contains(&held), "each holds one, and the first two a second: {held} bytes");
-    // A client that reads gets its responses, however many.
+    assert!((4 << 20..7 << 20).contains(&held), "expected one response per connection, plus at most two more: {held} bytes");
+    // A client that reads still gets all its responses.
     let client = server.connect().await;
     for answer in futures_util::future::join_all((0..10).map(|_| post(&client, request(PUT), vec![put("mib later")]))).await {
         assert_eq!(answer.unwrap().status(), (0, ""));
@@ -306,9 +306,9 @@ async fn held_answers_of_all_connections() {
     server.until(|server| server.limits.held.load(Relaxed) == 0).await;
 }
 
-/// The same with streams: one that has an end is given up, one that may idle is not.
+/// With a zero window, a finite stream is abandoned, but a stream that may idle is not.
 #[tokio::test]
-async fn gives_streams_no_window() {
+async fn only_finite_streams_time_out_without_window() {
     let server = TestServer::start().await;
     let mut stream = TcpStream::connect(server.addr).await.unwrap();
     stream.write_all(&hello(&[(4, 0)])).await.unwrap();
@@ -333,7 +333,7 @@ async fn gives_streams_no_window() {
     assert_eq!((server.limits.connections(), server.limits.streams()), (1, 1));
 }
 
-/// Sends pings without end and reads no answer.
+/// The client sends pings endlessly and never reads the replies.
 #[tokio::test]
 async fn ping_flood() {
     let server = TestServer::start().await;
@@ -353,9 +353,9 @@ async fn ping_flood() {
     serves(&server).await;
 }
 
-/// A connection is cut off when nothing follows its first bytes.
+/// A connection is closed if nothing follows its first bytes.
 #[tokio::test]
-async fn idle_from_the_start() {
+async fn silent_connection_times_out() {
     let starts: [&[u8]; 5] =
         [b"", b"PRI * HT", PREFACE, b"GET /health HTTP/1.1\r\nHost", b"POST /x HTTP/1.1\r\nHost: x\r\nContent-Length: 5\r\n\r\n"];
     for start in starts {
@@ -363,7 +363,7 @@ async fn idle_from_the_start() {
         let mut stream = TcpStream::connect(server.addr).await.unwrap();
         stream.write_all(start).await.unwrap();
         tokio::time::pause();
-        // The last one is answered before it is cut off.
+        // The last case gets a response before it is closed.
         let _ = stream.read_to_end(&mut Vec::new()).await;
         tokio::time::resume();
         server.until(|server| server.limits.connections() == 0).await;
@@ -372,7 +372,7 @@ async fn idle_from_the_start() {
 
 /// Opens streams and sends nothing on them.
 #[tokio::test]
-async fn requests_without_a_message() {
+async fn request_without_message_times_out() {
     let server = TestServer::start().await;
     let client = server.connect().await;
     let (response, _stream) = client.clone().send_request(request(PUT).body(()).unwrap(), false).unwrap();
@@ -383,7 +383,7 @@ async fn requests_without_a_message() {
 }
 
 #[tokio::test]
-async fn a_dead_peer_is_found_by_pings() {
+async fn pings_detect_a_dead_peer() {
     let keepalive = Some((Duration::from_secs(60), Some(Duration::from_secs(20))));
     let server = TestServer::start_with(ServeOptions { max_concurrent_streams: 100, keepalive }).await;
     let mut stream = TcpStream::connect(server.addr).await.unwrap();
@@ -396,7 +396,7 @@ async fn a_dead_peer_is_found_by_pings() {
     // The first ping is answered, the one a minute later is not.
     stream.write_all(&frame(PING, 1, 0, &pings(&received)[0].1)).await.unwrap();
     let began = Instant::now();
-    // Answered by the server before the clock begins to jump: it has seen our pong then.
+    // Wait for the reply to our own ping before pausing the clock: it proves that the server has seen our pong.
     stream.write_all(&frame(PING, 0, 0, b"question")).await.unwrap();
     while !pings(&received).iter().any(|(_, payload)| payload == b"question") {
         stream.read_buf(&mut received).await.unwrap();
@@ -418,7 +418,7 @@ async fn too_many_connections() {
     let server = TestServer { addr, state, metrics, limits, serving };
     let one = server.connect().await;
     let _two = server.connect().await;
-    assert!(TcpStream::connect(addr).await.unwrap().read(&mut [0]).await.is_ok_and(|read| read == 0), "it is closed at once");
+    assert!(TcpStream::connect(addr).await.unwrap().read(&mut [0]).await.is_ok_and(|read| read == 0), "the excess connection must be closed at once");
     assert_eq!(post(&one, request(PUT), vec![put("k")]).await.unwrap().status(), (0, ""));
     drop(one);
     server.until(|server| server.limits.connections() == 1).await;
@@ -426,7 +426,7 @@ async fn too_many_connections() {
 }
 
 #[tokio::test]
-async fn a_graceful_stop() {
+async fn stop_drains_requests() {
     let server = TestServer::start().await;
     let client = server.connect().await;
     let idle = TcpStream::connect(server.addr).await.unwrap();
@@ -444,7 +444,7 @@ async fn a_graceful_stop() {
 }
 
 #[tokio::test]
-async fn a_stop_cuts_off_what_takes_too_long() {
+async fn stop_aborts_requests_after_drain_timeout() {
     let server = TestServer::start().await;
     let client = server.connect().await;
     let (hangs, mut stream) = client.clone().send_request(request(PUT).body(()).unwrap(), false).unwrap();
@@ -456,7 +456,7 @@ async fn a_stop_cuts_off_what_takes_too_long() {
 }
 
 #[tokio::test]
-async fn a_dropped_server_leaves_nothing_behind() {
+async fn dropped_server_releases_everything() {
     let TestServer { limits, serving, state, addr, metrics } = TestServer::start().await;
     let stream = TcpStream::connect(addr).await.unwrap();
     let (mut client, connection): (h2::client::SendRequest<Bytes>, _) = h2::client::handshake(stream).await.unwrap();
@@ -467,7 +467,7 @@ async fn a_dropped_server_leaves_nothing_behind() {
     server.until(|server| server.limits.streams() == 1).await;
     let TestServer { limits, serving, state, .. } = server;
     drop(serving);
-    // The connection ends, one way or the other.
+    // The connection closes, with or without an error.
     let _ = connection.await.unwrap();
     while Arc::strong_count(&state) > 1 || limits.connections() > 0 {
         tokio::time::sleep(Duration::from_millis(1)).await;
@@ -480,7 +480,7 @@ async fn unix_sockets() {
     let path = dir.path().join("socket");
     let (state, metrics) = (Arc::new(State::default()), crate::metrics::Metrics::new("3.7.4", "3.7"));
     let limits = Limits::new(ServeOptions { max_concurrent_streams: 10, keepalive: None });
-    // A socket that was left behind is replaced, one in use is not, and neither is another kind of file.
+    // A stale socket is replaced; a socket in use or another kind of file is not.
     drop(std::os::unix::net::UnixListener::bind(&path).unwrap());
     let listener = Listener::unix(&path).await.unwrap();
     assert!(Listener::unix(&path).await.is_err());
@@ -528,7 +528,7 @@ async fn unfinished_requests_are_counted() {
     let usages: Vec<_> = (0..9).map(|_| ConnectionUsage::new(limits.clone())).collect();
     let mut partials: Vec<_> = usages.iter().map(ConnectionUsage::partial).collect();
     let refused = partials.iter_mut().filter_map(|partial| partial.grow(PARTIAL_BYTES_MAX).err()).count();
-    assert_eq!(refused, 1, "all connections together");
+    assert_eq!(refused, 1, "the server-wide limit must apply");
     drop((partials, usages, usage));
     assert_eq!((limits.partial.load(Relaxed), limits.connections()), (0, 0));
 }

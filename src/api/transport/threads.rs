@@ -1,17 +1,17 @@
 //! The threads that serve connections.
 //!
-//! A connection stays on one thread from its first byte to its last: TLS, decoding, reads, encoding and the delivery of watch events happen there.
-//! Reads share the store's lock with the member's own thread, which has Raft and applies the log, and to which writes go in batches.
+//! A connection stays on one thread for its whole life: TLS, decoding, reads, encoding and watch event delivery all run there. Reads share
+//! the store's lock with the member's own thread, which runs Raft, applies the log, and receives writes in batches.
 //!
 //! ```text
 //! one thread:   listener --accept--> the member's own
-//! several:      listener --accept--> the member's own, if it has no connection; else the one with the fewest, of so many further threads
+//! several:      listener --accept--> the member's own, if it has no connection; else the additional thread with the fewest
 //! ```
 //!
 //! # Invariants
-//! - Beside other threads the member's own serves one connection at most: a lone client waits for no other thread to wake up, and with many
-//!   the one thread that all writes pass has little else to do.
-//! - When [`ConnectionThreads`] is dropped, its threads have ended. Their connections have to be over before, or are cut off.
+//! - If there are other threads, the member's own serves at most one connection. A single client then never waits for another thread to
+//!   wake up, and with many clients the thread that handles all writes has little else to do.
+//! - Dropping [`ConnectionThreads`] joins its threads. Connections that are still open are aborted.
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -22,17 +22,17 @@ use tokio_util::sync::CancellationToken;
 use crate::environment;
 use crate::error::{Error, Result};
 
-/// Threads, of each of these, for what takes long: decompression, and calls of the JSON gateway. They exist only while there is any.
+/// Blocking threads per connection thread, for decompression and JSON gateway conversions. They are started on demand.
 const BLOCKING_THREADS: usize = 4;
 
-/// See the module's head. The default is the member's own thread alone.
+/// Distributes connections over a set of threads. The default is the member's own thread alone.
 #[derive(Default)]
 pub(crate) struct ConnectionThreads {
     own: ConnectionCount,
     others: Vec<ConnectionThread>,
 }
 
-/// How many connections a thread serves: the references to this beside its own.
+/// Counts a thread's connections: each holds one reference, in addition to the thread's own.
 type ConnectionCount = Arc<()>;
 
 struct ConnectionThread {
@@ -43,17 +43,17 @@ struct ConnectionThread {
 }
 
 impl ConnectionThreads {
-    /// Starts so many threads; none if one is enough, which is the one that calls.
+    /// Starts `threads` threads, or none if `threads` is at most 1, in which case the calling thread serves all connections.
     ///
     /// # Errors
-    /// `Io`, when the system gives no further thread.
+    /// `Io`, if a thread cannot be started.
     pub fn start(name: &str, threads: usize) -> Result<ConnectionThreads> {
         let count = if threads > 1 { threads } else { 0 };
         let others = (1..=count).map(|number| ConnectionThread::start(&format!("quorate-{number}-{name}"))).collect::<Result<_>>()?;
         Ok(ConnectionThreads { own: ConnectionCount::default(), others })
     }
 
-    /// The thread for the next connection, none for the calling one; and what counts the connection until it is dropped.
+    /// Picks the runtime for the next connection (`None` for the calling thread), and returns a guard that counts the connection.
     pub(super) fn next(&self) -> (Option<&Handle>, ConnectionCount) {
         match self.others.iter().min_by_key(|thread| Arc::strong_count(&thread.count)) {
             Some(idlest) if Arc::strong_count(&self.own) > 1 => (Some(&idlest.runtime), idlest.count.clone()),
@@ -64,7 +64,7 @@ impl ConnectionThreads {
 
 impl ConnectionThread {
     fn start(name: &str) -> Result<ConnectionThread> {
-        let failed = |err| Error::io("starting the thread", name, err);
+        let failed = |err| Error::io("start the thread", name, err);
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .max_blocking_threads(BLOCKING_THREADS)
@@ -86,7 +86,7 @@ impl Drop for ConnectionThread {
     fn drop(&mut self) {
         self.stop.cancel();
         if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
-            tracing::error!("a thread for connections has panicked");
+            tracing::error!("a connection thread panicked");
         }
     }
 }
@@ -96,13 +96,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn connections_are_spread_evenly_and_the_own_thread_has_one() {
+    fn connections_are_spread_evenly_with_one_on_the_own_thread() {
         let threads = ConnectionThreads::start("test", 3).unwrap();
         let mut taken: Vec<_> = (0..7).map(|_| threads.next()).collect();
         let served = |count: &ConnectionCount| Arc::strong_count(count) - 1;
         assert!(taken[0].0.is_none() && served(&threads.own) == 1);
         assert_eq!(threads.others.iter().map(|thread| served(&thread.count)).collect::<Vec<_>>(), [2, 2, 2]);
-        // The place of one that has ended is taken first.
+        // The slot of a closed connection is reused first.
         let id = taken.remove(2).0.unwrap().id();
         assert_eq!(threads.next().0.unwrap().id(), id);
         taken.remove(0);
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn tasks_that_are_left_end_with_the_threads() {
+    fn remaining_tasks_are_dropped_with_the_threads() {
         let threads = ConnectionThreads::start("test", 2).unwrap();
         let (_own, other) = (threads.next(), threads.next());
         let (dropped, wait) = std::sync::mpsc::channel::<()>();
