@@ -1,38 +1,39 @@
-//! TLS: who may connect to whom, and how each side proves its identity.
+//! TLS: connection admission, and authentication of both sides.
 //!
-//! [`Tls::open`] reads the configured files once, and gives each plane its part: an [`Acceptor`] for listeners, a [`Connector`]
-//! for connections to other members; [`connector`] makes one for a client, and [`peers`] both for a node that has no member yet. The
-//! protocol is rustls'. Its cryptography is *ring*: it needs nothing but a C compiler to build, while aws-lc-rs brings CMake and several times
-//! the code, for hybrid key exchanges and FIPS, which quorate does not need.
+//! [`Tls::open`] reads the configured files once, and builds an [`Acceptor`] for the listeners of each plane (client and peer) and a
+//! [`Connector`] for connections to other members. [`connector`] builds a connector for a client, and [`peers`] builds both for a node that
+//! has no member yet. The protocol is implemented by rustls, with *ring* for cryptography: *ring* needs only a C compiler to build, whereas
+//! aws-lc-rs needs CMake and several times the code, for hybrid key exchanges and FIPS, which quorate does not need.
 //!
 //! ```text
 //! socket -> Acceptor::accept: handshake, in bounded time and number -> client's certificate: CA, names, address -> bytes, parsed only now
 //! URL    -> Connector: TCP, handshake, server's certificate: CA, host of the URL, names                          -> bytes
 //! ```
 //!
-//! Files are read again when they change ([`files`]): a new certificate or CA is used from the next handshake on, open connections
-//! stay.
+//! Files are reloaded when they change ([`files`]). A new certificate or CA applies from the next handshake on; open connections are
+//! unaffected.
 //!
 //! # Invariants
-//! - Where a CA is configured, only clients with a certificate from it, or with one that is in its file, get past the handshake. There is no
-//!   resumption: each connection shows its certificate anew, and one that has expired meanwhile, or whose CA was removed, is refused.
-//! - A peer can hold a handshake for [`HANDSHAKE_TIMEOUT`](accept::HANDSHAKE_TIMEOUT) at most, and when there are too many, the oldest are
-//!   aborted, not the new ones.
-//! - Errors at the start name the setting, its file, and what is wrong with it. Keys are in no log line and no error.
+//! - If a CA is configured, a client completes the handshake only with a certificate that the CA issued or that is itself in the CA file.
+//!   Session resumption is disabled: each connection presents its certificate, and is refused if it has since expired or its CA was
+//!   removed.
+//! - A handshake takes at most [`HANDSHAKE_TIMEOUT`](accept::HANDSHAKE_TIMEOUT). When too many are in progress, the oldest are aborted, not
+//!   the new ones.
+//! - Startup errors name the setting, its file and the problem. Keys never appear in logs or errors.
 //! - Without TLS no connection touches this module.
 //!
 //! # Users
-//! A client's certificate names its user by the common name: [`Acceptor::common_name`].
+//! The common name of a client's certificate is its user name: [`Acceptor::common_name`].
 //!
 //! # Generated certificates
-//! With `auto-tls` and `peer-auto-tls` a member generates its certificates itself ([`generated`]). Members then accept any other member's:
-//! that keeps the content of connections secret, and nobody out.
+//! With `auto-tls` and `peer-auto-tls`, a member generates its own certificates ([`generated`]). Members then accept any peer certificate,
+//! which provides encryption but no authentication.
 //!
 //! # Caveats
 //! - rustls is stricter than Go: it does not accept a certificate without subject alternative names for any host.
-//! - Revocation lists count by their serial numbers only ([`revocation`]), and only where a client shows its certificate.
-//! - A peer's certificate with wildcard names is accepted from any address: to check it, the name of the address would have to be looked up,
-//!   and whoever controls the address controls that, too.
+//! - Revocation lists are matched by serial number only ([`revocation`]), and apply only to client certificates.
+//! - A peer certificate with wildcard names is accepted from any address. Checking it would need a reverse DNS lookup, and the owner of the
+//!   address controls the result.
 
 mod accept;
 mod certificate;
@@ -57,15 +58,15 @@ pub(crate) use connect::Connector;
 pub(crate) use files::read_up_to;
 use settings::Settings;
 
-/// Makes the connector of a client. `names` are the names of its file settings, for errors.
+/// Creates a client's connector. `names` are the names of its file settings, for errors.
 ///
 /// # Errors
-/// `Config`: a file is missing, cannot be read, or is not what it should be.
+/// `Config`, if a file is missing, unreadable or invalid.
 pub(crate) fn connector(names: FileNames, files: &TlsFiles) -> Result<Connector> {
     Connector::open(Settings::of_client(names, files, false)?)
 }
 
-/// The same, for servers whose certificates cannot be verified.
+/// Like [`connector`], for servers whose certificates cannot be verified.
 ///
 /// # Errors
 /// As [`connector`].
@@ -73,18 +74,18 @@ pub(crate) fn connector_without_verification(names: FileNames, files: &TlsFiles)
     Connector::open(Settings::of_client(names, files, true)?)
 }
 
-/// What a node without a server uses on its peer port, and towards those of others: the same as its server will, by the peer plane of
-/// `config`. `names` are the names of its file settings, for errors.
+/// Creates the peer acceptor and connector for a node without a server. They use the peer settings of `config`, as its server will. `names`
+/// are the names of its file settings, for errors.
 ///
 /// # Errors
-/// `Config`: a file is missing, cannot be read, or is not what it should be.
+/// `Config`, if a file is missing, unreadable or invalid.
 pub(crate) fn peers(names: FileNames, config: &Config) -> Result<(Acceptor, Connector)> {
-    let settings = Settings::new("peer-", &config.peer_transport_security, config)?.called(names);
+    let settings = Settings::new("peer-", &config.peer_transport_security, config)?.with_names(names);
     let check_address = !config.peer_transport_security.skip_client_san_verification;
     Ok((Acceptor::open("peer", settings.clone(), check_address)?, Connector::open(settings)?))
 }
 
-/// The parts of a member's planes, as far as they are used.
+/// A member's acceptors and connector. Each is `None` if unused.
 pub(crate) struct Tls {
     /// For client listeners with `https` URLs.
     pub client: Option<Acceptor>,
@@ -95,15 +96,15 @@ pub(crate) struct Tls {
 }
 
 impl Tls {
-    /// Reads the configured files, as far as they are used.
+    /// Reads the configured files that are in use.
     ///
     /// # Errors
-    /// `Config`: a file cannot be read, or is not what it should be.
+    /// `Config`, if a file is unreadable or invalid.
     pub fn open(config: &Config) -> Result<Tls> {
         let (clients, peers) = (&config.client_transport_security, &config.peer_transport_security);
         let unsupported: Vec<&str> = config.cipher_suites.iter().map(String::as_str).filter(|name| cipher_suite(name).is_none()).collect();
         if !unsupported.is_empty() {
-            tracing::warn!(suites = ?unsupported, "these cipher suites are not supported, and never used");
+            tracing::warn!(suites = ?unsupported, "ignoring unsupported cipher suites");
         }
         let (serves_clients, serves_peers) = (config.client_listeners().any(Url::is_tls), config.listen_peer_urls.iter().any(Url::is_tls));
         for (plane, serves, files, plain) in [
@@ -129,7 +130,8 @@ impl Tls {
         Ok(tls)
     }
 
-    /// Opens what has a [generated](generated) certificate. That is in the data directory, which has to be this member's alone.
+    /// Sets up the planes that use [generated](generated) certificates. These are stored in the data directory, which this member must
+    /// already own exclusively.
     ///
     /// # Errors
     /// `Io`, `Config`.

@@ -1,9 +1,9 @@
-//! The listening side: handshakes, in bounded time and number.
+//! The server side of TLS: handshakes with a timeout and a concurrency limit.
 //!
 //! ```text
 //! connection -> handshake begins -> the CA and the names of its certificate -> its address -> ServerStream
 //!                 |  HANDSHAKE_TIMEOUT, HANDSHAKES_MAX
-//!                 '-> refused: closed, and logged in etcd's words, once a second at most
+//!                 '-> refused: closed, and logged with etcd's message, at most once a second
 //! ```
 
 use std::collections::BTreeMap;
@@ -33,17 +33,17 @@ use crate::log_limiter::LogLimiter;
 /// How long a handshake may take, checks included. Beyond it the connection is closed.
 pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Handshakes of one plane at the same time. One more, and the oldest is aborted: a handshake takes milliseconds, and only those of peers
-/// that do not mean to finish get old. So a peer that begins many and finishes none does not keep others out.
+/// Maximum concurrent handshakes per plane. Beyond it, the oldest is aborted: a handshake takes milliseconds, so old ones belong to peers
+/// that do not intend to finish. A peer that starts many and finishes none therefore cannot lock others out.
 const HANDSHAKES_MAX: usize = 512;
 
-/// Why a handshake fails whose client closes the connection, as port scanners and load balancers do. It is no news.
-const GONE: &str = "EOF";
+/// The error when a client disconnects during the handshake, as port scanners and load balancers do. Logged only at debug level.
+const CLIENT_CLOSED: &str = "EOF";
 
-/// Names of a certificate that are resolved to check the peer's address. Further ones are ignored.
+/// Maximum certificate names that are resolved to check the peer's address. Further names are ignored.
 const NAMES_MAX: usize = 16;
 
-/// Does the TLS handshakes of one plane's listeners. Clones share everything.
+/// Performs the TLS handshakes for one plane's listeners. Clones share all state.
 #[derive(Clone)]
 pub(crate) struct Acceptor(Arc<AcceptorState>);
 
@@ -53,19 +53,19 @@ struct AcceptorState {
     handshakes: Mutex<Handshakes>,
     /// Whether a client's certificate has to be issued for the address that it connects from.
     check_address: bool,
-    /// Names are resolved one at a time, so that this occupies no more than one of the threads for blocking work.
+    /// Names are resolved one at a time, so that lookups occupy at most one blocking thread.
     lookup: Arc<Semaphore>,
     refused: LogLimiter,
 }
 
-/// The handshakes under way, by age.
+/// The handshakes in progress, oldest first.
 #[derive(Default)]
 struct Handshakes {
     next: u64,
-    under_way: BTreeMap<u64, oneshot::Sender<()>>,
+    in_progress: BTreeMap<u64, oneshot::Sender<()>>,
 }
 
-/// One of them: it counts until it is dropped.
+/// Registers a handshake until it is dropped.
 struct Handshake<'a> {
     all: &'a Mutex<Handshakes>,
     id: u64,
@@ -73,7 +73,7 @@ struct Handshake<'a> {
 
 impl Drop for Handshake<'_> {
     fn drop(&mut self) {
-        lock(self.all).under_way.remove(&self.id);
+        lock(self.all).in_progress.remove(&self.id);
     }
 }
 
@@ -83,9 +83,9 @@ fn begin(all: &Mutex<Handshakes>) -> (Handshake<'_>, oneshot::Receiver<()>) {
     let mut now = lock(all);
     let id = now.next;
     now.next += 1;
-    now.under_way.insert(id, keep);
-    if now.under_way.len() > HANDSHAKES_MAX {
-        now.under_way.pop_first();
+    now.in_progress.insert(id, keep);
+    if now.in_progress.len() > HANDSHAKES_MAX {
+        now.in_progress.pop_first();
     }
     (Handshake { all, id }, aborted)
 }
@@ -103,20 +103,20 @@ impl Acceptor {
         })))
     }
 
-    /// The common name of the certificate that a client has shown, which was verified; `None` if it has shown none, empty if that has no name.
+    /// The common name of the client's verified certificate; `None` if it presented none, empty if the certificate has no common name.
     pub fn common_name(stream: &ServerStream) -> Option<Arc<str>> {
-        let shown = stream.get_ref().1.peer_certificates()?.first()?;
-        Some(certificate::common_name(shown).unwrap_or_default().into())
+        let presented = stream.get_ref().1.peer_certificates()?.first()?;
+        Some(certificate::common_name(presented).unwrap_or_default().into())
     }
 
-    /// Does the handshake. Returns `None` if it fails, which is logged.
+    /// Performs the handshake. Logs a failure and returns `None`.
     pub async fn accept(&self, stream: Either<TcpStream, UnixStream>) -> Option<ServerStream> {
         let remote = if let Either::Left(tcp) = &stream { tcp.peer_addr().ok() } else { None };
         let (_handshake, aborted) = begin(&self.0.handshakes);
         let done = tokio::select! {
             biased;
             done = tokio::time::timeout(HANDSHAKE_TIMEOUT, self.handshake(stream, remote)) => done,
-            _ = aborted => Ok(Err("too many handshakes were under way, and this was the oldest".into())),
+            _ = aborted => Ok(Err("too many concurrent handshakes; aborted the oldest".into())),
         };
         match done {
             Ok(Ok(stream)) => Some(stream),
@@ -127,7 +127,7 @@ impl Acceptor {
 
     fn refuse(&self, remote: Option<SocketAddr>, error: &str) -> Option<ServerStream> {
         let remote = remote.map(|remote| remote.to_string()).unwrap_or_default();
-        if error == GONE {
+        if error == CLIENT_CLOSED {
             tracing::debug!("remote-addr" = remote, error, "rejected connection on {} endpoint", self.0.plane);
         } else if let Some(unreported) = self.0.refused.admit() {
             tracing::warn!("remote-addr" = remote, error, unreported, "rejected connection on {} endpoint", self.0.plane);
@@ -143,19 +143,19 @@ impl Acceptor {
         let config = self.0.config.current().await;
         let stream = TlsAcceptor::from(config).accept(CountingSocket { stream, written: 0 }).await;
         let stream = stream.map_err(|err| describe(&err))?;
-        let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-        if let (true, Some(shown), Some(remote)) = (self.0.check_address, shown, remote) {
-            let hosts = certificate::hosts(shown).ok_or("its certificate cannot be read")?;
+        let presented = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+        if let (true, Some(presented), Some(remote)) = (self.0.check_address, presented, remote) {
+            let hosts = certificate::hosts(presented).ok_or("failed to parse the client's certificate")?;
             self.check_address(hosts, remote.ip().to_canonical()).await?;
         }
         Ok(Box::new(stream))
     }
 
-    /// Checks that a certificate is issued for an address, or for no host at all.
+    /// Checks that a certificate is issued for `ip`, or names no host at all.
     async fn check_address(&self, hosts: Hosts, ip: IpAddr) -> std::result::Result<(), String> {
         let Hosts { mut names, addresses } = hosts;
-        let is_free = names.is_empty() && addresses.is_empty();
-        if is_free || addresses.iter().any(|address| address.to_canonical() == ip) || names.iter().any(|name| name.starts_with("*.")) {
+        let has_no_hosts = names.is_empty() && addresses.is_empty();
+        if has_no_hosts || addresses.iter().any(|address| address.to_canonical() == ip) || names.iter().any(|name| name.starts_with("*.")) {
             return Ok(());
         }
         let other = if names.is_empty() {
@@ -166,10 +166,10 @@ impl Acceptor {
         };
         names.truncate(NAMES_MAX);
         for name in names {
-            let Ok(turn) = self.0.lookup.clone().acquire_owned().await else { break };
-            // The thread keeps its turn until it ends, even if the handshake is aborted meanwhile.
+            let Ok(permit) = self.0.lookup.clone().acquire_owned().await else { break };
+            // The thread holds the permit until it finishes, even if the handshake is aborted.
             let found = tokio::task::spawn_blocking(move || {
-                let _turn = turn;
+                let _permit = permit;
                 (name.as_str(), 0).to_socket_addrs().is_ok_and(|mut found| found.any(|at| at.ip().to_canonical() == ip))
             });
             if found.await.is_ok_and(|found| found) {
@@ -184,13 +184,13 @@ impl Acceptor {
 fn describe(err: &io::Error) -> String {
     let cause = err.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
     match cause {
-        None if err.kind() == io::ErrorKind::UnexpectedEof => GONE.into(),
+        None if err.kind() == io::ErrorKind::UnexpectedEof => CLIENT_CLOSED.into(),
         Some(cause) => reason::of_client(cause).unwrap_or_else(|| err.to_string()),
         None => err.to_string(),
     }
 }
 
-/// A socket that counts the bytes it has taken, to detect a peer that does not read.
+/// A socket that counts the bytes written to it, to detect a peer that does not read.
 pub(crate) struct CountingSocket {
     stream: Either<TcpStream, UnixStream>,
     written: u64,
@@ -239,7 +239,7 @@ impl AsyncWrite for CountingSocket {
 /// A connection after its handshake.
 pub(crate) type ServerStream = Box<TlsStream<CountingSocket>>;
 
-/// Bytes that the socket of a connection has taken so far.
+/// Bytes written to the connection's socket so far.
 pub(crate) fn written(stream: &ServerStream) -> u64 {
     stream.get_ref().0.written
 }
@@ -249,16 +249,16 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_oldest_handshake_is_aborted() {
+    async fn oldest_handshake_is_aborted() {
         let all = Mutex::default();
         let mut begun: Vec<_> = (0..HANDSHAKES_MAX).map(|_| begin(&all)).collect();
         assert!(begun.iter_mut().all(|(_, aborted)| aborted.try_recv() == Err(oneshot::error::TryRecvError::Empty)));
         let _one_more = begin(&all);
         assert_eq!(begun[0].1.try_recv(), Err(oneshot::error::TryRecvError::Closed));
         assert_eq!(begun[1].1.try_recv(), Err(oneshot::error::TryRecvError::Empty));
-        // Those that end make room.
+        // Finished handshakes free their slots.
         begun.truncate(10);
-        assert_eq!(lock(&all).under_way.len(), 10);
+        assert_eq!(lock(&all).in_progress.len(), 10);
         let _another = begin(&all);
         assert_eq!(begun[1].1.try_recv(), Err(oneshot::error::TryRecvError::Empty));
     }

@@ -1,4 +1,4 @@
-//! What a certificate says about its owner. Callers have verified the certificate before, or trust it by their configuration.
+//! Reads fields from certificates. Callers have already verified the certificate, or trust it by configuration.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::SystemTime;
@@ -11,7 +11,7 @@ use x509_cert::{Certificate, Version};
 
 const COMMON_NAME: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.4.3");
 
-/// What a certificate may be limited to.
+/// Extended key usages.
 pub(super) const SERVER_AUTH: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.6.1.5.5.7.3.1");
 pub(super) const CLIENT_AUTH: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.6.1.5.5.7.3.2");
 const ANY_PURPOSE: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.29.37.0");
@@ -61,13 +61,13 @@ pub(super) fn hosts(der: &[u8]) -> Option<Hosts> {
     Some(hosts)
 }
 
-/// From when until when a certificate is valid.
+/// The start and end of a certificate's validity period.
 pub(super) fn validity(der: &[u8]) -> Option<(SystemTime, SystemTime)> {
     let validity = Certificate::from_der(der).ok()?.tbs_certificate.validity;
     Some((validity.not_before.to_system_time(), validity.not_after.to_system_time()))
 }
 
-/// Whether a certificate may sign others. Those before version 3 cannot say so, and may.
+/// Whether a certificate may sign others. Certificates before version 3 have no basic constraints, and count as CAs.
 pub(super) fn is_ca(der: &[u8]) -> bool {
     let Ok(certificate) = Certificate::from_der(der) else { return false };
     match certificate.tbs_certificate.get::<BasicConstraints>() {

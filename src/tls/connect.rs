@@ -1,4 +1,4 @@
-//! The side that connects: to a member, whose certificate has to be from the CA that is trusted and made out to the host that was asked for.
+//! The client side of TLS. The member's certificate must be issued by a trusted CA, for the requested host.
 
 use std::fmt;
 use std::io::{self, IoSlice};
@@ -17,7 +17,7 @@ use super::reason::reason;
 use super::settings::Settings;
 use crate::error::Result;
 
-/// Makes connections in TLS. Clones share the certificates.
+/// Opens TLS connections. Clones share the certificates.
 #[derive(Clone)]
 pub(crate) struct Connector(Arc<Watched<ClientConfig>>);
 
@@ -26,10 +26,10 @@ impl Connector {
         Watched::open(settings.client_files(), move || settings.client()).map(Connector)
     }
 
-    /// Shakes hands with that host, over a connection that leads to it. How long it may take is the caller's business.
+    /// Performs the handshake with `host` over `stream`. The caller is responsible for a timeout.
     ///
     /// # Errors
-    /// Those of the connection; and what is wrong with the other's certificate, or what it says is wrong with ours.
+    /// I/O errors, an invalid server certificate, or the server's rejection of the client certificate.
     pub async fn shake<S: AsyncRead + AsyncWrite + Unpin>(&self, host: &str, stream: S) -> io::Result<ClientStream<S>> {
         handshake(self.0.current().await, host, stream).await
     }
@@ -48,7 +48,7 @@ async fn handshake<S: AsyncRead + AsyncWrite + Unpin>(config: Arc<ClientConfig>,
     stream.map(|stream| ClientStream(Box::new(stream))).map_err(describe)
 }
 
-/// A connection after its handshake. With TLS 1.3 a server that refuses the client's certificate says so only now, to the first read.
+/// A connection after its handshake. With TLS 1.3, a rejected client certificate is reported only on the first read.
 pub(crate) struct ClientStream<S>(Box<TlsStream<S>>);
 
 impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for ClientStream<S> {
@@ -83,21 +83,21 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for ClientStream<S> {
     }
 }
 
-/// Why a handshake failed, in words that say whether the other side speaks TLS at all.
+/// Rewords a handshake error to indicate whether the server speaks TLS at all.
 fn describe(err: io::Error) -> io::Error {
     let cause = err.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
     if let Some(text) = cause.and_then(reason) {
         return io::Error::new(err.kind(), text);
     }
     match cause {
-        Some(rustls::Error::InvalidMessage(_)) => io::Error::new(err.kind(), format!("it does not answer in TLS: {err}")),
-        None if is_ended(err.kind()) => io::Error::new(err.kind(), format!("it may not speak TLS: {err}")),
+        Some(rustls::Error::InvalidMessage(_)) => io::Error::new(err.kind(), format!("the server does not answer in TLS: {err}")),
+        None if is_closed(err.kind()) => io::Error::new(err.kind(), format!("the server may not speak TLS: {err}")),
         _ => err,
     }
 }
 
-/// Whether the other side has ended the connection, as it may that does not take a handshake for anything.
-fn is_ended(kind: io::ErrorKind) -> bool {
+/// Whether the server closed the connection, as it may if it does not recognize a TLS handshake.
+fn is_closed(kind: io::ErrorKind) -> bool {
     matches!(kind, io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe)
 }
 

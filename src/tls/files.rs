@@ -1,17 +1,17 @@
-//! Files that are read again when they change, so that certificates are renewed without a restart.
+//! Reloads files when they change, so that certificates can be renewed without a restart.
 //!
 //! ```text
-//! handshake at 10.0 s   the files have not changed          what was made of them is used
+//! handshake at 10.0 s   the files have not changed          the cached value is used
 //! 10.5 s                server.crt is replaced
 //! 10.7 s  handshake     checked less than a second ago      the old one is used
-//! 11.1 s  handshake     it has changed: read                the new one is used; if it is broken, the old one, with an error in the log
+//! 11.1 s  handshake     it has changed: reload              the new one is used; if it is invalid, the old one, and an error is logged
 //! ```
 //!
 //! # Invariants
-//! - The files are checked before a handshake, once in [`CHECK_INTERVAL`] at most, by a thread for blocking work. The handshake waits
-//!   for it no longer than [`CHECK_TIMEOUT`], so that a stalled disk, or threads that are all busy, keep no client out.
-//! - Files that do not match each other, as while they are being replaced, are not used. They are tried again at each check, and
-//!   logged once.
+//! - The files are checked before a handshake, at most once per [`CHECK_INTERVAL`], on a blocking thread. The handshake waits at most
+//!   [`CHECK_TIMEOUT`], so that a stalled disk or a busy thread pool does not lock clients out.
+//! - Files that do not match each other, for example while they are being replaced, are not used. They are retried at each check, and the
+//!   error is logged once.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -25,19 +25,20 @@ use tokio::time::Instant;
 use crate::error::Result;
 use crate::lock::lock;
 
-/// How often files are checked, at most. A replaced certificate is in use no later than at the first handshake after that.
+/// Minimum time between checks. A replaced certificate is in use by the first handshake after this interval.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a handshake waits for a check. Beyond it the current files are used once more; the check goes on, and no other begins meanwhile.
+/// How long a handshake waits for a check. After that it uses the previous value; the check continues, and no other starts until it
+/// finishes.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Changes when a file changes; `None` for a missing file.
 type Stamp = Option<(SystemTime, u64, u64)>;
 
-/// Makes the value from the files.
+/// Builds the value from the files.
 type Make<T> = Box<dyn Fn() -> Result<T> + Send + Sync>;
 
-/// A value made from files, and made anew when they change. See the module's head.
+/// A value that is built from files, and rebuilt when they change.
 pub(super) struct Watched<T> {
     files: Vec<PathBuf>,
     make: Make<T>,
@@ -47,27 +48,27 @@ pub(super) struct Watched<T> {
 struct Checked<T> {
     made: Arc<T>,
     last: Instant,
-    /// Whether a check is under way.
+    /// Whether a check is running.
     running: bool,
-    /// The files' stamps when they were read last.
+    /// The files' stamps at the last read.
     stamps: Vec<Stamp>,
-    /// Whether they could not be used then.
+    /// Whether the last read failed.
     failed: bool,
 }
 
 impl<T: Send + Sync + 'static> Watched<T> {
-    /// Makes the value for the first time.
+    /// Builds the initial value.
     ///
     /// # Errors
     /// Those of `make`.
     pub fn open(files: Vec<PathBuf>, make: impl Fn() -> Result<T> + Send + Sync + 'static) -> Result<Arc<Self>> {
-        // Before they are read: changes in between are found by the next check.
+        // Take the stamps before reading, so that the next check detects changes in between.
         let stamps = stamps(&files);
         let state = Checked { made: Arc::new(make()?), last: Instant::now(), running: false, stamps, failed: false };
         Ok(Arc::new(Watched { files, make: Box::new(make), state: Mutex::new(state) }))
     }
 
-    /// The value of the current files.
+    /// The current value, reloaded first if a check is due and the files have changed.
     pub async fn current(self: &Arc<Self>) -> Arc<T> {
         {
             let mut state = lock(&self.state);
@@ -78,7 +79,7 @@ impl<T: Send + Sync + 'static> Watched<T> {
         }
         let running = RunningCheck(self.clone());
         let check = tokio::task::spawn_blocking(move || running.0.check());
-        // After a timeout, or at the runtime's end, the old value is used.
+        // On timeout or runtime shutdown, the old value is used.
         let _ = tokio::time::timeout(CHECK_TIMEOUT, check).await;
         lock(&self.state).made.clone()
     }
@@ -99,17 +100,17 @@ impl<T: Send + Sync + 'static> Watched<T> {
         match made {
             Ok(made) => {
                 state.made = Arc::new(made);
-                tracing::info!(files = ?self.files, "certificates have changed, and the new ones are in use");
+                tracing::info!(files = ?self.files, "reloaded the changed certificates");
             }
             Err(err) if changed => {
-                tracing::error!(error = %err, "certificates have changed, but the new ones cannot be used: the old ones stay in use")
+                tracing::error!(error = %err, "failed to reload the changed certificates; the old ones stay in use")
             }
             Err(_) => {}
         }
     }
 }
 
-/// A check under way, also while it waits for a thread.
+/// Marks a check as running until dropped, including while it waits for a thread.
 struct RunningCheck<T>(Arc<Watched<T>>);
 
 impl<T> Drop for RunningCheck<T> {
@@ -118,10 +119,10 @@ impl<T> Drop for RunningCheck<T> {
     }
 }
 
-/// Reads a file whole.
+/// Reads a whole file.
 ///
 /// # Errors
-/// Those of the file; `FileTooLarge` if it has more than `max` bytes.
+/// I/O errors; `FileTooLarge` if the file has more than `max` bytes.
 pub(crate) fn read_up_to(path: &Path, max: u64) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     File::open(path)?.take(max + 1).read_to_end(&mut bytes)?;
@@ -175,9 +176,9 @@ mod tests {
         assert_eq!(*watched.current().await, 4444);
     }
 
-    /// A stalled disk: a handshake waits for it for a while, later ones not at all; and what is read in the end is used.
+    /// With a stalled disk, the first handshake waits until the timeout and later ones do not wait. The result is used once it arrives.
     #[tokio::test]
-    async fn a_slow_check_keeps_no_client_out() {
+    async fn slow_check_does_not_block_clients() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("file");
         std::fs::write(&path, "1").unwrap();

@@ -5,12 +5,12 @@
 //! <data-dir>/fixtures/peer/     cert.pem, key.pem    for peers, in both directions
 //! ```
 //!
-//! A start uses the key pair that is there, unless it has expired. The certificate is signed by its own key, so only a client that has a copy
-//! can verify it: `etcdctl --cacert cert.pem`.
+//! At startup, an existing key pair is reused unless it has expired. The certificate is self-signed, so only a client that has a copy can
+//! verify it: `etcdctl --cacert cert.pem`.
 //!
 //! # Invariants
-//! - The key is written before the certificate: a start that was interrupted leaves no certificate without its key.
-//! - The files are readable for the member's user alone.
+//! - The key is written before the certificate, so an interrupted start never leaves a certificate without its key.
+//! - The files are readable only by the member's user.
 
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt;
@@ -39,7 +39,7 @@ pub(super) struct KeyPairFiles {
     pub key: PathBuf,
 }
 
-/// The key pair in a directory; a new one for the hosts of these URLs if there is none that is valid at this time.
+/// Returns the key pair in `dir`. If there is none that is valid at `now`, generates one for the hosts of `urls`.
 ///
 /// # Errors
 /// `Io`; `Config` for a host that cannot be in a certificate.
@@ -48,12 +48,12 @@ pub(super) fn key_pair<'a>(dir: &Path, urls: impl Iterator<Item = &'a Url>, year
     if files.key.exists() && is_valid(&files.cert, now) {
         return Ok(files);
     }
-    // Nobody connects to 0.0.0.0, and a socket has no host.
+    // Clients never connect to 0.0.0.0, and a Unix socket has no host.
     let is_host = |url: &&Url| !url.host().is_empty() && !url.listen_ip().is_some_and(|ip| ip.is_unspecified());
     let mut hosts: Vec<String> = urls.filter(is_host).map(|url| url.host().to_owned()).collect();
     hosts.sort();
     hosts.dedup();
-    let failed = |err: rcgen::Error| Error::Config(format!("no certificate can be generated for {hosts:?}: {err}"));
+    let failed = |err: rcgen::Error| Error::Config(format!("failed to generate a certificate for {hosts:?}: {err}"));
     let mut params = CertificateParams::new(hosts.clone()).map_err(failed)?;
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::OrganizationName, "quorate");
@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_pair_is_used_until_it_expires() {
+    fn key_pair_is_reused_until_it_expires() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path().join("fixtures/client");
         let urls: Vec<Url> = ["https://0.0.0.0:1", "https://10.0.0.1:1", "https://10.0.0.1:2", "https://node:1", "unix://x"]
@@ -105,7 +105,7 @@ mod tests {
         assert_eq!(std::fs::metadata(dir.join(KEY)).unwrap().permissions().mode() & 0o777, 0o600);
 
         let second = at(start + YEAR * 2);
-        assert!(second.0 != first.0 && second.1 != first.1, "an expired certificate is used");
+        assert!(second.0 != first.0 && second.1 != first.1, "an expired certificate was reused");
         // An interrupted start: there is a new key, and no certificate.
         std::fs::remove_file(dir.join(CERT)).unwrap();
         assert_ne!(at(start + YEAR * 2), second);

@@ -1,4 +1,4 @@
-//! Stands in for TLS in builds without the feature `tls`. Nothing here can be made: a configuration that asks for TLS is refused.
+//! Stub for builds without the feature `tls`. No acceptor or connector can be created: a configuration that requires TLS is rejected.
 
 use std::io;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use crate::config::tls::FileNames;
 use crate::config::{Config, TlsFiles};
 use crate::error::{Error, Result};
 
-/// A connection after its handshake, which there is none of.
+/// Placeholder: this build has no TLS connections.
 pub(crate) type ServerStream = tokio::io::Empty;
 
 pub(crate) fn written(_: &ServerStream) -> u64 {
@@ -59,7 +59,7 @@ impl Acceptor {
     }
 }
 
-/// There is none.
+/// Uninhabited: this build has no TLS.
 #[derive(Clone, Debug)]
 pub(crate) enum Connector {}
 

@@ -1,20 +1,20 @@
-//! Why handshakes fail, in the words of Go's TLS, which etcd's log has: tools and operators search for them.
+//! Describes handshake failures with the messages of Go's TLS library. etcd logs these, and tools and operators search for them.
 
 use rustls::{AlertDescription, CertificateError, Error};
 
-/// The reason for a log line or an error; none where rustls' own words are as good.
+/// The reason for a log line or an error; `None` where rustls' own message is as good.
 pub(super) fn reason(err: &Error) -> Option<String> {
     match err {
         Error::AlertReceived(alert) => Some(format!("remote error: tls: {}", alert_text(*alert))),
         Error::NoCertificatesPresented => Some("tls: client didn't provide a certificate".into()),
-        // The certificate is valid, and its owner is none of those who are allowed; see `verify::AllowedNames`.
+        // The certificate is valid, but its subject is not allowed; see `verify::AllowedNames`.
         Error::InvalidCertificate(CertificateError::NotValidForName) => Some("client certificate authentication failed".into()),
         Error::InvalidCertificate(CertificateError::Other(why)) => Some(why.to_string()),
         _ => None,
     }
 }
 
-/// The same for a listener.
+/// Like [`reason`], for the server side of a handshake.
 pub(super) fn of_client(err: &Error) -> Option<String> {
     use CertificateError::{Expired, ExpiredContext, NotValidYet, NotValidYetContext, UnknownIssuer};
     let invalid = |why: &str| Some(format!("tls: failed to verify certificate: x509: {why}"));
@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_words_are_those_of_go() {
+    fn messages_match_go() {
         let alert = |alert| reason(&Error::AlertReceived(alert)).unwrap();
         assert_eq!(alert(AlertDescription::BadCertificate), "remote error: tls: bad certificate");
         assert_eq!(alert(AlertDescription::NoRenegotiation), "remote error: tls: alert(100)");

@@ -1,7 +1,7 @@
-//! Certificate revocation lists, read as etcd reads them: only the serial numbers count.
+//! Certificate revocation lists. As in etcd, only the serial numbers are used.
 //!
-//! A certificate is refused if its serial number, or that of an intermediate certificate that comes with it, is on a list. Who has issued and
-//! signed the list, and until when it is valid, is not checked: the operator has named the file.
+//! A certificate is refused if its serial number, or that of an intermediate certificate presented with it, is on a list. The list's
+//! issuer, signature and expiry are not checked: the file is trusted because the operator configured it.
 //!
 //! A file is one list in DER, or any number of them in PEM.
 
@@ -22,7 +22,7 @@ use super::certificate;
 #[derive(Debug, Default)]
 pub(super) struct RevokedSerials(BTreeSet<Vec<u8>>);
 
-/// The refusal of a certificate, in etcd's words.
+/// The error for a revoked certificate, with etcd's message.
 #[derive(Debug)]
 struct Revoked(Vec<u8>);
 
@@ -37,13 +37,13 @@ impl fmt::Display for Revoked {
 impl Error for Revoked {}
 
 impl RevokedSerials {
-    /// Parses a file. The error is a sentence without its name.
+    /// Parses a file. The error message does not include the file's name.
     pub fn parse(bytes: &[u8]) -> Result<RevokedSerials, String> {
         let lists = CertificateRevocationListDer::pem_slice_iter(bytes).collect::<Result<Vec<_>, _>>();
         let lists = lists.map_err(|err| format!("it is not PEM: {err}"))?;
         let mut serials = BTreeSet::new();
         let mut add = |der: &[u8]| {
-            let list = CertificateList::from_der(der).map_err(|err| format!("there is no revocation list in it: {err}"))?;
+            let list = CertificateList::from_der(der).map_err(|err| format!("it contains no revocation list: {err}"))?;
             let revoked = list.tbs_cert_list.revoked_certificates.into_iter().flatten();
             serials.extend(revoked.map(|entry| certificate::significant(entry.serial_number.as_bytes())));
             Ok::<(), String>(())
@@ -57,9 +57,9 @@ impl RevokedSerials {
 
     /// # Errors
     /// `InvalidCertificate`, if one of a client's certificates is revoked, or cannot be read.
-    pub fn check<'a>(&self, mut shown: impl Iterator<Item = &'a CertificateDer<'a>>) -> Result<(), rustls::Error> {
-        shown.try_for_each(|shown| {
-            let serial = certificate::serial(shown).ok_or(CertificateError::BadEncoding)?;
+    pub fn check<'a>(&self, mut presented: impl Iterator<Item = &'a CertificateDer<'a>>) -> Result<(), rustls::Error> {
+        presented.try_for_each(|presented| {
+            let serial = certificate::serial(presented).ok_or(CertificateError::BadEncoding)?;
             if !self.0.contains(&serial) {
                 return Ok(());
             }

@@ -1,4 +1,4 @@
-//! From settings and files to what rustls takes.
+//! Builds rustls configurations from settings and files.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -21,10 +21,10 @@ use crate::config::tls::{FileNames, cipher_suite};
 use crate::config::{Config, TlsFiles, TlsVersion, TransportSecurity};
 use crate::error::{Error, Result};
 
-/// Largest file of certificates or a key. Beyond it, it is refused: all the CAs of an operating system take a fifth of it.
+/// Maximum size of a certificate or key file; larger files are refused. An operating system's full CA bundle is about a fifth of this.
 pub(super) const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// Largest file of revocation lists: some 400,000 certificates. Beyond it, it is refused.
+/// Maximum size of a revocation list file, about 400,000 certificates; larger files are refused.
 const CRL_BYTES_MAX: u64 = 16 << 20;
 
 /// The protocols that listeners accept. Connections to members offer the first.
@@ -35,7 +35,7 @@ const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
 pub(super) struct Settings {
     /// The prefix of its settings' names.
     prefix: &'static str,
-    /// The names of the file settings, if they differ.
+    /// Overrides the names of the file settings.
     names: Option<FileNames>,
     files: TransportSecurity,
     /// Whether servers generate their certificates, which cannot be verified.
@@ -61,7 +61,7 @@ impl Settings {
         let mut provider = rustls::crypto::ring::default_provider();
         let chosen: Vec<&str> = config.cipher_suites.iter().filter_map(|name| cipher_suite(name)).collect();
         if !chosen.is_empty() {
-            // As in Go, the cipher suites of TLS 1.3 cannot be chosen.
+            // As in Go, the TLS 1.3 cipher suites are not configurable.
             provider
                 .cipher_suites
                 .retain(|suite| suite.tls13().is_some() || suite.suite().as_str().is_some_and(|name| chosen.contains(&name)));
@@ -77,7 +77,8 @@ impl Settings {
         })
     }
 
-    /// The settings of a cluster's client, whose file settings have these `names`. It may trust any server.
+    /// The settings for a client of a cluster. `names` are the names of its file settings; `trusts_any_server` disables server
+    /// verification.
     ///
     /// # Errors
     /// `Config`, when one file is set without another that it needs.
@@ -101,18 +102,18 @@ impl Settings {
         Ok(Settings { names: Some(names), trusts_any_server, ..Settings::new("", &files, &Config::default())? })
     }
 
-    /// The same, with other names for the file settings.
-    pub fn called(self, names: FileNames) -> Settings {
+    /// Overrides the names of the file settings.
+    pub fn with_names(self, names: FileNames) -> Settings {
         Settings { names: Some(names), ..self }
     }
 
-    /// The same with a generated key pair, and for members that have such, too.
+    /// Uses a generated key pair, and trusts any server, because other members generate theirs too.
     pub fn generated(self, pair: KeyPairFiles) -> Settings {
         let files = TransportSecurity { cert_file: Some(pair.cert), key_file: Some(pair.key), ..self.files };
         Settings { files, trusts_any_server: true, ..self }
     }
 
-    /// Whether it is known which servers to trust: by a CA, or all.
+    /// Whether outgoing connections are possible: a CA is configured, or any server is trusted.
     pub fn can_connect(&self) -> bool {
         self.trusts_any_server || self.files.trusted_ca_file.is_some()
     }
@@ -129,10 +130,10 @@ impl Settings {
         [cert, key, self.files.trusted_ca_file.as_deref()].into_iter().flatten().map(Path::to_owned).collect()
     }
 
-    /// rustls' configuration of a listener.
+    /// The rustls configuration for a listener.
     ///
     /// # Errors
-    /// `Config`, naming the file and what is wrong with it.
+    /// `Config`, naming the file and the problem.
     pub fn server(&self) -> Result<ServerConfig> {
         let builder = ServerConfig::builder_with_provider(self.provider.clone());
         let builder = builder.with_protocol_versions(&self.versions).map_err(|err| self.unusable(&err))?;
@@ -149,13 +150,13 @@ impl Settings {
         let built = builder.with_single_cert(chain, key);
         let mut config = built.map_err(|err| self.mismatch("cert-file", "key-file", self.files.cert_file.as_deref(), &err))?;
         config.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).to_vec();
-        // No resumption: a certificate that was valid an hour ago may not be any more.
+        // No resumption: a certificate that was valid an hour ago may no longer be.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
         Ok(config)
     }
 
-    /// rustls' configuration of connections to members.
+    /// The rustls configuration for connections to members.
     ///
     /// # Errors
     /// As [`server`](Self::server).
@@ -184,7 +185,7 @@ impl Settings {
         Ok(config)
     }
 
-    /// A setting's name as the operator knows it.
+    /// The operator-facing name of a setting.
     fn named(&self, name: &str) -> String {
         match (&self.names, name) {
             (Some(names), "trusted-ca-file") => names.ca.into(),
@@ -195,8 +196,8 @@ impl Settings {
         }
     }
 
-    fn wrong(&self, name: &str, path: &Path, what: impl std::fmt::Display) -> Error {
-        Error::Config(format!("{} is {}; {what}", self.named(name), path.display()))
+    fn invalid_file(&self, name: &str, path: &Path, problem: impl std::fmt::Display) -> Error {
+        Error::Config(format!("{} is {}; {problem}", self.named(name), path.display()))
     }
 
     fn unusable(&self, err: &dyn std::fmt::Display) -> Error {
@@ -208,27 +209,27 @@ impl Settings {
         Error::Config(format!("the TLS settings for {plane} cannot be used: {err}"))
     }
 
-    /// The error of a certificate and a key that cannot be used together.
+    /// The error for a certificate and a key that cannot be used together.
     fn mismatch(&self, cert: &str, key: &str, path: Option<&Path>, err: &rustls::Error) -> Error {
         let path = path.unwrap_or(Path::new(""));
         match err {
-            rustls::Error::InconsistentKeys(_) => self.wrong(cert, path, format!("it does not match the key in {}", self.named(key))),
-            err => self.wrong(cert, path, format!("it cannot be used with {}: {err}", self.named(key))),
+            rustls::Error::InconsistentKeys(_) => self.invalid_file(cert, path, format!("it does not match the key in {}", self.named(key))),
+            err => self.invalid_file(cert, path, format!("it cannot be used with {}: {err}", self.named(key))),
         }
     }
 
     fn read(&self, name: &str, path: &Path, max: u64) -> Result<Vec<u8>> {
-        read_up_to(path, max).map_err(|err| self.wrong(name, path, format!("it cannot be read: {err}")))
+        read_up_to(path, max).map_err(|err| self.invalid_file(name, path, format!("it cannot be read: {err}")))
     }
 
     fn certificates(&self, name: &str, path: &Path) -> Result<Vec<CertificateDer<'static>>> {
         let bytes = self.read(name, path, FILE_BYTES_MAX)?;
         let found = CertificateDer::pem_slice_iter(&bytes).collect::<std::result::Result<Vec<_>, _>>();
-        let found = found.map_err(|err| self.wrong(name, path, format!("it is not PEM: {err}")))?;
-        if found.is_empty() { Err(self.wrong(name, path, "there is no certificate in it")) } else { Ok(found) }
+        let found = found.map_err(|err| self.invalid_file(name, path, format!("it is not PEM: {err}")))?;
+        if found.is_empty() { Err(self.invalid_file(name, path, "there is no certificate in it")) } else { Ok(found) }
     }
 
-    /// A certificate, with its chain, and its key.
+    /// Loads a certificate chain and its key.
     fn identity(
         &self,
         cert_name: &str,
@@ -248,7 +249,7 @@ impl Settings {
             }
         }
         let private = PrivateKeyDer::from_pem_slice(&self.read(key_name, key, FILE_BYTES_MAX)?);
-        let private = private.map_err(|err| self.wrong(key_name, key, format!("there is no private key in it that can be read: {err}")))?;
+        let private = private.map_err(|err| self.invalid_file(key_name, key, format!("there is no private key in it that can be read: {err}")))?;
         Ok((chain, private))
     }
 
@@ -257,9 +258,10 @@ impl Settings {
         let mut roots = RootCertStore::empty();
         let trusted = self.certificates("trusted-ca-file", path)?;
         for (at, certificate) in trusted.iter().enumerate() {
-            let wrong = |err| self.wrong("trusted-ca-file", path, format!("certificate {} in it cannot be used: {err}", at + 1));
+            let wrong = |err| self.invalid_file("trusted-ca-file", path, format!("certificate {} in it cannot be used: {err}", at + 1));
             roots.add(certificate.clone()).map_err(wrong)?;
-            // rustls lets every trusted certificate sign others. Without its key it signs none, and its owner may still use it.
+            // rustls lets every trusted certificate sign others. Clearing the anchor's key prevents that, while the owner can still present
+            // the certificate.
             if !certificate::is_ca(certificate)
                 && let Some(anchor) = roots.roots.last_mut()
             {
@@ -272,6 +274,6 @@ impl Settings {
     fn revoked(&self) -> Result<Option<RevokedSerials>> {
         let Some(path) = &self.files.crl_file else { return Ok(None) };
         let revoked = RevokedSerials::parse(&self.read("crl-file", path, CRL_BYTES_MAX)?);
-        revoked.map(Some).map_err(|why| self.wrong("crl-file", path, why))
+        revoked.map(Some).map_err(|why| self.invalid_file("crl-file", path, why))
     }
 }

@@ -18,7 +18,7 @@ mod certificates;
 
 const NAMES: FileNames = FileNames { ca: "ca", cert: "cert", key: "key" };
 
-/// What both sides have of a handshake. The client's error is the one of its first read, because TLS 1.3 tells it no sooner.
+/// Returns both sides' results of a handshake. The client's result includes its first read, because TLS 1.3 reports a rejection no sooner.
 async fn shake(acceptor: &Acceptor, connector: &Connector) -> (Option<ServerStream>, io::Result<ClientStream<tokio::net::TcpStream>>) {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let addr = listener.local_addr().unwrap();
@@ -41,7 +41,7 @@ fn client_of(dir: &Path, ca: &Path, shown: Option<&Signed>) -> Connector {
     connector(NAMES, &TlsFiles { ca: Some(ca.to_owned()), cert, key }).unwrap()
 }
 
-/// A configuration with a listener for clients that have certificates of this CA.
+/// A configuration with a listener that requires client certificates from this CA.
 fn config(dir: &Path, ca: &Ca) -> Config {
     let mut config = Config { data_dir: Some(dir.join("data")), ..Config::default() };
     config.listen_client_urls = vec!["https://localhost:2379".parse().unwrap()];
@@ -53,7 +53,7 @@ fn config(dir: &Path, ca: &Ca) -> Config {
 }
 
 #[tokio::test]
-async fn the_common_name_is_that_of_the_client() {
+async fn common_name_comes_from_the_client_certificate() {
     let (dir, ca) = (tempfile::tempdir().unwrap(), Ca::new("a CA"));
     let mut config = config(dir.path(), &ca);
     let ca_file = dir.path().join("ca.crt");
@@ -62,16 +62,16 @@ async fn the_common_name_is_that_of_the_client() {
         let (stream, _) = shake(&acceptor, &client_of(dir.path(), &ca_file, Some(&ca.sign(name, &[])))).await;
         assert_eq!(Acceptor::common_name(&stream.unwrap()).as_deref(), want);
     }
-    // Where no certificate is asked for, none is believed.
+    // If the server requests no certificate, it has no common name for the client.
     config.client_transport_security.trusted_ca_file = None;
     let open = Tls::open(&config).unwrap().client.unwrap();
     let (stream, _) = shake(&open, &client_of(dir.path(), &ca_file, Some(&ca.sign("alice", &[])))).await;
     assert_eq!(Acceptor::common_name(&stream.unwrap()), None);
 }
 
-/// Certificates that sign themselves are in the file of the CAs. They are as good as others there, for their host and purpose.
+/// A self-signed certificate in the CA file is accepted, for its own host and purpose.
 #[tokio::test]
-async fn a_trusted_certificate_may_be_its_owners() {
+async fn trusted_self_signed_certificate_is_accepted() {
     use rcgen::ExtendedKeyUsagePurpose::{Any, ClientAuth, ServerAuth};
     let (dir, ca) = (tempfile::tempdir().unwrap(), Ca::new("a CA"));
     let mut config = config(dir.path(), &ca);
@@ -95,7 +95,7 @@ async fn a_trusted_certificate_may_be_its_owners() {
 }
 
 #[test]
-fn a_trusted_certificate_has_a_time_and_a_purpose() {
+fn trusted_certificate_is_checked_for_validity_and_purpose() {
     use rustls::pki_types::{CertificateDer, UnixTime, pem::PemObject};
     let signed = Ca::self_signed("alice", &[], rcgen::ExtendedKeyUsagePurpose::ClientAuth);
     let der = CertificateDer::from_pem_slice(signed.cert.as_bytes()).unwrap();
@@ -106,7 +106,7 @@ fn a_trusted_certificate_has_a_time_and_a_purpose() {
     assert!(!at(2_000_000_000, certificate::SERVER_AUTH));
 }
 
-/// A client whose own certificate is trusted must not make others.
+/// A client whose own certificate is trusted must not be able to issue others.
 #[tokio::test]
 async fn only_a_ca_signs_certificates() {
     let (dir, ca) = (tempfile::tempdir().unwrap(), Ca::new("a CA"));
@@ -123,7 +123,7 @@ async fn only_a_ca_signs_certificates() {
 }
 
 #[tokio::test]
-async fn a_refused_client_learns_why() {
+async fn refused_client_receives_the_reason() {
     let (dir, ca) = (tempfile::tempdir().unwrap(), Ca::new("a CA"));
     let mut config = config(dir.path(), &ca);
     config.client_transport_security.allowed_cn = vec!["alice".into()];
@@ -168,7 +168,7 @@ async fn generated_certificates() {
         (config.client_transport_security.auto_tls, config.peer_transport_security.auto_tls) = (true, true);
         config.validate().unwrap();
         let mut tls = Tls::open(&config).unwrap();
-        assert!(tls.client.is_none() && !dir.path().join(name).exists(), "the directory was used before it is the member's");
+        assert!(tls.client.is_none() && !dir.path().join(name).exists(), "the data directory was used before the member owned it");
         tls.open_generated(&config).unwrap();
         tls
     };
@@ -182,7 +182,7 @@ async fn generated_certificates() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_silent_client_is_given_up() {
+async fn silent_client_times_out() {
     let dir = tempfile::tempdir().unwrap();
     let acceptor = Tls::open(&config(dir.path(), &Ca::new("a CA"))).unwrap().client.unwrap();
     let (ours, _silent) = tokio::net::UnixStream::pair().unwrap();

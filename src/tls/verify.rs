@@ -1,4 +1,4 @@
-//! Whose certificates are accepted, beyond what rustls verifies: the chain up to a CA, the time, and the host.
+//! Certificate checks in addition to those of rustls, which verifies the chain to a CA, the validity period and the host.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -15,18 +15,18 @@ use x509_cert::der::asn1::ObjectIdentifier;
 use super::certificate;
 use super::revocation::RevokedSerials;
 
-/// Which of the valid certificates are accepted.
+/// Restricts which valid certificates are accepted.
 #[derive(Clone, Debug, Default)]
 pub(super) struct AllowedNames {
-    /// One of these common names. Empty: any.
+    /// Allowed common names; empty allows any.
     pub names: Vec<String>,
-    /// One of these hosts. Empty: any.
+    /// Allowed hosts; empty allows any.
     pub hosts: Vec<ServerName<'static>>,
 }
 
 impl AllowedNames {
     /// # Errors
-    /// `NotValidForName`, which rustls does not use by itself: a wrong host is `NotValidForNameContext`.
+    /// `NotValidForName`, which rustls itself never returns: it reports a wrong host as `NotValidForNameContext`.
     fn check(&self, certificate: &CertificateDer<'_>) -> Result<(), rustls::Error> {
         let by_name = || certificate::common_name(certificate).is_some_and(|name| self.names.contains(&name));
         let by_host = || {
@@ -41,8 +41,8 @@ impl AllowedNames {
     }
 }
 
-/// The certificates in the file of the CAs. One of them may be a server's or a client's own: `openssl req -x509` makes self-signed certificates
-/// that are marked as a CA. Go accepts them, and rustls does not.
+/// The certificates in the CA file. One of them may be a server's or a client's own: `openssl req -x509` creates self-signed certificates
+/// that are marked as a CA. Go accepts these as end-entity certificates, but rustls does not.
 #[derive(Clone, Debug)]
 pub(super) struct TrustedCertificates(pub Vec<CertificateDer<'static>>);
 
@@ -143,8 +143,8 @@ impl ServerCertVerifier for ServerVerifier {
     }
 }
 
-/// Accepts any server, for members whose certificates are generated: there is nothing to verify them with. The server still has to prove that
-/// it has the key of its certificate.
+/// Accepts any server certificate. Used for members with generated certificates, which cannot be verified. The server must still prove that
+/// it holds the certificate's key.
 #[derive(Debug)]
 pub(super) struct AnyServer(pub WebPkiSupportedAlgorithms);
 
