@@ -1,11 +1,11 @@
-//! The fuzz target of tokens. Signatures are left to the library that checks them.
+//! The fuzz target of the token parsers. Signature verification is left to its library.
 
 use std::time::{Duration, UNIX_EPOCH};
 
 use super::jwt::{Claims, decoded};
 use super::tokens::ParsedToken;
 
-/// Any text is read as a token or refused, and claims that are accepted have not expired.
+/// Checks that any text is either parsed or rejected, and that accepted claims have not expired.
 pub fn token_parse(input: &[u8]) {
     let (text, now) = (String::from_utf8_lossy(input), UNIX_EPOCH + Duration::from_secs(1000));
     let _ = (ParsedToken::parse(&text), decoded(&text));

@@ -1,22 +1,22 @@
-//! Tokens that members can check by themselves: JWT, signed with a key from a file.
+//! JWT tokens, signed with a key from a file, which each member can verify on its own.
 //!
 //! ```text
 //! auth-token = "jwt,pub-key=app.rsa.pub,priv-key=app.rsa,sign-method=RS256,ttl=10m"
 //! {"alg":"RS256","typ":"JWT"} . {"exp":1700000600,"revision":7,"username":"alice"} . signature      each part in base64
 //! ```
 //!
-//! Options, key files and claims are etcd's: a token from an etcd with the same keys is valid here, and the other way round. The signatures
-//! are those of *ring* and, for ES512, of `p521` ([`key`]). So tokens come with the feature `tls`.
+//! Options, key files and claims match etcd's: a token from an etcd with the same keys is valid here, and vice versa. Signatures use *ring*
+//! and, for ES512, `p521` ([`key`]), so JWT requires the feature `tls`.
 //!
 //! # Invariants
 //! - Only the configured method is accepted: neither `none`, nor an HMAC whose secret would be the public key.
-//! - Nothing but the method's name is read from a token before its signature has been verified.
-//! - A token is never in an error or a log line.
+//! - Only the method name is read from a token before its signature has been verified.
+//! - Tokens never appear in errors or logs.
 //!
 //! # Caveats
-//! - A token without `exp`, which another program may make, is valid for ever, as in etcd.
-//! - A verified token is remembered until it ends, because a request comes with each: a lookup takes microseconds, a signature
-//!   up to milliseconds.
+//! - A token without `exp`, which another program may issue, never expires, as in etcd.
+//! - A verified token is cached until it expires, because every request carries one: a lookup takes microseconds, and a signature check up
+//!   to milliseconds.
 
 use std::fmt::{Debug, Formatter};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -38,17 +38,17 @@ mod key;
 
 use key::Key;
 
-/// The longest token: to look one up takes up to a millisecond for this much.
+/// Maximum token size. A cache lookup takes up to a millisecond at this size.
 const TOKEN_BYTES_MAX: usize = 1 << 20;
 
-/// How long a token without an end is remembered. Then it is verified again.
-const ENDLESS_FOR: Duration = Duration::from_secs(3600);
+/// How long a token without an expiry is cached before it is verified again.
+const NO_EXPIRY_CACHE_TTL: Duration = Duration::from_secs(3600);
 
-/// Verified tokens that are remembered, and refused ones. Beyond it, some are verified again.
-const REMEMBERED_MAX: usize = 4096;
+/// Capacity of each cache, for verified and for rejected tokens. Beyond it, some tokens are verified again.
+const CACHE_MAX: usize = 4096;
 
-/// How long a refused token is remembered. One that begins later is refused for as long.
-const REFUSED_FOR: Duration = Duration::from_secs(10);
+/// How long a rejected token is cached. A token that becomes valid in the meantime (`nbf`) is still rejected until then.
+const REFUSED_CACHE_TTL: Duration = Duration::from_secs(10);
 
 /// The keys and options of `--auth-token jwt,…`.
 pub(crate) struct JwtTokens {
@@ -58,11 +58,11 @@ pub(crate) struct JwtTokens {
     refused: Recent<(), SystemTime>,
 }
 
-/// What a token says.
+/// The claims of a token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Claims {
     pub user: String,
-    /// The revision of users and roles when the token was made.
+    /// The auth revision when the token was issued.
     pub revision: u64,
     pub expires: SystemTime,
 }
@@ -74,20 +74,20 @@ impl JwtTokens {
     /// Reads the key files.
     ///
     /// # Errors
-    /// `Config`: a file does not fit the method. The text names the option, the file, and what is valid.
+    /// `Config`, if a file does not match the method. The message names the option, the file and the expected content.
     pub fn open(options: &JwtOptions<'_>) -> Result<JwtTokens> {
         let JwtOptions { sign_method, public_key, private_key, ttl, ref unknown } = *options;
         for option in unknown {
-            tracing::warn!(option, "auth-token has an option that is unknown, and has no effect");
+            tracing::warn!(option, "ignoring an unknown auth-token option");
         }
         let key = Key::open(sign_method, public_key, private_key)?;
-        Ok(JwtTokens { key, ttl, verified: Recent::new(REMEMBERED_MAX), refused: Recent::new(REMEMBERED_MAX) })
+        Ok(JwtTokens { key, ttl, verified: Recent::new(CACHE_MAX), refused: Recent::new(CACHE_MAX) })
     }
 
-    /// A token for a user.
+    /// Issues a token for a user.
     ///
     /// # Errors
-    /// `Refused`, with etcd's text, if there is only a public key: it verifies tokens that others make.
+    /// `Refused`, with etcd's message, if only a public key is configured, which can only verify tokens issued elsewhere.
     pub fn sign(&self, user: &str, revision: u64, now: SystemTime) -> Result<String> {
         let expires = now.duration_since(UNIX_EPOCH).unwrap_or_default().saturating_add(self.ttl).as_secs();
         let header = json!({ "alg": self.key.method(), "typ": "JWT" });
@@ -102,7 +102,7 @@ impl JwtTokens {
         Ok(token)
     }
 
-    /// The claims of a valid token that has not expired. To verify its signature takes up to milliseconds.
+    /// The claims of a valid, unexpired token. Verifying the signature can take milliseconds.
     pub fn verify(&self, token: &str, now: SystemTime) -> Option<Claims> {
         let digest = match self.remembered(token, now) {
             Ok(claims) => return claims,
@@ -111,15 +111,15 @@ impl JwtTokens {
         let claims = self.read(token, now);
         match &claims {
             Some(claims) => self.verified.insert(digest, claims.clone(), claims.expires, now),
-            None => self.refused.insert(digest, (), now + REFUSED_FOR, now),
+            None => self.refused.insert(digest, (), now + REFUSED_CACHE_TTL, now),
         }
         claims
     }
 
-    /// What [`verify`](Self::verify) returns, if that takes no time.
+    /// Returns the result of [`verify`](Self::verify) if it is known without checking the signature.
     ///
     /// # Errors
-    /// That it does.
+    /// [`Unverified`], if the signature has to be checked.
     pub fn remembered(&self, token: &str, now: SystemTime) -> Result<Option<Claims>, Unverified> {
         if token.len() > TOKEN_BYTES_MAX {
             return Ok(None);
@@ -136,7 +136,7 @@ impl JwtTokens {
         let (signed, signature) = token.rsplit_once('.')?;
         let (header, claims) = signed.split_once('.')?;
         let header = decoded(header)?;
-        // `crit` lists extensions without which a token must not be accepted.
+        // `crit` lists extensions that a verifier must support to accept the token.
         if header.get("alg")?.as_str()? != self.key.method() || header.get("crit").is_some() {
             return None;
         }
@@ -151,14 +151,14 @@ impl Claims {
     /// The claims in a token's JSON, if they are valid now.
     pub(super) fn read(claims: &Value, now: SystemTime) -> Option<Claims> {
         let time = |value: &Value| UNIX_EPOCH.checked_add(Duration::from_secs(truncate_to_u64(value)?));
-        let expires = claims.get("exp").map_or(Some(now + ENDLESS_FOR), time)?;
-        let is_begun = match claims.get("nbf") {
+        let expires = claims.get("exp").map_or(Some(now + NO_EXPIRY_CACHE_TTL), time)?;
+        let is_active = match claims.get("nbf") {
             Some(begin) => time(begin)? <= now,
             None => true,
         };
         let claims =
             Claims { user: claims.get("username")?.as_str()?.to_owned(), revision: truncate_to_u64(claims.get("revision")?)?, expires };
-        (is_begun && now < expires).then_some(claims)
+        (is_active && now < expires).then_some(claims)
     }
 }
 
@@ -176,9 +176,9 @@ pub(super) fn decoded(part: &str) -> Option<Value> {
     serde_json::from_slice(&URL_SAFE_NO_PAD.decode(part).ok()?).ok()
 }
 
-/// A number without its fraction, which some programs write even where there is none.
+/// Reads a number and drops its fraction: some programs write integers as floats.
 fn truncate_to_u64(value: &Value) -> Option<u64> {
-    /// Up to here, each whole number has a floating-point number of its own.
+    /// Every integer up to this value is exactly representable as an `f64`.
     const EXACT_MAX: f64 = (1_u64 << 53) as f64;
     value.as_u64().or_else(|| value.as_f64().filter(|number| (0.0..=EXACT_MAX).contains(number)).map(|number| number as u64))
 }

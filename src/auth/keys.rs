@@ -1,4 +1,4 @@
-//! [`KeySet`]: the keys that a user may read, or write: the union of what the user's roles grant.
+//! [`KeySet`]: the keys that a user may read or write, which is the union of the grants of the user's roles.
 //!
 //! ```text
 //! [a, c)  [b, d)  {f}  [x, end)   ->   [a, d)  [f, f\0)  [x, end)
@@ -15,7 +15,7 @@ pub(super) struct KeySet {
     ranges: Vec<KeySpan>,
 }
 
-/// The keys from `start` on, up to `end` without it; without an end, all.
+/// The half-open key range `[start, end)`; unbounded if `end` is `None`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct KeySpan {
     start: Bytes,
@@ -23,7 +23,7 @@ pub(super) struct KeySpan {
 }
 
 impl KeySpan {
-    /// Interprets etcd's two fields: no `range_end` is the key alone, a zero byte is no upper bound.
+    /// Interprets etcd's two fields: an empty `range_end` selects only the key, and a zero byte means no upper bound.
     pub fn new(key: &Bytes, range_end: &Bytes) -> Self {
         let end = match range_end.as_ref() {
             [] => Some([key.as_ref(), &[0]].concat().into()),
@@ -33,7 +33,7 @@ impl KeySpan {
         KeySpan { start: key.clone(), end }
     }
 
-    /// Whether it has no key, and so cannot be granted.
+    /// Whether the span contains no keys, and so cannot be granted.
     pub fn is_empty(&self) -> bool {
         self.start.is_empty() || self.end.as_ref().is_some_and(|end| *end <= self.start)
     }
@@ -51,7 +51,7 @@ impl FromIterator<KeySpan> for KeySet {
         for span in spans {
             match ranges.last_mut() {
                 Some(last) if last.end.as_ref().is_none_or(|end| span.start <= *end) => {
-                    // No end is greater than any.
+                    // An unbounded end is greater than any other.
                     let is_longer = last.end.is_some() && (span.end.is_none() || span.end > last.end);
                     if is_longer {
                         last.end = span.end;
@@ -65,8 +65,8 @@ impl FromIterator<KeySpan> for KeySet {
 }
 
 impl KeySet {
-    /// The range that has a key.
-    fn around(&self, key: &[u8]) -> Option<&KeySpan> {
+    /// The range that contains `key`.
+    fn containing(&self, key: &[u8]) -> Option<&KeySpan> {
         let after = self.ranges.partition_point(|range| range.start.as_ref() <= key);
         self.ranges.get(after.checked_sub(1)?).filter(|range| range.reaches(key))
     }
@@ -74,19 +74,19 @@ impl KeySet {
     /// Whether the keys that a request selects with these two fields are all in the set.
     pub fn covers(&self, key: &[u8], range_end: &[u8]) -> bool {
         match range_end {
-            [] => self.around(key).is_some(),
-            [0] => self.around(key).is_some_and(|range| range.end.is_none()),
-            end if key < end => self.around(key).is_some_and(|range| range.end.as_ref().is_none_or(|last| end <= last.as_ref())),
-            // It selects nothing. etcd takes most of these whose first key may be used.
-            _ => self.around(key).is_some(),
+            [] => self.containing(key).is_some(),
+            [0] => self.containing(key).is_some_and(|range| range.end.is_none()),
+            end if key < end => self.containing(key).is_some_and(|range| range.end.as_ref().is_none_or(|last| end <= last.as_ref())),
+            // The range is empty. etcd accepts most such ranges if their start key is permitted.
+            _ => self.containing(key).is_some(),
         }
     }
 
-    /// Whether it has all of these keys. The time depends on the number of ranges, not on that of the keys.
+    /// Whether the set contains all of `keys`. The cost depends on the number of ranges, not the number of keys.
     pub fn covers_all(&self, keys: &BTreeSet<Bytes>) -> bool {
         let mut next = keys.first();
         while let Some(key) = next {
-            match self.around(key) {
+            match self.containing(key) {
                 None => return false,
                 Some(KeySpan { end: None, .. }) => return true,
                 Some(KeySpan { end: Some(end), .. }) => next = keys.range((Bound::Included(end.clone()), Bound::Unbounded)).next(),
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_that_touch_are_one() {
+    fn adjacent_ranges_are_merged() {
         let keys = set(&[("b", "d"), ("a", "c"), ("f", ""), ("d", "e"), ("x", "\0"), ("y", "z")]);
         assert_eq!(keys, set(&[("a", "e"), ("f", ""), ("x", "\0")]));
         assert!(keys.covers(b"a", b"e") && !keys.covers(b"a", b"f") && keys.covers(b"f", b"") && !keys.covers(b"f\0", b""));
@@ -121,10 +121,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn covers_what_its_ranges_have(spans in prop::collection::vec((1u8..20, 0u8..20), 0..6), keys in prop::collection::btree_set(1u8..20, 0..8)) {
+        fn covers_exactly_the_keys_in_its_ranges(spans in prop::collection::vec((1u8..20, 0u8..20), 0..6), keys in prop::collection::btree_set(1u8..20, 0..8)) {
             let spans: Vec<(u8, u8)> = spans.into_iter().filter(|(start, end)| *end == 0 || start < end).collect();
             let byte = |byte: u8| Bytes::copy_from_slice(&[byte]);
-            // 0 as the end: the key alone.
+            // An end of 0 selects only the key.
             let set: KeySet =
                 spans.iter().map(|&(start, end)| KeySpan::new(&byte(start), &if end == 0 { Bytes::new() } else { byte(end) })).collect();
             let has = |key: u8| spans.iter().any(|&(start, end)| if end == 0 { key == start } else { start <= key && key < end });

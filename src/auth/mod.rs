@@ -1,4 +1,4 @@
-//! Users, roles and permissions, as etcd has them: who may read and write which keys, once authentication is enabled.
+//! etcd's users, roles and permissions, which control access to keys once authentication is enabled.
 //!
 //! ```text
 //! etcdctl user add alice         ->  password hashed here   ->  log: user_add {alice, hash}    ->  AuthStore at every member
@@ -10,17 +10,18 @@
 //! |---|---|
 //! | [`store`] | the replicated users and roles: changes, and checks of requests |
 //! | [`keys`] | the keys that a permission covers |
-//! | [`tokens`], [`jwt`] | what stands for a user after the login |
+//! | [`tokens`], [`jwt`] | the tokens that identify a user after login |
 //! | [`password`] | hashing, off the threads that serve requests |
 //!
-//! What a login, a change of the users and a lookup of a token wait for is in `node::users`.
+//! Logins, auth changes and token lookups that have to wait are handled in `node::users`.
 //!
 //! # Invariants
-//! - A write is checked where it is applied, against the users and roles of that very point of the log; so no change of a permission overtakes
-//!   it, and all members come to the same result.
-//! - Each change has a revision. A caller carries the revision at which its credentials were checked, and may neither read nor write keys once there
-//!   is a newer one: it has to show them again. What takes the role `root` is checked by the user's name alone, as in etcd.
-//! - Neither passwords nor tokens are in the log: of a password its bcrypt hash, of a token its SHA-256.
+//! - A write is checked when it is applied, against the users and roles at that log position. A permission change therefore cannot race
+//!   with it, and all members reach the same result.
+//! - Each change has a revision. A caller carries the revision at which its credentials were checked. Once there is a newer one, the caller
+//!   must present its credentials again before it can read or write keys. Operations that require the role `root` are checked by user name
+//!   only, as in etcd.
+//! - The log contains neither passwords nor tokens, only a password's bcrypt hash and a token's SHA-256.
 
 use std::fmt;
 use std::sync::Arc;
@@ -38,18 +39,18 @@ pub(crate) mod password;
 pub(crate) mod store;
 pub(crate) mod tokens;
 
-/// What users get when they log in.
+/// The kind of token that is issued at login.
 pub(crate) enum TokenProvider {
-    /// Known to the members alone, for this long after its last use.
+    /// An opaque token known only to the members, valid for `ttl` after its last use.
     Simple {
         ttl: Duration,
     },
     Jwt(Arc<jwt::JwtTokens>),
-    /// Nothing: users are known by their certificates alone.
+    /// No tokens: users authenticate only by certificate.
     Nothing,
 }
 
-// Without the keys.
+// Omits the keys.
 impl fmt::Debug for TokenProvider {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
@@ -77,14 +78,16 @@ impl TokenProvider {
 /// The revision of a caller whose token is invalid.
 const INVALID: u64 = u64::MAX;
 
-/// On whose behalf a request is made. The default is a client without credentials, which may do nothing once authentication is enabled.
+/// The identity on whose behalf a request is made. The default is a client without credentials, which has no permissions once
+/// authentication is enabled.
 impl Caller {
-    /// The program that runs the member, and the member itself. It may do everything.
+    /// The host program and the member itself. It has all permissions.
     pub fn host() -> Caller {
         Caller { is_host: true, ..Caller::default() }
     }
 
-    /// A client whose token is invalid. As in etcd, that is said only where credentials matter, after what else is wrong with the request.
+    /// A client whose token is invalid. As in etcd, this is reported only where credentials matter, and after any other error in the
+    /// request.
     pub fn invalid() -> Caller {
         Caller { revision: INVALID, ..Caller::default() }
     }
@@ -95,7 +98,7 @@ impl Caller {
         if self.revision == INVALID { Err(ApplyError::InvalidAuthToken) } else { Ok(()) }
     }
 
-    /// A user whose credentials were checked when the users and roles had this revision.
+    /// A user whose credentials were checked at this auth revision.
     pub fn user(name: impl Into<String>, revision: u64) -> Caller {
         Caller { user: name.into(), revision, is_host: false }
     }

@@ -1,5 +1,4 @@
-//! The replicated users and roles: [`AuthStore::change`] applies a change from the log, and the `check_` functions say whether a caller may do
-//! something.
+//! The replicated users and roles. [`AuthStore::change`] applies a change from the log, and the `check_` functions authorize callers.
 //!
 //! ```text
 //! user  alice: roles [ops]         role  ops: read [volumes/, volumes0), write {volumes/a}
@@ -7,8 +6,8 @@
 //! ```
 //!
 //! # Invariants
-//! - Users, roles and their revision follow from the log alone, and are the same at every member that has applied as much of it.
-//! - While authentication is enabled, the user `root` has the role `root`, which may do everything.
+//! - Users, roles and their revision are determined by the log alone, and are identical on all members at the same applied index.
+//! - While authentication is enabled, the user `root` has the role `root`, which has all permissions.
 
 use std::collections::BTreeMap;
 
@@ -28,36 +27,37 @@ use crate::proto::etcdserverpb::{
 };
 use crate::proto::internal::auth_change::Change;
 
-/// The user, and the role, that may do everything.
+/// The name of the user, and of the role, with all permissions.
 pub(crate) const ROOT: &str = "root";
 
-/// Names of what is stored beside the history; all begin with the first. Frozen.
+/// Names of the metadata entries stored alongside the history. The first is the prefix of all others. Frozen.
 pub(crate) const META_AUTH: &[u8] = b"auth/";
 pub(crate) const META_ENABLED: &[u8] = b"auth/enabled";
 const META_REVISION: &[u8] = b"auth/revision";
 const META_USER: &[u8] = b"auth/user/";
 const META_ROLE: &[u8] = b"auth/role/";
-/// What does not fit into one value: the part's number in four bytes, then the name of the first part. Sorted by name, parts come before it.
+/// Prefix of the continuation parts of an oversized value. It is followed by the four-byte part number and the name of the first part.
+/// Continuation parts sort before the first part.
 const META_PART: &[u8] = b"auth/part/";
 
-/// Bytes of a part. With its name it has to fit into what the storage takes as one value.
+/// Size of a part. Together with its name, it must fit within the storage's limit for one value.
 const PART_BYTES: usize = 4096;
 
-/// The longest name of a user or role: it is part of a name in the storage.
+/// Maximum length of a user or role name, which becomes part of a storage name.
 const NAME_BYTES_MAX: usize = 960;
 
-/// Stored from the first change on, for the first release alone. That ignores the names above: it would serve everybody everything, and apply what the
-/// others refuse. This one it takes for a removed member with an impossible id, and so refuses the whole state when it is sent as a snapshot. It refuses
-/// a data directory with users before it reads the state: see [`dir`](crate::storage::dir). Frozen.
+/// Stored from the first change on, to fence off the first release. That release ignores the names above, so it would serve all data to any
+/// client and apply commands that other members reject. It parses this name as a removed member with an invalid id, and so rejects any
+/// snapshot that contains it. It rejects a data directory with users before it reads the state: see [`dir`](crate::storage::dir). Frozen.
 pub(crate) const META_FENCE: &[u8] = b"member/removed/: users need a newer release";
 
 /// The revision before the first change, as in etcd.
 const FIRST_REVISION: u64 = 1;
 
-/// What is to be stored, or deleted, beside the history.
+/// A metadata entry to store, or to delete if the value is `None`.
 pub(crate) type StoredChange = (Vec<u8>, Option<Bytes>);
 
-/// What a user may read and write, by all roles together.
+/// The keys that a user may read and write, across all roles.
 #[derive(Debug, Default)]
 struct UserKeys {
     reads: KeySet,
@@ -70,16 +70,16 @@ enum Access {
     Write,
 }
 
-/// See the [module](self).
+/// The users, roles and permissions of a cluster.
 #[derive(Debug)]
 pub(crate) struct AuthStore {
     is_enabled: bool,
     revision: u64,
     users: BTreeMap<String, User>,
     roles: BTreeMap<String, Role>,
-    /// Of each user; derived from the two above.
+    /// Each user's keys, derived from `users` and `roles`.
     keys: BTreeMap<String, UserKeys>,
-    /// While it is loaded: the further parts of users and roles whose first one is still to come.
+    /// During loading: the continuation parts of users and roles whose first part has not been read yet.
     parts: BTreeMap<Vec<u8>, Vec<u8>>,
 }
 
@@ -90,24 +90,24 @@ impl Default for AuthStore {
     }
 }
 
-// ---- As it is stored
+// ---- Persistence
 
 impl AuthStore {
-    /// Takes over something stored, in the order of the names. Returns whether it is about users. Call [`loaded`](Self::loaded) in the end.
+    /// Loads a stored entry, and returns whether it belongs to this store. Load entries in name order, then call [`loaded`](Self::loaded).
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// A description of the defect.
     pub fn load(&mut self, name: &[u8], value: &Bytes) -> Result<bool, String> {
         let text = |name: &[u8]| String::from_utf8(name.to_vec()).map_err(|err| err.to_string());
         if name == META_FENCE {
-            // The revision says the same.
+            // Implied by the revision.
         } else if name == META_ENABLED {
             self.is_enabled = true;
         } else if name == META_REVISION {
-            let bytes = <[u8; 8]>::try_from(value.as_ref()).map_err(|_| "the revision of the users is not 8 bytes long".to_owned())?;
+            let bytes = <[u8; 8]>::try_from(value.as_ref()).map_err(|_| "the auth revision is not 8 bytes long".to_owned())?;
             self.revision = u64::from_be_bytes(bytes);
         } else if let Some(part) = name.strip_prefix(META_PART) {
-            let whole = part.get(4..).ok_or("a part has no name")?;
+            let whole = part.get(4..).ok_or("a continuation part of a user or role has no name")?;
             self.parts.entry(whole.to_vec()).or_default().extend_from_slice(value);
         } else if let Some(user) = name.strip_prefix(META_USER) {
             let value = self.whole(name, value);
@@ -121,7 +121,7 @@ impl AuthStore {
         Ok(true)
     }
 
-    /// A value with its further parts.
+    /// Joins a value with its continuation parts.
     fn whole(&mut self, name: &[u8], first: &Bytes) -> Bytes {
         match self.parts.remove(name) {
             Some(rest) => [&first[..], &rest[..]].concat().into(),
@@ -129,16 +129,16 @@ impl AuthStore {
         }
     }
 
-    /// The stored form of the users and roles of another store, at its revision.
+    /// Converts the users and roles of another store to their stored form, keeping its revision.
     ///
     /// # Errors
-    /// A text that says what cannot be stored here.
+    /// A description of the data that cannot be stored here.
     pub fn stored(is_enabled: bool, revision: u64, users: Vec<User>, roles: Vec<Role>) -> Result<Vec<StoredPair>, String> {
         if revision > u64::MAX / 2 {
-            return Err(format!("the users' revision is {revision}"));
+            return Err(format!("the auth revision {revision} is too large"));
         }
         if let Some(user) = users.iter().find(|user| !user.roles.is_sorted_by(|a, b| a < b)) {
-            return Err(format!("the roles of user \"{}\" are not in order", user.name.escape_ascii()));
+            return Err(format!("the roles of user \"{}\" are not sorted", user.name.escape_ascii()));
         }
         let name = |name: &Bytes| {
             let text = String::from_utf8(name.to_vec()).map_err(|err| err.to_string())?;
@@ -151,12 +151,12 @@ impl AuthStore {
         Ok(store.metas().collect())
     }
 
-    /// Everything stored was taken over.
+    /// Completes loading, after the last stored entry.
     pub fn loaded(&mut self) {
         self.derive_keys();
     }
 
-    /// All of it, in its stored form.
+    /// The whole store, in its stored form.
     pub fn metas(&self) -> impl Iterator<Item = StoredPair> {
         let enabled = self.is_enabled.then(|| (META_ENABLED.to_vec(), Bytes::new()));
         let revision = (!self.is_unused()).then(|| [self.stored_revision(), (META_FENCE.to_vec(), Bytes::new())]);
@@ -177,7 +177,7 @@ fn stored_name(prefix: &[u8], name: &str) -> Vec<u8> {
     [prefix, name.as_bytes()].concat()
 }
 
-/// What stores a user or role, which took `old_len` bytes before.
+/// The changes that store a user or role whose previous encoding was `old_len` bytes.
 fn in_parts(name: &[u8], value: &impl Message, old_len: usize) -> Vec<StoredChange> {
     let value = Bytes::from(value.encode_to_vec());
     let part = |(name, number): (Vec<u8>, usize)| {
@@ -188,7 +188,7 @@ fn in_parts(name: &[u8], value: &impl Message, old_len: usize) -> Vec<StoredChan
     part_names(name, value.len().max(old_len)).map(part).collect()
 }
 
-/// What removes a user or role that takes so many bytes.
+/// The changes that remove a user or role whose encoding is `len` bytes.
 fn removed(name: &[u8], len: usize) -> Vec<StoredChange> {
     part_names(name, len).map(|(name, _)| (name, None)).collect()
 }
@@ -201,19 +201,19 @@ fn part_names(name: &[u8], len: usize) -> impl Iterator<Item = (Vec<u8>, usize)>
     })
 }
 
-// ---- What it holds
+// ---- Queries
 
 impl AuthStore {
     pub fn is_enabled(&self) -> bool {
         self.is_enabled
     }
 
-    /// Grows with each change.
+    /// The auth revision, which increases with each change.
     pub fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// Whether there has never been a change. A member of a release without users has nothing to lose then.
+    /// Whether no change has ever been applied. If so, a member of a release without users loses nothing.
     pub fn is_unused(&self) -> bool {
         self.revision == FIRST_REVISION
     }
@@ -232,7 +232,7 @@ impl AuthStore {
         self.users.get(name).map(|user| user.roles.clone()).ok_or(ApplyError::UserNotFound)
     }
 
-    /// The permissions of a role. Those of `root` are not stored: they are everything.
+    /// The permissions of a role. Those of `root` are not stored: it has all permissions.
     ///
     /// # Errors
     /// `RoleNotFound`.
@@ -262,7 +262,7 @@ impl AuthStore {
         self.keys = self.users.iter().map(|(name, user)| (name.clone(), self.keys_of(user))).collect();
     }
 
-    /// After a change of this user alone: with thousands of them, those of all take too long for the thread that serves everything.
+    /// Recomputes the keys of one user. With thousands of users, recomputing all would block the serving thread for too long.
     fn derive_keys_of(&mut self, name: &str) {
         match self.users.get(name).map(|user| self.keys_of(user)) {
             Some(keys) => drop(self.keys.insert(name.to_owned(), keys)),
@@ -289,10 +289,10 @@ impl AuthStore {
 // ---- Changes
 
 impl AuthStore {
-    /// Applies a change. Returns what is to be stored.
+    /// Applies a change. Returns the entries to store.
     ///
     /// # Errors
-    /// etcd's; nothing was changed then.
+    /// The same errors as etcd. On error, the store is unchanged.
     pub fn change(&mut self, change: &Change) -> Result<Vec<StoredChange>, ApplyError> {
         let before = self.revision;
         let mut stored = match change {
@@ -447,7 +447,7 @@ impl AuthStore {
             return Err(ApplyError::InvalidAuthMgmt);
         }
         let mut role = self.roles.get(&request.name).ok_or(ApplyError::RoleNotFound)?.clone();
-        // As etcd: it looks at the first permission of the key only, and so may add a second one for the same range.
+        // Like etcd, check only the first permission with this key, which may add a duplicate for the same range.
         let at = role.key_permission.partition_point(|known| known.key < granted.key);
         match role.key_permission.get_mut(at) {
             Some(known) if known.key == granted.key && known.range_end == granted.range_end => known.perm_type = granted.perm_type,
@@ -470,7 +470,7 @@ impl AuthStore {
     }
 }
 
-/// etcd has no limit. Here a longer name could not be stored, and would stop every member that applies it.
+/// etcd has no limit, but here a longer name could not be stored, and would stop every member that applied it.
 fn check_name(name: &str) -> Result<(), ApplyError> {
     if name.len() > NAME_BYTES_MAX { Err(ApplyError::RequestTooLarge) } else { Ok(()) }
 }
@@ -482,12 +482,12 @@ pub(crate) fn has_no_password(user: &User) -> bool {
 // ---- Checks
 
 impl AuthStore {
-    /// Whether nothing is checked: everybody may do everything, or this caller may.
+    /// Whether checks are skipped: authentication is disabled, or the caller is the host.
     fn is_open_to(&self, caller: &Caller) -> bool {
         !self.is_enabled || caller.is_host
     }
 
-    /// Whether there are credentials, of any user.
+    /// Checks that the caller is authenticated, as any user.
     ///
     /// # Errors
     /// `UserEmpty`.
@@ -499,7 +499,7 @@ impl AuthStore {
         if *caller == Caller::default() { Err(ApplyError::UserEmpty) } else { Ok(()) }
     }
 
-    /// Whether a caller may manage the cluster: that takes the role `root`.
+    /// Checks that the caller may manage the cluster, which requires the role `root`.
     ///
     /// # Errors
     /// `UserEmpty`, `UserNotFound`, `PermissionDenied`.
@@ -517,7 +517,7 @@ impl AuthStore {
         if self.has_role(&caller.user, ROOT) { Ok(()) } else { Err(ApplyError::PermissionDenied) }
     }
 
-    /// Whether a caller may see a user's roles: an administrator, and the user itself.
+    /// Checks that the caller may see a user's roles: it must be an administrator or that user.
     ///
     /// # Errors
     /// As [`check_admin`](Self::check_admin).
@@ -525,7 +525,7 @@ impl AuthStore {
         self.check_admin(caller).or_else(|refused| if caller.user == name && !name.is_empty() { Ok(()) } else { Err(refused) })
     }
 
-    /// Whether a caller may see a role's permissions: an administrator, and who has the role.
+    /// Checks that the caller may see a role's permissions: it must be an administrator or have the role.
     ///
     /// # Errors
     /// As [`check_admin`](Self::check_admin).
@@ -533,16 +533,16 @@ impl AuthStore {
         self.check_admin(caller).or_else(|refused| if self.has_role(&caller.user, role) { Ok(()) } else { Err(refused) })
     }
 
-    /// Whether a caller's credentials still count: after a read, whose permission was checked before.
+    /// Checks that the caller's credentials are still current. Used after a read whose permission was checked beforehand.
     ///
     /// # Errors
-    /// `InvalidAuthToken`, which a Txn without operations comes to only here; `AuthOldRevision`.
+    /// `InvalidAuthToken` (for a Txn without operations, this is the only place that detects it); `AuthOldRevision`.
     pub fn check_current(&self, caller: &Caller) -> Result<(), ApplyError> {
         caller.check_token()?;
         if caller.revision != 0 && caller.revision != self.revision { Err(ApplyError::AuthOldRevision) } else { Ok(()) }
     }
 
-    /// Whether a caller may read these keys.
+    /// Checks that the caller may read these keys.
     ///
     /// # Errors
     /// `UserEmpty`, `AuthOldRevision`, `PermissionDenied`.
@@ -559,7 +559,7 @@ impl AuthStore {
             return Ok(());
         }
         caller.check_token()?;
-        // Also what a signed token says that another program has made: users begin with revision 1.
+        // Also covers a token signed by another program with revision 0: auth revisions start at 1.
         if caller.revision == 0 {
             return Err(ApplyError::UserEmpty);
         }
@@ -577,7 +577,7 @@ impl AuthStore {
         if is_covered { Ok(()) } else { Err(ApplyError::PermissionDenied) }
     }
 
-    /// Whether a caller may write all keys of a lease, as revoking it does.
+    /// Checks that the caller may write all keys of a lease, as revoking it requires.
     ///
     /// # Errors
     /// As [`check_range`](Self::check_range).
@@ -585,7 +585,7 @@ impl AuthStore {
         self.check_lease(caller, lease, leases, Access::Write)
     }
 
-    /// Whether a caller may read all keys of a lease, as listing them does.
+    /// Checks that the caller may read all keys of a lease, as listing them requires.
     ///
     /// # Errors
     /// As [`check_range`](Self::check_range).
@@ -603,8 +603,8 @@ impl AuthStore {
         }
     }
 
-    /// Whether a caller may put a key. With a lease, the keys that the lease has are to be written, too: a user who may not revoke a lease may not
-    /// add keys to it.
+    /// Checks that the caller may put a key. With a lease, it must also be allowed to write the lease's keys: a user who may not revoke a
+    /// lease may not attach keys to it.
     ///
     /// # Errors
     /// As [`check_range`](Self::check_range).
@@ -614,7 +614,7 @@ impl AuthStore {
         if request.prev_kv { self.check_range(caller, &request.key, &[]) } else { Ok(()) }
     }
 
-    /// Whether a caller may delete keys.
+    /// Checks that the caller may delete keys.
     ///
     /// # Errors
     /// As [`check_range`](Self::check_range).
@@ -623,7 +623,7 @@ impl AuthStore {
         if request.prev_kv { self.check_range(caller, &request.key, &request.range_end) } else { Ok(()) }
     }
 
-    /// Whether a caller may do all that a Txn may do, whichever branch it takes, and read what it compares.
+    /// Checks that the caller may run the operations of both branches of a Txn, and read the keys that it compares.
     ///
     /// # Errors
     /// As [`check_range`](Self::check_range).

@@ -1,16 +1,16 @@
-//! Simple tokens: what a client shows after its login, until it has not used it for a while.
+//! Simple tokens: opaque tokens that are issued at login, and expire after a period without use.
 //!
 //! ```text
-//! token: qRzXfGhLbTkWmNcP.17     16 random letters, and the log entry with the login
+//! token: qRzXfGhLbTkWmNcP.17     16 random letters, and the log index of the login
 //! log:   login {alice, SHA-256 of the letters}
 //! ```
 //!
-//! Each member has a table of its own, filled from the log, and forgets what was not used there. A member that has restarted knows only the logins
-//! that it applies again from the log, as if they were new, and one that has got its state as a snapshot knows none: the client is told `invalid auth
-//! token`, and logs in again, as etcd's clients do by themselves.
+//! Each member fills its own table from the log, and expires the tokens that were not used on that member. After a restart, a member knows
+//! only the logins that it replays from the log, and treats them as new; a member restored from a snapshot knows none. The client then gets
+//! `invalid auth token` and logs in again, which etcd's clients do automatically.
 //!
 //! # Invariants
-//! - A token cannot be found out from the log, a snapshot or the memory of a member.
+//! - A token cannot be recovered from the log, a snapshot or a member's memory.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
@@ -24,16 +24,16 @@ use crate::lock::lock;
 /// Letters of a token: 91 random bits.
 const LETTERS: usize = 16;
 
-/// The greatest length of a token: letters, a dot and a number. A longer one is not hashed, which would take the time of others.
+/// Maximum length of a token: letters, a dot and a number. Longer ones are rejected without hashing, which would delay other requests.
 const TOKEN_BYTES_MAX: usize = 64;
 
-/// Tokens that a member knows. When there are more, the half of them that was not used for longest is forgotten.
+/// Maximum tokens per member. Beyond it, the least recently used half is evicted.
 const TOKENS_MAX: usize = 1 << 18;
 
-/// Fewer tokens than this are not searched for those that have ended.
+/// Expired tokens are not swept while the table is smaller than this.
 const SWEPT_MIN: usize = 1024;
 
-/// The hash under which a token is known.
+/// The hash under which a token is stored.
 pub(crate) type TokenHash = [u8; 32];
 
 struct KnownToken {
@@ -42,30 +42,31 @@ struct KnownToken {
     used: Duration,
 }
 
-/// See the [module](self).
+/// A member's table of valid simple tokens.
 #[derive(Default)]
 pub(crate) struct SimpleTokens {
     tokens: Mutex<KnownTokens>,
-    /// Keys of this process for [`fingerprints`](KnownTokens::fingerprints).
+    /// Per-process hash keys for [`fingerprints`](KnownTokens::fingerprints).
     keys: [RandomState; 2],
-    /// How long a token is known after its last use; for ever before this is set.
+    /// How long a token stays valid after its last use. No tokens are swept until this is set.
     ttl: OnceLock<Duration>,
 }
 
 #[derive(Default)]
 struct KnownTokens {
     by_hash: BTreeMap<TokenHash, KnownToken>,
-    /// The hashes of tokens that were used, by something that takes much less time to compute with each request. It may have more of them than are known.
+    /// The hashes of used tokens, keyed by a fingerprint that is much cheaper to compute per request. May include tokens that are no longer
+    /// valid.
     fingerprints: BTreeMap<[u64; 2], TokenHash>,
-    /// Twice the number of them when those that had ended were forgotten.
+    /// The table size that triggers the next sweep: twice the size after the last one.
     sweep_at: usize,
 }
 
-/// A token as the client has it.
+/// A token as presented by a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ParsedToken<'a> {
     letters: &'a str,
-    /// The log entry with the login: a member that has not applied it does not know the token yet.
+    /// The log index of the login. A member that has not applied it does not know the token yet.
     pub index: u64,
 }
 
@@ -93,12 +94,13 @@ pub(crate) fn random_letters(mut random: impl FnMut() -> u64) -> String {
 }
 
 impl SimpleTokens {
-    /// Has tokens forgotten that were not used for so long. Programs that log in for each request would leave 2^18 of them.
+    /// Enables sweeping of tokens that were not used for `ttl`. Otherwise, programs that log in for each request would accumulate 2^18
+    /// tokens.
     pub fn set_ttl(&self, ttl: Duration) {
         let _ = self.ttl.set(ttl);
     }
 
-    /// Records a login of a log entry.
+    /// Records the login at log index `index`.
     pub fn insert(&self, hash: TokenHash, user: String, index: u64, now: Duration) {
         let KnownTokens { by_hash: tokens, sweep_at, .. } = &mut *lock(&self.tokens);
         if let Some(ttl) = self.ttl.get()
@@ -115,7 +117,7 @@ impl SimpleTokens {
         tokens.insert(hash, KnownToken { user, index, used: now });
     }
 
-    /// The user of a token that was used within `ttl`, which begins anew.
+    /// The user of a token that was last used within `ttl`. Renews the token.
     pub fn user(&self, token: &ParsedToken<'_>, now: Duration, ttl: Duration) -> Option<String> {
         let fingerprint = self.keys.each_ref().map(|key| key.hash_one(token.letters));
         let KnownTokens { by_hash: tokens, fingerprints, .. } = &mut *lock(&self.tokens);
@@ -138,12 +140,12 @@ impl SimpleTokens {
         Some(known.user.clone())
     }
 
-    /// The log entry with a login, once it is applied.
+    /// The log index of a login, once it is applied.
     pub fn index(&self, hash: &TokenHash) -> Option<u64> {
         lock(&self.tokens).by_hash.get(hash).map(|token| token.index)
     }
 
-    /// Forgets the tokens of a user; without one, all.
+    /// Revokes the tokens of a user, or all tokens for `None`.
     pub fn revoke(&self, user: Option<&str>) {
         lock(&self.tokens).by_hash.retain(|_, token| user.is_some_and(|user| token.user != user));
     }
@@ -160,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_ends_when_it_is_not_used() {
+    fn unused_token_expires() {
         let tokens = SimpleTokens::default();
         tokens.insert(hash("abc"), "alice".into(), 17, seconds(0));
         assert_eq!(tokens.index(&hash("abc")), Some(17));
@@ -170,7 +172,7 @@ mod tests {
             assert_eq!(tokens.user(&token, seconds(now), TTL).as_deref(), Some("alice"));
         }
         assert_eq!(tokens.user(&token, seconds(1101), TTL), None);
-        assert_eq!(tokens.user(&token, seconds(801), TTL), None, "forgotten for good");
+        assert_eq!(tokens.user(&token, seconds(801), TTL), None, "an expired token must stay removed");
         assert_eq!(ParsedToken::parse(&format!("{}.17", "a".repeat(TOKEN_BYTES_MAX))), None);
         for odd in ["", "abc", "abc.", "abc.x", "abc.-1", "abd.17", "abc.170"] {
             assert!(ParsedToken::parse(odd).is_none_or(|token| tokens.user(&token, seconds(1), TTL).is_none()), "{odd}");
@@ -191,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn the_table_is_bounded() {
+    fn table_is_bounded() {
         let tokens = SimpleTokens::default();
         for number in 0..=TOKENS_MAX as u64 {
             let mut hash = [0; 32];
@@ -202,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_that_have_ended_are_forgotten() {
+    fn expired_tokens_are_swept() {
         let tokens = SimpleTokens::default();
         tokens.set_ttl(TTL);
         for number in 0..100_000_u64 {

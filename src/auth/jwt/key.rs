@@ -1,13 +1,13 @@
 //! The keys that sign tokens, and their files.
 //!
-//! | methods | key | files, in PEM |
+//! | methods | key | PEM formats |
 //! |---|---|---|
-//! | HS256, HS384, HS512 | a secret | none: its bytes, as they are |
+//! | HS256, HS384, HS512 | a secret | none: the file's raw bytes |
 //! | RS256 to RS512, PS256 to PS512 | RSA | PKCS #1, PKCS #8; a public key also as PKIX or certificate |
 //! | ES256, ES384, ES512 | P-256, P-384, P-521 | SEC 1, PKCS #8; PKIX or certificate |
 //! | EdDSA | Ed25519 | PKCS #8; PKIX or certificate |
 //!
-//! Like etcd, this looks at what a file has, not at the label in its first line.
+//! As in etcd, the format is detected from a file's content, not from its PEM label.
 
 use std::fmt::Display;
 use std::path::Path;
@@ -27,10 +27,10 @@ use x509_cert::spki::SubjectPublicKeyInfoOwned;
 use crate::error::{Error, Result};
 use crate::tls::read_up_to;
 
-/// The largest key file: many times an RSA key.
+/// Maximum size of a key file: many times that of an RSA key.
 pub(super) const KEY_BYTES_MAX: u64 = 64 << 10;
 
-/// Sizes of public RSA keys, in bits. Private ones have 4096 at most: *ring* takes no others.
+/// Sizes of public RSA keys, in bits. Private keys are limited to 4096, the most that *ring* supports.
 const RSA_BITS: std::ops::RangeInclusive<usize> = 2048..=8192;
 
 const RSA: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.113549.1.1.1");
@@ -40,7 +40,7 @@ const P256: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.10045.3.1.7
 const P384: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.132.0.34");
 const P521: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.132.0.35");
 
-/// How a method signs, and how it verifies.
+/// The signing and verification algorithms of a method.
 #[derive(Clone, Copy)]
 enum Scheme {
     Hmac(&'static hmac::Algorithm),
@@ -50,7 +50,7 @@ enum Scheme {
     Ed25519,
 }
 
-/// All methods, by their names in tokens.
+/// All methods, keyed by the name used in tokens.
 static METHODS: [(&str, Scheme); 13] = [
     ("HS256", Scheme::Hmac(&hmac::HMAC_SHA256)),
     ("HS384", Scheme::Hmac(&hmac::HMAC_SHA384)),
@@ -67,7 +67,7 @@ static METHODS: [(&str, Scheme); 13] = [
     ("EdDSA", Scheme::Ed25519),
 ];
 
-/// The key of a method. It can sign unless there is only the public part.
+/// The key for a method. With only the public key, it can verify but not sign.
 pub(super) struct Key {
     method: &'static str,
     signer: Option<Signer>,
@@ -108,7 +108,7 @@ impl Key {
     /// Reads the key files of a method.
     ///
     /// # Errors
-    /// `Config`: a key is missing, or of another kind, or the two do not belong together.
+    /// `Config`, if a key is missing or of the wrong type, or if the two keys do not match.
     pub fn open(method: &str, public: Option<&str>, private: Option<&str>) -> Result<Key> {
         let Some(&(method, scheme)) = METHODS.iter().find(|(name, _)| *name == method) else {
             return Err(invalid("sign-method", method, "there is no such method"));
@@ -119,15 +119,15 @@ impl Key {
             let key = hmac::Key::new(*algorithm, &secret(method, private)?);
             return Ok(Key { method, signer: Some(Signer::Hmac(key.clone())), verifier: Verifier::Hmac(key) });
         }
-        let unfit = |option, file: &KeyFile<'_>| invalid(option, file.path, format_args!("{method} needs {}", scheme.needs(option)));
-        let given = public.as_ref().map(|file| scheme.public(&file.bytes).ok_or_else(|| unfit("pub-key", file))).transpose()?;
-        let signer = private.as_ref().map(|file| scheme.signer(&file.bytes, given.as_deref()).ok_or_else(|| unfit("priv-key", file)));
+        let wrong_key = |option, file: &KeyFile<'_>| invalid(option, file.path, format_args!("{method} needs {}", scheme.needs(option)));
+        let given = public.as_ref().map(|file| scheme.public(&file.bytes).ok_or_else(|| wrong_key("pub-key", file))).transpose()?;
+        let signer = private.as_ref().map(|file| scheme.signer(&file.bytes, given.as_deref()).ok_or_else(|| wrong_key("priv-key", file)));
         let signer = signer.transpose()?;
         let own = signer.as_ref().and_then(Signer::public);
         if let (Some(given), Some(own), Some(file)) = (&given, &own, &public)
             && given != own
         {
-            return Err(invalid("pub-key", file.path, "it does not belong to priv-key"));
+            return Err(invalid("pub-key", file.path, "it does not match priv-key"));
         }
         let Some(verifier) = own.or(given).and_then(|public| scheme.verifier(public)) else {
             return Err(invalid("priv-key", "missing", format_args!("{method} needs it")));
@@ -140,13 +140,13 @@ impl Key {
         self.method
     }
 
-    /// A signature; none if there is only a public key.
+    /// Signs a message; returns `None` if there is only a public key.
     ///
     /// # Errors
-    /// `Failed`: the system gives no random numbers, or the private key contradicts itself.
+    /// `Failed`, if the system's random number generator fails or the private key is inconsistent.
     pub fn sign(&self, message: &[u8]) -> Result<Option<Vec<u8>>> {
         let Some(signer) = &self.signer else { return Ok(None) };
-        signer.sign(message).map(Some).ok_or_else(|| Error::Failed("a token could not be signed".into()))
+        signer.sign(message).map(Some).ok_or_else(|| Error::Failed("failed to sign a token".into()))
     }
 
     pub fn verify(&self, message: &[u8], signature: &[u8]) -> bool {
@@ -173,7 +173,7 @@ impl Signer {
         }
     }
 
-    /// The public part, as [`Scheme::public`] has it.
+    /// The public key, in the format that [`Scheme::public`] returns.
     fn public(&self) -> Option<Vec<u8>> {
         match self {
             Signer::Hmac(_) => None,
@@ -186,24 +186,24 @@ impl Signer {
 }
 
 impl Scheme {
-    /// What has to be in the file of an option.
+    /// Describes the content required in the file of an option.
     fn needs(self, option: &str) -> String {
         let kind = match self {
             Scheme::Hmac(_) => "a secret",
             Scheme::Rsa(..) if option == "priv-key" => "an RSA key of 2048, 3072 or 4096 bits",
             Scheme::Rsa(..) => "an RSA key of 2048 to 8192 bits",
-            Scheme::Ecdsa(_, _, P256) => "a key of the curve P-256",
-            Scheme::Ecdsa(..) => "a key of the curve P-384",
-            Scheme::EcdsaP521 => "a key of the curve P-521",
+            Scheme::Ecdsa(_, _, P256) => "a P-256 key",
+            Scheme::Ecdsa(..) => "a P-384 key",
+            Scheme::EcdsaP521 => "a P-521 key",
             Scheme::Ed25519 => "an Ed25519 key",
         };
-        let part = if option == "priv-key" { "its private part, not encrypted" } else { "its public part or a certificate" };
+        let part = if option == "priv-key" { "the unencrypted private key" } else { "the public key or a certificate" };
         format!("{kind} in PEM: {part}")
     }
 
     /// The public key in a file: for RSA its PKCS #1 form, for a curve the point.
     fn public(self, file: &[u8]) -> Option<Vec<u8>> {
-        // The library knows the label of PKIX keys only.
+        // The PEM parser recognizes only the PKIX label for public keys.
         let der = first_section(String::from_utf8_lossy(file).replace("RSA PUBLIC KEY", "PUBLIC KEY").as_bytes())?;
         let of_certificate = || Some(Certificate::from_der(&der).ok()?.tbs_certificate.subject_public_key_info);
         let (kind, curve, key) = match SubjectPublicKeyInfoOwned::from_der(&der).ok().or_else(of_certificate) {
@@ -223,7 +223,7 @@ impl Scheme {
         fits.then_some(key)
     }
 
-    /// The private key in a file. Some programs leave its public part out; then `public` stands in.
+    /// The private key in a file. Some programs omit its public part; `public` is used in that case.
     fn signer(self, file: &[u8], public: Option<&[u8]>) -> Option<Signer> {
         let der = first_section(file)?;
         let key = unwrapped(&der).unwrap_or_else(|| der.clone());
@@ -251,18 +251,18 @@ impl Scheme {
     }
 }
 
-/// The error for an option: its name, its value, and what is valid.
+/// The error for an invalid option: its name, its value, and the requirement.
 fn invalid(option: &str, value: impl Display, expected: impl Display) -> Error {
     Error::Config(format!("{option} of auth-token is {value}; {expected}"))
 }
 
-/// The secret of an HMAC. A key in PEM is refused: whoever has its public part, which is no secret, could make tokens.
+/// The HMAC secret. A PEM key is rejected: anyone with the public key, which is not secret, could forge tokens.
 fn secret(method: &str, file: Option<KeyFile<'_>>) -> Result<Vec<u8>> {
     let Some(file) = file else {
         return Err(invalid("priv-key", "missing", format_args!("{method} needs it")));
     };
     if file.bytes.windows(11).any(|bytes| bytes == b"-----BEGIN ") {
-        return Err(invalid("priv-key", file.path, format_args!("{method} needs a file with a secret, and this is a key in PEM")));
+        return Err(invalid("priv-key", file.path, format_args!("{method} needs a file with a secret, not a PEM key")));
     }
     Ok(file.bytes)
 }
@@ -281,7 +281,7 @@ fn modulus_bits(key: &[u8]) -> Option<usize> {
     Some(8 * bytes.len() - bytes.first()?.leading_zeros() as usize)
 }
 
-/// What a PKCS #8 key wraps: `SEQUENCE { version, algorithm, OCTET STRING { key }, … }`.
+/// The inner key of a PKCS #8 structure: `SEQUENCE { version, algorithm, OCTET STRING { key }, … }`.
 fn unwrapped(der: &[u8]) -> Option<Vec<u8>> {
     match Vec::<Any>::from_der(der).ok()?.as_slice() {
         [_version, algorithm, key, ..] if algorithm.tag() == Tag::Sequence && key.tag() == Tag::OctetString => Some(key.value().to_vec()),
@@ -289,7 +289,7 @@ fn unwrapped(der: &[u8]) -> Option<Vec<u8>> {
     }
 }
 
-/// The private and the public part of an elliptic curve's key: `SEQUENCE { version, OCTET STRING, [0] curve, [1] BIT STRING }`.
+/// The private and public parts of an elliptic curve key: `SEQUENCE { version, OCTET STRING, [0] curve, [1] BIT STRING }`.
 fn curve_key(der: &[u8]) -> Option<(Vec<u8>, Option<Vec<u8>>)> {
     let parts = Vec::<Any>::from_der(der).ok()?;
     let [_version, private, others @ ..] = parts.as_slice() else { return None };

@@ -1,4 +1,4 @@
-//! Stands in for the keys of tokens in builds without the feature `tls`, which has the cryptography: the setting is refused.
+//! Stub for builds without the feature `tls`, which provides the cryptography. The JWT setting is rejected.
 
 use crate::error::{Error, Result};
 

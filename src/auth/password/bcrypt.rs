@@ -1,8 +1,8 @@
-//! bcrypt, which lets others have the processor on the way: the crates for it do not, and hold one for a tenth of a second.
+//! A bcrypt implementation that can yield the processor between rounds. Existing crates cannot, and occupy it for a tenth of a second.
 //!
 //! ```text
 //! $2a$10$N9qo8uLOickgx2ZMRZoMyeIjZAgcfl7p92ldGxad68LJZdL17lhWy
-//!  version, cost, 22 characters of salt, 31 of the digest, in an alphabet of their own
+//!  version, cost, 22 characters of salt and 31 of digest, in bcrypt's base64 alphabet
 //! ```
 
 use base64::Engine as _;
@@ -13,15 +13,15 @@ use blowfish::Blowfish;
 use crate::config::BCRYPT_COSTS;
 use crate::throttle::yield_if_throttled;
 
-/// What is encrypted with the state that password and salt have made.
+/// The plaintext that is encrypted with the state derived from the password and salt.
 const PLAIN: &[u8; 24] = b"OrpheanBeholderScryDoubt";
 
 const SALT_BYTES: usize = 16;
 
-/// Of the encrypted 24 bytes, the last is not kept.
+/// The last of the 24 encrypted bytes is dropped.
 const DIGEST_BYTES: usize = 23;
 
-/// The last character has bits that mean nothing.
+/// The last character has unused trailing bits.
 const BASE64: GeneralPurpose = GeneralPurpose::new(
     &BCRYPT,
     GeneralPurposeConfig::new()
@@ -38,10 +38,10 @@ pub(super) fn hash(password: &[u8], cost: u32, salt: Salt) -> String {
     format!("$2a${cost:02}${}{}", BASE64.encode(salt), BASE64.encode(digest(password, cost, salt)))
 }
 
-/// Whether a hash is that of a password; not if it is no hash.
+/// Whether a password matches a hash; `false` if the hash is malformed.
 pub(super) fn verify(password: &[u8], hash: &[u8]) -> bool {
     let Some((cost, salt, expected)) = parse(hash) else { return false };
-    // It takes the same time, however many bytes are right.
+    // Constant-time comparison.
     digest(password, cost, salt).iter().zip(expected).fold(0, |differences, (found, expected)| differences | (found ^ expected)) == 0
 }
 

@@ -1,4 +1,4 @@
-//! Results of slow checks, remembered for a short time.
+//! A short-lived cache for the results of slow checks.
 //!
 //! ```text
 //! verify(password, hash) -> 50 ms of bcrypt -> insert(digest(hash, password), until = now + 60 s)
@@ -6,8 +6,8 @@
 //! ```
 //!
 //! # Invariants
-//! - What was checked is not kept, only its HMAC with a random key of this process. So it cannot be guessed from a copy of the entries, and
-//!   how long a lookup takes says nothing about them.
+//! - The checked input is not stored, only its HMAC under a random per-process key. It therefore cannot be guessed from a copy of the
+//!   entries, and lookup timing reveals nothing about them.
 //! - There are never more entries than the given limit.
 
 use std::collections::BTreeMap;
@@ -19,10 +19,10 @@ use sha2::Sha256;
 use crate::environment;
 use crate::lock::lock;
 
-/// What an entry is found by.
+/// The key of an entry.
 pub(in crate::auth) type Digest = [u8; 32];
 
-/// See the module's head. `Time` is that of the clock by which entries end.
+/// A bounded cache with expiring entries. `Time` is the type of the expiry times.
 pub(in crate::auth) struct Recent<T, Time> {
     mac: Hmac<Sha256>,
     entries_max: usize,
@@ -38,7 +38,7 @@ impl<T: Clone, Time: Ord + Copy> Recent<T, Time> {
         Recent { mac: Hmac::new(&key.into()), entries_max, entries: Mutex::default() }
     }
 
-    /// The digest of some data in parts: where one part ends makes a difference.
+    /// The digest of a sequence of parts. The boundaries between parts affect the result.
     pub fn digest(&self, parts: &[&[u8]]) -> Digest {
         let mut mac = self.mac.clone();
         for part in parts {
@@ -52,8 +52,8 @@ impl<T: Clone, Time: Ord + Copy> Recent<T, Time> {
         lock(&self.entries).get(digest).filter(|(_, until)| now < *until).map(|(value, _)| value.clone())
     }
 
-    /// Remembers a value. When there is no room, entries that have ended make some, and if those are few, all are forgotten: looking for
-    /// the oldest each time would take longer than the checks that it saves.
+    /// Inserts a value. When full, evicts expired entries; if that frees too few, clears the cache. Searching for the oldest entry on each
+    /// insert would cost more than the checks it saves.
     pub fn insert(&self, digest: Digest, value: T, until: Time, now: Time) {
         let mut entries = lock(&self.entries);
         if entries.len() >= self.entries_max {
@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn entries_end_and_are_bounded() {
+    fn entries_expire_and_are_bounded() {
         let recent = Recent::new(4);
         let digest = |number: u32| recent.digest(&[&number.to_be_bytes()]);
         recent.insert(digest(1), "one", 10, 0);
@@ -81,7 +81,7 @@ mod tests {
         for number in 2..=4 {
             recent.insert(digest(number), "other", 20, 0);
         }
-        // The one that has ended makes room. Three of four remain, which is more than half.
+        // Evicting the expired entry leaves three of four, which is more than half, so the cache is cleared.
         recent.insert(digest(5), "new", 20, 10);
         assert_eq!(lock(&recent.entries).len(), 1);
         assert_eq!(recent.get(&digest(5), 10), Some("new"));

@@ -39,14 +39,14 @@ fn permit(role: &str, access: PermissionType, key: &'static str, range_end: &'st
 const ENABLE: Change = Change::Enable(AuthEnableRequest {});
 const DISABLE: Change = Change::Disable(AuthDisableRequest {});
 
-/// Applies changes that are all accepted.
+/// Applies changes that must all succeed.
 fn changed(store: &mut AuthStore, changes: &[Change]) {
     for change in changes {
         store.change(change).unwrap_or_else(|refused| panic!("{change:?}: {refused}"));
     }
 }
 
-/// With the administrator, and alice, who may read `a` to `c` and write `b`.
+/// A store with authentication enabled, root, and alice, who may read `a` to `c` and write `b`.
 fn enabled() -> AuthStore {
     let mut store = AuthStore::default();
     let reader = [permit("ops", PermissionType::Read, "a", "d"), permit("ops", PermissionType::Readwrite, "b", "")];
@@ -64,7 +64,7 @@ fn leases(keys: &[&'static str]) -> Lessor {
 }
 
 #[test]
-fn the_root_user_is_needed_and_protected() {
+fn root_user_is_required_and_protected() {
     let mut store = AuthStore::default();
     assert_eq!((store.revision(), store.is_unused()), (1, true));
     assert_eq!(store.change(&ENABLE), Err(ApplyError::RootUserNotExist));
@@ -81,7 +81,7 @@ fn the_root_user_is_needed_and_protected() {
 }
 
 #[test]
-fn refusals_are_etcds_and_change_nothing() {
+fn errors_match_etcd_and_change_nothing() {
     let mut store = enabled();
     let before: Vec<_> = store.metas().collect();
     for (change, refusal) in [
@@ -141,7 +141,7 @@ fn keys_are_read_and_written_as_granted() {
 }
 
 #[test]
-fn a_txn_needs_the_permission_for_everything_in_it() {
+fn txn_needs_permission_for_every_operation() {
     let store = enabled();
     let alice = Caller::user("alice", store.revision());
     let check = |request: &TxnRequest| store.check_txn(&alice, request, &leases(&[]));
@@ -178,7 +178,7 @@ fn administration_needs_the_role_root() {
 }
 
 #[test]
-fn what_is_stored_brings_back_the_same() {
+fn stored_form_round_trips() {
     let mut store = enabled();
     let options = Some(UserAddOptions { no_password: true });
     changed(&mut store, &[Change::UserAdd(AuthUserAddRequest { name: "cert".into(), options, ..Default::default() })]);
@@ -195,9 +195,9 @@ fn what_is_stored_brings_back_the_same() {
     assert_eq!(AuthStore::default().metas().count(), 0);
 }
 
-/// What `change` returns is what `metas` would change.
+/// Storing the entries that `change` returns yields the same state as `metas`.
 #[test]
-fn changes_are_stored_as_they_are() {
+fn stored_changes_match_full_state() {
     let mut store = AuthStore::default();
     let mut stored: BTreeMap<Vec<u8>, Bytes> = BTreeMap::new();
     for change in [
@@ -227,7 +227,7 @@ fn changes_are_stored_as_they_are() {
     }
 }
 
-/// The storage takes values of 8 KiB and names of 1 KiB, and panics beyond that.
+/// The storage accepts values of up to 8 KiB and names of up to 1 KiB, and panics beyond that.
 #[test]
 fn large_roles_are_stored_in_parts() {
     use crate::storage::history::{META_BYTES_MAX, META_NAME_BYTES_MAX};
