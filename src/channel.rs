@@ -1,15 +1,15 @@
-//! gRPC channels to members, made the same way for every purpose: TCP, TLS if the URL is `https`, HTTP/2 with coalesced writes.
+//! gRPC channels to members. All are built the same way: TCP, TLS if the URL is `https`, and HTTP/2 with coalesced writes.
 //!
 //! ```text
 //! http://   TCP ──────────────────> HTTP/2 preface ──> the server's first byte ──> a channel
 //! https://  TCP ──> TLS handshake ─┘                  └─> none, or not HTTP/2 ──> an error that says why
 //! ```
 //!
-//! An open port says little. A server that expects TLS ends a plain-text connection silently or with an alert, and one that rejects the
-//! client's certificate says so only after the client has finished its handshake. [`ChannelConnector::connect`] therefore waits for the
-//! server's first byte: whatever is wrong is known before a request is sent, so it is certain that no request was carried out.
+//! An open port proves little. A server that expects TLS closes a plaintext connection silently or with an alert, and a server that rejects
+//! the client's certificate reports it only after the client has finished its handshake. [`ChannelConnector::connect`] therefore waits for
+//! the server's first byte: such failures surface before a request is sent, so the caller knows that no request was executed.
 //!
-//! Callers add what they need on top: the client a login and a cluster id, members their ids and a [`peer`] channel that reconnects.
+//! Callers build on this: the client adds a login and a cluster id, and members add their ids and a [`peer`] channel that reconnects.
 
 use std::error::Error;
 use std::io;
@@ -42,18 +42,19 @@ mod greeting;
 pub(crate) mod peer;
 pub(crate) mod transport;
 
-/// How many bytes of one response, or one watch, a server may send before the caller reads them, so that a large response does not wait for a
-/// round trip every 64 KiB. Beyond it the server waits; each stream that is not read holds at most this much memory.
+/// Flow control window for one response or watch, sized so that a large response does not wait for a round trip every 64 KiB. Beyond it the
+/// server waits, so each unread stream holds at most this much memory.
 const STREAM_WINDOW: u32 = 1 << 20;
 
-/// The same for all streams of a connection together: a thousand times as much, so that a watcher that is not read does not slow down the
-/// others. Beyond a thousand such watchers all would wait. hyper's adaptive windows do not help, because they make both of one size.
+/// Flow control window for a whole connection: a thousand stream windows, so that an unread watcher does not slow down the others. With
+/// more than a thousand unread watchers, all would wait. hyper's adaptive windows do not help, because they give both windows the same
+/// size.
 const CONNECTION_WINDOW: u32 = 1 << 30;
 
-/// Makes channels with the same settings to any number of members. Clones share the certificates.
+/// Creates channels with the same settings to any number of members. Clones share the certificates.
 ///
 /// ```ignore
-/// let connector = ChannelConnector { tls, local_address: None, tcp_timeout, connect_timeout, keep_alive: None, ca_setting: "peer-trusted-ca-file", tls_hint: "..." };
+/// let connector = ChannelConnector::for_peers(tls, None);
 /// let channel = connector.connect(&url).await?;
 /// MaintenanceClient::new(channel).status(StatusRequest {}).await?;
 /// ```
@@ -63,23 +64,23 @@ pub(crate) struct ChannelConnector {
     pub tls: Option<Connector>,
     /// The address to connect from; the system chooses one if there is none.
     pub local_address: Option<IpAddr>,
-    /// Limit for TCP alone, which shows whether anything listens there.
+    /// Timeout for the TCP connection alone, which shows whether anything is listening.
     pub tcp_timeout: Duration,
-    /// Limit for all of it. On a busy machine a TLS handshake takes much longer than TCP.
+    /// Timeout for the whole connection setup. On a busy machine, a TLS handshake takes much longer than TCP.
     pub connect_timeout: Duration,
-    /// After how long a silence, while a call waits, the server is pinged, and how long its answer may take.
+    /// The idle time after which the server is pinged while a call is in flight, and the ping timeout.
     pub keep_alive: Option<(Duration, Duration)>,
-    /// The name of the setting that has the CA, for the error when it is missing.
+    /// The name of the CA setting, for the error when it is missing.
     pub ca_setting: &'static str,
-    /// What to do when the server expects TLS and the URL is `http`; it follows on "the server expects TLS: ".
+    /// Advice for when the server expects TLS but the URL is `http`; appended to "the server expects TLS: ".
     pub tls_hint: &'static str,
 }
 
-/// How long a TCP connection to a peer port may take.
+/// Timeout for a TCP connection to a peer port.
 const PEER_TCP_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl ChannelConnector {
-    /// A connector for the peer ports of members, from an address if one is given. `tls` is for `https` URLs.
+    /// A connector for peer ports. It binds to `local_address` if given, and uses `tls` for `https` URLs.
     pub fn for_peers(tls: Option<Connector>, local_address: Option<IpAddr>) -> ChannelConnector {
         ChannelConnector {
             tls,
@@ -92,10 +93,10 @@ impl ChannelConnector {
         }
     }
 
-    /// Checks whether a member with this URL could be connected to.
+    /// Checks that this connector has the settings needed to connect to `url`.
     ///
     /// # Errors
-    /// What is missing for it.
+    /// A description of the missing setting.
     pub fn check(&self, url: &Url) -> Result<(), String> {
         if url.is_tls() && self.tls.is_none() {
             return Err(format!("it needs TLS, and there is no CA to verify its certificate with: set {}", self.ca_setting));
@@ -103,7 +104,7 @@ impl ChannelConnector {
         Ok(())
     }
 
-    /// A channel that connects with its first call.
+    /// A channel that connects on its first call.
     ///
     /// # Errors
     /// As [`check`](Self::check).
@@ -111,27 +112,27 @@ impl ChannelConnector {
         Ok(self.endpoint(url)?.connect_with_connector_lazy(self.stream_connector(url, watch::channel(None).0)))
     }
 
-    /// A channel to a server that has sent its first byte. Await it on the runtime that is to run the connection.
+    /// Connects, and waits for the server's first byte. Await it on the runtime that will run the connection.
     ///
     /// # Errors
-    /// Why there is none. No request was sent then.
+    /// The reason why the connection failed. No request has been sent.
     pub fn connect(&self, url: &Url) -> BoxFuture<'static, Result<Channel, String>> {
         let (greeted, mut greeting) = watch::channel(None);
         let (endpoint, connector, limit) = (self.endpoint(url), self.stream_connector(url, greeted), self.connect_timeout);
-        // On top is a "transport error", which says nothing.
+        // Skip the outermost error, an uninformative "transport error".
         let explain = |err: tonic::transport::Error| error_chain(err.source().unwrap_or(&err));
         let connecting = async move {
             let channel = endpoint?.connect_with_connector(connector).await.map_err(explain)?;
             let greeting = greeting.wait_for(Option::is_some).await.ok().and_then(|greeting| greeting.clone());
             greeting.unwrap_or_else(|| Err("the connection was closed".into())).map(|()| channel)
         };
-        let late = move |_| Err(format!("no connection within {limit:?}"));
-        async move { tokio::time::timeout(limit, connecting).await.unwrap_or_else(late) }.boxed()
+        let timed_out = move |_| Err(format!("no connection within {limit:?}"));
+        async move { tokio::time::timeout(limit, connecting).await.unwrap_or_else(timed_out) }.boxed()
     }
 
     fn endpoint(&self, url: &Url) -> Result<Endpoint, String> {
         self.check(url)?;
-        // The path of a socket is no authority.
+        // A socket path is not a valid authority.
         let origin = if url.socket_path().is_some() { "http://localhost".to_owned() } else { url.to_string() };
         let endpoint = Endpoint::from_shared(origin).map_err(|err| err.to_string())?;
         let endpoint = endpoint
@@ -139,7 +140,7 @@ impl ChannelConnector {
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW);
         Ok(match self.keep_alive {
-            // etcd closes connections that ping while no call is under way.
+            // etcd closes connections that ping while no call is in flight.
             Some((interval, timeout)) => {
                 endpoint.http2_keep_alive_interval(interval).keep_alive_timeout(timeout).keep_alive_while_idle(false)
             }
@@ -147,10 +148,10 @@ impl ChannelConnector {
         })
     }
 
-    /// A connection for HTTP/1.1, with the addresses that `resolver` finds.
+    /// Opens a connection for HTTP/1.1, resolving the host with `resolver`.
     ///
     /// # Errors
-    /// As [`check`](Self::check); those of the lookup, of TCP and of TLS.
+    /// As [`check`](Self::check), plus DNS, TCP and TLS errors.
     pub async fn connect_http1(&self, url: &Url, resolver: impl Resolve) -> io::Result<Box<dyn ByteStream>> {
         self.check(url).map_err(io::Error::other)?;
         let socket = connect_socket(self.tcp_connector(resolver), url).await?;
@@ -175,7 +176,7 @@ impl ChannelConnector {
     }
 }
 
-/// A name lookup, as hyper's connector takes it.
+/// A DNS resolver, as hyper's connector requires it.
 pub(crate) trait Resolve:
     Service<Name, Response: Iterator<Item = SocketAddr>, Error = io::Error, Future: Send> + Clone + Send + Sync + 'static
 {
@@ -194,7 +195,7 @@ async fn connect_socket(mut tcp: HttpConnector<impl Resolve>, url: &Url) -> io::
     Ok(Either::Left(tcp.call(uri).await.map_err(|err| io::Error::other(error_chain(&err)))?.into_inner()))
 }
 
-/// Makes the connections of one channel, one after the other.
+/// Opens the successive connections of one channel.
 struct StreamConnector {
     tcp: HttpConnector,
     tls: Option<Connector>,
@@ -228,7 +229,7 @@ impl Service<Uri> for StreamConnector {
     }
 }
 
-/// An error's text with those of its causes: tonic's and hyper's own say little more than "transport error".
+/// Formats an error with its chain of causes: tonic's and hyper's own messages say little more than "transport error".
 pub(crate) fn error_chain(err: &dyn Error) -> String {
     let mut text = err.to_string();
     let mut source = err.source();

@@ -1,18 +1,18 @@
-//! Write coalescing: small writes to a connection are held for one turn of its task, so that what belongs together leaves in one write.
+//! Write coalescing: small writes to a connection are buffered for one turn of its task, so that related frames are sent in one write.
 //!
-//! A call's headers and its message are two frames, which the HTTP/2 client hands on in two turns of its task, because the headers are sent
-//! before the message gets its share of the window. Each write is a system call, a packet, and a wake-up of the other end, which can do nothing
-//! with the first frame but wait for the second. [`CoalescedWrites`] answers the first flush after a write with `Pending` and wakes its task:
-//! by then all other tasks that were ready have run, and their frames leave in the same write, those of other calls on the connection too.
+//! A call's headers and its message are two frames. The HTTP/2 client writes them in two turns of its task, because the headers are sent
+//! before the message gets its share of the window. Each write costs a system call, a packet and a wake-up of the receiver, which can only
+//! wait for the second frame. [`CoalescedWrites`] returns `Pending` from the first flush after a write and wakes its task. By the next
+//! poll, all other ready tasks have run, and their frames join the same write, including those of other calls on the connection.
 //!
 //! ```text
 //! write HEADERS, flush (pending) ... write DATA, flush  ->  one write of both
 //! ```
 //!
 //! # Invariants
-//! - Bytes leave in the order in which they were written, and none are held beyond the second flush, which the first one causes at once.
-//! - Nothing is held when the connection is shut down. When it is dropped without that, the held bytes are lost, as those in a socket's
-//!   buffer may be.
+//! - Bytes are sent in the order in which they were written, and none are held past the second flush, which the first one triggers
+//!   immediately.
+//! - Shutdown sends all held bytes. If the connection is dropped without a shutdown they are lost, as bytes in a socket buffer may be.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -20,16 +20,16 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// How many bytes are held at most. A write that does not fit goes to the connection without a copy, after the held ones.
+/// Maximum bytes held. A write that does not fit goes to the connection without a copy, after the held bytes.
 const HELD_BYTES: usize = 32 << 10;
 
-/// See the [module](self).
+/// A stream wrapper that delays each flush by one poll, to batch small writes.
 pub(super) struct CoalescedWrites<S> {
     inner: S,
     held: Vec<u8>,
     /// How many of the held bytes were written.
     written: usize,
-    /// Whether the first flush has come.
+    /// Whether the first flush has been requested.
     flushing: bool,
 }
 
@@ -104,11 +104,11 @@ mod tests {
     use super::*;
     use crate::lock::lock;
 
-    /// Takes a few bytes at a time and notes each write.
+    /// Records each write, optionally accepting only part of it.
     #[derive(Clone, Default)]
     struct RecordingStream {
         writes: Arc<Mutex<Vec<Vec<u8>>>>,
-        /// How much it takes at once; everything, if 0.
+        /// Maximum bytes accepted per write; 0 means unlimited.
         chunk_max: usize,
         is_shut: Arc<Mutex<bool>>,
     }
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn two_writes_in_one_turn_leave_together() {
+    async fn consecutive_writes_are_coalesced() {
         let recorded = RecordingStream::default();
         let mut stream = CoalescedWrites::new(recorded.clone());
         let mut turns = 0;
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn everything_arrives_in_order_whatever_its_size() {
+    async fn writes_of_any_size_arrive_in_order() {
         for chunk_max in [0, 1000] {
             let recorded = RecordingStream { chunk_max, ..RecordingStream::default() };
             let mut stream = CoalescedWrites::new(recorded.clone());

@@ -1,4 +1,4 @@
-//! A connection whose first byte from the server is checked, to explain why a server does not answer in HTTP/2.
+//! Checks the server's first byte, to explain why a server does not respond in HTTP/2.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -8,23 +8,24 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::watch;
 
-/// The first byte of a TLS alert, and of an HTTP/1 response. An HTTP/2 server begins with a frame that is shorter than either would mean.
+/// The first byte of a TLS alert, and of an HTTP/1 response. As the first byte of an HTTP/2 frame, either would imply an implausible
+/// length.
 const TLS_ALERT: u8 = 21;
 const HTTP_1: u8 = b'H';
 
-/// What the server's first byte has shown; none before it has come.
+/// The result of checking the server's first byte; `None` until it arrives.
 pub(super) type Greeting = Option<Result<(), String>>;
 
 pub(crate) trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for S {}
 
-/// See the [module](self).
+/// A stream wrapper that checks the first byte read, and reports the result.
 pub(super) struct GreetingCheck {
     stream: Box<dyn ByteStream>,
-    /// What to do if the server expects TLS; none where TLS is spoken.
+    /// Advice for when the server expects TLS; `None` if the connection already uses TLS.
     tls_hint: Option<&'static str>,
-    /// Gets the result; none once it has it.
+    /// Receives the result; `None` once it has been sent.
     greeted: Option<Arc<watch::Sender<Greeting>>>,
 }
 
@@ -33,7 +34,7 @@ impl GreetingCheck {
         GreetingCheck { stream, tls_hint, greeted: Some(greeted) }
     }
 
-    /// What is wrong with the first read.
+    /// Diagnoses the first read; `None` if it is fine.
     fn problem(&self, read: &io::Result<()>, first: Option<u8>) -> Option<String> {
         let hint = match self.tls_hint {
             None => "it may require a client certificate, or reject this one".to_owned(),
@@ -48,8 +49,8 @@ impl GreetingCheck {
         }
     }
 
-    /// A server that rejects the connection has sent the reason, and then reads no more. Until its first byte was read, a failed write
-    /// therefore does not end the connection; the read that follows does, with the reason or the end.
+    /// A server that rejects the connection sends the reason and stops reading. Write errors are therefore ignored until the first read,
+    /// which then fails with that reason or with EOF.
     fn ignore_before_greeting<T>(&self, written: io::Result<T>, all: T) -> io::Result<T> {
         if self.greeted.is_some() { Ok(written.unwrap_or(all)) } else { written }
     }

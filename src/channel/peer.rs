@@ -1,4 +1,4 @@
-//! A channel to the peer port of another member or node. It connects when it is first needed, and anew after it has failed.
+//! A channel to the peer port of another member or node. It connects on first use, and reconnects after a failure.
 //!
 //! It carries the bootstrap messages of nodes, and the unary calls of members that have no stream.
 //!
@@ -16,8 +16,8 @@
 //! ```
 //!
 //! # Invariants
-//! - A connection attempt outlives the call that began it: it may take longer than a heartbeat may, and the next call goes on with it.
-//! - A call that runs out of time closes the channel only after [`SILENCE`] without any response: a slow call says nothing about the connection.
+//! - A connection attempt outlives the call that started it: it may take longer than a heartbeat's timeout, and the next call resumes it.
+//! - A timed-out call closes the channel only after [`SILENCE`] without any response: one slow call does not imply a broken connection.
 
 use std::future::Future;
 use std::time::Duration;
@@ -30,16 +30,16 @@ use tonic::{Code, Response, Status};
 use super::ChannelConnector;
 use super::transport::{self, PeerTransport};
 
-/// How long a peer may leave calls unanswered before its connection is replaced. After a network failure a new connection works at once, the
-/// old one only when TCP sends again.
+/// How long a peer may leave calls unanswered before its connection is replaced. After a network failure, a new connection works at once,
+/// whereas the old one recovers only when TCP retransmits.
 pub(crate) const SILENCE: Duration = Duration::from_secs(2);
 
-/// See the [module](self). Clones share what is there of a connection, and then go their own way.
+/// A reconnecting channel to one peer. Clones share the current connection or attempt, but reconnect independently.
 #[derive(Clone)]
 pub(crate) struct PeerChannel {
     connector: ChannelConnector,
     state: ConnectionState,
-    /// When the peer last responded, or the connection was made.
+    /// When the peer last responded, or the connection was established.
     heard: Instant,
 }
 
@@ -59,10 +59,10 @@ impl PeerChannel {
         matches!(self.state, ConnectionState::Open(_))
     }
 
-    /// Connects to the URL, unless it is connected or connecting already. It takes no longer than the connector's limit.
+    /// Connects to the URL, unless already connected or connecting. Bounded by the connector's timeout.
     ///
     /// # Errors
-    /// `Unavailable`, with the URL and the reason; or the error of `url`. No request was sent then.
+    /// `Unavailable`, with the URL and the reason; or the error of `url`. No request has been sent.
     pub async fn connect(&mut self, url: impl FnOnce() -> Result<String, Status>) -> Result<(), Status> {
         let connecting = match &self.state {
             ConnectionState::Open(_) => return Ok(()),
@@ -79,21 +79,21 @@ impl PeerChannel {
         connected.map(drop)
     }
 
-    /// Makes a call over the connection. `method` gets the transport for a gRPC client of any service.
+    /// Makes a call over the connection. `method` receives the transport, from which it can build a gRPC client for any service.
     ///
     /// # Errors
-    /// The peer's; `DeadlineExceeded` after `limit`; `Unavailable` if it is not connected.
+    /// The peer's error; `DeadlineExceeded` after `limit`; `Unavailable` if not connected.
     pub async fn call<T, F>(&mut self, limit: Duration, method: impl FnOnce(PeerTransport) -> F) -> Result<T, Status>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
         let ConnectionState::Open(transport) = &self.state else { return Err(Status::unavailable("not connected")) };
-        let late = |_| Err(Status::deadline_exceeded(format!("no response within {limit:?}")));
-        let response = timeout(limit, method(transport.clone())).await.unwrap_or_else(late);
+        let timed_out = |_| Err(Status::deadline_exceeded(format!("no response within {limit:?}")));
+        let response = timeout(limit, method(transport.clone())).await.unwrap_or_else(timed_out);
         match &response {
             Ok(_) => self.heard = Instant::now(),
             Err(status) if status.code() == Code::DeadlineExceeded && self.heard.elapsed() < SILENCE => {}
-            // After a refusal, too: another member may have taken the address.
+            // Also close after a refusal: another member may have taken over the address.
             Err(_) => self.state = ConnectionState::Closed,
         }
         response.map(Response::into_inner)
@@ -128,25 +128,25 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_connection_attempt_outlives_the_call_that_began_it() {
+    async fn connection_attempt_outlives_its_call() {
         let (listener, url, mut peer) = listen().await;
         let connected = timeout(Duration::from_millis(50), peer.connect(|| Ok(url))).await;
         assert!(connected.is_err() && !peer.is_open());
         let (mut server, _) = listener.accept().await.unwrap();
         server.write_all(SETTINGS).await.unwrap();
-        peer.connect(|| panic!("it is connecting already")).await.unwrap();
+        peer.connect(|| panic!("the pending attempt must be reused")).await.unwrap();
         assert!(peer.is_open());
     }
 
     #[tokio::test]
-    async fn the_error_says_why_a_server_is_no_peer() {
+    async fn connect_error_explains_a_bad_greeting() {
         let cases = [(&b"\x15\x03\x03"[..], "the server expects TLS: use TLS"), (b"HTTP/1.1 400", "in HTTP/1"), (b"", "closed")];
         for (greeting, wanted) in cases {
             let (listener, url, mut peer) = listen().await;
             let serving = async {
                 let (mut server, _) = listener.accept().await.unwrap();
                 server.write_all(greeting).await.unwrap();
-                // Open until the client has read the greeting.
+                // Keep the connection open until the client has read the greeting.
                 (!greeting.is_empty()).then_some(server)
             };
             let (connected, _server) = tokio::join!(peer.connect(|| Ok(url.clone())), serving);

@@ -1,5 +1,5 @@
-//! What calls to a peer port go through: a gRPC channel. With the feature `simulation` it may also be a simulated connection, which gets each
-//! call as the bytes and headers that would have gone over the network.
+//! The transport for calls to a peer port: a gRPC channel or, with the feature `simulation`, a simulated connection that receives each call
+//! as the bytes and headers that would have gone over the network.
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -22,8 +22,8 @@ pub(super) fn connect(connector: &ChannelConnector, url: String) -> BoxFuture<'s
     #[cfg(feature = "simulation")]
     if crate::environment::is_simulated() {
         let limit = connector.tcp_timeout;
-        let late = |_| Err(Status::unavailable("no connection"));
-        return async move { tokio::time::timeout(limit, simulated_connection(&url)).await.unwrap_or_else(late) }.boxed();
+        let timed_out = |_| Err(Status::unavailable("no connection"));
+        return async move { tokio::time::timeout(limit, simulated_connection(&url)).await.unwrap_or_else(timed_out) }.boxed();
     }
     let connecting = url.parse::<Url>().map(|url| connector.connect(&url));
     async move {
@@ -84,7 +84,7 @@ mod simulated {
         static NETWORK: RefCell<Option<Box<dyn SimulatedNetwork>>> = const { RefCell::new(None) };
     }
 
-    /// Sets the network of this thread's simulation; none at its end.
+    /// Sets the network of this thread's simulation; `None` clears it when the simulation finishes.
     pub(crate) fn set_simulated_network(network: Option<Box<dyn SimulatedNetwork>>) {
         NETWORK.set(network);
     }
