@@ -1,29 +1,28 @@
-//! The node: a member's parts between Raft and the API. Everything that waits, times out or happens in the background is here.
+//! The layer of a member between Raft and the API. All waiting, timeouts and background tasks are here.
 //!
 //! # A write
-//! [`Node::put`] checks a request, and the space quota in [`maintenance`], and queues a command.
-//! One task makes a Raft entry of all that is queued, with at most two entries under way: while
-//! the disk syncs one batch, the next gathers. The applier answers each caller with its own outcome. A member that does not lead sends its commands
-//! to the leader in the same way; see [`proposer`].
+//! [`Node::put`] validates the request, checks the space quota in [`maintenance`], and queues a command. One task batches the queued
+//! commands into a Raft entry, with at most two entries in flight: while the disk syncs one batch, the next accumulates. The applier
+//! responds to each caller with its own outcome. A follower forwards its commands to the leader in the same way; see [`proposer`].
 //!
 //! # A read
-//! A linearizable read waits for the [read index](read_index). A write is acknowledged only after it was applied here, so the only voter of a cluster
-//! reads at once; others ask a quorum, one round for all reads that wait. Then the read uses the store without another task in between; a long one
-//! runs on a few threads kept for that.
+//! A linearizable read waits for the [read index](read_index). A write is acknowledged only after it was applied locally, so a sole voter
+//! reads immediately; other members ask a quorum, in one round for all pending reads. The read then runs on the caller's task, except that
+//! long reads run on a small dedicated thread pool.
 //!
-//! # The parts
-//! Each says in its constructor what it needs; [`Node::start`] joins them, and lists the background tasks.
+//! # Components
+//! Each takes its dependencies in its constructor; [`Node::start`] wires them together and spawns the background tasks.
 //!
-//! | part | job |
+//! | component | purpose |
 //! |---|---|
-//! | [`context`], [`leadership`] | what the others share: identity, log, state, time limits; who leads |
-//! | [`proposal_queue`], [`proposer`], [`leader_client`], [`batcher`] | commands into the log, here or at the leader |
-//! | [`read_index`], [`leases`], [`requests`], [`catch_up_queue`] | linearizable reads; leases; clients' requests; watches that are behind |
-//! | [`users`] | logins, changes of users and roles, who is behind a call |
-//! | [`membership`], [`peer_monitor`], [`peer_store`] | list, changes and health of the members |
+//! | [`context`], [`leadership`] | shared state: identity, log, state machine, timeouts; the current leader |
+//! | [`proposal_queue`], [`proposer`], [`leader_client`], [`batcher`] | proposing commands, locally or through the leader |
+//! | [`read_index`], [`leases`], [`requests`], [`catch_up_queue`] | linearizable reads; leases; client requests; lagging watches |
+//! | [`users`] | logins, changes to users and roles, identifying callers |
+//! | [`membership`], [`peer_monitor`], [`peer_store`] | member list, membership changes, member health |
 //! | [`raft_service`], [`heartbeat`], [`election`] | a leader's messages; its heartbeats; candidacy and votes |
 //! | [`fitness`], [`transfer`], [`lost_entries`] | fitness to lead; handing over and stepping down; a log that was rolled back |
-//! | [`corruption`], [`maintenance`] | comparing states; the space quota, compaction, the log's purge |
+//! | [`corruption`], [`maintenance`] | comparing states; space quota, compaction, log purging |
 //! | [`snapshot_receiver`], [`snapshot_server`] | snapshots from the leader, and for members without a state |
 
 use std::sync::Arc;
@@ -99,10 +98,10 @@ mod snapshot_server;
 mod transfer;
 mod users;
 
-/// How often a node that starts looks whether it is ready.
-const READY_LOOK: Duration = Duration::from_millis(1);
+/// How often a starting member polls for readiness.
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// A member of the cluster. See the module's head.
+/// A running member: owns its components and serves requests.
 pub(crate) struct Node {
     pub identity: Identity,
     pub options: NodeOptions,
@@ -129,7 +128,7 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    /// Joins the parts and starts the background tasks. Call it on the server's runtime.
+    /// Builds the components and starts the background tasks. Must be called on the server's runtime.
     pub fn start(
         options: NodeOptions,
         machine: Arc<StateMachine>,
@@ -175,7 +174,7 @@ impl Node {
             proposer,
             reads,
         });
-        // Before any request: a client in this process does not wait for the tasks.
+        // Must precede the first request: an in-process client does not wait for the tasks to start.
         node.corruption.follow_alarms();
         node.spawn_tasks(events.durable.subscribe());
         node
@@ -211,7 +210,7 @@ impl Node {
         }
     }
 
-    /// Passes changes of Raft's state, and of the applied state, on to the parts.
+    /// Propagates changes of the Raft state and the applied state to the components.
     async fn follow_raft(self: Arc<Self>) {
         let ctx = &self.ctx;
         let peer_store = peer_store::PeerStore::new(self.options.member_dir.clone());
@@ -231,7 +230,7 @@ impl Node {
                 }
                 let members = lock(&self.machine.members);
                 if std::mem::replace(&mut removals, members.removals()) != removals {
-                    // A removed member that is connected learns of it now.
+                    // Notifies a removed member that is still connected.
                     ctx.network.transport.check_admissions();
                     if members.is_removed(ctx.id()) {
                         ctx.spawn(peer_monitor::stop_removed(ctx.clone(), peer_monitor::REMOVED_GRACE));
@@ -243,25 +242,25 @@ impl Node {
             }
             self.corruption.follow_alarms();
             if metrics.changed().await.is_err() {
-                // A stop would have ended this task before.
-                return ctx.fail(Error::Failed("the Raft of this member has ended by itself".into()));
+                // A regular shutdown would have cancelled this task first.
+                return ctx.fail(Error::Failed("Raft stopped unexpectedly".into()));
             }
         }
     }
 
-    /// Returns when this member can serve: it knows a leader, and has applied what the log held. One that has peers does not wait for them, for they
-    /// may not have been started yet: until a quorum is up, requests wait. Nor does one that joins, which the leader contacts.
+    /// Waits until this member can serve: it knows a leader and has applied its log. A member with peers does not wait, because they may
+    /// not have started yet; its requests wait for a quorum instead. Nor does a joining member, which the leader contacts.
     pub async fn ready(&self) -> Result<()> {
         while !(self.leadership.is_sole_voter() || self.leadership.has_peers() || self.identity.joined) {
             if let Health::Failed(err) = &*self.ctx.health.borrow() {
                 return Err(err.clone());
             }
-            self.ctx.pause(READY_LOOK).await?;
+            self.ctx.pause(READY_POLL_INTERVAL).await?;
         }
         Ok(())
     }
 
-    /// Ends the background tasks, and refuses further requests.
+    /// Stops the background tasks and rejects further requests.
     pub async fn stop(&self) {
         self.ctx.stop().await;
     }
@@ -270,12 +269,12 @@ impl Node {
         self.ctx.health.subscribe()
     }
 
-    /// The server's own runtime, for timers and tasks of clients in this process. It ends with the server.
+    /// The server's runtime, for timers and tasks of in-process clients. It shuts down with the server.
     pub fn runtime(&self) -> &tokio::runtime::Handle {
         &self.ctx.runtime
     }
 
-    /// The store as it is now. A snapshot may replace it: take it once for several reads that belong together.
+    /// The current store. A snapshot may replace it, so call this once for a group of related reads.
     pub fn store(&self) -> Arc<Store> {
         self.machine.store()
     }
@@ -292,17 +291,17 @@ impl Node {
         &self.ctx.wal
     }
 
-    /// Whether this member's state is known to be wrong.
+    /// Whether this member's state is known to be corrupt.
     pub fn is_quarantined(&self) -> bool {
         self.ctx.is_quarantined()
     }
 
-    /// Whether the disk of the state, or that of the log, has no room for puts.
+    /// Whether the state disk or the log disk is too full for puts.
     pub fn is_disk_full(&self) -> bool {
         self.fitness.is_disk_full()
     }
 
-    /// Why a put would fail now, as far as this member knows by itself.
+    /// The reason why a put would fail now, based on local knowledge.
     pub fn write_refusal(&self) -> Option<&'static str> {
         let causes = [
             (!self.leadership.has_leader(), "there is no leader"),
@@ -318,12 +317,12 @@ impl Node {
         self.ctx.raft.metrics().borrow_watched().local_committed.as_ref().map_or(0, |id| id.index)
     }
 
-    /// Requests that wait to be proposed.
+    /// The number of requests waiting to be proposed.
     pub fn waiting(&self) -> usize {
         self.queue.len()
     }
 
-    /// Takes a hint at which URL another member is: see [`Link::hint`](crate::peer::Link::hint). Returns whether it is new.
+    /// Records a hint about another member's URL; see [`Link::hint`](crate::peer::Link::hint). Returns whether the hint is new.
     pub fn hint(&self, id: u64, url: &str) -> bool {
         self.transport().get(id).is_some_and(|link| link.hint(url))
     }
@@ -332,7 +331,7 @@ impl Node {
         &self.ctx.network.transport
     }
 
-    /// Handles another member's refusal of this one.
+    /// Handles being refused by another member.
     pub fn handle_refusal(&self, reason: &str) {
         peer_monitor::handle_refusal(&self.ctx, reason);
     }
@@ -348,7 +347,7 @@ impl Node {
         self.header(self.store().revision())
     }
 
-    /// Publishes this member to all members, through the log.
+    /// Publishes this member's attributes to the cluster through the log.
     pub fn publish(&self, client_urls: Vec<String>) {
         self.ctx.spawn(self.membership.clone().publish(client_urls));
     }
@@ -364,19 +363,19 @@ impl Node {
     }
 }
 
-/// Ids of members, for messages.
+/// Formats member ids for messages.
 fn hex_list(ids: &[u64]) -> String {
     ids.iter().map(|id| format!("{id:x}")).collect::<Vec<_>>().join(", ")
 }
 
-/// What the background writer reports; made before the node is, for the storage starts first.
+/// Receives the background writer's events. Created before the [`Node`], because storage starts first.
 #[derive(Clone)]
 pub(crate) struct StorageEvents {
     pub machine: Arc<StateMachine>,
     pub health: watch::Sender<Health>,
     /// The log index up to which the state is durable.
     pub durable: watch::Sender<u64>,
-    /// When the last compaction was carried out, as Unix time in seconds; 0: not since the start.
+    /// When the last compaction finished, as Unix time in seconds; 0 if there has been none since startup.
     pub compacted_at: Arc<AtomicU64>,
 }
 

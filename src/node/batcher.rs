@@ -1,15 +1,15 @@
-//! Gathers requests while earlier ones are under way, and hands them out in batches: a thousand callers cost a few log entries or messages.
+//! Batches requests while earlier ones are in flight, so that a thousand callers cost only a few log entries or messages.
 //!
 //! ```text
-//! push a, b, c   ->  next(): [a, b, c]    under way
-//! push d, e      ->  next(): [d, e]       under way too, if two batches may be
-//! push f, g          gather, until one of the batches is done: its permit is dropped
+//! push a, b, c   ->  next(): [a, b, c]    in flight
+//! push d, e      ->  next(): [d, e]       also in flight, if the limit is two batches
+//! push f, g          queued until a batch completes and its permit is dropped
 //! ```
 //!
 //! # Invariants
-//! - Requests are handed out in the order in which they came, each once.
-//! - A request whose caller has stopped waiting before that is dropped.
-//! - The bytes that a request has reserved are free again once it is answered, or dropped.
+//! - Requests are dispatched in arrival order, each once.
+//! - A request that is cancelled before dispatch is dropped.
+//! - A request's reserved bytes are released when it is answered or dropped.
 
 use std::sync::{Arc, Mutex};
 
@@ -21,14 +21,14 @@ use crate::error::ApplyError;
 use crate::lock::lock;
 
 pub(super) struct BatchLimits {
-    /// Requests that may wait. Beyond it they are refused with `too many requests`.
+    /// Maximum number of queued requests. Further ones are rejected with `too many requests`.
     pub queue_len: usize,
-    /// Bytes of requests that wait or are under way. Beyond it [`Batcher::reserve`] waits.
+    /// Maximum bytes of queued and in-flight requests. Beyond it, [`Batcher::reserve`] waits.
     pub queue_bytes: usize,
-    /// Requests in a batch, and their sizes, unless the first alone is larger. The others wait for the next batch.
+    /// Maximum request count and total size of a batch; an oversized request forms a batch of its own. The rest wait for the next batch.
     pub batch_len: usize,
     pub batch_size: usize,
-    /// Batches under way.
+    /// Maximum number of batches in flight.
     pub in_flight: usize,
 }
 
@@ -41,11 +41,11 @@ pub(super) struct Batcher<T, R> {
     in_flight: Arc<Semaphore>,
 }
 
-/// Who waits for the answer to a request.
+/// Delivers the response to a request's caller.
 pub(super) struct ReplySender<R> {
     reply: oneshot::Sender<R>,
     size: usize,
-    /// Where the caller waits, if on another thread for connections.
+    /// The caller's runtime, if it is on another connection thread.
     runtime: Option<Handle>,
     _reserved: Option<OwnedSemaphorePermit>,
 }
@@ -61,7 +61,7 @@ impl<R> ReplySender<R> {
     }
 }
 
-/// Answers the callers of a batch. Each other thread gets its answers together: to wake a task there takes a system call.
+/// Responds to the callers of a batch. Responses are grouped by thread, because waking a task on another thread takes a system call.
 pub(super) fn answer_all<R: Send + 'static>(answers: impl IntoIterator<Item = (ReplySender<R>, R)>) {
     let mut by_thread: Vec<(Handle, Vec<(ReplySender<R>, R)>)> = Vec::new();
     for (caller, reply) in answers {
@@ -85,27 +85,27 @@ impl<T, R> Batcher<T, R> {
         Batcher { limits, waiting: Mutex::default(), pushed: Notify::new(), free_bytes, in_flight }
     }
 
-    /// Requests that wait for a batch.
+    /// The number of queued requests.
     pub fn len(&self) -> usize {
         lock(&self.waiting).len()
     }
 
-    /// Bytes of requests that wait or are under way.
+    /// Bytes of queued and in-flight requests.
     pub fn bytes(&self) -> usize {
         self.limits.queue_bytes - self.free_bytes.available_permits()
     }
 
-    /// Reserves room for a request's bytes, if there is any now.
+    /// Reserves capacity for a request's bytes without waiting.
     pub fn try_reserve(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
         self.free_bytes.clone().try_acquire_many_owned(bytes as u32).ok()
     }
 
-    /// Waits for room for a request's bytes, in the order of the calls.
+    /// Waits for capacity for a request's bytes, in FIFO order.
     pub async fn reserve(&self, bytes: usize) -> Result<OwnedSemaphorePermit, AcquireError> {
         self.free_bytes.clone().acquire_many_owned(bytes as u32).await
     }
 
-    /// Adds a request, of this size for [`BatchLimits::batch_size`]. Returns where its answer will arrive.
+    /// Queues a request and returns the receiver for its response. `size` counts against [`BatchLimits::batch_size`].
     ///
     /// # Errors
     /// `TooManyRequests`.
@@ -126,8 +126,8 @@ impl<T, R> Batcher<T, R> {
         Ok(answer)
     }
 
-    /// Waits until another batch may be under way, and for requests. The batch counts as under way until the permit is dropped. For one task
-    /// alone. None: never.
+    /// Waits for a free in-flight slot and for requests. The batch is in flight until the permit is dropped. Only one task may call this.
+    /// Never returns `None`.
     pub async fn next(&self) -> Option<(Vec<(T, ReplySender<R>)>, OwnedSemaphorePermit)> {
         let in_flight = self.in_flight.clone().acquire_owned().await.ok()?;
         loop {
@@ -143,7 +143,7 @@ impl<T, R> Batcher<T, R> {
         }
     }
 
-    /// Takes a batch of the requests that wait now; it may be empty.
+    /// Takes a batch of queued requests, which may be empty.
     pub fn take(&self) -> Vec<(T, ReplySender<R>)> {
         let mut batch = {
             let mut waiting = lock(&self.waiting);
@@ -177,7 +177,7 @@ mod tests {
         pin!(future).poll(&mut Context::from_waker(Waker::noop()))
     }
 
-    /// The requests of the next batch, and its permit, if there is one now.
+    /// The next batch and its permit, if one is ready.
     fn next(batcher: &Batcher<u32, u32>) -> Option<(Vec<u32>, OwnedSemaphorePermit)> {
         match poll(batcher.next()) {
             Poll::Ready(next) => next.map(|(batch, permit)| (batch.into_iter().map(|(request, _)| request).collect(), permit)),
@@ -186,17 +186,17 @@ mod tests {
     }
 
     #[test]
-    fn batches_keep_the_order_and_the_limits() {
+    fn batches_respect_order_and_limits() {
         let batcher = Batcher::new(LIMITS);
         let push = |request, size| batcher.push(request, size, None).unwrap();
-        // By their number; by their size; one that is larger than a batch goes alone.
+        // Limited by count, then by size; an oversized request forms its own batch.
         let _answers = [push(1, 0), push(2, 0), push(3, 0), push(4, 0)];
         let (first, permit) = next(&batcher).unwrap();
         assert_eq!((first, batcher.len()), (vec![1, 2, 3], 1));
         let _answers = [push(5, 11), push(6, 5), push(7, 5)];
         assert_eq!(next(&batcher).unwrap().0, [4]);
         assert_eq!(next(&batcher).unwrap().0, [5]);
-        // Two may be under way.
+        // Two batches may be in flight.
         let (second, _permit) = next(&batcher).unwrap();
         assert_eq!(second, [6, 7]);
         let _answer = push(8, 0);
@@ -206,29 +206,29 @@ mod tests {
     }
 
     #[test]
-    fn a_request_wakes_the_task_that_waits() {
+    fn push_wakes_waiting_task() {
         let batcher = Batcher::new(LIMITS);
         let mut waits = pin!(batcher.next());
         let mut poll = || waits.as_mut().poll(&mut Context::from_waker(Waker::noop()));
         assert!(poll().is_pending());
         let mut answer = batcher.push(1, 0, None).unwrap();
-        let Poll::Ready(Some((batch, _permit))) = poll() else { panic!("it was not woken") };
+        let Poll::Ready(Some((batch, _permit))) = poll() else { panic!("the task was not woken") };
         batch.into_iter().for_each(|(request, caller)| caller.answer(request + 1));
         assert_eq!(answer.try_recv(), Ok(2));
     }
 
     #[test]
-    fn requests_beyond_the_bounds_wait_or_are_refused() {
+    fn requests_over_limit_wait_or_are_rejected() {
         let batcher = Batcher::new(LIMITS);
         let reserved = batcher.try_reserve(60);
         let answer = batcher.push(1, 60, reserved).unwrap();
         assert!(batcher.try_reserve(60).is_none() && batcher.bytes() == 60);
         let mut waits = pin!(batcher.reserve(60));
         assert!(poll(&mut waits).is_pending());
-        // Until the first is answered, not only under way.
+        // The bytes stay reserved until the response, not just until dispatch.
         let (batch, _) = match poll(batcher.next()) {
             Poll::Ready(Some(next)) => next,
-            _ => panic!("there is a request"),
+            _ => panic!("expected a batch"),
         };
         assert!(poll(&mut waits).is_pending());
         batch.into_iter().for_each(|(_, caller)| caller.answer(0));
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn each_thread_gets_its_answers_by_one_task() {
+    fn responses_use_one_task_per_thread() {
         let batcher = Batcher::new(BatchLimits { batch_len: 5, ..LIMITS });
         let runtimes = [(); 2].map(|()| tokio::runtime::Builder::new_current_thread().build().unwrap());
         let mut answers = [Some(0), Some(1), Some(0), Some(1), None].into_iter().zip(0..).map(|(thread, request)| {
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_whose_callers_are_gone_are_dropped() {
+    fn cancelled_requests_are_dropped() {
         let batcher = Batcher::new(LIMITS);
         drop(batcher.push(1, 0, None).unwrap());
         let _answer = batcher.push(2, 0, None).unwrap();

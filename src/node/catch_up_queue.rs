@@ -1,7 +1,8 @@
-//! Lets the streams whose watches are behind take turns at reading the history.
+//! Schedules the history reads of streams with lagging watches.
 //!
-//! Each step that was read has to be sent, by a thread that serves other requests too. If a hundred streams read at once, a put waits for a
-//! hundred responses at each of its stages. So one step is read at a time. Only senders on the member's own thread are waited for.
+//! Each step that is read must then be sent, by a thread that also serves other requests. If a hundred streams read at once, a put would
+//! wait for a hundred responses at each of its stages, so steps are read one at a time. The queue waits only for senders on the member's
+//! own thread.
 //!
 //! ```text
 //! queue a b c     read a | send a, other requests | read b | send b, other requests | ...
@@ -9,9 +10,9 @@
 //! ```
 //!
 //! # Invariants
-//! - So that watches can gain on the writers, a step that is [overdue](PendingStep::is_overdue) does not wait for its turn.
-//!   Catching up then takes more than its share, and slows the writes that would outrun it. A short step is overdue from the start.
-//! - The queue holds one step of each stream at most. That of a stream which has ended is dropped unread.
+//! - An [overdue](PendingStep::is_overdue) step skips the queue, so that watches can gain on the writers. Catching up then takes more than
+//!   its share and slows the writes that would outrun it. A short step is overdue from the start.
+//! - The queue holds at most one step per stream. The step of a closed stream is dropped unread.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -24,10 +25,10 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use crate::environment;
 use crate::mvcc::watch::PendingStep;
 
-/// How long the next step waits for one that is slow, by a huge revision or the disk.
+/// How long a slow step (a huge revision, or a slow disk) may delay the next one.
 const TURN_MAX: Duration = Duration::from_millis(5);
 
-/// See the module's head.
+/// Queues the catch-up steps of watch streams, to be read in turn.
 #[derive(Clone)]
 pub(super) struct CatchUpQueue(UnboundedSender<PendingStep>);
 
@@ -39,7 +40,7 @@ impl CatchUpQueue {
     }
 
     pub fn push(&self, step: PendingStep) {
-        // The member has stopped: the step is dropped, which tells its session.
+        // If the member has stopped, the step is dropped, which notifies its session.
         let _ = self.0.send(step);
     }
 }
@@ -55,14 +56,14 @@ async fn read_in_turn(mut arrivals: UnboundedReceiver<PendingStep>, runtime: Han
             waiting.push(step);
         }
         let reads = waiting.next_turn().into_iter().map(|step| environment::spawn_blocking(&runtime, move || step.read()));
-        // Reads that take longer go on by themselves.
+        // Slower reads continue in the background.
         let _ = tokio::time::timeout(TURN_MAX, join_all(reads)).await;
-        // Back after this thread's other tasks have had their turn, and its sockets have been polled.
+        // Lets this thread run its other tasks and poll its sockets.
         tokio::task::yield_now().await;
     }
 }
 
-/// The steps by the number of their arrival, and these numbers by the revision at which the steps are due.
+/// Queued steps by arrival number, with an index by due revision.
 #[derive(Default)]
 struct WaitingSteps {
     by_arrival: BTreeMap<u64, PendingStep>,
@@ -77,7 +78,7 @@ impl WaitingSteps {
         self.by_arrival.insert(self.arrived, step);
     }
 
-    /// Takes the oldest step that a stream still waits for, and all that are overdue.
+    /// Takes the oldest step that has not been abandoned, and all overdue steps.
     fn next_turn(&mut self) -> Vec<PendingStep> {
         let mut turn = Vec::new();
         while turn.is_empty()
@@ -110,8 +111,8 @@ mod tests {
     use crate::mvcc::watch::{LIMITS, Session};
 
     #[test]
-    fn streams_read_in_turn_unless_the_writes_outrun_them() {
-        // With one thread for blocking work, all that was begun is done when one more closure is.
+    fn streams_take_turns_unless_overdue() {
+        // With a single blocking thread, a new closure completes only after all earlier ones.
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().max_blocking_threads(1).build().unwrap();
         let (_backend, store, hub) = furnished(LIMITS);
         let write = |revisions| (0..revisions).for_each(|_| put(&store, &hub, ["key".to_owned()], &Bytes::new()));
@@ -127,7 +128,7 @@ mod tests {
         let mut sessions: Vec<_> = [2; 7].map(open).into();
         runtime.block_on(async {
             let mut reading = pin!(reading);
-            // Which of the sessions get events in the next turn.
+            // Returns which sessions receive events in the next turn.
             let mut turn = async |sessions: &mut [Session]| loop {
                 assert!(poll!(&mut reading).is_pending());
                 tokio::task::spawn_blocking(|| {}).await.unwrap();
@@ -137,10 +138,10 @@ mod tests {
                 }
             };
             assert_eq!(turn(&mut sessions).await, [true, false, false, false, false, false, false]);
-            // A stream that has ended takes no turn.
+            // A closed stream takes no turn.
             sessions.drain(..2);
             assert_eq!(turn(&mut sessions).await, [true, false, false, false, false]);
-            // One that is only a little behind waits for none.
+            // A stream that lags only slightly does not wait.
             sessions.remove(0);
             sessions.push(open(190));
             assert_eq!(turn(&mut sessions).await, [true, false, false, false, true]);

@@ -1,7 +1,7 @@
-//! What the parts of a node share: which member this is, its log and state, who leads, whether it runs, and its background tasks.
+//! State shared by a member's components: identity, log, state machine, leadership, health and background tasks.
 //!
 //! ```text
-//! ctx.spawn(task)                    ends when the member stops
+//! ctx.spawn(task)                    cancelled when the member stops
 //! ctx.within(limit, reply).await?    the reply; or `Timeout`, or `Stopped`
 //! ```
 //!
@@ -34,20 +34,20 @@ use crate::storage::dir::Identity;
 use crate::storage::history::HistoryOptions;
 use crate::storage::wal::Wal;
 
-/// How long a request waits before it tries the leader again: at first, and at most.
+/// The initial and maximum delay before a request retries the leader.
 pub(super) const LEADER_RETRY: Duration = Duration::from_millis(10);
 const LEADER_RETRY_MAX: Duration = Duration::from_millis(160);
 
-/// How long a request may wait beside two election timeouts, as in etcd.
+/// The request timeout is this plus two election timeouts, as in etcd.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Log left in the current segment below which nothing is appended while the disk is full: room for Raft's own entries.
+/// Space in the current log segment that is reserved for Raft's own entries while the disk is full.
 const LOG_RESERVE_BYTES: u64 = 256 << 10;
 
-/// The part of the configuration that concerns the node.
+/// The part of the configuration that this module uses.
 #[derive(Clone, Debug)]
 pub(crate) struct NodeOptions {
-    /// Bytes in use beyond which puts are refused; none is no quota.
+    /// Puts are rejected when more bytes than this are in use. `None` disables the quota.
     pub quota_bytes: Option<u64>,
     pub max_request_bytes: usize,
     pub max_txn_ops: usize,
@@ -58,9 +58,9 @@ pub(crate) struct NodeOptions {
     /// The term and index that the log has to reach before this member votes; see [`lost_entries`](super::lost_entries).
     pub lost_entries: Option<(u64, u64)>,
     pub auto_compaction: Option<AutoCompaction>,
-    /// Log entries that are kept, at most, below the durable state, for members that lag.
+    /// Maximum number of log entries kept below the durable state, for lagging members.
     pub catchup_entries: u64,
-    /// How the history is opened when a snapshot replaces the state.
+    /// Options for opening the history when a snapshot replaces the state.
     pub history: HistoryOptions,
     /// Where snapshots are stored while they are received.
     pub member_dir: PathBuf,
@@ -68,26 +68,26 @@ pub(crate) struct NodeOptions {
     pub initial_peers: Vec<String>,
     /// Refuse membership changes that might cost the quorum.
     pub strict_reconfig: bool,
-    /// Learners that the cluster may have.
+    /// Maximum number of learners in the cluster.
     pub max_learners: usize,
-    /// How often the leader compares the members' states, and the hashes that their compactions have found; zero: never.
+    /// How often the leader compares the members' states and their compaction hashes, respectively. Zero disables the check.
     pub corrupt_check_time: Duration,
     pub compact_hash_check_time: Duration,
     pub users: UserOptions,
 }
 
-/// Whether the member can do its work.
+/// Whether the member is running.
 #[derive(Clone, Debug)]
 pub(crate) enum Health {
     Running,
-    /// It was stopped.
+    /// The member was shut down.
     Stopped,
-    /// It has stopped by itself because it could not keep its promises.
+    /// The member stopped itself because it could no longer uphold its guarantees.
     Failed(Error),
 }
 
 impl Health {
-    /// Changes from `Running` to another state; the first change stands.
+    /// Leaves the `Running` state. Only the first transition takes effect.
     fn end(health: &watch::Sender<Health>, end: Health) {
         health.send_if_modified(|health| {
             let running = matches!(health, Health::Running);
@@ -103,13 +103,13 @@ impl Health {
         });
     }
 
-    /// The member takes no further requests, and reports why.
+    /// Marks the member as failed, so that it rejects further requests, and logs the cause.
     pub fn fail(health: &watch::Sender<Health>, err: Error) {
         Health::end(health, Health::Failed(err));
     }
 }
 
-/// See the module's head.
+/// The state and helpers shared by a member's components.
 pub(super) struct MemberContext {
     pub identity: Identity,
     pub options: NodeOptions,
@@ -120,16 +120,16 @@ pub(super) struct MemberContext {
     pub leadership: Arc<LeaderTracker>,
     pub runtime: Handle,
     pub health: watch::Sender<Health>,
-    /// Has changed once the member has stopped or failed. To ask it takes no lock, which all threads that read would share.
+    /// Marked as changed once the member has stopped or failed. Checking it takes no lock, which all reader threads would contend on.
     ended: watch::Receiver<Health>,
-    /// Whether this member's state is known to be wrong: it serves no client.
+    /// Whether this member's state is known to be corrupt, in which case it serves no clients.
     pub quarantined: AtomicBool,
     tasks: TaskTracker,
     stop: CancellationToken,
 }
 
 impl MemberContext {
-    /// Call it on the server's runtime.
+    /// Must be called on the server's runtime.
     pub fn new(
         network: Network,
         options: NodeOptions,
@@ -168,7 +168,7 @@ impl MemberContext {
         self.identity.member_id
     }
 
-    /// The store as it is now. A snapshot may replace it: take it once for several reads that belong together.
+    /// The current store. A snapshot may replace it, so call this once for a group of related reads.
     pub fn store(&self) -> Arc<Store> {
         self.machine.store()
     }
@@ -181,7 +181,7 @@ impl MemberContext {
 
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let stop = self.stop.clone();
-        // The stop comes first: a task that was polled once more would find its requests refused, and log each of them as a failure.
+        // Check for shutdown first: a task polled once more would have its requests rejected, and log each as a failure.
         let task = async move {
             tokio::select! {
                 biased;
@@ -192,7 +192,7 @@ impl MemberContext {
         self.tasks.spawn_on(environment::owned(task), &self.runtime);
     }
 
-    /// Ends the background tasks and Raft, and refuses further requests.
+    /// Stops the background tasks and Raft, and rejects further requests.
     pub async fn stop(&self) {
         Health::end(&self.health, Health::Stopped);
         self.stop.cancel();
@@ -200,16 +200,16 @@ impl MemberContext {
         self.tasks.wait().await;
         self.network.transport.stop().await;
         if let Err(err) = self.raft.shutdown().await {
-            tracing::error!(error = %err, "stopping Raft");
+            tracing::error!(error = %err, "failed to stop Raft");
         }
     }
 
-    /// The member stops by itself.
+    /// Stops the member because of a fatal error.
     pub fn fail(&self, err: Error) {
         Health::fail(&self.health, err);
     }
 
-    /// Runs long work on the threads kept for it. It must not wait for a client, which would keep others from these threads.
+    /// Runs long work on the blocking pool. The work must not wait for a client, which would starve other users of the pool.
     pub async fn blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T> {
         let done = environment::spawn_blocking(&self.runtime, work).await;
         done.map_err(|err| if err.is_cancelled() { Error::Stopped } else { Error::Failed(format!("a blocking task ended early: {err}")) })
@@ -232,18 +232,18 @@ impl MemberContext {
         self.quarantined.load(Ordering::Relaxed)
     }
 
-    /// Refuses reads from a wrong state.
+    /// Rejects reads if this member's state is corrupt.
     pub fn check_not_quarantined(&self) -> Result<()> {
         if self.is_quarantined() { Err(ApplyError::Corrupt.into()) } else { Ok(()) }
     }
 
-    /// Refuses writes while it is unknown which members' state is right, or this member's is known to be wrong.
+    /// Rejects writes if this member's state is corrupt, or it is unknown which members have the correct state.
     pub fn check_not_corrupt(&self) -> Result<()> {
         self.check_not_quarantined()?;
         if self.machine.is_all_corrupt() { Err(ApplyError::Corrupt.into()) } else { Ok(()) }
     }
 
-    /// Whether the log takes so many bytes, also on a full disk: an append that finds no room would stop the member.
+    /// Whether the log can take `bytes` more, even on a full disk. An append that runs out of space would stop the member.
     pub fn has_log_room(&self, bytes: usize) -> bool {
         !self.wal.space_low() || self.wal.room_bytes() >= LOG_RESERVE_BYTES + 2 * bytes as u64
     }
@@ -254,24 +254,24 @@ impl MemberContext {
         REQUEST_TIMEOUT + 2 * self.options.election_timeout
     }
 
-    /// When a request that arrives now has to be answered.
+    /// The deadline of a request that arrives now.
     pub fn deadline(&self) -> Instant {
         Instant::now() + self.request_timeout()
     }
 
-    /// Waits for a future while the limit allows and the member runs.
+    /// Waits for a future until `limit` elapses or the member stops.
     ///
-    /// After the member's stop no timer is made any more, for the runtime may be gone by then.
+    /// Creates no timer once the member has stopped, because the runtime may be gone by then.
     ///
     /// # Errors
     /// `Timeout` and `Stopped`.
     pub async fn within<T>(&self, limit: Duration, future: impl Future<Output = T>) -> Result<T> {
         let timer = || {
-            // Threads that serve connections have timers of their own, and need not share one lock for them.
+            // Connection threads use their own timers, to avoid contending on one lock.
             let _entered = environment::connection_runtime().is_none().then(|| self.runtime.enter());
             tokio::time::sleep(limit)
         };
-        // In a box: futures that hold it stay small enough for the allocator's quick lists, and a future that is moved takes its room twice.
+        // Boxed to keep enclosing futures small enough for the allocator's fast bins; a future that is moved takes twice its size.
         let given_up = Box::pin(async {
             tokio::select! {
                 biased;
@@ -291,7 +291,7 @@ impl MemberContext {
         self.within(deadline.saturating_duration_since(Instant::now()), future).await
     }
 
-    /// Sleeps, while the member runs.
+    /// Sleeps for `pause`, or fails if the member stops first.
     pub async fn pause(&self, pause: Duration) -> Result<()> {
         match self.within(pause, std::future::pending()).await {
             Err(Error::Timeout) => Ok(()),
@@ -299,14 +299,14 @@ impl MemberContext {
         }
     }
 
-    /// Sleeps until the next multiple of `period` since the start, so that periodic tasks wake the thread together and not one after the other.
+    /// Sleeps until the next multiple of `period` since startup, so that periodic tasks share one wake-up of the thread.
     pub async fn next_tick(&self, period: Duration) {
         let now = Instant::now();
         tokio::time::sleep_until(now + until_multiple(now - self.network.transport.epoch(), period)).await;
     }
 
-    /// Waits before the leader is tried again: `pause`, and longer each time, but not after the leader has changed. During an election all requests
-    /// wait here; without growing pauses they would slow down the members that elect.
+    /// Sleeps for `pause`, or until the leader changes, and then increases `pause`. All requests wait here during an election; without
+    /// backoff their retries would slow it down.
     pub async fn backoff(&self, pause: &mut Duration) -> Result<()> {
         let waited = self.within(*pause, self.leadership.changed()).await;
         *pause = LEADER_RETRY_MAX.min(2 * *pause);
@@ -341,11 +341,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ticks_of_different_periods_fall_together() {
+    fn ticks_of_different_periods_coincide() {
         let next =
             |elapsed, period| elapsed + until_multiple(Duration::from_millis(elapsed), Duration::from_millis(period)).as_millis() as u64;
         assert_eq!([next(901, 100), next(630, 500), next(0, 1000)], [1000; 3]);
-        // Not the tick that has just come, nor those that were missed.
+        // The current tick and missed ticks are skipped.
         assert_eq!([next(1000, 100), next(1750, 100)], [1100, 1800]);
     }
 }

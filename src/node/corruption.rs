@@ -1,37 +1,37 @@
-//! Members compare their states, so that one that differs is found before anybody relies on it.
+//! Corruption checks: members compare their states to detect divergence before clients rely on it.
 //!
-//! All members apply the same log and come to the same state, unless a bug or a broken machine intervenes. That goes unnoticed by itself:
-//! etcd 3.5.0 lost entries at a crash on single members, and they served what they had until somebody looked. So hashes over the history are
-//! compared, in three places:
+//! All members apply the same log and reach the same state, barring bugs and hardware faults. Divergence is silent: etcd 3.5.0 lost entries
+//! on individual members after a crash, and they kept serving their data. Hashes of the history are therefore compared in three places:
 //!
-//! | when | by | of | by default |
+//! | when | by | hash of | enabled by default |
 //! |---|---|---|---|
-//! | before it serves clients | a member that starts | its history, computed by all | yes: a start is when damage comes to light |
-//! | every `corrupt-check-time` | the leader | its newest history, computed by all | no: it reads everything, everywhere |
-//! | every `compact-hash-check-time` | the leader | what compactions have found, and kept | yes: it costs a message |
+//! | before serving clients | a starting member | its history, computed by all | yes: damage tends to surface at startup |
+//! | every `corrupt-check-time` | the leader | its latest history, computed by all | no: every member reads everything |
+//! | every `compact-hash-check-time` | the leader | the history, as recorded by compactions | yes: it costs one message |
 //!
 //! ```text
-//! leader a: compaction at 900 found 5d1b3f0a     b: 5d1b3f0a    c: 77ac0e12    -> CORRUPT alarm for c
-//!                                                b: 5d1b3f0a    c: none there  -> skipped, counted, tried again
-//!           two voters, a and b                  b: 77ac0e12                   -> CORRUPT alarm for no member in particular (0)
+//! leader a: compaction at 900 hashed 5d1b3f0a    b: 5d1b3f0a    c: 77ac0e12    -> CORRUPT alarm for c
+//!                                                b: 5d1b3f0a    c: no hash     -> skipped, counted, retried
+//!           two voters, a and b                  b: 77ac0e12                   -> CORRUPT alarm for no specific member (id 0)
 //! ```
 //!
-//! # What an alarm does
-//! As soon as a majority of the voters has one hash, members with another one are wrong, and alarms name them. A named member is **quarantined**:
-//! reads, writes, renewals, backups and watches fail with etcd's `corrupt cluster`, it does not lead, and serves no snapshots. Its log is as sound
-//! as before, so it continues to vote and to keep entries, and the quorum has not lost it. **The others go on**, other than in etcd, where any
-//! CORRUPT alarm ends all writes everywhere: one member that differs does not make a sound majority doubtful. Where there is no such majority (an
-//! alarm for id 0, or for half of the voters or more), it is unknown which state is right, and writes end everywhere, as in etcd.
+//! # Effect of an alarm
+//! Once a majority of the voters agrees on a hash, an alarm is raised for each member with a different one. Such a member is
+//! **quarantined**: reads, writes, renewals, backups and watches fail with etcd's `corrupt cluster`, and it neither leads nor serves
+//! snapshots. Its log is unaffected, so it still votes, stores entries and counts towards the quorum. **The other members keep serving**,
+//! because one divergent member casts no doubt on a consistent majority; in etcd, any CORRUPT alarm stops all writes. Without such a
+//! majority (an alarm for id 0, or for at least half of the voters), the correct state is unknown, and all members reject writes, as in
+//! etcd.
 //!
-//! A member that differs when it starts does not start. Either way the operator stops it, moves its `state` directory away, and starts it:
-//! it fetches the state anew (see `server/recovery.rs`). An alarm is then disarmed with `etcdctl alarm disarm`.
+//! A member that differs at startup refuses to start. In both cases the operator stops it, moves its `state` directory away, and restarts
+//! it; it then fetches the state again (see `server/recovery.rs`). `etcdctl alarm disarm` clears the alarm.
 //!
 //! # Invariants
-//! - Only hashes of one kind, of one revision and above one compaction are compared. Each is a function of these and of the history alone: how
-//!   far a member's compaction has come does not matter.
+//! - Hashes are compared only if they have the same kind, revision and compaction revision. A hash depends only on these and on the
+//!   history, not on the progress of a member's compaction.
 //! - A mismatch is checked twice before an alarm is raised.
-//! - While voters could not be compared that would decide which hash is right, no alarm is raised, for [`UNDECIDED_LIMIT`] at most.
-//! - A member that could not be compared is counted and logged: a check that finds nothing says what it has compared.
+//! - While voters that could decide the correct hash cannot be compared, no alarm is raised, for at most [`UNDECIDED_TIMEOUT`].
+//! - A member that could not be compared is counted and logged, so that a clean check shows what it covered.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -50,41 +50,41 @@ use crate::proto::etcdserverpb::{AlarmRequest, AlarmType};
 use crate::proto::internal::command::Op;
 use crate::proto::peer::{HashRequest, HashResponse};
 
-/// How long the comparison before serving may take. Members that have not answered by then are skipped: one with much history serves all the same.
-const INITIAL_LIMIT: Duration = Duration::from_secs(5);
+/// Timeout of the startup check. Members that have not responded by then are skipped, so a large history does not prevent serving.
+const INITIAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long the leader's comparisons wait for a member's hash.
-const COMPARE_LIMIT: Duration = Duration::from_secs(120);
+const COMPARE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// How long a difference may stay undecided because voters cannot be compared. Then it counts as one that nobody can decide, which ends all writes.
-const UNDECIDED_LIMIT: Duration = Duration::from_secs(120);
+/// How long a mismatch may stay undecided because voters cannot be compared. It then counts as undecidable, which stops all writes.
+const UNDECIDED_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// How long a member waits for a requested revision that it has not applied yet, and how often it looks.
+/// How long a member waits to apply a requested revision, and how often it polls.
 const REVISION_WAIT: Duration = Duration::from_secs(2);
-const REVISION_LOOK: Duration = Duration::from_millis(10);
+const REVISION_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Bytes hashed in one step. After each, other long work on the same threads gets its turn.
+/// Bytes hashed per step. Other work on the blocking pool can run between steps.
 const HASH_STEP_BYTES: usize = 16 << 20;
 
-/// What the operator does.
+/// Repair instructions for the operator.
 const REMEDY: &str = "To repair a member: stop it, move its member/state directory away, start it, and it fetches the state from the others; \
                       then etcdctl alarm disarm";
 
-/// What a comparison comes to.
+/// The result of comparing hashes.
 #[derive(Debug, PartialEq, Eq)]
 enum Verdict {
     /// All hashes are the same.
     Equal,
-    /// A majority of the voters has the same; these members have not.
+    /// A majority of the voters agrees; these members differ from it.
     Wrong(Vec<u64>),
-    /// They differ, and the voters that are missing may decide which hash is right.
+    /// The hashes differ, and the missing voters could decide which is correct.
     Undecided,
-    /// They differ, and no hash can have a majority of the voters.
+    /// The hashes differ, and none can reach a majority of the voters.
     Open,
 }
 
-/// Judges the hashes of members, of which some vote.
-fn judge(voters: &BTreeSet<u64>, hashes: &BTreeMap<u64, u32>) -> Verdict {
+/// Determines which members' hashes differ from that of a majority of `voters`.
+fn evaluate(voters: &BTreeSet<u64>, hashes: &BTreeMap<u64, u32>) -> Verdict {
     let mut holders: BTreeMap<u32, usize> = BTreeMap::new();
     for (id, hash) in hashes {
         *holders.entry(*hash).or_default() += usize::from(voters.contains(id));
@@ -102,14 +102,14 @@ fn judge(voters: &BTreeSet<u64>, hashes: &BTreeMap<u64, u32>) -> Verdict {
     }
 }
 
-/// What a check of one hash has come to.
+/// The outcome of checking one hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Outcome {
-    /// All members have the same.
+    /// All members have the same hash.
     Equal,
-    /// Members were not compared that have to be, or alarms could not be raised.
+    /// Some members could not be compared, or alarms could not be raised.
     Unfinished,
-    /// They differ. After the second check, alarms were raised.
+    /// The hashes differ. If this was the second check, alarms were raised.
     Different,
 }
 
@@ -118,15 +118,15 @@ struct Comparison {
     verdict: Verdict,
     /// By member, this one included.
     hashes: BTreeMap<u64, u32>,
-    /// No member was skipped, but for those that are known to be wrong.
+    /// No member was skipped, except those already known to be corrupt.
     is_complete: bool,
 }
 
-/// See the module's head.
+/// Compares this member's state with those of the others, and raises CORRUPT alarms.
 pub(crate) struct CorruptionChecker {
     ctx: Arc<MemberContext>,
     proposer: Arc<Proposer>,
-    /// One hash over the history is computed at a time. Other requests for one wait, as long as their callers do.
+    /// Serializes history hashing. Other requests wait until their callers cancel them.
     hashing: Mutex<()>,
 }
 
@@ -138,7 +138,7 @@ impl CorruptionChecker {
     /// Quarantines this member while an alarm names it.
     pub(super) fn follow_alarms(&self) {
         let machine = &self.ctx.machine;
-        // Where the others are no majority, it is unknown which state is right: then all can be read, and nothing written, as in etcd.
+        // If the other members are not a majority, the correct state is unknown: all members serve reads and reject writes, as in etcd.
         let is_named = machine.is_corrupt(self.ctx.id()) && !machine.is_all_corrupt();
         if is_named == self.ctx.quarantined.swap(is_named, Ordering::Relaxed) {
             return;
@@ -146,15 +146,15 @@ impl CorruptionChecker {
         if is_named {
             let state = self.ctx.store().history().backend().path();
             tracing::error!(state = %state.display(), "the state of this member differs from the majority's: it serves no client. {REMEDY}");
-            // Idle watches have to end, too.
+            // Idle watches must be cancelled too.
             machine.hub.wake_all();
         } else {
             tracing::info!("the CORRUPT alarm of this member was disarmed: it serves clients again");
         }
     }
 
-    /// Hashes the history up to a revision: one request after the other, and in steps, so that other long work gets its turn in between, and
-    /// nothing goes on for callers that have given up.
+    /// Hashes the history up to a revision. Requests run one at a time and in steps, so that other blocking work can run in between and a
+    /// cancelled request stops early.
     ///
     /// # Errors
     /// `Compacted` or `FutureRevision`; or a record that cannot be read.
@@ -182,21 +182,21 @@ impl CorruptionChecker {
     /// Compares the state with the other members' before this one serves.
     ///
     /// # Errors
-    /// `Corrupt` when the members differ, and this one is not with the majority.
+    /// `Corrupt` if the members differ and this one is not in the majority.
     pub async fn check_initially(self: &Arc<Self>) -> Result<()> {
         if !self.ctx.leadership.has_peers() {
             return Ok(());
         }
         let (store, began) = (self.ctx.store(), Instant::now());
-        let own = match self.ctx.within(INITIAL_LIMIT, self.hash(store.revision())).await {
+        let own = match self.ctx.within(INITIAL_TIMEOUT, self.hash(store.revision())).await {
             Err(Error::Timeout) => {
                 self.ctx.counters().corruption_skipped.inc();
-                tracing::warn!(limit = ?INITIAL_LIMIT, "hashing takes too long: the state was not compared with the other members' before serving");
+                tracing::warn!(limit = ?INITIAL_TIMEOUT, "hashing timed out: the state was not compared with the other members'");
                 return Ok(());
             }
             own => own??,
         };
-        let Comparison { verdict, hashes, .. } = self.compare(own, false, INITIAL_LIMIT.saturating_sub(began.elapsed())).await;
+        let Comparison { verdict, hashes, .. } = self.compare(own, false, INITIAL_TIMEOUT.saturating_sub(began.elapsed())).await;
         let revision = own.hashed;
         match verdict {
             Verdict::Equal => {
@@ -206,7 +206,7 @@ impl CorruptionChecker {
             }
             Verdict::Wrong(wrong) if !wrong.contains(&self.ctx.id()) => {
                 self.ctx.counters().corruption_mismatches.inc();
-                tracing::error!(revision, members = hex_list(&wrong), "members have another state than this one and the majority");
+                tracing::error!(revision, members = hex_list(&wrong), "some members' state differs from the majority's");
                 let checker = self.clone();
                 self.ctx.spawn(async move { _ = checker.raise_alarms(&wrong).await });
                 return Ok(());
@@ -223,7 +223,7 @@ impl CorruptionChecker {
         Err(Error::Corrupt { path: store.history().backend().path(), offset: None, what })
     }
 
-    /// Returns when the next comparison is due, if this member leads then.
+    /// Waits until a check is due while this member is the leader.
     async fn next_turn(&self, interval: Duration) {
         loop {
             tokio::time::sleep(interval).await;
@@ -241,7 +241,7 @@ impl CorruptionChecker {
             if term != self.ctx.leadership.term() {
                 (term, undecided) = (self.ctx.leadership.term(), None);
             }
-            // A mismatch is checked once more, with all hashes computed anew.
+            // A mismatch is checked again, with all hashes recomputed.
             for is_second in [false, true] {
                 match self.hash(self.ctx.store().revision()).await {
                     Ok(own) => match self.check(own, false, is_second, &mut undecided).await {
@@ -253,7 +253,7 @@ impl CorruptionChecker {
                         }
                     },
                     Err(err) => {
-                        tracing::warn!(error = %err, "hashing the history");
+                        tracing::warn!(error = %err, "failed to hash the history");
                         break;
                     }
                 }
@@ -261,7 +261,7 @@ impl CorruptionChecker {
         }
     }
 
-    /// As the leader, compares the hashes that all members' compactions have found.
+    /// As the leader, compares all members' compaction hashes.
     pub(super) async fn check_compactions(self: Arc<Self>) {
         // The revision up to which all members were compared, in this term.
         let (mut done, mut term, mut undecided) = (0, 0, None);
@@ -270,7 +270,7 @@ impl CorruptionChecker {
             if term != self.ctx.leadership.term() {
                 (done, term, undecided) = (0, self.ctx.leadership.term(), None);
             }
-            // From the newest to the oldest, until one is found at all members: a difference stays.
+            // Newest first, until all members have one of them: a divergence persists in later hashes.
             let found = self.ctx.store().compaction_hashes();
             for own in found.into_iter().rev().filter(|own| own.hashed > done) {
                 let mut outcome = self.check(own, true, false, &mut undecided).await;
@@ -286,10 +286,10 @@ impl CorruptionChecker {
         }
     }
 
-    /// Compares a hash with the others', and logs a mismatch; after the second one, alarms are raised. `undecided` is since when a difference has
-    /// been undecided.
+    /// Compares a hash with the other members' and logs a mismatch; the second check raises alarms. `undecided` is the time at which the
+    /// mismatch was first found to be undecided.
     async fn check(&self, own: KvHash, of_compaction: bool, is_second: bool, undecided: &mut Option<Instant>) -> Outcome {
-        let Comparison { verdict, hashes, is_complete } = self.compare(own, of_compaction, COMPARE_LIMIT).await;
+        let Comparison { verdict, hashes, is_complete } = self.compare(own, of_compaction, COMPARE_TIMEOUT).await;
         if verdict == Verdict::Equal {
             return if is_complete { Outcome::Equal } else { Outcome::Unfinished };
         }
@@ -297,14 +297,14 @@ impl CorruptionChecker {
         tracing::error!(revision = own.hashed, compacted = own.compacted, hashes = all.join(", "), "found hash mismatch");
         if verdict != Verdict::Undecided {
             *undecided = None;
-        } else if undecided.get_or_insert_with(Instant::now).elapsed() < UNDECIDED_LIMIT {
+        } else if undecided.get_or_insert_with(Instant::now).elapsed() < UNDECIDED_TIMEOUT {
             return Outcome::Unfinished;
         }
         if is_second {
             self.ctx.counters().corruption_mismatches.inc();
             let is_raised = match verdict {
                 Verdict::Wrong(wrong) => self.raise_alarms(&wrong).await,
-                // For no member in particular, which is for all.
+                // Id 0 stands for all members.
                 _ => self.raise_alarms(&[0]).await,
             };
             if !is_raised {
@@ -324,14 +324,14 @@ impl CorruptionChecker {
                 Ok(_) => tracing::error!(member = %format_args!("{member_id:x}"), "raised the CORRUPT alarm. {REMEDY}"),
                 Err(err) => {
                     are_raised = false;
-                    tracing::error!(member = %format_args!("{member_id:x}"), error = %err, "raising the CORRUPT alarm");
+                    tracing::error!(member = %format_args!("{member_id:x}"), error = %err, "failed to raise the CORRUPT alarm");
                 }
             }
         }
         are_raised
     }
 
-    /// Asks all other members for the hash that corresponds to this member's, but for those that are known to be wrong.
+    /// Requests the corresponding hash from all other members, except those known to be corrupt.
     async fn compare(&self, own: KvHash, of_compaction: bool, limit: Duration) -> Comparison {
         let membership = self.ctx.machine.applied().membership;
         let others = membership.nodes().filter(|(id, _)| **id != self.ctx.id() && !self.ctx.machine.is_corrupt(**id));
@@ -343,7 +343,7 @@ impl CorruptionChecker {
                 Err(status) => Err(status.message().to_owned()),
                 Ok(answer) if !answer.skipped.is_empty() => Err(answer.skipped),
                 Ok(answer) if answer.compacted != own.compacted => {
-                    Err(format!("its compaction is {}, and {} here", answer.compacted, own.compacted))
+                    Err(format!("its compaction revision is {}, but this member's is {}", answer.compacted, own.compacted))
                 }
                 Ok(answer) => Ok(answer.hash),
             };
@@ -364,7 +364,7 @@ impl CorruptionChecker {
                 }
             }
         }
-        Comparison { verdict: judge(&membership.voter_ids().collect(), &hashes), hashes, is_complete }
+        Comparison { verdict: evaluate(&membership.voter_ids().collect(), &hashes), hashes, is_complete }
     }
 
     /// Computes a hash for another member, which compares it with its own.
@@ -377,7 +377,7 @@ impl CorruptionChecker {
             if began.elapsed() > REVISION_WAIT {
                 return skipped(format!("it has applied only revision {}", self.ctx.store().revision()));
             }
-            self.ctx.pause(REVISION_LOOK).await?;
+            self.ctx.pause(REVISION_POLL_INTERVAL).await?;
         }
         let hash = if request.of_compaction {
             match self.ctx.store().compaction_hashes().into_iter().find(|hash| hash.hashed == revision) {
@@ -400,22 +400,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_majority_of_the_voters_is_right() {
+    fn majority_of_voters_decides() {
         let voters = |n: u64| (1..=n).collect::<BTreeSet<u64>>();
-        let judged = |n, hashes: &[(u64, u32)]| judge(&voters(n), &hashes.iter().copied().collect());
-        assert_eq!(judged(3, &[(1, 7), (2, 7), (3, 7)]), Verdict::Equal);
-        assert_eq!(judged(3, &[(1, 7)]), Verdict::Equal);
-        assert_eq!(judged(3, &[(1, 7), (2, 8), (3, 7)]), Verdict::Wrong(vec![2]));
-        // The member that compares may be the wrong one.
-        assert_eq!(judged(3, &[(1, 7), (2, 8), (3, 8)]), Verdict::Wrong(vec![1]));
-        assert_eq!(judged(3, &[(1, 7), (2, 8)]), Verdict::Undecided);
-        assert_eq!(judged(4, &[(1, 7), (2, 7), (3, 8)]), Verdict::Undecided);
-        assert_eq!(judged(4, &[(1, 7), (2, 8), (3, 9)]), Verdict::Open);
-        assert_eq!(judged(3, &[(1, 7), (2, 8), (3, 9)]), Verdict::Open);
-        assert_eq!(judged(2, &[(1, 7), (2, 8)]), Verdict::Open);
-        assert_eq!(judged(5, &[(1, 7), (2, 8), (3, 7), (4, 9), (5, 7)]), Verdict::Wrong(vec![2, 4]));
+        let evaluated = |n, hashes: &[(u64, u32)]| evaluate(&voters(n), &hashes.iter().copied().collect());
+        assert_eq!(evaluated(3, &[(1, 7), (2, 7), (3, 7)]), Verdict::Equal);
+        assert_eq!(evaluated(3, &[(1, 7)]), Verdict::Equal);
+        assert_eq!(evaluated(3, &[(1, 7), (2, 8), (3, 7)]), Verdict::Wrong(vec![2]));
+        // The comparing member may itself be the corrupt one.
+        assert_eq!(evaluated(3, &[(1, 7), (2, 8), (3, 8)]), Verdict::Wrong(vec![1]));
+        assert_eq!(evaluated(3, &[(1, 7), (2, 8)]), Verdict::Undecided);
+        assert_eq!(evaluated(4, &[(1, 7), (2, 7), (3, 8)]), Verdict::Undecided);
+        assert_eq!(evaluated(4, &[(1, 7), (2, 8), (3, 9)]), Verdict::Open);
+        assert_eq!(evaluated(3, &[(1, 7), (2, 8), (3, 9)]), Verdict::Open);
+        assert_eq!(evaluated(2, &[(1, 7), (2, 8)]), Verdict::Open);
+        assert_eq!(evaluated(5, &[(1, 7), (2, 8), (3, 7), (4, 9), (5, 7)]), Verdict::Wrong(vec![2, 4]));
         // Learners do not decide, and may be wrong.
-        assert_eq!(judged(3, &[(1, 7), (2, 7), (9, 8)]), Verdict::Wrong(vec![9]));
-        assert_eq!(judged(3, &[(1, 7), (8, 7), (9, 8)]), Verdict::Undecided);
+        assert_eq!(evaluated(3, &[(1, 7), (2, 7), (9, 8)]), Verdict::Wrong(vec![9]));
+        assert_eq!(evaluated(3, &[(1, 7), (8, 7), (9, 8)]), Verdict::Undecided);
     }
 }

@@ -45,7 +45,7 @@ const PRE_VOTE_RETRY: Duration = Duration::from_millis(5);
 /// Election timeouts that an unfit member waits longer than the others.
 const UNFIT_TIMEOUTS: u32 = 2;
 
-/// See the [module](self).
+/// Runs this member's candidacy and responds to vote requests.
 pub(crate) struct Election {
     ctx: Arc<MemberContext>,
     fitness: Arc<Fitness>,
@@ -95,7 +95,7 @@ impl Election {
             let due = self.due(started, spread);
             if due.is_some_and(|due| due <= Instant::now()) {
                 if let Err(err) = self.stand(|| self.due(started, spread).is_some_and(|due| due <= Instant::now())).await {
-                    // Raft has ended; the node reports why.
+                    // Raft has stopped; `Node` reports why.
                     return tracing::debug!(error = %err, "failed to stand for election");
                 }
                 spread = jitter(timeout / 4);
@@ -118,7 +118,7 @@ impl Election {
         let (is_voter, is_alone) = {
             let metrics = self.ctx.raft.metrics();
             let now = metrics.borrow_watched();
-            // One whose removal is not committed may be needed to commit it.
+            // A member whose removal is not yet committed may be needed to commit it.
             let is_voter = now.membership_config.voter_ids().chain(now.committed_membership_config.voter_ids()).any(|id| id == own);
             (is_voter, now.membership_config.voter_ids().eq([own]))
         };

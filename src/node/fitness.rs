@@ -45,11 +45,11 @@ const LAG_MAX: u64 = 1000;
 /// Election timeouts for which a follower that answers may acknowledge no entry before it counts as not replicating.
 const REPLICATION_TIMEOUTS: u32 = 5;
 
-/// Election timeouts for which a leader keeps its role before it [guesses](Fitness::assumed_condition) that a follower would do better. If all
-/// guesses are wrong, leadership moves this often.
+/// Election timeouts for which a leader keeps its role before it [guesses](Fitness::assumed_condition) that a follower would do better. If
+/// all guesses are wrong, leadership moves this often.
 const GUESS_TIMEOUTS: u32 = 5;
 
-/// See the [module](self).
+/// Tracks this member's fitness to lead, and the known problems of all members.
 pub(crate) struct Fitness {
     ctx: Arc<MemberContext>,
     background: Arc<BackgroundWriter>,
@@ -277,7 +277,7 @@ impl Fitness {
             let is_stalled = stall.current() >= REPLICATION_TIMEOUTS * timeout || named_by_leader.contains(&id);
             (id, if reported == Problem::None && is_stalled { Problem::NotReplicating } else { reported })
         });
-        // A corrupt member has its alarm, and one that stops is no fault.
+        // A corrupt member is reported by its alarm, and stopping is not a fault.
         problems.filter(|(_, problem)| ![Problem::None, Problem::Stopping, Problem::Corrupt].contains(problem)).collect()
     }
 

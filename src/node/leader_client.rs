@@ -1,4 +1,4 @@
-//! Requests to the member that leads, if that is another one.
+//! Sends requests to the leader when it is another member.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -10,12 +10,12 @@ use super::context::MemberContext;
 use crate::error::ApplyError;
 use crate::peer::{CallError, Link, Request};
 
-/// What came of a request to the leader.
+/// The outcome of a request to the leader.
 pub(super) enum Sent<T> {
     Done(T),
-    /// Nothing was done: try again.
+    /// The request was not executed, and can be retried.
     Refused,
-    /// It is not known whether it was done.
+    /// The request may or may not have been executed.
     Unknown,
 }
 
@@ -28,12 +28,12 @@ impl LeaderClient {
         Arc::new(LeaderClient { ctx })
     }
 
-    /// The link to the leader; none when no leader is known, or it is this member.
+    /// The link to the leader; `None` if no leader is known or this member is the leader.
     fn link(&self) -> Option<Arc<Link>> {
         self.ctx.network.transport.get(self.ctx.leadership.leader()).filter(|_| !self.ctx.leadership.is_leader())
     }
 
-    /// Sends a request that must not be carried out twice.
+    /// Sends a request that must not be executed twice.
     pub async fn send<R: Request>(&self, request: R, limit: Duration) -> Sent<R::Response> {
         let Some(link) = self.link() else { return Sent::Refused };
         let sending = async {
@@ -57,8 +57,8 @@ impl LeaderClient {
         TokioContext::new(sending, self.ctx.runtime.clone()).await
     }
 
-    /// Waits for the response to a request that may be carried out twice. None when there is none, or another member leads before it has come: a
-    /// leader that is silently gone delays a request no longer than its election takes.
+    /// Waits for the response to an idempotent request. Returns `None` if the request fails or the leader changes first, so a leader that
+    /// has silently died delays a request only until the election is over.
     pub async fn response<T>(&self, sending: impl Future<Output = Sent<T>>) -> Option<T> {
         let leader = self.ctx.leadership.leader();
         tokio::select! {
@@ -69,7 +69,7 @@ impl LeaderClient {
     }
 }
 
-/// The refusal with a text that another member has sent.
+/// Parses an error message that another member has sent.
 pub(super) fn refusal(text: &str) -> ApplyError {
     ApplyError::ALL.iter().find(|err| err.to_string() == text).copied().unwrap_or(ApplyError::Internal)
 }

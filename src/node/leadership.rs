@@ -1,16 +1,16 @@
-//! Who leads, and which role this member has: followed from Raft, and read by the other parts at no cost.
+//! Tracks the current leader and this member's role. Updated from Raft, and cheap for other components to read.
 //!
-//! # Which question to ask
+//! # Queries
 //! | | |
 //! |---|---|
-//! | [`leader`](LeaderTracker::leader) | the last leader that is known, also while it is gone and no other is elected |
-//! | [`has_leader`](LeaderTracker::has_leader) | whether that one was heard from lately: what clients are told |
-//! | [`leader_lost`](LeaderTracker::leader_lost) | whether that one is known to be gone, so that an election need not wait |
-//! | [`is_sole_voter`](LeaderTracker::is_sole_voter) | whether this member decides alone: it needs no other for a read or a write |
+//! | [`leader`](LeaderTracker::leader) | the last known leader, even if it is gone and no successor is elected yet |
+//! | [`has_leader`](LeaderTracker::has_leader) | whether that leader was heard from recently; this is reported to clients |
+//! | [`leader_lost`](LeaderTracker::leader_lost) | whether that leader is known to be gone, so that an election need not wait |
+//! | [`is_sole_voter`](LeaderTracker::is_sole_voter) | whether this member can serve reads and writes without any other |
 //!
 //! # Invariants
-//! - A sole voter stops being one *before* another voter is appended to the log; see [`LeaderTracker::adding_voters`]. The other may elect
-//!   itself before this member's own tasks have seen that it exists.
+//! - A member stops acting as the sole voter *before* another voter is appended to the log; see [`LeaderTracker::adding_voters`]. The new
+//!   voter could be elected before this member's tasks have noticed it.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -28,7 +28,7 @@ use crate::raft::machine::StateMachine;
 use crate::raft::network::Network;
 use crate::raft::{Membership, Raft, TypeConfig};
 
-/// See the module's head.
+/// This member's view of the current leader and of its own role.
 pub(crate) struct LeaderTracker {
     id: u64,
     election_timeout: Duration,
@@ -47,13 +47,13 @@ pub(crate) struct LeaderTracker {
     /// Whether there are other members.
     has_peers: watch::Sender<bool>,
     role: watch::Sender<Role>,
-    /// Membership changes under way after which this member is not the only voter.
+    /// The number of in-flight membership changes that add another voter.
     adding_voters: AtomicUsize,
     /// The term in which this member has begun to transfer its leadership, and the successor.
     transferring: Mutex<Option<(u64, u64)>>,
 }
 
-/// What a member does, as far as its timers depend on it.
+/// A member's role, as far as its timers depend on it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Role {
     /// It leads, and there is no other member.
@@ -83,11 +83,11 @@ impl Role {
 pub(crate) struct Contact {
     /// Within an election timeout.
     pub recent: bool,
-    /// How long ago; none: never in this leader's term.
+    /// Time since the last contact; `None` if there was none in this leader's term.
     pub ago: Option<Duration>,
 }
 
-/// While it lives, this member does not consider itself the sole voter.
+/// While this guard exists, the member does not consider itself the sole voter.
 pub(super) struct AddingVoters<'a>(&'a LeaderTracker);
 
 impl Drop for AddingVoters<'_> {
@@ -96,12 +96,12 @@ impl Drop for AddingVoters<'_> {
     }
 }
 
-/// Whether a member is a learner, and is to stay one until it is promoted.
+/// Whether a member is a learner that stays one until explicitly promoted.
 pub(crate) fn is_learner(membership: &Membership, id: u64) -> bool {
     membership.get_node(&id).is_some_and(|member| !member.voter_to_be) && !membership.voter_ids().any(|voter| voter == id)
 }
 
-/// The size of a quorum of so many voters.
+/// The quorum size for a number of voters.
 pub(super) fn quorum(voters: usize) -> usize {
     voters / 2 + 1
 }
@@ -127,7 +127,7 @@ pub(super) fn has_applied_own_term(now: &RaftMetrics<TypeConfig>) -> bool {
 }
 
 impl LeaderTracker {
-    /// For the member with this id.
+    /// Creates the tracker for member `id`.
     pub(super) fn new(id: u64, election_timeout: Duration, raft: Raft, machine: Arc<StateMachine>, network: Network) -> Arc<LeaderTracker> {
         Arc::new(LeaderTracker {
             id,
@@ -163,7 +163,7 @@ impl LeaderTracker {
         self.leader() == self.id
     }
 
-    /// Whether this member's log has a membership to which it belongs. One that joins hears of it from the leader.
+    /// Whether the membership in this member's log includes it. A joining member receives that entry from the leader.
     pub fn is_member(&self) -> bool {
         self.is_member.load(Ordering::Relaxed)
     }
@@ -173,7 +173,7 @@ impl LeaderTracker {
     }
 
     /// # Errors
-    /// That a learner does not serve requests that need a vote.
+    /// `NotSupportedForLearner` if this member is a learner.
     pub(super) fn check_voter(&self) -> Result<()> {
         if self.is_learner() { Err(ApplyError::NotSupportedForLearner.into()) } else { Ok(()) }
     }
@@ -193,7 +193,7 @@ impl LeaderTracker {
         self.raft.metrics().borrow_watched().membership_config.membership().nodes().count().saturating_sub(1)
     }
 
-    /// This member's role, as it changes.
+    /// Subscribes to this member's role.
     pub(super) fn roles(&self) -> watch::Receiver<Role> {
         self.role.subscribe()
     }
@@ -203,15 +203,15 @@ impl LeaderTracker {
         self.role.borrow().leads_peers()
     }
 
-    /// Returns when this member leads others. A leader's background tasks wait for that.
+    /// Waits until this member leads others. The leader's background tasks wait on this.
     pub(super) async fn leads(&self) {
-        // The sender is here, so this does not fail.
+        // Cannot fail: `self` owns the sender.
         let _ = self.roles().wait_for(|role| role.leads_peers()).await;
     }
 
-    /// Returns when there are other members. What looks after them waits for that, so that a member alone sleeps while it has no clients.
+    /// Waits until there are other members. Peer-related tasks wait on this, so that an idle single member sleeps.
     pub(super) async fn peers(&self) {
-        // The sender is here, so this does not fail.
+        // Cannot fail: `self` owns the sender.
         let _ = self.has_peers.subscribe().wait_for(|has_peers| *has_peers).await;
     }
 
@@ -221,8 +221,8 @@ impl LeaderTracker {
         acknowledged.is_some_and(|ago| ago < limit)
     }
 
-    /// Whether there is a leader, as far as this member knows: one that was heard from within two election timeouts, or, if this member leads,
-    /// that a quorum has answered. [`leader`](Self::leader) keeps the old leader's id until another is elected.
+    /// Whether there is a live leader: it was heard from within two election timeouts or, if this member leads, a quorum has responded
+    /// within that time. [`leader`](Self::leader) keeps the old leader's id until another is elected.
     pub fn has_leader(&self) -> bool {
         let recent = 2 * self.election_timeout;
         if self.is_sole_voter() {
@@ -240,7 +240,7 @@ impl LeaderTracker {
         (*lock(&self.heard)).max(transferred)
     }
 
-    /// Notes that the leader has sent something.
+    /// Records a message from the leader.
     pub(super) fn hear_leader(&self) {
         *lock(&self.heard) = Some(Instant::now());
     }
@@ -257,7 +257,7 @@ impl LeaderTracker {
 
     // ---- Changes
 
-    /// Follows Raft.
+    /// Updates the tracker from Raft's metrics.
     pub(super) fn update(&self, now: &RaftMetrics<TypeConfig>) {
         self.term.store(now.current_term, Ordering::Relaxed);
         let leader = now.current_leader.unwrap_or(0);
@@ -284,15 +284,15 @@ impl LeaderTracker {
         self.role.send_if_modified(|before| std::mem::replace(before, role) != role);
         let decides_alone = votes_alone && now.state == ServerState::Leader && has_applied_own_term(now);
         let is_adding = || self.adding_voters.load(Ordering::SeqCst) > 0;
-        // In one order with `adding_voters`, which writes and reads the two the other way round.
+        // Sequentially consistent with `adding_voters`, which accesses the two atomics in the opposite order.
         self.is_sole_voter.store(decides_alone && !is_adding(), Ordering::SeqCst);
         if is_adding() {
-            // The change has begun since the first look, on another thread.
+            // Another thread began a change after the first check.
             self.is_sole_voter.store(false, Ordering::SeqCst);
         }
     }
 
-    /// To be called before another voter is added, and held until that is committed or given up.
+    /// Call before adding a voter, and hold the guard until the change is committed or abandoned.
     pub(super) fn adding_voters(&self) -> AddingVoters<'_> {
         self.adding_voters.fetch_add(1, Ordering::SeqCst);
         self.is_sole_voter.store(false, Ordering::SeqCst);
@@ -308,19 +308,19 @@ impl LeaderTracker {
         *lock(&self.transferring) = Some((self.term(), to));
     }
 
-    /// Returns when another member leads, or none.
+    /// Waits until the leader changes or becomes unknown.
     pub(super) async fn changed(&self) {
         self.leader_changed.notified().await;
     }
 
-    /// Returns when a member is not the leader any more, as far as this one knows.
+    /// Waits until this member no longer regards `leader` as the leader.
     pub(super) async fn until_deposed(&self, leader: u64) {
         let mut metrics = self.raft.metrics();
-        // Not by `leader()`: that may be updated only after this has looked, and then nothing changes for long.
+        // Not `leader()`: it may be updated only after this check, and the next change of the metrics may be long in coming.
         while metrics.borrow_and_update().current_leader == Some(leader) && metrics.changed().await.is_ok() {}
     }
 
-    // ---- What a leader knows of the others
+    // ---- The leader's view of other members
 
     /// The last instant at which this member is known to have led in a term: a quorum has acknowledged messages that were sent since.
     ///
@@ -330,7 +330,7 @@ impl LeaderTracker {
         newest_of_quorum(now.membership_config.membership().get_joint_config(), sent)
     }
 
-    /// When this leader last heard from a member; from itself always now.
+    /// When this leader last heard from a member. Its contact with itself is always current.
     pub(super) fn contact(&self, now: &RaftMetrics<TypeConfig>, id: u64) -> Contact {
         if id == self.id {
             return Contact { recent: true, ago: Some(Duration::ZERO) };
@@ -340,7 +340,7 @@ impl LeaderTracker {
     }
 }
 
-/// Up to which entry a member is known to have the leader's log.
+/// The highest log index known to be replicated to a member.
 pub(super) fn matched(now: &RaftMetrics<TypeConfig>, id: u64) -> u64 {
     now.replication.as_ref().and_then(|all| all.get(&id)).and_then(|matched| matched.as_ref()).map_or(0, |at| at.index)
 }
@@ -359,14 +359,14 @@ mod tests {
     }
 
     #[test]
-    fn a_quorum_is_one_of_each_set() {
+    fn quorum_needs_majority_of_each_set() {
         let is = |up: &[u64], sets: &[&[u64]]| {
             let sets: Vec<BTreeSet<u64>> = sets.iter().map(|set| set.iter().copied().collect()).collect();
             is_quorum(&up.iter().copied().collect(), &sets)
         };
         assert!(is(&[1], &[&[1]]) && is(&[1, 2], &[&[1, 2, 3]]) && is(&[1, 2, 3], &[&[1, 2, 3, 4]]));
         assert!(!is(&[1], &[&[1, 2]]) && !is(&[1], &[&[1, 2, 3]]) && !is(&[1, 2], &[&[1, 2, 3, 4]]));
-        // A learner is no voter, and both sets of a joint membership count.
+        // Learners do not count, and both sets of a joint membership do.
         assert!(!is(&[1, 9], &[&[1, 2, 3]]));
         assert!(is(&[1, 2, 4], &[&[1, 2, 3], &[1, 2, 4]]) && !is(&[1, 3], &[&[1, 2, 3], &[1, 2, 4]]));
     }

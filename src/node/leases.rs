@@ -1,7 +1,7 @@
-//! Leases: renewed and read where they expire, which is at the leader, and revoked there once they have expired.
+//! Lease renewal, TTL queries and expiry, all of which happen at the leader.
 //!
-//! Every member has all leases; only the leader's [`Lessor`](crate::lease::Lessor) counts time. Renewals are no part of the log. Those of
-//! another member's clients are gathered there and sent to the leader, as commands are.
+//! Every member stores all leases, but only the leader's [`Lessor`](crate::lease::Lessor) tracks time. Renewals are not written to the log.
+//! Followers batch their clients' renewals and forward them to the leader, as they do with commands.
 //!
 //! ```text
 //! keep-alive of 7, 8 at b:   b --Renew [7, 8]--> a (leads): TTLs 60, 0 (no such lease)
@@ -11,8 +11,8 @@
 //! # Invariants
 //! - A leader that may have been deposed renews nothing: the next leader may let the lease expire.
 //! - Leases do not age while there is no quorum: a leader that regains one postpones their expiry by the gap.
-//! - An expiry, and the remaining time of long leases, is applied only in the term in which the leader has found it: another leader may have
-//!   renewed the lease since.
+//! - Expiries, and checkpoints of the remaining time of long leases, are applied only in the term in which the leader determined them:
+//!   another leader may have renewed the lease since.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -37,36 +37,37 @@ use crate::proto::internal::{Command, LeaseCheckpoints, LeaseExpiry};
 use crate::proto::peer::{RenewRequest, RenewResponse, TimeToLiveRequest, TimeToLiveResponse};
 use crate::raft::TypeConfig;
 
-/// Leases beyond which grants are refused with `database space exceeded`: the quota does not count leases, and each takes some 700 bytes of memory.
+/// Maximum number of leases; further grants fail with `database space exceeded`. The quota does not count leases, and each takes about 700
+/// bytes of memory.
 const LEASES_MAX: usize = if cfg!(test) { 100 } else { 4_000_000 };
 
-/// Leases revoked at once. The other expired ones wait until these are gone.
+/// Maximum number of leases revoked at once. Other expired leases wait for the next round.
 const REVOKE_MAX: usize = 1000;
 
-/// How long a renewal waits before it looks again whether an expired lease was revoked.
+/// How often a renewal polls whether an expired lease has been revoked.
 const EXPIRED_RETRY: Duration = Duration::from_millis(50);
 
-/// How long a quarantined member waits before it looks again.
-const QUARANTINE_LOOK: Duration = Duration::from_millis(500);
+/// How often the expiry task polls whether the quarantine has been lifted.
+const QUARANTINE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Renewals for the leader: as many wait as there are streams of them, and a message takes 4096.
+/// Limits for forwarded renewals: the queue is bounded by the number of keep-alive streams, and a message holds up to 4096.
 const RENEWALS: BatchLimits = BatchLimits { queue_len: usize::MAX, queue_bytes: 0, batch_len: 4096, batch_size: 0, in_flight: 1 };
 
-/// The answer to a renewal among many that has to be asked for alone.
-const ASK_ALONE: i64 = -1;
+/// In a batch response, marks a renewal that must be retried on its own.
+const RETRY_ALONE: i64 = -1;
 
-/// See the module's head.
+/// Renews leases, reports their remaining time, and revokes them when they expire.
 pub(crate) struct LeaseKeeper {
     ctx: Arc<MemberContext>,
     leader: Arc<LeaderClient>,
     queue: Arc<ProposalQueue>,
     proposer: Arc<Proposer>,
     renewals: Batcher<i64, i64>,
-    /// The term in which this member's lessor counts time; 0 when it does not. Changed with the lessor locked.
+    /// The term in which this member's lessor tracks time, or 0. Changed only with the lessor locked.
     term: AtomicU64,
     /// When the newest message that a quorum has acknowledged in that term was sent.
     confirmed: watch::Sender<Option<Instant>>,
-    /// Begins at a random number with each start.
+    /// Starts at a random number on each startup.
     next_id: OnceLock<AtomicU64>,
     refusals: LogLimiter,
 }
@@ -91,7 +92,7 @@ impl LeaseKeeper {
         })
     }
 
-    /// Has the lessor count time while this member leads.
+    /// Promotes the lessor while this member leads, and demotes it otherwise.
     pub(super) fn update(&self, now: &RaftMetrics<TypeConfig>) {
         let before = self.term.load(Ordering::Relaxed);
         let leads = now.state == ServerState::Leader && (has_applied_own_term(now) || before == now.current_term);
@@ -106,11 +107,11 @@ impl LeaseKeeper {
         self.confirmed.send_if_modified(|before| std::mem::replace(before, confirmed) != confirmed);
     }
 
-    /// Has the lessor count time from now, in a term; or not at all, for term 0.
+    /// Restarts the lease clocks for a term, or stops them if `term` is 0.
     fn restart_clocks(&self, term: u64) {
         let mut lessor = lock(&self.ctx.machine.lessor);
         if term != 0 {
-            // Also after an earlier term of its own: leaders of terms between them, which were not seen here, may have renewed leases.
+            // Even if this member led before: leaders of intervening terms, unseen here, may have renewed leases.
             lessor.promote(self.ctx.machine.now(), self.ctx.options.election_timeout);
             self.ctx.machine.leases_changed.notify_one();
         } else {
@@ -126,7 +127,7 @@ impl LeaseKeeper {
             || (self.ctx.leadership.transferring_to().is_none() && self.confirmed.borrow().is_some_and(is_recent))
     }
 
-    /// Waits until [`is_confirmed`](Self::is_confirmed) holds, as it does a round trip later. Returns false if this member stops leading.
+    /// Waits until [`is_confirmed`](Self::is_confirmed) holds, normally one round trip. Returns false if this member stops leading.
     async fn confirm(&self, asked: Instant) -> bool {
         let mut changes = self.confirmed.subscribe();
         while self.term.load(Ordering::Relaxed) != 0 && self.ctx.leadership.transferring_to().is_none() {
@@ -153,9 +154,9 @@ impl LeaseKeeper {
                 Ok(Renewal::Renewed { .. }) => {
                     let checkpoint = LeaseCheckpoint { id, remaining_ttl: 0 };
                     self.proposer.propose(Op::LeaseCheckpoint(checkpoint)).await?;
-                    // Once more: another leader may have begun meanwhile, and counted from what was left then.
+                    // Renew again: a new leader may have taken over meanwhile and started from the old checkpoint.
                 }
-                // It will be revoked; or this member may have been deposed without having heard of it.
+                // The lease is about to be revoked, or this member may have been deposed without knowing it.
                 Ok(Renewal::Expired) | Err(ApplyError::TimeoutLeaderFail) => self.ctx.pause(EXPIRED_RETRY).await?,
                 Err(ApplyError::LeaseNotFound) => return Ok(0),
                 Err(ApplyError::NotLeader) => match self.renew_at_leader(id).await {
@@ -186,20 +187,20 @@ impl LeaseKeeper {
         renewal
     }
 
-    /// Has another member renew a lease, as the leader. None: try again.
+    /// Forwards a renewal to the leader. `None` means retry.
     async fn renew_at_leader(&self, id: i64) -> Option<i64> {
         let wait = self.renewals.push(id, 0, None).ok()?;
         match self.ctx.within(self.ctx.request_timeout(), wait).await.ok()?.ok()? {
-            ASK_ALONE => self.ask_leader(RenewRequest { id, ids: Vec::new() }).await.map(|answer| answer.ttl),
+            RETRY_ALONE => self.ask_leader(RenewRequest { id, ids: Vec::new() }).await.map(|answer| answer.ttl),
             ttl => Some(ttl),
         }
     }
 
-    /// Sends renewals to the leader, all that wait at a time.
+    /// Sends queued renewals to the leader in batches.
     pub(super) async fn forward_renewals(self: Arc<Self>) {
         while let Some((batch, _in_flight)) = self.renewals.next().await {
             let (ids, callers): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
-            // Callers who get no answer try again.
+            // Callers that get no response retry.
             let Some(answer) = self.ask_leader(RenewRequest { id: 0, ids }).await else { continue };
             answer_all(callers.into_iter().zip(answer.ttls));
         }
@@ -232,7 +233,7 @@ impl LeaseKeeper {
         }
     }
 
-    /// The same, if this member certainly leads.
+    /// Like [`remaining`](Self::remaining), but `None` unless this member certainly leads.
     fn remaining_here(&self, id: i64, asked: Instant) -> Option<i64> {
         let lessor = lock(&self.ctx.machine.lessor);
         let leads = lessor.is_primary() && self.is_confirmed(asked);
@@ -253,7 +254,7 @@ impl LeaseKeeper {
         let ttls = request.ids.iter().map(|id| match self.try_renew(*id, asked) {
             Ok(Renewal::Renewed { ttl, clear_checkpoint: false }) => ttl,
             Err(ApplyError::LeaseNotFound) => 0,
-            _ => ASK_ALONE,
+            _ => RETRY_ALONE,
         });
         Ok(RenewResponse { ttls: ttls.collect(), ..RenewResponse::default() })
     }
@@ -265,7 +266,7 @@ impl LeaseKeeper {
         Ok(TimeToLiveResponse { remaining: remaining.unwrap_or(-1), not_leader: remaining.is_none() })
     }
 
-    /// Refuses a grant at [`LEASES_MAX`]. Grants that are under way may exceed it.
+    /// Rejects a grant at [`LEASES_MAX`]. In-flight grants may exceed the limit.
     pub(super) fn check_room(&self) -> Result<(), ApplyError> {
         if lock(&self.ctx.machine.lessor).len() < LEASES_MAX {
             return Ok(());
@@ -276,8 +277,8 @@ impl LeaseKeeper {
         Err(ApplyError::NoSpace)
     }
 
-    /// An id for a new lease: positive, so that it prints alike everywhere. As in etcd a member's ids ascend, so leases that are granted together
-    /// are stored together.
+    /// Returns an id for a new lease. It is positive, so that it prints the same everywhere. As in etcd, a member's ids ascend, so leases
+    /// granted together are stored together.
     pub(super) fn unused_id(&self) -> i64 {
         let next = self.next_id.get_or_init(|| AtomicU64::new(environment::random()));
         loop {
@@ -300,14 +301,14 @@ impl LeaseKeeper {
             };
             let wait = next.map_or(Duration::from_secs(3600), |at| at.saturating_sub(machine.now()));
             if wait.is_zero() {
-                // No timer, which each grant would start anew: leases end however fast others are granted.
+                // No timer here: each grant would restart it, and a steady flow of grants would prevent expiry.
                 tokio::task::yield_now().await;
             } else if tokio::time::timeout(wait, machine.leases_changed.notified()).await.is_ok() {
                 continue;
             }
             if self.ctx.is_quarantined() {
-                // Its leases may be wrong, too.
-                tokio::time::sleep(QUARANTINE_LOOK).await;
+                // This member's leases may be corrupt too.
+                tokio::time::sleep(QUARANTINE_POLL_INTERVAL).await;
                 continue;
             }
             // Without a quorum no renewal could have arrived.
@@ -321,8 +322,8 @@ impl LeaseKeeper {
                 let expired = lessor.expired(now, REVOKE_MAX);
                 let checkpoints = lessor.checkpoints_due(now).into_iter().map(|(id, remaining_ttl)| LeaseCheckpoint { id, remaining_ttl });
                 let checkpoints: Vec<_> = checkpoints.collect();
-                // Queued before any of these leases can be renewed, for a renewal undoes this. Checkpoints that find no room are due again
-                // after another interval.
+                // Queued before any of these leases can be renewed, because a renewal undoes the checkpoint. If the queue is full, the
+                // checkpoints are due again after another interval.
                 let op = (!checkpoints.is_empty()).then_some(Op::LeaseCheckpoints(LeaseCheckpoints { term, checkpoints }));
                 let stored = op.and_then(|op| self.queue.try_enqueue(Command { id: 0, op: Some(op), ..Command::default() }).ok());
                 (expired, stored, term)
@@ -331,10 +332,10 @@ impl LeaseKeeper {
                 && let Err(err) = self.queue.outcome(stored, self.ctx.deadline()).await
                 && !matches!(err, Error::Apply(ApplyError::NotLeader))
             {
-                tracing::warn!(error = %err, "storing the remaining time of leases");
+                tracing::warn!(error = %err, "failed to checkpoint the remaining time of leases");
             }
-            // Together, so that they become one entry, and thus one sync. By this member in this term, or not at all: a leader of another term
-            // may have renewed them, and a queued command may get into an entry of a later term in which this member leads again.
+            // Proposed together, so that they share one entry and one sync. They apply only in this term: a leader of another term may have
+            // renewed the leases, and a queued command may end up in a later term in which this member leads again.
             let revoked = expired.into_iter().map(|id| {
                 let op = Some(Op::LeaseExpiry(LeaseExpiry { id, term }));
                 self.queue.propose(Command { id: 0, op, ..Command::default() }, self.ctx.deadline())
@@ -344,7 +345,7 @@ impl LeaseKeeper {
                     Ok(_) => self.ctx.counters().leases_expired.inc(),
                     Err(Error::Apply(ApplyError::LeaseNotFound | ApplyError::NotLeader)) => {}
                     // The lessor reports it again.
-                    Err(err) => tracing::warn!(error = %err, "revoking an expired lease"),
+                    Err(err) => tracing::warn!(error = %err, "failed to revoke an expired lease"),
                 }
             }
         }
@@ -356,7 +357,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn grants_are_refused_at_the_limit_until_a_lease_ends() {
+    async fn grants_fail_at_limit_until_lease_is_revoked() {
         let dir = tempfile::tempdir().unwrap();
         let (data_dir, listen_client_urls, listen_peer_urls) = (Some(dir.path().join("data")), Vec::new(), Vec::new());
         let server =

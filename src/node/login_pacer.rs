@@ -1,24 +1,24 @@
-//! Spreads logins out while other clients write.
+//! Rate-limits logins while other clients write.
 //!
-//! A password that was verified lately costs nothing to verify again, so clients that log in before each request can fill the log with
-//! thousands of logins a second, and every write waits behind them.
+//! Verifying a recently verified password is free, so clients that log in before each request can fill the log with thousands of logins per
+//! second, which delays every write.
 //!
 //! ```text
-//! the revision has changed since the last login     wait for PAUSE, one login after the other
-//! it has not                                        go on at once
+//! the revision has changed since the last login     wait for PAUSE, one login at a time
+//! it has not                                        proceed immediately
 //! ```
 
 use std::time::Duration;
 
 use tokio::sync::Mutex;
 
-/// Between two logins while the store is written.
+/// The delay between two logins while the store is being written.
 const PAUSE: Duration = Duration::from_millis(2);
 
-/// No login waits longer, however many are before it. Clients give up after two seconds.
+/// The maximum delay of a login, however long the queue. Clients time out after two seconds.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// See the module's head.
+/// Spaces out logins while the store is being written.
 #[derive(Default)]
 pub(super) struct LoginPacer {
     /// The revision at the last login's turn.
@@ -33,7 +33,7 @@ impl LoginPacer {
                 tokio::time::sleep(PAUSE).await;
             }
         };
-        // Too late is a turn, too.
+        // On timeout, the login proceeds anyway.
         let _ = tokio::time::timeout(WAIT_MAX, turn).await;
     }
 }
@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn logins_wait_only_beside_writes_and_not_for_long() {
+    async fn logins_are_delayed_only_during_writes_and_up_to_limit() {
         for (logins, writes_per_ms, took) in [(100, 0, PAUSE), (100, 1, 100 * PAUSE), (5000, 1, WAIT_MAX)] {
             let (pacer, began) = (LoginPacer::default(), Instant::now());
             let revision = || 1 + writes_per_ms * began.elapsed().as_millis() as i64;

@@ -40,7 +40,7 @@ impl LostEntries {
         lock(&self.required).is_some()
     }
 
-    /// Records that the log lacks an acknowledged entry. The leader forgets the acknowledgement when it gets the reply, so this comes first.
+    /// Records that the log lacks an acknowledged entry. Must precede the reply, on which the leader forgets the acknowledgement.
     pub async fn record(&self, acknowledged: LogId) -> Result<()> {
         let _file = self.file.lock().await;
         let required = {

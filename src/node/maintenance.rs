@@ -1,14 +1,14 @@
-//! Keeps the storage within its bounds: the space quota, compaction of old revisions, and the log's purge.
+//! Bounds storage use: the space quota, compaction of old revisions, and log purging.
 //!
 //! ```text
-//! put beyond the quota     ->  alarm NOSPACE for this member, put refused       every member refuses puts
-//! compaction, deletions    ->  less in use than then, and at most 90 %           the leader disarms alarms that quotas have raised
-//! state durable up to 900  ->  log purged up to 900 - `snapshot-catchup-entries`, but not while a member is sent a snapshot
+//! put over the quota       ->  NOSPACE alarm for this member, put rejected      every member rejects puts
+//! compaction, deletions    ->  usage below that at the alarm, and at most 90 %  the leader disarms alarms raised by quotas
+//! state durable up to 900  ->  log purged up to 900 - `snapshot-catchup-entries`, except during a snapshot transfer
 //! ```
 //!
 //! # Invariants
-//! - Requests that free space are never refused for the lack of it.
-//! - An alarm that a client has raised is disarmed by clients alone.
+//! - Requests that free space are never rejected for lack of space.
+//! - An alarm raised by a client is disarmed only by a client.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -32,25 +32,25 @@ use crate::proto::internal::command::Op;
 use crate::raft::Reply;
 use crate::raft::apply::BY_QUOTA;
 
-/// How often the space in use, the log and openraft are looked at.
-const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+/// How often space usage, the log and openraft are polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A quota's alarm is disarmed when no more than this part of the quota is in use, in percent, and less than when it was raised: a large request
-/// may have been refused while there was more room than that.
+/// A quota alarm is disarmed when usage is at most this percentage of the quota, and lower than when the alarm was raised: a large request
+/// may have been rejected at a usage below this percentage.
 const DISARM_PERCENT: u64 = 90;
 
-/// What a put costs against the quota beside its key and value, as in etcd.
+/// The quota cost of a put in addition to its key and value, as in etcd.
 const PUT_OVERHEAD: u64 = 256;
 
-/// Bytes of log up to which it is kept whole for members that are being sent a snapshot. Beyond it, or when the disk is full, it is purged all
-/// the same, and they may need another snapshot.
+/// Maximum bytes of log retained for members that are receiving a snapshot. Beyond it, or when the disk is full, the log is purged anyway,
+/// and they may need another snapshot.
 const LOG_KEPT_BYTES: u64 = 4 << 30;
 
-/// Log on disk beyond which fewer entries are kept for members that lag than `snapshot-catchup-entries` asks for: an entry is as large as the
-/// batch of requests in it.
+/// Log size above which fewer than `snapshot-catchup-entries` entries are kept for lagging members. An entry holds a whole batch of
+/// requests, so it can be large.
 const LOG_LAG_BYTES: u64 = 512 << 20;
 
-/// See the module's head.
+/// Enforces the space quota, compacts the history and purges the log.
 pub(super) struct Maintenance {
     pub ctx: Arc<MemberContext>,
     pub proposer: Arc<Proposer>,
@@ -61,8 +61,8 @@ pub(super) struct Maintenance {
 impl Maintenance {
     // ---- The space quota
 
-    /// Refuses a request that needs space while there is none. If it is the first beyond the quota, the returned future raises the alarm before
-    /// it refuses.
+    /// Rejects a request that needs space if there is none. For the first request over the quota, returns a future that raises the alarm
+    /// and then fails.
     pub fn check_space(&self, cost: u64) -> Result<Option<BoxFuture<'_, Result<Reply>>>> {
         self.ctx.check_not_corrupt()?;
         if self.ctx.machine.has_alarm(AlarmType::Nospace) || self.fitness.is_disk_full() {
@@ -85,24 +85,24 @@ impl Maintenance {
         self.proposer.propose_command(Command { id: BY_QUOTA, op: Some(Op::Alarm(request)), in_use, ..Command::default() }).await
     }
 
-    /// As the leader, disarms the quotas' alarms when there is room again.
+    /// As the leader, disarms quota alarms once space is available again.
     pub async fn disarm_alarms(self: Arc<Self>) {
         loop {
             while !self.ctx.machine.has_alarm(AlarmType::Nospace) {
                 self.ctx.machine.alarms_changed.notified().await;
             }
-            sleep(LOOK_INTERVAL).await;
+            sleep(POLL_INTERVAL).await;
             let has_room = |quota| self.ctx.store().history().live_bytes() <= quota / 100 * DISARM_PERCENT;
             if !self.ctx.leadership.is_leader() || !self.ctx.options.quota_bytes.is_none_or(has_room) {
                 continue;
             }
-            // Of all members: they hold the same, and some may have been removed.
+            // Covers all members: they store the same data, and some may have been removed.
             for member_id in self.ctx.machine.freed_by_quota() {
                 let disarmed = self.propose_alarm(member_id, AlarmAction::Deactivate, None).await;
                 let member = format_args!("{member_id:x}");
                 match disarmed {
                     Ok(_) => tracing::info!(%member, "there is room within the space quota again: disarmed the NOSPACE alarm"),
-                    Err(err) => tracing::warn!(%member, error = %err, "disarming the NOSPACE alarm"),
+                    Err(err) => tracing::warn!(%member, error = %err, "failed to disarm the NOSPACE alarm"),
                 }
             }
         }
@@ -116,10 +116,10 @@ impl Maintenance {
         let outcome = self.proposer.propose(Op::Compaction(request)).await;
         self.background.wake();
         if physical && matches!(outcome, Ok(_) | Err(Error::Apply(ApplyError::Compacted))) {
-            // As etcd does, also for an earlier compaction that includes this one.
+            // As in etcd, also wait for an earlier compaction that covers this one.
             let mut done = self.background.compacted();
             let wanted = revision.min(self.ctx.store().revisions().1);
-            // However long it takes, for the client has its own limit; but not until another client has ended its read.
+            // No time limit, because the client has its own deadline. But give up if another client's read holds back the compaction.
             loop {
                 match self.ctx.within(self.ctx.request_timeout(), done.wait_for(|done| *done >= wanted)).await {
                     Ok(_) => break,
@@ -133,7 +133,7 @@ impl Maintenance {
 
     /// As the leader, compacts old revisions as configured.
     pub async fn compact_automatically(self: Arc<Self>, auto: AutoCompaction) {
-        // As often as etcd: by revision every five minutes, by time every tenth of it, at most hourly.
+        // etcd's intervals: five minutes in revision mode; a tenth of the period, at most six minutes, in periodic mode.
         let every = match auto {
             AutoCompaction::Revision(_) => Duration::from_secs(300),
             AutoCompaction::Periodic(period) => (period.min(Duration::from_secs(3600)) / 10).max(Duration::from_millis(100)),
@@ -161,34 +161,34 @@ impl Maintenance {
 
     // ---- The log
 
-    /// Has openraft purge the log below the durable state, as that advances. While a member is sent a snapshot, and for a while after, nothing is
-    /// purged, for it will need the entries written meanwhile. Otherwise, if there are other members, as many entries are kept for those that lag as
-    /// the configuration says, and [`LOG_LAG_BYTES`] allow; a member that lags more is sent a snapshot.
+    /// Purges the log below the durable state as that advances. Nothing is purged during a snapshot transfer and for a while after it,
+    /// because the receiver will need the entries written meanwhile. Otherwise, if there are other members, the configured number of
+    /// entries is kept for lagging members, within [`LOG_LAG_BYTES`]; a member that lags further is sent a snapshot.
     pub async fn purge_log(self: Arc<Self>, mut durable: watch::Receiver<u64>) {
         let (ctx, raft, wal) = (&self.ctx, &self.ctx.raft, &self.ctx.wal);
         if *durable.borrow() > 0 {
-            // It was reported before this task began.
+            // The index was reported before this task started.
             durable.mark_changed();
         }
         let mut keep = ctx.options.catchup_entries;
         while durable.changed().await.is_ok() {
             while ctx.machine.transfers.need_log() && !wal.space_low() && wal.metrics().disk_bytes < LOG_KEPT_BYTES {
-                sleep(LOOK_INTERVAL).await;
+                sleep(POLL_INTERVAL).await;
             }
             let index = *durable.borrow_and_update();
             tracing::debug!(index, "the state is durable, the log below it may be purged");
             if let Err(err) = raft.trigger().snapshot().await {
-                tracing::warn!(error = %err, "reporting the durable state to openraft");
+                tracing::warn!(error = %err, "failed to report the durable state to openraft");
                 continue;
             }
-            // Entries that openraft does not take for durable in time are purged with the next ones.
-            let wait = raft.wait(Some(LOOK_INTERVAL));
+            // If openraft does not register the durable state in time, these entries are purged in the next round.
+            let wait = raft.wait(Some(POLL_INTERVAL));
             let _ = wait.metrics(|now| now.snapshot.is_some_and(|id| id.index >= index), "openraft knows the durable state").await;
             let most = if ctx.leadership.has_peers() { ctx.options.catchup_entries } else { 0 };
             keep = if wal.space_low() {
                 0
             } else if wal.metrics().disk_bytes > LOG_LAG_BYTES {
-                // Entries differ in size by much: how many fit is found by halving, and by doubling while there is room.
+                // Entry sizes vary widely, so halve the count while the log is too large, and double it otherwise.
                 keep.min(most) / 2
             } else {
                 keep.saturating_mul(2).saturating_add(1).min(most)
@@ -196,18 +196,18 @@ impl Maintenance {
             if index > keep
                 && let Err(err) = raft.trigger().purge_log(index - keep).await
             {
-                tracing::warn!(error = %err, "purging the log");
+                tracing::warn!(error = %err, "failed to purge the Raft log");
             }
         }
     }
 }
 
-/// What a put costs against the quota.
+/// The quota cost of a put.
 pub(super) fn put_cost(put: &PutRequest) -> u64 {
     PUT_OVERHEAD + put.key.len() as u64 + put.value.len() as u64
 }
 
-/// What a transaction costs against it; 0 if it puts nothing.
+/// The quota cost of a transaction; 0 if it has no puts.
 pub(super) fn txn_cost(txn: &TxnRequest) -> u64 {
     costlier_branch(txn, &|op| if let Request::RequestPut(put) = op { put_cost(put) as usize } else { 0 }) as u64
 }

@@ -1,20 +1,20 @@
-//! The members of the cluster: the [list](directory) of them, and changes.
+//! Cluster membership: the [member list](directory) and changes to it.
 //!
-//! Any member takes a change from its client and sends it to the leader, which checks it as etcd does and makes it one entry of the log. A change
-//! moves one member, or one group of servers; it begins when the one before is committed.
+//! Any member accepts a change from a client and forwards it to the leader, which validates it as etcd does and appends it as one log
+//! entry. A change affects one member or one group of servers, and starts only after the previous change is committed.
 //!
 //! ```text
 //! add d (learner)     ->  Raft: learner          promote d  ->  Raft: voter, if d has the log
-//! add d               ->  Raft: learner; clients see the voter that it becomes by itself as soon as it has the log
-//! remove d            ->  Raft: gone, its id for good; d learns it from the others, and stops
-//! add servers d, e    ->  Raft: learners, and by themselves voters in one change: see `promotion`
+//! add d               ->  Raft: learner, promoted automatically once it has the log; clients see a voter from the start
+//! remove d            ->  Raft: removed, and its id is never reused; d learns this from the others, and stops
+//! add servers d, e    ->  Raft: learners, promoted automatically in one change: see `promotion`
 //! ```
 //!
 //! # Invariants
-//! - A voter counts for the quorum only once it has (nearly) all of the log: one that never starts, or was given wrong URLs, costs nothing.
-//!   etcd counts it at once; its checks are kept, for they are about the members as clients see them.
-//! - A change that the leader has refused, or has not received, was not made. The outcome is reported as unknown only when it is.
-//! - Without a leader a change waits for one only while [a quorum is up](quorum). Otherwise it is refused at once.
+//! - A voter counts towards the quorum only once it has (nearly) the whole log, so a member that never starts or has wrong URLs does no
+//!   harm. etcd counts it immediately; etcd's checks are kept, because they concern the members as clients see them.
+//! - A change that the leader rejected or never received was not made. The outcome is reported as unknown only if it really is.
+//! - Without a leader, a change waits only while [a quorum is up](quorum). Otherwise it is rejected immediately.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -47,36 +47,36 @@ mod plan;
 pub(crate) mod promotion;
 mod quorum;
 
-/// Ids that are derived for an added member, of one second each, before it gets a random one.
+/// How many derived ids (one per second of the timestamp) are tried for an added member before a random one is used.
 const ADDED_ID_TRIES: usize = 1000;
 
-/// See the module's head.
+/// Lists the cluster's members and executes membership changes.
 pub(crate) struct ClusterMembership {
     ctx: Arc<MemberContext>,
     leader: Arc<LeaderClient>,
     reads: Arc<ReadIndex>,
     proposer: Arc<Proposer>,
     one_change: Mutex<()>,
-    /// How long an added server may make no progress before it is removed again. Unset: for ever.
+    /// How long an added server may make no progress before it is removed again. Unlimited if unset.
     promotion_timeout: OnceLock<Duration>,
 }
 
-/// How long a promotion waits for a learner that is not known to have the log. Clients give up after five seconds, and should learn why.
+/// How long a promotion waits for a learner to catch up. Clients time out after five seconds, and should get the reason first.
 const LEARNER_WAIT: Duration = Duration::from_secs(1);
 
-/// How the leader hears from the voters.
+/// The leader's contact with each voter.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct VoterContact {
     pub term: u64,
-    /// The membership is being changed, or a learner will be promoted by itself.
+    /// A membership change is in progress, or a learner is awaiting automatic promotion.
     pub is_changing: bool,
-    /// Of each voter, by its id.
+    /// Keyed by member id.
     pub voters: BTreeMap<u64, Contact>,
 }
 
-/// What came of appending a change.
+/// The outcome of appending a change.
 enum Appended {
-    /// Applied, with this entry.
+    /// Applied at this log index.
     Done(u64),
     /// Nothing was appended: the membership that it was planned for has changed, or is not committed yet.
     Again,
@@ -115,16 +115,16 @@ impl ClusterMembership {
         self.change(Change::Promote(id)).await.map(drop)
     }
 
-    /// Adds servers, which are [promoted](promotion) together. Returns when they are learners, and this member has applied that.
+    /// Adds servers, which are [promoted](promotion) together. Returns once they are learners and this member has applied that.
     ///
     /// # Errors
-    /// `Ineligible`, and then nothing was changed; those of any membership change.
+    /// `Ineligible`, in which case nothing was changed, and the errors of any membership change.
     pub async fn add_servers(&self, servers: Enlist) -> Result<()> {
         self.change(Change::Enlist(servers)).await.map(drop)
     }
 
-    /// As [`add_servers`](Self::add_servers), by the leader of this term alone: the next leader has its own view of which members are dead. Returns
-    /// whether this member was still that leader; if not, nothing was changed.
+    /// Like [`add_servers`](Self::add_servers), but only while this member leads in `term`: the next leader has its own view of which
+    /// members are dead. Returns whether this member was still that leader; if not, nothing was changed.
     ///
     /// # Errors
     /// As `add_servers`.
@@ -137,12 +137,12 @@ impl ClusterMembership {
         }
     }
 
-    /// Has added servers removed again that make no progress for so long, whenever this member leads.
+    /// Sets how long an added server may make no progress before this member, as the leader, removes it again.
     pub fn set_promotion_timeout(&self, timeout: Duration) {
         let _ = self.promotion_timeout.set(timeout);
     }
 
-    /// How this member hears from the voters, if it leads.
+    /// This member's contact with the voters, if it leads.
     pub fn voter_contact(&self) -> Option<VoterContact> {
         let metrics = self.ctx.raft.metrics();
         let now = metrics.borrow_watched();
@@ -155,25 +155,25 @@ impl ClusterMembership {
         Some(VoterContact { term: now.current_term, is_changing: !is_committed || promotion::is_changing(membership), voters })
     }
 
-    /// Returns when this member is a learner, or is none, whichever is asked for.
+    /// Waits until this member's learner status equals `wanted`.
     pub async fn until_learner_is(&self, wanted: bool) {
         let mut metrics = self.ctx.raft.metrics();
         while is_learner(metrics.borrow_and_update().membership_config.membership(), self.ctx.id()) != wanted {
             if metrics.changed().await.is_err() {
-                // Raft has ended, and nothing changes any more.
+                // Raft has stopped, so the status will never change.
                 std::future::pending::<()>().await;
             }
         }
     }
 
-    /// Has the leader make a change, and waits until this member has applied it, too.
+    /// Submits a change to the leader, and waits until this member has applied it too.
     async fn change(&self, change: Change) -> Result<u64> {
         self.ctx.check_running()?;
         self.ctx.leadership.check_voter()?;
         // Before it adds servers, the leader waits for contact.
         let timeouts = if matches!(change, Change::Enlist(_)) { promotion::DEAD_TIMEOUTS } else { 0 };
         let (deadline, mut pause) = (self.ctx.deadline() + timeouts * self.ctx.options.election_timeout, LEADER_RETRY);
-        // Servers are added under conditions of their own.
+        // Adding servers has its own checks.
         let is_strict = self.ctx.options.strict_reconfig && !matches!(change, Change::Enlist(_));
         let mut has_leader = self.ctx.leadership.has_leader();
         loop {
@@ -220,7 +220,7 @@ impl ClusterMembership {
 
     /// Makes a change as the leader, for a client of any member.
     pub async fn serve_change(&self, request: ChangeRequest) -> Result<ChangeResponse> {
-        let change = request.change.ok_or_else(|| Error::Failed("a request for a membership change without a change".into()))?;
+        let change = request.change.ok_or_else(|| Error::Failed("the membership change request contains no change".into()))?;
         self.ctx.check_running()?;
         let sent = if self.ctx.leadership.is_leader() {
             self.change_as_leader(&change, self.ctx.leadership.term()).await
@@ -240,7 +240,7 @@ impl ClusterMembership {
 
     // ---- As the leader
 
-    /// Makes a change. Servers are added by the leader of this term alone. Returns the entry's index, and the id of the member.
+    /// Executes a change. Servers are added only while this member leads in `term`. Returns the entry's index and the member's id.
     async fn change_as_leader(&self, change: &Change, term: u64) -> Result<Sent<(u64, u64)>> {
         let leads = || self.ctx.leadership.is_leader() && (self.ctx.leadership.term() == term || !matches!(change, Change::Enlist(_)));
         if let Change::Enlist(servers) = change
@@ -256,7 +256,7 @@ impl ClusterMembership {
                 return Err(Error::Timeout);
             }
             let view = self.view();
-            // Not before: the view is of that leader, too.
+            // Checked after taking the view, so that the view belongs to the same leadership.
             if !leads() {
                 return Ok(Sent::Refused);
             }
@@ -269,7 +269,7 @@ impl ClusterMembership {
                 _ => self.unused_id(&view),
             };
             let (id, plan) = match view.plan(change, &mut new_id, self.ctx.options.strict_reconfig) {
-                // A learner that has just started may have the log before this leader has heard so.
+                // A learner that has just started may have caught up before this leader knows it.
                 Err(Error::Apply(ApplyError::LearnerNotReady)) if began.elapsed() < LEARNER_WAIT => {
                     self.ctx.pause(LEADER_RETRY).await?;
                     continue;
@@ -279,7 +279,7 @@ impl ClusterMembership {
                         self.ctx.pause(LEADER_RETRY).await?;
                         continue;
                     }
-                    // Not in the error, which etcd's clients recognise by its exact text.
+                    // The details go to the log, because etcd's clients match the exact error text.
                     tracing::warn!(error = %refusal, absent = view.absent(), "refused a change of the members");
                     return Err(refusal.into());
                 }
@@ -303,9 +303,9 @@ impl ClusterMembership {
         }
     }
 
-    /// The id of a member that is added now, as etcd derives it from its URLs and the time.
+    /// The id for a new member, derived from its URLs and the current time, as in etcd.
     fn added_id(&self, view: &MembershipView, peer_urls: &[String]) -> u64 {
-        // Of the next second, if a member has or had that one.
+        // If the id is or was in use, try that of the next second.
         let ids = (environment::unix_seconds()..).map(|second| member_id(peer_urls.to_vec(), "", Some(second)));
         ids.take(ADDED_ID_TRIES).find(|id| self.is_unused(view, *id)).unwrap_or_else(|| self.unused_id(view))
     }
@@ -324,7 +324,7 @@ impl ClusterMembership {
         id != 0 && view.membership.get_node(&id).is_none() && !lock(&self.ctx.machine.members).is_removed(id)
     }
 
-    /// Appends a change that was planned for the membership of an entry.
+    /// Appends a change, provided that the membership is still that of entry `at`.
     async fn append(&self, plan: Plan, at: Option<LogId>) -> Result<Appended> {
         let is_current = [Precondition::LastMembershipLogId { last_membership_log_id: at }];
         let raft = &self.ctx.raft;
@@ -348,12 +348,12 @@ impl ClusterMembership {
         }
     }
 
-    /// The same, unless it takes too long: the change may still be made then. Returns whether it was.
+    /// Like `append`, with a timeout after which the change may still take effect. Returns whether it was applied.
     async fn append_within_timeout(&self, plan: Plan, at: Option<LogId>) -> Result<bool> {
         Ok(matches!(self.ctx.within(self.ctx.request_timeout(), self.append(plan, at)).await??, Appended::Done(_)))
     }
 
-    /// The members as this leader sees them. None while a change is under way, or once this member does not vote.
+    /// The members as this leader sees them. `None` while a change is in progress, or if this member is no longer a voter.
     fn view(&self) -> Option<MembershipView> {
         let metrics = self.ctx.raft.metrics();
         let now = metrics.borrow_watched();
@@ -361,7 +361,7 @@ impl ClusterMembership {
         let is_settled =
             now.membership_config.log_id() == now.committed_membership_config.log_id() && membership.get_joint_config().len() == 1;
         let voters: Vec<u64> = membership.voter_ids().collect();
-        // A leader that has removed itself leads until another does: the next change is for that one.
+        // A leader that has removed itself leads until it is replaced, but leaves further changes to its successor.
         if !is_settled || !voters.contains(&self.ctx.id()) {
             return None;
         }
@@ -387,7 +387,7 @@ impl ClusterMembership {
 
     // ---- For simulations
 
-    /// The sets of voters, as this member's log has them, two of them while one replaces the other; and whether that is committed.
+    /// The voter sets in this member's log (two in a joint membership), and whether that membership is committed.
     #[cfg(feature = "simulation")]
     pub fn voter_sets(&self) -> (Vec<std::collections::BTreeSet<u64>>, bool) {
         let metrics = self.ctx.raft.metrics();
@@ -396,7 +396,7 @@ impl ClusterMembership {
         (now.membership_config.membership().get_joint_config().clone(), is_committed)
     }
 
-    /// Returns when this member's log has a joint membership, or knows of one that it is committed.
+    /// Waits until this member's latest membership is joint or, with `is_committed`, its committed one.
     #[cfg(feature = "simulation")]
     pub async fn until_joint(&self, is_committed: bool) {
         let mut metrics = self.ctx.raft.metrics();

@@ -15,36 +15,37 @@ use crate::peer::unary::members_at;
 use crate::proto::peer::MembersRequest;
 use crate::proto::stream::Lane;
 
-/// How often a member asks another one whether it still belongs to the cluster.
+/// How often a member pings another, which also checks that it still belongs to the cluster.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 
-/// By how much the clocks of two members may differ without a warning, as in etcd.
+/// The largest clock difference between two members that causes no warning, as in etcd.
 const DRIFT_MAX_MS: u64 = 1000;
 
 /// How often the warning is repeated while the difference stays the same.
 const DRIFT_REMINDER: Duration = Duration::from_secs(60);
 
-/// How often the leader looks for silent members.
-const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+/// How often the leader polls for silent members.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How long a member goes on that applies its own removal, so that the others hear of it and its client gets the answer. As long as etcd's.
+/// How long a member keeps running after applying its own removal, so that the others learn of it and its client gets a response. The same
+/// as in etcd.
 pub(super) const REMOVED_GRACE: Duration = Duration::from_secs(1);
 
-/// The same for one that hears of it from the others.
-const TOLD_GRACE: Duration = Duration::from_millis(200);
+/// The grace period of a member that learns of its removal from the others.
+const NOTIFIED_GRACE: Duration = Duration::from_millis(200);
 
-/// The refusal of the peer port by which a removed member learns that it was removed.
+/// The message with which the peer port refuses a removed member.
 pub(crate) const REMOVED: &str = "the member has been permanently removed from the cluster";
 
-/// Part of the peer port's refusal of a member with another data directory than it has published.
+/// Part of the message with which the peer port refuses a member whose data directory is not the one it published.
 pub(crate) const OTHER_DATA: &str = "has come back with another data directory than it had";
 
-/// Whether a refusal says that this member has lost its data. It may say that of the member that refuses.
+/// Whether a refusal says that member `id` has lost its data. It may instead say so about the refusing member.
 fn is_without_data(id: u64, refusal: &str) -> bool {
     refusal.contains(OTHER_DATA) && refusal.starts_with(&format!("member {id:x} "))
 }
 
-/// The wall clock, in milliseconds since 1970. A simulated member has none: a run must depend on its seed alone.
+/// The wall clock, as Unix time in milliseconds. `None` in a simulation, which must depend only on its seed.
 pub(super) fn wall_clock_ms() -> Option<i64> {
     #[cfg(feature = "simulation")]
     if crate::environment::is_simulated() {
@@ -53,14 +54,14 @@ pub(super) fn wall_clock_ms() -> Option<i64> {
     i64::try_from(UNIX_EPOCH.elapsed().unwrap_or_default().as_millis()).ok()
 }
 
-/// How far another member's clock is at least ahead of this one's; negative if it is behind. It was read at some moment between `asked` and
-/// `answered`, so a slow answer is never taken for drift.
+/// A lower bound on how far another member's clock is ahead; negative if it is behind. That clock was read between `asked` and `answered`,
+/// so a slow response is never mistaken for drift.
 fn drift_ms(asked: i64, theirs: i64, answered: i64) -> i64 {
     // This member's clock may have been set back meanwhile.
     theirs.saturating_sub(theirs.clamp(asked.min(answered), asked.max(answered)))
 }
 
-/// The drift that was last logged of each member, and when.
+/// The last logged drift of each member, and when it was logged.
 #[derive(Default)]
 struct DriftWarnings(BTreeMap<u64, (i64, Instant)>);
 
@@ -76,7 +77,7 @@ impl DriftWarnings {
         is_due
     }
 
-    /// Warns of a member's drift, beginning with etcd's words, which operators search for.
+    /// Warns about a member's drift. The message starts with etcd's wording, which operators search for.
     fn report(&mut self, id: u64, drift_ms: i64) {
         if self.admit(id, drift_ms) {
             let (member, seconds_ahead) = (format!("{id:x}"), drift_ms as f64 / 1000.0);
@@ -85,7 +86,7 @@ impl DriftWarnings {
     }
 }
 
-/// Stops this member, which was removed, in a moment.
+/// Stops this member after `grace`, because it was removed.
 pub(super) async fn stop_removed(ctx: Arc<MemberContext>, grace: Duration) {
     sleep(grace).await;
     ctx.fail(Error::Removed);
@@ -95,30 +96,31 @@ pub(super) async fn stop_removed(ctx: Arc<MemberContext>, grace: Duration) {
 pub(super) fn handle_refusal(ctx: &Arc<MemberContext>, reason: &str) {
     if reason == REMOVED {
         let has_applied = lock(&ctx.machine.members).is_removed(ctx.id());
-        ctx.spawn(stop_removed(ctx.clone(), if has_applied { REMOVED_GRACE } else { TOLD_GRACE }));
+        ctx.spawn(stop_removed(ctx.clone(), if has_applied { REMOVED_GRACE } else { NOTIFIED_GRACE }));
     } else if is_without_data(ctx.id(), reason) {
-        // It may vote, and be elected, by members that know as little as it does: the sooner it stops, the better.
+        // Stop immediately: it could vote, or be elected by members that lack the same entries.
         ctx.fail(Error::Failed(reason.to_owned()));
     }
 }
 
-/// Pings the other members in turn: whether they are up, how long they take to answer, and what their clocks say.
+/// Pings the other members in turn, to track their liveness, round-trip time and clock drift.
 pub(super) async fn ping_members(ctx: Arc<MemberContext>) {
     let mut last = 0;
     let mut drift_warnings = DriftWarnings::default();
     let mut initial_peers = ctx.options.initial_peers.iter().cycle();
     loop {
-        // One that has joined may have been removed without being told.
+        // A member that joined may have been removed without being notified.
         if !ctx.identity.joined {
             ctx.leadership.peers().await;
         }
         ctx.next_tick(PING_INTERVAL).await;
-        // Also by a membership that is not committed: a member that has bootstrapped its cluster a second time is refused, and gets no further alone.
+        // Uses even an uncommitted membership: a member that has bootstrapped its cluster a second time is refused, and cannot commit
+        // alone.
         let membership = ctx.raft.metrics().borrow_watched().membership_config.membership().clone();
         let others = || membership.nodes().filter(|(id, _)| **id != ctx.id());
         let Some((&id, member)) = others().find(|(id, _)| **id > last).or_else(|| others().next()) else {
-            // One that was added, and removed before it was sent anything, knows only the members that it was configured with. Not the last of its
-            // cluster, whichever node has the address of a removed one now.
+            // A member that was removed before it received any entries knows only its configured peers. The last member of a cluster skips
+            // this check: another node may have taken over a removed member's address.
             if ctx.identity.joined
                 && membership.get_node(&ctx.id()).is_none()
                 && let Some(url) = initial_peers.next()
@@ -130,7 +132,7 @@ pub(super) async fn ping_members(ctx: Arc<MemberContext>) {
         };
         last = id;
         let client = ctx.network.client(id, member);
-        // Making a connection is no part of a round trip.
+        // Connect first, so that the round-trip time excludes it.
         let _ = tokio::time::timeout(PING_INTERVAL, client.link.connect(Lane::Control)).await;
         let (began, peer) = (Instant::now(), ctx.counters().peers.get(id));
         let request = MembersRequest { newest: false, ..MembersRequest::default() };
@@ -148,7 +150,7 @@ pub(super) async fn ping_members(ctx: Arc<MemberContext>) {
     }
 }
 
-/// Whether the node at this URL belongs to this cluster, knows its members at this moment, and this one is none of them.
+/// Whether the member at this URL belongs to this cluster, has the latest member list, and does not list this member.
 async fn is_removed_at(ctx: &MemberContext, url: &str) -> bool {
     let answer = members_at(url, ctx.network.transport.connector())
         .await
@@ -157,11 +159,11 @@ async fn is_removed_at(ctx: &MemberContext, url: &str) -> bool {
     answer.is_some_and(|answer| answer.members.iter().all(|member| member.id != ctx.id()))
 }
 
-/// As the leader, logs members that are not heard from any more, and those that are again: once each.
+/// As the leader, logs once when a member falls silent, and once when it responds again.
 pub(super) async fn report_silent_members(ctx: Arc<MemberContext>) {
     let (mut silent, mut leads_since) = (BTreeSet::new(), None);
     loop {
-        ctx.next_tick(LOOK_INTERVAL).await;
+        ctx.next_tick(POLL_INTERVAL).await;
         if !ctx.leadership.is_leading_peers() {
             (silent, leads_since) = Default::default();
             ctx.leadership.leads().await;
@@ -191,16 +193,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_member_without_data_stops_no_other() {
+    fn data_loss_refusal_stops_only_the_named_member() {
         let refusal = format!("member 1f (\"c\") {OTHER_DATA}, and so without what it has acknowledged");
         assert!(is_without_data(0x1f, &refusal) && !is_without_data(0x1, &refusal) && !is_without_data(0x2a, &refusal));
         assert!(!is_without_data(0x1f, REMOVED));
     }
 
     #[test]
-    fn a_slow_answer_is_no_drift() {
+    fn slow_response_is_not_drift() {
         assert_eq!([10_000, 15_000, 20_000, 23_000, 8000].map(|theirs| drift_ms(10_000, theirs, 20_000)), [0, 0, 0, 3000, -2000]);
-        // A clock that is set back during the call, and one that says nonsense.
+        // A clock that is set back during the call, and an absurd remote time.
         assert_eq!((drift_ms(20_000, 20_000, 10_000), drift_ms(10_000, i64::MIN, 20_000)), (0, i64::MIN));
     }
 

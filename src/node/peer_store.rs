@@ -4,8 +4,8 @@
 //! membership: a, b, c (this is c)  ->  peers: a http://..., b http://...
 //! ```
 //!
-//! The file follows the newest membership in this member's log, a moment later: its addresses may be old, and are only where to begin.
-//! Nothing waits for it, and nothing fails when it cannot be written.
+//! The file follows the latest membership in this member's log asynchronously, so its addresses may be stale and are only a starting point.
+//! Nothing waits for the write, and a failed write is not fatal.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -19,11 +19,11 @@ use crate::storage::dir;
 
 type Peers = Vec<(u64, Vec<String>)>;
 
-/// See the module's head.
+/// Persists the other members' addresses in the background.
 pub(super) struct PeerStore {
     dir: PathBuf,
     newest: Mutex<Peers>,
-    /// What is in the file; none when that is not known. Held while it is written.
+    /// The file's contents; `None` if unknown. Locked during a write.
     stored: Mutex<Option<Peers>>,
 }
 
@@ -32,7 +32,7 @@ impl PeerStore {
         Arc::new(PeerStore { dir, newest: Mutex::default(), stored: Mutex::default() })
     }
 
-    /// Stores the members but for this one, if it belongs to them.
+    /// Stores the other members' addresses, if this member is in `membership`.
     pub fn save(self: &Arc<Self>, runtime: &Handle, membership: &Membership, own: u64) {
         if membership.get_node(&own).is_none() {
             return;
@@ -43,7 +43,7 @@ impl PeerStore {
         drop(environment::spawn_blocking(runtime, move || store.write()));
     }
 
-    /// Writes the newest peers: of two calls the last one need not have begun last.
+    /// Always writes the latest peers, because concurrent calls may run out of order.
     fn write(&self) {
         let mut stored = lock(&self.stored);
         let newest = lock(&self.newest).clone();
@@ -52,7 +52,7 @@ impl PeerStore {
         }
         match dir::set_peers(&self.dir, &newest) {
             Ok(()) => *stored = Some(newest),
-            Err(err) => tracing::warn!(error = %err, "storing the addresses of the other members"),
+            Err(err) => tracing::warn!(error = %err, "failed to store the addresses of the other members"),
         }
     }
 }

@@ -1,7 +1,7 @@
-//! Proposals of this member as the leader: commands become entries of the log, a batch at a time, and each caller gets the outcome of its own.
+//! The leader's proposal queue: batches commands into log entries, and returns each command's outcome to its caller.
 //!
-//! While the disk syncs one entry, the commands for the next gather: a thousand clients cost a few syncs. Proposals wait while the state or the log has
-//! too many unwritten bytes.
+//! While the disk syncs one entry, the commands for the next accumulate, so a thousand clients cost only a few syncs. Proposals wait while
+//! the state or the log has too many unwritten bytes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,17 +22,17 @@ use crate::proto::stream::Problem;
 use crate::raft::{Callback, Outcome, Proposal, Reply, TypeConfig};
 use crate::storage::wal::MAX_QUEUED_BYTES;
 
-/// Commands that wait to be proposed, or to be sent to the leader; a batch is one entry of the log, or one message. More batches under way would be
-/// smaller ones, fewer would let the disk rest while a batch is applied. `queue_bytes` is no less than the largest request.
+/// Limits for commands waiting to be proposed or forwarded; a batch is one log entry or one message. More batches in flight would be
+/// smaller, and fewer would leave the disk idle during apply. `queue_bytes` is at least the size of the largest request.
 pub(super) const COMMANDS: BatchLimits =
     BatchLimits { queue_len: 20_000, queue_bytes: 32 << 20, batch_len: 1024, batch_size: 2 << 20, in_flight: 2 };
 
-/// Bytes that wait for the log's disk beyond which this member proposes nothing until some are written: half of what the log bears. It comes to
-/// that where the leader's disk stalls and the other members' do not.
+/// Proposals pause while more than this many bytes are queued for the log's disk: half of the log's own limit. This happens when only the
+/// leader's disk stalls.
 const LOG_QUEUED_BYTES: u64 = MAX_QUEUED_BYTES / 2;
 
-/// How long a request waits, while the storage is behind, before it looks again.
-const BEHIND_RETRY: Duration = Duration::from_millis(5);
+/// How often a request polls while storage is backlogged.
+const BACKLOG_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 pub(super) struct ProposalQueue {
     ctx: Arc<MemberContext>,
@@ -46,7 +46,7 @@ impl ProposalQueue {
         Arc::new(ProposalQueue { ctx, background, fitness, commands: Batcher::new(COMMANDS) })
     }
 
-    /// Commands that wait to be proposed.
+    /// The number of commands waiting to be proposed.
     pub fn len(&self) -> usize {
         self.commands.len()
     }
@@ -54,30 +54,30 @@ impl ProposalQueue {
     /// Proposes a command and waits for its outcome.
     ///
     /// # Errors
-    /// `NotLeader` when nothing was appended, because this member does not lead, or transfers its leadership.
+    /// `NotLeader` if nothing was appended, because this member is not the leader or is transferring leadership.
     pub async fn propose(&self, command: Command, deadline: Instant) -> Result<Reply> {
         let wait = self.enqueue(command, deadline).await?;
         self.outcome(wait, deadline).await
     }
 
-    /// Reserves room for a command without waiting. None if the queue is full, or the disk does not keep up.
+    /// Reserves capacity for a command without waiting. `None` if the queue is full or the disk is backlogged.
     pub fn try_reserve(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
         if self.is_disk_backlogged() { None } else { self.commands.try_reserve(bytes) }
     }
 
-    /// Adds a command for which room is reserved to the next entry of the log.
+    /// Queues a command for which capacity has been reserved.
     pub fn push(&self, command: Command, bytes: usize, reserved: OwnedSemaphorePermit) -> Result<oneshot::Receiver<Outcome>> {
-        // All that is queued or under way will be written before this command.
+        // Everything queued or in flight will be written before this command.
         if !self.ctx.has_log_room(self.commands.bytes()) {
             return Err(ApplyError::NoSpace.into());
         }
         Ok(self.commands.push(command, bytes, Some(reserved))?)
     }
 
-    /// Adds a command as soon as there is room for it.
+    /// Queues a command, waiting for capacity.
     ///
     /// # Errors
-    /// `TooManyRequests` and `NoSpace`; nothing was proposed then.
+    /// `TooManyRequests` and `NoSpace`; in both cases nothing was proposed.
     pub async fn enqueue(&self, command: Command, deadline: Instant) -> Result<oneshot::Receiver<Outcome>> {
         let bytes = command.encoded_len();
         let reserved = match self.try_reserve(bytes) {
@@ -87,15 +87,15 @@ impl ProposalQueue {
         self.push(command, bytes, reserved)
     }
 
-    /// As [`enqueue`](Self::enqueue), if there is room now.
+    /// Like [`enqueue`](Self::enqueue), but fails instead of waiting.
     pub fn try_enqueue(&self, command: Command) -> Result<oneshot::Receiver<Outcome>> {
         let bytes = command.encoded_len();
         let reserved = self.try_reserve(bytes).ok_or(ApplyError::TooManyRequests)?;
         self.push(command, bytes, reserved)
     }
 
-    /// Whether the disk does not keep up: with the state, or with the log, whose queue would be full in the end. Commits do not wait for this
-    /// member's log when there are others.
+    /// Whether writes of the state or the log are backlogged. The log's queue could overflow, because with other voters, commits do not
+    /// wait for this member's log.
     fn is_disk_backlogged(&self) -> bool {
         let store = self.ctx.store();
         let history = store.history();
@@ -112,12 +112,12 @@ impl ProposalQueue {
                     if !self.ctx.leadership.is_leader() {
                         return Err(ApplyError::NotLeader.into());
                     }
-                    // It looks only now and then by itself.
+                    // The background writer otherwise polls only occasionally.
                     self.background.wake();
-                    self.ctx.pause(BEHIND_RETRY).await?;
+                    self.ctx.pause(BACKLOG_POLL_INTERVAL).await?;
                 }
                 let reserved = self.commands.reserve(bytes).await.map_err(|_| Error::Stopped)?;
-                // It may have fallen behind while other commands were waited for.
+                // A backlog may have built up while waiting for capacity.
                 if !self.is_disk_backlogged() {
                     return Ok(reserved);
                 }
@@ -132,7 +132,7 @@ impl ProposalQueue {
     /// Waits for a queued command's outcome.
     ///
     /// # Errors
-    /// It, if it is a refusal; after `Timeout` and `Stopped` it is open whether the command will be applied.
+    /// The command's own error. After `Timeout` and `Stopped`, the command may or may not be applied.
     pub async fn outcome(&self, wait: oneshot::Receiver<Outcome>, deadline: Instant) -> Result<Reply> {
         match self.ctx.by(deadline, wait).await {
             Ok(Ok(outcome)) => Ok(outcome?),
@@ -142,7 +142,7 @@ impl ProposalQueue {
         }
     }
 
-    /// Makes log entries of the commands.
+    /// Proposes each batch of commands as one log entry.
     pub async fn run(self: Arc<Self>) {
         while let Some((batch, in_flight)) = self.commands.next().await {
             let (commands, callers): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
@@ -152,7 +152,7 @@ impl ProposalQueue {
                     Ok(response) => return answer_all(callers.into_iter().zip(response.data)),
                     Err(ClientWriteError::ForwardToLeader(_)) => ApplyError::NotLeader,
                     Err(_) => {
-                        // Not the leader any more. Whether the batch was appended, and is committed by the next leader, is not known.
+                        // Leadership was lost. The batch may have been appended, and may be committed by the next leader.
                         ApplyError::TimeoutLeaderFail
                     }
                 };
@@ -162,9 +162,9 @@ impl ProposalQueue {
                 self.ctx.fail(Error::failed(err));
                 return;
             }
-            // Commits need not wait for this member's disk, and would fill its log's queue, at which a member stops.
+            // Commits need not wait for this member's disk, so its log queue could overflow, which would stop the member.
             while self.ctx.leadership.is_leader() && self.ctx.wal.queued_bytes() > LOG_QUEUED_BYTES {
-                if self.ctx.pause(BEHIND_RETRY).await.is_err() {
+                if self.ctx.pause(BACKLOG_POLL_INTERVAL).await.is_err() {
                     return;
                 }
             }

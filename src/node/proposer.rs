@@ -1,17 +1,17 @@
-//! Commands of this member's clients, on their way into the log, whichever member leads.
+//! Routes the commands of this member's clients into the log, whichever member leads.
 //!
-//! The leader puts them into its own [`ProposalQueue`]; a sole voter does so before the call returns a future. A follower gathers them while those
-//! before them are under way, and sends them to the leader as one message. The leader queues them beside its own, and answers when it has applied
-//! them.
+//! The leader puts them into its own [`ProposalQueue`]; a sole voter does so before the call returns its future. A follower batches them
+//! while earlier ones are in flight, and forwards each batch as one message. The leader queues them with its own, and responds once it has
+//! applied them.
 //!
 //! ```text
-//! put, put, txn at b:   b --Propose [put, put, txn]--> a (leads): log, quorum, apply   --index 17, three outcomes-->  b has applied 17, answers
+//! put, put, txn at b:   b --Propose [put, put, txn]--> a (leads): log, quorum, apply   --index 17, outcomes-->  b applies 17, responds
 //! ```
 //!
 //! # Invariants
-//! - A command is sent again only if it was certainly not proposed. Otherwise the client gets a timeout: the command may have been carried out,
-//!   and this member never causes it to be carried out twice.
-//! - A leader that does not answer delays no command that comes after another one was elected.
+//! - A command is resent only if it was certainly not proposed. Otherwise the client gets a timeout: the command may have been executed,
+//!   and this member never causes it to be executed twice.
+//! - An unresponsive leader delays no command that arrives after its successor was elected.
 
 use std::sync::Arc;
 
@@ -36,18 +36,18 @@ use crate::proto::internal::{AuthChange, Command};
 use crate::proto::peer::{Nothing, ProposeRequest, ProposeResponse, Proposed};
 use crate::raft::{Outcome, Reply};
 
-/// The answers to one message, in bytes, as far as they can be estimated before. A command whose answer may be larger goes alone.
-const ANSWER_BYTES: usize = MESSAGE_BYTES_MAX / 2;
+/// Maximum estimated bytes of responses to one message. A command whose response may be larger is sent alone.
+const RESPONSE_BYTES: usize = MESSAGE_BYTES_MAX / 2;
 
 /// A command that was proposed, and whose outcome is not known yet.
 pub(super) enum Pending<'a> {
-    /// In the queue. Until then its outcome is waited for.
+    /// Queued; the outcome is awaited until the deadline.
     Queued(oneshot::Receiver<Outcome>, Instant),
-    /// There is no room yet, or another member leads. In a box, for most commands do not need the bytes that this takes.
+    /// The queue is full, or another member leads. Boxed to keep the common case small.
     Slow(BoxFuture<'a, Result<Reply>>),
 }
 
-/// See the module's head.
+/// Proposes commands locally, or forwards them to the leader.
 pub(crate) struct Proposer {
     ctx: Arc<MemberContext>,
     leader: Arc<LeaderClient>,
@@ -61,21 +61,21 @@ impl Proposer {
         Arc::new(Proposer { ctx, leader, queue, forwarded: Batcher::new(COMMANDS) })
     }
 
-    /// Proposes a command and waits until it is applied here. It is queued now, if there is room, and not when the future is first polled: so no
-    /// future on the way holds a copy of the command.
+    /// Proposes a command and waits until it is applied here. If there is capacity, the command is queued immediately rather than on the
+    /// first poll, so that no enclosing future holds a copy of it.
     ///
     /// # Errors
-    /// Its outcome, if it is a refusal. After `Timeout`, `TimeoutLeaderFail` and `Stopped` it is open whether the command will be applied.
+    /// The command's own error. After `Timeout`, `TimeoutLeaderFail` and `Stopped`, the command may or may not be applied.
     pub(super) fn propose(&self, op: Op) -> impl Future<Output = Result<Reply>> + Send + '_ {
         self.finish(self.begin(op))
     }
 
-    /// As [`propose`](Self::propose), for a client.
+    /// Like [`propose`](Self::propose), on behalf of a client.
     pub(super) fn propose_as(&self, caller: Caller, op: Op) -> impl Future<Output = Result<Reply>> + Send + '_ {
         self.finish(self.begin_as(caller, op))
     }
 
-    /// As [`propose`](Self::propose), also on a learner.
+    /// Like [`propose`](Self::propose), but also allowed on a learner.
     pub(super) fn propose_command(&self, command: Command) -> impl Future<Output = Result<Reply>> + Send + '_ {
         self.finish(self.begin_command(command))
     }
@@ -88,7 +88,7 @@ impl Proposer {
     pub(super) fn begin_as(&self, caller: Caller, op: Op) -> Result<Pending<'_>> {
         self.ctx.leadership.check_voter()?;
         caller.check_token()?;
-        // Nothing stands for a client without credentials.
+        // An anonymous caller is encoded as `None`.
         let caller = (caller != Caller::default()).then_some(caller);
         self.begin_command(Command { caller, op: Some(op), ..Command::default() })
     }
@@ -133,13 +133,13 @@ impl Proposer {
         })
     }
 
-    /// Has the leader carry out a command, and waits until this member has applied it, too.
+    /// Submits a command to the leader, and waits until this member has applied it too.
     async fn propose_to_leader(&self, command: Command, deadline: Instant) -> Result<Reply> {
         let mut pause = LEADER_RETRY;
         while Instant::now() < deadline {
             if self.ctx.leadership.is_leader() {
                 match self.queue.propose(command.clone(), deadline).await {
-                    // It transfers its leadership, or has lost its quorum: nothing was appended.
+                    // This member is transferring leadership or has lost its quorum: nothing was appended.
                     Err(Error::Apply(ApplyError::NotLeader)) => {}
                     outcome => return outcome,
                 }
@@ -156,7 +156,7 @@ impl Proposer {
         Err(Error::Timeout)
     }
 
-    // ---- To another member
+    // ---- Forwarding to the leader
 
     /// Sends a command to the leader with the next message.
     async fn forward(&self, command: Command, deadline: Instant) -> Result<Reply> {
@@ -168,14 +168,14 @@ impl Proposer {
                 reserved => reserved?.map_err(|_| Error::Stopped)?,
             },
         };
-        // Of a batch, a command takes its part of the message or of the answers, whichever is larger.
-        let answer = answer_bytes(&command, self.ctx.options.max_request_bytes);
-        let size = bytes.max(answer / (ANSWER_BYTES / COMMANDS.batch_size));
+        // A command's share of a batch is its share of the request or of the response, whichever is larger.
+        let answer = response_bytes(&command, self.ctx.options.max_request_bytes);
+        let size = bytes.max(answer / (RESPONSE_BYTES / COMMANDS.batch_size));
         let wait = self.forwarded.push(command, size, Some(reserved))?;
         self.ctx.by(deadline, wait).await?.map_err(|_| Error::Stopped)
     }
 
-    /// Sends the commands that wait, a message at a time.
+    /// Forwards the queued commands, one message per batch.
     pub(super) async fn run(self: Arc<Self>) {
         while let Some((batch, in_flight)) = self.forwarded.next().await {
             let proposer = self.clone();
@@ -213,11 +213,11 @@ impl Proposer {
         answer_all(callers.into_iter().map(|caller| (caller, next())));
     }
 
-    // ---- From another member
+    // ---- Serving forwarded commands
 
-    /// Carries out commands of another member's clients. All of them are queued before the first outcome is waited for.
+    /// Executes commands forwarded by another member. All are queued before the first outcome is awaited.
     pub async fn serve(&self, request: ProposeRequest) -> Result<ProposeResponse> {
-        // A quarantined member leads only until another does: its outcomes would be wrong, too.
+        // A quarantined member's outcomes could be wrong, and it leads only until it is replaced.
         if !self.ctx.leadership.is_leader() || self.ctx.is_quarantined() {
             let outcomes = request.commands.iter().map(|_| Proposed { outcome: Some(Reply::NotLeader(Nothing {})) }).collect();
             return Ok(ProposeResponse { index: 0, outcomes });
@@ -230,7 +230,7 @@ impl Proposer {
             queued.push(match self.check_forwarded(&command) {
                 Err(refused) => Err(refused.into()),
                 Ok(()) if has_room => self.queue.enqueue(command, deadline).await,
-                // The time for waiting is spent: the other outcomes have to be reported before the deadline.
+                // No time is left to wait: the other outcomes must be reported before the deadline.
                 Ok(()) => self.queue.try_enqueue(command),
             });
             has_room = has_room && !matches!(queued.last(), Some(Err(Error::Apply(ApplyError::TooManyRequests))));
@@ -250,7 +250,7 @@ impl Proposer {
                 Err(err) => return Err(err),
             };
             let mut outcome = Proposed { outcome: Some(reply) };
-            // Values within the size limit of requests never lead to this.
+            // Cannot happen with values within the request size limit.
             if bytes + outcome.encoded_len() > MESSAGE_BYTES_MAX - MESSAGE_BYTES_MAX / 8 {
                 outcome.outcome = Some(Reply::Unknown(Nothing {}));
             }
@@ -261,8 +261,8 @@ impl Proposer {
         Ok(ProposeResponse { index, outcomes })
     }
 
-    /// Checks a command once more, as the sender should have: from the log it can no longer be refused, and a command that the leader does not
-    /// know would stop all members.
+    /// Validates a command again, although the sender should have: once in the log it cannot be rejected, and a command unknown to the
+    /// leader would stop all members.
     fn check_forwarded(&self, command: &Command) -> Result<(), ApplyError> {
         self.check_size(command)?;
         match &command.op {
@@ -271,19 +271,19 @@ impl Proposer {
             Some(Op::Txn(txn)) => txn::check_txn(txn, self.ctx.options.max_txn_ops),
             Some(_) => Ok(()),
             None if matches!(command.users, Some(Users::Login(_) | Users::AuthChange(AuthChange { change: Some(_) }))) => Ok(()),
-            // Of a later release, which its members use only when all members are of it.
+            // A command from a later release, which is used only once all members run that release.
             None => Err(ApplyError::NotCapable),
         }
     }
 }
 
-/// Estimates the answer to a command, in bytes, given the largest value. Only what may be large is counted.
-fn answer_bytes(command: &Command, value_bytes: usize) -> usize {
+/// Estimates the size of a command's response, given the maximum value size. Only potentially large parts are counted.
+fn response_bytes(command: &Command, value_bytes: usize) -> usize {
     match &command.op {
         Some(Op::Put(put)) if put.prev_kv => value_bytes,
         Some(Op::DeleteRange(delete)) if delete.prev_kv => pairs_bytes(&delete.range_end, value_bytes),
         Some(Op::Txn(txn)) => costlier_branch(txn, &|op| match op {
-            Request::RequestRange(range) if range.keys_only => ANSWER_BYTES,
+            Request::RequestRange(range) if range.keys_only => RESPONSE_BYTES,
             Request::RequestRange(range) if !range.count_only => pairs_bytes(&range.range_end, value_bytes),
             Request::RequestPut(put) if put.prev_kv => value_bytes,
             Request::RequestDeleteRange(delete) if delete.prev_kv => pairs_bytes(&delete.range_end, value_bytes),
@@ -293,7 +293,7 @@ fn answer_bytes(command: &Command, value_bytes: usize) -> usize {
     }
 }
 
-/// The costs of a transaction's operations, nested ones included, if the costlier branch is taken.
+/// The total cost of a transaction's costlier branch, including nested transactions.
 pub(super) fn costlier_branch(txn: &TxnRequest, cost: &dyn Fn(&Request) -> usize) -> usize {
     let branch = |ops: &[RequestOp]| {
         let costs = ops.iter().filter_map(|op| op.request.as_ref()).map(|op| match op {
@@ -305,9 +305,9 @@ pub(super) fn costlier_branch(txn: &TxnRequest, cost: &dyn Fn(&Request) -> usize
     branch(&txn.success).max(branch(&txn.failure))
 }
 
-/// The bytes of one pair, or of an unknown number of them.
+/// The estimated size of one key-value pair, or of a range with an unknown number of them.
 fn pairs_bytes(range_end: &[u8], value_bytes: usize) -> usize {
-    if range_end.is_empty() { value_bytes } else { ANSWER_BYTES }
+    if range_end.is_empty() { value_bytes } else { RESPONSE_BYTES }
 }
 
 #[cfg(test)]
@@ -316,8 +316,8 @@ mod tests {
     use crate::proto::etcdserverpb::{PutRequest, RangeRequest};
 
     #[test]
-    fn answers_are_estimated_by_what_they_may_read() {
-        let of = |op| answer_bytes(&Command { id: 0, op: Some(op), ..Command::default() }, 100);
+    fn response_size_is_estimated_from_reads() {
+        let of = |op| response_bytes(&Command { id: 0, op: Some(op), ..Command::default() }, 100);
         let put = |prev_kv| PutRequest { prev_kv, ..PutRequest::default() };
         assert_eq!((of(Op::Put(put(false))), of(Op::Put(put(true)))), (0, 100));
         let get = |range_end: &'static str, count_only| {
@@ -326,7 +326,7 @@ mod tests {
         };
         let txn = |success: Vec<RequestOp>, failure: Vec<RequestOp>| Op::Txn(TxnRequest { compare: vec![], success, failure });
         assert_eq!(of(txn(vec![get("", false)], vec![get("", false), get("", false), get("", true)])), 200);
-        assert_eq!(of(txn(vec![get("z", false)], vec![])), ANSWER_BYTES);
+        assert_eq!(of(txn(vec![get("z", false)], vec![])), RESPONSE_BYTES);
         let inner = TxnRequest { compare: vec![], success: vec![get("", false)], failure: vec![] };
         assert_eq!(of(txn(vec![RequestOp { request: Some(Request::RequestTxn(inner)) }], vec![])), 100);
     }

@@ -1,13 +1,13 @@
-//! Linearizable reads: how far this member must have applied the log to return all that was acknowledged before a read.
+//! Linearizable reads: finds the log index that this member must apply to see every write acknowledged before a read.
 //!
 //! ```text
-//! get at b:   b --ReadIndex--> a: confirms with a quorum that it leads     --index 17-->     b waits until it has applied 17, reads its own
+//! get at b:   b --ReadIndex--> a: confirms its leadership with a quorum   --index 17-->   b applies 17, then reads locally
 //! ```
 //!
-//! A sole voter reads at once: a write is acknowledged only after it was applied there.
+//! A sole voter reads immediately, because a write is acknowledged only after it was applied there.
 //!
 //! # Invariants
-//! - One confirmation serves all reads that wait when it begins, and none that come later.
+//! - A confirmation serves all reads that are waiting when it starts, and none that arrive later.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,10 +23,10 @@ use crate::environment;
 use crate::error::{Error, Result};
 use crate::proto::peer::{ReadIndexRequest, ReadIndexResponse};
 
-/// All reads that wait share a confirmation. There are as many as requests, which connections bound.
+/// All waiting reads share one confirmation. Their number is bounded by the connections' request limits.
 const LIMITS: BatchLimits = BatchLimits { queue_len: usize::MAX, queue_bytes: 0, batch_len: usize::MAX, batch_size: 0, in_flight: 1 };
 
-/// Has openraft confirm its leadership by a new round of heartbeats, without trusting a lease.
+/// Options that make openraft confirm leadership with a new round of heartbeats, rather than trust a lease.
 pub(super) fn quorum_round(timeout: Duration) -> LinearizerOption {
     LinearizerOption::new(Some(Duration::ZERO), true).with_wait_timeout(timeout)
 }
@@ -43,10 +43,10 @@ impl ReadIndex {
         Arc::new(ReadIndex { ctx, leader, reads: Batcher::new(LIMITS) })
     }
 
-    /// Returns when everything that was acknowledged before the call can be read here.
+    /// Waits until every write acknowledged before this call is readable here.
     ///
     /// # Errors
-    /// `NotSupportedForLearner`, for a learner serves no such reads.
+    /// `NotSupportedForLearner`: learners do not serve linearizable reads.
     pub async fn barrier(&self) -> Result<()> {
         if !self.ctx.leadership.is_sole_voter() {
             self.ctx.leadership.check_voter()?;
@@ -54,7 +54,7 @@ impl ReadIndex {
         self.member_barrier().await
     }
 
-    /// As [`barrier`](Self::barrier), also at a learner.
+    /// Like [`barrier`](Self::barrier), but also allowed on a learner.
     pub async fn member_barrier(&self) -> Result<()> {
         self.ctx.check_running()?;
         if self.ctx.leadership.is_sole_voter() {
@@ -80,7 +80,7 @@ impl ReadIndex {
         self.ctx.applied_upto(index, deadline).await
     }
 
-    /// Confirms reads, all that wait in one round.
+    /// Confirms all waiting reads, one round per batch.
     pub(super) async fn run(self: Arc<Self>) {
         while let Some((mut reads, _in_flight)) = self.reads.next().await {
             while !reads.is_empty() {
@@ -98,7 +98,7 @@ impl ReadIndex {
         }
     }
 
-    /// Returns the index up to which a read that has begun before must see the log. None when no leader confirms it now.
+    /// Returns the read index for reads that started before this call; `None` if no leader confirms it.
     async fn confirm(&self) -> Option<u64> {
         if self.ctx.leadership.is_leader() {
             return self.confirm_as_leader().await;
@@ -121,7 +121,7 @@ impl ReadIndex {
         }
     }
 
-    /// Answers another member.
+    /// Serves another member's read index request.
     pub async fn serve(&self, _: ReadIndexRequest) -> Result<ReadIndexResponse> {
         let index = if self.ctx.leadership.is_leader() { self.confirm_as_leader().await } else { None };
         Ok(ReadIndexResponse { index: index.unwrap_or(0), not_leader: index.is_none() })

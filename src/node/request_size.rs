@@ -1,22 +1,22 @@
-//! How large a request is for `max-request-bytes`: as many bytes as its entry in etcd's log would have, so that the same ones are refused.
+//! The size of a request for `max-request-bytes`: that of its entry in etcd's log, so that the same requests are rejected.
 //!
 //! ```text
 //! etcd's entry, an InternalRaftRequest:   header { ID }        put { key, value, .. }
 //!                                         2 + 1 + 1 + 9 bytes  1 + length of the length + length
 //! ```
 //!
-//! While authentication is enabled, etcd adds the name of the user who asks, which is left out here; and changes of users and roles may
-//! take a few bytes more here. Those never come near the limit.
+//! With authentication enabled, etcd adds the caller's user name, which is omitted here. Changes to users and roles may count a few bytes
+//! more here, but never come near the limit.
 
 use crate::proto::internal::command::Op;
 
-/// The header. Its ID begins with two bytes of the member's: with half of all members it takes nine bytes, with the others ten. Here it
-/// takes nine, so that nothing is refused that some etcd takes.
+/// The header's size. Its ID starts with two bytes of the member id, so it takes nine bytes on half of all members and ten on the rest.
+/// Nine is used here, so that no request is rejected that some etcd accepts.
 const HEADER_BYTES: usize = 2 + 1 + 1 + 9;
 
 /// The size of a request, in bytes.
 pub(super) fn request_bytes(op: &Op) -> usize {
-    // Its message is etcd's, in a field whose number takes as many bytes; but for this one, whose number takes one more here.
+    // The message is etcd's, and its field tag has the same length, except that the tag of `Alarm` is one byte longer here.
     let longer_number = usize::from(matches!(op, Op::Alarm(_)));
     HEADER_BYTES + op.encoded_len() - longer_number
 }
@@ -29,9 +29,9 @@ mod tests {
         request_op,
     };
 
-    /// The first is the largest put that an etcd takes whose IDs have nine bytes, with the default limit of 1.5 MiB.
+    /// The first case is the largest put that etcd accepts with nine-byte IDs and the default limit of 1.5 MiB.
     #[test]
-    fn sizes_are_those_of_etcd() {
+    fn sizes_match_etcd() {
         let put = |len: usize| PutRequest { key: "k".into(), value: vec![b'v'; len].into(), ..PutRequest::default() };
         let delete = DeleteRangeRequest { key: "a".into(), range_end: "b".into(), prev_kv: true };
         let op = RequestOp { request: Some(request_op::Request::RequestPut(put(1))) };

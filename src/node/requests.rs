@@ -1,16 +1,16 @@
-//! Requests of clients, one function for each: what is checked before a command is proposed or the store is read, and what is returned.
+//! Client request handlers: validate a request, propose a command or read the store, and build the response.
 //!
 //! ```text
 //! put    checked, quota  ->  one command in an entry of the log  ->  the applier's reply, with this member's header
-//! range  read index, if linearizable  ->  read at a pinned revision  ->  large results are read elsewhere, part by part
+//! range  read index, if linearizable  ->  read at a pinned revision  ->  large results are read in chunks on the blocking pool
 //! txn    if it only reads, as a range; otherwise as a put
 //! ```
 //!
 //! # Invariants
-//! - A request that is refused here has changed nothing. What depends on the state is decided by the applier, the same at every member.
-//! - Reads and checks that exceed the inline limits of a Range run on the threads for long reads: the calling thread may be Raft's.
-//! - Local settings enter a command before it is proposed, never in apply.
-//! - A request waits no longer than its limit, whatever it waits for.
+//! - A request that is rejected here has changed nothing. State-dependent checks run in the applier, identically on every member.
+//! - Reads and checks that exceed the inline limits of a Range run on the blocking pool, because the calling thread may be Raft's.
+//! - Local settings are resolved into a command before it is proposed, never during apply.
+//! - Every wait of a request is bounded by its deadline.
 
 use std::sync::{Arc, RwLockReadGuard};
 
@@ -45,33 +45,33 @@ use crate::raft::Reply;
 use crate::raft::apply::TTL_IS_FINAL;
 use crate::raft::transfer::write::SnapshotStart;
 
-/// Long reads that may hold [`HOLD_BYTES`] each until their clients have taken them. Further ones hold [`HOLD_BYTES_MIN`], and read what is more a
-/// second time.
+/// How many long reads may each buffer [`HOLD_BYTES`] until their clients consume them. Further ones buffer [`HOLD_BYTES_MIN`], and read
+/// the rest a second time.
 pub(super) const HELD_ANSWERS_MAX: usize = 32;
 const HOLD_BYTES_MIN: usize = 64 << 10;
 
-/// The result of a Range, and the pin of its revision; none when nothing has to be fetched any more.
+/// The result of a Range. `pin` pins its revision, and is `None` if nothing remains to be fetched.
 pub(crate) struct RangeAnswer {
     pub result: RangeResult,
     pub pin: Option<Pin>,
     pub keys_only: bool,
     pub header: ResponseHeader,
-    /// One of [`HELD_ANSWERS_MAX`], if it may hold much.
+    /// One of the [`HELD_ANSWERS_MAX`] permits, if the result may use a large buffer.
     pub held: Option<OwnedSemaphorePermit>,
 }
 
-/// The response in the reply to a request of the same kind, with this member's header.
+/// Extracts the response of the given kind from a reply, and sets this member's header.
 macro_rules! response {
     ($node:expr, $kind:ident, $reply:expr) => {{
-        // A reply of another kind would be a bug: it is reported rather than panicked over.
-        let Reply::$kind(mut response) = $reply else { return Err(Error::Failed("a command has the reply to another one".into())) };
+        // A reply of another kind is a bug, but is reported as an error rather than a panic.
+        let Reply::$kind(mut response) = $reply else { return Err(Error::Failed("the reply does not match the command's type".into())) };
         response.header = Some($node.header(response.header.map_or(0, |header| header.revision)));
         Ok(response)
     }};
 }
 
 impl Node {
-    /// Puts a key. It is begun now, and not when the future is first polled, which then need not hold the request.
+    /// Puts a key. The put starts immediately rather than on the first poll, so that the future need not hold the request.
     pub fn put(&self, caller: Caller, request: PutRequest) -> impl Future<Output = Result<PutResponse>> + Send + '_ {
         let pending = self.begin_put(caller, request);
         async move { response!(self, Put, self.proposer.finish(pending).await?) }
@@ -98,7 +98,7 @@ impl Node {
         txn::check_txn(&request, self.options.max_txn_ops)?;
         self.ctx.check_not_corrupt()?;
         if txn::has_walks(&request) {
-            // To count the keys takes time, which is not for those who may not read them.
+            // Counting keys is expensive, so check permissions first.
             self.users.check(|auth| auth.check_txn(&caller, &request, &lock(&self.machine.lessor))).await?;
             let store = self.store();
             if !txn::has_short_walks(&request, &store) {
@@ -114,7 +114,8 @@ impl Node {
         response!(self, Txn, self.propose_reading(caller, Op::Txn(request)).await?)
     }
 
-    /// Proposes a Txn or a DeleteRange. If the leader may be unable to send the response, this member [claims](crate::mvcc::claims) its own.
+    /// Proposes a Txn or a DeleteRange. If the response may be too large for the leader to send, this member [claims](crate::mvcc::claims)
+    /// its own copy.
     async fn propose_reading(&self, caller: Caller, op: Op) -> Result<Reply> {
         if self.ctx.leadership.is_sole_voter() || !may_have_large_response(&op, self.options.max_request_bytes) {
             return self.proposer.propose_as(caller, op).await;
@@ -139,7 +140,7 @@ impl Node {
         }
     }
 
-    /// As [`txn`](Self::txn), of one that [only reads](txn::is_read_only).
+    /// Like [`txn`](Self::txn), for a [read-only](txn::is_read_only) transaction.
     pub async fn read_only_txn(&self, caller: &Caller, request: &TxnRequest) -> Result<TxnResponse> {
         txn::check_txn(request, self.options.max_txn_ops)?;
         self.ctx.check_not_quarantined()?;
@@ -158,7 +159,7 @@ impl Node {
 
     fn finish_read_only_txn(&self, caller: &Caller, request: &TxnRequest, (response, tally): Evaluated) -> Result<TxnResponse> {
         tally.count(self.counters());
-        // Again: it may have been enabled since, for which somebody without credentials has no older revision.
+        // Check again: authentication may have been enabled meanwhile, and an anonymous caller has no auth revision that would go stale.
         self.machine.check_access(|auth| {
             auth.check_txn(caller, request, &lock(&self.machine.lessor))?;
             auth.check_current(caller)
@@ -218,10 +219,10 @@ impl Node {
         } else {
             self.reads.barrier().await?;
         }
-        // Again after the read, for the users may have changed meanwhile.
+        // Checked again after the read, because permissions may have changed meanwhile.
         let check = || self.machine.check_access(|auth| auth.check_range(caller, &request.key, &request.range_end));
         check()?;
-        // Not awaited in the match: the future would have to hold an answer, too.
+        // Not awaited inside the match, or the future would also need space for a `RangeAnswer`.
         let elsewhere = match self.read_range(request)? {
             Ok(answer) => {
                 check()?;
@@ -234,7 +235,8 @@ impl Node {
         Ok(answer)
     }
 
-    /// Reads a key as health checks do: also at a learner, and at a member whose state is known to be wrong. It lives, and a restart would not help.
+    /// Reads a key for health checks. Also succeeds on a learner and on a quarantined member, which is alive and would not be helped by a
+    /// restart.
     pub async fn check_readable(&self, serializable: bool) -> Result<()> {
         if serializable {
             self.ctx.check_running()?;
@@ -248,7 +250,7 @@ impl Node {
         }
     }
 
-    /// Reads a Range that was checked: now if it is short, otherwise in the returned future, on a thread for long reads.
+    /// Reads a validated Range: immediately if it is short, otherwise on the blocking pool through the returned future.
     fn read_range(&self, request: &RangeRequest) -> Result<Result<RangeAnswer, BoxFuture<'_, Result<RangeAnswer>>>> {
         self.counters().ranges.inc();
         let store = self.store();
@@ -257,7 +259,7 @@ impl Node {
         }
         let pin = store.pin(request.revision)?;
         let keys_only = request.keys_only;
-        // Of a read of the newest state, the revision that was read: a watch from the next one on misses nothing that is applied in between.
+        // For a read of the latest state, the header has the revision that was read, so a watch from the next revision misses nothing.
         let newest = (request.revision > 0).then(|| store.revision());
         let answer = move |result: RangeResult, pin: Pin, held: Option<OwnedSemaphorePermit>| {
             let header = self.header(newest.unwrap_or(result.at));
@@ -285,8 +287,8 @@ impl Node {
         hash
     }
 
-    /// Begins a backup: of the state that this member has, as in etcd, for there may be no quorum any more, and nothing else to restore; or, if
-    /// `newest`, of one with all that was acknowledged before, which a learner cannot tell.
+    /// Starts a backup. By default it uses this member's local state, as in etcd, because the quorum may be lost and nothing else left to
+    /// restore. With `newest` it includes every acknowledged write, except on a learner, which cannot confirm that.
     pub async fn start_backup(&self, newest: bool) -> Result<SnapshotStart> {
         self.ctx.check_not_quarantined()?;
         self.ctx.check_running()?;
@@ -301,19 +303,19 @@ impl Node {
         read(&self.machine.auth)
     }
 
-    /// Creates a watch of a stream, or refuses it to who may not read the keys.
+    /// Creates a watch on a stream, or rejects it if the caller may not read the keys.
     pub fn create_watch(&self, session: &mut Session, caller: Result<Caller, ApplyError>, request: &WatchCreateRequest) {
-        // No key means the first there can be.
+        // An empty key means the smallest possible key.
         let key: &[u8] = if request.key.is_empty() { &[0] } else { &request.key };
         match caller.and_then(|caller| self.auth().check_range(&caller, key, &request.range_end)) {
-            // A negative start is refused before it matters who asks, as in etcd.
+            // As in etcd, a negative start revision is rejected before permissions are checked.
             _ if request.start_revision < 0 => session.create(request),
             Ok(()) => session.create(request),
             Err(refused) => session.refuse(refused.as_status_text()),
         }
     }
 
-    /// A new stream of watches.
+    /// Opens a watch stream.
     pub fn watch(&self) -> Session {
         let queue = self.catch_ups.clone();
         Session::new(self.machine.hub.clone(), self.store()).reading_elsewhere(Arc::new(move |step| queue.push(step)))
@@ -348,7 +350,7 @@ mod tests {
         size_of::<F>()
     }
 
-    /// They are part of each request's future, which has to fit the allocator's quick lists (1 kB).
+    /// These are embedded in each request's future, which must fit the allocator's fast bins (1 kB).
     #[test]
     fn futures_of_frequent_requests_are_small() {
         let put = size::<PutRequest, _>(|node, request| node.put(Caller::default(), request));

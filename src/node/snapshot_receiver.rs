@@ -1,20 +1,21 @@
-//! Receives and installs a snapshot: what a leader sends to a member that lacks entries which are no longer in the log.
+//! Receives and installs the snapshot that a leader sends to a member which needs entries that are no longer in the log.
 //!
-//! The leader sends it in pieces, each with its checksum, its offset, and the id of this very snapshot; the answer says how much of it is in the
-//! file here. So after a broken connection the leader continues where the file ends. When all of it is there, the leader asks to have it installed,
-//! again and again until that is done: a call is short, however long the work takes.
+//! The leader sends it in chunks, each with a checksum, an offset and the snapshot's id. The response says how many bytes are in the local
+//! file, so the leader can resume after a broken connection. When the file is complete, the leader repeats the install request until the
+//! installation has finished, which keeps each call short.
 //!
 //! ```text
 //! PutSnapshot {id 7, offset 0, 512 KiB}        ->  have 524288
 //! PutSnapshot {id 7, offset 524288, 512 KiB}   ->  the connection breaks
 //! PutSnapshot {id 7, offset 524288, 512 KiB}   ->  have 1048576
-//! InstallSnapshot {id 7, size 1048576, vote}   ->  pending … the vote, as the answer to any message of a leader
+//! InstallSnapshot {id 7, size 1048576, vote}   ->  pending … then the vote, as in any response to a leader
 //! ```
 //!
 //! # Invariants
-//! - There is one file at most; a leader of a later term, and a leader's new attempt, replace it. While a snapshot is installed no other is begun.
-//! - The state in use is not touched before openraft has accepted the snapshot; see [`build`](crate::raft::transfer::build).
-//! - Disk work is done in bounded steps on the threads that are kept for it, but for the last, which reads the new store as a start does.
+//! - There is at most one file. A new attempt, or a leader of a later term, replaces it. No snapshot starts while another is being
+//!   installed.
+//! - The current state is not touched until openraft has accepted the snapshot; see [`build`](crate::raft::transfer::build).
+//! - Disk work runs on the blocking pool in bounded steps, except for the last step, which loads the new store as at startup.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -38,16 +39,16 @@ use crate::raft::transfer::SnapshotFile;
 use crate::raft::transfer::build::StateBuilder;
 use crate::raft::{LogId, Vote, log_id_from_proto, vote_from_proto, vote_to_proto};
 
-/// How long a request to install a snapshot waits before it is answered with `pending`.
+/// How long an install request waits before responding with `pending`.
 const INSTALL_WAIT: Duration = Duration::from_millis(100);
 
-/// How long a snapshot waits for its next piece. Beyond it, it is dropped: a sender that continues all the same has to begin again.
+/// How long a snapshot waits for its next chunk before it is dropped. A sender that continues after that must start over.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// How often snapshots and stores that are no longer used are looked for.
+/// How often unused snapshots and stores are released.
 const RELEASE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// See the module's head.
+/// Writes a leader's snapshot to a file, and installs it.
 pub(crate) struct SnapshotReceiver {
     ctx: Arc<MemberContext>,
     fitness: Arc<Fitness>,
@@ -58,19 +59,19 @@ struct IncomingSnapshot {
     /// The sender's id for it, and the sender's term.
     id: u64,
     term: u64,
-    /// Bytes of it that are in the file.
+    /// Bytes written to the file so far.
     have: u64,
-    last_piece: Instant,
+    last_chunk: Instant,
     progress: Progress,
 }
 
 enum Progress {
     Receiving {
         file: Arc<SnapshotFile>,
-        /// Counts as failed unless all of it arrives.
+        /// Counted as failed unless the whole snapshot arrives.
         transfer: Option<Transfer>,
     },
-    /// None while the installation is under way, and in the end the vote or what was wrong.
+    /// `None` while the installation is in progress, then the vote or the error.
     Installing(watch::Receiver<Option<Result<VoteMessage, String>>>),
 }
 
@@ -90,7 +91,7 @@ impl SnapshotReceiver {
         self.incoming.try_lock().is_ok_and(|incoming| incoming.as_ref().is_some_and(IncomingSnapshot::is_installing))
     }
 
-    /// Takes a piece of a snapshot.
+    /// Stores a chunk of a snapshot.
     pub async fn put(&self, request: PutSnapshotRequest) -> Result<PutSnapshotResponse> {
         self.ctx.check_running()?;
         let refused = |reason: String| Ok(PutSnapshotResponse { have: 0, refused: reason });
@@ -100,7 +101,7 @@ impl SnapshotReceiver {
         let mut slot = self.incoming.lock().await;
         let is_installing = slot.as_ref().is_some_and(IncomingSnapshot::is_installing);
         if self.ctx.wal.space_low() && !is_installing {
-            // The log needs what space there is. The leader waits until there is more, and begins again.
+            // Leave the remaining space to the log. The leader waits until there is more, and starts over.
             if let Some(old) = slot.take() {
                 self.ctx.blocking(move || drop(old)).await?;
             }
@@ -110,9 +111,9 @@ impl SnapshotReceiver {
             match &*slot {
                 _ if is_installing => return refused("another snapshot is being installed".into()),
                 Some(incoming) if incoming.term > request.term && request.offset == 0 => {
-                    return refused(format!("the leader of term {} is sending one", incoming.term));
+                    return refused(format!("the leader of term {} is already sending a snapshot", incoming.term));
                 }
-                // It was begun before this member's start, or replaced by another.
+                // The transfer began before this member restarted, or was replaced by another.
                 _ if request.offset > 0 => return Ok(PutSnapshotResponse::default()),
                 _ => {}
             }
@@ -120,21 +121,21 @@ impl SnapshotReceiver {
             *slot = Some(self.begin(&request, old).await?);
         }
         let Some(incoming) = slot.as_mut() else { return refused("there is no snapshot".into()) };
-        incoming.last_piece = Instant::now();
+        incoming.last_chunk = Instant::now();
         let have = |have| Ok(PutSnapshotResponse { have, refused: String::new() });
         let file = match &incoming.progress {
             Progress::Receiving { file, .. } if request.offset == incoming.have && !request.bytes.is_empty() => file.clone(),
             _ => return have(incoming.have),
         };
         if crc32c::crc32c(&request.bytes) != request.crc32c {
-            tracing::warn!(offset = request.offset, "a piece of a snapshot arrived damaged, and is requested again");
+            tracing::warn!(offset = request.offset, "a snapshot chunk arrived damaged; requesting it again");
             return have(incoming.have);
         }
         let len = request.bytes.len() as u64;
-        // When the call ends before this does, the same piece comes again and overwrites itself.
+        // If the call is cancelled during this write, the same chunk is sent again and overwrites itself.
         let written = self.ctx.blocking(move || file.write(request.offset, &request.bytes));
         if let Err(err) = written.await? {
-            // The log needs its space.
+            // Free the space for the log.
             let failed = slot.take();
             self.ctx.blocking(move || drop(failed)).await?;
             return Err(err);
@@ -144,7 +145,7 @@ impl SnapshotReceiver {
         have(incoming.have)
     }
 
-    /// Makes the file of a new snapshot, in place of an old one.
+    /// Creates the file for a new snapshot, replacing the old one.
     async fn begin(&self, request: &PutSnapshotRequest, old: Option<IncomingSnapshot>) -> Result<IncomingSnapshot> {
         let (dir, id) = (self.ctx.options.member_dir.clone(), request.id);
         let file = self.ctx.blocking(move || {
@@ -155,10 +156,10 @@ impl SnapshotReceiver {
         let transfer = self.ctx.counters().peers.get(self.ctx.leadership.leader()).map(|leader| leader.begin_receiving());
         tracing::info!(id = %format_args!("{:x}", request.id), term = request.term, "receiving a snapshot from the leader");
         let progress = Progress::Receiving { file, transfer };
-        Ok(IncomingSnapshot { id: request.id, term: request.term, have: 0, last_piece: Instant::now(), progress })
+        Ok(IncomingSnapshot { id: request.id, term: request.term, have: 0, last_chunk: Instant::now(), progress })
     }
 
-    /// Installs the snapshot that was received, or reports how far that is.
+    /// Installs the received snapshot, or reports that the installation is still pending.
     pub async fn install(self: &Arc<Self>, request: InstallSnapshotRequest) -> Result<InstallSnapshotResponse> {
         self.ctx.check_running()?;
         let answer = |outcome| Ok(InstallSnapshotResponse { outcome: Some(outcome) });
@@ -170,7 +171,7 @@ impl SnapshotReceiver {
             match &mut incoming.progress {
                 Progress::Installing(done) => done.clone(),
                 Progress::Receiving { .. } if incoming.have != request.size => {
-                    return answer(Outcome::Refused(format!("{} of its {} bytes are here", incoming.have, request.size)));
+                    return answer(Outcome::Refused(format!("received only {} of {} snapshot bytes", incoming.have, request.size)));
                 }
                 Progress::Receiving { file, transfer } => {
                     let (Some(vote), Some(last)) = (request.vote, request.last) else {
@@ -205,61 +206,61 @@ impl SnapshotReceiver {
         })
     }
 
-    /// Makes a state of a file and hands it to openraft, which has it replace the current one if it is newer.
+    /// Builds a state from the file and passes it to openraft, which installs it if it is newer than the current one.
     async fn replace_state(&self, file: &SnapshotFile, vote: Vote, last: LogId) -> Result<VoteMessage> {
         let machine = &self.ctx.machine;
         let began = machine.now();
         let prepared = self.prepare(file.path().to_owned(), last).await?;
         let store = prepared.store().clone();
         let snapshot = openraft::storage::Snapshot { meta: prepared.meta(), snapshot: SnapshotHandle::Incoming(Box::new(prepared)) };
-        // First a heartbeat that commits the snapshot's last entry if the log has it: the log is applied then, and the snapshot is ignored.
-        // Otherwise openraft (0.10.0-alpha.37) moves its log position back to the snapshot, and applies no later entry until a new one comes.
+        // First send a heartbeat that commits the snapshot's last entry if the log has it: the log is then applied, and the snapshot is
+        // ignored. Otherwise openraft (0.10.0-alpha.37) moves its log position back to the snapshot, and applies no later entry until a new
+        // one arrives.
         let commit = AppendEntriesRequest { vote, prev_log_id: Some(last), entries: Vec::new(), leader_commit: Some(last) };
-        // A refusal of the vote, or a Raft that has stopped, shows in the next answer too.
+        // A rejected vote, or a stopped Raft, also shows in the next response.
         let _ = self.ctx.raft.append_entries(commit).await;
         let answer = self.ctx.raft.install_full_snapshot(vote, snapshot).await;
         if machine.current.is(&store) {
             tracing::info!(entry = last.index, took = ?machine.now().saturating_sub(began), "installed a snapshot");
         } else {
-            tracing::info!(entry = last.index, "a snapshot was not needed any more");
+            tracing::info!(entry = last.index, "the snapshot was no longer needed");
             machine.retire(store);
         }
         let answer = answer.map_err(Error::failed)?;
         Ok(vote_to_proto(&answer.vote))
     }
 
-    /// Makes a store of a file, step by step.
+    /// Builds a store from the file, in steps.
     async fn prepare(&self, path: PathBuf, last: LogId) -> Result<PreparedState> {
         let (machine, cluster) = (self.ctx.machine.clone(), self.ctx.identity.cluster_id);
         let mut builder = self.ctx.blocking(move || StateBuilder::begin(&path, &machine, cluster, last)).await??;
         let mut more = true;
         while more {
-            // A builder that has failed is dropped in there, with its files.
+            // A failed builder is dropped inside the closure, along with its files.
             (builder, more) = self.ctx.blocking(move || builder.step().map(|more| (builder, more))).await??;
         }
         let (machine, options) = (self.ctx.machine.clone(), self.ctx.options.history.clone());
         self.ctx.blocking(move || builder.finish(&machine, options)).await?
     }
 
-    /// Removes a snapshot whose sender has stopped sending, which may be as large as the state, and stores that snapshots have replaced, when
-    /// nothing reads them any more.
+    /// Removes abandoned snapshots, which may be as large as the state, and replaced stores that are no longer being read.
     pub(super) async fn release_unused(self: Arc<Self>) {
         loop {
-            // Only other members send any.
+            // Snapshots come only from other members.
             if !self.ctx.machine.has_retired() {
                 self.ctx.leadership.peers().await;
             }
             self.ctx.next_tick(RELEASE_INTERVAL).await;
             let unused = self.ctx.machine.take_unused();
             let is_idle = |incoming: &mut IncomingSnapshot| {
-                matches!(incoming.progress, Progress::Receiving { .. }) && incoming.last_piece.elapsed() >= IDLE_TIMEOUT
+                matches!(incoming.progress, Progress::Receiving { .. }) && incoming.last_chunk.elapsed() >= IDLE_TIMEOUT
             };
             let idle = self.incoming.try_lock().ok().and_then(|mut slot| slot.take_if(is_idle));
             if let Some(idle) = &idle {
-                tracing::info!(id = %format_args!("{:x}", idle.id), have = idle.have, "no further piece of a snapshot has come: removing it");
+                tracing::info!(id = %format_args!("{:x}", idle.id), have = idle.have, "a snapshot transfer timed out: removing its file");
             }
             if idle.is_some() || !unused.is_empty() {
-                // What cannot be removed now is removed by the next start.
+                // Anything that cannot be removed now is removed at the next startup.
                 let _ = self.ctx.blocking(move || drop((unused, idle))).await;
             }
         }

@@ -1,18 +1,19 @@
-//! Serves this member's state to a member that has lost its own, which fetches a snapshot piece by piece before it takes part in anything.
+//! Serves this member's state, in chunks, to a member that has lost its own and must fetch a snapshot before it can participate.
 //!
-//! A leader sends snapshots by itself to members that lag, and their Raft installs them. A member without a state has no Raft running, for it could
-//! neither say how far it has come nor apply what follows: so it fetches the state from any member that has one. See [`fetch`](crate::raft::transfer::fetch).
+//! A leader pushes snapshots to lagging members, whose Raft installs them. A member without a state cannot run Raft, because it can neither
+//! report its position nor apply further entries. It therefore pulls the state from any member that has one; see
+//! [`fetch`](crate::raft::transfer::fetch).
 //!
 //! ```text
 //! GetSnapshot {id 7, offset 0}        ->  512 KiB, of entry 900
 //! GetSnapshot {id 7, offset 524288}   ->  the connection breaks
-//! GetSnapshot {id 7, offset 524288}   ->  the same piece again
-//! GetSnapshot {id 7, offset 1048576}  ->  the rest, and that it is the end
+//! GetSnapshot {id 7, offset 524288}   ->  the same chunk again
+//! GetSnapshot {id 7, offset 1048576}  ->  the rest, marked as the end
 //! ```
 //!
 //! # Invariants
-//! - One snapshot is served at a time. What it holds, the revision and the history below it, is released when no piece was requested for
-//!   [`IDLE_TIMEOUT`]; a later request has to begin again.
+//! - One snapshot is served at a time. Its pinned revision and history are released when no chunk was requested for [`IDLE_TIMEOUT`]; a
+//!   later request must start over.
 //! - A quarantined member serves none.
 
 use std::sync::Arc;
@@ -28,10 +29,10 @@ use crate::raft::log_id_to_proto;
 use crate::raft::transfer::OutgoingSnapshot;
 use crate::raft::transfer::write::SnapshotStart;
 
-/// How long a snapshot waits for a request for its next piece. Beyond it, it is dropped.
+/// How long a snapshot waits for the next chunk request before it is dropped.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// See the module's head.
+/// Serves snapshots to members that have lost their state.
 pub(crate) struct SnapshotServer {
     ctx: Arc<MemberContext>,
     served: Mutex<Option<ServedSnapshot>>,
@@ -49,21 +50,21 @@ impl SnapshotServer {
         Arc::new(SnapshotServer { ctx, served: Mutex::new(None) })
     }
 
-    /// Takes the beginning of a snapshot between two entries, so that revision, leases and alarms belong together.
+    /// Starts a snapshot between two log entries, so that its revision, leases and alarms are consistent.
     pub(super) async fn begin(&self) -> Result<SnapshotStart> {
         let machine = self.ctx.machine.clone();
         let taken = self.ctx.raft.with_state_machine(move |_| Box::pin(async move { machine.begin_snapshot() }));
         taken.await.map_err(Error::failed)?
     }
 
-    /// Serves a piece of a snapshot.
+    /// Serves a chunk of a snapshot.
     pub async fn get(&self, request: GetSnapshotRequest) -> Result<GetSnapshotResponse> {
         self.ctx.check_running()?;
         let refused = |reason: &str| Ok(GetSnapshotResponse { refused: reason.into(), ..GetSnapshotResponse::default() });
         if self.ctx.is_quarantined() {
-            return refused("its own state is known to be wrong");
+            return refused("its own state is known to be corrupt");
         }
-        let Ok(mut slot) = self.served.try_lock() else { return refused("it is making a piece of a snapshot") };
+        let Ok(mut slot) = self.served.try_lock() else { return refused("it is busy producing a snapshot chunk") };
         if request.offset == 0 && slot.as_ref().is_none_or(|served| served.id != request.id) {
             if slot.as_ref().is_some_and(|served| !served.snapshot.end && served.last_request.elapsed() < IDLE_TIMEOUT) {
                 return refused("another snapshot is being fetched from it");
@@ -79,13 +80,13 @@ impl SnapshotServer {
             return refused("there is no such snapshot any more");
         };
         *last_request = Instant::now();
-        // The newest piece may have been lost on its way, and is sent again.
+        // The latest chunk may have been lost in transit, in which case it is sent again.
         if request.offset != snapshot.offset || snapshot.piece.is_empty() {
             if request.offset != snapshot.next_offset() || snapshot.end {
-                return refused("the snapshot has no piece at this offset");
+                return refused("the snapshot has no chunk at this offset");
             }
             if snapshot.is_given_up() {
-                return refused("the snapshot was given up");
+                return refused("the snapshot was abandoned");
             }
             snapshot.advance().await?;
             self.ctx.counters().snapshot_sent_bytes.add(snapshot.piece.len() as u64);
@@ -102,7 +103,7 @@ impl SnapshotServer {
         })
     }
 
-    /// Releases a snapshot that is not fetched any more.
+    /// Releases a snapshot that is no longer being fetched.
     pub(super) async fn release_unused(self: Arc<Self>) {
         loop {
             self.ctx.next_tick(IDLE_TIMEOUT / 10).await;

@@ -26,7 +26,7 @@ const CONFIRMING_POLLS: u32 = 3;
 /// The same for the number of voters that members reach: each notices a failed link at its own time.
 const CONFIRMING_POLLS_OF_REACH: u32 = 2 * POLLS;
 
-/// See the [module](self).
+/// Transfers leadership on request, and makes an unfit leader hand over or step down.
 pub(crate) struct LeadershipTransfer {
     pub(super) ctx: Arc<MemberContext>,
     pub(super) fitness: Arc<Fitness>,
@@ -87,11 +87,11 @@ impl LeadershipTransfer {
         self.ctx.raft.trigger().transfer_leader(to).await.map_err(Error::failed)
     }
 
-    /// Prepares this member's stop: it will not lead again, and has another voter lead if one is ready, so that the cluster need not hold an
-    /// election. Takes at most `limit`.
+    /// Prepares this member's shutdown: it will not lead again, and hands over to another voter if one is ready, so that the cluster need
+    /// not hold an election. Takes at most `limit`.
     pub async fn leave(&self, limit: Duration) {
         self.fitness.set_stopping();
-        // One that has begun goes on by itself, and its caller has waited already, as the embedded mode does.
+        // A transfer in progress continues by itself, and its initiator (such as the embedded mode) has already waited for it.
         if !self.ctx.leadership.is_leader() || self.ctx.leadership.transferring_to().is_some() {
             return;
         }
@@ -107,7 +107,7 @@ impl LeadershipTransfer {
     /// `NotLeader`; `BadLeaderTransferee` for a member that is no voter; `TimeoutLeaderTransfer`.
     pub async fn move_leader(&self, to: u64) -> Result<()> {
         self.ctx.check_running()?;
-        // One that has lost its quorum leads nobody.
+        // A leader that has lost its quorum does not count as the leader.
         if !self.ctx.leadership.is_leader() || !self.ctx.leadership.has_leader() {
             return Err(ApplyError::NotLeader.into());
         }

@@ -1,13 +1,13 @@
-//! Users at work: logins, changes of users and roles, and who is behind a call. What they are is in [`auth`](crate::auth).
+//! Logins, changes to users and roles, and identification of callers. The data model is in [`auth`](crate::auth).
 //!
 //! ```text
-//! Authenticate {alice, …}   the password is compared here, the login goes through the log, and each member knows the token from then on
-//! Put, token of alice       -> Caller {alice, revision 7}: the put is checked where it is applied
+//! Authenticate {alice, …}   the password is verified here; the login goes through the log, so every member learns the token
+//! Put, token of alice       -> Caller {alice, revision 7}: permissions are checked when the put is applied
 //! ```
 //!
 //! # Invariants
-//! - A password is hashed and compared here, on threads kept for that, and leaves this member only as its hash.
-//! - The first change of the users is refused until all members know users: one of an earlier release would stop at it.
+//! - A password is hashed and verified here, on dedicated threads, and leaves this member only as a hash.
+//! - The first change to users is rejected until all members support users: a member of an earlier release would stop at that entry.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -39,7 +39,7 @@ use crate::proto::internal::{AuthChange, Login, Member};
 use crate::proto::peer::MembersRequest;
 use crate::storage::dir;
 
-/// How long a member may take to say whether it knows users.
+/// How long a member may take to report whether it supports users.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The part of the configuration that concerns users.
@@ -47,11 +47,11 @@ const MEMBER_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) struct UserOptions {
     pub tokens: Arc<TokenProvider>,
     pub bcrypt_cost: u32,
-    /// Whether the common name in a client's certificate is its user, if it shows no token.
+    /// Whether a client without a token is identified by the common name in its certificate.
     pub by_certificate: bool,
 }
 
-/// Why it is not known who is behind a call.
+/// Why a caller could not be identified.
 pub(crate) enum Unidentified {
     InvalidToken,
     /// The token has a signature that is still to be verified.
@@ -60,7 +60,7 @@ pub(crate) enum Unidentified {
     NotApplied(u64),
 }
 
-/// See the module's head.
+/// Authenticates callers, and manages users and roles.
 pub(crate) struct Users {
     ctx: Arc<MemberContext>,
     proposer: Arc<Proposer>,
@@ -81,13 +81,13 @@ impl Users {
         Arc::new(Users { ctx, proposer, reads, passwords, pacer: LoginPacer::default(), serves_nodes: AtomicBool::new(false) })
     }
 
-    // ---- Who calls
+    // ---- Identifying callers
 
-    /// The user behind a token, or else behind the name in a certificate. Without either, and while authentication is not enabled, the caller is
-    /// anonymous.
+    /// Identifies the caller by its token, or else by the name in its certificate. The caller is anonymous if it has neither, or if
+    /// authentication is disabled.
     ///
     /// # Errors
-    /// That the token is invalid; that this member cannot know it yet; or, unless the caller `can_wait` for milliseconds, that it takes so long.
+    /// The token is invalid; this member has not applied its login yet; or verifying it would take milliseconds and `can_wait` is false.
     pub fn identify(&self, token: Option<&[u8]>, certificate: Option<&str>, can_wait: bool) -> Result<Caller, Unidentified> {
         let (is_enabled, revision) = {
             let auth = read(&self.ctx.machine.auth);
@@ -118,7 +118,7 @@ impl Users {
                     None if machine.applied_log_id().is_none_or(|applied| applied.index < token.index) => {
                         Err(Unidentified::NotApplied(token.index))
                     }
-                    // It may have been applied since the first look.
+                    // The login may have been applied since the first lookup.
                     None => match machine.tokens.user(&token, machine.now(), *ttl) {
                         Some(user) => Ok(Caller::user(user, revision)),
                         None => Err(Unidentified::InvalidToken),
@@ -135,20 +135,20 @@ impl Users {
         self.ctx.machine.applied_log_id().is_none_or(|applied| applied.index < index).then_some(index)
     }
 
-    /// As [`identify`](Self::identify), once this member knows the logins up to now: that of the token is at `index`.
+    /// Like [`identify`](Self::identify), but first catches up with the log. `index` is the entry of the token's login.
     pub async fn identify_later(&self, token: Option<&[u8]>, certificate: Option<&str>, index: u64) -> Result<Caller> {
-        // Not until the log is as long as that: after a restore it begins anew, and the client would give up without having heard that its token is
-        // invalid. Only a learner cannot ask how long it is.
+        // Do not wait for `index`: the log restarts after a restore, so the client would time out without learning that its token is
+        // invalid. A learner has no choice, because it cannot request a read index.
         if !self.ctx.leadership.is_learner() {
             self.reads.barrier().await?;
         } else if matches!(self.ctx.applied_upto(index, self.ctx.deadline()).await, Err(Error::Stopped)) {
             return Err(Error::Stopped);
         }
-        // A login is applied before its token is handed out. So if it is unknown now, the token was made up, or is from before a restore.
+        // A login is applied before its token is issued, so a token that is still unknown is forged or predates a restore.
         Ok(self.identify(token, certificate, true).unwrap_or_else(|_| Caller::invalid()))
     }
 
-    /// Compares a password with the one that this member knows. Returns the revision of the users at which it was right.
+    /// Verifies a password against this member's state. Returns the auth revision at which it was correct.
     ///
     /// # Errors
     /// As [`log_in`](Self::log_in).
@@ -174,21 +174,21 @@ impl Users {
     /// Logs a user in. Returns the token.
     ///
     /// # Errors
-    /// `AuthNotEnabled`, `AuthFailed`, `NoPasswordUser`; `TooManyRequests` when too many wait for their passwords to be compared.
+    /// `AuthNotEnabled`, `AuthFailed`, `NoPasswordUser`; `TooManyRequests` if too many password checks are queued.
     pub async fn log_in(&self, request: AuthenticateRequest) -> Result<String> {
         let AuthenticateRequest { name, password } = request;
         self.reads.barrier().await?;
-        // Only who knows a password takes a turn. The second comparison is remembered.
+        // Only callers with the right password enter the pacer. The second check below hits the cache.
         self.check_password(&name, &password).await?;
         self.pacer.turn(|| self.ctx.store().revision()).await;
         loop {
             let revision = self.check_password(&name, &password).await?;
-            // The users have changed since: perhaps this one's password, and a signed token would be out of date. The comparison is remembered.
+            // The users changed meanwhile: the password may differ now, and a signed token would be stale. Rechecking hits the cache.
             if read(&self.ctx.machine.auth).revision() != revision {
                 continue;
             }
             match &*self.ctx.options.users.tokens {
-                // A signature takes up to milliseconds, which this thread has not.
+                // Signing can take milliseconds, too long for this thread.
                 TokenProvider::Jwt(jwt) => {
                     let jwt = jwt.clone();
                     return self.ctx.blocking(move || jwt.sign(&name, revision, SystemTime::now())).await?;
@@ -200,7 +200,7 @@ impl Users {
             let hash = tokens::hash(&letters);
             let login = Login { user: name.clone(), token_hash: Bytes::copy_from_slice(&hash), revision };
             match self.proposer.propose_users(Caller::host(), Command::Login(login)).await {
-                // A member that has applied as much of the log knows the token. If this one does not any more, the user has been changed since.
+                // Every member that has applied this entry knows the token. If it is already gone here, the user has been changed since.
                 Ok(()) => {
                     if let Some(index) = self.ctx.machine.tokens.index(&hash) {
                         return Ok(format!("{letters}.{index}"));
@@ -215,23 +215,24 @@ impl Users {
 
     // ---- Users and roles
 
-    /// Refuses to enable authentication from now on: this is a server of the embedded mode, whose other nodes have no users and would be cut off.
+    /// Prevents authentication from being enabled from now on. For servers of the embedded mode, whose other nodes have no users and would
+    /// be locked out.
     pub fn serve_nodes(&self) {
         self.serves_nodes.store(true, Ordering::Relaxed);
     }
 
-    /// Reads the users and roles as of now, if `caller` may.
+    /// Reads the users and roles linearizably.
     pub async fn get<T>(&self, read_out: impl FnOnce(&AuthStore) -> Result<T, ApplyError>) -> Result<T> {
         self.reads.barrier().await?;
         Ok(read_out(&read(&self.ctx.machine.auth))?)
     }
 
-    /// Checks a request by the users and roles that this member knows, and if they refuse it, by those as of now.
+    /// Checks a request against the local users and roles and, if that fails, again after a read barrier.
     ///
     /// # Errors
     /// Those of the check.
     pub async fn check(&self, check: impl Fn(&AuthStore) -> Result<(), ApplyError>) -> Result<()> {
-        // Not in the condition: what it locks would stay locked.
+        // Not inlined into the condition, which would keep its locks held.
         let known = check(&read(&self.ctx.machine.auth));
         if known.is_err() {
             self.reads.barrier().await?;
@@ -240,12 +241,12 @@ impl Users {
         Ok(())
     }
 
-    /// Changes users or roles, or whether they count. Passwords in the request are hashed here.
+    /// Changes users or roles, or enables or disables authentication. Passwords in the request are hashed here.
     ///
     /// # Errors
-    /// etcd's refusals; `FailedPrecondition` naming a member that does not know users, or does not answer.
+    /// etcd's errors; `FailedPrecondition` naming a member that does not support users or does not respond.
     pub async fn change(&self, caller: Caller, mut change: Change) -> Result<()> {
-        // It is checked again where it is applied; but only who may have passwords hashed costs time for it.
+        // Checked again in apply. This check keeps unauthorized callers from spending time on password hashing.
         self.check(|auth| auth.check_admin(&caller)).await?;
         if matches!(change, Change::Enable(_)) && self.serves_nodes.load(Ordering::Relaxed) {
             let message = "etcdserver: authentication cannot be enabled in the embedded mode, whose nodes have no users".into();
@@ -281,11 +282,12 @@ impl Users {
 
     async fn hash(&self, password: &str) -> Result<String> {
         let hash = self.passwords.hash(password.as_bytes(), self.ctx.options.users.bcrypt_cost).await?;
-        String::from_utf8(hash).map_err(|err| Error::Failed(format!("the hash of a password is no text: {err}")))
+        String::from_utf8(hash).map_err(|err| Error::Failed(format!("the password hash is not valid UTF-8: {err}")))
     }
 
-    /// Before the first change, checks that all other members know users, and has all close their data directories to releases that do not. Those that
-    /// have said so in the log need not be up, nor those that were never started: one of an earlier release would not get far.
+    /// Before the first change, checks that all other members support users, and has every member mark its data directory so that earlier
+    /// releases reject it. Members that have declared support in the log need not be up. Nor need members that never started: one of an
+    /// earlier release would not get far.
     async fn check_members(&self) -> Result<()> {
         if !read(&self.ctx.machine.auth).is_unused() {
             return Ok(());
@@ -311,7 +313,7 @@ impl Users {
             Ok(_) => "runs a release without users and roles: upgrade it first".to_owned(),
             Err(status) => {
                 format!(
-                    "does not say whether its release has users and roles, as all have to before the first is made: {}",
+                    "does not say whether its release has users and roles; all members must support them before the first is created: {}",
                     status.message()
                 )
             }

@@ -1,7 +1,7 @@
-//! The members as this one knows them from the log, and what it publishes of itself: its name and client URLs.
+//! The member list as applied from the log, and the publication of this member's name and client URLs.
 //!
-//! [`members`](ClusterMembership::members) returns the list with the index of the log entry that it is from: a promotion carries that index, so
-//! that a client can tell a newer promotion from an older one.
+//! [`members`](ClusterMembership::members) returns the list with the index of its log entry. A promotion carries that index, so that a
+//! client can distinguish a newer promotion from an older one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,18 +21,18 @@ use crate::proto::stream::Lane;
 use crate::status::ServerAnswer;
 use crate::storage::dir;
 
-/// How long a request for the newest members waits for a leader. Then it is answered with what is known here.
+/// How long a request for the latest member list waits for a leader before falling back to the local list.
 const LEADER_WAIT: Duration = Duration::from_secs(1);
 
-/// How long a member waits before it tries again to publish itself.
+/// The delay between a member's attempts to publish itself.
 const PUBLISH_RETRY: Duration = Duration::from_millis(200);
 
-/// A member, as one that has applied the log knows it.
+/// A member, according to the applied state.
 #[derive(Clone, Debug)]
 pub(crate) struct MemberInfo {
     pub member: Member,
     pub votes: bool,
-    /// It has been up, and published itself.
+    /// Whether it has started at least once and published itself.
     pub published: bool,
 }
 
@@ -44,7 +44,7 @@ impl MemberInfo {
 }
 
 impl ClusterMembership {
-    /// The index of the log entry with the applied membership, and its members by their ids.
+    /// The log index of the applied membership, and its members by id.
     pub fn members(&self) -> (u64, BTreeMap<u64, MemberInfo>) {
         let applied = self.ctx.machine.applied().membership;
         let voters: BTreeSet<u64> = applied.voter_ids().collect();
@@ -76,7 +76,7 @@ impl ClusterMembership {
     /// Asks another member how much of the log it has applied.
     ///
     /// # Errors
-    /// Why it has not answered within the limit.
+    /// The reason why it did not respond within `limit`.
     pub async fn ask_applied(&self, id: u64, limit: Duration) -> Result<ServerAnswer, String> {
         let known = self.members().1.remove(&id).ok_or("it was just removed")?;
         let client = self.ctx.network.client(id, &known.member);
@@ -90,11 +90,11 @@ impl ClusterMembership {
         answer.map_err(|status| status.message().to_owned())
     }
 
-    /// Publishes this member's name and client URLs to all members, through the log, unless it is the only one. A member that was added as a voter
-    /// waits until it votes: published members count as started.
+    /// Publishes this member's name and client URLs through the log, unless it is the only member. A member that was added as a voter first
+    /// waits for its promotion, because published members count as started.
     pub async fn publish(self: Arc<Self>, client_urls: Vec<String>) {
         let (id, machine, member_dir) = (self.ctx.id(), &self.ctx.machine, self.ctx.options.member_dir.clone());
-        // If it cannot be read, the others ask.
+        // If this cannot be read, the other members ask for it directly.
         let knows_users = self.ctx.blocking(move || dir::is_upgraded(&member_dir)).await.is_ok_and(|known| known.unwrap_or(false));
         let (name, incarnation) = (self.ctx.identity.name.clone(), self.ctx.identity.incarnation);
         let own = MemberAttributes { id, name, client_urls, incarnation, knows_users };
@@ -109,9 +109,9 @@ impl ClusterMembership {
                 }
                 continue;
             }
-            // A leader of an earlier release does not pass on whether this one knows users. The others ask it then.
-            let told = |known: &MemberAttributes| MemberAttributes { knows_users: own.knows_users, ..known.clone() } == own;
-            if lock(&machine.members).attributes(id).is_some_and(|known| *known == own || (is_proposed && told(known))) {
+            // A leader of an earlier release drops `knows_users`. The other members then ask for it directly.
+            let is_published = |known: &MemberAttributes| MemberAttributes { knows_users: own.knows_users, ..known.clone() } == own;
+            if lock(&machine.members).attributes(id).is_some_and(|known| *known == own || (is_proposed && is_published(known))) {
                 tracing::info!(name = own.name, client_urls = ?own.client_urls, "published local member to cluster");
                 return;
             }
@@ -119,7 +119,7 @@ impl ClusterMembership {
             match self.proposer.propose_command(command).await {
                 Ok(_) => is_proposed = true,
                 Err(err) => {
-                    tracing::debug!(error = %err, "publishing this member");
+                    tracing::debug!(error = %err, "failed to publish this member");
                     tokio::time::sleep(PUBLISH_RETRY).await;
                 }
             }

@@ -1,4 +1,4 @@
-//! Which membership changes the leader allows, and the membership that each leads to: etcd's checks, in etcd's order.
+//! Validates membership changes on the leader, with etcd's checks in etcd's order, and computes the resulting membership.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,25 +10,25 @@ use crate::proto::peer::change_request::Change;
 use crate::raft::members::can_be_stored;
 use crate::raft::{LogId, Membership};
 
-/// Entries that a learner may lack to be promoted, beside etcd's tenth of the log: the quorum may have to wait for them.
+/// Maximum lag of a learner at promotion, in addition to etcd's limit of a tenth of the log: the quorum may have to wait for these entries.
 const LAG_MAX: u64 = 1000;
 
 /// One member, as the leader sees it.
 #[derive(Clone, Debug, Default)]
 pub(super) struct MemberStatus {
-    /// It votes, or will by itself.
+    /// It is a voter, or will be promoted automatically.
     pub voter: bool,
-    /// It has been up, once.
+    /// It has started at least once.
     pub started: bool,
-    /// The leader has heard from it within an election timeout; from itself always.
+    /// The leader has heard from it within an election timeout. Always true for the leader.
     pub active: bool,
-    /// Up to which entry it is known to have the log.
+    /// The highest log index known to be replicated to it.
     pub matched: u64,
 }
 
-/// The members as the leader sees them, while no change is under way.
+/// The members as the leader sees them, while no change is in progress.
 pub(super) struct MembershipView {
-    /// The entry with the membership.
+    /// The log id of the membership entry.
     pub at: Option<LogId>,
     pub membership: Membership,
     pub leader: u64,
@@ -37,7 +37,7 @@ pub(super) struct MembershipView {
     pub max_learners: usize,
 }
 
-/// An entry for the log.
+/// The membership entry to append.
 #[derive(Debug, PartialEq)]
 pub(super) enum Plan {
     Replace(Membership),
@@ -57,12 +57,12 @@ impl MembershipView {
         self.membership.nodes().map(|(&id, member)| (id, member.clone())).collect()
     }
 
-    /// Whether a voter may be up without counting yet: it is about to publish itself, or to answer a new leader for the first time.
+    /// Whether a voter may be up but not counted yet: it is about to publish itself, or to respond to a new leader for the first time.
     pub fn is_settling(&self) -> bool {
         self.count_voters(|member| if member.active { !member.started } else { member.matched == 0 }) > 0
     }
 
-    /// The members that do not answer or have never started, with their peer URLs.
+    /// Formats the members that are unresponsive or have never started, with their peer URLs.
     pub fn absent(&self) -> String {
         let is_absent = |id| self.members.get(id).is_some_and(|member| !member.active || !member.started);
         let absent = self.membership.nodes().filter(|(id, _)| is_absent(*id));
@@ -84,14 +84,14 @@ impl MembershipView {
         self.members.get(&id).is_some_and(|member| member.active)
     }
 
-    /// A change of the voters and the members.
+    /// Plans the membership that results from applying `change` to the voters and the members.
     pub fn with(&self, change: impl FnOnce(&mut BTreeSet<u64>, &mut BTreeMap<u64, Member>)) -> Result<Plan> {
         let (mut voters, mut members) = (self.voters(), self.nodes());
         change(&mut voters, &mut members);
         Membership::new(vec![voters], members).map(Plan::Replace).map_err(Error::failed)
     }
 
-    /// Checks a change. Returns the member that it is about, and what to append. New members get ids from `new_id`.
+    /// Validates a change. Returns the affected member and the entry to append. New members get ids from `new_id`.
     pub fn plan(&self, change: &Change, new_id: &mut dyn FnMut() -> u64, strict: bool) -> Result<(u64, Plan)> {
         match change {
             Change::Add(add) => {
@@ -141,12 +141,12 @@ impl MembershipView {
                 if self.members.get(id).is_some_and(|member| member.voter) {
                     return Err(ApplyError::MemberNotLearner.into());
                 }
-                // One that is promoted together with others waits for them. And other than in etcd a member that is down is not ready, however much
-                // of the log it has: it would cost a voter that is up.
+                // A learner in a group is promoted only with its group. Unlike in etcd, a learner that is down is never ready, however much
+                // of the log it has: promoting it would reduce fault tolerance.
                 if member.enlisted != 0 || !self.is_in_sync(*id) || (strict && !self.is_active(*id)) {
                     return Err(ApplyError::LearnerNotReady.into());
                 }
-                // The promoted one counts as started.
+                // The promoted member counts as started.
                 let needed = quorum(1 + self.count_voters(|_| true));
                 if strict && 1 + self.count_voters(|member| member.started) < needed {
                     return Err(ApplyError::NotEnoughStarted.into());
@@ -160,7 +160,7 @@ impl MembershipView {
         }
     }
 
-    /// Whether the members can be stored with this one, in place of an earlier one with its id.
+    /// Checks that the membership can still be stored after adding or replacing this member.
     fn check_size(&self, id: u64, member: &Member) -> Result<(), ApplyError> {
         let others = self.membership.nodes().filter(|(other, _)| **other != id).map(|(_, other)| other);
         if can_be_stored(others.chain([member])) { Ok(()) } else { Err(ApplyError::RequestTooLarge) }
@@ -170,7 +170,7 @@ impl MembershipView {
         self.membership.get_node(&id).ok_or(ApplyError::MemberNotFound)
     }
 
-    /// Whether the cluster can bear another member that is down.
+    /// Checks that the cluster keeps its quorum if the new member is down.
     fn check_add(&self, learner: bool) -> Result<(), ApplyError> {
         let (voters, started) = (self.count_voters(|_| true), self.count_voters(|member| member.started));
         if voters == 1 {
@@ -185,7 +185,8 @@ impl MembershipView {
         Ok(())
     }
 
-    /// Whether those who vote now, without this one, can go on: a member that was added as a voter and does not vote yet is no help.
+    /// Checks that the current voters keep a quorum without `id`. A member that was added as a voter but is not promoted yet does not
+    /// count.
     fn check_quorum_without(&self, id: u64) -> Result<(), ApplyError> {
         let mut voters = self.voters();
         if voters.remove(&id) && voters.iter().filter(|voter| self.is_active(**voter)).count() < quorum(voters.len()) {
@@ -194,7 +195,7 @@ impl MembershipView {
         Ok(())
     }
 
-    /// Whether the cluster can do without this one.
+    /// Checks that the cluster keeps its quorum without `id`.
     fn check_remove(&self, id: u64) -> Result<(), ApplyError> {
         let member = self.members.get(&id);
         if member.is_some_and(|member| !member.voter) {
@@ -205,7 +206,7 @@ impl MembershipView {
         if started < quorum(voters) {
             return Err(ApplyError::NotEnoughStarted);
         }
-        // One that is down is no part of the quorum that is up.
+        // A member that is down is not part of the live quorum.
         if id != self.leader && !self.is_active(id) {
             return Ok(());
         }
@@ -216,7 +217,7 @@ impl MembershipView {
     }
 }
 
-/// Peer URLs, each in its canonical form, in order.
+/// Validates peer URLs, and returns them canonicalized and sorted.
 pub(crate) fn checked_urls(urls: &[String]) -> Result<Vec<String>, ApplyError> {
     let checked: Result<Vec<String>, _> = urls.iter().map(|url| url.parse::<Url>().map(|url| url.to_string())).collect();
     let mut checked = checked.ok().filter(|urls| !urls.is_empty()).ok_or(ApplyError::MemberBadUrls)?;
@@ -234,7 +235,7 @@ pub(super) mod tests {
         vec![format!("http://127.0.0.1:{id}")]
     }
 
-    /// Members 1 to n, 1 leading, all voters, up and with the whole log of 100 entries, with the given exceptions.
+    /// Members 1 to `n`, led by 1. Except for those in `but`, all are voters, are up, and have the whole log of 100 entries.
     pub fn view(n: u64, but: &[(u64, MemberStatus)]) -> MembershipView {
         let status = |id| but.iter().find(|(other, _)| *other == id).map_or(UP, |(_, status)| status.clone());
         let members: BTreeMap<u64, MemberStatus> = (1..=n).map(|id| (id, status(id))).collect();
@@ -251,7 +252,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn the_number_of_learners_is_limited() {
+    fn learner_count_is_limited() {
         let add = Change::Add(AddMember { peer_urls: url(9), learner: true });
         for (max_learners, outcome) in [(0, Some(ApplyError::TooManyLearners)), (1, Some(ApplyError::TooManyLearners)), (2, None)] {
             assert_eq!(refused(&MembershipView { max_learners, ..view(4, &[(4, LEARNER)]) }, &add), outcome, "{max_learners}");
@@ -272,18 +273,18 @@ pub(super) mod tests {
         }
     }
 
-    /// One that was added as a voter and has not got the log yet counts as a voter for etcd's checks, and is no help to the quorum.
+    /// A member that was added as a voter and has not caught up counts for etcd's checks, but not towards the quorum.
     #[test]
-    fn a_member_that_does_not_vote_yet_does_not_hold_the_quorum() {
+    fn pending_voter_does_not_count_towards_quorum() {
         let mut view = view(4, &[(3, DOWN)]);
         view.membership = Membership::new(vec![[1, 2, 3].into()], view.nodes()).unwrap();
         assert_eq!(refused(&view, &Change::Remove(2)), Some(ApplyError::UnhealthyCluster));
         assert_eq!(refused(&view, &Change::Remove(3)), None);
     }
 
-    /// The outcomes that etcd 3.5 has in the same places.
+    /// The expected outcomes are those of etcd 3.5.
     #[test]
-    fn changes_are_checked_as_etcd_does() {
+    fn checks_match_etcd() {
         use ApplyError::*;
         let add = |id: u64, learner| Change::Add(AddMember { peer_urls: url(id), learner });
         let update = |id, to| Change::Update(UpdateMember { id, peer_urls: url(to) });
@@ -317,20 +318,20 @@ pub(super) mod tests {
             (4, &[(4, LEARNER)], Change::Promote(4), None),
             (4, &[(4, MemberStatus { matched: 89, ..LEARNER })], Change::Promote(4), Some(LearnerNotReady)),
             (4, &[(4, MemberStatus { matched: 90, ..LEARNER })], Change::Promote(4), None),
-            // Two for which there is no oracle: etcd promotes both, and may have lost its quorum by that.
+            // These two differ from etcd, which promotes both and may lose its quorum as a result.
             (4, &[(4, MemberStatus { active: false, ..LEARNER })], Change::Promote(4), Some(LearnerNotReady)),
             (4, &[(4, LEARNER), (2, DOWN), (3, DOWN)], Change::Promote(4), Some(UnhealthyCluster)),
         ] {
             assert_eq!(refused(&view(n, but), &change), outcome, "{n} {but:?} {change:?}");
         }
-        // Without the strict checks, the last voter is kept all the same.
+        // Even without the strict checks, the last voter cannot be removed.
         assert!(view(1, none).plan(&Change::Remove(1), &mut || 9, false).is_err());
         assert!(view(3, &[(3, DOWN)]).plan(&Change::Remove(2), &mut || 9, false).is_ok());
     }
 
-    /// They would be in the log, and no member could apply them.
+    /// Otherwise the log would hold an entry that no member can apply.
     #[test]
-    fn members_that_cannot_be_stored_are_refused() {
+    fn oversized_membership_is_rejected() {
         let urls = |len: usize| vec![format!("http://{}:1", "a".repeat(len))];
         let changes = |len| {
             let add = Change::Add(AddMember { peer_urls: urls(len), learner: true });
@@ -341,15 +342,15 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn an_added_voter_does_not_vote_yet() {
+    fn added_voter_does_not_vote_yet() {
         let add = Change::Add(AddMember { peer_urls: url(9), learner: false });
-        let (9, Plan::Replace(membership)) = view(3, &[]).plan(&add, &mut || 9, true).unwrap() else { panic!("an update") };
+        let (9, Plan::Replace(membership)) = view(3, &[]).plan(&add, &mut || 9, true).unwrap() else { panic!("expected a new membership") };
         assert!(membership.voter_ids().eq([1, 2, 3]) && membership.get_node(&9).unwrap().voter_to_be);
         assert!(!is_learner(&membership, 9) && !is_learner(&membership, 1) && !is_learner(&membership, 8));
     }
 
     #[test]
-    fn peer_urls_are_put_in_order() {
+    fn peer_urls_are_sorted() {
         let urls = |texts: &[&str]| checked_urls(&texts.iter().map(|text| (*text).to_owned()).collect::<Vec<_>>());
         assert_eq!(urls(&["http://b:2", "http://a:1"]).unwrap(), ["http://a:1", "http://b:2"]);
         assert!(urls(&[]).is_err() && urls(&["nowhere"]).is_err());

@@ -1,8 +1,8 @@
-//! Learners that become voters by themselves: alone, if they were added as voters, or together, if they were added as servers.
+//! Automatic promotion of learners: individually if they were added as voters, or as a group if they were added as servers.
 //!
-//! Servers come as learners, and become voters all in one change, as soon as all of them have the log. So a cluster of one server grows to three
-//! without ever being one of two, which the loss of either would stop; and a server that is replaced goes by the very change by which the new one
-//! comes.
+//! Servers join as learners, and are promoted in a single change once all of them have the log. A cluster thus grows from one server to
+//! three without ever having two, where the loss of either would stop it; and a replaced server leaves in the same change that promotes its
+//! replacement.
 //!
 //! ```text
 //! voters        added                        when all of them have the log
@@ -10,38 +10,38 @@
 //! [a b d]       c, in place of d             [a b d] to [a b c]; then [a b c], and d is removed
 //! ```
 //!
-//! What is intended is part of the membership itself, with the learners: with which others each is promoted, and whom they replace. So it is
-//! made with the entry that adds them, and any leader continues it, after any change of leader and any restart. A leader with a joint membership
-//! takes it to its second set, too. Only how long a learner has made no progress ([`StalledLearners`]) is counted anew by each leader.
+//! The intent is stored in the membership: each learner records its group and the members it replaces. It is written by the entry that adds
+//! the learners, so any leader can continue after a leader change or a restart. Any leader also completes a joint membership. Only the time
+//! for which a learner has made no progress ([`StalledLearners`]) restarts with each leader.
 //!
-//! # What the leader does
-//! [`promote_learners`](ClusterMembership::promote_learners) looks at the membership again and again, in this order:
+//! # The leader's loop
+//! [`promote_learners`](ClusterMembership::promote_learners) polls the membership, and checks in this order:
 //!
-//! | the membership | what the leader appends |
+//! | if the membership | the leader appends |
 //! |---|---|
 //! | is joint | its second set: [`leave_joint`](ClusterMembership::leave_joint) |
-//! | has a learner that was added as a voter, and has the log | that one as a voter: [`ready_voter`](MembershipView::ready_voter) |
-//! | has learners that were added as servers | all of them as voters once they have the log, or their removal: [`step`](MembershipView::step) |
+//! | has a caught-up learner that was added as a voter | its promotion: [`ready_voter`](MembershipView::ready_voter) |
+//! | has learners added as servers | their promotion or removal: [`added_servers_step`](MembershipView::added_servers_step) |
 //!
-//! # A leader that ends between the two entries
-//! The next leader finishes the change, and never reverts it half done:
+//! # Leader failure between the two entries
+//! The next leader completes the change; a half-done change is never reverted:
 //!
 //! ```text
-//! its log has the joint entry     it was committed, or is by the next leader's first entry: then that leader appends the last one
-//! its log has not                 the voters are the old ones; the learners are still there, and it begins the change anew
+//! its log has the joint entry     that is committed, at the latest with the leader's first entry; it then appends the final one
+//! its log does not                the old voters and the learners remain, and it starts the change again
 //! ```
 //!
-//! While the entry is in a log it takes a majority of both sets to be elected there, and to commit anything. So a leader that ends when one
-//! of three servers is dead, or that was the only one, is waited for, as with any change; nothing that was acknowledged is lost. A joint membership
-//! is left towards the second set alone: servers that were added are removed again only before the joint entry.
+//! While the joint entry is in a member's log, that member needs a majority of both sets to be elected or to commit. So if the leader fails
+//! while one of three servers is dead, or was the only server, the cluster waits for it to return, as with any change; no acknowledged
+//! write is lost. A joint membership only ever moves to its second set: added servers can be removed again only before the joint entry.
 //!
 //! # Invariants
-//! - Whether the change is allowed is checked before anything is changed. The leader has led for an election timeout then, in which it has heard from
-//!   all members that are up; and a server that is replaced as dead was not heard from for three.
-//! - Servers are added one group at a time. While they wait, they cost no quorum.
-//! - There are one or three voters, before and after. A learner of a group is promoted in no other way.
-//! - A learner that makes no progress for the promotion timeout is removed, with its group: they could never vote. Progress is a longer log, the
-//!   whole log while the learner is up, or a snapshot under way, which ends by itself when it stalls.
+//! - A change is validated before anything is modified. By then the leader has led for an election timeout, and has heard from all live
+//!   members; a server that is replaced as dead has been silent for three election timeouts.
+//! - Servers are added one group at a time. They do not affect the quorum while they wait.
+//! - There are one or three voters, before and after. A learner in a group cannot be promoted in any other way.
+//! - A learner that makes no progress for the promotion timeout is removed with its group, which could never be promoted. Progress means
+//!   that its log grows, that it is up and has the whole log, or that it is receiving a snapshot (a stalled transfer times out by itself).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -60,22 +60,22 @@ use crate::proto::peer::{Enlist, Enlisted};
 use crate::raft::Membership;
 use crate::raft::members::can_be_stored;
 
-/// How many servers may vote. Any other number is refused: two are less safe than one, and four no safer than three.
+/// The allowed numbers of voting servers. Two are less safe than one, and four are no safer than three.
 const SERVERS: [usize; 2] = [1, 3];
 
-/// Election timeouts for which a server that is replaced as dead may not have been heard from. One may pass on a busy machine.
+/// Election timeouts for which a server must be silent to be replaced as dead. A busy machine can be silent for one.
 pub(super) const DEAD_TIMEOUTS: u32 = 3;
 
-/// Bytes of the id of a node.
+/// The length of a node id, in bytes.
 const NODE_BYTES: usize = 16;
 
-/// How often the leader looks whether a learner can be promoted.
-const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+/// How often the leader polls for learners to promote.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Why a change of the servers is refused: names that stay, for programs.
+/// Stable, machine-readable reasons for rejecting a change of the servers.
 pub(crate) mod reason {
     pub const BUSY: &str = "Busy";
-    /// This node does not carry out changes now; another one may.
+    /// This node cannot execute changes now; another node may be able to.
     pub const NOT_READY: &str = "NotReady";
     pub const ALREADY_MEMBER: &str = "AlreadyMember";
     pub const ADDRESS_TAKEN: &str = "AddressTaken";
@@ -85,18 +85,18 @@ pub(crate) mod reason {
     pub const QUORUM_AT_RISK: &str = "QuorumAtRisk";
 }
 
-/// A refusal.
+/// Builds an `Ineligible` error.
 pub(crate) fn ineligible(reason: &str, what: impl Into<String>) -> Error {
     Error::Ineligible { reason: reason.into(), what: what.into() }
 }
 
-/// What is to be done about added servers.
+/// The next step for added servers.
 #[derive(Debug, PartialEq)]
 enum Step {
     Wait,
-    /// All of them have the log: this joint membership is next.
+    /// All of them have the log: append this joint membership.
     Promote(Membership),
-    /// They can never vote; why.
+    /// They can never be promoted, for the given reason.
     Remove(String),
 }
 
@@ -106,14 +106,14 @@ fn added_servers(membership: &Membership) -> BTreeMap<u64, &Member> {
     membership.nodes().filter(|(id, member)| member.enlisted != 0 && !voters.contains(id)).map(|(&id, member)| (id, member)).collect()
 }
 
-/// Whether the voters will change by themselves.
+/// Whether an automatic change of the voters is pending.
 pub(super) fn is_changing(membership: &Membership) -> bool {
     let voters: BTreeSet<u64> = membership.voter_ids().collect();
     let will_vote = |(id, member): (&u64, &Member)| !voters.contains(id) && (member.enlisted != 0 || member.voter_to_be);
     membership.get_joint_config().len() > 1 || membership.nodes().any(will_vote)
 }
 
-/// What a joint membership leads to: its last set votes, and members that have voted only in another set are removed. None for one that is not joint.
+/// The successor of a joint membership: its last set votes, and voters that are only in another set are removed. `None` if it is not joint.
 fn without_joint(membership: &Membership) -> Option<Membership> {
     let (last, before) = membership.get_joint_config().split_last().filter(|(_, before)| !before.is_empty())?;
     let stays = |id: &u64| last.contains(id) || !before.iter().any(|set| set.contains(id));
@@ -133,7 +133,7 @@ impl MembershipView {
         ids.iter().filter(|id| self.is_active(**id)).count()
     }
 
-    /// Checks whether these servers may be added. Returns the first one's id, and what to append.
+    /// Checks whether these servers may be added. Returns the first one's id and the entry to append.
     pub(super) fn plan_servers(&self, servers: &Enlist, new_id: &mut dyn FnMut() -> u64) -> Result<(u64, Plan)> {
         let Enlist { members: new, replaces, even_alive } = servers;
         if new.is_empty() || new.iter().any(|server| server.node.len() != NODE_BYTES) {
@@ -150,7 +150,7 @@ impl MembershipView {
             if let Some((&id, _)) = members.iter().find(|(_, member)| member.node == *node) {
                 return Err(ineligible(reason::ALREADY_MEMBER, format!("the node at {} is {}", urls.join(", "), self.name(id))));
             }
-            // A dead server may be replaced at its own address, by a node whose disk is new.
+            // A dead server may be replaced at its own address, by a node with a new disk.
             let is_there = |(id, member): &(&u64, &Member)| !replaces.contains(id) && member.peer_urls.iter().any(|url| urls.contains(url));
             if let Some((&id, _)) = members.iter().find(is_there) {
                 let what = format!("{} is the address of {}; remove that first", urls.join(", "), self.name(id));
@@ -168,7 +168,7 @@ impl MembershipView {
             }
             if !even_alive && self.is_active(id) {
                 let what =
-                    format!("{} is up; it is replaced nevertheless only if that is asked for (--even-alive, replace_alive)", self.name(id));
+                    format!("{} is up; replacing a live server must be requested explicitly (--even-alive, replace_alive)", self.name(id));
                 return Err(ineligible(reason::STILL_ALIVE, what));
             }
         }
@@ -179,9 +179,9 @@ impl MembershipView {
             return Err(ineligible(reason::SERVER_COUNT, what));
         }
         let (active, needed) = (self.count_active(&stay), quorum(voters.len()));
-        // A single server that is moved to another node has no other beside it.
+        // When a single server moves to another node, no servers stay.
         if !stay.is_empty() && active < needed {
-            let what = format!("of the {} servers that stay {active} are up, and {needed} are needed", stay.len());
+            let what = format!("only {active} of the {} remaining servers are up, and {needed} are needed", stay.len());
             return Err(ineligible(reason::QUORUM_AT_RISK, what));
         }
         if !can_be_stored(members.values()) {
@@ -191,7 +191,7 @@ impl MembershipView {
         Ok((group, Plan::Replace(membership)))
     }
 
-    /// What is to be done about added servers. None when there are none.
+    /// The next step for added servers; `None` if there are none.
     fn added_servers_step(&self) -> Option<Step> {
         let added = added_servers(&self.membership);
         if added.is_empty() {
@@ -201,7 +201,7 @@ impl MembershipView {
         let replaced: BTreeSet<u64> = added.values().flat_map(|member| &member.replaces).copied().collect();
         let goal: BTreeSet<u64> = voters.difference(&replaced).copied().chain(added.keys().copied()).collect();
         if !SERVERS.contains(&goal.len()) {
-            // The membership was changed otherwise meanwhile.
+            // Another membership change has intervened.
             return Some(Step::Remove(format!("with {} others there would be {} voters", goal.len() - added.len(), goal.len())));
         }
         let is_ready = added.keys().all(|id| self.is_in_sync(*id) && self.is_active(*id));
@@ -212,7 +212,7 @@ impl MembershipView {
         Some(Membership::new(vec![voters, goal], self.nodes()).map_or(Step::Wait, Step::Promote))
     }
 
-    /// A member that was added as a voter, and can vote from now on. One that has the log and is down would cost a voter that is up.
+    /// A member that was added as a voter and is ready for promotion. It must be up: promoting it while down would reduce fault tolerance.
     fn ready_voter(&self) -> Option<u64> {
         let voters = self.voters();
         let learners = self.membership.nodes().filter(|(id, member)| member.voter_to_be && !voters.contains(id));
@@ -220,13 +220,13 @@ impl MembershipView {
     }
 }
 
-/// Since when each learner has made no progress, and how much of the log it had then.
+/// For each learner, its matched index and the time of its last progress.
 #[derive(Default)]
 struct StalledLearners(BTreeMap<u64, (u64, Instant)>);
 
 impl StalledLearners {
-    /// Returns the learners that have made no progress for `limit`. Of each it takes the id, the index up to which it has the log, and whether it
-    /// makes progress otherwise: it is up and has the whole log, or a snapshot is being sent to it.
+    /// Returns the learners that have made no progress for `limit`. Each item of `all` is a learner's id, its matched index, and whether it
+    /// counts as progressing anyway: it is up and has the whole log, or it is receiving a snapshot.
     fn find_stalled(&mut self, now: Instant, limit: Duration, all: impl IntoIterator<Item = (u64, u64, bool)>) -> Vec<u64> {
         let (mut seen, mut stalled) = (BTreeMap::new(), Vec::new());
         for (id, matched, progresses) in all {
@@ -245,8 +245,8 @@ impl StalledLearners {
 }
 
 impl ClusterMembership {
-    /// As the leader, waits long enough to hear from all members that are up: a leader that was just elected has heard from none, and would take
-    /// them for dead. Returns whether it still `leads`.
+    /// As the leader, waits long enough to hear from all live members: a new leader has heard from none, and would consider them dead.
+    /// Returns whether it still `leads`.
     pub(super) async fn wait_for_contact(&self, servers: &Enlist, leads: impl Fn() -> bool) -> Result<bool> {
         let timeouts = if servers.replaces.is_empty() || servers.even_alive { 1 } else { DEAD_TIMEOUTS };
         for _ in 0..timeouts {
@@ -255,7 +255,7 @@ impl ClusterMembership {
             }
             self.ctx.pause(self.ctx.options.election_timeout).await?;
             let is_up = |id: &u64| self.ctx.leadership.contact(&self.ctx.raft.metrics().borrow_watched(), *id).recent;
-            // Then the change is refused.
+            // The change will be rejected anyway.
             if !servers.even_alive && servers.replaces.iter().any(is_up) {
                 break;
             }
@@ -267,7 +267,7 @@ impl ClusterMembership {
     pub(in crate::node) async fn promote_learners(self: Arc<Self>) {
         let mut stalled = StalledLearners::default();
         loop {
-            self.ctx.next_tick(LOOK_INTERVAL).await;
+            self.ctx.next_tick(POLL_INTERVAL).await;
             if !self.ctx.leadership.is_leader() || !is_changing(self.ctx.raft.metrics().borrow_watched().membership_config.membership()) {
                 stalled = StalledLearners::default();
                 self.ctx.leadership.leads().await;
@@ -275,7 +275,7 @@ impl ClusterMembership {
             }
             let _one = self.one_change.lock().await;
             if let Err(err) = self.promotion_step(&mut stalled).await {
-                tracing::warn!(error = %err, "promoting learners; this is tried again");
+                tracing::warn!(error = %err, "failed to promote learners; will retry");
             }
         }
     }
@@ -320,7 +320,7 @@ impl ClusterMembership {
         Ok(())
     }
 
-    /// Takes a joint membership, if there is one and it is committed, to its last set.
+    /// Completes a committed joint membership, if there is one, by moving to its last set.
     async fn leave_joint(&self) -> Result<()> {
         let (at, next) = {
             let metrics = self.ctx.raft.metrics();
@@ -356,7 +356,7 @@ mod tests {
         Enlist { members, replaces: replaces.to_vec(), even_alive: false }
     }
 
-    /// New members get the ids from 90 on.
+    /// New members get ids starting at 90.
     fn plan(view: &MembershipView, servers: &Enlist) -> Result<Membership> {
         let mut ids = 90..;
         match view.plan_servers(servers, &mut || ids.next().unwrap())? {
@@ -373,7 +373,7 @@ mod tests {
         }
     }
 
-    /// The view after servers were added, which are in the given state.
+    /// The view after adding `servers`, with the statuses in `new`.
     fn after(mut view: MembershipView, servers: &Enlist, new: &[MemberStatus]) -> MembershipView {
         view.membership = plan(&view, servers).unwrap();
         view.members.extend((90..).zip(new.iter().cloned()));
@@ -409,14 +409,14 @@ mod tests {
         }
         let busy = after(view(1, &[]), &servers(&[8, 9], &[]), &[DOWN, DOWN]);
         assert_eq!(refused(&busy, &servers(&[6, 7], &[])).as_deref(), Some(BUSY));
-        // Nor is one of them promoted alone.
+        // A member of a group cannot be promoted individually.
         let alone = after(view(1, &[]), &servers(&[8, 9], &[]), &[LEARNER, LEARNER]);
         assert!(matches!(alone.plan(&Change::Promote(90), &mut || 0, true), Err(Error::Apply(ApplyError::LearnerNotReady))));
     }
 
-    /// One joint change, when both are up and have the log, and not before.
+    /// A single joint change, and only once both are up and have the log.
     #[test]
-    fn one_becomes_three_at_once() {
+    fn one_server_grows_to_three_in_one_change() {
         let behind = MemberStatus { matched: 89, ..LEARNER };
         let down = MemberStatus { active: false, ..LEARNER };
         for (b, c, ready) in [(LEARNER, behind, false), (LEARNER, down, false), (LEARNER, LEARNER, true)] {
@@ -435,18 +435,18 @@ mod tests {
     }
 
     #[test]
-    fn the_dead_one_goes_as_the_new_one_comes() {
+    fn dead_server_is_replaced_in_one_change() {
         let view = after(view(3, &[(3, DOWN)]), &servers(&[9], &[3]), &[LEARNER]);
-        let Some(Step::Promote(joint)) = view.added_servers_step() else { panic!("it waits") };
+        let Some(Step::Promote(joint)) = view.added_servers_step() else { panic!("expected a promotion") };
         assert_eq!(*joint.get_joint_config(), vec![[1, 2, 3].into(), [1, 2, 90].into()]);
         let last = without_joint(&joint).unwrap();
         assert_eq!(*last.get_joint_config(), vec![[1, 2, 90].into()]);
         assert!(last.get_node(&3).is_none() && last.get_node(&90).is_some());
     }
 
-    /// A promotion is begun only while it can be completed, and given up when it cannot any more.
+    /// A promotion starts only if it can complete, and is abandoned once it cannot.
     #[test]
-    fn other_changes_meanwhile_are_noticed() {
+    fn promotion_reacts_to_concurrent_changes() {
         let mut one_left = after(view(1, &[]), &servers(&[8, 9], &[]), &[LEARNER, LEARNER]);
         let Ok(Plan::Replace(without)) = one_left.with(|_, members| drop(members.remove(&91))) else { panic!("refused") };
         one_left.membership = without;
@@ -466,11 +466,11 @@ mod tests {
         let mut find_stalled =
             |after: u64, all: &[(u64, u64, bool)]| learners.find_stalled(start + Duration::from_secs(after), limit, all.iter().copied());
         assert!(find_stalled(0, &[(1, 0, false), (2, 0, false), (3, 7, true)]).is_empty());
-        // 1 gets something, 2 is sent a snapshot, 3 has all there is; then each stops.
+        // 1 receives entries, 2 receives a snapshot, 3 has the whole log; then each stalls.
         assert!(find_stalled(299, &[(1, 5, false), (2, 0, true), (3, 7, true)]).is_empty());
         assert!(find_stalled(598, &[(1, 5, false), (2, 0, false), (3, 7, true)]).is_empty());
         assert_eq!(find_stalled(599, &[(1, 5, false), (2, 0, false), (3, 7, false)]), [1, 2]);
-        // One that was removed and is added again begins anew.
+        // A learner that is removed and added again starts over.
         assert_eq!(find_stalled(898, &[(3, 7, false)]), [3]);
         assert!(find_stalled(900, &[(1, 5, false)]).is_empty());
     }

@@ -1,8 +1,8 @@
-//! Whether a quorum of the voters is up, for a membership change that finds no leader.
+//! Checks whether a quorum of the voters is up, when a membership change finds no leader.
 //!
-//! There is none for a moment, during an election, which the change waits for; or for long, because most voters are down. etcd tells the two apart by
-//! its connections to the others, and refuses the change at once in the second case. Here only the leader keeps in contact with all members, so the
-//! member asks them:
+//! The leader may be missing briefly, during an election, or for long, because most voters are down. The change should wait only in the
+//! first case. etcd distinguishes the two by its peer connections, and rejects the change immediately in the second. Here only the leader
+//! keeps in contact with all members, so the member asks them:
 //!
 //! ```text
 //! c has no leader:   c --Members--> a: refused connection, b: refused connection     1 of 3 voters is up  ->  "unhealthy cluster"
@@ -21,7 +21,7 @@ use super::ClusterMembership;
 use crate::error::{ApplyError, Result};
 use crate::proto::peer::MembersRequest;
 
-/// How long a member may take to answer. One that is down refuses the connection at once, unless its whole machine is.
+/// How long a member may take to respond. A member that is down refuses the connection immediately, unless its host is down too.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl ClusterMembership {
@@ -44,7 +44,7 @@ impl ClusterMembership {
         let absent = membership.nodes().filter(|(id, _)| !up.contains(*id) && membership.voter_ids().any(|voter| voter == **id));
         let absent = absent.map(|(id, member)| format!("{id:x} at {}", member.peer_urls.join(","))).collect::<Vec<_>>().join("; ");
         let refusal = ApplyError::UnhealthyCluster;
-        // Not in the error, which etcd's clients recognise by its exact text.
+        // The details go to the log, because etcd's clients match the exact error text.
         tracing::warn!(error = %refusal, absent, "refused a change of the members");
         Err(refusal.into())
     }
