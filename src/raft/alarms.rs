@@ -1,4 +1,4 @@
-//! Alarms: which members have raised them, and which of those the space quota has raised and may take back.
+//! Alarm state: the raised alarms, and which of them the space quota raised and may disarm.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,24 +11,24 @@ use crate::proto::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType};
 
 use super::members::{StoredChange, member_name, parse_member};
 
-/// Names of what is stored beside the history. Frozen.
+/// Metadata key prefixes. Frozen.
 pub(crate) const META_ALARM: &[u8] = b"alarm/";
 const META_QUOTA: &[u8] = b"alarm-by-quota/";
 
-/// See the [module](self).
+/// The raised alarms.
 #[derive(Default)]
 pub(super) struct Alarms {
     /// Type and member.
     raised: BTreeSet<(i32, u64)>,
-    /// Members whose NOSPACE alarm was raised by the space quota, with the bytes that were in use then; `None` if that was before the start.
+    /// Members whose NOSPACE alarm was raised by the space quota, with the bytes in use at the time; `None` if that was before startup.
     by_quota: BTreeMap<u64, Option<u64>>,
 }
 
 impl Alarms {
-    /// Takes over something stored. Returns whether it was an alarm.
+    /// Loads a metadata entry. Returns whether it was an alarm.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// A description of the defect.
     pub fn load(&mut self, name: &[u8], value: &Bytes) -> Result<bool, String> {
         if name.starts_with(META_ALARM) {
             let alarm = AlarmMember::decode(value.clone()).map_err(|err| err.to_string())?;
@@ -41,7 +41,7 @@ impl Alarms {
         Ok(true)
     }
 
-    /// All of it, in its stored form.
+    /// All alarms as metadata entries.
     pub fn metas(&self) -> impl Iterator<Item = (Vec<u8>, Bytes)> {
         let raised = self.list(AlarmType::None).into_iter().map(|alarm| (alarm_name(&alarm), alarm.encode_to_vec().into()));
         raised.chain(self.by_quota.keys().map(|&member| (member_name(META_QUOTA, member), Bytes::new())))
@@ -53,12 +53,13 @@ impl Alarms {
         raised.map(|&(alarm, member_id)| AlarmMember { member_id, alarm }).collect()
     }
 
-    /// Members whose alarm the quota has raised, if space was freed since: of `in_use` bytes fewer are in use than then.
+    /// Members with a quota alarm that was raised at a higher usage than `in_use`.
     pub fn freed_by_quota(&self, in_use: u64) -> impl Iterator<Item = u64> {
         self.by_quota.iter().filter(move |(_, then)| then.is_none_or(|then| in_use < then)).map(|(member, _)| *member)
     }
 
-    /// Lists, raises or takes back alarms, on behalf of the quota with the bytes in use at its member. Returns those of the response, and what is to be stored.
+    /// Lists, raises or disarms alarms. `by_quota` marks a request from the space quota, and `in_use` is the usage at its member. Returns
+    /// the alarms for the response and the changes to store.
     ///
     /// # Errors
     /// `InvalidAlarm`.
@@ -75,7 +76,7 @@ impl Alarms {
         let mut changes = Vec::new();
         match action {
             AlarmAction::Get => return Ok((self.list(alarm), changes)),
-            // There is no alarm of no type; etcd takes the request and does nothing.
+            // etcd accepts a request with alarm type `None` and does nothing.
             _ if alarm == AlarmType::None => return Ok((Vec::new(), changes)),
             AlarmAction::Activate => {
                 let is_new = self.raised.insert((request.alarm, id));
@@ -85,12 +86,12 @@ impl Alarms {
                     changes.push((member_name(META_QUOTA, id), Some(Bytes::new())));
                 }
             }
-            // A client has taken it back meanwhile, and may have raised it again.
+            // A client has disarmed it meanwhile, and may have raised it again.
             AlarmAction::Deactivate if by_quota && !self.by_quota.contains_key(&id) => return Ok((Vec::new(), changes)),
             AlarmAction::Deactivate if !self.raised.remove(&(request.alarm, id)) => return Ok((Vec::new(), changes)),
             AlarmAction::Deactivate => changes.push((alarm_name(&member), None)),
         }
-        // An alarm that a client raises is taken back by a client, and one that was taken back is not the quota's either.
+        // The quota no longer owns an alarm that a client has raised or that was disarmed.
         let is_clients = !by_quota || action == AlarmAction::Deactivate;
         if is_clients && alarm == AlarmType::Nospace && self.by_quota.remove(&id).is_some() {
             changes.push((member_name(META_QUOTA, id), None));
@@ -109,17 +110,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_quota_takes_its_alarm_back_once_space_was_freed() {
+    fn quota_alarm_can_be_disarmed_once_space_is_freed() {
         let mut alarms = Alarms::default();
         let request = |action: AlarmAction| AlarmRequest { action: action as i32, member_id: 1, alarm: AlarmType::Nospace as i32 };
         let freed = |alarms: &Alarms, in_use| alarms.freed_by_quota(in_use).collect::<Vec<_>>();
         alarms.apply(&request(AlarmAction::Activate), true, Some(80)).unwrap();
         assert_eq!((freed(&alarms, 80), freed(&alarms, 79)), (vec![], vec![1]));
-        // What it was at the time is not stored.
+        // The usage at the time of the alarm is not persisted.
         let mut loaded = Alarms::default();
         assert!(alarms.metas().all(|(name, value)| loaded.load(&name, &value).unwrap()));
         assert_eq!(freed(&loaded, 80), [1]);
-        // A client's alarm is not the quota's.
+        // The quota does not own a client's alarm.
         for alarms in [&mut alarms, &mut loaded] {
             alarms.apply(&request(AlarmAction::Activate), false, None).unwrap();
             assert_eq!((freed(alarms, 0), alarms.list(AlarmType::Nospace).len()), (vec![], 1));

@@ -1,8 +1,8 @@
 //! Applies the log: from a committed entry to new state, responses and events.
 //!
-//! One task applies, entry by entry and command by command; everything an entry changes, with the entry's log id, becomes
-//! one atomic batch of the storage, so that a restart never finds half of an entry or an entry twice. Requests for keys go through [`txn`];
-//! a lease's revocation deletes its keys directly with the store's [`Writer`], in one revision.
+//! A single task applies entries and their commands in order. All changes of an entry are stored with its log id in one atomic batch, so a
+//! restart never finds an entry half applied or applies it twice. Key requests go through [`txn`]; revoking a lease deletes its keys
+//! directly with the store's [`Writer`], in one revision.
 //!
 //! ```text
 //! entry 17: put a=1 lease=5 | lease_revoke 5 | put b=2 lease=5
@@ -12,10 +12,10 @@
 //! ```
 //!
 //! # Invariants
-//! - The outcome of a command depends on the state and the command alone. What is not an outcome ([`ApplyError`]) but a
-//!   fault, such as a record that cannot be read, stops the member: to go on would make it differ from the others.
-//!   The one exception is a lease grant that a released version proposed: see [`TTL_IS_FINAL`].
-//! - The store calls neither watchers nor lessor; they are joined here, after the commit, before the response.
+//! - A command's outcome depends only on the state and the command. An [`ApplyError`] is an outcome. Any other error, such as an unreadable
+//!   record, is a fault and stops the member, which would otherwise diverge. The one exception to determinism is a lease grant proposed by
+//!   a released version: see [`TTL_IS_FINAL`].
+//! - The store calls neither watchers nor the lessor. They are updated here, after the commit and before the response.
 //! - The lessor's lock is a leaf: it is taken while the store's writer is held, never the other way round.
 
 use std::sync::Arc;
@@ -54,18 +54,18 @@ use super::{
     stored_membership_to_proto, to_io,
 };
 
-/// The command id of an alarm that the space quota raises, and not a client.
+/// The command id that marks an alarm as raised by the space quota rather than by a client.
 pub(crate) const BY_QUOTA: u64 = 1;
 
-/// The command id of a lease grant whose proposer has already raised the TTL to its minimum. Releases up to b69908e do not set it, and raise
-/// the TTL in apply, each member to its own minimum. Their grants are still applied that way, so that their logs replay unchanged.
+/// The command id of a lease grant whose proposer has already raised the TTL to its minimum. Releases up to b69908e do not set it, and
+/// raise the TTL in apply, each member to its own minimum. Their grants are still applied that way, so that their logs replay unchanged.
 pub(crate) const TTL_IS_FINAL: u64 = 2;
 
-/// Bytes of pairs that the responses to one entry's commands may have, all together, before a further command that reads is refused
-/// with `too many requests`: without a trace, so that its client may try again. The last one may go beyond it by its own bound.
+/// Maximum total bytes of key-value pairs in the responses to one entry. Beyond it, further reading commands fail with `too many requests`
+/// and have no effect, so their clients may retry. The last accepted command may exceed it by its own limit.
 const ENTRY_RESPONSE_BYTES_MAX: usize = 128 << 20;
 
-/// As above, for what evaluating the Txns of one entry may cost; see `Tally::work`.
+/// The corresponding limit on the cost of evaluating one entry's Txns; see `Tally::work`.
 const ENTRY_WORK_MAX: u64 = 16 << 20;
 
 impl StateMachine {
@@ -80,7 +80,7 @@ impl StateMachine {
                 commands = proposal.commands.len();
                 outcomes.reserve(if wants_outcomes { commands } else { 0 });
                 let mut tally = Tally::default();
-                // Counted whether the outcomes are wanted or not: they are the same at every member, and at every replay.
+                // Counted even if the outcomes are not wanted, so that they are the same on every member and in every replay.
                 let mut response_bytes = 0;
                 for command in proposal.commands.iter() {
                     let is_full = response_bytes > ENTRY_RESPONSE_BYTES_MAX || tally.work > ENTRY_WORK_MAX;
@@ -114,14 +114,14 @@ impl StateMachine {
         Ok(outcomes)
     }
 
-    /// Applies a command of another log, without a member that runs: all of them count as this one entry.
+    /// Applies a command from a foreign log, offline. All such commands share `log_id`.
     ///
     /// # Errors
-    /// A fault, or that the command exceeds a limit. The state cannot be used then.
+    /// A fault, or a command that exceeds a limit. The state is unusable afterwards.
     pub(crate) fn replay(&self, command: internal::Command, log_id: LogId) -> Result<()> {
         let payload = EntryPayload::Normal(Proposal { commands: Arc::new(vec![command]) });
         match self.apply_entry(&RaftEntry { log_id, payload }, true)?.first() {
-            // Limits that the other log's members did not have. What they refused themselves is refused here, too.
+            // The original members did not have these limits. Commands that they rejected are rejected here too.
             Some(Err(refused @ (ApplyError::TooManyOps | ApplyError::ResponseTooLarge | ApplyError::RequestTooLarge))) => {
                 Err(Error::Failed(format!("a command of the log cannot be applied here: {refused}")))
             }
@@ -139,7 +139,7 @@ impl StateMachine {
         lock(&self.applied).membership = stored;
     }
 
-    /// Applies one command of an entry of a term, and adds what it did to the tally.
+    /// Applies one command from an entry of `term`, and adds its work to the tally.
     fn apply(&self, command: &internal::Command, term: u64, tally: &mut Tally) -> Result<Outcome> {
         if let Err(refused) = self.check_permission(command) {
             return Ok(Err(refused));
@@ -192,7 +192,7 @@ impl StateMachine {
         }
     }
 
-    /// Checks that a command's user is permitted to do what it does, by the users and roles of this point of the log.
+    /// Checks the caller's permissions against the users and roles at this point of the log.
     fn check_permission(&self, command: &internal::Command) -> Result<(), ApplyError> {
         if !self.is_auth_enabled() {
             return Ok(());
@@ -206,7 +206,7 @@ impl StateMachine {
             Some(command::Op::Txn(request)) => auth.check_txn(caller, request, &lock(&self.lessor)),
             Some(command::Op::LeaseRevoke(request)) => auth.check_lease_write(caller, request.id, &lock(&self.lessor)),
             None if matches!(command.users, Some(command::Users::AuthChange(_))) => auth.check_admin(caller),
-            // The others are checked where they arrive, or come from members alone.
+            // Other commands are checked on arrival, or come only from members.
             _ => Ok(()),
         }
     }
@@ -215,7 +215,7 @@ impl StateMachine {
         let mut auth = write(&self.auth);
         let stored = auth.change(change)?;
         self.is_auth_enabled.store(auth.is_enabled(), Ordering::Release);
-        // Before the lock is released: no other thread may take a revoked token for one that is known at the new revision.
+        // Revoke under the lock, so that no thread accepts a revoked token at the new revision.
         match change {
             Change::Disable(_) => self.tokens.revoke(None),
             Change::UserDelete(request) => self.tokens.revoke(Some(&request.name)),
@@ -239,13 +239,13 @@ impl StateMachine {
             return Err(ApplyError::AuthOldRevision.into());
         }
         let hash = TokenHash::try_from(login.token_hash.as_ref()).map_err(|_| ApplyError::InvalidAuthToken)?;
-        // Of this entry, which follows the last one that was applied whole.
+        // The index of this entry, which follows the last fully applied one.
         let index = lock(&self.applied).log_id.map_or(0, |applied| applied.index) + 1;
         self.tokens.insert(hash, login.user.clone(), index, self.now());
         Ok(DONE)
     }
 
-    /// Notes what leases have left. Those that are gone are left out.
+    /// Records the remaining TTLs of leases, skipping those that no longer exist.
     fn checkpoint(&self, checkpoints: &[LeaseCheckpoint]) -> Result<Reply> {
         for checkpoint in checkpoints {
             let noted = lock(&self.lessor).set_checkpoint(checkpoint.id, checkpoint.remaining_ttl);
@@ -256,14 +256,14 @@ impl StateMachine {
         Ok(Reply::LeaseCheckpoint(Nothing {}))
     }
 
-    /// Runs a request that writes, and tells leases and watchers what it wrote.
+    /// Runs a write request, and passes its changes to the lessor and the watchers.
     fn write<T>(&self, tally: &mut Tally, request: impl FnOnce(&mut Writer<'_>, &dyn Fn(i64) -> bool) -> Result<T>) -> Result<T> {
         let store = self.store();
         let mut writer = store.begin();
         let response = request(&mut writer, &|id| lock(&self.lessor).contains(id));
         writer.tally.end_txn();
         tally.add(&writer.tally);
-        // A refusal drops the writer before it has written anything.
+        // On an error, the writer is dropped before it has written anything.
         let response = response?;
         if let Some(committed) = writer.finish() {
             self.publish(&committed);
@@ -278,7 +278,7 @@ impl StateMachine {
                 if *left != 0 {
                     lessor.detach(*left, key);
                 }
-                // A copy: the key is a part of the request, or of a whole entry, which it would keep in memory for as long as it is attached.
+                // Copy the key: it is a slice of the request or the whole entry, which it would keep in memory while attached.
                 if *joined != 0 && lessor.attach(*joined, Bytes::copy_from_slice(key)).is_err() {
                     tracing::error!(lease = *joined, "a key was attached to a lease that does not exist");
                 }
@@ -303,7 +303,7 @@ impl StateMachine {
 
     fn revoke(&self, id: i64, tally: &mut Tally) -> Result<Reply> {
         self.write(tally, |writer, _| {
-            // While the store is locked: nobody finds the lease gone and its keys there.
+            // Under the store's lock, so that no reader sees the keys without their lease.
             let keys = lock(&self.lessor).revoke(id)?;
             for key in &keys {
                 writer.delete(key);
@@ -316,7 +316,7 @@ impl StateMachine {
         Ok(Reply::LeaseRevoke(LeaseRevokeResponse { header: self.header() }))
     }
 
-    /// Stores changes beside the history.
+    /// Stores metadata changes.
     fn save(&self, changes: impl IntoIterator<Item = StoredChange>) {
         for (name, value) in changes {
             self.store().history().put_meta(&name, value);
@@ -339,7 +339,7 @@ impl StateMachine {
     }
 }
 
-/// Whether a command answers with what it has read, or reads much to find its answer.
+/// Whether a command returns data that it has read, or may read a lot to compute its response.
 fn reads(command: &internal::Command) -> bool {
     match &command.op {
         Some(command::Op::Txn(_)) => true,
@@ -358,7 +358,7 @@ fn claimable(reply: &Reply) -> Option<Response> {
     }
 }
 
-/// Bytes of the pairs in an answer.
+/// Bytes of the key-value pairs in a reply.
 fn pairs_bytes(reply: &Reply) -> usize {
     match reply {
         Reply::Put(response) => put_bytes(response),
@@ -387,19 +387,19 @@ fn txn_bytes(response: &TxnResponse) -> usize {
     bytes.sum()
 }
 
-/// The state machine in the form that openraft calls.
+/// Adapts the state machine to openraft.
 #[derive(Clone)]
 pub(crate) struct Applier {
     pub machine: Arc<StateMachine>,
 }
 
-/// A snapshot of a member, in the form that openraft passes around.
+/// A snapshot, as openraft passes it around.
 pub(crate) enum SnapshotHandle {
-    /// The state that is on disk: it only tells openraft how much of the log is no longer needed. Making it costs nothing.
+    /// The state on disk. Free to create; it only shows openraft how much of the log is no longer needed.
     Durable,
-    /// The beginning of one that is to be sent.
+    /// The start of a snapshot to be sent.
     Outgoing(Box<SnapshotStart>),
-    /// One that was received, and is to replace the state.
+    /// A received snapshot that will replace the state.
     Incoming(Box<PreparedState>),
 }
 
@@ -501,7 +501,7 @@ mod tests {
 
     /// Released versions have acknowledged such Txns, so their logs hold them.
     #[test]
-    fn a_logged_txn_may_read_its_own_put_beyond_the_limit() {
+    fn logged_txn_may_exceed_limit_by_reading_its_own_put() {
         let op = |request| RequestOp { request: Some(request) };
         let mut success = vec![op(Request::RequestRange(RangeRequest { key: "k".into(), ..Default::default() })); 71];
         success[0] = op(Request::RequestPut(PutRequest { key: "k".into(), value: vec![0; 1 << 20].into(), ..Default::default() }));

@@ -1,8 +1,9 @@
 //! openraft's configuration.
 //!
-//! openraft derives its RPC deadlines and its leader lease from its heartbeat and election timers, and discards replies that miss them. So
-//! its timers are off and set too long to matter. The member sends heartbeats, stands for election, supports a live leader and steps down
-//! by timers of its own (`node::heartbeat`, `node::election`, `node::transfer`), and the transport ends calls that make no progress.
+//! openraft derives its RPC deadlines and its leader lease from its heartbeat and election timers, and discards replies that miss them. Its
+//! timers are therefore disabled and set too long to matter. The member uses its own timers to send heartbeats, stand for election, support
+//! a live leader and step down (`node::heartbeat`, `node::election`, `node::transfer`), and the transport fails calls that make no
+//! progress.
 
 use openraft::StepDownPolicy;
 
@@ -20,17 +21,17 @@ pub(crate) fn config(cluster_id: u64) -> Result<openraft::Config> {
         election_timeout_min: UNUSED_TIMER_MS + 1,
         election_timeout_max: UNUSED_TIMER_MS + 2,
         removed_leader_step_down: StepDownPolicy::Never,
-        // The pauses after appends that a member has refused.
+        // The delays after a member has rejected an append.
         backoff: "20ms 40ms ...500ms".into(),
         // A member that has lost entries is sent them again, and does not vote meanwhile: see `node::lost_entries`.
         allow_log_reversion: Some(true),
         // Snapshots follow the background writer's syncs, not the number of entries.
         snapshot_policy: openraft::SnapshotPolicy::Never,
-        // The node decides how much of the log is purged, see `node::maintenance`.
+        // `node::maintenance` decides how much of the log is purged.
         max_in_snapshot_log_to_keep: u64::MAX,
         purge_batch_size: 1,
-        // A leader that is restarted in its own term would confirm reads by the first entry of that term, without knowing what was committed
-        // since: it has to be elected again, and commit an entry of a new term, before it serves reads.
+        // A leader restarted in its own term would confirm reads by that term's first entry, without knowing what was committed since. It
+        // must be elected again, and commit an entry of a new term, before it serves reads.
         enable_leader_restore: Some(environment::has_fault(Fault::RestoredLeader)),
         ..openraft::Config::default()
     };

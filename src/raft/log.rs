@@ -1,12 +1,11 @@
 //! openraft's log storage on our [segments](crate::storage::wal).
 //!
-//! An append is encoded and queued, and is then readable; the segment's own thread makes everything queued durable with
-//! one sync and calls openraft back. So appends that arrive while the disk is busy share its next turn.
+//! An append is readable as soon as it is encoded and queued. The log's writer thread makes everything queued durable with one sync, and
+//! then calls openraft back, so appends that arrive while the disk is busy share the next sync.
 //!
-//! # The newest entries
-//! The applier reads each entry shortly after it was appended. It gets the very entry, not a copy decoded from the log:
-//! the last [`RECENT_ENTRIES`] are kept as they came, up to [`RECENT_BYTES`]. Older ones, after a restart or for a member that lags,
-//! are read from the segments.
+//! # Recent entries
+//! The applier reads each entry shortly after it was appended. To avoid decoding it again, the last [`RECENT_ENTRIES`] are cached, up to
+//! [`RECENT_BYTES`]. Older entries, needed after a restart or for a lagging member, are read from the segments.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Debug;
@@ -30,15 +29,15 @@ use super::{
     vote_from_proto, vote_to_proto,
 };
 
-/// Entries kept as they were appended. Beyond it the oldest are dropped, and read from the segments if needed; entries
-/// in flight are far fewer.
+/// Maximum number of cached entries, far more than are ever in flight. Beyond it the oldest are evicted, and read from the segments if
+/// needed.
 const RECENT_ENTRIES: usize = 64;
 
-/// Bytes of their payloads. Beyond it the oldest are dropped, too; the newest is always kept.
+/// Maximum payload bytes of cached entries. Beyond it the oldest are evicted; the newest is always kept.
 const RECENT_BYTES: usize = 4 << 20;
 
-/// Bytes of payload that another member is sent in one message; an entry that is larger goes alone. A slow connection carries this much
-/// within the limit of an append.
+/// Maximum payload bytes in one append message; a larger entry is sent alone. A slow connection can carry this much within an append's
+/// timeout.
 const READ_BYTES: usize = 512 << 10;
 
 /// The newest entries, without a gap, each with the size of its payload.
@@ -50,7 +49,7 @@ struct RecentEntries {
 
 impl RecentEntries {
     fn extend(&mut self, entries: Vec<RaftEntry>, sizes: impl Iterator<Item = usize>) {
-        // After a gap, as a snapshot leaves it, the older ones are not read again.
+        // After a gap, such as a snapshot leaves, the older entries are not read again.
         if let (Some((last, _)), Some(first)) = (self.entries.back(), entries.first())
             && last.log_id.index + 1 != first.log_id.index
         {
@@ -71,7 +70,7 @@ impl RecentEntries {
         }
     }
 
-    /// The entries from `start` to before `end`, the first of them and as many more as `max_bytes` allow; none if the first may be older.
+    /// The entries in `start..end`, up to `max_bytes` but at least one. `None` if `start` may precede the cache.
     fn get(&self, start: u64, end: u64, max_bytes: usize) -> Option<Vec<RaftEntry>> {
         let first = self.entries.front()?.0.log_id.index;
         let skip = usize::try_from(start.checked_sub(first)?).ok()?;
@@ -84,7 +83,7 @@ impl RecentEntries {
     }
 }
 
-/// The log in the form that openraft calls. Clones share it.
+/// Adapts the log to openraft. Clones share it.
 #[derive(Clone)]
 pub(crate) struct LogStore {
     wal: Arc<Wal>,
@@ -118,7 +117,7 @@ impl LogStore {
 /// Decodes an entry of the log.
 pub(crate) fn decode(entry: &LogEntry) -> Result<RaftEntry> {
     let payload =
-        decode_payload(entry.payload.clone()).map_err(|what| Error::Failed(format!("entry {} of the log: {what}", entry.id.index)))?;
+        decode_payload(entry.payload.clone()).map_err(|what| Error::Failed(format!("invalid log entry {}: {what}", entry.id.index)))?;
     Ok(RaftEntry { log_id: from_wal(entry.id), payload })
 }
 
@@ -148,23 +147,23 @@ async fn durable(change: impl FnOnce(wal::WriteCallback) -> Result<()>) -> Resul
     wait.await.unwrap_or(Err(Error::Stopped))
 }
 
-/// Purges the log up to an entry, which may lie beyond its last, and returns when that is on disk.
+/// Purges the log up to an entry, which may lie beyond its end, and waits until that is durable.
 ///
 /// # Errors
-/// As [`Wal::purge`], and its failure.
+/// As [`Wal::purge`], or a failed write.
 pub(crate) async fn purge(wal: &Wal, upto: LogId) -> Result<()> {
     durable(|done| wal.purge(to_wal(upto), done)).await
 }
 
-/// Removes the entries after an index, all of them for none, and returns when that is on disk.
+/// Removes the entries after `index` (all of them for `None`), and waits until that is durable.
 ///
 /// # Errors
-/// As [`Wal::truncate_after`], and its failure.
+/// As [`Wal::truncate_after`], or a failed write.
 pub(crate) async fn truncate_after(wal: &Wal, index: Option<u64>) -> Result<()> {
     durable(|done| wal.truncate_after(index, done)).await
 }
 
-/// The newest membership from an index on, committed or not; none if there is none.
+/// The latest membership at or after index `from`, committed or not.
 ///
 /// # Errors
 /// As [`Wal::entries`]; `Failed` for an entry that this release does not know.
@@ -181,10 +180,10 @@ pub(crate) fn newest_membership(wal: &Wal, from: u64) -> Result<Option<Membershi
     Ok(newest)
 }
 
-/// Appends a membership of one member alone, as its leader in a new term, and returns when that is on disk.
+/// Appends a single-member membership, with that member as the leader of a new term, and waits until that is durable.
 ///
 /// # Errors
-/// As [`Wal::append`], and its failure.
+/// As [`Wal::append`], or a failed write.
 pub(crate) async fn append_forced(wal: &Wal, id: u64, member: internal::Member) -> Result<()> {
     let state = wal.log_state();
     let voted = wal.vote().map(decode_vote).transpose().map_err(Error::failed)?;
@@ -226,7 +225,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
-        // The term and the candidate are on disk already. A crash may lose the news that it has won, which shortens an election by two syncs.
+        // The term and candidate are already on disk, and losing the fact that it won is harmless. Not waiting saves an election two syncs.
         if self.wal.vote().map(decode_vote).transpose()?.is_some_and(|saved| saved.leader_id == vote.leader_id) {
             return self.wal.save_vote(encode_vote(vote), Box::new(drop)).map_err(to_io);
         }
@@ -291,12 +290,12 @@ mod tests {
         assert_eq!(indexes(recent.get(37, 40, usize::MAX)), Some(vec![37, 38, 39]));
         assert_eq!(indexes(recent.get(98, 200, usize::MAX)), Some(vec![98, 99, 100]));
         assert_eq!(indexes(recent.get(101, 200, usize::MAX)), Some(vec![]));
-        // As many as are asked for in bytes, and the first in any case.
+        // The byte limit applies, but the first entry is always returned.
         assert_eq!(indexes(recent.get(90, 101, 29)), Some(vec![90, 91]));
         assert_eq!(indexes(recent.get(90, 101, 1)), Some(vec![90]));
         recent.truncate_after(Some(99));
         assert_eq!((indexes(recent.get(99, 200, usize::MAX)), recent.bytes), (Some(vec![99]), 10 * (RECENT_ENTRIES - 1)));
-        // Large ones push the others out, and themselves all but the last.
+        // Large entries evict all but the newest entry.
         recent.extend(entries(100..102), [RECENT_BYTES, RECENT_BYTES + 1].into_iter());
         assert_eq!((recent.entries.len(), recent.bytes), (1, RECENT_BYTES + 1));
         assert_eq!(indexes(recent.get(101, 102, 1)), Some(vec![101]));

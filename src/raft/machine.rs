@@ -1,11 +1,12 @@
-//! The state machine: the applied state of a member, and how far it has come.
+//! The state machine: a member's applied state and its position in the log.
 //!
-//! [`StateMachine`] joins the [store](Store), the [leases](Lessor), the users, the alarms and the membership. What changes it is in [`apply`](super::apply).
+//! [`StateMachine`] combines the [store](Store), the [leases](Lessor), the users, the alarms and the membership. It is modified by
+//! [`apply`](super::apply).
 //!
 //! # Replacing the state
-//! A member that lags too far is sent a snapshot. It is [built into a state](super::transfer::build) beside the one in use, and
-//! [replaces](StateMachine::replace) it between two entries: store, leases, alarms, membership and position change together. A reader that
-//! reads the old store in several steps keeps it, with its files, until it is done.
+//! A member that lags too far is sent a snapshot. It is [built into a new state](super::transfer::build) next to the current one, and
+//! [replaces](StateMachine::replace) it between two entries: store, leases, alarms, membership and position change together. A multi-step
+//! reader keeps the old store and its files alive until it is done.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -34,17 +35,17 @@ use super::transfer::SnapshotTransfers;
 use super::transfer::write::SnapshotStart;
 use super::{LogId, SnapshotMeta, StoredMembership, log_id_from_proto, stored_membership_from_proto, stored_membership_to_proto};
 
-/// Names of what is stored beside the history. Frozen.
+/// Metadata keys. Frozen.
 pub(super) const META_LEASE: &[u8] = b"lease/";
 pub(super) const META_MEMBERSHIP: &[u8] = b"raft/membership";
 pub(super) const META_VERSION: &[u8] = b"cluster/version";
-/// The entry up to which the state came as a snapshot; of this member alone, and of no snapshot.
+/// The last entry of the installed snapshot. Local to this member, and never part of a snapshot.
 pub(super) const META_INSTALLED: &[u8] = b"raft/installed";
 
-/// Monotonic time since the server's start. Passed in, so that nothing below the node reads a clock.
+/// Monotonic time since the server started. Injected, so that no layer below `node` reads a clock.
 pub(crate) type Clock = Arc<dyn Fn() -> Duration + Send + Sync>;
 
-/// See the [module](self).
+/// A member's applied state: store, leases, users, alarms and membership.
 pub(crate) struct StateMachine {
     pub current: Arc<Current>,
     pub hub: Arc<WatchHub>,
@@ -53,15 +54,15 @@ pub(crate) struct StateMachine {
     pub leases_changed: Notify,
     pub counters: Arc<Counters>,
     pub(super) alarms: Mutex<Alarms>,
-    /// Notified when they change.
+    /// Notified when the alarms change.
     pub alarms_changed: Notify,
     /// Users and roles. Changed before `applied` is.
     pub auth: RwLock<AuthStore>,
-    /// Whether they count, for requests that need not wait for the lock then.
+    /// A copy of the enabled flag, so that requests can skip the lock while authentication is disabled.
     pub(super) is_auth_enabled: AtomicBool,
-    /// The logins that the log has told of since the start.
+    /// The logins applied since startup.
     pub tokens: SimpleTokens,
-    /// What members have published, and who was removed. Changed before `applied` is.
+    /// The members' published attributes, and the removed ids. Changed before `applied` is.
     pub members: Mutex<Members>,
     /// The version that all members support, once they have agreed on one.
     pub(super) cluster_version: Mutex<Option<Bytes>>,
@@ -69,7 +70,7 @@ pub(crate) struct StateMachine {
     /// An entry that takes longer to apply is logged.
     pub(super) slow: Duration,
     pub(super) slow_log: LogLimiter,
-    /// What has been applied, and what of it is on disk.
+    /// The applied position, and the durable one.
     pub(super) applied: Mutex<Position>,
     durable: Mutex<Position>,
     /// See [`StateMachine::installed`].
@@ -85,7 +86,7 @@ pub(crate) struct RetiredStore {
     _leases: Option<Lessor>,
 }
 
-/// A whole state on disk that is not in use yet: what a snapshot was built into.
+/// A complete state on disk, built from a snapshot and not yet in use.
 pub(crate) struct PreparedState {
     store: Arc<Store>,
     loaded: LoadedState,
@@ -96,14 +97,14 @@ impl PreparedState {
         &self.store
     }
 
-    /// What openraft needs to know of it.
+    /// The snapshot metadata for openraft.
     pub fn meta(&self) -> SnapshotMeta {
         let Position { log_id, membership } = self.loaded.position.clone();
         SnapshotMeta { last_log_id: log_id, last_membership: membership }
     }
 }
 
-/// What is kept in memory beside the history.
+/// The in-memory state that is loaded from metadata.
 struct LoadedState {
     lessor: Lessor,
     alarms: Alarms,
@@ -114,7 +115,7 @@ struct LoadedState {
     installed: Option<LogId>,
 }
 
-/// How far a state has come.
+/// A state's position in the log.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Position {
     pub log_id: Option<LogId>,
@@ -122,13 +123,13 @@ pub(crate) struct Position {
 }
 
 impl StateMachine {
-    /// Loads what the storage holds.
+    /// Loads the state from storage.
     ///
     /// `attached` are the keys with leases, as [`Store::open`] reported them. An entry that takes longer than `slow` to apply is
     /// logged.
     ///
     /// # Errors
-    /// `Corrupt` when something stored cannot be read, or when the history does not reach as far as was recorded.
+    /// `Corrupt` if stored data cannot be read, or the history does not match the recorded position.
     pub fn new(
         store: Arc<Store>,
         saved: Saved,
@@ -166,17 +167,17 @@ impl StateMachine {
         })
     }
 
-    /// The store as it is now. A caller that reads more than once gets it once, and reads that.
+    /// The current store. Call this once for a group of related reads.
     pub fn store(&self) -> Arc<Store> {
         self.current.get()
     }
 
-    /// Whether users and roles count.
+    /// Whether authentication is enabled.
     pub fn is_auth_enabled(&self) -> bool {
         self.is_auth_enabled.load(Ordering::Acquire)
     }
 
-    /// Checks a request by the users and roles, if they count.
+    /// Runs a permission check, if authentication is enabled.
     ///
     /// # Errors
     /// Those of the check.
@@ -184,12 +185,12 @@ impl StateMachine {
         if self.is_auth_enabled() { check(&read(&self.auth)) } else { Ok(()) }
     }
 
-    /// The entry up to which the state had come as a snapshot when the member started. The log up to it was to be purged.
+    /// The last entry of the installed snapshot, as of startup. The log should have been purged up to it.
     pub fn installed(&self) -> Option<LogId> {
         self.installed
     }
 
-    /// Loads what a store holds, to [replace](Self::replace) the state with it later. It may take long.
+    /// Loads a store's state, to [replace](Self::replace) the current one later. May be slow.
     ///
     /// # Errors
     /// As [`StateMachine::new`].
@@ -203,7 +204,7 @@ impl StateMachine {
     pub(super) fn replace(&self, prepared: PreparedState) {
         let PreparedState { store, loaded } = prepared;
         let LoadedState { lessor, alarms, auth, members, cluster_version, position, .. } = loaded;
-        // Locked until the store is replaced: no permission of the new state counts for the keys of the old one.
+        // Held until the store is replaced, so that the new permissions never apply to the old keys.
         let mut users = write(&self.auth);
         let leases = std::mem::replace(&mut *lock(&self.lessor), lessor);
         *lock(&self.alarms) = alarms;
@@ -218,12 +219,12 @@ impl StateMachine {
         drop(users);
         self.hub.replace(&store);
         *lock(&self.durable) = position.clone();
-        // Last: a reader that waits for this point of the log reads as soon as it is there.
+        // Last, because a reader waiting for this position proceeds as soon as it is set.
         *lock(&self.applied) = position;
         lock(&self.retired).push(RetiredStore { store: old, _leases: Some(leases) });
     }
 
-    /// Keeps a store that will not be used until it can be dropped where that may take long.
+    /// Keeps an unused store until it can be dropped on a thread that may block.
     pub fn retire(&self, store: Arc<Store>) {
         lock(&self.retired).push(RetiredStore { store, _leases: None });
     }
@@ -233,12 +234,12 @@ impl StateMachine {
         !lock(&self.retired).is_empty()
     }
 
-    /// The replaced stores that nothing reads any more. To be dropped where that may take long: their files are removed.
+    /// Takes the replaced stores that have no readers left. Drop them on a thread that may block: that removes their files.
     pub fn take_unused(&self) -> Vec<RetiredStore> {
         lock(&self.retired).extract_if(.., |retired| Arc::strong_count(&retired.store) == 1).collect()
     }
 
-    /// Closes the files of all stores, those that are still read, too.
+    /// Closes the files of all stores, including those that still have readers.
     pub fn close(&self) {
         for retired in std::mem::take(&mut *lock(&self.retired)) {
             retired.store.history().backend().close();
@@ -249,7 +250,7 @@ impl StateMachine {
     /// Begins a snapshot of the present state, with all of the history since the last compaction. To be called between two entries.
     ///
     /// # Errors
-    /// None but faults.
+    /// Only faults.
     pub fn begin_snapshot(&self) -> Result<SnapshotStart> {
         let store = self.store();
         let compacted = store.revisions().1;
@@ -258,7 +259,7 @@ impl StateMachine {
         Ok(SnapshotStart { pin: store.pin(0)?, floor, compacted, position, metas, transfers })
     }
 
-    /// What has been applied.
+    /// The applied position.
     pub fn applied(&self) -> Position {
         lock(&self.applied).clone()
     }
@@ -268,12 +269,12 @@ impl StateMachine {
         lock(&self.applied).log_id
     }
 
-    /// What of it would survive a power failure without the log.
+    /// The position that would survive a power failure without the log.
     pub fn durable(&self) -> Position {
         lock(&self.durable).clone()
     }
 
-    /// Records what the storage has synced: the bytes given with the last commit it covers. Returns the log index.
+    /// Records a storage sync, given the bytes passed to the last commit that it covers. Returns the log index.
     pub fn set_durable(&self, applied: Bytes) -> Option<u64> {
         let applied = internal::Applied::decode(applied).ok()?;
         let log_id = applied.log_id.map(log_id_from_proto)?;
@@ -284,7 +285,7 @@ impl StateMachine {
         };
         let mut durable = lock(&self.durable);
         if durable.log_id > Some(log_id) {
-            // Of the store that a snapshot has just replaced.
+            // The sync belongs to the store that a snapshot has just replaced.
             return None;
         }
         durable.log_id = Some(log_id);
@@ -320,8 +321,8 @@ impl StateMachine {
         self.list_alarms(AlarmType::Corrupt).iter().any(|alarm| alarm.member_id == member)
     }
 
-    /// Whether some member's state is wrong, and it is not known whose, or it is the only one: all writes are refused then, as in
-    /// etcd. Where it is known, the others go on.
+    /// Whether a state is corrupt and there is no sound majority, or it is unknown whose. All writes are then rejected, as in etcd.
+    /// Otherwise the sound members keep serving.
     pub fn is_all_corrupt(&self) -> bool {
         let corrupt: Vec<u64> = self.list_alarms(AlarmType::Corrupt).iter().map(|alarm| alarm.member_id).collect();
         if corrupt.is_empty() {
@@ -329,13 +330,13 @@ impl StateMachine {
         }
         let applied = lock(&self.applied);
         let membership = applied.membership.membership();
-        // The others have to be a majority, or they are not known to be right. An alarm may be of a member that was removed, and 0 stands for
-        // an unknown one.
+        // The other voters are known to be correct only if they are a majority. An alarm may name a removed member, and 0 stands for an
+        // unknown one.
         let sound = membership.voter_ids().filter(|id| !corrupt.contains(id)).count();
         corrupt.contains(&0) || sound * 2 <= membership.voter_ids().count()
     }
 
-    /// What is stored beside the history, by name. To be called between two entries.
+    /// All metadata entries, by name. To be called between two entries.
     pub fn metas(&self) -> BTreeMap<Vec<u8>, Bytes> {
         let mut metas = BTreeMap::new();
         for lease in lock(&self.lessor).stored() {
@@ -351,7 +352,7 @@ impl StateMachine {
         metas
     }
 
-    /// The version that the members have agreed on; empty or none before.
+    /// The version that the members have agreed on; empty or `None` until they have.
     pub fn cluster_version(&self) -> Option<Bytes> {
         lock(&self.cluster_version).clone()
     }
@@ -373,12 +374,12 @@ impl StateMachine {
 }
 
 impl LoadedState {
-    /// Reads back what is stored beside the history.
+    /// Loads the state from the stored metadata.
     fn load(store: &Store, saved: Saved, attached: Vec<(i64, Bytes)>, mut lessor: Lessor) -> Result<LoadedState> {
         let damaged = |what: String| store.history().damaged(what);
         let mut position = Position::default();
         if let Some(bytes) = saved.applied {
-            let applied = internal::Applied::decode(bytes).map_err(|err| damaged(format!("the applied position: {err}")))?;
+            let applied = internal::Applied::decode(bytes).map_err(|err| damaged(format!("failed to decode the applied position: {err}")))?;
             if applied.revision != store.revision() {
                 let what = format!("the history ends at revision {}, but the applied position says {}", store.revision(), applied.revision);
                 return Err(damaged(what));
@@ -392,12 +393,12 @@ impl LoadedState {
                 let lease = Lease::decode(&value).map_err(|what| damaged(format!("lease {id:02x?}: {what}")))?;
                 leases.push(lease);
             } else if name == META_MEMBERSHIP {
-                let stored = internal::StoredMembership::decode(value).map_err(|err| damaged(format!("the membership: {err}")))?;
-                position.membership = stored_membership_from_proto(stored).map_err(|what| damaged(format!("the membership: {what}")))?;
+                let stored = internal::StoredMembership::decode(value).map_err(|err| damaged(format!("failed to decode the membership: {err}")))?;
+                position.membership = stored_membership_from_proto(stored).map_err(|what| damaged(format!("invalid membership: {what}")))?;
             } else if name == META_VERSION {
                 cluster_version = Some(value);
             } else if name == META_INSTALLED {
-                let id = internal::LogId::decode(value).map_err(|err| damaged(format!("the installed position: {err}")))?;
+                let id = internal::LogId::decode(value).map_err(|err| damaged(format!("failed to decode the installed position: {err}")))?;
                 installed = Some(log_id_from_proto(id));
             } else {
                 let loaded = alarms.load(&name, &value).and_then(|known| Ok(known || auth.load(&name, &value)?));
@@ -408,7 +409,7 @@ impl LoadedState {
         auth.loaded();
         lessor.restore(leases);
         for (lease, key) in attached {
-            // Not refused, for the key's value is intact. The check of invariants reports it.
+            // Not fatal, because the key's value is intact. The invariant check reports it.
             if lessor.attach(lease, key).is_err() {
                 tracing::warn!(lease, "a key is attached to a lease that does not exist");
             }

@@ -1,14 +1,14 @@
-//! What the state records of members beside the Raft membership: what each has published of itself, and which were removed.
+//! Member state outside the Raft membership: the attributes that each member has published, and the ids of removed members.
 //!
 //! ```text
-//! membership entry: a, b, c        ->  c removed: recorded for good, what it had published is deleted
+//! membership entry: a, b, c        ->  c removed: its id is recorded permanently, and its attributes are deleted
 //! member_attributes {b, urls}      ->  stored under b's id, and listed by each member from then on
 //! ```
 //!
 //! # Invariants
-//! - The id of a removed member is never used again: whoever uses it is refused, so that a removed member cannot disturb the others.
-//! - The first incarnation that a member publishes is its own until it is removed: a process with another one does not have the member's data.
-//! - Both follow from the log alone, and are the same at every member that has applied as much of it.
+//! - A removed member's id is never reused. Any process that uses it is refused, so a removed member cannot disturb the others.
+//! - A member keeps the first incarnation that it publishes until it is removed: a process with another one lacks the member's data.
+//! - Both derive only from the log, and are the same on all members at the same applied index.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,37 +20,37 @@ use crate::storage::history::META_BYTES_MAX;
 
 use super::Membership;
 
-/// Names of what is stored beside the history. Frozen.
+/// Metadata key prefixes. Frozen.
 const META_ATTRIBUTES: &[u8] = b"member/attributes/";
 const META_REMOVED: &[u8] = b"member/removed/";
 
-/// Bytes of the names and URLs of all members together, and of what one member publishes. Each is stored as one small value, and some room is left for
-/// what surrounds it.
+/// Maximum bytes of all members' names and URLs together, and of one member's attributes. Each is stored as one metadata value, with some
+/// room left for the enclosing message.
 const MEMBERS_BYTES_MAX: usize = META_BYTES_MAX - 1024;
 
-/// What a member takes there beside its own fields: its id, up to three times.
+/// Bytes that a member takes in a stored membership in addition to its fields: its id, up to three times.
 const MEMBER_OVERHEAD: usize = 40;
 
-/// Whether a membership of these members can be stored. One that cannot must not get into the log: it would stop all members for good.
+/// Whether a membership of these members can be stored. If not, it must never enter the log, where it would stop all members permanently.
 pub(crate) fn can_be_stored<'a>(members: impl IntoIterator<Item = &'a Member>) -> bool {
     members.into_iter().map(|member| member.encoded_len() + MEMBER_OVERHEAD).sum::<usize>() <= MEMBERS_BYTES_MAX
 }
 
-/// See the [module](self). As many ids as the cluster has ever had members.
+/// Published attributes and removed ids. Holds one id for each member that the cluster has ever had.
 #[derive(Debug, Default)]
 pub(crate) struct Members {
     attributes: BTreeMap<u64, MemberAttributes>,
     removed: BTreeSet<u64>,
 }
 
-/// A change of what is stored beside the history: a name, and its value, or none to delete it.
+/// A metadata change: the key and its new value, or `None` to delete it.
 pub(super) type StoredChange = (Vec<u8>, Option<Bytes>);
 
 impl Members {
-    /// Takes over something stored. Returns whether it is about a member.
+    /// Loads a metadata entry. Returns whether it concerned a member.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// A description of the defect.
     pub fn load(&mut self, name: &[u8], value: &Bytes) -> Result<bool, String> {
         if let Some(member) = name.strip_prefix(META_ATTRIBUTES) {
             let attributes = MemberAttributes::decode(value.clone()).map_err(|err| err.to_string())?;
@@ -63,14 +63,14 @@ impl Members {
         Ok(true)
     }
 
-    /// All of it, in its stored form.
+    /// All attributes and removed ids as metadata entries.
     pub fn metas(&self) -> impl Iterator<Item = (Vec<u8>, Bytes)> {
         let attributes =
             self.attributes.iter().map(|(&id, attributes)| (member_name(META_ATTRIBUTES, id), attributes.encode_to_vec().into()));
         attributes.chain(self.removed.iter().map(|&id| (member_name(META_REMOVED, id), Bytes::new())))
     }
 
-    /// What a member has published.
+    /// A member's published attributes.
     pub fn attributes(&self, id: u64) -> Option<&MemberAttributes> {
         self.attributes.get(&id)
     }
@@ -89,7 +89,7 @@ impl Members {
         self.attributes.get(&id).map(|attributes| attributes.incarnation).filter(|incarnation| *incarnation != 0)
     }
 
-    /// Records what a member publishes, if it belongs to the cluster, and can be stored.
+    /// Records a member's attributes, if it belongs to the cluster and they can be stored.
     pub(super) fn publish(&mut self, attributes: &MemberAttributes, membership: &Membership) -> Option<StoredChange> {
         membership.get_node(&attributes.id).filter(|_| attributes.encoded_len() <= MEMBERS_BYTES_MAX)?;
         let mut attributes = attributes.clone();
@@ -101,7 +101,7 @@ impl Members {
         Some(stored)
     }
 
-    /// Follows a change of the membership.
+    /// Records the removals in a membership change.
     pub(super) fn follow(&mut self, before: &Membership, after: &Membership) -> Vec<StoredChange> {
         let mut stored = Vec::new();
         for (&id, _) in before.nodes().filter(|(id, _)| after.get_node(id).is_none()) {
@@ -115,14 +115,14 @@ impl Members {
     }
 }
 
-/// The name of something that is stored for a member.
+/// The metadata key for a member.
 pub(super) fn member_name(prefix: &[u8], id: u64) -> Vec<u8> {
     [prefix, &id.to_be_bytes()].concat()
 }
 
-/// The member in what follows on the prefix of such a name.
+/// Parses the member id that follows the prefix of such a key.
 pub(super) fn parse_member(bytes: &[u8]) -> Result<u64, String> {
-    <[u8; 8]>::try_from(bytes).map(u64::from_be_bytes).map_err(|_| "its member is not 8 bytes long".to_owned())
+    <[u8; 8]>::try_from(bytes).map(u64::from_be_bytes).map_err(|_| "the member id is not 8 bytes long".to_owned())
 }
 
 #[cfg(test)]
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn a_removed_member_is_recorded_and_its_attributes_are_deleted() {
+    fn removal_is_recorded_and_deletes_attributes() {
         let mut members = Members::default();
         let attributes = |id| MemberAttributes {
             id,
@@ -150,7 +150,7 @@ mod tests {
         assert_eq!(stored.len(), 2);
         assert!(members.is_removed(2) && !members.is_removed(1) && members.attributes(2).is_none());
         assert!(members.publish(&attributes(3), &of(&[1, 3])).is_some());
-        // What is stored brings back the same.
+        // The stored form round-trips.
         let mut again = Members::default();
         for (name, value) in members.metas() {
             assert_eq!(again.load(&name, &value), Ok(true));
@@ -161,10 +161,10 @@ mod tests {
     }
 
     #[test]
-    fn the_first_incarnation_stays() {
+    fn first_incarnation_is_kept() {
         let mut members = Members::default();
         let attributes = |incarnation| MemberAttributes { id: 1, incarnation, ..MemberAttributes::default() };
-        // A release, or a directory, of before there were any; then one; then another; then an older release again.
+        // A release or directory that predates incarnations; the first incarnation; a different one; an older release again.
         for (published, known) in [(0, None), (7, Some(7)), (8, Some(7)), (0, Some(7))] {
             members.publish(&attributes(published), &of(&[1, 2]));
             assert_eq!(members.incarnation(1), known);

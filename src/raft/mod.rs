@@ -1,6 +1,6 @@
 //! Consensus: openraft, with our types of entries, members and votes.
 //!
-//! This folder keeps openraft's types from spreading; the layers above see [`Proposal`], [`Reply`] and `u64`s.
+//! This module encapsulates openraft's types; the layers above see only [`Proposal`], [`Reply`] and `u64`s.
 //!
 //! | module | job |
 //! |---|---|
@@ -10,15 +10,14 @@
 //! | [`config`] | openraft's settings |
 //! | [`network`], [`rpc`], [`replication`] | clients of the other members; Raft's messages; pipelined appends |
 //! | [`transfer`] | snapshots from one member to another |
-//! | [`restored`] | the beginning of a cluster that is restored from a backup |
+//! | [`restored`] | the initial state of a cluster that is restored from a backup |
 //!
 //! # One entry, many requests
-//! A log entry holds a *batch* of commands that arrived while the entry before was on its way to disk. It is appended,
-//! made durable and replicated as one, and each command in it gets its own outcome.
+//! A log entry holds a *batch* of the commands that arrived while the previous entry was being written. It is appended, synced and
+//! replicated as a unit, and each command in it gets its own outcome.
 //!
-//! # The bytes of an entry
-//! One byte for the kind, then a message of `proto/quorate/internal.proto`. The log around it has term, index and
-//! checksum.
+//! # Entry encoding
+//! One byte for the kind, then a message from `proto/quorate/internal.proto`. The log adds the term, the index and a checksum.
 //!
 //! | kind | body |
 //! |---|---|
@@ -59,7 +58,7 @@ impl openraft::RaftTypeConfig for TypeConfig {
     type NodeId = u64;
     type Node = internal::Member;
     type Term = u64;
-    // At most one leader a term, as in the Raft paper and in etcd.
+    // At most one leader per term, as in the Raft paper and in etcd.
     type LeaderId = openraft::impls::leader_id_std::LeaderId<u64, u64>;
     type Vote = openraft::impls::Vote<Self::LeaderId>;
     type Payload = EntryPayload<Proposal, u64, internal::Member>;
@@ -106,12 +105,12 @@ impl fmt::Display for Proposal {
 /// The result of one command: a response, or one of etcd's errors.
 pub(crate) type Outcome = Result<Reply, ApplyError>;
 
-/// The response to a command, in the message with which a leader returns it to another member; its header has the revision only. Applying a
-/// command never gives `Refused`, `NotLeader` or `Unknown`: etcd's errors are in [`Outcome`].
+/// The response to a command, as the message in which a leader returns it to another member; its header has only the revision. Applying a
+/// command never yields `Refused`, `NotLeader` or `Unknown`: etcd's errors are in [`Outcome`].
 pub(crate) use crate::proto::peer::proposed::Outcome as Reply;
 
-/// The reply to a command about users, which has nothing to return. The variants for that differ by name alone, and another one would break
-/// programs that match them all.
+/// The empty reply to a user-related command. It reuses an existing empty variant, because a new one would break programs that match
+/// exhaustively.
 pub(crate) const DONE: Reply = Reply::MemberAttributes(crate::proto::peer::Nothing {});
 
 /// Called once with the result of a proposal, wherever openraft completes it.
@@ -130,7 +129,7 @@ mod kind {
     pub const MEMBERSHIP: u8 = 2;
 }
 
-/// The payload's bytes for the log.
+/// Encodes a payload for the log.
 pub(crate) fn encode_payload(payload: &EntryPayload<Proposal, u64, internal::Member>) -> Bytes {
     let (kind, len) = match payload {
         EntryPayload::Blank => return Bytes::from_static(&[kind::BLANK]),
@@ -158,10 +157,10 @@ pub(crate) fn encode_payload(payload: &EntryPayload<Proposal, u64, internal::Mem
 /// Reads back what [`encode_payload`] wrote; keys and values share the given bytes.
 ///
 /// # Errors
-/// A description of what is wrong; the caller knows which entry it is.
+/// A description of the defect; the caller adds which entry it is.
 pub(crate) fn decode_payload(mut bytes: Bytes) -> Result<EntryPayload<Proposal, u64, internal::Member>, String> {
     if bytes.is_empty() {
-        return Err("an entry without a kind".into());
+        return Err("the entry has no kind byte".into());
     }
     let kind = bytes.split_to(1)[0];
     match kind {
@@ -174,7 +173,7 @@ pub(crate) fn decode_payload(mut bytes: Bytes) -> Result<EntryPayload<Proposal, 
             let membership = internal::Membership::decode(bytes).map_err(|err| err.to_string())?;
             Ok(EntryPayload::Membership(membership_from_proto(membership)?))
         }
-        kind => Err(format!("an entry of the unknown kind {kind}")),
+        kind => Err(format!("unknown entry kind {kind}")),
     }
 }
 
@@ -219,7 +218,7 @@ pub(crate) fn stored_membership_from_proto(stored: internal::StoredMembership) -
     Ok(StoredMembership::new(log_id, membership_from_proto(stored.membership.unwrap_or_default())?))
 }
 
-/// Our errors in the form that openraft takes from its storage.
+/// Converts an error to the type that openraft expects from its storage.
 pub(crate) fn to_io(err: Error) -> std::io::Error {
     std::io::Error::other(err)
 }

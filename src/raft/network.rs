@@ -14,24 +14,24 @@ use crate::lock::lock;
 use crate::peer::{Link, Request, Transport};
 use crate::proto::internal;
 
-/// Makes clients of members. Clones share the transport.
+/// Creates clients for other members. Clones share the transport.
 #[derive(Clone)]
 pub(crate) struct Network {
     pub transport: Arc<Transport>,
-    /// The applied state; `None` while a member only fetches one.
+    /// The applied state; `None` while a member is still fetching one.
     pub(super) machine: Option<Arc<StateMachine>>,
     pub(super) election_timeout: Duration,
     acknowledged: Arc<Mutex<BTreeMap<u64, Acknowledged>>>,
 }
 
-/// The replies of one member that have accepted this member as the leader of a term.
+/// Summarizes the replies in which one member accepted this member as the leader of a term.
 #[derive(Clone, Copy)]
 pub(crate) struct Acknowledged {
     pub term: u64,
-    /// When the newest of their requests was sent, and when the last reply arrived.
+    /// When the latest acknowledged request was sent, and when the last reply arrived.
     pub sent: Instant,
     pub replied: Instant,
-    /// The highest entry that the member has had.
+    /// The highest entry that the member has acknowledged.
     pub entry: Option<LogId>,
 }
 
@@ -89,7 +89,7 @@ impl MemberClient {
     /// Calls the member.
     ///
     /// # Errors
-    /// Its refusal; `Unavailable` if it cannot be reached; `DeadlineExceeded` if the call has made no progress within the limit.
+    /// The member's error; `Unavailable` if it cannot be reached; `DeadlineExceeded` if the call has made no progress within the limit.
     pub async fn call<R: Request>(&self, request: R, limit: Duration) -> Result<R::Response, Status> {
         Ok(self.link.call(R::METHOD, request, limit).await?)
     }

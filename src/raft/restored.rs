@@ -1,8 +1,7 @@
-//! The beginning of a cluster that is restored from a backup: where its log begins, who its members are, and what of the backup goes into its
-//! state.
+//! The initial state of a cluster that is restored from a backup: its log position, its members, and the data kept from the backup.
 //!
-//! All its members begin with the same state, recorded as that of entry 1, before which there is no log. So they are like members that were
-//! [sent a snapshot](super::transfer): a member that joins later is sent one, too, and never a log that lacks what came from the backup.
+//! All members start with the same state, recorded as that of entry 1, and with no earlier log, as if they had been [sent a
+//! snapshot](super::transfer). A member that joins later is therefore sent a snapshot too, never a log that lacks the backup's data.
 //!
 //! ```text
 //! backup: keys, leases, users, the compaction, members 1 2 3, their alarms
@@ -10,8 +9,8 @@
 //! ```
 //!
 //! # Invariants
-//! - The backup's members are not restored: they are not those of the new cluster, whatever their ids.
-//! - The vote of term 1 is given to the member with the least id, which never asks for it: the first leader is elected in term 2.
+//! - The backup's members are not restored: they do not belong to the new cluster, whatever their ids.
+//! - The vote of term 1 goes to the member with the lowest id, which never claims it: the first leader is elected in term 2.
 
 use std::collections::BTreeMap;
 
@@ -31,9 +30,9 @@ use super::{LogId, Membership, StoredMembership, Vote, log_id, log_id_to_proto, 
 const TERM: u64 = 1;
 const INDEX: u64 = 1;
 
-/// What each member of a restored cluster begins with.
+/// The initial Raft state of each member of a restored cluster.
 pub(crate) struct RestoredCluster {
-    /// The name and the value of the membership in the state.
+    /// The membership's metadata key and value.
     pub membership: (&'static [u8], Bytes),
     pub vote: Bytes,
     /// The entry up to which the log is purged.
@@ -57,28 +56,28 @@ impl RestoredCluster {
         })
     }
 
-    /// The last entry of the state, and of the log before it begins.
+    /// The state's last applied entry, which precedes the log.
     pub fn last() -> LogId {
         log_id(TERM, INDEX)
     }
 
-    /// What the history is to be committed with, at this revision.
+    /// The applied position to commit the history with, at this revision.
     pub fn applied(revision: i64) -> Bytes {
         let log_id = Some(log_id_to_proto(Self::last()));
         internal::Applied { log_id, revision }.encode_to_vec().into()
     }
 }
 
-/// Whether what a backup has under this name beside the history is restored. The compaction is no case for this.
+/// Whether a backup's metadata entry with this name is restored. The compaction is handled separately.
 pub(crate) fn is_kept(name: &[u8]) -> bool {
     name.starts_with(META_LEASE) || name.starts_with(META_AUTH) || name == META_FENCE || name == META_VERSION
 }
 
-/// The restored value of something that [is kept](is_kept). A lease gets its full TTL again: what was left of it when the backup was made may
-/// have passed since.
+/// The restored value of a [kept](is_kept) entry. A lease gets its full TTL again, because the time it had left at the backup may have
+/// elapsed since.
 ///
 /// # Errors
-/// A text that says what is wrong with a lease.
+/// A description of the defect in a lease.
 pub(crate) fn renewed(name: &[u8], value: Bytes) -> std::result::Result<Bytes, String> {
     if !name.starts_with(META_LEASE) {
         return Ok(value);
@@ -92,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lease_gets_its_full_ttl_again() {
+    fn restored_lease_gets_full_ttl() {
         let lease = Lease { id: 7, ttl: 3600, remaining_ttl: 300 };
         let value = renewed(b"lease/12345678", Bytes::copy_from_slice(&lease.encode())).unwrap();
         assert_eq!(Lease::decode(&value), Ok(Lease { remaining_ttl: 0, ..lease }));
@@ -101,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_about_members_is_kept() {
+    fn member_metadata_is_not_restored() {
         for (name, kept) in [
             (&b"lease/12345678"[..], true),
             (b"cluster/version", true),

@@ -1,6 +1,6 @@
-//! Raft's messages: openraft's types on their way to a [member](MemberClient) and back.
+//! Raft RPCs: converts between openraft's types and the messages exchanged with a [member](MemberClient).
 //!
-//! openraft is told of every failure that the member is unreachable: it waits a moment and tries again, whatever the reason.
+//! Every failure is reported to openraft as "unreachable", so it backs off and retries whatever the cause.
 
 use std::future::Future;
 use std::time::Duration;
@@ -67,7 +67,8 @@ impl NetStreamAppend<TypeConfig> for MemberClient {
         Box::pin(async move {
             let method = if self.sends_heartbeats { Method::Heartbeat } else { Method::Append };
             if !self.sends_heartbeats {
-                // openraft repeats a failed start without a pause. It has to fail now and then, or the log would never be purged.
+                // openraft retries a failed start without backoff. The start must still fail periodically, or the log would never be
+                // purged.
                 self.link.wait_until_connected(method.lane()).await;
             }
             let route = self.link.connect(method.lane()).await.map_err(|status| unreachable(self.id(), &status))?;
@@ -100,8 +101,8 @@ impl NetTransferLeader<TypeConfig> for MemberClient {
         if response.refused.is_empty() {
             return Ok(Ok(()));
         }
-        tracing::warn!(peer = %format_args!("{:x}", self.id()), error = response.refused, "a member does not take the lead");
-        // What it lacks is known there; openraft only logs it here.
+        tracing::warn!(peer = %format_args!("{:x}", self.id()), error = response.refused, "a member refused the leadership transfer");
+        // Only the other member knows the details; openraft merely logs this error.
         Ok(Err(TransferLeaderError::LogNotFlushed { expected: rpc.last_log_id().copied(), actual: None }))
     }
 }
@@ -122,8 +123,8 @@ impl NetSnapshot<TypeConfig> for MemberClient {
         };
         let own = self.network.transport.identity().member_id;
         if self.network.machine.as_ref().is_some_and(|machine| machine.is_corrupt(own)) {
-            // It leads until another member does.
-            return Err(failed("this member's state is corrupt, and is sent to no other".into()));
+            // A corrupt member leads until it is replaced.
+            return Err(failed("this member's state is corrupt, so it sends no snapshots".into()));
         }
         let sent = tokio::select! {
             biased;
@@ -142,7 +143,7 @@ impl MemberClient {
         REPLY_TIMEOUTS * self.network.election_timeout
     }
 
-    /// The limit of a request for a vote or a pre-vote.
+    /// The timeout of a vote or pre-vote request.
     pub fn vote_limit(&self) -> Duration {
         if environment::has_fault(Fault::LateRepliesDropped) { self.network.election_timeout * 3 / 8 } else { self.reply_limit() }
     }
@@ -165,15 +166,15 @@ impl MemberClient {
             };
             let entry = result.as_ref().ok().copied().flatten();
             client.network.record_reply(id, Acknowledged { term, sent, replied: Instant::now(), entry });
-            // A heartbeat's own conflict has told the member of the entry that it names.
-            let is_untold = |had: &LogId| Some(*had) > previous || (Some(*had) == previous && method == Method::Append);
+            // A heartbeat's own conflict has already notified the member about the entry that it names.
+            let is_unreported = |had: &LogId| Some(*had) > previous || (Some(*had) == previous && method == Method::Append);
             if result.is_err()
-                && let Some(lost) = client.network.acknowledged(id, term).and_then(|known| known.entry).filter(is_untold)
+                && let Some(lost) = client.network.acknowledged(id, term).and_then(|known| known.entry).filter(is_unreported)
             {
-                // The member has lost entries. Only a heartbeat tells it so, and after this reply openraft's will name none of them.
+                // The member has lost entries. Only a heartbeat notifies it, and after this reply openraft's heartbeats will not name them.
                 let heartbeat = AppendRequest { vote, previous: Some(log_id_to_proto(lost)), ..AppendRequest::default() };
-                let told = client.link.call(Method::Heartbeat, heartbeat, client.reply_limit());
-                Box::pin(told).await.map_err(|err| unreachable(id, &err.into()))?;
+                let notify = client.link.call(Method::Heartbeat, heartbeat, client.reply_limit());
+                Box::pin(notify).await.map_err(|err| unreachable(id, &err.into()))?;
             }
             Ok(result)
         })
@@ -198,16 +199,16 @@ pub(super) fn append_to_proto(rpc: &AppendEntriesRequest<TypeConfig>) -> AppendR
 /// Reads back what [`append_to_proto`] wrote.
 ///
 /// # Errors
-/// What is wrong with it.
+/// A description of the defect.
 pub(crate) fn append_from_proto(request: AppendRequest) -> Result<AppendEntriesRequest<TypeConfig>, String> {
     let mut entries = Vec::with_capacity(request.entries.len());
     for entry in request.entries {
-        let log_id = log_id_from_proto(entry.id.ok_or("an entry without an id")?);
-        let payload = decode_payload(entry.payload).map_err(|what| format!("entry {}: {what}", log_id.index))?;
+        let log_id = log_id_from_proto(entry.id.ok_or("an entry has no log id")?);
+        let payload = decode_payload(entry.payload).map_err(|what| format!("failed to decode entry {}: {what}", log_id.index))?;
         entries.push(RaftEntry { log_id, payload });
     }
     Ok(AppendEntriesRequest {
-        vote: vote_from_proto(request.vote.ok_or("entries without a vote")?),
+        vote: vote_from_proto(request.vote.ok_or("the append request has no vote")?),
         prev_log_id: request.previous.map(log_id_from_proto),
         entries,
         leader_commit: request.committed.map(log_id_from_proto),

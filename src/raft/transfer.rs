@@ -1,18 +1,18 @@
-//! Snapshot transfer: how a member gets the state of another one, piece by piece.
+//! Snapshot transfer: copies one member's state to another, in chunks.
 //!
-//! | | who begins | over | into |
+//! | case | initiator | messages | installed by |
 //! |---|---|---|---|
-//! | a member lags so far that the log it needs was cut off | the leader [sends](send) | `PutSnapshot`, `InstallSnapshot` | a running Raft |
-//! | a member has lost its state | that member [fetches](fetch), from any other | `GetSnapshot` | a start, before Raft runs |
+//! | a member needs entries that were purged | the leader [sends](send) | `PutSnapshot`, `InstallSnapshot` | the running Raft |
+//! | a member has lost its state | that member [fetches](fetch), from any other | `GetSnapshot` | startup, before Raft runs |
 //!
-//! Both move the same pieces: about 512 KiB each, with a checksum, made when the one before has arrived.
+//! Both use the same chunks: about 512 KiB each, with a checksum. A chunk is produced once the previous one has arrived.
 //!
 //! ```text
-//! SnapshotStart ── SnapshotWriter ──> pieces ── network ──> SnapshotFile ── StateBuilder ──> PreparedState
+//! SnapshotStart ── SnapshotWriter ──> chunks ── network ──> SnapshotFile ── StateBuilder ──> PreparedState
 //! ```
 //!
-//! So neither side has more than a piece in memory, the sender holds the revision and the history below it only as long as the transfer takes,
-//! and after a broken connection only the piece under way is sent again. The receiver writes all of it to a file before it builds a state.
+//! Neither side holds more than one chunk in memory, the sender pins the revision and its history only during the transfer, and a broken
+//! connection costs only the chunk in flight. The receiver writes the whole snapshot to a file before it builds a state.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
@@ -38,21 +38,20 @@ pub(crate) mod fetch;
 mod send;
 pub(crate) mod write;
 
-/// Bytes from which on a piece is complete. It is at most a [step](write) longer.
-const PIECE_BYTES: usize = 512 << 10;
+/// The target size of a chunk. A chunk exceeds it by at most one [step](write).
+const CHUNK_BYTES: usize = 512 << 10;
 
-/// How long one piece may take to be in a file once it has arrived. Beyond it, it is sent again.
-const PIECE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the receiver may take to write a chunk once it has arrived. After that, the chunk is sent again.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long after a transfer the log is still kept for the member that has got the snapshot, as in etcd: it still needs what was written
-/// meanwhile.
+/// How long the log is retained after a transfer, as in etcd: the receiver still needs the entries written meanwhile.
 const RELEASE_DELAY: Duration = Duration::from_secs(30);
 
-/// Counts the snapshots that are being sent, for which the log is kept.
+/// Tracks outgoing snapshots, for which the log is retained.
 pub(crate) struct SnapshotTransfers {
     clock: Clock,
     running: AtomicUsize,
-    /// Until when the log is kept for members that have got one.
+    /// Until when the log is retained for members that have received a snapshot.
     keep_log_until: Mutex<Duration>,
 }
 
@@ -61,13 +60,13 @@ impl SnapshotTransfers {
         SnapshotTransfers { clock, running: AtomicUsize::new(0), keep_log_until: Mutex::default() }
     }
 
-    /// Whether a member will need the log from now on, and would need another snapshot if it was cut off.
+    /// Whether the log must be retained, because a member would otherwise need another snapshot.
     pub fn need_log(&self) -> bool {
         self.running.load(Ordering::Relaxed) > 0 || (self.clock)() < *lock(&self.keep_log_until)
     }
 }
 
-/// A running transfer; it ends when this is dropped.
+/// Counts a transfer as running until dropped.
 struct RunningTransfer(Arc<SnapshotTransfers>);
 
 impl RunningTransfer {
@@ -84,47 +83,47 @@ impl Drop for RunningTransfer {
     }
 }
 
-/// A snapshot that is sent, or fetched from this member: the newest piece, and what makes the next one.
+/// A snapshot being sent or served by this member: the latest chunk, and the writer of the next.
 pub(crate) struct OutgoingSnapshot {
-    /// The newest entry that is in it.
+    /// The last entry that the snapshot includes.
     pub last: Option<LogId>,
-    /// The newest piece, its offset, and whether it is the last.
+    /// The latest chunk, its offset, and whether it is the last.
     pub piece: Bytes,
     pub offset: u64,
     pub end: bool,
-    /// None while a piece is made, after that has failed, and at the end: what it holds of the history is not needed any more then.
+    /// `None` while a chunk is being produced, after a failure, and at the end, which releases the pinned history.
     writer: Option<SnapshotWriter>,
     _transfer: RunningTransfer,
 }
 
 impl OutgoingSnapshot {
     /// # Errors
-    /// `Failed`, when what is stored beside the history does not fit the format.
+    /// `Failed` if the metadata does not fit the format.
     pub fn new(cluster_id: u64, member_id: u64, start: SnapshotStart) -> Result<OutgoingSnapshot> {
         let (last, transfer) = (start.position.log_id, RunningTransfer::new(start.transfers.clone()));
-        // The time that it is made at is recorded for backups only.
+        // The creation time is recorded only for backups.
         let writer = Some(SnapshotWriter::new(cluster_id, member_id, 0, start)?);
         Ok(OutgoingSnapshot { last, piece: Bytes::new(), offset: 0, end: false, writer, _transfer: transfer })
     }
 
-    /// Where the next piece begins.
+    /// The offset of the next chunk.
     pub fn next_offset(&self) -> u64 {
         self.offset + self.piece.len() as u64
     }
 
-    /// Whether there will be no further piece, because making one has failed or was interrupted.
+    /// Whether no further chunk will come, because producing one failed or was cancelled.
     pub fn is_given_up(&self) -> bool {
         self.writer.is_none() && !self.end
     }
 
-    /// Makes the next piece, on a thread that may wait for the disk.
+    /// Produces the next chunk, on the blocking pool.
     ///
     /// # Errors
-    /// What reading the history fails with; `Failed` after that, and after the last piece.
+    /// Errors from reading the history; `Failed` if called after an error or after the last chunk.
     pub async fn advance(&mut self) -> Result<()> {
-        let mut writer = self.writer.take().ok_or_else(|| Error::Failed("the snapshot was given up".into()))?;
+        let mut writer = self.writer.take().ok_or_else(|| Error::Failed("the snapshot was abandoned".into()))?;
         let made = environment::spawn_blocking(&tokio::runtime::Handle::current(), move || writer.piece().map(|piece| (writer, piece)));
-        let (writer, piece) = made.await.map_err(|err| Error::Failed(format!("making a piece of a snapshot ended early: {err}")))??;
+        let (writer, piece) = made.await.map_err(|err| Error::Failed(format!("failed to produce a snapshot chunk: {err}")))??;
         (self.offset, self.piece, self.end) = (self.next_offset(), piece, writer.is_finished());
         self.writer = (!self.end).then_some(writer);
         Ok(())
@@ -144,7 +143,7 @@ impl SnapshotFile {
         let path = dir::incoming(member_dir, id);
         let mut options = OpenOptions::new();
         let opened = options.create(true).truncate(true).write(true).mode(0o600).open(&path);
-        let file = opened.map_err(|err| Error::io("making the file of a snapshot,", &path, err))?;
+        let file = opened.map_err(|err| Error::io("creating the snapshot file", &path, err))?;
         Ok(SnapshotFile { path, file })
     }
 
@@ -152,7 +151,7 @@ impl SnapshotFile {
         &self.path
     }
 
-    /// Writes a piece to its place.
+    /// Writes a chunk at its offset.
     ///
     /// # Errors
     /// `Io`.

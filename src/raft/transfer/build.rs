@@ -1,4 +1,4 @@
-//! Builds a state from a received snapshot: from a file in [the format](crate::snapshot) to a store beside the one in use.
+//! Builds a new store, next to the current one, from a received file in [the snapshot format](crate::snapshot).
 //!
 //! ```text
 //! incoming-<id>  --StateBuilder::step, a bounded amount at a time-->  a successor in the state's directory, synced
@@ -9,12 +9,12 @@
 //! ```
 //!
 //! # Invariants
-//! - Until `CURRENT` names the new store the old one is unchanged. A file that is cut short, damaged, of another cluster or of another entry
-//!   than its sender says ends in an error that names it, and the new store's files are removed.
-//! - What is in the new store was checked three times: each frame and the whole file by their checksums, the store by its own when it is
-//!   read back, and its revision against the one that was recorded.
-//! - The new store records the entry up to which it was installed ([`META_INSTALLED`]). A start that finds the log older than that was
-//!   interrupted between the two, and [finishes](StateMachine::installed) the purge; nothing else may be ahead of the log.
+//! - The old store is unchanged until `CURRENT` names the new one. A file that is truncated, damaged, from another cluster, or at another
+//!   entry than its sender claims yields an error that names the file, and the new store's files are removed.
+//! - The new store is checked three times: each frame and the whole file against their checksums, the store against its own when it is read
+//!   back, and its revision against the recorded one.
+//! - The new store records the snapshot's last entry ([`META_INSTALLED`]). If the log is older than that at startup, the installation was
+//!   interrupted, and startup [finishes](StateMachine::installed) the purge. In no other case may the state be ahead of the log.
 
 use std::fs::File;
 use std::io::BufReader;
@@ -34,13 +34,13 @@ use crate::storage::history::{History, HistoryOptions, META_BYTES_MAX, META_NAME
 use crate::raft::machine::{META_INSTALLED, PreparedState, StateMachine};
 use crate::raft::{LogId, log_id, log_id_to_proto};
 
-/// Bytes of items that one step puts into the new store, or one item more: some tens of milliseconds of disk.
+/// Bytes written to the new store per step, exceeded by at most one item: some tens of milliseconds of disk time.
 const STEP_BYTES: usize = 2 << 20;
 
 /// The read buffer of the file.
 const READ_BYTES: usize = 256 << 10;
 
-/// See the [module](self). All of it blocks on the disk.
+/// Builds a state from a snapshot file, in steps. All methods block on disk I/O.
 pub(crate) struct StateBuilder {
     path: PathBuf,
     decoder: Decoder<BufReader<File>>,
@@ -51,7 +51,7 @@ pub(crate) struct StateBuilder {
 }
 
 impl StateBuilder {
-    /// Opens the file and makes an empty store beside the one in use. The snapshot must be of this cluster and of this entry.
+    /// Opens the file and creates an empty store next to the current one. The snapshot must match `cluster_id` and `last`.
     ///
     /// # Errors
     /// `Format` or `Corrupt` names the file; `Io`.
@@ -66,10 +66,10 @@ impl StateBuilder {
         Ok(StateBuilder { path: path.to_owned(), decoder, backend, history, applied: applied.encode_to_vec().into(), last })
     }
 
-    /// Puts more of the file into the new store. Returns whether there is more to come.
+    /// Writes the next part of the file to the new store. Returns whether more remains.
     ///
     /// # Errors
-    /// Damage of the file, with the byte where it was noticed, and `Io`.
+    /// A damaged file, with the offset at which the damage was detected; `Io`.
     pub fn step(&mut self) -> Result<bool> {
         let mut bytes = 0;
         let mut more = true;
@@ -102,7 +102,7 @@ impl StateBuilder {
     /// Syncs the new store and reads it back, ready to replace the old one. Call it after the last [step](Self::step).
     ///
     /// # Errors
-    /// `Corrupt` when the store is not what the snapshot said, `Io`.
+    /// `Corrupt` if the store does not match the snapshot; `Io`.
     pub fn finish(self, machine: &StateMachine, options: HistoryOptions) -> Result<PreparedState> {
         let StateBuilder { path, decoder, backend, history, last, .. } = self;
         if decoder.summary().is_none() {
@@ -115,18 +115,18 @@ impl StateBuilder {
         let prepared = machine.prepare(Arc::new(store), saved, attached)?;
         match prepared.meta().last_log_id {
             Some(found) if found == last => Ok(prepared),
-            found => Err(Error::Failed(format!("the snapshot {} gave a state of entry {found:?}, not {last}", path.display()))),
+            found => Err(Error::Failed(format!("the snapshot {} produced a state at entry {found:?}; expected {last}", path.display()))),
         }
     }
 }
 
 fn check(header: &Header, cluster_id: u64, last: LogId) -> std::result::Result<(), String> {
     if header.cluster_id != cluster_id {
-        return Err(format!("it is of cluster {:x}, not of {cluster_id:x}", header.cluster_id));
+        return Err(format!("the snapshot belongs to cluster {:x}, not {cluster_id:x}", header.cluster_id));
     }
     let applied = log_id(header.applied.term, header.applied.index);
     if applied != last {
-        return Err(format!("it holds the state of entry {applied}, and its sender says {last}"));
+        return Err(format!("the snapshot ends at entry {applied}, but its sender claims {last}"));
     }
     Ok(())
 }
@@ -183,8 +183,8 @@ mod tests {
         Op::Put(PutRequest { key: key.into(), value: vec![b'v'; 1000].into(), lease, ..PutRequest::default() })
     }
 
-    /// A state with everything in it: a few hundred keys, deletions, a lease, an alarm, a compaction, a membership.
-    fn furnish(machine: &Arc<StateMachine>) {
+    /// Fills a state with a few hundred keys, deletions, a lease, an alarm, a compaction and a membership.
+    fn populate(machine: &Arc<StateMachine>) {
         let members = [(1, internal::Member { name: "a".into(), ..internal::Member::default() })];
         let membership = Membership::new(vec![[1].into()], std::collections::BTreeMap::from(members)).unwrap();
         apply(machine, [EntryPayload::Membership(membership), commands((0..300).map(|key| put(format!("k{key:03}"), 0)))]);
@@ -197,9 +197,9 @@ mod tests {
         assert_eq!(machine.metas().get(&b"cluster/version"[..]).map(|version| &version[..]), Some(&b"3.7.0"[..]));
     }
 
-    /// Entries here are of term 2. What has expired in another may have been renewed by who led in between.
+    /// Entries here are in term 2. A lease that expired in another term may have been renewed by an intervening leader.
     #[test]
-    fn an_expiry_counts_in_its_own_term() {
+    fn expiry_applies_only_in_its_term() {
         let dir = tempdir();
         let machine = open(dir.path());
         let grant = Op::LeaseGrant(LeaseGrantRequest { id: 7, ttl: 100 });
@@ -210,9 +210,9 @@ mod tests {
         assert!(!lock(&machine.lessor).contains(7) && machine.store().get(b"leased", 0).unwrap().is_none());
     }
 
-    /// So does what a lease has left.
+    /// The same holds for checkpoints.
     #[test]
-    fn a_checkpoint_counts_in_its_own_term() {
+    fn checkpoint_applies_only_in_its_term() {
         let dir = tempdir();
         let machine = open(dir.path());
         let grant = |id| Op::LeaseGrant(LeaseGrantRequest { id, ttl: 1000 });
@@ -253,7 +253,7 @@ mod tests {
         builder.finish(machine, HistoryOptions::default())
     }
 
-    /// What can be seen of a state.
+    /// The observable contents of a state.
     fn seen(machine: &StateMachine) -> impl PartialEq + std::fmt::Debug + use<> {
         machine.check().unwrap();
         let (position, store) = (machine.applied(), machine.store());
@@ -262,14 +262,14 @@ mod tests {
     }
 
     #[test]
-    fn a_state_goes_over_whole_and_is_found_after_a_restart() {
+    fn snapshot_transfers_whole_state_and_survives_restart() {
         let (from, to, file) = (tempdir(), tempdir(), tempdir());
         let (sender, receiver) = (open(from.path()), open(to.path()));
-        furnish(&sender);
+        populate(&sender);
         apply(&receiver, [commands([put("old".into(), 0)])]);
         let file = file.path().join("incoming");
         let last = written(&sender, &file);
-        // What comes after the beginning is not in it.
+        // Later writes are not in the snapshot.
         let at_once = seen(&sender);
         apply(&sender, [commands([put("later".into(), 0)])]);
         let reader = receiver.store();
@@ -279,12 +279,12 @@ mod tests {
         assert_eq!(seen(&receiver), at_once);
         assert_eq!(receiver.durable().log_id, Some(last));
         assert!(lock(&receiver.lessor).contains(7));
-        // Who reads the old store still can; its files go when it is read no more.
+        // Existing readers can still use the old store; its files are removed after the last one.
         assert!(reader.get(b"old", 0).unwrap().is_some() && receiver.take_unused().is_empty());
         drop(reader);
         assert_eq!(receiver.take_unused().len(), 1);
         assert_eq!(fs::read_dir(to.path()).unwrap().count(), 2);
-        // It takes the entries that follow, and is there after a restart.
+        // The new state applies later entries, and survives a restart.
         apply(&receiver, [commands([put("later".into(), 0)])]);
         assert_eq!(seen(&receiver), seen(&sender));
         receiver.store().history().sync().unwrap();
@@ -295,12 +295,12 @@ mod tests {
         assert_eq!(again.installed(), Some(last));
     }
 
-    /// Wherever a stream is cut or changed, it is refused by name and the state is what it was.
+    /// Wherever a stream is truncated or modified, the error names the file and the state is unchanged.
     #[test]
-    fn a_cut_or_changed_stream_is_refused_and_changes_nothing() {
+    fn damaged_snapshot_is_rejected_without_changes() {
         let (from, to, file) = (tempdir(), tempdir(), tempdir());
         let (sender, receiver) = (open(from.path()), open(to.path()));
-        furnish(&sender);
+        populate(&sender);
         apply(&receiver, [commands([put("old".into(), 0)])]);
         receiver.store().history().sync().unwrap();
         let (before, file) = (seen(&receiver), file.path().join("incoming"));
@@ -324,7 +324,7 @@ mod tests {
         assert!(StateBuilder::begin(&file, &receiver, CLUSTER, log_id(2, 999)).err().unwrap().to_string().contains("999"));
         assert_eq!(seen(&receiver), before);
         assert_eq!(fs::read_dir(to.path()).unwrap().count(), 2);
-        // One that is never finished is nothing either.
+        // An unfinished build leaves nothing behind either.
         let mut builder = StateBuilder::begin(&file, &receiver, CLUSTER, last).unwrap();
         assert!(builder.step().is_ok());
         drop(builder);

@@ -1,11 +1,11 @@
-//! Writes a snapshot as etcd's: a file of [bbolt](crate::bolt) with a SHA-256 behind it, which etcd's own tools restore.
+//! Writes a snapshot in etcd's format, which etcd's tools can restore: a [bbolt](crate::bolt) file followed by its SHA-256.
 //!
 //! | bucket | content |
 //! |---|---|
-//! | `key` | the history since the last compaction: `main _ sub`, `t` behind it for a deletion, and the encoded key-value |
-//! | `meta` | the compaction, and how much of the log is in it |
-//! | `lease`, `auth`, `authUsers`, `authRoles`, `alarm`, `members` | what is stored beside the history |
-//! | `cluster`, `members_removed` | nothing: a restored cluster begins these anew |
+//! | `key` | the history since the last compaction: `main _ sub`, with a `t` suffix for a deletion, and the encoded key-value |
+//! | `meta` | the compaction revision and the applied log position |
+//! | `lease`, `auth`, `authUsers`, `authRoles`, `alarm`, `members` | the metadata |
+//! | `cluster`, `members_removed` | nothing: a restored cluster starts with these empty |
 //!
 //! ```text
 //! writer = EtcdSnapshotWriter::new(machine.begin_snapshot()?, &members, "3.7.0")?
@@ -13,8 +13,8 @@
 //! ```
 //!
 //! # Invariants
-//! - It has the same history as a snapshot [for a member](super::write): what the last compaction keeps.
-//! - A step makes about [`STEP_BYTES`], or one record more.
+//! - It has the same history as a snapshot [for a member](super::write): the records that the last compaction keeps.
+//! - A step produces about [`STEP_BYTES`], exceeded by at most one record.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -37,7 +37,7 @@ use crate::storage::history::RECORD_OVERHEAD;
 
 use super::write::{STEP_BYTES, SnapshotStart};
 
-/// Bytes of a revision as a key, with the mark of a deletion.
+/// The length of a revision key, including the deletion marker.
 const REVISION_BYTES: usize = 18;
 
 /// A lease as etcd stores it.
@@ -51,18 +51,18 @@ pub(crate) struct StoredLease {
     pub remaining_ttl: i64,
 }
 
-/// See the [module](self).
+/// Produces a snapshot in etcd's format, in bounded steps.
 pub(crate) struct EtcdSnapshotWriter {
     bolt: BoltWriter,
     sum: Sha256,
-    /// What is still to be written of the buckets beside the history.
+    /// The metadata buckets that remain to be written.
     beside: VecDeque<Bucket>,
     pin: Pin,
     compacted: i64,
-    /// Held until the end, for its drop.
+    /// Keeps the history pinned until the writer is dropped.
     _floor: Pin,
     meta: Vec<(&'static str, Vec<u8>)>,
-    /// The records before it are written.
+    /// The next revision to write.
     next: Revision,
     progress: Progress,
 }
@@ -75,14 +75,14 @@ enum Progress {
     Finished,
 }
 
-/// A bucket, and what it has by ascending key.
+/// A bucket's name and its entries, in key order.
 type Bucket = (&'static str, VecDeque<(Vec<u8>, Vec<u8>)>);
 
 impl EtcdSnapshotWriter {
-    /// Begins a snapshot, with these members, of this version of etcd's storage. It encodes everything beside the history.
+    /// Starts a snapshot with these members and this etcd storage version. Encodes all metadata up front.
     ///
     /// # Errors
-    /// Something stored that is damaged.
+    /// Stored metadata is damaged.
     pub fn new(start: SnapshotStart, members: &[Member], version: &str) -> Result<EtcdSnapshotWriter> {
         let buckets = beside_history(&start.metas, members).map_err(Error::Failed)?;
         let stats = start.pin.store().history().stats();
@@ -114,15 +114,15 @@ impl EtcdSnapshotWriter {
         self.bolt.size() + Sha256::output_size() as u64
     }
 
-    /// Whether all chunks have been made.
+    /// Whether all chunks have been produced.
     pub fn is_finished(&self) -> bool {
         self.progress == Progress::Finished
     }
 
-    /// Makes the next chunks. The last of all is the checksum alone, as etcd sends it. It reads from the disk.
+    /// Produces the next chunks, reading from disk. The final chunk is the checksum alone, as etcd sends it.
     ///
     /// # Errors
-    /// What reading the history fails with.
+    /// Errors from reading the history.
     pub fn step(&mut self) -> Result<VecDeque<Bytes>> {
         match self.progress {
             Progress::Beside => self.put_beside(),
@@ -186,7 +186,7 @@ impl EtcdSnapshotWriter {
     }
 }
 
-/// The bucket `meta`, in order.
+/// The entries of the `meta` bucket, in key order.
 fn meta(start: &SnapshotStart, version: &str) -> Vec<(&'static str, Vec<u8>)> {
     let (term, index) = start.position.log_id.map_or((0, 0), |id| (*id.leader_id, id.index));
     let compaction = (start.compacted > 0).then(|| revision_key(start.compacted, 0, false));
@@ -257,7 +257,7 @@ mod tests {
     use crate::raft::machine::lease_name;
 
     #[test]
-    fn a_lease_is_written_without_its_checkpoint() {
+    fn lease_is_written_without_checkpoint() {
         let lease = Lease { id: 7, ttl: 3600, remaining_ttl: 300 };
         let metas = BTreeMap::from([(lease_name(7), Bytes::copy_from_slice(&lease.encode()))]);
         let (_, leases) = beside_history(&metas, &[]).unwrap().into_iter().find(|(name, _)| *name == "lease").unwrap();

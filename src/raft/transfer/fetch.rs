@@ -1,4 +1,4 @@
-//! The side of a member that has lost its state: fetches a snapshot from another member, before Raft runs here.
+//! Fetches a snapshot from another member when this one has lost its state, before Raft starts.
 
 use std::path::Path;
 use std::time::Duration;
@@ -6,24 +6,24 @@ use std::time::Duration;
 use tokio::time::sleep;
 use tonic::Code;
 
-use super::{PIECE_TIMEOUT, SnapshotFile};
+use super::{CHUNK_TIMEOUT, SnapshotFile};
 use crate::environment;
 use crate::error::Error;
 use crate::proto::peer::GetSnapshotRequest;
 use crate::raft::network::MemberClient;
 use crate::raft::{LogId, log_id_from_proto};
 
-/// Attempts in a row that may fail before another member is asked; a piece that has arrived begins a new count.
+/// Consecutive failures allowed before another member is tried. Each received chunk resets the count.
 const ATTEMPTS: u32 = 5;
 
-/// The pause between them.
+/// The delay between attempts.
 const RETRY: Duration = Duration::from_millis(500);
 
 /// Why a snapshot was not fetched.
 pub(crate) enum FetchError {
     /// This member cannot store it, whichever member it comes from.
     Local(Error),
-    /// The other member is down, or has no snapshot that would do. The text says why.
+    /// The other member is down or has no suitable snapshot. The text says why.
     Remote(String),
 }
 
@@ -34,10 +34,10 @@ impl From<Error> for FetchError {
 }
 
 impl MemberClient {
-    /// Fetches a snapshot of at least the entry `least` into a file. Returns the file and the entry.
+    /// Fetches a snapshot that includes at least entry `least` into a file. Returns the file and the snapshot's last entry.
     ///
     /// # Errors
-    /// See [`FetchError`]; `Stopped` when the start was given up.
+    /// See [`FetchError`]; `Stopped` if startup was cancelled.
     pub async fn fetch_snapshot(
         &self,
         member_dir: &Path,
@@ -52,29 +52,29 @@ impl MemberClient {
                 return Err(Error::Stopped.into());
             }
             let request = GetSnapshotRequest { id, offset };
-            let response = self.call(request, PIECE_TIMEOUT).await;
+            let response = self.call(request, CHUNK_TIMEOUT).await;
             let (why, is_final) = match response {
-                Ok(piece) if !piece.refused.is_empty() => (piece.refused, true),
-                Ok(piece) if crc32c::crc32c(&piece.bytes) == piece.crc32c => {
-                    let last = piece.last.map(log_id_from_proto);
-                    let last = last.ok_or_else(|| FetchError::Remote("it does not say which entry its snapshot is of".into()))?;
+                Ok(chunk) if !chunk.refused.is_empty() => (chunk.refused, true),
+                Ok(chunk) if crc32c::crc32c(&chunk.bytes) == chunk.crc32c => {
+                    let last = chunk.last.map(log_id_from_proto);
+                    let last = last.ok_or_else(|| FetchError::Remote("the peer's snapshot lacks its last log id".into()))?;
                     if last.index < least {
-                        let why = format!("it has come only to entry {}, and the log here begins after {least}", last.index);
+                        let why = format!("the peer's snapshot ends at index {}; index {least} is required", last.index);
                         return Err(FetchError::Remote(why));
                     }
                     if offset == 0 {
                         tracing::info!(from = %format_args!("{:x}", self.id()), entry = last.index, "fetching the state of another member");
                     }
-                    file.write(offset, &piece.bytes)?;
-                    self.network.transport.counters().snapshot_received_bytes.add(piece.bytes.len() as u64);
-                    (offset, failures) = (offset + piece.bytes.len() as u64, 0);
-                    if piece.end {
+                    file.write(offset, &chunk.bytes)?;
+                    self.network.transport.counters().snapshot_received_bytes.add(chunk.bytes.len() as u64);
+                    (offset, failures) = (offset + chunk.bytes.len() as u64, 0);
+                    if chunk.end {
                         return Ok((file, last));
                     }
                     continue;
                 }
-                Ok(_) => ("what it sends arrives damaged".into(), false),
-                // One that is down is asked again when all others were.
+                Ok(_) => ("a snapshot chunk failed its checksum".into(), false),
+                // A member that is down is retried only after all others have been tried.
                 Err(status) => (status.message().to_owned(), status.code() == Code::FailedPrecondition || offset == 0),
             };
             failures += 1;

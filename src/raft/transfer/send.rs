@@ -1,8 +1,8 @@
-//! The leader's side: sends a snapshot to a member and has it installed there.
+//! The leader's side: sends a snapshot to a member and requests its installation.
 //!
-//! After [`STUCK`] without any progress the transfer is given up, and openraft begins another with a new snapshot. For a member that is down
-//! nothing is held, and no further snapshot is begun until it answers: beginning one copies what is stored beside the history, on the
-//! thread that does everything.
+//! After [`STALL_TIMEOUT`] without progress the transfer is abandoned, and openraft starts another with a new snapshot. Nothing stays
+//! pinned for a member that is down, and no new snapshot is started until it responds: starting one copies all metadata, on the member's
+//! main thread.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 
 use super::write::SnapshotStart;
-use super::{OutgoingSnapshot, PIECE_TIMEOUT};
+use super::{CHUNK_TIMEOUT, OutgoingSnapshot};
 use crate::environment;
 use crate::error::Error;
 use crate::proto::peer::install_snapshot_response::Outcome;
@@ -18,21 +18,21 @@ use crate::proto::peer::{InstallSnapshotRequest, PutSnapshotRequest};
 use crate::raft::network::MemberClient;
 use crate::raft::{Vote, log_id_to_proto, vote_from_proto, vote_to_proto};
 
-/// How long a transfer may be without any progress.
-const STUCK: Duration = Duration::from_secs(60);
+/// How long a transfer may make no progress.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How often a member that is down is called, to send it a snapshot.
+/// How often a member that needs a snapshot is polled while it is down.
 const DOWN_RETRY: Duration = Duration::from_millis(500);
 
-/// The pause before a piece is sent again, and before a running installation is asked for again.
+/// The delay before a chunk is resent, and between polls of a running installation.
 const RETRY: Duration = Duration::from_millis(100);
 
 impl MemberClient {
-    /// Sends a snapshot and has it installed. Returns the member's vote.
+    /// Sends a snapshot and waits for its installation. Returns the member's vote.
     ///
     /// # Errors
-    /// What went wrong; another attempt needs another snapshot. For a member that is down it is returned when the member is up again, however
-    /// long that takes.
+    /// The cause of the failure; a retry needs a new snapshot. If the member is down, the error is returned only once it is up again,
+    /// however long that takes.
     pub(in crate::raft) async fn send_snapshot(&self, vote: &Vote, start: SnapshotStart) -> Result<Vote, Status> {
         if let Err(status) = self.check_accepts_snapshots().await {
             drop(start);
@@ -55,7 +55,7 @@ impl MemberClient {
         tracing::info!(peer, id = %format_args!("{id:x}"), index, revision, "sending a snapshot");
         while !snapshot.end {
             snapshot.advance().await.map_err(failed)?;
-            self.put_piece(id, vote.leader_id.term, &snapshot).await?;
+            self.put_chunk(id, vote.leader_id.term, &snapshot).await?;
             counters.snapshot_sent_bytes.add(snapshot.piece.len() as u64);
         }
         let size = snapshot.next_offset();
@@ -70,50 +70,50 @@ impl MemberClient {
 
     /// Whether the member is up, and accepts snapshots.
     async fn check_accepts_snapshots(&self) -> Result<(), Status> {
-        // A piece at this offset belongs to no snapshot, so the call has no effect.
+        // A chunk at this offset belongs to no snapshot, so the call has no effect.
         let request = PutSnapshotRequest { offset: u64::MAX, ..PutSnapshotRequest::default() };
-        let response = self.call(request, PIECE_TIMEOUT).await?;
+        let response = self.call(request, CHUNK_TIMEOUT).await?;
         if response.refused.is_empty() { Ok(()) } else { Err(Status::unavailable(response.refused)) }
     }
 
-    /// Sends a snapshot's newest piece until the member has it.
-    async fn put_piece(&self, id: u64, term: u64, snapshot: &OutgoingSnapshot) -> Result<(), Status> {
+    /// Sends the snapshot's latest chunk until the member has it.
+    async fn put_chunk(&self, id: u64, term: u64, snapshot: &OutgoingSnapshot) -> Result<(), Status> {
         let (offset, bytes, crc32c) = (snapshot.offset, &snapshot.piece, crc32c::crc32c(&snapshot.piece));
         let began = Instant::now();
         loop {
             let request = PutSnapshotRequest { id, term, offset, bytes: bytes.clone(), crc32c };
-            let response = self.call(request, PIECE_TIMEOUT).await;
+            let response = self.call(request, CHUNK_TIMEOUT).await;
             let failed = match response {
                 Ok(response) if !response.refused.is_empty() => Status::unavailable(response.refused),
                 Ok(response) if response.have == snapshot.next_offset() => return Ok(()),
-                Ok(response) if response.have == offset => Status::data_loss("the piece arrives damaged"),
+                Ok(response) if response.have == offset => Status::data_loss("the chunk arrived damaged"),
                 Ok(response) => {
                     return Err(Status::aborted(format!("the member has {} bytes of the snapshot instead of {offset}", response.have)));
                 }
                 Err(status) => status,
             };
-            if failed.code() == Code::FailedPrecondition || began.elapsed() > STUCK {
+            if failed.code() == Code::FailedPrecondition || began.elapsed() > STALL_TIMEOUT {
                 return Err(failed);
             }
-            tracing::debug!(peer = %format_args!("{:x}", self.id()), offset, error = failed.message(), "a piece of a snapshot is sent again");
+            tracing::debug!(peer = %format_args!("{:x}", self.id()), offset, error = failed.message(), "resending a snapshot chunk");
             sleep(RETRY).await;
         }
     }
 
-    /// Has a snapshot that was sent installed, and waits until it is.
+    /// Requests the installation of a transferred snapshot, and waits for it.
     async fn install(&self, id: u64, vote: &Vote, snapshot: &OutgoingSnapshot) -> Result<Vote, Status> {
         let (size, vote, last) = (snapshot.next_offset(), Some(vote_to_proto(vote)), snapshot.last.map(log_id_to_proto));
         let mut responded = Instant::now();
         loop {
             let request = InstallSnapshotRequest { id, size, vote, last };
-            let response = self.call(request, PIECE_TIMEOUT).await;
+            let response = self.call(request, CHUNK_TIMEOUT).await;
             match response.map(|response| response.outcome) {
                 Ok(Some(Outcome::Vote(vote))) => return Ok(vote_from_proto(vote)),
                 Ok(Some(Outcome::Refused(why))) => return Err(Status::aborted(why)),
                 // The installation is running. It may take as long as it needs.
                 Ok(Some(Outcome::Pending(_))) => responded = Instant::now(),
-                Ok(None) => return Err(Status::internal("a response without an outcome")),
-                Err(status) if status.code() == Code::FailedPrecondition || responded.elapsed() > STUCK => return Err(status),
+                Ok(None) => return Err(Status::internal("the response has no outcome")),
+                Err(status) if status.code() == Code::FailedPrecondition || responded.elapsed() > STALL_TIMEOUT => return Err(status),
                 Err(_) => {}
             }
             sleep(RETRY).await;

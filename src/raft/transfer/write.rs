@@ -1,7 +1,7 @@
-//! Writes a snapshot: from the state at one point of the log to chunks of [the format](crate::snapshot), a bounded step at a time.
+//! Encodes the state at one log position as chunks of [the snapshot format](crate::snapshot), in bounded steps.
 //!
-//! [`SnapshotStart`] is taken between two entries: it holds the revision and a copy of what is stored beside the history, both of the same entry.
-//! [`SnapshotWriter`] then reads the history up to it, while the member goes on.
+//! [`SnapshotStart`] is taken between two entries: it pins the revision and copies the metadata, both as of the same entry.
+//! [`SnapshotWriter`] then reads the history up to that revision while the member keeps running.
 //!
 //! ```text
 //! start = machine.begin_snapshot()?                          revision 900 held, entry 17, leases, alarms, membership
@@ -10,9 +10,9 @@
 //! ```
 //!
 //! # Invariants
-//! - A snapshot has exactly the history that the compaction which it records keeps: what that has yet to remove is left out, for a part of it may
-//!   disappear meanwhile, such as the deletion of a key whose put was written before. A compaction that is requested meanwhile waits.
-//! - A step makes about [`STEP_BYTES`], or one item more.
+//! - A snapshot has exactly the history that its recorded compaction keeps. Records still awaiting removal are left out, because some may
+//!   disappear during the scan, such as the deletion of a key whose put was already written. A compaction requested meanwhile waits.
+//! - A step produces about [`STEP_BYTES`], exceeded by at most one item.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -24,44 +24,44 @@ use crate::mvcc::Pin;
 use crate::snapshot::{Encoder, Header, Item, LogPosition};
 use crate::storage::Revision;
 
-use super::{PIECE_BYTES, SnapshotTransfers};
+use super::{CHUNK_BYTES, SnapshotTransfers};
 use crate::raft::machine::Position;
 
-/// Bytes of a snapshot that are made in one step, in a third of a millisecond. The next are made when these were taken.
+/// Bytes produced per step, which takes about a third of a millisecond. The next step runs once these have been consumed.
 pub(super) const STEP_BYTES: usize = 128 << 10;
 
-/// The checksum behind a snapshot: a SHA-256.
+/// The size of a snapshot's trailing SHA-256.
 const CHECKSUM_BYTES: usize = 32;
 
-/// The point of the log that a snapshot is made of.
+/// The state captured at the start of a snapshot.
 pub(crate) struct SnapshotStart {
     pub pin: Pin,
-    /// Holds the history between the last compaction and the pin.
+    /// Pins the history between the last compaction and `pin`.
     pub floor: Pin,
     pub compacted: i64,
     pub position: Position,
-    /// What is stored beside the history, by ascending name.
+    /// The metadata, by name.
     pub metas: BTreeMap<Vec<u8>, Bytes>,
     pub transfers: Arc<SnapshotTransfers>,
 }
 
-/// See the [module](self).
+/// Encodes a snapshot in bounded steps.
 pub(crate) struct SnapshotWriter {
     encoder: Encoder,
     metas: VecDeque<(Bytes, Bytes)>,
     pin: Pin,
     compacted: i64,
-    /// Held until the end, for its drop.
+    /// Keeps the history pinned until the writer is dropped.
     _floor: Pin,
-    /// The records before it are written.
+    /// The next revision to write.
     next: Revision,
-    /// The newest chunk: the last one has the checksum at its end, which goes into a part of its own.
+    /// The latest chunk, held back because the final one ends with the checksum, which is split off into its own chunk.
     last: Bytes,
     finished: bool,
 }
 
 impl SnapshotWriter {
-    /// Begins the snapshot of a member. `created` is in seconds since 1970.
+    /// Starts a member's snapshot. `created` is Unix time in seconds.
     ///
     /// # Errors
     /// Those of the encoder.
@@ -82,27 +82,27 @@ impl SnapshotWriter {
         Ok(SnapshotWriter { encoder, metas, pin, compacted, _floor: floor, next: Revision::default(), last: Bytes::new(), finished: false })
     }
 
-    /// Whether all chunks have been made.
+    /// Whether all chunks have been produced.
     pub fn is_finished(&self) -> bool {
         self.finished
     }
 
-    /// Makes the next chunks in one piece, for a member: each piece costs a round trip. Empty only after the last.
+    /// Joins several steps into one transfer chunk, because each costs a round trip to the member. Empty only after the last.
     ///
     /// # Errors
     /// As [`step`](Self::step).
     pub fn piece(&mut self) -> Result<Bytes> {
-        let mut piece = Vec::with_capacity(PIECE_BYTES + STEP_BYTES);
-        while piece.len() < PIECE_BYTES && !self.finished {
+        let mut piece = Vec::with_capacity(CHUNK_BYTES + STEP_BYTES);
+        while piece.len() < CHUNK_BYTES && !self.finished {
             self.step()?.iter().for_each(|chunk| piece.extend_from_slice(chunk));
         }
         Ok(piece.into())
     }
 
-    /// Makes the next chunks; none, if all that it has read is compacted. It reads from the disk.
+    /// Produces the next chunks, reading from disk; none if everything read was compacted.
     ///
     /// # Errors
-    /// What reading the history fails with.
+    /// Errors from reading the history.
     pub fn step(&mut self) -> Result<VecDeque<Bytes>> {
         let mut chunks = VecDeque::new();
         let mut bytes = 0;
@@ -121,7 +121,7 @@ impl SnapshotWriter {
                 encoder.push(&Item::Record { main, sub, tombstone: record.tombstone, bytes: record.bytes.clone() })?;
                 bytes += take_chunks(encoder, last, &mut chunks);
             } else {
-                // It took as long to read.
+                // Skipped records count too: they took as long to read.
                 bytes += record.bytes.len();
             }
             *next = Revision { main, sub: sub + 1 };
