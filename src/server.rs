@@ -1,8 +1,8 @@
-//! The server: a whole member, from its data directory to its listeners, on threads of its own.
+//! The server: a complete member, from its data directory to its listeners, running on its own threads.
 //!
-//! [`Server::start`] builds the parts from below and returns when the member can serve; [`Server::shutdown`] takes
-//! them down from above. Everything in between belongs to the server: its threads have its name, its metrics their own
-//! registry, and the host provides nothing but the configuration. Any number of servers live in one process.
+//! [`Server::start`] builds the layers bottom-up and returns when the member can serve; [`Server::shutdown`] stops them top-down. The
+//! server owns all its resources: its threads carry its name, its metrics have their own registry, and the host provides only the
+//! configuration. A process can run any number of servers.
 //!
 //! # Threads
 //! | thread | does |
@@ -11,13 +11,14 @@
 //! | `quorate-<number>-<name>` | more connections, if [`Config::threads`] is more than one |
 //! | `quorate-log` and a helper | make the Raft log durable |
 //! | `quorate-store-<name>` | writes the state to disk, compacts, defragments |
-//! | up to [`BLOCKING_THREADS`], and [those of passwords](password::threads) | long reads and backups, logins; they exist only while there are any |
+//! | up to [`BLOCKING_THREADS`], plus [password threads](password::threads) | long reads, backups and logins; spawned on demand |
 //!
 //! # Order
-//! Start: directory and lock, a check that the directory is not [another member's](misplaced), log, state
-//! (from another member, if it is damaged: see [`recovery`]), Raft, the peer listeners, a check that
-//! the state is the same as the others', the client listeners. Stop: leadership, client connections, peer streams, node and Raft, state, log, lock. What was
-//! acknowledged is on disk at every point of both.
+//! - Start: directory and lock, a check that the directory is not [another member's](misplaced), log, state (fetched from another member if
+//!   it is damaged: see [`recovery`]), Raft, peer listeners, a check that the state matches the others', client listeners.
+//! - Stop: leadership, client connections, peer streams, background tasks and Raft, state, log, lock.
+//!
+//! Acknowledged writes are on disk at every point of both sequences.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
@@ -60,11 +61,11 @@ mod recovery;
 mod state;
 mod status;
 
-/// Threads for long reads and steps of backups. Work beyond it queues; none of it waits for a client. There are further ones for passwords, which
-/// would otherwise take all of these for as long as clients log in.
+/// Threads for long reads and backup steps. Further work queues; none of it waits for a client. Password hashing gets additional threads,
+/// because it would otherwise occupy all of these while clients log in.
 const BLOCKING_THREADS: usize = 4;
 
-/// How often a member that has started looks whether there is a leader, to say that it is ready.
+/// How often a started member polls for a leader, to announce that it is ready.
 const LEADER_POLL: Duration = Duration::from_millis(20);
 
 /// How long connections may take to finish their calls when the server stops; then they are closed.
@@ -93,7 +94,7 @@ pub struct Server {
     done: Mutex<Option<oneshot::Receiver<Shutdown>>>,
 }
 
-/// What the host's threads and the server's share.
+/// State shared between the host's threads and the server's.
 struct Running {
     node: Arc<Node>,
     api: Api,
@@ -102,17 +103,17 @@ struct Running {
     peer_addrs: Vec<SocketAddr>,
     metrics: Arc<Metrics>,
     stop: CancellationToken,
-    /// When the shutdown stops to wait for others.
+    /// The deadline after which shutdown stops waiting.
     deadline: Mutex<Option<Instant>>,
 }
 
-/// How a shutdown went, and what it cut short to meet its deadline.
+/// The result of a shutdown, and the steps that it cut short to meet its deadline.
 type Shutdown = (Result<()>, Vec<&'static str>);
 
 impl Server {
     /// Starts a member and returns when it serves clients.
     ///
-    /// The configuration is [validated](Config::validate) first. A new data directory makes a new cluster of one member.
+    /// The configuration is [validated](Config::validate) first. A new data directory bootstraps a cluster, by default of one member.
     ///
     /// # Errors
     /// `Config`; `Locked`, `Format` or `Corrupt` for the data directory; `Io` for the disk and the listeners. After an error
@@ -121,9 +122,9 @@ impl Server {
         Server::start_with(config, None, CancellationToken::new(), Origin::Configured).await
     }
 
-    /// As [`start`](Self::start), with a handler for bootstrap messages on the peer port; and, with an empty directory, as a member of this
-    /// origin. When `cancel` is cancelled the start waits for no other member any more, and fails with `Stopped` or `Unavailable`; what it
-    /// does by itself is finished.
+    /// Like [`start`](Self::start), with a handler for bootstrap messages on the peer port, and the `origin` of the member if its directory
+    /// is empty. Once `cancel` is cancelled, startup stops waiting for other members and fails with `Stopped` or `Unavailable`; local work
+    /// is still completed.
     pub(crate) async fn start_with(
         config: Config,
         bootstrap: Option<BootstrapHandler>,
@@ -143,29 +144,29 @@ impl Server {
             }
             Err(_) => {
                 join(thread);
-                return Err(Error::Failed("the server's thread ended before it had started".into()));
+                return Err(Error::Failed("the server's thread exited during startup".into()));
             }
         };
         Ok(Server { running, thread: Mutex::new(Some(thread)), done: Mutex::new(Some(done)) })
     }
 
-    /// A client of this member that calls it directly: no socket, no encoding.
+    /// An in-process client that calls this member directly, without a socket or encoding.
     pub fn client(&self) -> Client {
         Client::local(self.running.node.clone(), self.running.api.clone())
     }
 
-    /// Where clients can connect: the bound addresses, with the ports that the system has picked where 0 was configured.
+    /// The bound client addresses. Where port 0 was configured, this has the port that the system chose.
     pub fn client_addrs(&self) -> &[SocketAddr] {
         &self.running.client_addrs
     }
 
-    /// Where other members can connect; as [`client_addrs`](Self::client_addrs).
+    /// The bound peer addresses; see [`client_addrs`](Self::client_addrs).
     pub fn peer_addrs(&self) -> &[SocketAddr] {
         &self.running.peer_addrs
     }
 
-    /// This member's metrics, to be read, or added to the host's own registry. They outlive the server; the gauges that need it are then as
-    /// those of a member that has just started.
+    /// This member's metrics, which the host can read or add to its own registry. They outlive the server; gauges that depend on it then
+    /// have the values of a member that has just started.
     pub fn metrics(&self) -> &Arc<Metrics> {
         &self.running.metrics
     }
@@ -188,21 +189,21 @@ impl Server {
         self.running.status.clone()
     }
 
-    /// The newest entry of the log that this member has applied.
+    /// The index of the last applied log entry.
     pub(crate) fn applied(&self) -> u64 {
         self.running.node.machine.applied_log_id().map_or(0, |id| id.index)
     }
 
-    /// Returns once the member's thread has answered, or ended. It needs no quorum: a host's watchdog can tell by it that the member hangs.
+    /// Returns once the member's thread has responded or exited. It needs no quorum, so a host's watchdog can use it to detect a hang.
     pub async fn ping(&self) {
-        // An error means that it has ended, which `stopped` reports.
+        // An error means that the thread has exited, which `stopped` reports.
         let _ = self.running.node.runtime().spawn(async {}).await;
     }
 
     /// Returns when the member has stopped, by itself or through [`shutdown`](Self::shutdown).
     ///
     /// # Errors
-    /// Why it stopped by itself. Call [`shutdown`](Self::shutdown) then, too: it releases what is left.
+    /// The failure that stopped the member. Call [`shutdown`](Self::shutdown) even then, to release the remaining resources.
     pub async fn stopped(&self) -> Result<()> {
         let mut health = self.running.node.health();
         let stopped = health.wait_for(|health| !matches!(health, Health::Running)).await.map(|health| health.clone());
@@ -212,21 +213,21 @@ impl Server {
         }
     }
 
-    /// Stops the member: ends the connections, writes everything to disk, and releases ports, files, locks and threads.
+    /// Stops the member: closes the connections, writes everything to disk, and releases ports, files, locks and threads.
     ///
     /// # Errors
-    /// What went wrong on the way, or had made the member stop before; everything is released all the same.
+    /// A failure during shutdown, or the one that had already stopped the member. All resources are released regardless.
     pub async fn shutdown(self) -> Result<()> {
         self.shutdown_by(None).await.0
     }
 
-    /// The same with a deadline: from then on connections are closed, and the state is not written any more, for the log has it. Disk
-    /// operations that are under way are waited for: no thread is left behind. Returns what was cut short, too.
+    /// Like `shutdown`, with a deadline after which connections are closed and the final write of the state is skipped, since the log has
+    /// the data. Disk operations in flight are awaited, so no thread is left behind. Also returns the steps that were cut short.
     pub(crate) async fn shutdown_by(self, deadline: Option<Instant>) -> Shutdown {
         *lock(&self.running.deadline) = deadline;
         self.running.stop.cancel();
         let done = lock(&self.done).take();
-        let early = |_| (Err(Error::Failed("the server's thread ended early".into())), Vec::new());
+        let early = |_| (Err(Error::Failed("the server's thread exited unexpectedly".into())), Vec::new());
         let shutdown = match done {
             Some(done) => done.await.unwrap_or_else(early),
             None => (Ok(()), Vec::new()),
@@ -254,7 +255,7 @@ impl std::fmt::Debug for Server {
     }
 }
 
-/// Starts a member's thread. It is no part of an `async fn`, whose body is compiled again in each crate that awaits it, with all that it calls.
+/// Starts a member's thread. Kept out of the `async fn`, whose body and callees are compiled again in each crate that awaits it.
 #[inline(never)]
 fn spawn(
     config: Config,
@@ -272,10 +273,10 @@ fn spawn(
             .thread_name(format!("quorate-read-{name}"))
             .build();
         let mut started = Some(started);
-        // The runtime is dropped before the result is sent, so that its receiver waits for nothing but the end of a thread.
+        // The runtime is dropped before the result is sent, so that the receiver only has to wait for the thread to exit.
         let ended = match runtime {
             Ok(runtime) => runtime.block_on(run(config, bootstrap, &cancel, &origin, &mut started)),
-            Err(err) => Err(Error::io("making the runtime of", &name, err)),
+            Err(err) => Err(Error::io("creating the runtime of", &name, err)),
         };
         // The receivers may be gone.
         match (started, ended) {
@@ -291,7 +292,7 @@ fn join(thread: JoinHandle<()>) {
     }
 }
 
-/// Runs a member on its own runtime until it stops. `started` is used, and taken, when it serves; an error before that is returned.
+/// Runs a member until it stops. Takes and signals `started` once it serves; an earlier error is returned instead.
 async fn run(
     config: Config,
     bootstrap: Option<BootstrapHandler>,
@@ -300,7 +301,7 @@ async fn run(
     started: &mut Option<oneshot::Sender<Result<Arc<Running>>>>,
 ) -> Result<Shutdown> {
     let given_up = || cancel.is_cancelled() || started.as_ref().is_none_or(oneshot::Sender::is_closed);
-    // The settings that explain most of what the log says later, by the names of their flags.
+    // The settings most useful for interpreting later log lines, under their flag names.
     tracing::info!(
         "name" = config.name,
         "data-dir" = %config.effective_data_dir().display(),
@@ -333,10 +334,11 @@ async fn run(
         deadline: Mutex::default(),
     });
     if started.take().is_none_or(|started| started.send(Ok(running.clone())).is_err()) {
-        // The caller of the start has given up, so nothing would ever stop the member.
+        // The caller has cancelled the start, so nothing else would ever stop the member.
         stop.cancel();
     }
-    // Scripts wait for this line and then write, which takes a leader; or ask whether it is a learner, which one that joins hears from the leader.
+    // Scripts wait for this line and then write, which needs a leader, or query the learner status, which a joining member gets from the
+    // leader.
     let leadership = &member.node.leadership;
     let is_ready = || leadership.has_leader() && leadership.is_member();
     let announced = async {

@@ -1,13 +1,13 @@
 //! The identity of a new member: an initial member of a new cluster, or one that joins an existing cluster.
 //!
-//! Initial members need not talk to each other: the ids of the members are derived from their peer URLs and the token, the cluster's id from
-//! theirs, so that all members with the same `initial-cluster` get the same ids, which are etcd's ([`IdScheme`]). A member that joins gets
-//! its id from the members, which must have added it before.
+//! Initial members need not talk to each other: member ids are derived from the peer URLs and the token, and the cluster id from the member
+//! ids. All members with the same `initial-cluster` thus get the same ids, which match etcd's ([`IdScheme`]). A joining member gets its id
+//! from the existing members, which must have added it first.
 //!
 //! ```text
 //! new       a=http://h1:2380,b=http://h2:2380 + token  ->  ids of a and b -> id of the cluster
 //! existing  Members, requested from b                  ->  the member with a's URLs: its id, and the cluster's
-//! promoted  knows its id; Members, requested from b    ->  that it is still a member, and has not run as that before
+//! promoted  knows its id; Members, requested from b    ->  confirmation that it is still a member, and has not run before
 //! ```
 //!
 //! # Invariants
@@ -29,17 +29,17 @@ use crate::peer::unary;
 use crate::proto::peer::{ListedMember, MembersResponse};
 use crate::storage::dir::Identity;
 
-/// Election timeouts for which a joining member waits for its cluster to have a leader, and the pause between two attempts. After that its
-/// start fails, and can be tried again.
+/// Election timeouts for which a joining member waits for its cluster to have a leader, and the delay between attempts. After that, startup
+/// fails and can be retried.
 const JOIN_ELECTIONS: u32 = 20;
 const JOIN_RETRY: Duration = Duration::from_millis(200);
 
-/// Where a member without data has its identity from.
+/// The source of the identity of a member without data.
 #[derive(Clone, Debug)]
 pub(crate) enum Origin {
     /// The configuration.
     Configured,
-    /// The decision by which the embedded mode has bootstrapped the cluster.
+    /// The decision with which the embedded mode bootstrapped the cluster.
     Founder,
     /// The servers of the embedded mode, which have added it.
     Promoted(Promotion),
@@ -50,13 +50,13 @@ pub(crate) enum Origin {
 pub(crate) enum IdScheme {
     /// As etcd derives them, see [`member_ids`].
     Sha1,
-    /// As the first release did, for all members. The embedded mode has to stay with it: each node computes the ids of all founders from
-    /// the decision, and again at every start. If founders of two releases derived them differently, they would not become one cluster,
-    /// and a cluster that exists would not know its own data.
+    /// The scheme of the first release. The embedded mode must keep it: each node derives the ids of all initial members from the bootstrap
+    /// decision, at every startup. If two releases derived them differently, their nodes would not form one cluster, and an existing
+    /// cluster would not recognize its own data.
     Sha256,
 }
 
-/// What a client that is promoted to a member was told.
+/// The information that a client receives when it is promoted to a member.
 #[derive(Clone, Debug)]
 pub(crate) struct Promotion {
     /// Its id as a member, and the id of the cluster.
@@ -66,10 +66,10 @@ pub(crate) struct Promotion {
     pub peer_urls: Vec<String>,
 }
 
-/// Why an answer of a running member does not count.
+/// The reason for ignoring the response of a running member.
 const NO_LEADER: &str = "it does not know of a leader";
 
-/// How often the log says that a promoted member still looks for its cluster.
+/// How often a promoted member logs that it is still searching for its cluster.
 const JOIN_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 impl IdScheme {
@@ -115,14 +115,14 @@ pub(crate) fn initial_members(config: &Config, peer_urls: &[Url], ids: IdScheme)
     Ok(members)
 }
 
-/// The initial members, by the scheme that gives one of them this id. A first start may have been interrupted in another release.
+/// The initial members, under the scheme that gives one of them this id. The first start may have been interrupted under another release.
 pub(super) fn initial_members_with(config: &Config, peer_urls: &[Url], id: u64) -> Result<Vec<(u64, String, Vec<Url>)>> {
     let members = initial_members(config, peer_urls, IdScheme::Sha1)?;
     if members.iter().any(|(other, ..)| *other == id) { Ok(members) } else { initial_members(config, peer_urls, IdScheme::Sha256) }
 }
 
-/// The peer URLs of the other members in `initial-cluster`. This one may be there under `name`, which its data directory has, or under the
-/// name in the configuration.
+/// The peer URLs of the other members in `initial-cluster`. This member may be listed under `name`, from its data directory, or under the
+/// configured name.
 pub(super) fn initial_peer_urls(config: &Config, name: &str) -> Result<Vec<String>> {
     let members = config.initial_members()?;
     let others = members.into_iter().filter(|(other, _)| *other != name && *other != config.name);
@@ -143,7 +143,7 @@ pub(crate) fn bootstrap_identity(config: &Config, peer_urls: &[Url], ids: IdSche
     })
 }
 
-/// Asks for the members at each of the peer URLs, all at once. The answers come in the order of the URLs.
+/// Requests the member list from all peer URLs concurrently. The responses are yielded in the order of the URLs.
 pub(super) fn members_at_each(
     urls: impl IntoIterator<Item = String>,
     connector: &ChannelConnector,
@@ -158,17 +158,17 @@ pub(super) fn members_at_each(
 /// The identity of a member that joins a cluster which has added it before.
 ///
 /// # Errors
-/// `Config`, when no member answers, or the cluster's members are not those of `initial-cluster`; the text says which. `Stopped` when the
-/// start was given up.
+/// `Config` if no member responds, or the cluster's members do not match `initial-cluster`; the text says which. `Stopped` if startup was
+/// cancelled.
 pub(super) async fn join_cluster(config: &Config, connector: &ChannelConnector, given_up: &(dyn Fn() -> bool + Sync)) -> Result<Identity> {
     // A running cluster without a leader is about to elect one.
-    let patience = Duration::from_millis(config.election_timeout_ms) * JOIN_ELECTIONS;
+    let timeout = Duration::from_millis(config.election_timeout_ms) * JOIN_ELECTIONS;
     let began = Instant::now();
     loop {
         let mut no_leader = false;
         match try_to_join(config, connector, &mut no_leader).await {
             Err(_) if given_up() => return Err(Error::Stopped),
-            Err(err) if no_leader && began.elapsed() < patience => {
+            Err(err) if no_leader && began.elapsed() < timeout => {
                 tracing::debug!(error = %err, "the cluster to join has no leader yet");
                 tokio::time::sleep(JOIN_RETRY).await;
             }
@@ -180,8 +180,8 @@ pub(super) async fn join_cluster(config: &Config, connector: &ChannelConnector, 
 /// The identity of a promoted member, once another member has confirmed it.
 ///
 /// # Errors
-/// `Removed`, when it is no member any more. `Config`, when it has run before, with data that it has lost. `Unavailable`, when the start was
-/// given up before a member has answered.
+/// `Removed` if it is no longer a member. `Config` if it has run before and lost its data. `Unavailable` if startup was cancelled before
+/// any member responded.
 pub(super) async fn join_promoted(
     config: &Config,
     promotion: &Promotion,
@@ -196,7 +196,7 @@ pub(super) async fn join_promoted(
         while let Some((url, answer)) = answers.next().await {
             match answer {
                 Ok(there) if there.cluster_id != *cluster => failures.push(format!("{url}: it belongs to cluster {:x}", there.cluster_id)),
-                // What it knows may be older than the promotion.
+                // Its member list may predate the promotion.
                 Ok(there) if !there.newest => failures.push(format!("{url}: {NO_LEADER}")),
                 Ok(there) => match there.members.iter().find(|other| other.id == *member) {
                     None => return Err(Error::Removed),
@@ -224,12 +224,12 @@ async fn try_to_join(config: &Config, connector: &ChannelConnector, no_leader: &
     let mut answers = members_at_each(initial_peer_urls(config, &config.name)?, connector);
     while let Some((url, answer)) = answers.next().await {
         match answer {
-            // What it knows may be older than this member, or than its last start.
+            // Its member list may predate this member's addition or last start.
             Ok(there) if !there.newest => {
                 *no_leader = true;
                 failures.push(format!("{url}: {NO_LEADER}"));
             }
-            // One that lags may not have this member yet.
+            // A lagging member may not list this member yet.
             Ok(there) => match find_member(config, &members, &there) {
                 Ok(identity) => return Ok(identity),
                 Err(err) => mismatch = Some(err),
@@ -246,7 +246,7 @@ async fn try_to_join(config: &Config, connector: &ChannelConnector, no_leader: &
 }
 
 /// Finds a joining member among the cluster's: `initial-cluster` must have as many members, with the same URLs.
-fn find_member(config: &Config, told: &[(String, Vec<Url>)], there: &MembersResponse) -> Result<Identity> {
+fn find_member(config: &Config, configured: &[(String, Vec<Url>)], there: &MembersResponse) -> Result<Identity> {
     let list = |members: &mut dyn Iterator<Item = String>| members.collect::<Vec<_>>().join(", ");
     let wrong = |what: String| {
         let known = list(&mut there.members.iter().map(|member| format!("{:x} {}={}", member.id, member.name, member.peer_urls.join(","))));
@@ -255,17 +255,17 @@ fn find_member(config: &Config, told: &[(String, Vec<Url>)], there: &MembersResp
             config.initial_cluster
         )))
     };
-    if told.len() != there.members.len() {
-        return wrong(format!("member count is unequal: {} here, {} there", told.len(), there.members.len()));
+    if configured.len() != there.members.len() {
+        return wrong(format!("member count is unequal: {} here, {} there", configured.len(), there.members.len()));
     }
-    // A host name may be any address. So members with the very URLs of an entry get theirs first, and then those with its name.
-    let likeness = |member: &ListedMember, (name, told): &(String, Vec<Url>)| {
+    // A host name may resolve to any address. So match members with identical URLs first, and then those with the same name.
+    let likeness = |member: &ListedMember, (name, configured): &(String, Vec<Url>)| {
         let urls: Vec<Url> = member.peer_urls.iter().filter_map(|url| url.parse().ok()).collect();
-        Url::may_be_same_set(told, &urls).then(|| (urls.iter().all(|url| told.contains(url)), *name == member.name))
+        Url::may_be_same_set(configured, &urls).then(|| (urls.iter().all(|url| configured.contains(url)), *name == member.name))
     };
     let mut members: Vec<&ListedMember> = there.members.iter().collect();
-    members.sort_by_cached_key(|member| std::cmp::Reverse(told.iter().filter_map(|entry| likeness(member, entry)).max()));
-    let (mut ours, mut unused) = (None, Vec::from_iter(told));
+    members.sort_by_cached_key(|member| std::cmp::Reverse(configured.iter().filter_map(|entry| likeness(member, entry)).max()));
+    let (mut ours, mut unused) = (None, Vec::from_iter(configured));
     for member in members {
         let best = unused.iter().enumerate().filter_map(|(at, entry)| Some((likeness(member, entry)?, at))).max();
         match best.map(|(_, at)| unused.swap_remove(at)) {
@@ -282,7 +282,7 @@ fn find_member(config: &Config, told: &[(String, Vec<Url>)], there: &MembersResp
     }
 }
 
-/// The identity of a member that joins as this one of the cluster's.
+/// The identity of a process that joins as `member`.
 fn joined(config: &Config, there: &MembersResponse, member: &ListedMember) -> Result<Identity> {
     if member.published || member.votes {
         return Err(bootstrapped(member.id));
@@ -295,12 +295,12 @@ fn bootstrapped(id: u64) -> Error {
     Error::Config(format!("member {id:x} has already been bootstrapped: remove it, and add it again"))
 }
 
-/// The identity of an initial member with an empty directory, which must not have run before and lost its data. The other initial members
-/// are asked; those that are not up, as when all start for the first time, do not count. If they run already, with ids of the first
-/// release, this member takes its id from that scheme, too.
+/// The identity of an initial member with an empty directory. Asks the other initial members, to check that it has not run before and lost
+/// its data; those that are down, as on the first start of the cluster, are ignored. If they already run with the ids of the first release,
+/// this member uses that scheme too.
 ///
 /// # Errors
-/// `Config`, when one of them has this member in a running cluster.
+/// `Config` if one of them shows that this member has already run in the cluster.
 pub(super) async fn initial_identity(config: &Config, ids: IdScheme, connector: &ChannelConnector) -> Result<Identity> {
     let peer_urls = config.advertised_peer_urls(&config.listen_peer_urls);
     let own = bootstrap_identity(config, &peer_urls, ids)?;
@@ -314,7 +314,7 @@ pub(super) async fn initial_identity(config: &Config, ids: IdScheme, connector: 
             Some(member) if member.published => return Err(bootstrapped(ours.member_id)),
             // An initial member is listed from the beginning, unless it was removed.
             None if !there.members.is_empty() => return Err(bootstrapped(ours.member_id)),
-            // One that has a leader counts more than a member that was started by the first release, and has never had a quorum.
+            // Prefer a member with a leader over one that was started by the first release and has never had a quorum.
             _ if !has_leader => (identity, has_leader) = (ours, there.newest),
             _ => {}
         }
@@ -330,9 +330,9 @@ mod tests {
         Config { name: name.into(), initial_cluster: cluster.into(), ..Config::default() }
     }
 
-    /// The ids that an etcd has with its default settings.
+    /// The expected ids are those of an etcd with default settings.
     #[test]
-    fn ids_are_those_of_etcd() {
+    fn ids_match_etcd() {
         let of = |name: &str, cluster: &str| {
             let identity = bootstrap_identity(&config(name, cluster), &[], IdScheme::Sha1).unwrap();
             (identity.member_id, identity.cluster_id)
@@ -340,7 +340,7 @@ mod tests {
         assert_eq!(of("default", "default=http://localhost:2380"), (0x8e9e_05c5_2164_694d, 0xcdf8_1819_4e3a_8c32));
     }
 
-    /// Nodes of the first release derive them so, and have to agree with those of this one.
+    /// Nodes of the first release derive these ids, and must agree with this release.
     #[test]
     fn ids_of_the_embedded_mode_never_change() {
         let config = config("a", "a=http://10.0.0.1:5707,b=http://10.0.0.2:5707");
@@ -348,7 +348,7 @@ mod tests {
         let ids: Vec<_> = members.iter().map(|(id, name, _)| (*id, &**name)).collect();
         assert_eq!(ids, [(0xde44_f69a_16eb_a6aa, "b"), (0xfae2_030f_15ef_0b23, "a")]);
         assert_eq!(bootstrap_identity(&config, &[], IdScheme::Sha256).unwrap().cluster_id, 0xa229_dcf5_7108_5142);
-        // A first start that was interrupted is finished with the ids that it had.
+        // An interrupted first start is completed with its original ids.
         for ids in [IdScheme::Sha1, IdScheme::Sha256] {
             let id = bootstrap_identity(&config, &[], ids).unwrap().member_id;
             assert_eq!(initial_members_with(&config, &[], id).unwrap(), initial_members(&config, &[], ids).unwrap());
@@ -356,8 +356,8 @@ mod tests {
     }
 
     #[test]
-    fn a_joining_member_is_found_among_host_names_with_one_port() {
-        let told = ["a", "b", "c"].map(|name| (name.to_owned(), vec![Url::http(name, 2380)]));
+    fn joining_member_is_found_among_hosts_sharing_a_port() {
+        let configured = ["a", "b", "c"].map(|name| (name.to_owned(), vec![Url::http(name, 2380)]));
         for hosts in [["b", "c", "a"], ["10.0.0.2", "c", "a"], ["10.0.0.2", "10.0.0.3", "10.0.0.1"]] {
             let members = (1..).zip(["", "c", "a"]).zip(hosts).map(|((id, name), host)| ListedMember {
                 id,
@@ -366,7 +366,7 @@ mod tests {
                 ..ListedMember::default()
             });
             let there = MembersResponse { members: members.collect(), ..MembersResponse::default() };
-            assert_eq!(find_member(&config("b", ""), &told, &there).unwrap().member_id, 1, "{hosts:?}");
+            assert_eq!(find_member(&config("b", ""), &configured, &there).unwrap().member_id, 1, "{hosts:?}");
         }
     }
 }

@@ -1,12 +1,12 @@
-//! etcd's discovery service: the members of a new cluster find each other at a running one, by a token.
+//! etcd's discovery service: the members of a new cluster find each other through a running cluster, by a token.
 //!
 //! ```text
 //! /_etcd/registry/TOKEN/_config/size               3                         written by the operator
 //! /_etcd/registry/TOKEN/members/8e9e05c52164694d   a=http://10.0.0.1:2380    written by each member
 //! ```
 //!
-//! The first members that register, as many as the size says, are the cluster. Each waits until all are there, so that all begin with the same
-//! list. Keys, values and errors are etcd's.
+//! The first `size` members to register form the cluster. Each waits until all have registered, so that all start with the same list. Keys,
+//! values and errors are etcd's.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -23,13 +23,13 @@ const REGISTRY: &str = "/_etcd/registry";
 /// The pause before the service is asked again.
 const RETRY: Duration = Duration::from_millis(500);
 
-/// How often the log says that members are missing.
+/// How often to log that members are still missing.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The configuration with the initial members that the service has; `None` if there is none to ask. Waits for the other members.
+/// Waits for the other members, and returns the configuration with the discovered initial members; `None` if discovery is not configured.
 ///
 /// # Errors
-/// `Config`: the cluster has no size, or is full. `PermissionDenied`, and `Stopped` when the start was given up.
+/// `Config` if the cluster has no size or is full; `PermissionDenied`; `Stopped` if startup was cancelled.
 pub(super) async fn discover(config: &Config, given_up: &(dyn Fn() -> bool + Sync)) -> Result<Option<Config>> {
     let Discovery { token, endpoints, .. } = &config.discovery;
     if endpoints.is_empty() {
@@ -37,7 +37,7 @@ pub(super) async fn discover(config: &Config, given_up: &(dyn Fn() -> bool + Syn
     }
     let client = Client::remote(endpoints.clone(), options(&config.discovery))?;
     let size_key = format!("{REGISTRY}/{token}/_config/size");
-    let size = insist(given_up, || client.get(size_key.clone())).await?.ok_or_else(|| failed("size key not found"))?;
+    let size = retry(given_up, || client.get(size_key.clone())).await?.ok_or_else(|| failed("size key not found"))?;
     let size = std::str::from_utf8(&size.value).ok().and_then(|text| text.trim().parse::<usize>().ok()).filter(|size| *size > 0);
     let size = size.ok_or_else(|| failed("size key is bad"))?;
 
@@ -47,7 +47,7 @@ pub(super) async fn discover(config: &Config, given_up: &(dyn Fn() -> bool + Syn
     let own = urls.iter().map(|url| format!("{}={url}", config.name)).collect::<Vec<_>>().join(",");
     let mut logged: Option<Instant> = None;
     loop {
-        let mut members = insist(given_up, || client.list(prefix.clone())).await?.kvs;
+        let mut members = retry(given_up, || client.list(prefix.clone())).await?.kvs;
         members.sort_by_key(|member| member.create_revision);
         members.truncate(size);
         let is_registered = members.iter().any(|member| member.key == own_key);
@@ -55,7 +55,7 @@ pub(super) async fn discover(config: &Config, given_up: &(dyn Fn() -> bool + Syn
             return Err(failed("cluster is full"));
         }
         if !is_registered {
-            insist(given_up, || client.put(own_key.clone(), own.clone())).await?;
+            retry(given_up, || client.put(own_key.clone(), own.clone())).await?;
             continue;
         }
         if members.len() == size {
@@ -85,7 +85,7 @@ fn joined(config: &Config, members: &[String]) -> Result<Config> {
 }
 
 fn options(discovery: &Discovery) -> RemoteOptions {
-    // As in etcd, the user's setting may have the password as well.
+    // As in etcd, the user setting may include the password.
     let (user, password) = match discovery.user.split_once(':') {
         Some((user, password)) if discovery.password.is_empty() => (user, password),
         _ => (discovery.user.as_str(), discovery.password.as_str()),
@@ -106,7 +106,7 @@ fn failed(why: &str) -> Error {
 }
 
 /// Calls the service until it answers.
-async fn insist<T, F: Future<Output = Result<T>>>(given_up: &(dyn Fn() -> bool + Sync), mut call: impl FnMut() -> F) -> Result<T> {
+async fn retry<T, F: Future<Output = Result<T>>>(given_up: &(dyn Fn() -> bool + Sync), mut call: impl FnMut() -> F) -> Result<T> {
     loop {
         match call().await {
             Err(err) if err.kind() == ErrorKind::PermissionDenied => return Err(err),

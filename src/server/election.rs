@@ -1,17 +1,18 @@
-//! The Election service: the client's own elections, for clients that have no library for them.
+//! The Election service: exposes the client library's elections to clients that have no such library.
 //!
 //! ```text
 //! Campaign {name "e", lease 7, value "a"}   puts e/7, waits until no older key is under e/   ->  leader {key "e/7", rev 20, lease 7}
 //! Proclaim {leader, value "b"}              puts e/7 again, if its create revision is still 20
-//! Observe {name "e"}                        ->  "a", "b", then whoever follows
+//! Observe {name "e"}                        ->  "a", "b", then the values of later leaders
 //! Resign {leader}                           deletes e/7, if its create revision is still 20
 //! ```
 //!
-//! The keys are those of [`Session::election`](crate::client::Session::election) and `etcdctl elect`. Leases are as with [locks](super::lock).
+//! The keys are those of [`Session::election`](crate::client::Session::election) and `etcdctl elect`. Leases work as they do for
+//! [locks](super::lock).
 //!
 //! # Invariants
-//! - A candidate that waits and is cancelled takes its key out of the queue. A leadership stays until it is resigned, or its lease ends.
-//! - A candidate whose lease ends while it waits is refused. etcd tells it that it leads.
+//! - Cancelling a waiting candidate removes its key from the queue. Leadership lasts until it is resigned or its lease expires.
+//! - A candidate whose lease expires while it waits gets an error. etcd reports that it leads.
 
 use futures_util::StreamExt;
 use futures_util::stream::try_unfold;
@@ -76,7 +77,7 @@ pub(super) async fn observe(client: Client, request: LeaderRequest) -> Result<Re
     Ok(responses.boxed())
 }
 
-/// Deletes the leader's key; as in etcd, it is no error if that was gone before.
+/// Deletes the leader's key. As in etcd, it is not an error if the key is already gone.
 pub(super) async fn resign(client: Client, request: ResignRequest) -> Result<ResignResponse> {
     let LeaderKey { key, rev, lease, .. } = request.leader.ok_or_else(|| refused(MISSING_LEADER))?;
     let (revision, _) = client.queue_key(lease, key, rev).delete().await.map_err(|err| without_code(err, NOT_LEADER))?;

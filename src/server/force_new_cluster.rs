@@ -1,6 +1,6 @@
-//! Makes a member the only one of a new cluster, when the others are lost for good: etcd's `--force-new-cluster`.
+//! etcd's `--force-new-cluster`: makes a member the only one of a new cluster, when the others are permanently lost.
 //!
-//! The log goes on with an entry that no quorum has agreed on, the membership of this member alone:
+//! It appends an entry that no quorum has agreed on, a membership of this member alone:
 //!
 //! ```text
 //! 41 put a=1   42 put b=2        43 membership {c}
@@ -8,11 +8,11 @@
 //! ```
 //!
 //! # Invariants
-//! - Every acknowledged write that this member had is kept: which of its last entries others had, too, nobody can tell any more.
-//! - The cluster gets another id. So members that come back cannot talk to this one, and clients that name their cluster notice.
-//! - While a majority is left, nothing is changed.
-//! - It is done once: with the flag still set, later starts only warn, or the members that join would be left behind by the next one. After a start
-//!   without the flag it can be done again.
+//! - Every acknowledged write that this member had is kept, because it is unknown which of its last entries were committed.
+//! - The cluster gets a new id, so returning members cannot talk to this one, and clients that check the cluster id notice.
+//! - Nothing is changed while a majority is still up.
+//! - It takes effect once. Later starts with the flag still set only warn; otherwise each would drop the members that have joined since. A
+//!   start without the flag re-arms it.
 
 use futures_util::StreamExt;
 
@@ -25,10 +25,10 @@ use crate::raft::log::append_forced;
 use crate::storage::dir::DataDir;
 use crate::storage::wal::Wal;
 
-/// See the [module](self). `membership` is the newest in the directory. Returns whether there were other members.
+/// Makes this member the only one of a new cluster. `membership` is the latest in the directory. Returns whether there were other members.
 ///
 /// # Errors
-/// `Config` if members answer that would be a majority with this one; `Removed`; `Io`.
+/// `Config` if the responding members form a majority with this one; `Removed`; `Io`.
 pub(super) async fn leave_others(dir: &mut DataDir, wal: &Wal, membership: &Membership, connector: &ChannelConnector) -> Result<bool> {
     if dir.was_forced() {
         tracing::warn!("force-new-cluster has been carried out before, and has no effect now: remove the flag");
@@ -36,7 +36,7 @@ pub(super) async fn leave_others(dir: &mut DataDir, wal: &Wal, membership: &Memb
     }
     let mut identity = dir.identity().cloned().ok_or_else(|| Error::Failed("the data directory has no identity".into()))?;
     if membership.nodes().all(|(id, _)| *id == identity.member_id) {
-        // It is alone, or starts for the first time. Those that join later stay.
+        // The member is alone, or is starting for the first time. Members that join later are kept.
         dir.set_forced(true)?;
         return Ok(false);
     }
@@ -56,7 +56,7 @@ pub(super) async fn leave_others(dir: &mut DataDir, wal: &Wal, membership: &Memb
         );
         return Err(Error::Config(what));
     }
-    // The id first: if the start is interrupted now, the next one goes on here.
+    // Set the id first: if startup is interrupted now, the next one resumes here.
     let old = std::mem::replace(&mut identity.cluster_id, environment::random().max(1));
     dir.set_cluster(identity.cluster_id)?;
     append_forced(wal, identity.member_id, own).await?;

@@ -1,4 +1,4 @@
-//! The metrics that are read from a member's parts when they are scraped.
+//! Metrics that are read from a member's components at scrape time.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,7 +9,7 @@ use crate::metrics::{AlarmGauges, Gauges, Histogram, SYNC_BUCKETS};
 use crate::node::Node;
 use crate::proto::etcdserverpb::AlarmType;
 
-/// See the [module](self). `limits` are those of all listeners.
+/// Returns the function that reads a member's gauges. `limits` are those of all listeners.
 pub(super) fn gauges(node: Arc<Node>, limits: [Arc<Limits>; 3], compacted_at: Arc<AtomicU64>) -> Arc<dyn Fn() -> Gauges + Send + Sync> {
     Arc::new(move || {
         let store = node.store();
@@ -57,7 +57,7 @@ pub(super) fn gauges(node: Arc<Node>, limits: [Arc<Limits>; 3], compacted_at: Ar
     })
 }
 
-/// It does not keep the node alive.
+/// Returns the function that reads the alarm gauges. It does not keep the [`Node`] alive.
 pub(super) fn alarms(node: &Arc<Node>) -> Arc<dyn Fn() -> AlarmGauges + Send + Sync> {
     let node = Arc::downgrade(node);
     Arc::new(move || {

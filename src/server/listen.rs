@@ -34,7 +34,7 @@ pub(super) struct Listeners {
     serving: Vec<Serving>,
     serving_peers: Vec<Serving>,
     metrics: Arc<Metrics>,
-    /// To be kept until the member is closed: they end when they are dropped, which waits for what they still read.
+    /// Keep until the member is closed: dropping this stops the threads, and waits for their pending reads.
     pub threads: Arc<ConnectionThreads>,
 }
 
@@ -48,7 +48,7 @@ impl Listeners {
         let peers = join_all(self.serving_peers.iter().map(|serving| serving.stop(deadline.saturating_duration_since(Instant::now()))));
         let (streams, peers) = tokio::join!(timeout_at(deadline, self.api.node.transport().drain()), peers);
         cut.extend(peers.into_iter().chain([streams.is_err()]));
-        // The source holds the node, which must not live as long as a host keeps the metrics.
+        // The source holds the `Node`, which must not stay alive for as long as a host keeps the metrics.
         self.metrics.set_source(None);
         cut.contains(&true)
     }
@@ -88,7 +88,7 @@ impl Member {
         let api = Api { node: self.node.clone(), info: Arc::new(info), stop: stop.child_token(), snapshots };
         let options = ServeOptions { max_concurrent_streams: config.max_concurrent_streams, keepalive: config.grpc_keepalive() };
         let limits = Limits::new(options.clone());
-        // Of their own: however much clients take up, peers and health checks get through.
+        // Separate limits, so that peers and health checks get through however busy the clients are.
         let options = ServeOptions { max_concurrent_streams: u32::MAX, ..options };
         let (peer_limits, metrics_limits) = (Limits::new(options.clone()), Limits::for_monitoring(options));
         let metrics = self.metrics.clone();
@@ -113,13 +113,13 @@ impl Member {
         let for_users = StatusPage::new(status.clone(), Some(self.node.clone()));
         let client_http =
             App { grpc: None, http: Some(Arc::new(http(&config.host_whitelist).with_gateway(gateway).with_status(for_users))) };
-        // With a port for HTTP alone, the client port speaks gRPC alone, as etcd's does.
+        // With a separate HTTP port, the client port serves only gRPC, as in etcd.
         let client = App { grpc: Some(grpc), http: client_http.http.clone().filter(|_| config.listen_client_http_urls.is_empty()) };
         let plain = App { grpc: None, http: Some(Arc::new(http(&[]).with_status(StatusPage::new(status.clone(), None)))) };
         let router = Arc::new(api::peer::router(&self.node, bootstrap, config.warning_unary_request_duration, &metrics));
         let peer = App { grpc: Some(router), http: Some(Arc::new(http(&[]).with_streams(self.node.transport().clone()))) };
         let serving_peers: Vec<_> = peers.into_iter().map(|listener| Serving::start(listener, peer_limits.clone(), peer.clone())).collect();
-        // Before the first client is served: this member's state may be wrong.
+        // Check before serving any client: this member's state may be corrupt.
         if config.initial_corrupt_check
             && let Err(err) = self.node.corruption.check_initially().await
         {
@@ -135,14 +135,15 @@ impl Member {
             serving.push(Serving::start_on(threads.clone(), listener, limits.clone(), client.clone()));
         }
         serving.extend(https.into_iter().map(|listener| Serving::start_on(threads.clone(), listener, limits.clone(), client_http.clone())));
-        // Not counted among the threads' connections: a scraper's would take the place of the first client's for good.
+        // Not on the connection threads: a scraper's connection would permanently take the slot of the first client's.
         serving.extend(metrics_only.into_iter().map(|listener| Serving::start(listener, metrics_limits.clone(), plain.clone())));
         self.node.publish(client_urls);
         Ok(Listeners { api, status, client_addrs, peer_addrs, serving, serving_peers, metrics, threads })
     }
 }
 
-/// Listens on all URLs, with TLS where they are `https`, and with both where one of each kind has the same address; if `shared`, on ports that other processes may listen on, too.
+/// Binds all URLs. `https` URLs use TLS, and an address with both an `http` and an `https` URL accepts both. With `shared`, other processes
+/// may listen on the same ports.
 async fn bind_all(urls: &[Url], tls: &Option<Acceptor>, shared: bool) -> Result<Vec<Listener>> {
     let mut listeners: Vec<Listener> = Vec::new();
     for (at, url) in urls.iter().enumerate() {
@@ -160,7 +161,7 @@ async fn bind_all(urls: &[Url], tls: &Option<Acceptor>, shared: bool) -> Result<
         listeners.push(match (url.is_tls(), tls) {
             (false, _) => listener,
             (true, Some(tls)) => listener.with_tls(tls.clone()),
-            // The configuration is refused before; this makes sure that it is never served in plain text.
+            // Validation rejects this earlier; this arm ensures that the URL is never served in plain text.
             (true, None) => return Err(Error::Config(format!("{url} cannot be listened on: there is no certificate for it"))),
         });
     }

@@ -1,15 +1,15 @@
-//! The Lock service: the client's own locks, for clients that have no library for them.
+//! The Lock service: exposes the client library's locks to clients that have no such library.
 //!
 //! ```text
 //! Lock {name "l", lease 7}     puts l/7 with that lease, waits until no older key is under l/    ->  key "l/7"
 //! Unlock {key "l/7"}           deletes it
 //! ```
 //!
-//! What is held, waits and goes is the same as with [`Session::lock`](crate::client::Session::lock) and `etcdctl lock`. But here the caller renews the
-//! lease, and a lease that holds the lock already gets it again, as in etcd.
+//! The keys and semantics are those of [`Session::lock`](crate::client::Session::lock) and `etcdctl lock`. But here the caller renews the
+//! lease, and a lease that already holds the lock acquires it again, as in etcd.
 //!
 //! # Invariants
-//! - A call that waits and is cancelled takes its key out of the queue. A lock that was granted stays until it is unlocked, or its lease ends.
+//! - Cancelling a waiting call removes its key from the queue. A granted lock is held until it is unlocked or its lease expires.
 
 use tonic::Code;
 
@@ -21,10 +21,10 @@ use crate::proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockRes
 
 use super::election;
 
-/// Seconds of the lease that a request without one gets, as in etcd.
+/// The TTL, in seconds, of the lease granted to a request without one, as in etcd.
 const LEASE_TTL: i64 = 60;
 
-/// etcd's text for a lease that ended while its owner waited for a lock.
+/// etcd's error text for a lease that expired while its owner waited for a lock.
 const SESSION_EXPIRED: &str = "mutex: session is expired";
 
 /// Adds the methods of the Lock and Election services to the router of a client port. Each acts with the permissions of its caller.
@@ -53,20 +53,20 @@ async fn lock(client: Client, calls: QueueCalls, request: LockRequest) -> Result
     Ok(LockResponse { header: client.header(locked.first_at), key: locked.own.key })
 }
 
-/// Deletes the key, whatever it is; as in etcd, also if it is gone already.
+/// Deletes the given key, whatever it is. As in etcd, it is not an error if the key is already gone.
 async fn unlock(client: Client, request: UnlockRequest) -> Result<UnlockResponse> {
     let delete = DeleteRangeRequest { key: request.key, ..DeleteRangeRequest::default() };
     let deleted = client.delete_with(delete).await.map_err(|err| without_code(err, SESSION_EXPIRED))?;
     Ok(UnlockResponse { header: deleted.header })
 }
 
-/// The lease of a request, or a new one if it has none. Nobody renews that, so it ends by itself.
+/// The request's lease, or a new one if it has none. The new lease is never renewed, so it expires.
 pub(super) async fn lease_or_new(client: &Client, lease: i64) -> Result<i64> {
     if lease == 0 { Ok(client.lease_grant(0, LEASE_TTL).await?.id) } else { Ok(lease) }
 }
 
-/// An error as etcd's Lock and Election return it: with the usual text, but no code, because they pass on what a client of their own returns.
-/// `lost` is the text for a key that is gone.
+/// Converts an error to the form that etcd's Lock and Election services return: the usual text with code `Unknown`, because they pass on
+/// the error of an internal client. `lost` is the text for a key that is gone.
 pub(super) fn without_code(err: Error, lost: &str) -> Error {
     let message = match err {
         // etcd closes the connection.
@@ -83,14 +83,14 @@ mod tests {
     use crate::error::ApplyError;
 
     #[test]
-    fn errors_have_texts_alone() {
-        let told = |err: Error| {
+    fn errors_keep_text_but_lose_code() {
+        let converted = |err: Error| {
             let status = status(without_code(err, SESSION_EXPIRED));
             (status.code(), status.message().to_owned())
         };
-        assert_eq!(told(ApplyError::LeaseNotFound.into()), (Code::Unknown, "etcdserver: requested lease not found".into()));
-        assert_eq!(told(Error::Timeout), (Code::Unknown, "etcdserver: request timed out".into()));
-        assert_eq!(told(Error::SessionLost), (Code::Unknown, SESSION_EXPIRED.into()));
-        assert_eq!(told(Error::Stopped), (Code::Unavailable, "etcdserver: server stopped".into()));
+        assert_eq!(converted(ApplyError::LeaseNotFound.into()), (Code::Unknown, "etcdserver: requested lease not found".into()));
+        assert_eq!(converted(Error::Timeout), (Code::Unknown, "etcdserver: request timed out".into()));
+        assert_eq!(converted(Error::SessionLost), (Code::Unknown, SESSION_EXPIRED.into()));
+        assert_eq!(converted(Error::Stopped), (Code::Unavailable, "etcdserver: server stopped".into()));
     }
 }

@@ -1,4 +1,4 @@
-//! The parts of a member below its listeners: how they are opened, connected and closed.
+//! Opens, connects and closes the components of a member below its listeners.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -34,7 +34,7 @@ use crate::storage::history::{HistoryOptions, LogBarrier};
 use crate::storage::wal::{Wal, WalOptions};
 use crate::tls::Tls;
 
-/// What a member is assembled from.
+/// The components from which a member is assembled.
 pub(crate) struct MemberParts {
     pub identity: Identity,
     pub wal: Arc<Wal>,
@@ -45,7 +45,7 @@ pub(crate) struct MemberParts {
     pub clock: Clock,
     /// Where snapshots are stored while they are received.
     pub member_dir: PathBuf,
-    /// The directory of all this; none in a simulation.
+    /// The data directory; `None` in a simulation.
     pub dir: Option<DataDir>,
     pub tls: Tls,
     pub tokens: Arc<TokenProvider>,
@@ -64,7 +64,8 @@ pub(crate) struct Member {
 }
 
 impl Member {
-    /// Opens a member's data, a new one's after it has joined or bootstrapped its cluster. It may have to wait for other members, until `given_up`.
+    /// Opens a member's data. A new member first joins or bootstraps its cluster. May wait for other members, until `given_up` returns
+    /// true.
     pub(super) async fn open(config: &Config, origin: &Origin, given_up: &(dyn Fn() -> bool + Sync)) -> Result<Member> {
         // First, because an error in the configuration must not leave anything behind.
         let mut tls = Tls::open(config)?;
@@ -92,7 +93,7 @@ impl Member {
             dir.set_identity(identity.clone())?;
         }
         if identity.name != config.name {
-            tracing::warn!(name = %identity.name, asked = %config.name, "the member keeps the name that its data directory was made with");
+            tracing::warn!(name = %identity.name, asked = %config.name, "the member keeps the name that its data directory was created with");
         }
 
         let started = std::time::Instant::now();
@@ -141,7 +142,7 @@ impl Member {
             dir.set_forced(false)?;
         }
         if discovered.is_none() && !identity.joined && wal.log_state().last.is_none() {
-            // The first start was interrupted, and the cluster still has to begin.
+            // The first start was interrupted, and the cluster has yet to be bootstrapped.
             discovered = discover(config, given_up).await?;
         }
         let (member_dir, dir) = (dir.member().to_owned(), Some(dir));
@@ -149,7 +150,7 @@ impl Member {
         Self::assemble(config, MemberParts { identity, wal, machine, metrics, history, clock, member_dir, dir, tls, tokens }).await
     }
 
-    /// The identity of a new member: as the cluster that it joins has it, or derived from the initial members.
+    /// The identity of a new member: obtained from the cluster that it joins, or derived from the initial members.
     ///
     /// # Errors
     /// `Config`.
@@ -231,7 +232,7 @@ impl Member {
         }
     }
 
-    /// Has [`close`](Self::close) not write the state to disk: the log has it.
+    /// Makes [`close`](Self::close) skip writing the state to disk; the log has the data.
     pub(super) fn skip_final_write(&self) {
         self.background.skip_last_write();
     }
@@ -245,7 +246,7 @@ impl Member {
         }
     }
 
-    /// Stops everything, in order. All of it is tried, whatever fails.
+    /// Stops all components in order. A failure does not skip later steps.
     pub(super) async fn close(self) -> Result<()> {
         self.node.stop().await;
         self.background.stop();
@@ -254,7 +255,7 @@ impl Member {
     }
 }
 
-/// The membership that a new cluster begins with.
+/// The initial membership of a new cluster.
 ///
 /// # Errors
 /// `Config`, when this member is not in it.
@@ -262,14 +263,14 @@ fn initial_membership(config: &Config, identity: &Identity) -> Result<BTreeMap<u
     let mut members = initial_members_with(config, &config.advertised_peer_urls(&config.listen_peer_urls), identity.member_id)?;
     let is_alone = members.len() == 1;
     if let [(id, name, _)] = &mut members[..] {
-        // Its identity is that of its directory: a first start that was interrupted may be repeated with other settings.
+        // Use the directory's identity: an interrupted first start may be repeated with other settings.
         (*id, *name) = (identity.member_id, identity.name.clone());
     } else if !members.iter().any(|(id, ..)| *id == identity.member_id) {
-        let what = format!("initial-cluster and its token do not make member {:x}, whose directory this is", identity.member_id);
+        let what = format!("initial-cluster and its token do not yield this data directory's member id, {:x}", identity.member_id);
         return Err(Error::Config(what));
     }
     let members = members.into_iter().map(|(id, name, urls)| {
-        // All initial members must propose the same, to the byte, and none of them knows the client URLs of the others.
+        // All initial members must propose identical bytes, and none of them knows the others' client URLs.
         let client_urls = if is_alone { &config.advertise_client_urls[..] } else { &[] };
         let texts = |urls: &[Url]| urls.iter().map(Url::to_string).collect();
         (id, internal::Member { name, peer_urls: texts(&urls), client_urls: texts(client_urls), ..Default::default() })
@@ -281,12 +282,12 @@ fn initial_membership(config: &Config, identity: &Identity) -> Result<BTreeMap<u
     Ok(members)
 }
 
-/// Has the state written only when the log is on disk as far as it was appended.
+/// A barrier that delays writing the state until everything appended to the log is durable.
 fn log_barrier_of(wal: &Arc<Wal>) -> LogBarrier {
     let wal = wal.clone();
     LogBarrier(Arc::new(move || {
         let (done, wait) = std::sync::mpsc::sync_channel(1);
-        // Done when everything before it is.
+        // An empty append completes after all earlier writes.
         wal.append(Vec::new(), Box::new(move |result| drop(done.send(result))))?;
         wait.recv().unwrap_or(Err(Error::Stopped))
     }))

@@ -1,7 +1,7 @@
-//! Refuses a start on a data directory that the configuration is evidently not meant for: another member's, or another cluster's.
+//! Refuses to start on a data directory that evidently belongs to another member or another cluster.
 //!
-//! A directory decides which member it is, and flags for the first start are ignored later: so that a member may be renamed or moved, and its
-//! `initial-cluster` may be outdated. These starts could never work, or would serve other data than the cluster's:
+//! The directory determines a member's identity, and the first-start flags are ignored afterwards, so a member may be renamed or moved and
+//! its `initial-cluster` may be outdated. The following starts could never work, or would serve data that is not the cluster's:
 //!
 //! ```text
 //! --name b, at b's peer URL, on a's directory                                    another member's
@@ -10,11 +10,12 @@
 //!     and the directory has us at another URL
 //! ```
 //!
-//! A member that began alone, still is, and now has others in `initial-cluster` only gets a warning: its data may be the ones that count.
+//! A member that was bootstrapped alone, is still alone, and now has others in `initial-cluster` only gets a warning: its data may be the
+//! authoritative copy.
 //!
 //! # Invariants
-//! - A directory is never taken for another cluster's if one of its own cluster answers, nor for having gone on alone by `force-new-cluster`.
-//! - Members that are down prove nothing. If they come up later as another cluster, both sides refuse each other's calls, and log that.
+//! - A directory is never treated as foreign if a member of its own cluster responds, or merely because of `force-new-cluster`.
+//! - Members that are down prove nothing. If they later come up as another cluster, both sides refuse each other's calls, and log that.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -33,7 +34,7 @@ use crate::storage::dir::Identity;
 /// How long a start waits for members that neither answer nor refuse the connection.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// See the [module](self). `membership` is the newest in the directory.
+/// Checks that the data directory belongs to the configured member and cluster. `membership` is the latest in the directory.
 ///
 /// # Errors
 /// `Config`, with the ids of both sides.
@@ -56,7 +57,7 @@ pub(super) async fn check(config: &Config, identity: &Identity, membership: &Mem
         return refused(format!("the flags are those of member {id:x} ({:?}): correct --data-dir", config.name));
     }
 
-    // The id tells it from a cluster that has shrunk to one member, and from one made by `force-new-cluster`, whose id is random.
+    // The id distinguishes it from a cluster that has shrunk to one member, and from a `force-new-cluster` one, whose id is random.
     let began_alone = [IdScheme::Sha1, IdScheme::Sha256].iter().any(|ids| ids.cluster_id(vec![*member_id]) == *cluster_id);
     let listed = initial_members(config, &[], IdScheme::Sha1).unwrap_or_default();
     let stays_alone = began_alone && others().next().is_none() && listed.len() > 1;
@@ -70,7 +71,7 @@ pub(super) async fn check(config: &Config, identity: &Identity, membership: &Mem
     let (mut answers, mut foreign) = (urls.into_iter().map(ask).collect::<FuturesUnordered<_>>(), Vec::new());
     while let Some(answer) = answers.next().await {
         match answer {
-            // The usual start waits for no further answer.
+            // The common case: no need to wait for further responses.
             Some((there, _)) if there.cluster_id == *cluster_id => return Ok(()),
             answer => foreign.extend(answer),
         }

@@ -1,29 +1,29 @@
 //! Replaces a damaged state: sets it aside, and fetches a snapshot from another member.
 //!
-//! The state is the result of applying the log. When it is lost or damaged, a member that is alone can only refuse to start, because
-//! its log does not go back far enough. One of several can get a state from the others:
+//! The state is the result of applying the log. If it is lost or damaged, a single member can only refuse to start, because its log does
+//! not go back far enough. A member with peers can get a state from them:
 //!
 //! ```text
-//! start: state damaged, log and vote whole     state -> state.damaged-1, an empty state in its place
-//! log from entry 1 on                          Raft starts and applies what was committed again
-//! log from entry 901 on                        a snapshot of entry 900 or later is fetched from any member, and replaces the empty state;
-//!                                              then Raft starts and goes on after it
+//! start: state damaged, log and vote intact    state -> state.damaged-1, an empty state in its place
+//! log starts at entry 1                        Raft starts and reapplies the committed entries
+//! log starts at entry 901                      a snapshot at entry 900 or later is fetched from any member, and replaces the
+//!                                              empty state; Raft then starts and continues after it
 //! ```
 //!
 //! # Why this is safe
-//! What Raft must never forget is the vote and the log, and neither is touched. Until the state is complete no Raft runs: to the others the
-//! member is down. It neither votes, nor stands for election, nor acknowledges. It then starts with what any member has that was down for a
-//! while: its vote, its log from some entry on, and a state of at least that entry. A snapshot holds only what was committed; so the entries
-//! that the log has up to there are in it, or were never committed (and are removed, if they differ).
+//! Raft must never forget the vote or the log, and neither is touched. Raft does not run until the state is complete, so to the others the
+//! member is down: it does not vote, stand for election or acknowledge. It then starts like any member that was down for a while: with its
+//! vote, its log from some entry on, and a state that includes at least that entry. A snapshot holds only committed entries, so the log's
+//! entries up to it are either in the snapshot or were never committed (and are removed if they differ).
 //!
-//! The member that gives the state need not be the leader: with one of three members down and another one's state damaged, no leader can be
-//! elected before the state is replaced.
+//! The source need not be the leader: with one of three members down and another's state damaged, no leader can be elected until the state
+//! is replaced.
 //!
-//! A damaged log or vote cannot be replaced from others: the member may have acknowledged entries that are in no other log, and voted for
-//! another member. The error says what to do: remove this member from the cluster, and add it as a new one.
+//! A damaged log or vote cannot be restored from other members: this member may have acknowledged entries that are in no other log, and
+//! voted for another member. The error explains the remedy: remove this member from the cluster, and add it as a new one.
 //!
-//! # A crash in between
-//! - After the state was set aside: the next start finds an empty state behind its log, and goes on from there.
+//! # Crashes during recovery
+//! - After the state was set aside: the next start finds an empty state that lags its log, and continues from there.
 //! - After the snapshot has replaced it: as after any [snapshot](crate::raft::transfer::build).
 
 use std::collections::BTreeMap;
@@ -50,13 +50,13 @@ use crate::storage::dir::{DataDir, Identity};
 use crate::storage::history::HistoryOptions;
 use crate::storage::wal::LogState;
 
-/// The pause before the members are asked again, when none of them had a state to give.
+/// The delay before the members are asked again, when none of them could provide a state.
 const RETRY: Duration = Duration::from_millis(500);
 
-/// How often the log says that the member still waits.
+/// How often to log that the member is still waiting.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Peer URLs of other members, from what is known without a state: the data directory, or else the configuration. Empty if there are none.
+/// The other members' peer URLs, as known without a state: from the data directory, or else the configuration. Empty if there are none.
 pub(super) fn peer_urls(dir: &DataDir, config: &Config, identity: &Identity) -> Result<Vec<String>> {
     if let Some(peers) = dir.peers() {
         return Ok(peers.into_iter().filter(|(id, _)| *id != identity.member_id).flat_map(|(_, urls)| urls).collect());
@@ -64,7 +64,7 @@ pub(super) fn peer_urls(dir: &DataDir, config: &Config, identity: &Identity) -> 
     initial_peer_urls(config, &identity.name)
 }
 
-/// Adds to an error about a damaged log what to do, if there are other members.
+/// Adds the remedy to an error about a damaged log, if there are other members.
 pub(super) fn explain_lost_log(err: Error, peers: &[String], identity: &Identity) -> Error {
     match err {
         Error::Corrupt { path, offset, what } if !peers.is_empty() => {
@@ -92,11 +92,11 @@ pub(super) fn check_log_exists(dir: &DataDir, log: &LogState) -> Result<()> {
     Ok(())
 }
 
-/// Replaces a state that could not be opened; the new one is to be opened then.
+/// Replaces a state that could not be opened. The caller then opens the new one.
 ///
 /// # Errors
-/// `err` itself, when this cannot help: something else is damaged, or the member is alone. `Removed`; `Unavailable` or `Stopped` when the
-/// start was given up.
+/// `err` itself if this cannot help: something else is damaged, or the member is alone. `Removed`; `Unavailable` or `Stopped` if startup
+/// was cancelled.
 pub(super) async fn replace_state(
     err: OpenError,
     had_state: bool,
@@ -117,22 +117,22 @@ pub(super) async fn replace_state(
         tracing::error!(error = %err, "the state cannot be opened");
         return Err(explain_lost_log(Error::Corrupt { path: dir.wal().to_owned(), offset: None, what }, peers, identity));
     }
-    // If the directory had been deleted, there is only the empty state that this start has made.
+    // If the directory had been deleted, there is only the empty state that this start created.
     match if had_state { dir.set_state_aside()? } else { None } {
         Some(aside) => {
-            tracing::error!(error = %err, aside = %aside.display(), "the state is damaged, and was set aside; a new one is made");
+            tracing::error!(error = %err, aside = %aside.display(), "the state is damaged, and was set aside; rebuilding it");
         }
         None => tracing::warn!("the member has no state, and its log begins later; the state is fetched from another member"),
     }
     opener.counters.state_rebuilds.inc();
     let Some(purged) = log.purged else {
-        tracing::info!("the log is complete: the state is made from it alone");
+        tracing::info!("the log is complete: rebuilding the state from it alone");
         return Ok(());
     };
     fetch(dir, identity, peers, opener, purged.index, given_up).await
 }
 
-/// Fetches a state of at least the entry `purged` from any member that has one.
+/// Fetches a state that includes at least entry `purged` from any member that has one.
 async fn fetch(
     dir: &DataDir,
     identity: &Identity,
@@ -162,7 +162,7 @@ async fn fetch(
             tracing::warn!(tried = failures.join("; "), "no member has given its state yet; trying again");
             logged = Some(Instant::now());
         }
-        // After an attempt, so that a caller that has given up gets the reasons.
+        // Checked after an attempt, so that a caller that has cancelled gets the reasons.
         if given_up() {
             return Err(Error::Unavailable(format!("no member has given its state: {}", failures.join("; "))));
         }
@@ -200,7 +200,7 @@ async fn fetch_from(
 ) -> Result<(), FetchError> {
     let (file, last) = client.fetch_snapshot(dir.member(), purged, given_up).await?;
     let (cluster, state, history) = (identity.cluster_id, opener.read()?, opener.history.clone());
-    // It blocks on the disk, for long if the state is large; nothing else runs here yet.
+    // Blocks on the disk, for a long time if the state is large; nothing else runs here yet.
     let built = tokio::task::spawn_blocking(move || {
         let built = build(file.path(), &state, cluster, last, history);
         state.close();
@@ -211,10 +211,10 @@ async fn fetch_from(
             tracing::info!(from = %format_args!("{:x}", client.id()), entry = last.index, "the state was replaced with another member's");
             Ok(())
         }
-        // Another member may have a better one.
+        // Another member may have an intact snapshot.
         Ok(Err(err @ (Error::Corrupt { .. } | Error::Format { .. }))) => Err(FetchError::Remote(err.to_string())),
         Ok(Err(err)) => Err(FetchError::Local(err)),
-        Err(err) => Err(FetchError::Local(Error::Failed(format!("building the state ended early: {err}")))),
+        Err(err) => Err(FetchError::Local(Error::Failed(format!("failed to build the state: {err}")))),
     }
 }
 

@@ -1,11 +1,10 @@
 //! Opens a member's state on disk, and checks that it and the log match.
 //!
-//! The log is purged only up to where the state was seen on disk. So the state reaches at least to where the log begins, and never beyond
-//! its end:
+//! The log is purged only up to the durable state. So the state reaches at least the start of the log, and never goes beyond its end:
 //!
 //! ```text
 //! log     |  purged   | 301 302 303 ... 310 |
-//! state   300 ... 310: matches      299: the state has lost something      311: the log has
+//! state   300 ... 310: matches      299: the state has lost entries      311: the log has
 //! ```
 //!
 //! # Invariants
@@ -33,10 +32,10 @@ use crate::storage::history::HistoryOptions;
 use crate::storage::sled::Sled;
 use crate::storage::wal::{LogState, Wal};
 
-/// The snapshot whose installation was interrupted by a crash: it has replaced the state, and the log up to it is still to be purged.
+/// Detects a snapshot installation that a crash interrupted: the state was replaced, but the log was not yet purged.
 ///
-/// Only if the state is exactly that snapshot, and the log exists, with the vote that the snapshot came under: a state that has gone on
-/// since, beyond its log, has lost its log.
+/// The state must be exactly that snapshot, and the log must exist and have a vote. A state that has advanced since, beyond its log, has
+/// lost its log.
 fn interrupted_install(machine: &StateMachine, log: &LogState) -> Option<LogId> {
     let installed = machine.installed()?;
     let done = log.purged.is_some_and(|purged| purged.index >= installed.index);
@@ -54,7 +53,7 @@ async fn finish_install(wal: &Wal, installed: LogId) -> Result<()> {
     crate::raft::log::purge(wal, installed).await
 }
 
-/// What is needed to open the state of a member.
+/// The inputs needed to open a member's state.
 pub(super) struct StateOpener<'a> {
     pub config: &'a Config,
     pub state: PathBuf,
@@ -68,7 +67,7 @@ pub(super) struct StateOpener<'a> {
 
 /// Why a state could not be opened.
 pub(crate) enum OpenError {
-    /// It is damaged, or has lost something: with the log as it is, another state can replace it.
+    /// The state is damaged or incomplete. Another state can replace it, with the log unchanged.
     State(Error),
     /// Anything else.
     Other(Error),
@@ -83,10 +82,10 @@ impl OpenError {
 }
 
 impl StateOpener<'_> {
-    /// Opens the state as it is on disk, or makes an empty one.
+    /// Opens the state on disk, or creates an empty one.
     ///
     /// # Errors
-    /// `Corrupt` and `Format` as they are, `Io`. What was opened is closed again.
+    /// `Corrupt`, `Format` or `Io` from the storage. Anything that was opened is closed again.
     pub fn read(&self) -> Result<Arc<StateMachine>> {
         let config = self.config;
         let backend: Arc<dyn Backend> = Arc::new(Sled::open_with(&self.state, !config.unsafe_no_fsync)?);
@@ -109,10 +108,10 @@ impl StateOpener<'_> {
     }
 }
 
-/// Loads the state that a storage holds.
+/// Loads the state from a storage backend.
 ///
 /// # Errors
-/// `Corrupt` and `Format` as they are, `Io`.
+/// `Corrupt`, `Format` or `Io` from the storage.
 pub(crate) fn load_state_machine(
     config: &Config,
     backend: Arc<dyn Backend>,
@@ -123,7 +122,7 @@ pub(crate) fn load_state_machine(
     let mut attached = Vec::new();
     let (store, saved) = Store::open(backend, history.clone(), &mut |lease, key| attached.push((lease, key)))?;
     let options = LessorOptions { min_ttl: min_ttl(config), ..LessorOptions::default() };
-    // No simulated lease lives long enough otherwise.
+    // Simulated leases would otherwise never live long enough to be checkpointed.
     #[cfg(feature = "simulation")]
     let options = LessorOptions {
         checkpoint_interval: if environment::is_simulated() { Some(Duration::from_secs(1)) } else { options.checkpoint_interval },
@@ -148,22 +147,22 @@ pub(crate) async fn check_log_matches(machine: &StateMachine, wal: &Wal) -> Resu
     }
 }
 
-/// The state must reach at least as far as the log was purged, or entries are missing between the two: the log is only purged up to what
-/// the state was seen to have on disk, so it is the state that has lost something.
+/// Checks that the applied index lies within the log's range. The log is purged only up to the durable state, so a gap before the log means
+/// that the state has lost entries.
 fn check_reach(machine: &StateMachine, wal: &Wal) -> Result<(), OpenError> {
     let log = wal.log_state();
     let state = machine.store().history().backend().path();
     let applied = machine.applied_log_id().map_or(0, |id| id.index);
     let purged = log.purged.map_or(0, |id| id.index);
     if applied < purged {
-        let what = format!("it has come only to entry {applied}, but the log begins after entry {purged}, which it held before");
+        let what = format!("the state ends at entry {applied}, but the log begins after entry {purged}, which the state included before");
         return Err(OpenError::State(Error::Corrupt { path: state, offset: None, what }));
     }
     if log.last.is_none_or(|last| last.index < applied) && applied > 0 {
         let last = log.last.map_or(0, |last| last.index);
-        // The state is whole: it is the log that has lost something.
+        // The state is intact, so it is the log that has lost entries.
         let (path, offset) = wal.end();
-        let what = format!("the log cannot be read beyond entry {last}, but the state in {} has come to entry {applied}", state.display());
+        let what = format!("the log cannot be read beyond entry {last}, but the state in {} has reached entry {applied}", state.display());
         let moved = if log.vote.is_none() { "if the log was moved, set --wal-dir; otherwise " } else { "" };
         let what = format!("{what}; {moved}`quorate inspect` says what is left");
         return Err(OpenError::Other(Error::Corrupt { path, offset, what }));
@@ -191,7 +190,7 @@ mod tests {
     use crate::storage::mem::Mem;
     use crate::storage::wal::{LogEntry, LogId, WalOptions};
 
-    /// A state that came as a snapshot up to one entry and has gone on to another.
+    /// A state that was installed from a snapshot at `installed`, and has applied up to `applied`.
     fn machine(installed: u64, applied: u64) -> StateMachine {
         let backend = Arc::new(Mem::new());
         let (history, _) = History::open(backend.clone(), HistoryOptions::default(), &mut |_, _| Ok(())).unwrap();
@@ -205,15 +204,15 @@ mod tests {
     }
 
     async fn durable(change: impl FnOnce(crate::storage::wal::WriteCallback)) {
-        let (tell, told) = oneshot::channel();
-        change(Box::new(move |result| tell.send(result).unwrap()));
-        told.await.unwrap().unwrap();
+        let (sender, receiver) = oneshot::channel();
+        change(Box::new(move |result| sender.send(result).unwrap()));
+        receiver.await.unwrap().unwrap();
     }
 
     /// The process died after the state was replaced, and before the log up to it was purged.
     #[tokio::test]
-    async fn an_interrupted_installation_is_finished() {
-        // The log ends before the snapshot, at it, and behind it; and one that was lost, with its vote, is not taken for one of these.
+    async fn interrupted_installation_is_finished() {
+        // The log ends before, at and after the snapshot. A log that was lost with its vote must not be mistaken for one of these.
         for (last, vote) in [(100, true), (300, true), (310, true), (100, false)] {
             let dir = tempfile::tempdir().unwrap();
             let (wal, _) = Wal::open(dir.path(), WalOptions::default()).unwrap();
@@ -237,9 +236,9 @@ mod tests {
         }
     }
 
-    /// A state that has gone on beyond its log has lost a part of the log, however it began.
+    /// A state that has advanced beyond its log shows that part of the log was lost, even if it began as a snapshot.
     #[tokio::test]
-    async fn a_state_ahead_of_its_log_is_refused() {
+    async fn state_ahead_of_log_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         let (wal, _) = Wal::open(dir.path(), WalOptions::default()).unwrap();
         durable(|done| wal.save_vote("vote".into(), done).unwrap()).await;
@@ -247,9 +246,9 @@ mod tests {
         assert!(matches!(check_log_matches(&machine, &wal).await, Err(OpenError::Other(Error::Corrupt { .. }))));
     }
 
-    /// A byte that flips in the last write makes it look like one that was cut short. While the state tells that it was whole it is not removed.
+    /// A flipped byte makes the last write appear torn. It must not be truncated if the state proves that it was complete.
     #[tokio::test]
-    async fn a_write_that_the_state_has_is_never_truncated() {
+    async fn applied_write_is_never_truncated() {
         let dir = tempfile::tempdir().unwrap();
         let (wal, _) = Wal::open(dir.path(), WalOptions::default()).unwrap();
         durable(|done| wal.save_vote("vote".into(), done).unwrap()).await;
@@ -260,7 +259,7 @@ mod tests {
         let mut whole = std::fs::read(&file).unwrap();
         wal.close().unwrap();
         drop(wal);
-        // As a process leaves it that is killed before the write is marked, and with a byte of it flipped.
+        // Simulate a process killed before the write was marked, and flip one byte of that write.
         let at = whole.windows(4).rposition(|bytes| bytes == b"qfrm").unwrap();
         let body = u32::from_le_bytes(whole[at + 4..at + 8].try_into().unwrap()) as usize;
         whole[at + 40 + body..].fill(0);

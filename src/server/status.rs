@@ -1,4 +1,4 @@
-//! What a member shows on the [status page](crate::status). It asks the other members at their peer ports.
+//! A member's data for the [status page](crate::status). It queries the other members at their peer ports.
 
 use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
@@ -12,13 +12,13 @@ use crate::metrics::node::WriteAccess;
 use crate::status::history::{History, INTERVAL, Timed, Totals};
 use crate::status::{NodeRole, SERVER_TIMEOUT, ServerAnswer, ServerStatus, Status, StatusSource};
 
-/// See the [module](self).
+/// Collects a member's status and samples its history.
 pub(super) struct MemberStatus {
     api: Api,
     metrics: Arc<Metrics>,
     role: NodeRole,
     history: History,
-    /// As of the last sample or page.
+    /// As of the last sample or page view.
     access: Mutex<Option<WriteAccess>>,
 }
 
@@ -46,7 +46,7 @@ impl MemberStatus {
     fn observe_access(&self) -> WriteAccess {
         let refusal = self.api.node.write_refusal().map(str::to_owned);
         let own = WriteAccess::update(&mut lock(&self.access), refusal).clone();
-        // An embedded node looks twice a second, so it knows better since when, and its host goes by that.
+        // An embedded node probes twice a second, so it knows more precisely when access changed, and its host relies on that.
         self.metrics.counters.node.write_access().filter(|probed| probed.refusal.is_some() || own.refusal.is_none()).unwrap_or(own)
     }
 }
