@@ -1,4 +1,4 @@
-//! Faults of a simulated member's disks. They take effect at once, and last across its restarts.
+//! Faults of a simulated member's disks. They take effect immediately, and persist across restarts.
 
 use std::time::Duration;
 
@@ -14,9 +14,9 @@ pub enum DiskFault {
     None,
     /// Each sync of the log takes this many milliseconds longer.
     Slow(u64),
-    /// No sync of the log ends. The state is written only after the log, so it waits too.
+    /// Syncs of the log never complete. The state is written only after the log, so it stalls too.
     LogStalled,
-    /// No write of the state ends, while the log works.
+    /// Writes of the state never complete, while the log works.
     StateStalled,
     /// Neither the log nor the state gets more space.
     Full,

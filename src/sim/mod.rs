@@ -1,16 +1,17 @@
-//! A cluster in one thread, whose time, randomness, disks and network depend on a seed alone. For tests (feature `simulation`); not part of the API.
+//! A deterministic single-threaded cluster, whose time, randomness, disks and network depend only on a seed. For tests (feature
+//! `simulation`); not part of the API.
 //!
-//! The members are the real ones: [`Member::assemble`] joins the same parts as for a server. Only what is outside of a member is simulated:
+//! The members are real: [`Member::assemble`] connects the same components as in a server. Only their environment is simulated:
 //!
 //! | outside | in a simulation |
 //! |---|---|
 //! | time | tokio's paused clock, which jumps to the next timer when all tasks are idle |
 //! | randomness, threads | [`environment`]: a seeded generator, tasks |
-//! | the log's disk | [`SimDisk`], under the log's own code: at a power cut each sector that was not synced is there or not |
-//! | the state's storage | [`Mem`]: at a power cut a prefix of the batches that were not synced is there |
+//! | the log's disk | [`SimDisk`], under the real log code: at a power cut, each unsynced sector may or may not survive |
+//! | the state's storage | [`Mem`]: at a power cut, a prefix of the unsynced batches survives |
 //! | faults of the disks | [`DiskFault`]: slow, stalled or full |
 //! | peer connections, name lookups | [`net`]: the bytes of streams and unary calls, delayed, held back, or lost with their connection |
-//! | the system's clock | for leases, one that goes somewhat fast or slow at each member |
+//! | the system clock | for leases, a clock that runs somewhat fast or slow on each member |
 //!
 //! ```text
 //! run(seed, fault, |cluster| async move {
@@ -19,14 +20,14 @@
 //! })
 //! ```
 //!
-//! # The same seed, the same run
-//! Everything that happens is added to a [trace](Cluster::trace), and the same seed has to produce the same trace. That takes tokio's own random
-//! numbers (which it uses to wake the watchers of one value) from the seed, too, which tokio only allows if it is built with
-//! `--cfg tokio_unstable`; without it the simulation is as good, but a seed may not repeat it.
+//! # Reproducibility
+//! Every event is added to a [trace](Cluster::trace), and the same seed must produce the same trace. That requires seeding tokio's own
+//! random numbers (used to wake the watchers of a value), which tokio allows only with `--cfg tokio_unstable`. Without that flag the
+//! simulation is still valid, but a seed may not reproduce a run.
 //!
 //! # What is not simulated
-//! HTTP, TLS and TCP below the transport, sled, the files of snapshots that are received (they are real ones), broken disks, and clocks
-//! that jump. Election timers go at the same rate everywhere.
+//! HTTP, TLS and TCP below the transport, sled, received snapshot files (they are real), broken disks, and clock jumps. Election timers run
+//! at the same rate everywhere.
 
 use std::collections::hash_map::DefaultHasher;
 use std::collections::{BTreeMap, BTreeSet};
@@ -77,13 +78,13 @@ pub use net::{HostNetwork, Net, NetworkConditions};
 /// The size of the log's segments, small enough that a run goes through several.
 const SEGMENT_BYTES: u64 = 128 << 10;
 
-/// Starts that one member may have: the number of a process identifies the member.
+/// The maximum number of starts per member; a process number encodes its member with this factor.
 const STARTS_MAX: u64 = 1 << 20;
 
-/// How long to wait before a member that could not start is started again, as by a supervisor.
+/// The supervisor's delay before restarting a member that could not start.
 const START_RETRY: Duration = Duration::from_millis(500);
 
-/// Runs a scenario in a cluster without members yet. `dir` is where members put what they receive of snapshots.
+/// Runs a scenario in an initially empty cluster. Members store received snapshots in `dir`.
 pub fn run<T, F: Future<Output = T>>(seed: u64, fault: Option<Fault>, dir: &Path, scenario: impl FnOnce(Arc<Cluster>) -> F) -> T {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     builder.enable_time().start_paused(true);
@@ -97,17 +98,17 @@ pub fn run<T, F: Future<Output = T>>(seed: u64, fault: Option<Fault>, dir: &Path
         scenario(cluster).await
     });
     set_simulated_network(None);
-    // Members that are still there are dropped where their timers are known.
+    // Drops the remaining members here, where their timers are still valid.
     drop(runtime);
     result
 }
 
-/// How a member ends.
+/// How a member is terminated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum End {
-    /// As by a signal: what was written to its disks is there afterwards.
+    /// Killed by a signal: data written to its disks survives.
     Killed,
-    /// What was not synced may not be.
+    /// Power loss: unsynced data may be lost.
     PowerLoss,
 }
 
@@ -116,7 +117,7 @@ pub enum End {
 pub struct HostConditions {
     /// How fast its clock runs.
     pub rate: f64,
-    /// How long its disk takes for a sync, from and to, in milliseconds.
+    /// The minimum and maximum duration of a disk sync, in milliseconds.
     pub sync_ms: (u64, u64),
 }
 
@@ -126,7 +127,7 @@ impl Default for HostConditions {
     }
 }
 
-/// The members, and everything around them. See the [module](self).
+/// A simulated cluster: the members, their disks, the network and the trace.
 pub struct Cluster {
     began: Instant,
     dir: PathBuf,
@@ -142,11 +143,11 @@ struct SimState {
     wrong: Vec<String>,
     /// The leader of each term.
     leaders: BTreeMap<u64, u64>,
-    /// How long a member that is being promoted may make no progress; none: promotions are not supervised.
+    /// How long a member that is being promoted may make no progress; `None` disables supervision.
     promote_timeout: Option<Duration>,
 }
 
-/// A member's place, whether it runs or not.
+/// A member's slot, whether it is running or not.
 struct Slot {
     config: Config,
     surroundings: HostConditions,
@@ -175,7 +176,7 @@ struct RunningMember {
 struct Up {
     node: Arc<Node>,
     client: Client,
-    // Kept for its drop.
+    // Keeps the member alive.
     _member: Arc<Member>,
 }
 
@@ -189,7 +190,7 @@ struct Trace {
 
 impl Cluster {
     fn new(seed: u64, dir: &Path) -> Arc<Cluster> {
-        // Not the numbers that the members draw.
+        // A different sequence from the members' own random numbers.
         let mut rng = StdRng::seed_from_u64(seed ^ 0x5eed);
         let net = Net::new(StdRng::from_rng(&mut rng));
         let inner = SimState {
@@ -209,7 +210,7 @@ impl Cluster {
         lock(&self.inner)
     }
 
-    /// Time since the beginning.
+    /// The time since the simulation started.
     pub fn now(&self) -> Duration {
         self.began.elapsed()
     }
@@ -224,7 +225,7 @@ impl Cluster {
         self.inner().trace.lines = Some(Vec::new());
     }
 
-    /// Adds something that has happened to the trace.
+    /// Adds an event to the trace.
     pub fn note(&self, what: &str) {
         let now = self.now();
         let trace = &mut self.inner().trace;
@@ -236,7 +237,7 @@ impl Cluster {
         }
     }
 
-    /// The hash of everything that has happened, and the number of events.
+    /// The hash of all events, and their number.
     pub fn trace(&self) -> (u64, u64) {
         let trace = &self.inner().trace;
         (trace.hasher.finish(), trace.events)
@@ -259,7 +260,7 @@ impl Cluster {
 
     // ---- Members
 
-    /// Where a member's peer port is.
+    /// A member's peer URL.
     pub fn peer_url(member: usize) -> String {
         format!("http://10.0.0.{}:2380", member + 1)
     }
@@ -268,7 +269,7 @@ impl Cluster {
         format!("m{member}")
     }
 
-    /// Makes room for the founders of the cluster; nothing is started.
+    /// Creates slots for the initial members, without starting them.
     pub fn found(&self, members: usize, config: &Config) {
         let all: Vec<usize> = (0..members).collect();
         for member in 0..members {
@@ -276,7 +277,7 @@ impl Cluster {
         }
     }
 
-    /// Makes room for one more, that is to join the given ones. Returns its place.
+    /// Creates a slot for a member that will join `others`. Returns its index.
     pub fn joiner(&self, others: &[usize], config: &Config) -> usize {
         let member = self.inner().slots.len();
         let all: Vec<usize> = others.iter().copied().chain([member]).collect();
@@ -309,19 +310,19 @@ impl Cluster {
         });
     }
 
-    /// How many places there are.
+    /// The number of slots.
     pub fn places(&self) -> usize {
         self.inner().slots.len()
     }
 
-    /// Changes what surrounds a member: from its next start on.
+    /// Sets a member's host conditions, effective from its next start.
     pub fn surround(&self, member: usize, surroundings: HostConditions) {
         if let Some(slot) = self.inner().slots.get_mut(member) {
             slot.surroundings = surroundings;
         }
     }
 
-    /// Starts a member that does not run; one that cannot start yet is started again until it can.
+    /// Starts a member that is not running, retrying until it can start.
     pub fn start(self: &Arc<Self>, member: usize) {
         let (process, gone) = {
             let mut inner = self.inner();
@@ -339,7 +340,7 @@ impl Cluster {
         self.note(&format!("member {member} starts"));
         let starting = tokio::spawn(process.enter(open(self.clone(), member)));
         let cluster = self.clone();
-        // Its supervisor.
+        // The member's supervisor.
         tokio::spawn(async move {
             let opened = tokio::select! {
                 biased;
@@ -385,7 +386,7 @@ impl Cluster {
         });
     }
 
-    /// Ends a member at once.
+    /// Terminates a member immediately.
     pub fn end(&self, member: usize, how: End) {
         let mut inner = self.inner();
         let SimState { rng, slots, .. } = &mut *inner;
@@ -396,7 +397,7 @@ impl Cluster {
         running.gone.cancel();
         match how {
             End::Killed => {
-                // What it was just writing is there, or not.
+                // Writes in flight may or may not survive.
                 if let Some(stepper) = running.stepper.filter(|_| rng.random_ratio(1, 2)) {
                     let _ = stepper.drain();
                 }
@@ -416,7 +417,7 @@ impl Cluster {
         self.note(&format!("member {member} ends: {how:?}"));
     }
 
-    /// Stops all tasks of a member until it is [resumed](Self::resume), while time goes on.
+    /// Suspends all tasks of a member until it is [resumed](Self::resume), while time keeps passing.
     pub fn pause(&self, member: usize) {
         self.note(&format!("member {member} is paused"));
         if let Some(running) = self.inner().slots.get(member).and_then(|slot| slot.running.as_ref()) {
@@ -424,7 +425,7 @@ impl Cluster {
         }
     }
 
-    /// Lets a paused member go on.
+    /// Resumes a paused member.
     pub fn resume(&self, member: usize) {
         self.note(&format!("member {member} is resumed"));
         if let Some(running) = self.inner().slots.get(member).and_then(|slot| slot.running.as_ref()) {
@@ -432,7 +433,7 @@ impl Cluster {
         }
     }
 
-    /// Whether a member was started, and has not ended.
+    /// Whether a member was started and has not terminated.
     pub fn is_running(&self, member: usize) -> bool {
         self.inner().slots.get(member).is_some_and(|slot| slot.running.is_some())
     }
@@ -442,7 +443,7 @@ impl Cluster {
         self.inner().slots.get(member).is_some_and(|slot| slot.removed)
     }
 
-    /// How often a member was started.
+    /// How many times a member was started.
     pub fn starts(&self, member: usize) -> u64 {
         self.inner().slots.get(member).map_or(0, |slot| slot.starts)
     }
@@ -456,7 +457,7 @@ impl Cluster {
         self.inner().slots.get(member).is_some_and(|slot| slot.is_powered_off)
     }
 
-    /// The token that is cancelled when a running member ends.
+    /// The token that is cancelled when a running member terminates.
     fn gone(&self, member: usize) -> Option<CancellationToken> {
         Some(self.inner().slots.get(member)?.running.as_ref()?.gone.clone())
     }
@@ -476,7 +477,7 @@ impl Cluster {
         ups.into_iter().max_by_key(|(_, node)| node.leadership.term()).map(|(member, _)| member)
     }
 
-    /// Calls a member as a client in its process. None when it is not up, or goes before it has answered.
+    /// Calls a member through an in-process client. `None` if the member is not up, or terminates before it responds.
     pub async fn at<T, F>(&self, member: usize, call: impl FnOnce(Client) -> F) -> Option<T>
     where
         T: Send + 'static,
@@ -495,27 +496,27 @@ impl Cluster {
         run_in(&process, &gone, call(up.node)).await
     }
 
-    /// Has a member add another one. Returns the new one's id; none when the member has gone.
+    /// Adds `member` through member `at`. Returns the new id; `None` if `at` is gone.
     pub async fn member_add(&self, at: usize, member: usize, learner: bool) -> Option<Result<u64>> {
         self.at_node(at, move |node| async move { node.membership.add(&[Self::peer_url(member)], learner).await }).await
     }
 
-    /// Has a member remove one.
+    /// Removes a member through member `at`.
     pub async fn member_remove(&self, at: usize, id: u64) -> Option<Result<()>> {
         self.at_node(at, move |node| async move { node.membership.remove(id).await }).await
     }
 
-    /// Has a member promote a learner.
+    /// Promotes a learner through member `at`.
     pub async fn member_promote(&self, at: usize, id: u64) -> Option<Result<()>> {
         self.at_node(at, move |node| async move { node.membership.promote(id).await }).await
     }
 
-    /// Has every member supervise promotions, as the servers of nodes do: from its next start on.
+    /// Makes every member supervise promotions from its next start, as embedded servers do.
     pub fn supervise_promotions(&self, limit: Duration) {
         self.inner().promote_timeout = Some(limit);
     }
 
-    /// Has a member add servers in one change, which may replace one.
+    /// Adds servers in one change through member `at`, optionally replacing one.
     pub async fn add_servers(&self, at: usize, members: &[usize], replaces: Option<u64>, even_alive: bool) -> Option<Result<()>> {
         let node = |member: usize| (member as u128).to_be_bytes().to_vec().into();
         let members = members.iter().map(|&member| Enlisted { peer_urls: vec![Self::peer_url(member)], node: node(member) });
@@ -523,12 +524,12 @@ impl Cluster {
         self.at_node(at, move |node| async move { node.membership.add_servers(enlist).await }).await
     }
 
-    /// The sets of those that vote, as a member's log has them, two while one gives way to the other; and whether that is committed.
+    /// The voter sets in a member's log (two in a joint membership), and whether that membership is committed.
     pub fn voting(&self, member: usize) -> Option<(Vec<BTreeSet<u64>>, bool)> {
         Some(self.up(member)?.0.node.membership.voter_sets())
     }
 
-    /// Waits until a member's log has a joint membership, or knows that one is committed. None when the member has gone.
+    /// Waits until a member's latest membership is joint or, with `is_committed`, its committed one. `None` if the member is gone.
     pub async fn until_joint(&self, member: usize, is_committed: bool) -> Option<()> {
         self.at_node(member, move |node| async move { node.membership.until_joint(is_committed).await }).await
     }
@@ -539,13 +540,13 @@ impl Cluster {
     }
 }
 
-/// Runs a call in a member's process. `None` when the process ends first.
+/// Runs a call in a member's process. `None` if the process terminates first.
 async fn run_in<T, F>(process: &Arc<Process>, gone: &CancellationToken, what: F) -> Option<T>
 where
     T: Send + 'static,
     F: Future<Output = T> + Send + 'static,
 {
-    // A client that gives up ends its call.
+    // Dropping the client's future cancels the call.
     let call = AbortOnDropHandle::new(tokio::spawn(process.enter(what)));
     tokio::select! {
         biased;
@@ -590,7 +591,7 @@ async fn open(cluster: Arc<Cluster>, member: usize) -> Result<Up> {
     let (began, rate) = (Instant::now(), surroundings.rate);
     let clock: Clock = Arc::new(move || began.elapsed().mul_f64(rate));
     let member_dir = cluster.dir.join(Cluster::name(member));
-    std::fs::create_dir_all(&member_dir).map_err(|err| Error::io("making", &member_dir, err))?;
+    std::fs::create_dir_all(&member_dir).map_err(|err| Error::io("creating", &member_dir, err))?;
     let log_barrier = LogBarrier(Arc::new(move || stepper.drain()));
     let history = HistoryOptions { cache_bytes: config.value_cache(), log_barrier: Some(log_barrier) };
     let metrics = Metrics::new(ETCD_VERSION, "3.7");

@@ -31,13 +31,13 @@ mod unary;
 /// The conditions of one direction between two members.
 #[derive(Clone, Debug)]
 pub struct NetworkConditions {
-    /// How long a message is in flight, from and to, in milliseconds.
+    /// The minimum and maximum latency of a message, in milliseconds.
     pub delay_ms: (u64, u64),
-    /// Of a thousand messages, how many take much longer,
+    /// How many messages per thousand are delayed further.
     pub late: u32,
-    /// by up to this many milliseconds.
+    /// The maximum extra delay of those messages, in milliseconds.
     pub late_ms: u64,
-    /// Of a thousand calls, how many end with a broken connection.
+    /// How many calls per thousand fail with a broken connection.
     pub broken: u32,
     /// The bandwidth, which all connections in that direction share.
     pub bytes_per_ms: u64,
@@ -56,13 +56,13 @@ pub struct HostNetwork {
     pub lookup_ms: u64,
     /// Whether lookups fail.
     pub lookups_fail: bool,
-    /// Whether a firewall drops the connections that others make to it.
+    /// Whether a firewall drops its inbound connections.
     pub is_inbound_blocked: bool,
     /// Whether streams to and from it fail, as with a release that has none.
     pub is_unary_only: bool,
 }
 
-/// See the [module](self).
+/// The simulated network: link conditions, partitions and host faults.
 pub struct Net {
     inner: Mutex<NetworkState>,
     changed: Notify,
@@ -71,9 +71,9 @@ pub struct Net {
 struct NetworkState {
     rng: StdRng,
     weather: NetworkConditions,
-    /// Links whose conditions differ from the others', from and to.
+    /// Per-link overrides of the conditions, keyed by (from, to).
     links: BTreeMap<(usize, usize), NetworkConditions>,
-    /// Partitioned pairs, from and to.
+    /// Partitioned pairs, as (from, to).
     cut: BTreeSet<(usize, usize)>,
     hosts: BTreeMap<usize, HostNetwork>,
     /// Until when each link is busy sending.
@@ -138,13 +138,13 @@ impl Net {
         lock(&self.inner).hosts.get(&member).copied().unwrap_or_default()
     }
 
-    /// Changes them.
+    /// Sets the faults of a member's host.
     pub fn set_host(&self, member: usize, host: HostNetwork) {
         lock(&self.inner).hosts.insert(member, host);
         self.changed.notify_waiters();
     }
 
-    /// How often each method was called.
+    /// How many times each method was called.
     pub fn calls(&self) -> BTreeMap<String, u64> {
         lock(&self.inner).calls.clone()
     }
@@ -177,7 +177,7 @@ impl Net {
         let is_cut = || self.host(path.listener).is_inbound_blocked || lock(&self.inner).cut.contains(&(path.from, path.to));
         while is_cut() {
             self.changed.notified().await;
-            // They are sent again after a while.
+            // The retransmission delay.
             let again = lock(&self.inner).rng.random_range(1..=400);
             sleep(Duration::from_millis(again)).await;
         }
@@ -199,7 +199,7 @@ impl Net {
     }
 }
 
-/// Sleeps until an instant; a timer for one that has come would still take a millisecond.
+/// Sleeps until an instant. A timer for a past instant would still take a millisecond.
 async fn reach(at: Instant) {
     if at > Instant::now() { sleep_until(at).await } else { tokio::task::yield_now().await }
 }
@@ -213,7 +213,7 @@ fn member_of(process: u64) -> usize {
 
 impl SimulatedNetwork for Dialer {
     fn channel(&self, process: u64, url: &str) -> BoxFuture<'static, Result<PeerTransport, Status>> {
-        // Packets in flight do not stand still with their sender, so they are tasks of no process.
+        // Packets in flight do not pause with their sender, so their tasks belong to no process.
         let connecting = tokio::spawn(unary::connect(self.0.clone(), member_of(process), url.to_owned()));
         async move { connecting.await.unwrap_or_else(|_| Err(unary::broken())) }.boxed()
     }
@@ -234,7 +234,7 @@ impl SimulatedNetwork for Dialer {
     }
 }
 
-/// Makes a TCP connection to a URL. Returns its path, and the start of the member that has accepted it.
+/// Opens a TCP connection to a URL. Returns its path, and the start count of the accepting member.
 async fn connect(cluster: &Cluster, from: usize, url: &str) -> io::Result<(Path, u64)> {
     let to = (0..cluster.places()).find(|member| Cluster::peer_url(*member) == url);
     let path = Path::dialed(from, to.ok_or_else(|| io::Error::other(format!("no member has the URL {url}")))?);
@@ -249,7 +249,7 @@ async fn connect(cluster: &Cluster, from: usize, url: &str) -> io::Result<(Path,
     Ok((path, start.ok_or(io::ErrorKind::ConnectionRefused)?))
 }
 
-/// Counts a call. Two members that send entries or heartbeats in one term have both been elected in it.
+/// Counts a call, and checks that only one member sends entries or heartbeats in each term.
 fn observe_call(cluster: &Cluster, from: usize, method: Method, message: &[u8]) {
     *lock(&cluster.net.inner).calls.entry(format!("{method:?}")).or_default() += 1;
     if !matches!(method, Method::Append | Method::Heartbeat) {

@@ -1,6 +1,6 @@
 //! Simulated streams: the bytes of the real transport, in order, in chunks that each have their delay.
 //!
-//! A member that is killed closes its connections. One that loses power says nothing, until it is back and resets them.
+//! A killed member closes its connections. A member that loses power stays silent until it is back and resets them.
 
 use std::io;
 use std::sync::{Arc, Weak};
@@ -56,7 +56,7 @@ async fn carry(cluster: Arc<Cluster>, path: Path, (near, near_gone): Socket, (fa
     let _ = futures_util::future::try_join(forth, back).await;
 }
 
-/// Carries one direction, and then its end. Fails when the connection breaks.
+/// Forwards one direction, including its EOF. Fails if the connection breaks.
 async fn forward(
     cluster: &Cluster,
     path: Path,
@@ -87,7 +87,7 @@ async fn forward(
         while sender_gone.is_cancelled() && cluster.is_powered_off(path.from) {
             tokio::time::sleep(Duration::from_millis(250)).await;
         }
-        // An empty chunk is the end.
+        // An empty chunk marks EOF.
         let _ = chunks.send((net.send(path, 0).await, Bytes::new())).await;
         io::Result::Ok(())
     };

@@ -1,7 +1,7 @@
 //! Simulated unary calls: requests and responses as bytes, each with a delay of its own.
 //!
-//! Now and then a connection breaks, before a call has arrived or after, and the caller cannot know which. Calls overtake each other.
-//! Nothing arrives twice, as with TCP.
+//! Connections break at random, before or after a call has arrived, and the caller cannot know which. Calls may overtake each other. As
+//! with TCP, nothing arrives twice.
 
 use std::sync::{Arc, Weak};
 
@@ -36,15 +36,15 @@ pub(super) async fn connect(weak: Weak<Cluster>, from: usize, url: String) -> Re
 
 impl SimulatedConnection for Connection {
     fn deliver(&self, call: SimulatedCall) -> BoxFuture<'static, Result<Bytes, Status>> {
-        let (tell, told) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         let Some(cluster) = self.cluster.upgrade() else { return async { Err(broken()) }.boxed() };
-        tokio::spawn(journey(cluster, self.path, self.start, call, tell));
-        async move { told.await.unwrap_or_else(|_| Err(broken())) }.boxed()
+        tokio::spawn(round_trip(cluster, self.path, self.start, call, reply));
+        async move { response.await.unwrap_or_else(|_| Err(broken())) }.boxed()
     }
 }
 
 /// Transports a call to the other member, and its response back.
-async fn journey(cluster: Arc<Cluster>, path: Path, start: u64, call: SimulatedCall, mut tell: oneshot::Sender<Result<Bytes, Status>>) {
+async fn round_trip(cluster: Arc<Cluster>, path: Path, start: u64, call: SimulatedCall, mut reply: oneshot::Sender<Result<Bytes, Status>>) {
     let Path { from, to, .. } = path;
     let method = call.path.rsplit('/').next().unwrap_or_default().to_owned();
     let sum = |bytes: &[u8]| crc32c::crc32c(bytes);
@@ -53,7 +53,7 @@ async fn journey(cluster: Arc<Cluster>, path: Path, start: u64, call: SimulatedC
         observe_call(&cluster, from, method, &call.message);
     }
     if call.message.len() > MESSAGE_BYTES_MAX {
-        cluster.blame(format!("member {from} sends {method} of {} bytes, more than one is let in with", call.message.len()));
+        cluster.blame(format!("member {from} sends {method} of {} bytes, which exceeds the message size limit", call.message.len()));
     }
     let breaks = cluster.net.breaks(path, 1);
     let arrives = !breaks || cluster.net.coin();
@@ -66,7 +66,7 @@ async fn journey(cluster: Arc<Cluster>, path: Path, start: u64, call: SimulatedC
         cluster.note(&format!("{from}->{to} {method} arrives"));
         let mut handled = tokio::spawn(process.enter(async move { peer::serve(&up.node, call).await }));
         let given_up = async {
-            tell.closed().await;
+            reply.closed().await;
             // The other end is notified, perhaps before it is done.
             if !cluster.net.coin() {
                 std::future::pending::<()>().await;
@@ -90,5 +90,5 @@ async fn journey(cluster: Arc<Cluster>, path: Path, start: u64, call: SimulatedC
         Err(status) => cluster.note(&format!("{from}<-{to} {method} {:?}", status.code())),
     }
     // The caller may have given up.
-    let _ = tell.send(if breaks { Err(broken()) } else { answer });
+    let _ = reply.send(if breaks { Err(broken()) } else { answer });
 }
