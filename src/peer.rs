@@ -1,4 +1,4 @@
-//! The transport between members: standing streams that carry calls in both directions.
+//! The transport between members: long-lived streams that carry calls in both directions.
 //!
 //! Each pair of members keeps one stream for each [`Lane`], so votes and heartbeats never queue behind entries or snapshots. Either side
 //! dials a missing stream and both use it, so a member that can only dial out still works.
@@ -19,7 +19,7 @@
 //!
 //! # Invariants
 //! - A call fails when the other side is silent or its handler is late, never because the message is large or the link is slow.
-//! - [`CallError::Unserved`] means that the call had no effect. A stream that is closed in order leaves no outcome open.
+//! - [`CallError::Unserved`] means that the call had no effect. A graceful close leaves no call with an unknown outcome.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -81,9 +81,9 @@ impl From<CallError> for Status {
     }
 }
 
-/// The member behind a transport.
+/// The member that a transport serves.
 pub(crate) trait Handler: Send + Sync + 'static {
-    /// Checks that the sender may call this member. It is asked again for each call, since membership changes while a stream stands.
+    /// Checks that the sender may call this member. Called for each call, since membership can change while a stream is open.
     fn admit(&self, hello: &Hello) -> Result<(), Status>;
 
     /// The incarnation that another member has published.
@@ -113,7 +113,7 @@ struct Local {
     condition: watch::Sender<Condition>,
     /// Changes when a member is connected or lost.
     changes: watch::Sender<()>,
-    /// Cancelled when the streams are to be closed in order, and when they are to be dropped.
+    /// Cancelled to close the streams gracefully, and to drop them, respectively.
     draining: CancellationToken,
     stop: CancellationToken,
     runtime: Handle,
@@ -138,7 +138,7 @@ impl Local {
     }
 }
 
-/// The links to all other members. See the [module](self).
+/// Holds this member's links to all other members.
 pub(crate) struct Transport {
     local: Arc<Local>,
     links: Mutex<BTreeMap<u64, Arc<Link>>>,
@@ -276,7 +276,7 @@ impl Transport {
         self.local.changes.subscribe()
     }
 
-    /// Closes the streams in order: no new call is taken, and calls in flight in either direction finish first.
+    /// Closes the streams gracefully: no new call is accepted, and calls in flight in either direction finish first.
     pub async fn drain(&self) {
         self.local.draining.cancel();
         self.local.tasks.close();

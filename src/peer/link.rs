@@ -35,7 +35,7 @@ const DIAL_PAUSE: Duration = Duration::from_millis(20);
 /// How often a member that takes unary calls is asked for streams again. An upgraded member does not wait for that: it dials itself.
 const UPGRADE_RETRY: Duration = Duration::from_secs(5);
 
-/// See the [module](self).
+/// The streams to one member, redialed in the background when they are missing.
 pub(crate) struct Link {
     id: u64,
     pub(super) local: Arc<Local>,
@@ -327,7 +327,7 @@ impl Link {
         }
     }
 
-    /// Takes a stream out of use, and begins to close it in order.
+    /// Takes a stream out of use, and begins to close it gracefully.
     pub(super) fn retire(&self, stream: &Stream, reason: Status) {
         stream.say_goodbye(reason);
         self.detach(stream);

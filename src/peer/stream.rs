@@ -1,4 +1,4 @@
-//! One standing stream: calls in both directions, pings, and its end.
+//! One long-lived stream: calls in both directions, pings, and shutdown.
 //!
 //! A [`Stream`] is the handle through which calls are made; [`run`] is the task that reads, serves and writes.
 //!
@@ -6,7 +6,7 @@
 //! The control lane always pings. The other lanes ping only while they serve a call or receive a large frame. A side that expects bytes
 //! and gets none for some ping intervals closes the stream. Intervals are counted, not timed, so a paused process blames no other.
 //!
-//! # Closing in order
+//! # Graceful close
 //! Each side sends a goodbye, after which it makes no calls and refuses those that still arrive. The stream closes when both goodbyes were
 //! sent and every call is answered.
 
@@ -33,7 +33,7 @@ use super::{CallError, Link, MESSAGE_BYTES_MAX, Method, stopping};
 use crate::lock::lock;
 use crate::proto::stream::{Failure, Hello, Lane, Ping};
 
-/// Ping intervals of silence after which the control lane is closed. The other lanes of that member are then replaced if they were as quiet.
+/// Ping intervals of silence after which the control lane is closed. That member's other lanes are then replaced if equally quiet.
 const SILENCE_INTERVALS: u32 = 4;
 
 /// The same for a log lane that waits for a reply. It shares its path with much data, so it loses more packets.
@@ -191,7 +191,7 @@ impl Stream {
         lock(&self.state).quiet >= SILENCE_INTERVALS
     }
 
-    /// Begins to close the stream in order.
+    /// Begins to close the stream gracefully.
     pub(super) fn say_goodbye(&self, reason: Status) {
         let mut state = lock(&self.state);
         if state.goodbye.is_none() {
@@ -351,7 +351,7 @@ impl Driver<'_> {
         Method::from_tag(tag).ok_or_else(|| Status::unimplemented(format!("unknown peer method {tag}")))
     }
 
-    /// Closes the stream in order if its member is no longer admitted.
+    /// Closes the stream gracefully if its member is no longer admitted.
     fn check_admission(&self) {
         if let Err(refusal) = self.link.local.handler().and_then(|handler| handler.admit(&self.stream.hello)) {
             self.link.retire(self.stream, refusal);

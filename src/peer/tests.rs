@@ -15,7 +15,7 @@ use crate::proto::peer::{PutSnapshotRequest, PutSnapshotResponse, ReadIndexReque
 
 const LIMIT: Duration = Duration::from_secs(3);
 
-/// Answers a piece of a snapshot with its size, after `offset` milliseconds, and all other calls with an empty message.
+/// Responds to a snapshot chunk with its size, after `offset` milliseconds, and to all other calls with an empty message.
 #[derive(Clone, Default)]
 struct Member {
     refuses: Arc<AtomicBool>,
@@ -127,7 +127,7 @@ async fn late_handler_fails_its_call_but_not_the_stream() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn idle_streams_stand_and_silent_ones_close() {
+async fn idle_streams_stay_open_and_silent_ones_close() {
     let pair = pair();
     sleep(Duration::from_secs(60)).await;
     assert!(pair.links.iter().all(|link| link.is_connected() && link.lost().is_none() && link.condition().is_some()));
@@ -181,7 +181,7 @@ async fn drain_leaves_no_outcome_open() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn member_that_is_no_longer_admitted_is_told_at_once() {
+async fn member_is_notified_when_no_longer_admitted() {
     let pair = pair();
     sleep(Duration::from_millis(10)).await;
     pair.members[1].refuses.store(true, Ordering::Relaxed);
