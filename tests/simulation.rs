@@ -2,26 +2,24 @@
 //! write, which members crash and lose unsynced data, which are paused or disconnected, and which join and leave.
 //!
 //! A healthy majority then has to serve while the faults of the other members last (see `simulation/liveness.rs`).
-//! After that all faults are healed and the result is checked (see `simulation/judge.rs`). The same seed gives the same run if tokio is
+//! After that all faults are healed and the result is checked (see `simulation/verify.rs`). The same seed gives the same run if tokio is
 //! built for it; the alias `cargo sim` does that, optimised and with its own target directory.
 //!
 //! ```text
 //! cargo sim                                                     # new seeds for 20 seconds, and all that ever failed
 //! QUORATE_SIM_SECONDS=120 cargo sim                             # ... for 2 minutes
-//! QUORATE_SIM_FROM=1 QUORATE_SIM_SEEDS=10000 cargo sim          # these
-//! QUORATE_SIM_FROM=17 QUORATE_SIM_SEEDS=1 QUORATE_SIM_TRACE=/tmp/trace cargo sim   # one, with everything that happened in a file
-//! QUORATE_SIM_FAULT=EarlyAcknowledgement QUORATE_SIM_FROM=1 cargo sim whatever     # with a built-in bug, which must be found
+//! QUORATE_SIM_FROM=1 QUORATE_SIM_SEEDS=10000 cargo sim          # this range of seeds
+//! QUORATE_SIM_FROM=17 QUORATE_SIM_SEEDS=1 QUORATE_SIM_TRACE=/tmp/trace cargo sim   # one seed, with its trace in a file
+//! QUORATE_SIM_FAULT=EarlyAcknowledgement QUORATE_SIM_FROM=1 cargo sim random_seeds # with a built-in bug, which must be found
 //! ```
-//! The checkers themselves are tested: `the_judges_find_what_is_built_in` runs with each of the bugs that can be built into the members. And so
-//! is the coverage: a run of [`ENOUGH`] seeds or more must have seen all of [`TO_BE_SEEN`].
+//! The checkers are tested too: `checkers_find_built_in_bugs` runs with each of the bugs that can be built into the members. So is the
+//! coverage: a run of [`COVERAGE_SEEDS`] seeds or more must have seen all of [`REQUIRED_EVENTS`].
 #[path = "checkers/mod.rs"]
 mod checkers;
 #[path = "simulation/faults.rs"]
 mod faults;
 #[path = "simulation/joint.rs"]
 mod joint;
-#[path = "simulation/judge.rs"]
-mod judge;
 #[path = "simulation/liveness.rs"]
 mod liveness;
 #[path = "simulation/load.rs"]
@@ -30,6 +28,8 @@ mod load;
 mod requests;
 #[path = "simulation/scenario.rs"]
 mod scenario;
+#[path = "simulation/verify.rs"]
+mod verify;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -42,15 +42,15 @@ use scenario::Report;
 
 /// Seeds that have found a bug, each with a short description. They run every time.
 const FAILED_BEFORE: &[(u64, &str)] = &[
-    (1762, "one that was removed before it was sent anything went on for ever"),
+    (1762, "a member that was removed before it received anything kept running forever"),
     (3014, "a leader without streams kept its role with a full disk"),
-    (3140, "a leader without streams kept its role while too few followers took entries"),
+    (3140, "a leader without streams kept its role while too few followers accepted entries"),
     (2_000_016_774, "a snapshot was installed over a longer log that had its last entry"),
-    (3_000_002_557, "the judge read at a member whose removal took effect late"),
+    (3_000_002_557, "the checker read at a member whose removal took effect late"),
 ];
 
-/// Events that this many seeds must have seen in total; otherwise the simulation no longer covers them.
-const TO_BE_SEEN: &[&str] = &[
+/// Events that [`COVERAGE_SEEDS`] seeds must have seen in total; otherwise the simulation no longer covers them.
+const REQUIRED_EVENTS: &[&str] = &[
     "bookmarks",
     "calls of Heartbeat",
     "calls of InstallSnapshot",
@@ -73,10 +73,10 @@ const TO_BE_SEEN: &[&str] = &[
     "spans read",
     "writes without an answer that took effect",
 ];
-const ENOUGH: u64 = 200;
+const COVERAGE_SEEDS: u64 = 200;
 
 /// The bugs that can be built in, each with a word from the error of the checker that finds it.
-const MISTAKES: [(Fault, &str); 7] = [
+const BUILT_IN_BUGS: [(Fault, &str); 7] = [
     (Fault::RestoredLeader, "stale: "),
     (Fault::EarlyAcknowledgement, ""),
     (Fault::UnconfirmedReads, "stale: "),
@@ -87,7 +87,7 @@ const MISTAKES: [(Fault, &str); 7] = [
 ];
 
 /// The number of seeds within which a bug must be found: several times as many as it takes.
-const HIDDEN_MAX: u64 = 100;
+const DETECTION_SEEDS_MAX: u64 = 100;
 
 /// How long new seeds run by default.
 const SECONDS: u64 = 20;
@@ -105,7 +105,7 @@ fn setting(name: &str) -> Option<u64> {
 
 fn fault() -> Option<Fault> {
     let name = std::env::var("QUORATE_SIM_FAULT").ok()?;
-    let all = MISTAKES.map(|(fault, _)| fault);
+    let all = BUILT_IN_BUGS.map(|(fault, _)| fault);
     let found = all.into_iter().find(|fault| format!("{fault:?}") == name);
     Some(found.unwrap_or_else(|| panic!("QUORATE_SIM_FAULT={name}: there are {all:?}")))
 }
@@ -129,7 +129,7 @@ fn run(seed: u64, fault: Option<Fault>, keep_lines: bool) -> Report {
     play(seed, fault, fault, keep_lines)
 }
 
-/// The same, with faults that reveal the bug `aim`, whether or not it is built in.
+/// Like `run`, with faults that reveal the bug `aim`, whether or not it is built in.
 fn play(seed: u64, fault: Option<Fault>, aim: Option<Fault>, keep_lines: bool) -> Report {
     listen_for_panics();
     PANICS.take();
@@ -148,7 +148,7 @@ fn command(seed: u64, fault: Option<Fault>) -> String {
 
 fn text(seed: u64, fault: Option<Fault>, report: &Report) -> String {
     let shown: String = report.wrong.iter().take(5).map(|wrong| format!("  {wrong}\n")).collect();
-    format!("seed {seed}: {} things are wrong, first of them\n{shown}again: {}", report.wrong.len(), command(seed, fault))
+    format!("seed {seed}: {} violations, starting with\n{shown}to reproduce: {}", report.wrong.len(), command(seed, fault))
 }
 
 /// Runs seeds on all processors. Returns the reports of those that failed, and the total counts of the events seen.
@@ -177,8 +177,8 @@ fn run_all(seeds: impl Iterator<Item = u64> + Send, fault: Option<Fault>) -> (Ve
                     }
                     let mut sums = lock(&sums);
                     *sums.entry("seeds".into()).or_insert(0) += 1;
-                    for (what, times) in report.counts {
-                        *sums.entry(what).or_insert(0) += times;
+                    for (event, times) in report.counts {
+                        *sums.entry(event).or_insert(0) += times;
                     }
                 }
             });
@@ -188,12 +188,12 @@ fn run_all(seeds: impl Iterator<Item = u64> + Send, fault: Option<Fault>) -> (Ve
 }
 
 #[test]
-fn whatever_the_seed_they_keep_their_word() {
+fn random_seeds_violate_no_invariant() {
     let fault = fault();
     if let Ok(path) = std::env::var("QUORATE_SIM_TRACE") {
         let seed = setting("QUORATE_SIM_FROM").expect("QUORATE_SIM_TRACE is for one seed, QUORATE_SIM_FROM");
         let report = run(seed, fault, true);
-        std::fs::write(&path, report.lines.join("\n")).expect("room for the trace");
+        std::fs::write(&path, report.lines.join("\n")).expect("failed to write the trace");
         assert!(report.wrong.is_empty(), "{}", text(seed, fault, &report));
         return;
     }
@@ -207,33 +207,33 @@ fn whatever_the_seed_they_keep_their_word() {
     let before = FAILED_BEFORE.iter().map(|(seed, _)| *seed).filter(|_| fault.is_none());
     println!("new seeds from {from}");
     let (failed, sums) = run_all(before.chain(seeds), fault);
-    let unseen: Vec<&str> = TO_BE_SEEN.iter().copied().filter(|what| sums.get(*what).is_none_or(|times| *times == 0)).collect();
+    let unseen: Vec<&str> = REQUIRED_EVENTS.iter().copied().filter(|event| sums.get(*event).is_none_or(|times| *times == 0)).collect();
     let seeds = sums.get("seeds").copied().unwrap_or(0);
-    let sums: String = sums.iter().map(|(what, times)| format!("\n  {times} {what}")).collect();
+    let sums: String = sums.iter().map(|(event, times)| format!("\n  {times} {event}")).collect();
     println!("in {:?}:{sums}", began.elapsed());
     assert!(failed.is_empty(), "{} seeds failed; the first: {}", failed.len(), failed.first().map_or("", String::as_str));
-    assert!(fault.is_some() || seeds < ENOUGH || unseen.is_empty(), "{seeds} seeds have never seen {unseen:?}");
+    assert!(fault.is_some() || seeds < COVERAGE_SEEDS || unseen.is_empty(), "{seeds} seeds have never seen {unseen:?}");
 }
 
 /// A checker that detects nothing looks like a correct system, so each bug must be found. The same run without the bug must pass.
 #[test]
-fn the_judges_find_what_is_built_in() {
-    for (fault, word) in MISTAKES {
+fn checkers_find_built_in_bugs() {
+    for (fault, word) in BUILT_IN_BUGS {
         let began = Instant::now();
         let find = |seed: u64| run(seed, Some(fault), false).wrong.into_iter().find(|wrong| wrong.contains(word));
-        let found = (1..=HIDDEN_MAX).find_map(|seed| Some((seed, find(seed)?)));
-        let Some((seed, wrong)) = found else { panic!("{fault:?}: in {HIDDEN_MAX} seeds nothing was wrong") };
+        let found = (1..=DETECTION_SEEDS_MAX).find_map(|seed| Some((seed, find(seed)?)));
+        let Some((seed, wrong)) = found else { panic!("{fault:?}: not found in {DETECTION_SEEDS_MAX} seeds") };
         let sound = play(seed, None, Some(fault), false);
-        assert!(sound.wrong.is_empty(), "{fault:?} is not built in, and with seed {seed} this is wrong: {:#?}", sound.wrong);
+        assert!(sound.wrong.is_empty(), "seed {seed} has violations although {fault:?} is not built in: {:#?}", sound.wrong);
         println!("{fault:?}: found by seed {seed} after {:.1?}: {}", began.elapsed(), wrong.lines().next().unwrap_or_default());
     }
 }
 
 /// Two runs must be equal to the last message: otherwise no seed could be repeated.
 #[test]
-#[cfg_attr(not(tokio_unstable), ignore = "needs a tokio whose random numbers can be given: cargo sim")]
-fn the_same_seed_gives_the_same_run() {
-    let mut told = 0;
+#[cfg_attr(not(tokio_unstable), ignore = "needs a tokio with a seedable RNG: cargo sim")]
+fn same_seed_gives_same_run() {
+    let mut lines = 0;
     for seed in 1..=6 {
         let [once, again] = [(); 2].map(|()| run(seed, None, true));
         if once.trace != again.trace {
@@ -241,7 +241,7 @@ fn the_same_seed_gives_the_same_run() {
             let around = |lines: &[String]| lines.iter().skip(differ.saturating_sub(5)).take(8).cloned().collect::<Vec<_>>().join("\n");
             panic!("seed {seed}, line {differ}:\n{}\n---\n{}", around(&once.lines), around(&again.lines));
         }
-        told += once.trace.1;
+        lines += once.trace.1;
     }
-    assert!(told > 6000, "{told} lines in all: too little for a comparison");
+    assert!(lines > 6000, "{lines} lines in total: too few for a comparison");
 }

@@ -16,19 +16,19 @@ use crate::load::{Record, lock};
 pub const CLOCK_DRIFT: f64 = 0.02;
 
 /// Time limit for a membership change.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The largest number of members.
 const MEMBERS_MAX: usize = 5;
 
-/// A member's environment.
-pub fn surroundings(rng: &mut StdRng) -> HostConditions {
+/// Random conditions for a member's host.
+pub fn host_conditions(rng: &mut StdRng) -> HostConditions {
     let sync_ms = *[(0, 2), (0, 10), (1, 30), (5, 120)].choose_weighted(rng, |(_, most)| 1.0 / *most as f64).expect("not empty");
     HostConditions { rate: 1.0 + rng.random_range(-CLOCK_DRIFT / 2.0..CLOCK_DRIFT / 2.0), sync_ms }
 }
 
-/// The conditions of the network.
-pub fn weather(rng: &mut StdRng) -> NetworkConditions {
+/// Random conditions for the network.
+pub fn network_conditions(rng: &mut StdRng) -> NetworkConditions {
     match rng.random_range(0..4) {
         0 => NetworkConditions::default(),
         // A connection so slow that entries take longer than the interval between heartbeats.
@@ -59,7 +59,7 @@ pub async fn crashes(record: Arc<Record>, mut rng: StdRng, until: Duration) {
             0..45 => {
                 cluster.end(member, if rng.random_ratio(2, 3) { End::PowerLoss } else { End::Killed });
                 rest(&mut rng, 1, 3000).await;
-                cluster.surround(member, surroundings(&mut rng));
+                cluster.surround(member, host_conditions(&mut rng));
                 cluster.start(member);
             }
             45..60 => {
@@ -81,7 +81,7 @@ pub async fn crashes(record: Arc<Record>, mut rng: StdRng, until: Duration) {
                 cluster.resume(member);
             }
         }
-        record.has_befallen(began);
+        record.record_fault(began);
     }
 }
 
@@ -117,14 +117,14 @@ pub async fn cuts(record: Arc<Record>, mut rng: StdRng, until: Duration) {
                 }
             }
             _ => {
-                net.set(weather(&mut rng));
+                net.set(network_conditions(&mut rng));
                 record.is_rough.store(true, SeqCst);
             }
         }
         rest(&mut rng, 50, 4000).await;
         net.heal();
         cluster.note("the network is whole");
-        record.has_befallen(began);
+        record.record_fault(began);
     }
 }
 
@@ -151,13 +151,13 @@ pub async fn aimed(cluster: Arc<Cluster>, fault: Fault, mut rng: StdRng, until: 
                 (0..cluster.places()).for_each(|member| cluster.start(member));
                 rest(&mut rng, 2000, 3000).await;
             }
-            // The leader is paused during an election, and has requests to answer when it continues.
+            // The leader is paused during an election, and has requests to answer when it resumes.
             Fault::UnconfirmedReads | Fault::UnsureRenewals => {
                 cluster.pause(leader);
                 rest(&mut rng, 2000, 4000).await;
                 cluster.resume(leader);
             }
-            // The liveness phase has their faults.
+            // The liveness phase injects the faults for these.
             Fault::NoCheckQuorum | Fault::NoHandoverOnFullDisk | Fault::LateRepliesDropped => {}
         }
     }
@@ -171,10 +171,10 @@ pub async fn changes(record: Arc<Record>, config: Config, mut rng: StdRng, until
         match rng.random_range(0..100) {
             0..40 => {
                 // Only revisions that every witness has received.
-                let revision = record.told_before() - 1 - rng.random_range(0..20);
+                let revision = record.first_undelivered() - 1 - rng.random_range(0..20);
                 if revision > 1 {
                     let at = rng.random_range(0..cluster.places());
-                    let done = record.ask(at, PATIENCE, move |client| async move { client.compact(revision).await }).await;
+                    let done = record.ask(at, TIMEOUT, move |client| async move { client.compact(revision).await }).await;
                     cluster.note(&format!("compacted to {revision}: {}", matches!(done, Some(Ok(_)))));
                     record.count("compactions", usize::from(matches!(done, Some(Ok(_)))));
                 }
@@ -183,8 +183,8 @@ pub async fn changes(record: Arc<Record>, config: Config, mut rng: StdRng, until
                 let Some(leader) = cluster.leader() else { continue };
                 let Some(to) = cluster.id(rng.random_range(0..cluster.places())) else { continue };
                 let began = cluster.now();
-                let moved = tokio::time::timeout(PATIENCE, cluster.move_leader(leader, to)).await;
-                record.has_befallen(began);
+                let moved = tokio::time::timeout(TIMEOUT, cluster.move_leader(leader, to)).await;
+                record.record_fault(began);
                 let has_moved = matches!(moved, Ok(Some(Ok(()))));
                 cluster.note(&format!("the lead moves from {leader} to {to:x}: {has_moved}"));
                 record.count("moves of the lead", usize::from(has_moved && cluster.id(leader) != Some(to)));
@@ -196,7 +196,7 @@ pub async fn changes(record: Arc<Record>, config: Config, mut rng: StdRng, until
                 } else {
                     remove(&record, &mut rng).await;
                 }
-                record.has_befallen(began);
+                record.record_fault(began);
             }
             _ => {}
         }
@@ -205,7 +205,7 @@ pub async fn changes(record: Arc<Record>, config: Config, mut rng: StdRng, until
 
 /// The member list of one member, with ids and indexes.
 pub async fn members(record: &Record, at: usize) -> Vec<(u64, usize, bool)> {
-    let listed = record.ask(at, PATIENCE, |client| async move { client.last_members() }).await.unwrap_or_default();
+    let listed = record.ask(at, TIMEOUT, |client| async move { client.last_members() }).await.unwrap_or_default();
     let place = |urls: &[String]| (0..=record.cluster.places()).find(|place| urls.contains(&Cluster::peer_url(*place)));
     listed.iter().filter_map(|member| Some((member.id, place(&member.peer_urls)?, member.is_learner))).collect()
 }
@@ -216,7 +216,7 @@ async fn add(record: &Arc<Record>, config: &Config, rng: &mut StdRng) {
     if members(record, at).await.len() >= MEMBERS_MAX {
         return;
     }
-    let added = tokio::time::timeout(PATIENCE, cluster.member_add(at, member, learner)).await;
+    let added = tokio::time::timeout(TIMEOUT, cluster.member_add(at, member, learner)).await;
     cluster.note(&format!("member {member} is added at {at}, learner {learner}: {added:?}"));
     let Ok(Some(Ok(id))) = added else { return };
     let others: Vec<usize> = members(record, at).await.into_iter().map(|(_, place, _)| place).filter(|place| *place != member).collect();
@@ -224,7 +224,7 @@ async fn add(record: &Arc<Record>, config: &Config, rng: &mut StdRng) {
         return;
     }
     cluster.joiner(&others, config);
-    cluster.surround(member, surroundings(rng));
+    cluster.surround(member, host_conditions(rng));
     cluster.start(member);
     if !learner {
         return;
@@ -232,7 +232,7 @@ async fn add(record: &Arc<Record>, config: &Config, rng: &mut StdRng) {
     for _ in 0..20 {
         rest(rng, 100, 1000).await;
         let at = rng.random_range(0..cluster.places());
-        let promoted = tokio::time::timeout(PATIENCE, cluster.member_promote(at, id)).await;
+        let promoted = tokio::time::timeout(TIMEOUT, cluster.member_promote(at, id)).await;
         cluster.note(&format!("member {member} is promoted at {at}: {promoted:?}"));
         record.count("promotions", usize::from(matches!(promoted, Ok(Some(Ok(()))))));
         if matches!(promoted, Ok(Some(Ok(()) | Err(Error::Apply(ApplyError::MemberNotLearner | ApplyError::MemberNotFound))))) {
@@ -246,7 +246,7 @@ async fn remove(record: &Arc<Record>, rng: &mut StdRng) {
     let at = rng.random_range(0..cluster.places());
     let listed = members(record, at).await;
     let Some(&(id, place, _)) = listed.choose(rng).filter(|_| listed.len() > 2) else { return };
-    let removed = tokio::time::timeout(PATIENCE, cluster.member_remove(at, id)).await;
+    let removed = tokio::time::timeout(TIMEOUT, cluster.member_remove(at, id)).await;
     cluster.note(&format!("member {place} is removed at {at}: {removed:?}"));
     if matches!(removed, Ok(Some(Ok(())))) {
         lock(&record.removed).insert((place, id));

@@ -9,9 +9,9 @@ use futures_util::future::select_all;
 use quorate::Config;
 use quorate::sim::{Cluster, End, NetworkConditions};
 
-/// Time limit of every wait, in simulated time. Promoted members have more.
-const PATIENCE: Duration = Duration::from_secs(120);
-const ENLIST_LIMIT: Duration = Duration::from_secs(3600);
+/// Timeout of every wait, in simulated time. Promotions get a longer one.
+const TIMEOUT: Duration = Duration::from_secs(120);
+const PROMOTION_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The delay of a message: longer than the immediate work of its sender.
 const DELAY_MS: (u64, u64) = (20, 40);
@@ -40,10 +40,10 @@ enum When {
     Committed,
 }
 
-async fn until(cluster: &Cluster, what: &str, condition: impl AsyncFn() -> bool) {
+async fn until(cluster: &Cluster, description: &str, condition: impl AsyncFn() -> bool) {
     let began = cluster.now();
     while !condition().await {
-        assert!(cluster.now() - began < PATIENCE, "timed out: {what}; {:?}", cluster.lines());
+        assert!(cluster.now() - began < TIMEOUT, "timed out: {description}; {:?}", cluster.lines());
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
@@ -64,13 +64,13 @@ async fn until_voting(cluster: &Cluster, members: &[usize]) {
     for &member in members {
         let settled =
             || cluster.voting(member).is_some_and(|(sets, is_committed)| is_committed && Some(sets) == wanted().map(|ids| vec![ids]));
-        until(cluster, &format!("{members:?} vote, says {member}"), async || settled()).await;
+        until(cluster, &format!("member {member} reports {members:?} as voters"), async || settled()).await;
     }
 }
 
 async fn play(cluster: Arc<Cluster>, change: Change, when: When) {
     cluster.keep_lines();
-    cluster.supervise_promotions(ENLIST_LIMIT);
+    cluster.supervise_promotions(PROMOTION_TIMEOUT);
     cluster.net().set(NetworkConditions { delay_ms: DELAY_MS, ..NetworkConditions::default() });
     let mut config = Config::default();
     config.listen_client_urls.clear();
@@ -111,7 +111,7 @@ async fn play(cluster: Arc<Cluster>, change: Change, when: When) {
     let joint = |member: usize| cluster.voting(member).is_some_and(|(sets, _)| sets.len() == 2);
     let seen = async |is_committed: bool, at: &BTreeSet<usize>| {
         let seen = at.iter().map(|member| cluster.until_joint(*member, is_committed).boxed_local());
-        let waited = tokio::time::timeout(PATIENCE, select_all(seen)).await;
+        let waited = tokio::time::timeout(TIMEOUT, select_all(seen)).await;
         assert!(waited.is_ok(), "{:?}", cluster.lines());
     };
     match when {
@@ -168,7 +168,7 @@ async fn play(cluster: Arc<Cluster>, change: Change, when: When) {
 
 /// The next leader completes the change, however far the first entry had got; no member stays in a joint configuration.
 #[test]
-fn a_change_of_the_servers_outlives_who_leads() {
+fn membership_change_survives_the_leaders_death() {
     for change in [Change::Grow, Change::Replace, Change::ReplaceDead] {
         for when in [When::Appended, When::Sent, When::Committed] {
             for seed in SEEDS {

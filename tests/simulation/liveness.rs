@@ -2,7 +2,7 @@
 //!
 //! Faults are injected anywhere. Then a majority is picked, and only the faults among its members are healed. It keeps conditions that the
 //! default settings tolerate, such as long round trips and slow syncs. Writes, reads and renewals must then succeed at each of its members
-//! within [`RECOVERY`], and go on succeeding.
+//! within [`RECOVERY`], and keep succeeding.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,17 +20,18 @@ use crate::load::{self, Record};
 /// The bound for each round of requests. It allows for two elections with slow syncs over long round trips, and a request that times out.
 const RECOVERY: Duration = Duration::from_secs(30);
 
-/// Rounds of requests. The later ones show that the majority goes on serving.
+/// Rounds of requests. The later ones show that the majority keeps serving.
 const ROUNDS: usize = 3;
 
-/// The limit of one request, after which the client tries again.
+/// Timeout of one request, after which the client retries.
 const REQUEST_LIMIT: Duration = Duration::from_secs(5);
 
-/// Large puts in each round while a disk is full: all rounds together use up the space that its log has reserved.
+/// Large puts in each round while a disk is full: all rounds together use up the space that its log has preallocated.
 const FILLERS: usize = 4;
 const FILLER_BYTES: usize = 48 << 10;
 
-/// The faults outside the majority and the conditions within it, as the seed has them; with an aim, those that reveal this bug.
+/// Runs the liveness phase. The seed picks the faults outside the majority and the conditions within it; with an `aim`, they are chosen to
+/// reveal that bug.
 pub async fn check(record: &Arc<Record>, rng: &mut StdRng, aim: Option<Fault>) {
     let cluster = &record.cluster;
     let Some(majority) = pick_majority(cluster, rng, aim) else { return };
@@ -57,10 +58,10 @@ pub async fn check(record: &Arc<Record>, rng: &mut StdRng, aim: Option<Fault>) {
         record.count("liveness rounds", 1);
         record.count("liveness rounds of more than 10 s", usize::from(cluster.now() - started > Duration::from_secs(10)));
     }
-    record.has_befallen(began);
+    record.record_fault(began);
 }
 
-/// Every set of voters that the log of one of these members has.
+/// Every voter set in the logs of these members.
 fn voter_sets(cluster: &Cluster, members: impl IntoIterator<Item = usize>) -> BTreeSet<BTreeSet<u64>> {
     members.into_iter().filter_map(|member| cluster.voting(member)).flat_map(|(sets, _)| sets).collect()
 }
@@ -152,7 +153,7 @@ fn heal_majority(cluster: &Arc<Cluster>, majority: &BTreeSet<usize>, rng: &mut S
         None => (*[0, 0, 10, 50, 150].choose(rng).expect("not empty"), *[0, 0, 0, 100, 400].choose(rng).expect("not empty")),
     };
     let bytes_per_ms = *[500, 100_000].choose(rng).expect("not empty");
-    // A name that was never resolved cannot be dialed: that of a member that has joined, or any at a member that starts now.
+    // A name that was never resolved cannot be dialed: the name of a member that has joined, or any name at a member that starts now.
     let has_resolved = voter_sets(cluster, 0..cluster.places()).iter().all(|set| set.len() == cluster.places())
         && majority.iter().all(|member| cluster.voting(*member).is_some());
     let (lookups_fail, lookup_ms) = (has_resolved && rng.random_ratio(1, 4), *[0, 0, 500].choose(rng).expect("not empty"));
@@ -201,7 +202,7 @@ async fn make_requests(record: &Record, member: usize, fills: bool) {
     while record.send(client, member, Request::get(&key), REQUEST_LIMIT).await.answer().is_none() {
         sleep(load::REST_AFTER_ERROR).await;
     }
-    // It has no key and outlives the run, so the checks of leases do not concern it.
+    // The lease has no key and outlives the run, so the lease checks ignore it.
     let renews = |client: quorate::Client| async move { client.lease_keep_alive(client.lease_grant(0, 3600).await?.id).await };
     while !matches!(record.ask(member, REQUEST_LIMIT, renews).await, Some(Ok(ttl)) if ttl > 0) {
         sleep(load::REST_AFTER_ERROR).await;
@@ -218,7 +219,8 @@ fn is_excused(record: &Record, majority: &BTreeSet<usize>, served: &BTreeSet<usi
         record.count("liveness rounds excused by a membership change", 1);
         return true;
     }
-    // From four members on, two majorities may be healthy while no member reaches both. Without streams, members do not know who reaches whom.
+    // With four or more members, two majorities may be healthy while no member reaches both. Without streams, members do not know each
+    // other's connectivity.
     let may_differ = sets.iter().any(|set| set.len() > 3) || (0..cluster.places()).any(|member| cluster.net().host(member).is_unary_only);
     let has_other_served = may_differ && is_quorum(cluster, served, &sets);
     record.count("liveness rounds served by another majority", usize::from(has_other_served));

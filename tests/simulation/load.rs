@@ -17,25 +17,25 @@ use crate::checkers::history::{Answer, Change, Item, Op, Outcome, Request};
 use crate::checkers::watch::{Event, Scope, Told, next_revision};
 use crate::requests::{SCOPES, answer_of, answer_of_read, choose, delete, put, read, revision, txn, watch};
 
-/// Time limits of a client's requests: sometimes longer than a member's own, and often too short.
-const PATIENCE: Duration = Duration::from_secs(9);
-const IMPATIENCE: Duration = Duration::from_millis(300);
+/// Timeouts of a client's requests: one longer than a member's own, and one that is often too short.
+const LONG_TIMEOUT: Duration = Duration::from_secs(9);
+const SHORT_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// A client's pauses: the longest one after a response, and the one after an error.
 const REST_MS: u64 = 120;
 pub const REST_AFTER_ERROR: Duration = Duration::from_millis(50);
 
 /// The number of witnesses, and how many of them watch all keys.
-pub const WITNESSES: usize = ALL_SEEING + SCOPES.len();
-pub const ALL_SEEING: usize = 3;
+pub const WITNESSES: usize = FULL_WITNESSES + SCOPES.len();
+pub const FULL_WITNESSES: usize = 3;
 
 /// The scope of a witness.
 pub fn scope(witness: usize) -> Scope {
-    witness.checked_sub(ALL_SEEING).map_or(Scope::All, |at| SCOPES[at])
+    witness.checked_sub(FULL_WITNESSES).map_or(Scope::All, |at| SCOPES[at])
 }
 
 /// How long a witness waits for events before it requests a progress notification, and how often it does so before it changes to another member.
-const ASK_INTERVAL: Duration = Duration::from_millis(200);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 const SILENCES_MAX: u32 = 10;
 
 /// The prefix of the keys that are attached to leases.
@@ -67,7 +67,7 @@ pub struct Record {
     deleted: Mutex<BTreeMap<String, Duration>>,
     pub leases: Mutex<BTreeMap<i64, Leased>>,
     /// The intervals during which the cluster suffered a fault.
-    befallen: Mutex<Vec<(Duration, Duration)>>,
+    fault_intervals: Mutex<Vec<(Duration, Duration)>>,
     /// Whether the network is, or was at some time, not calm.
     pub is_rough: AtomicBool,
     /// Members that were definitely removed, by index and id.
@@ -77,7 +77,7 @@ pub struct Record {
     wrong: Mutex<Vec<String>>,
     values: AtomicU64,
     clients: AtomicU64,
-    /// Tells the clients to stop.
+    /// Signals the clients to stop.
     pub stop: AtomicBool,
 }
 
@@ -93,7 +93,7 @@ impl Record {
             told: Default::default(),
             deleted: Mutex::default(),
             leases: Mutex::default(),
-            befallen: Mutex::default(),
+            fault_intervals: Mutex::default(),
             is_rough: AtomicBool::new(false),
             removed: Mutex::default(),
             errors: Mutex::default(),
@@ -130,8 +130,8 @@ impl Record {
     }
 
     /// Counts an event, which proves that the simulation covers it.
-    pub fn count(&self, what: &'static str, times: usize) {
-        *lock(&self.counts).entry(what).or_default() += times as u64;
+    pub fn count(&self, event: &'static str, times: usize) {
+        *lock(&self.counts).entry(event).or_default() += times as u64;
     }
 
     pub fn counts(&self) -> BTreeMap<&'static str, u64> {
@@ -142,21 +142,21 @@ impl Record {
         lock(&self.wrong).clone()
     }
 
-    pub fn blame(&self, what: String) {
-        self.cluster.note(&what);
-        lock(&self.wrong).push(what);
+    pub fn blame(&self, violation: String) {
+        self.cluster.note(&violation);
+        lock(&self.wrong).push(violation);
     }
 
     /// Records a fault that lasted from `from` until now.
-    pub fn has_befallen(&self, from: Duration) {
-        lock(&self.befallen).push((from, self.cluster.now()));
+    pub fn record_fault(&self, from: Duration) {
+        lock(&self.fault_intervals).push((from, self.cluster.now()));
     }
 
-    /// All intervals with faults, by their beginning.
-    pub fn befallen(&self) -> Vec<(Duration, Duration)> {
-        let mut befallen = lock(&self.befallen).clone();
-        befallen.sort_unstable();
-        befallen
+    /// All intervals with faults, sorted by start.
+    pub fn fault_intervals(&self) -> Vec<(Duration, Duration)> {
+        let mut fault_intervals = lock(&self.fault_intervals).clone();
+        fault_intervals.sort_unstable();
+        fault_intervals
     }
 
     fn now(&self) -> u64 {
@@ -164,12 +164,12 @@ impl Record {
     }
 
     /// The first revision that some witness has not received.
-    pub fn told_before(&self) -> i64 {
+    pub fn first_undelivered(&self) -> i64 {
         (0..WITNESSES).map(|witness| next_revision(&lock(&self.told[witness]), 2)).min().unwrap_or(2)
     }
 
     /// Records a step of a witness's history.
-    fn tell(&self, witness: usize, one: Told) {
+    fn record_step(&self, witness: usize, one: Told) {
         if let Told::Events(_, events) = &one {
             for gone in events.iter().map(|event| &event.change).filter(|change| change.value.is_none() && change.key.starts_with(LEASED)) {
                 lock(&self.deleted).entry(gone.key.clone()).or_insert(self.cluster.now());
@@ -207,7 +207,7 @@ impl Record {
                     self.blame(format!("a revision that had been seen is said to be still to come: {request:?}"));
                 }
                 *lock(&self.errors).entry(err.to_string()).or_default() += 1;
-                if leaves_open(&err) { Outcome::Unknown } else { Outcome::Refused }
+                if is_outcome_unknown(&err) { Outcome::Unknown } else { Outcome::Refused }
             }
             None => Outcome::Unknown,
         };
@@ -226,14 +226,14 @@ impl Record {
                 let answer = Answer { revision: revision(answer.header), applied: true, ..Answer::default() };
                 Outcome::Answered { at: self.now(), answer }
             }
-            Some(Err(err)) if !leaves_open(&err) => Outcome::Refused,
+            Some(Err(err)) if !is_outcome_unknown(&err) => Outcome::Refused,
             _ => Outcome::Unknown,
         }
     }
 }
 
 /// Whether the outcome of a write is unknown after this error.
-pub fn leaves_open(err: &Error) -> bool {
+pub fn is_outcome_unknown(err: &Error) -> bool {
     matches!(err, Error::Timeout | Error::Stopped | Error::Failed(_) | Error::Apply(ApplyError::TimeoutLeaderFail | ApplyError::Stopped))
 }
 
@@ -288,7 +288,7 @@ pub async fn work(record: Arc<Record>, mut rng: StdRng) {
             member = rng.random_range(0..record.cluster.places());
         }
         let request = choose(&mut rng, &known, || record.value());
-        let limit = if rng.random_ratio(1, 6) { IMPATIENCE } else { PATIENCE };
+        let limit = if rng.random_ratio(1, 6) { SHORT_TIMEOUT } else { LONG_TIMEOUT };
         let op = record.send(number, member, request, limit).await;
         let rest = match op.answer() {
             Some((_, answer)) => {
@@ -309,7 +309,7 @@ pub async fn impatient(record: Arc<Record>, mut rng: StdRng) {
     while !record.stop.load(SeqCst) {
         let member = rng.random_range(0..record.cluster.places());
         let request = choose(&mut rng, &BTreeMap::new(), || record.value());
-        record.send(number, member, request, IMPATIENCE).await;
+        record.send(number, member, request, SHORT_TIMEOUT).await;
         tokio::time::sleep(Duration::from_millis(rng.random_range(1..50))).await;
     }
 }
@@ -324,7 +324,7 @@ pub async fn renewals(record: Arc<Record>, mut rng: StdRng) {
             continue;
         }
         let until = record.cluster.now() + Duration::from_millis(rng.random_range(1000..4000));
-        while record.cluster.now() < until && renew(&record, id, pick(&mut rng), IMPATIENCE).await {
+        while record.cluster.now() < until && renew(&record, id, pick(&mut rng), SHORT_TIMEOUT).await {
             tokio::time::sleep(Duration::from_millis(rng.random_range(1..200))).await;
         }
     }
@@ -336,16 +336,16 @@ pub async fn bulk(record: Arc<Record>, mut rng: StdRng, rest_ms: u64) {
     while !record.stop.load(SeqCst) {
         let member = rng.random_range(0..record.cluster.places());
         let key = format!("bulk-{}", rng.random_range(0..20));
-        put_padded(&record, number, member, &key, rng.random_range(0..3000), PATIENCE).await;
+        put_padded(&record, number, member, &key, rng.random_range(0..3000), LONG_TIMEOUT).await;
         tokio::time::sleep(Duration::from_millis(rng.random_range(0..=rest_ms))).await;
     }
 }
 
-/// Puts a new value, followed by so many bytes. Returns whether the put was acknowledged.
+/// Puts a new value, followed by `padding` bytes. Returns whether the put was acknowledged.
 pub async fn put_padded(record: &Record, client: usize, member: usize, key: &str, padding: usize, limit: Duration) -> bool {
     let (value, start, call) = (record.value(), record.cluster.starts(member) as u32, record.now());
     let put = PutRequest { key: key.to_owned().into(), value: format!("{value} {}", "x".repeat(padding)).into(), ..Default::default() };
-    // Recorded first, since the caller may give up before the answer.
+    // Recorded first, because the caller may cancel before the response arrives.
     let at = {
         let mut ops = lock(&record.ops);
         ops.push(Op { client, member, start, call, request: Request::put(key, value), outcome: Outcome::Unknown });
@@ -369,7 +369,7 @@ pub async fn lease(record: Arc<Record>, mut rng: StdRng) {
         }
         for _ in 0..rng.random_range(0..8) {
             tokio::time::sleep(Duration::from_millis(rng.random_range(100..ttl as u64 * 700))).await;
-            if !renew(&record, id, pick(&mut rng), PATIENCE).await {
+            if !renew(&record, id, pick(&mut rng), LONG_TIMEOUT).await {
                 break;
             }
         }
@@ -377,7 +377,7 @@ pub async fn lease(record: Arc<Record>, mut rng: StdRng) {
             if let Some(lease) = lock(&record.leases).get_mut(&id) {
                 lease.revoked = true;
             }
-            let _ = record.ask(pick(&mut rng), PATIENCE, move |client| async move { client.lease_revoke(id).await }).await;
+            let _ = record.ask(pick(&mut rng), LONG_TIMEOUT, move |client| async move { client.lease_revoke(id).await }).await;
         }
     }
 }
@@ -385,7 +385,7 @@ pub async fn lease(record: Arc<Record>, mut rng: StdRng) {
 /// Grants a lease at one member, and puts its key at another. False if the grant was not acknowledged.
 async fn grant(record: &Record, id: i64, ttl: i64, at: usize, member: usize) -> bool {
     let called = record.cluster.now();
-    let granted = record.ask(at, PATIENCE, move |client| async move { client.lease_grant(id, ttl).await }).await;
+    let granted = record.ask(at, LONG_TIMEOUT, move |client| async move { client.lease_grant(id, ttl).await }).await;
     record.cluster.note(&format!("lease {id}, ttl {ttl}: granted {}", matches!(granted, Some(Ok(_)))));
     let Some(Ok(granted)) = granted else { return false };
     let key = format!("{LEASED}{id}");
@@ -397,7 +397,7 @@ async fn grant(record: &Record, id: i64, ttl: i64, at: usize, member: usize) -> 
     let value = record.value();
     let (request, start, call) = (Request::put(&key, value), record.cluster.starts(member) as u32, record.now());
     let put = put(&key, value, id);
-    let answer = record.ask(member, PATIENCE, move |client| async move { client.put_with(put).await }).await;
+    let answer = record.ask(member, LONG_TIMEOUT, move |client| async move { client.put_with(put).await }).await;
     let outcome = record.outcome_of_put(answer);
     lock(&record.ops).push(Op { client: record.client(), member, start, call, request, outcome });
     true
@@ -427,7 +427,7 @@ async fn renew(record: &Record, id: i64, member: usize, limit: Duration) -> bool
         _ => {
             // The request may still be in transit.
             if let Some(lease) = lock(&record.leases).get_mut(&id) {
-                lease.touched = lease.touched.max(record.cluster.now() + PATIENCE);
+                lease.touched = lease.touched.max(record.cluster.now() + LONG_TIMEOUT);
             }
             true
         }
@@ -447,13 +447,13 @@ pub fn early(lease: &Leased) -> Duration {
 pub async fn witness(record: Arc<Record>, witness: usize, mut rng: StdRng) {
     let mut next = 2;
     loop {
-        let member = if rng.random_ratio(2, 3) { witness % ALL_SEEING } else { rng.random_range(0..record.cluster.places()) };
+        let member = if rng.random_ratio(2, 3) { witness % FULL_WITNESSES } else { rng.random_range(0..record.cluster.places()) };
         let request = watch(scope(witness), next);
-        let (tell, mut told) = tokio::sync::mpsc::channel::<Told>(16);
+        let (sender, mut told) = tokio::sync::mpsc::channel::<Told>(16);
         let watching = record.cluster.at(member, move |client| async move {
             let mut watcher = client.watch(request)?;
             loop {
-                let message = match tokio::time::timeout(ASK_INTERVAL, watcher.next()).await {
+                let message = match tokio::time::timeout(PROGRESS_INTERVAL, watcher.next()).await {
                     Ok(message) => message?,
                     Err(_) => {
                         watcher.request_progress();
@@ -479,7 +479,7 @@ pub async fn witness(record: Arc<Record>, witness: usize, mut rng: StdRng) {
                     Some(other) => return Err(Error::Failed(format!("a witness cannot judge {other:?}"))),
                     None => return Ok(()),
                 };
-                if tell.send(one).await.is_err() {
+                if sender.send(one).await.is_err() {
                     return Ok(());
                 }
             }
@@ -495,23 +495,23 @@ pub async fn witness(record: Arc<Record>, witness: usize, mut rng: StdRng) {
                     silences = 0;
                     next = next_revision(std::slice::from_ref(&one), next);
                     record.cluster.note(&format!("witness {witness} at member {member}: {one:?}"));
-                    record.tell(witness, one);
+                    record.record_step(witness, one);
                     if rng.random_ratio(1, 400) {
                         break;
                     }
                 }
                 ended = &mut watching => {
-                    if let Some(Err(Error::Failed(what))) = ended {
-                        record.blame(format!("witness {witness} at member {member}, revision {next}: {what}"));
+                    if let Some(Err(Error::Failed(reason))) = ended {
+                        record.blame(format!("witness {witness} at member {member}, revision {next}: {reason}"));
                     }
                     // Events that arrived before the end of the stream count.
                     while let Ok(one) = told.try_recv() {
                         next = next_revision(std::slice::from_ref(&one), next);
-                        record.tell(witness, one);
+                        record.record_step(witness, one);
                     }
                     break;
                 }
-                () = tokio::time::sleep(ASK_INTERVAL * 2) => {
+                () = tokio::time::sleep(PROGRESS_INTERVAL * 2) => {
                     silences += 1;
                     if silences > SILENCES_MAX {
                         break;

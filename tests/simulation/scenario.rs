@@ -1,4 +1,4 @@
-//! One run: a cluster is bootstrapped, works while it suffers faults, has to serve with lasting ones, is healed, continues, and is checked.
+//! One run: a cluster is bootstrapped, serves under faults, must serve despite lasting faults, is healed, continues, and is checked.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use rand::rngs::StdRng;
 
 use crate::checkers::history::Request;
 use crate::load::{self, Record, WITNESSES};
-use crate::{faults, judge, liveness};
+use crate::{faults, liveness, verify};
 
 /// The range of the phase with load and faults, in milliseconds.
 const WORK_MS: std::ops::Range<u64> = 4_000..14_000;
@@ -47,17 +47,17 @@ pub async fn play(cluster: Arc<Cluster>, seed: u64, aim: Option<Fault>, keep_lin
     cluster.found(founders, &config);
     let is_calm = rng.random_ratio(1, 4) || aim.is_some();
     for member in 0..founders {
-        let mut surroundings = faults::surroundings(rng);
+        let mut conditions = faults::host_conditions(rng);
         if aim == Some(Fault::EarlyAcknowledgement) {
-            surroundings.sync_ms = (50, 200);
+            conditions.sync_ms = (50, 200);
         }
-        cluster.surround(member, surroundings);
+        cluster.surround(member, conditions);
     }
     if aim.is_none() && rng.random_ratio(1, 8) {
         cluster.net().set_host(rng.random_range(0..founders), HostNetwork { is_unary_only: true, ..HostNetwork::default() });
     }
     if !is_calm {
-        cluster.net().set(faults::weather(rng));
+        cluster.net().set(faults::network_conditions(rng));
     }
     for member in 0..founders {
         cluster.start(member);
@@ -114,14 +114,14 @@ pub async fn play(cluster: Arc<Cluster>, seed: u64, aim: Option<Fault>, keep_lin
     heal(&cluster);
     let mut wrong = Vec::new();
     // Clients continue while the cluster recovers.
-    let expected = judge::progress(&record, &mut wrong).await;
+    let expected = verify::progress(&record, &mut wrong).await;
     record.stop.store(true, SeqCst);
     for client in clients {
         if let Err(err) = client.await {
             record.blame(format!("a client has ended: {err}"));
         }
     }
-    judge::gather(&record, &expected, &mut wrong).await;
+    verify::gather(&record, &expected, &mut wrong).await;
     wrong.extend(cluster.wrong());
     wrong.extend(record.wrong());
     let mut counts: BTreeMap<String, u64> =
@@ -134,7 +134,7 @@ pub async fn play(cluster: Arc<Cluster>, seed: u64, aim: Option<Fault>, keep_lin
     counts.insert("seconds of simulated time".into(), cluster.now().as_secs());
     counts.insert("members removed".into(), load::lock(&record.removed).len() as u64);
     counts.insert("members joined".into(), (founders..cluster.places()).filter(|member| cluster.id(*member).is_some()).count() as u64);
-    counts.extend(record.counts().into_iter().map(|(what, times)| (what.to_owned(), times)));
+    counts.extend(record.counts().into_iter().map(|(event, times)| (event.to_owned(), times)));
     counts.extend(record.errors().into_iter().map(|(text, times)| (format!("times: {text}"), times)));
     Report { wrong, trace: cluster.trace(), lines: cluster.lines(), counts }
 }

@@ -1,6 +1,6 @@
 //! The conditions that must hold at the end of a run.
 //!
-//! | promise | check |
+//! | guarantee | check |
 //! |---|---|
 //! | liveness | `liveness.rs`: a healthy majority serves while the faults of the other members last |
 //! | progress | each member accepts a write within [`RECOVERY`] after all faults are healed; a removed one has stopped |
@@ -8,7 +8,7 @@
 //! | watches | `checkers/watch.rs`: each witness received every matching event, once, in order, although it moved from member to member |
 //! | equal state at equal revision | HashKV of each member, and there is no alarm |
 //! | leases never early | no lease expires, and its key is not deleted, before the TTL has passed since the newest acknowledged renewal was sent |
-//! | leases not late | in a calm network, none ends later than TTL and election timeout after its last renewal, or after the last fault; all keys of leases are deleted, TTL and election timeout after the cluster accepts writes again and renewals have ended |
+//! | leases not late | in a calm network, none expires later than TTL and election timeout after its last renewal, or after the last fault; all keys of leases are deleted, TTL and election timeout after the cluster accepts writes again and renewals have ended |
 //! | one leader per term | observed in the network, from the senders of entries and heartbeats |
 
 use std::collections::BTreeMap;
@@ -21,14 +21,14 @@ use crate::checkers::history::{Op, Request};
 use crate::checkers::log::{Hash, Log, check_hashes};
 use crate::checkers::watch::{self, Told, next_revision};
 use crate::checkers::{kv, log};
-use crate::load::{ALL_SEEING, LEASED, Record, WITNESSES, early, lock, scope};
+use crate::load::{FULL_WITNESSES, LEASED, Record, WITNESSES, early, lock, scope};
 use crate::{faults, scenario};
 
 /// Time after the end of the faults until each member accepts writes again: two elections, a snapshot, and a request timeout.
 const RECOVERY: Duration = Duration::from_secs(40);
 
 /// Time limit of a healthy member's response.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The longest TTL, an election timeout, and two seconds for messages in transit.
 const LEASES_GONE: Duration = Duration::from_secs(5 + LATE.as_secs());
@@ -40,7 +40,7 @@ const LATE: Duration = Duration::from_secs(1 + 2);
 const NEW_LEADER: Duration = Duration::from_secs(4);
 
 /// Time limit for the witnesses to receive the last events.
-const TOLD_LIMIT: Duration = Duration::from_secs(20);
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Waits until each member makes progress. Returns the members of the cluster, voters first.
 pub async fn progress(record: &Record, wrong: &mut Vec<String>) -> Vec<usize> {
@@ -60,7 +60,7 @@ pub async fn progress(record: &Record, wrong: &mut Vec<String>) -> Vec<usize> {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     if members.is_empty() {
-        wrong.push(format!("no member has answered a read within {RECOVERY:?} after everything was made whole"));
+        wrong.push(format!("no member has answered a read within {RECOVERY:?} after all faults were healed"));
         return Vec::new();
     }
     let mut expected = Vec::new();
@@ -71,12 +71,12 @@ pub async fn progress(record: &Record, wrong: &mut Vec<String>) -> Vec<usize> {
         if cluster.id(place) != Some(id) {
             continue;
         }
-        let is_member = if learner { Some(true) } else { takes_writes(record, place, id, until).await };
+        let is_member = if learner { Some(true) } else { accepts_writes(record, place, id, until).await };
         match is_member {
             Some(true) => expected.push(place),
             Some(false) => {
                 expected.push(place);
-                wrong.push(format!("member {place} takes no write within {RECOVERY:?} after everything was made whole"));
+                wrong.push(format!("member {place} accepts no write within {RECOVERY:?} after all faults were healed"));
             }
             // The outcome of its removal was unknown, and the removal had succeeded.
             None => {}
@@ -92,17 +92,17 @@ pub async fn progress(record: &Record, wrong: &mut Vec<String>) -> Vec<usize> {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         if cluster.is_running(place) {
-            wrong.push(format!("member {place} was removed, and goes on"));
+            wrong.push(format!("member {place} was removed, but is still running"));
         }
     }
     expected
 }
 
 /// Whether a member accepts a write before `until`; None if it has stopped, and the others confirm its removal.
-async fn takes_writes(record: &Record, place: usize, id: u64, until: Duration) -> Option<bool> {
+async fn accepts_writes(record: &Record, place: usize, id: u64, until: Duration) -> Option<bool> {
     let cluster = &record.cluster;
     while cluster.now() < until {
-        if scenario::write_at(record, place, until.min(cluster.now() + PATIENCE)).await {
+        if scenario::write_at(record, place, until.min(cluster.now() + TIMEOUT)).await {
             return Some(true);
         }
         if is_removed(record, place, id).await {
@@ -126,8 +126,8 @@ async fn is_removed(record: &Record, place: usize, id: u64) -> bool {
     false
 }
 
-/// Reads the final data, and checks everything. A removal whose outcome was unknown may take effect as late as this: then all of it is
-/// done again with the members that are left.
+/// Reads the final data, and checks everything. A removal with an unknown outcome may take effect even now: then the check is repeated with
+/// the remaining members.
 pub async fn gather(record: &Record, expected: &[usize], wrong: &mut Vec<String>) {
     let ids: Vec<_> = expected.iter().map(|&place| (place, record.cluster.id(place))).collect();
     let mut found = Vec::new();
@@ -141,7 +141,7 @@ pub async fn gather(record: &Record, expected: &[usize], wrong: &mut Vec<String>
             }
         }
         if left != expected {
-            // Only answers that were missing are excused, and are asked for again. Wrong ones count, also those of the removed member.
+            // Only missing responses are excused and requested again. Incorrect ones count, including those of the removed member.
             found.retain(|finding| !finding.starts_with("no "));
             gather_from(record, &left, &mut found).await;
         }
@@ -152,14 +152,14 @@ pub async fn gather(record: &Record, expected: &[usize], wrong: &mut Vec<String>
 async fn gather_from(record: &Record, expected: &[usize], wrong: &mut Vec<String>) {
     let cluster = &record.cluster;
     let Some(&first) = expected.first() else {
-        wrong.push("no member is left that could be judged".into());
+        wrong.push("no member is left to check".into());
         return;
     };
     let began = cluster.now();
     // The keys of leases that are not renewed any more.
     loop {
         let range = RangeRequest { key: LEASED.into(), range_end: "leased.".into(), ..RangeRequest::default() };
-        let left = record.ask(first, PATIENCE, move |client| async move { client.range(range).await }).await;
+        let left = record.ask(first, TIMEOUT, move |client| async move { client.range(range).await }).await;
         match left {
             Some(Ok(left)) if left.kvs.is_empty() => break,
             Some(Ok(left)) if cluster.now() > began + LEASES_GONE => {
@@ -174,7 +174,7 @@ async fn gather_from(record: &Record, expected: &[usize], wrong: &mut Vec<String
         }
     }
     let number = record.client();
-    let read = record.send(number, first, Request::get("a"), PATIENCE).await;
+    let read = record.send(number, first, Request::get("a"), TIMEOUT).await;
     let Some(end) = read.answer().map(|(_, answer)| answer.revision) else {
         wrong.push(format!("no read at the end: {read:?}"));
         return;
@@ -182,9 +182,9 @@ async fn gather_from(record: &Record, expected: &[usize], wrong: &mut Vec<String
     let began = cluster.now();
     for witness in 0..WITNESSES {
         while next_revision(&record.told(witness), 2) <= end {
-            if cluster.now() > began + TOLD_LIMIT {
+            if cluster.now() > began + DELIVERY_TIMEOUT {
                 let next = next_revision(&record.told(witness), 2);
-                wrong.push(format!("witness {witness} is not told of revision {next}, the store is at {end}"));
+                wrong.push(format!("witness {witness} did not receive revision {next}; the store is at {end}"));
                 break;
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -192,11 +192,11 @@ async fn gather_from(record: &Record, expected: &[usize], wrong: &mut Vec<String
     }
     let began = cluster.now();
     loop {
-        // One look at the clock, so that the last round reports every member that has not responded.
-        let is_last = cluster.now() > began + TOLD_LIMIT;
+        // Read the clock once, so that the last round reports every member that has not responded.
+        let is_last = cluster.now() > began + DELIVERY_TIMEOUT;
         let mut hashes = Vec::new();
         for &member in expected {
-            let hash = record.ask(member, PATIENCE, move |client| async move { client.hash_kv(end).await }).await;
+            let hash = record.ask(member, TIMEOUT, move |client| async move { client.hash_kv(end).await }).await;
             match hash {
                 Some(Ok(hash)) => {
                     hashes.push((member, Hash { revision: hash.hash_revision, compacted: hash.compact_revision, hash: hash.hash }))
@@ -209,7 +209,7 @@ async fn gather_from(record: &Record, expected: &[usize], wrong: &mut Vec<String
         let equal = hashes.windows(2).all(|pair| pair[0].1.compacted == pair[1].1.compacted);
         if (equal && hashes.len() == expected.len()) || is_last {
             if !equal {
-                wrong.push(format!("members are not compacted alike: {hashes:?}"));
+                wrong.push(format!("members have different compaction revisions: {hashes:?}"));
             }
             wrong.extend(check_hashes(&hashes));
             break;
@@ -217,7 +217,7 @@ async fn gather_from(record: &Record, expected: &[usize], wrong: &mut Vec<String
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     for &member in expected {
-        match record.ask(member, PATIENCE, |client| async move { client.last_alarms() }).await {
+        match record.ask(member, TIMEOUT, |client| async move { client.last_alarms() }).await {
             None => wrong.push(format!("no list of alarms from member {member}")),
             Some(alarms) if !alarms.is_empty() => wrong.push(format!("the alarms of member {member} are {alarms:?}")),
             Some(_) => {}
@@ -225,7 +225,7 @@ async fn gather_from(record: &Record, expected: &[usize], wrong: &mut Vec<String
     }
     let mut log = Log { base: 1, start: BTreeMap::new(), revisions: BTreeMap::new(), end };
     let told: Vec<Vec<Told>> = (0..WITNESSES).map(|witness| upto(record.told(witness), end)).collect();
-    for one in told.iter().take(ALL_SEEING).flatten() {
+    for one in told.iter().take(FULL_WITNESSES).flatten() {
         let Told::Events(_, events) = one else { continue };
         for group in events.chunk_by(|a, b| a.revision == b.revision) {
             log.revisions.entry(group[0].revision).or_insert_with(|| group.iter().map(|event| event.change.clone()).collect());
@@ -238,7 +238,7 @@ async fn gather_from(record: &Record, expected: &[usize], wrong: &mut Vec<String
     record.count("writes without an answer that took effect", late.count());
     let held = |op: &&Op| op.request.guard.is_some() && op.answer().is_some_and(|(_, answer)| answer.applied);
     record.count("guards that held", ops.iter().filter(held).count());
-    let reads = |what: fn(&Request) -> bool| ops.iter().filter(|op| op.answer().is_some() && what(&op.request)).count();
+    let reads = |wanted: fn(&Request) -> bool| ops.iter().filter(|op| op.answer().is_some() && wanted(&op.request)).count();
     record.count("spans read", reads(|request| request.span.is_some()));
     record.count("earlier revisions read", reads(|request| request.at > 0));
     record.count("bookmarks", told.iter().flatten().filter(|one| matches!(one, Told::Progress(_))).count());
@@ -248,7 +248,7 @@ async fn gather_from(record: &Record, expected: &[usize], wrong: &mut Vec<String
         let found = watch::check(told, &log, log.base + 1, scope(witness));
         wrong.extend(found.into_iter().map(|found| format!("witness {witness}: {found}")));
     }
-    judge_leases(record, wrong);
+    check_leases(record, wrong);
 }
 
 /// The part of a witness's history up to revision `end`.
@@ -265,14 +265,14 @@ fn upto(told: Vec<Told>, end: i64) -> Vec<Told> {
 }
 
 /// No key of a lease was deleted before its lease had expired, nor, without faults, long after.
-fn judge_leases(record: &Record, wrong: &mut Vec<String>) {
+fn check_leases(record: &Record, wrong: &mut Vec<String>) {
     let deleted = record.deleted();
-    let befallen = record.befallen();
+    let fault_intervals = record.fault_intervals();
     let mut ended = 0;
     for lease in lock(&record.leases).values() {
         let Some(at) = deleted.get(&lease.key) else { continue };
         if *at < early(lease) {
-            wrong.push(format!("a witness was told at {at:?} that the key of a lease was deleted: {lease:?}"));
+            wrong.push(format!("a witness received the deletion of a lease's key too early, at {at:?}: {lease:?}"));
         }
         if lease.revoked || record.is_rough.load(SeqCst) {
             continue;
@@ -280,14 +280,14 @@ fn judge_leases(record: &Record, wrong: &mut Vec<String>) {
         // A new leader may grant the TTL once more.
         let most = Duration::from_secs(lease.ttl as u64) + LATE;
         let mut from = lease.touched;
-        for (began, ended) in &befallen {
+        for (began, ended) in &fault_intervals {
             if *began <= from + most {
                 from = from.max(*ended + NEW_LEADER);
             }
         }
         ended += 1;
         if *at > from + most {
-            wrong.push(format!("it was at {at:?} that the key of a lease was deleted, which ought to be by {:?}: {lease:?}", from + most));
+            wrong.push(format!("the key of a lease was deleted at {at:?}, but was due by {:?}: {lease:?}", from + most));
         }
     }
     record.count("leases whose end was timed", ended);
