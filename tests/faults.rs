@@ -16,11 +16,11 @@
 //! ```text
 //! cargo test --test faults                                             # 3 rounds, 10 with CI=true
 //! QUORATE_FAULT_ROUNDS=200 cargo test --test faults -- --nocapture
-//! QUORATE_FAULT_SEED=17 cargo test --test faults whatever -- --nocapture
+//! QUORATE_FAULT_SEED=17 cargo test --test faults linearizable -- --nocapture
 //! cargo test --test faults all_are -- --nocapture                      # rolling restart and replacement, with figures
-//! QUORATE_FAULT_THREADS=8 cargo test --test faults                     # all members with so many threads, instead of 1, 2 and 8
+//! QUORATE_FAULT_THREADS=8 cargo test --test faults                     # all members with 8 threads, instead of 1, 2 and 8
 //! QUORATE_SOAK_MINUTES=60 cargo soak
-//! QUORATE_SUBJECT=etcd QUORATE_REFERENCE_DIR=/opt/etcd cargo test --test faults     # tries the test itself on etcd
+//! QUORATE_SUBJECT=etcd QUORATE_REFERENCE_DIR=/opt/etcd cargo test --test faults     # validates the test against etcd
 //! ```
 #![cfg(feature = "cli")]
 
@@ -67,8 +67,8 @@ use links::MEMBERS;
 use load::{Load, Record, WITNESSES};
 use order::Order;
 
-/// Time limit of every wait, however busy the machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Timeout of every wait; generous enough for a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The largest number of faults in one round, one after the other.
 const FAULTS_MAX: u32 = 3;
@@ -76,7 +76,7 @@ const FAULTS_MAX: u32 = 3;
 /// The number of lease holders.
 const HOLDERS: usize = 3;
 
-/// The shortest soak whose latency is judged. In a shorter one it shows what else the machine does.
+/// The shortest soak in which latency is checked. In shorter ones it mostly reflects other load on the machine.
 const LATENCY_TREND_MIN: Duration = Duration::from_secs(30 * 60);
 
 fn setting(name: &str) -> Option<u64> {
@@ -94,8 +94,8 @@ enum Plan {
     KillBusy,
     CutOffPastTheLog,
     PauseLeader,
-    LeadersDiskStandsStill,
-    /// Everyday work for this long.
+    LeaderDiskStall,
+    /// Routine operation for this long.
     Soak(Duration),
 }
 
@@ -137,11 +137,11 @@ fn test(plan: Plan, name: &str, rounds: u64) {
             let mut wrong = run.round(plan, &mut rng, &mut seen).await.err().into_iter().collect::<Vec<_>>();
             wrong.append(&mut seen.wrong);
             if !wrong.is_empty() {
-                let left = run.leave(seed, round, &wrong, &seen);
+                let left = run.save_records(seed, round, &wrong, &seen);
                 let shown: String = wrong.iter().take(5).map(|wrong| format!("  {wrong}\n")).collect();
                 panic!(
-                    "round {round}: {} things are wrong, first of them\n{shown}everything is in {}\n\
-                     again: QUORATE_FAULT_SEED={seed} QUORATE_FAULT_ROUNDS={rounds} cargo test --test faults {name} -- --nocapture",
+                    "round {round}: {} violations, starting with\n{shown}the records are in {}\n\
+                     to reproduce: QUORATE_FAULT_SEED={seed} QUORATE_FAULT_ROUNDS={rounds} cargo test --test faults {name} -- --nocapture",
                     wrong.len(),
                     left.display()
                 );
@@ -156,18 +156,18 @@ fn test(plan: Plan, name: &str, rounds: u64) {
         }
         assert!(is_enough(rounds, &run.sums), "no paused leader has answered a read");
         let (leases, late) = run.record.leases();
-        println!("seed {seed}: 0 violations; {leases} leases ran out, at most {late:.1?} late; {}", run.sums.text());
+        println!("seed {seed}: 0 violations; {leases} leases expired, at most {late:.1?} late; {}", run.sums.text());
     });
 }
 
 #[test]
-fn whatever_befalls_them_they_keep_their_word() {
+fn linearizable_under_random_faults() {
     let is_ci = std::env::var("CI").is_ok_and(|ci| ci == "true");
     let rounds = setting("QUORATE_FAULT_ROUNDS").unwrap_or(if is_ci { 10 } else { 3 });
-    test(Plan::Chosen, "whatever_befalls_them_they_keep_their_word", rounds);
+    test(Plan::Chosen, "linearizable_under_random_faults", rounds);
 }
 
-/// Compactions, snapshots, leader changes and kills, with the same checks: nothing that the members use may grow.
+/// Compactions, snapshots, leader changes and kills, with the same checks; the members' resource usage must not grow.
 #[test]
 fn soak() {
     let time = setting("QUORATE_SOAK_MINUTES").map_or(Duration::ZERO, |minutes| Duration::from_secs(60 * minutes));
@@ -188,8 +188,8 @@ fn all_are_replaced_under_load() {
 
 /// A leader whose disk stalls transfers its leadership to a member that can write, and the cluster continues.
 #[test]
-fn a_leader_whose_disk_stands_still_hands_over() {
-    test(Plan::LeadersDiskStandsStill, "a_leader_whose_disk_stands_still_hands_over", 3);
+fn leader_with_stalled_disk_transfers_leadership() {
+    test(Plan::LeaderDiskStall, "leader_with_stalled_disk_transfers_leadership", 3);
 }
 
 /// etcd's issue 13766: a crash under load, after which revisions differ.
@@ -200,20 +200,20 @@ fn all_are_killed_under_load() {
 
 /// etcd's issue 14685: a crash while the storage is rewritten, after which revisions differ.
 #[test]
-fn killed_while_they_defragment() {
-    test(Plan::KillBusy, "killed_while_they_defragment", 2);
+fn killed_during_defragmentation() {
+    test(Plan::KillBusy, "killed_during_defragmentation", 2);
 }
 
 /// etcd's issue 15271: a watcher of a member that was disconnected for so long that it needs a snapshot must not receive old events again.
 #[test]
-fn cut_off_past_the_log_and_back() {
-    test(Plan::CutOffPastTheLog, "cut_off_past_the_log_and_back", 1);
+fn partitioned_member_catches_up_from_snapshot() {
+    test(Plan::CutOffPastTheLog, "partitioned_member_catches_up_from_snapshot", 1);
 }
 
-/// etcd's issue 20418: a paused leader that continues serves stale reads.
+/// etcd's issue 20418: a paused leader serves stale reads after it resumes.
 #[test]
-fn a_paused_leader_says_nothing_stale() {
-    test(Plan::PauseLeader, "a_paused_leader_says_nothing_stale", 3);
+fn paused_leader_serves_no_stale_reads() {
+    test(Plan::PauseLeader, "paused_leader_serves_no_stale_reads", 3);
 }
 
 /// The record of a round.
@@ -248,7 +248,7 @@ impl Sums {
         let errors: String = self.errors.iter().map(|(text, times)| format!("\n  {times} x {text}")).collect();
         let Sums { answered, refused, unknown, revisions, ordered, watched, .. } = self;
         format!(
-            "{answered} requests answered, {refused} refused, {unknown} without an answer, {revisions} revisions, {ordered} of them by a member's own log, {watched} events watched; errors:{errors}"
+            "{answered} requests answered, {refused} refused, {unknown} without an answer, {revisions} revisions, {ordered} of them checked against a member's log, {watched} events watched; errors:{errors}"
         )
     }
 }
@@ -299,7 +299,7 @@ impl Run {
     /// When the cluster is stuck, or a member has exited. Errors in the responses are in `seen`.
     async fn round(&mut self, plan: Plan, rng: &mut StdRng, seen: &mut Seen) -> Result<(), String> {
         if self.base == 0 {
-            self.found().await?;
+            self.bootstrap().await?;
         } else if rng.random_ratio(1, 3) {
             // All watchers have received everything before the base. The outcome of the compaction does not matter.
             let _ =
@@ -309,8 +309,8 @@ impl Run {
         let mut outcome = Ok(());
         for _ in 0..if plan == Plan::Chosen { rng.random_range(1..=FAULTS_MAX) } else { 1 } {
             tokio::time::sleep(Duration::from_millis(rng.random_range(100..1_000))).await;
-            let befallen = match plan {
-                Plan::Chosen => self.cluster.suffer(rng).await,
+            let injected = match plan {
+                Plan::Chosen => self.cluster.inject_fault(rng).await,
                 Plan::Soak(_) => self.cluster.routine(rng).await,
                 Plan::RestartAll => self.cluster.restart_all().await,
                 Plan::ReplaceAll => self.replace_all().await,
@@ -321,9 +321,9 @@ impl Run {
                 Plan::KillBusy => self.cluster.kill_busy(self.base, rng).await,
                 Plan::CutOffPastTheLog => self.cluster.cut_off_past_the_log(rng.random_range(0..MEMBERS)).await,
                 Plan::PauseLeader => self.cluster.pause_leader().await.map(|answered| self.sums.answered_late += answered),
-                Plan::LeadersDiskStandsStill => self.cluster.leaders_disk_stands_still().await,
+                Plan::LeaderDiskStall => self.cluster.stall_leader_disk().await,
             };
-            outcome = befallen.and_then(|()| self.cluster.check_running());
+            outcome = injected.and_then(|()| self.cluster.check_running());
             if outcome.is_err() {
                 break;
             }
@@ -337,7 +337,7 @@ impl Run {
         if outcome.is_ok() {
             outcome = self.gather(plan, rng, seen).await.and_then(|()| self.cluster.check_running());
         }
-        seen.wrong.extend(self.record.take_wrong());
+        seen.wrong.extend(self.record.take_violations());
         seen.notes = self.record.take_notes();
         seen.ops.extend(self.record.take_ops());
         seen.errors = self.record.take_errors();
@@ -345,7 +345,7 @@ impl Run {
             *self.sums.errors.entry(text.clone()).or_default() += times;
         }
         outcome?;
-        self.judge(seen);
+        self.check(seen);
         Ok(())
     }
 
@@ -357,13 +357,13 @@ impl Run {
     }
 
     /// Waits for the new cluster, and opens the watches before the first write.
-    async fn found(&mut self) -> Result<(), String> {
+    async fn bootstrap(&mut self) -> Result<(), String> {
         for at in 0..MEMBERS {
             let began = Instant::now();
             while !self.cluster.members[at].answers().await {
                 self.cluster.check_running()?;
-                if began.elapsed() > PATIENCE {
-                    return Err(format!("member {at} does not answer after the cluster's foundation"));
+                if began.elapsed() > TIMEOUT {
+                    return Err(format!("member {at} does not respond after the bootstrap"));
                 }
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
@@ -382,17 +382,17 @@ impl Run {
         let began = Instant::now();
         let mut client = self.cluster.client(rng.random_range(0..MEMBERS));
         let end = loop {
-            match tokio::time::timeout(PATIENCE, client.send(&checkers::history::Request::get("a"))).await {
+            match tokio::time::timeout(TIMEOUT, client.send(&checkers::history::Request::get("a"))).await {
                 Ok(Ok(answer)) => break answer.revision,
-                other if began.elapsed() > PATIENCE => return Err(format!("no read after the round: {other:?}")),
+                other if began.elapsed() > TIMEOUT => return Err(format!("no read after the round: {other:?}")),
                 _ => tokio::time::sleep(Duration::from_millis(50)).await,
             }
         };
         for at in 0..WITNESSES {
             while watch::next_revision(&self.record.told(at), self.base + 1) <= end {
-                if began.elapsed() > PATIENCE {
+                if began.elapsed() > TIMEOUT {
                     let next = watch::next_revision(&self.record.told(at), self.base + 1);
-                    seen.wrong.push(format!("watcher {at} is not told of revision {next}, the store is at {end}"));
+                    seen.wrong.push(format!("watcher {at} did not receive revision {next}; the store is at {end}"));
                     break;
                 }
                 tokio::time::sleep(Duration::from_millis(20)).await;
@@ -408,20 +408,20 @@ impl Run {
         // The time limit of this loop does not include the watchers' time.
         let began = Instant::now();
         loop {
-            let is_last = began.elapsed() > PATIENCE;
+            let is_last = began.elapsed() > TIMEOUT;
             let mut hashes = Vec::new();
             for at in 0..MEMBERS {
-                let hash = tokio::time::timeout(PATIENCE, self.cluster.client(at).hash(end)).await;
+                let hash = tokio::time::timeout(TIMEOUT, self.cluster.client(at).hash(end)).await;
                 hashes.push((
                     at,
                     hash.map_err(|_| format!("no hash from member {at}"))?.map_err(|err| format!("hash of member {at}: {err}"))?,
                 ));
             }
             // Members may be at different points of a compaction.
-            let are_alike = hashes.windows(2).all(|pair| pair[0].1.compacted == pair[1].1.compacted);
-            if are_alike || is_last {
-                if !are_alike {
-                    seen.wrong.push(format!("members are not compacted alike: {hashes:?}"));
+            let are_equal = hashes.windows(2).all(|pair| pair[0].1.compacted == pair[1].1.compacted);
+            if are_equal || is_last {
+                if !are_equal {
+                    seen.wrong.push(format!("members have different compaction revisions: {hashes:?}"));
                 }
                 seen.wrong.extend(check_hashes(&hashes));
                 break;
@@ -429,9 +429,9 @@ impl Run {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         loop {
-            match tokio::time::timeout(PATIENCE, client.alarms()).await {
+            match tokio::time::timeout(TIMEOUT, client.alarms()).await {
                 Ok(Ok(alarms)) if alarms.is_empty() => return Ok(()),
-                other if began.elapsed() > PATIENCE => return Err(format!("the alarms after the round: {other:?}")),
+                other if began.elapsed() > TIMEOUT => return Err(format!("the alarms after the round: {other:?}")),
                 _ => tokio::time::sleep(Duration::from_millis(50)).await,
             }
         }
@@ -451,10 +451,10 @@ impl Run {
             }
             Ok(())
         };
-        match tokio::time::timeout(PATIENCE, read).await {
+        match tokio::time::timeout(TIMEOUT, read).await {
             Ok(Ok(())) => Ok(()),
-            Ok(Err(status)) => Err(format!("reading the log of member {at}: {status}")),
-            Err(_) => Err(format!("the log of member {at} does not come to revision {}", log.end)),
+            Ok(Err(status)) => Err(format!("failed to read the log of member {at}: {status}")),
+            Err(_) => Err(format!("the log of member {at} does not reach revision {}", log.end)),
         }
     }
 
@@ -467,7 +467,7 @@ impl Run {
                 let member = &self.cluster.members[at];
                 // A replaced member has only the end of the log.
                 let read = self.order.read(&member.program.path, &member.data, seen.log.end);
-                if read.map_err(|what| format!("the log of member {at}: {what}"))?.is_none() {
+                if read.map_err(|err| format!("the log of member {at}: {err}"))?.is_none() {
                     continue;
                 }
                 let order = self.order.take(seen.log.end);
@@ -477,25 +477,25 @@ impl Run {
                     if order.get(revision) != Some(&told) {
                         let has = order.get(revision);
                         seen.wrong
-                            .push(format!("by the log of member {at} revision {revision} changes {has:?}, a watcher was told {told:?}"));
+                            .push(format!("revision {revision}: the log of member {at} has {has:?}, but a watcher received {told:?}"));
                     }
                 }
                 if order.len() != seen.log.revisions.len() {
                     let (has, told) = (order.len(), seen.log.revisions.len());
-                    seen.wrong.push(format!("the log of member {at} has {has} revisions, a watcher was told of {told}"));
+                    seen.wrong.push(format!("the log of member {at} has {has} revisions, but a watcher received {told}"));
                 }
                 self.sums.ordered += order.len();
                 return Ok(());
             }
             // The leader may apply entries that it has not written to its own log yet.
-            if began.elapsed() > PATIENCE {
-                return Err(format!("no member's log comes to revision {}: {:?}", seen.log.end, self.order));
+            if began.elapsed() > TIMEOUT {
+                return Err(format!("no member's log reaches revision {}: {:?}", seen.log.end, self.order));
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
 
-    fn judge(&mut self, seen: &mut Seen) {
+    fn check(&mut self, seen: &mut Seen) {
         self.sums.answered += seen.ops.iter().filter(|op| op.answer().is_some()).count();
         self.sums.refused += seen.ops.iter().filter(|op| op.outcome == Outcome::Refused).count();
         self.sums.unknown += seen.ops.iter().filter(|op| op.outcome == Outcome::Unknown).count();
@@ -516,7 +516,7 @@ impl Run {
     }
 
     /// Writes all records of a failed round to a directory.
-    fn leave(&self, seed: u64, round: u64, wrong: &[String], seen: &Seen) -> PathBuf {
+    fn save_records(&self, seed: u64, round: u64, wrong: &[String], seen: &Seen) -> PathBuf {
         let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("faults-{seed}-{round}"));
         std::fs::create_dir_all(&dir).expect("a directory for the records");
         let mut text = String::new();
@@ -527,14 +527,14 @@ impl Run {
         };
         let mut ops: Vec<&Op> = seen.ops.iter().collect();
         ops.sort_by_key(|op| op.call);
-        part("wrong", &mut wrong.iter().cloned());
-        part("what was done, ms", &mut seen.notes.iter().cloned());
+        part("violations", &mut wrong.iter().cloned());
+        part("faults, ms", &mut seen.notes.iter().cloned());
         part("errors that clients saw", &mut seen.errors.iter().map(|(error, times)| format!("{times} x {error}")));
         part("operations: sent, answered (ms)", &mut ops.iter().map(|op| format!("{op:?}")));
         let title = format!("the log, from revision {} to {}, beginning with {:?}", seen.log.base, seen.log.end, seen.log.start);
         part(&title, &mut seen.log.revisions.iter().map(|(revision, changes)| format!("{revision} {changes:?}")));
         for (at, told) in seen.told.iter().enumerate() {
-            let title = format!("what watcher {at} was told, at member {} of {:?}", at % MEMBERS, load::scope(at));
+            let title = format!("responses to watcher {at}, at member {} of {:?}", at % MEMBERS, load::scope(at));
             part(&title, &mut told.iter().enumerate().map(|(place, told)| format!("{place} {told:?}")));
         }
         std::fs::write(dir.join("history.txt"), text).expect("space for the history");

@@ -1,4 +1,4 @@
-//! Three members as processes, and the faults that they suffer.
+//! Three members as processes, and the faults injected into them.
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -19,13 +19,13 @@ use crate::load::Record;
 use crate::member::{Home, Member, Program};
 use crate::wire::Client;
 
-/// Time limit for the cluster to reach an expected state, however busy the machine. Beyond it the cluster is stuck.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Timeout for the cluster to reach an expected state, generous enough for a busy machine. After it the cluster counts as stuck.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Time limit of one request in a wait that retries.
-const TRY: Duration = Duration::from_secs(3);
+/// Timeout of one request in a retry loop.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The number of reads sent to a paused leader shortly before it continues.
+/// The number of reads sent to a paused leader shortly before it resumes.
 const READS: usize = 8;
 
 /// The members' election timeout, which is etcd's default.
@@ -34,7 +34,7 @@ pub const ELECTION_MS: u64 = 1_000;
 /// The size of each member's own disk; the image is sparse.
 const DISK_BYTES: u64 = 3 << 30;
 
-/// The member that is killed in a soak. Those before it run all the time, so that what they leak shows.
+/// The member that is killed in a soak. The others run throughout, so that leaks become visible.
 pub const SOAK_VICTIM: usize = MEMBERS - 1;
 
 const FLAGS: &[&str] = &["--experimental-watch-progress-notify-interval=200ms"];
@@ -48,7 +48,7 @@ pub struct Cluster {
     pub links: Links,
     pub record: Arc<Record>,
     /// An error that is reported later.
-    trouble: Option<String>,
+    deferred_error: Option<String>,
 }
 
 /// The faults.
@@ -66,14 +66,14 @@ enum Fault {
     IsolateAndKill,
     PowerLoss,
     PowerLossOfAll,
-    DiskStandsStill,
+    DiskStall,
     FullDisk,
     Replace,
 }
 
 impl Fault {
     fn needs_disk(self) -> bool {
-        matches!(self, Fault::PowerLoss | Fault::PowerLossOfAll | Fault::DiskStandsStill | Fault::FullDisk)
+        matches!(self, Fault::PowerLoss | Fault::PowerLossOfAll | Fault::DiskStall | Fault::FullDisk)
     }
 }
 
@@ -90,7 +90,7 @@ const FAULTS: [(Fault, u32); 15] = [
     (Fault::IsolateAndKill, 2),
     (Fault::PowerLoss, 3),
     (Fault::PowerLossOfAll, 2),
-    (Fault::DiskStandsStill, 3),
+    (Fault::DiskStall, 3),
     (Fault::FullDisk, 2),
     (Fault::Replace, 2),
 ];
@@ -105,7 +105,7 @@ impl Cluster {
             PowerDisk::new(&place, DISK_BYTES)
         };
         let disks = (0..MEMBERS).map(disk).collect::<Result<Vec<_>, _>>().unwrap_or_else(|why| {
-            println!("skipped: what befalls disks, for there are none to be had: {why}");
+            println!("skipped: disk faults, because no test disks are available: {why}");
             assert!(!std::env::var("CI").is_ok_and(|ci| ci == "true"), "no fault may be skipped with CI=true");
             Vec::new()
         });
@@ -129,7 +129,7 @@ impl Cluster {
             })
             .collect();
         links.serve(std::array::from_fn(|at| members[at].peer_address()));
-        let mut cluster = Cluster { home, members, disks, links, record: record.clone(), trouble: None };
+        let mut cluster = Cluster { home, members, disks, links, record: record.clone(), deferred_error: None };
         (0..MEMBERS).for_each(|at| cluster.spawn(at));
         cluster
     }
@@ -154,7 +154,7 @@ impl Cluster {
 
     fn kill(&mut self, at: usize) {
         self.record.note(&format!("member {at} is killed"));
-        self.look_at(at);
+        self.check_member(at);
         self.members[at].kill();
         self.links.set_pid(at, 0);
     }
@@ -170,7 +170,7 @@ impl Cluster {
         let mut leaders = Vec::new();
         for at in (0..MEMBERS).filter(|at| Some(*at) != without) {
             let mut client = self.members[at].client();
-            if let Ok(Ok((id, leader))) = tokio::time::timeout(TRY, client.leader()).await {
+            if let Ok(Ok((id, leader))) = tokio::time::timeout(ATTEMPT_TIMEOUT, client.leader()).await {
                 ids[at] = id;
                 leaders.push(leader);
             }
@@ -184,7 +184,7 @@ impl Cluster {
     }
 
     /// Injects one random fault, and heals it.
-    pub async fn suffer(&mut self, rng: &mut StdRng) -> Result<(), String> {
+    pub async fn inject_fault(&mut self, rng: &mut StdRng) -> Result<(), String> {
         let weight = |(fault, weight): &(Fault, u32)| if fault.needs_disk() && self.disks.is_empty() { 0 } else { *weight };
         let (mut fault, _) = *FAULTS.choose_weighted(rng, weight).expect("not empty");
         if self.members[0].program.is_etcd && fault == Fault::FullDisk {
@@ -194,14 +194,14 @@ impl Cluster {
         self.record.healed.store(u64::MAX, SeqCst);
         let any = rng.random_range(0..MEMBERS);
         let leader = if rng.random_ratio(2, 3) { self.leader_or_any(rng).await } else { any };
-        let while_ms = rng.random_range(200..3 * ELECTION_MS);
-        self.record.note(&format!("{fault:?}: any is {any}, the leader or any {leader}, for {while_ms} ms"));
-        let pause = || tokio::time::sleep(Duration::from_millis(while_ms));
+        let duration_ms = rng.random_range(200..3 * ELECTION_MS);
+        self.record.note(&format!("{fault:?}: any is {any}, the leader or any {leader}, for {duration_ms} ms"));
+        let pause = || tokio::time::sleep(Duration::from_millis(duration_ms));
         match fault {
             Fault::Kill => {
                 self.kill(leader);
                 pause().await;
-                self.spawn_for_good(leader, rng).await;
+                self.restart_with_crash(leader, rng).await;
             }
             Fault::KillAll => self.kill_all(rng).await,
             Fault::PauseLeader => {
@@ -217,7 +217,7 @@ impl Cluster {
                 self.cut_power(&[leader]).await?;
                 pause().await;
                 self.power_on(leader).await?;
-                self.spawn_for_good(leader, rng).await;
+                self.restart_with_crash(leader, rng).await;
             }
             Fault::PowerLossOfAll => {
                 let mut order = [0, 1, 2];
@@ -227,11 +227,11 @@ impl Cluster {
                 for at in order {
                     self.power_on(at).await?;
                     tokio::time::sleep(Duration::from_millis(rng.random_range(0..400))).await;
-                    self.spawn_for_good(at, rng).await;
+                    self.restart_with_crash(at, rng).await;
                 }
             }
-            Fault::DiskStandsStill => {
-                self.disk_stands_still(leader, Duration::from_millis(while_ms)).await?;
+            Fault::DiskStall => {
+                self.stall_disk(leader, Duration::from_millis(duration_ms)).await?;
             }
             Fault::FullDisk => {
                 let ballast = self.disks[leader].mount.path.join("ballast");
@@ -247,7 +247,7 @@ impl Cluster {
             }
             Fault::OneWay => {
                 let outward = rng.random();
-                self.record.note(if outward { "nothing gets out of it" } else { "nothing gets into it" });
+                self.record.note(if outward { "outbound links are cut" } else { "inbound links are cut" });
                 self.links.change(|from, to, link| link.is_cut = if outward { from == leader } else { to == leader });
                 pause().await;
             }
@@ -275,7 +275,7 @@ impl Cluster {
                     let third = MEMBERS - leader - other;
                     self.links.change(|from, to, link| link.is_cut = from == third || to == third);
                 }
-                self.spawn_for_good(other, rng).await;
+                self.restart_with_crash(other, rng).await;
                 tokio::time::sleep(Duration::from_millis(rng.random_range(0..2 * ELECTION_MS))).await;
             }
         }
@@ -286,7 +286,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// One of the things that happen to a cluster every day, and some time without any.
+    /// Performs one routine operation, followed by a quiet period.
     pub async fn routine(&mut self, rng: &mut StdRng) -> Result<(), String> {
         let mut any = self.client(rng.random_range(0..MEMBERS));
         match rng.random_range(0..10) {
@@ -295,12 +295,12 @@ impl Cluster {
                 self.spawn(SOAK_VICTIM);
             }
             1..4 => {
-                let (to, _) = any.leader().await.map_err(|status| format!("a status: {status}"))?;
+                let (to, _) = any.leader().await.map_err(|status| format!("failed to get the status: {status}"))?;
                 // An election may have come first.
                 let moved = self.client(self.leader_or_any(rng).await).move_leader(to).await;
-                self.record.note(&format!("the leadership is moved: {moved:?}"));
+                self.record.note(&format!("leadership transfer: {moved:?}"));
             }
-            _ => any.snapshot().await.map_err(|status| format!("a snapshot: {status}"))?,
+            _ => any.snapshot().await.map_err(|status| format!("failed to download a snapshot: {status}"))?,
         }
         tokio::time::sleep(Duration::from_secs(3)).await;
         Ok(())
@@ -317,7 +317,7 @@ impl Cluster {
         order.shuffle(rng);
         for at in order {
             tokio::time::sleep(Duration::from_millis(rng.random_range(0..400))).await;
-            self.spawn_for_good(at, rng).await;
+            self.restart_with_crash(at, rng).await;
         }
     }
 
@@ -329,9 +329,9 @@ impl Cluster {
             let (mut client, defragmented) = (self.client(at), defragmented.clone());
             busy.push(tokio::spawn(async move {
                 loop {
-                    let done = tokio::time::timeout(TRY, client.defragment()).await;
+                    let done = tokio::time::timeout(ATTEMPT_TIMEOUT, client.defragment()).await;
                     defragmented.fetch_add(u32::from(done.is_ok_and(|done| done.is_ok())), SeqCst);
-                    let _ = tokio::time::timeout(TRY, client.compact(compact_at)).await;
+                    let _ = tokio::time::timeout(ATTEMPT_TIMEOUT, client.compact(compact_at)).await;
                     tokio::time::sleep(Duration::from_millis(20)).await;
                 }
             }));
@@ -340,7 +340,7 @@ impl Cluster {
         for _ in 0..3 {
             // Waits for a successful defragmentation, so that the kill can interrupt the next one.
             let before = defragmented.load(SeqCst);
-            outcome = outcome.and(self.insist("a defragmentation", async || defragmented.load(SeqCst) > before).await);
+            outcome = outcome.and(self.wait_for("a defragmentation", async || defragmented.load(SeqCst) > before).await);
             tokio::time::sleep(Duration::from_millis(rng.random_range(300..1_000))).await;
             self.kill_all(rng).await;
             for at in 0..MEMBERS {
@@ -366,10 +366,10 @@ impl Cluster {
         let others: Vec<usize> = (0..MEMBERS).filter(|other| *other != at).collect();
         // A file that is being removed at this moment does not count as a purged log.
         let behind = async || others.iter().all(|other| log(*other).is_ok_and(|log| log.first > end));
-        self.insist("cutting the logs off", behind).await?;
+        self.wait_for("log purge", behind).await?;
         self.links.heal(true);
         self.record.note(&format!("the logs begin after entry {end}, and member {at} is back"));
-        self.insist("a snapshot", async || self.received_snapshots(at).await.is_some_and(|received| received > 0)).await
+        self.wait_for("a snapshot", async || self.received_snapshots(at).await.is_some_and(|received| received > 0)).await
     }
 
     /// The number of snapshots that a member has received since its start.
@@ -381,7 +381,7 @@ impl Cluster {
             stream.write_all(format!("GET /metrics HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n").as_bytes()).await?;
             stream.read_to_string(&mut text).await
         };
-        tokio::time::timeout(TRY, read).await.ok()?.ok()?;
+        tokio::time::timeout(ATTEMPT_TIMEOUT, read).await.ok()?.ok()?;
         text.lines().find_map(|line| line.strip_prefix("quorate_snapshots_received_total "))?.trim().parse().ok()
     }
 
@@ -389,10 +389,10 @@ impl Cluster {
     pub async fn restart_all(&mut self) -> Result<(), String> {
         for at in 0..MEMBERS {
             self.record.note(&format!("member {at} is asked to stop"));
-            self.look_at(at);
+            self.check_member(at);
             let status = self.members[at].stop().await;
             if !self.members[at].program.is_etcd && status.code() != Some(0) {
-                return Err(format!("member {at}, asked to stop, ended with {status}"));
+                return Err(format!("member {at} exited with {status} on graceful shutdown"));
             }
             self.spawn(at);
             self.answers(at).await?;
@@ -404,36 +404,36 @@ impl Cluster {
     pub async fn replace(&mut self, at: usize) -> Result<(), String> {
         let mut client = self.client((at + 1) % MEMBERS);
         let url = format!("http://{}", self.links.addresses[at]);
-        let members = async |client: &mut Client| match tokio::time::timeout(TRY, client.members()).await {
+        let members = async |client: &mut Client| match tokio::time::timeout(ATTEMPT_TIMEOUT, client.members()).await {
             Ok(Ok(members)) => Some(members.into_iter().find(|(_, theirs, _)| *theirs == url).map(|(id, _, learner)| (id, learner))),
             _ => None,
         };
         // The member list shows the outcome of a failed attempt.
         self.record.note(&format!("member {at} is removed"));
-        self.insist("removing a member", async || match members(&mut client).await {
+        self.wait_for("removing a member", async || match members(&mut client).await {
             Some(None) => true,
-            Some(Some((id, _))) => tokio::time::timeout(TRY, client.remove_member(id)).await.is_ok_and(|removed| removed.is_ok()),
+            Some(Some((id, _))) => tokio::time::timeout(ATTEMPT_TIMEOUT, client.remove_member(id)).await.is_ok_and(|removed| removed.is_ok()),
             None => false,
         })
         .await?;
         let status = self.members[at].wait().await;
-        self.record.note(&format!("it has ended with {status}"));
+        self.record.note(&format!("it exited with {status}"));
         if self.members[at].log().contains("panicked at") {
             return Err(format!("member {at} has panicked"));
         }
         self.links.set_pid(at, 0);
         std::fs::remove_dir_all(&self.members[at].data).map_err(|err| err.to_string())?;
-        self.insist("adding a learner", async || match members(&mut client).await {
+        self.wait_for("adding a learner", async || match members(&mut client).await {
             Some(Some(_)) => true,
-            Some(None) => tokio::time::timeout(TRY, client.add_learner(&url)).await.is_ok_and(|added| added.is_ok()),
+            Some(None) => tokio::time::timeout(ATTEMPT_TIMEOUT, client.add_learner(&url)).await.is_ok_and(|added| added.is_ok()),
             None => false,
         })
         .await?;
         self.members[at].add_flag("--initial-cluster-state=existing");
         self.spawn(at);
-        self.insist("promoting the learner", async || match members(&mut client).await {
+        self.wait_for("promoting the learner", async || match members(&mut client).await {
             Some(Some((_, false))) => true,
-            Some(Some((id, true))) => tokio::time::timeout(TRY, client.promote_member(id)).await.is_ok_and(|promoted| promoted.is_ok()),
+            Some(Some((id, true))) => tokio::time::timeout(ATTEMPT_TIMEOUT, client.promote_member(id)).await.is_ok_and(|promoted| promoted.is_ok()),
             _ => false,
         })
         .await?;
@@ -441,11 +441,11 @@ impl Cluster {
         self.answers(at).await
     }
 
-    async fn insist(&self, what: &str, mut is_done: impl AsyncFnMut() -> bool) -> Result<(), String> {
+    async fn wait_for(&self, condition: &str, mut is_done: impl AsyncFnMut() -> bool) -> Result<(), String> {
         let began = Instant::now();
         while !is_done().await {
-            if began.elapsed() > PATIENCE {
-                return Err(format!("{what}: not within {PATIENCE:?}"));
+            if began.elapsed() > TIMEOUT {
+                return Err(format!("timed out after {TIMEOUT:?}: {condition}"));
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -476,7 +476,7 @@ impl Cluster {
             let probe = self.disks[at].mount.path.join("probe");
             match std::fs::write(&probe, "x").and_then(|()| std::fs::remove_file(&probe)) {
                 Ok(()) => return Ok(()),
-                Err(err) if began.elapsed() > PATIENCE => return Err(format!("{}: {err}", probe.display())),
+                Err(err) if began.elapsed() > TIMEOUT => return Err(format!("{}: {err}", probe.display())),
                 Err(_) => self.disks[at].power_off()?,
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -484,24 +484,24 @@ impl Cluster {
     }
 
     /// Stalls a member's disk for a while, and until another member leads. Returns how long that took; None without disks.
-    pub async fn disk_stands_still(&self, at: usize, for_a_while: Duration) -> Result<Option<Duration>, String> {
+    pub async fn stall_disk(&self, at: usize, at_least: Duration) -> Result<Option<Duration>, String> {
         let Some(disk) = self.disks.get(at) else { return Ok(None) };
         let still = disk.stand_still()?;
         let began = Instant::now();
-        self.record.note(&format!("the disk of member {at} stands still"));
+        self.record.note(&format!("the disk of member {at} is stalled"));
         let mut led = Ok(());
         // With etcd the leader does not change.
         while !self.members[at].program.is_etcd && self.leader(Some(at)).await.is_none_or(|leader| leader == at) {
-            if began.elapsed() > PATIENCE {
-                led = Err(format!("member {at} still leads, and its disk stands still"));
+            if began.elapsed() > TIMEOUT {
+                led = Err(format!("member {at} is still the leader although its disk is stalled"));
                 break;
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         let took = began.elapsed();
-        tokio::time::sleep(for_a_while.saturating_sub(took)).await;
+        tokio::time::sleep(at_least.saturating_sub(took)).await;
         drop(still);
-        self.record.note("it goes on");
+        self.record.note("the disk resumes");
         led.map(|()| Some(took))
     }
 
@@ -511,23 +511,23 @@ impl Cluster {
         loop {
             match self.leader(None).await {
                 Some(leader) => return Ok(leader),
-                None if began.elapsed() > PATIENCE => return Err("there is no leader".into()),
+                None if began.elapsed() > TIMEOUT => return Err("there is no leader".into()),
                 None => tokio::time::sleep(Duration::from_millis(20)).await,
             }
         }
     }
 
-    /// The same with the disk of the leader.
-    pub async fn leaders_disk_stands_still(&self) -> Result<(), String> {
+    /// Stalls the leader's disk.
+    pub async fn stall_leader_disk(&self) -> Result<(), String> {
         let leader = self.known_leader().await?;
-        if let Some(took) = self.disk_stands_still(leader, Duration::from_millis(3 * ELECTION_MS)).await? {
-            println!("the disk of the leader, member {leader}, stood still; somebody else led after {took:.1?}");
+        if let Some(took) = self.stall_disk(leader, Duration::from_millis(3 * ELECTION_MS)).await? {
+            println!("the disk of the leader, member {leader}, stalled; another member became leader after {took:.1?}");
         }
         Ok(())
     }
 
     /// Starts a member, sometimes after killing it once more during its start.
-    async fn spawn_for_good(&mut self, at: usize, rng: &mut StdRng) {
+    async fn restart_with_crash(&mut self, at: usize, rng: &mut StdRng) {
         if rng.random_ratio(1, 4) {
             self.spawn(at);
             tokio::time::sleep(Duration::from_millis(rng.random_range(0..200))).await;
@@ -539,19 +539,19 @@ impl Cluster {
     /// A leader that was paused must not serve stale reads.
     ///
     /// It is stopped until the others have a new leader and have acknowledged a write. Then it gets read requests, which wait in its sockets,
-    /// and continues: its responses must include that write.
+    /// and resumes: its responses must include that write.
     /// Returns the number of reads that it served.
     pub async fn pause_leader(&mut self) -> Result<usize, String> {
         let leader = self.known_leader().await?;
         let mut warm = self.members[leader].client();
         let (number, record) = (self.record.client(), self.record.clone());
-        record.send(number, leader, &mut warm, Request::get("a"), TRY).await;
+        record.send(number, leader, &mut warm, Request::get("a"), ATTEMPT_TIMEOUT).await;
         self.signal(leader, Signal::STOP);
         let began = Instant::now();
         let other = loop {
             match self.leader(Some(leader)).await {
                 Some(other) => break other,
-                None if began.elapsed() > PATIENCE => {
+                None if began.elapsed() > TIMEOUT => {
                     self.signal(leader, Signal::CONT);
                     return Err(format!("no new leader while member {leader} is paused"));
                 }
@@ -560,8 +560,8 @@ impl Cluster {
         };
         let mut client = self.members[other].client();
         let mut is_written = false;
-        while !is_written && began.elapsed() < PATIENCE {
-            (is_written, _) = record.send(number, other, &mut client, Request::put("a", record.value()), TRY).await;
+        while !is_written && began.elapsed() < TIMEOUT {
+            (is_written, _) = record.send(number, other, &mut client, Request::put("a", record.value()), ATTEMPT_TIMEOUT).await;
         }
         let reads: Vec<_> = (0..READS)
             .map(|at| {
@@ -594,9 +594,9 @@ impl Cluster {
                 Some(_) => Request::put("a", self.record.value()),
                 None => request.clone(),
             };
-            while !self.record.send(number, at, &mut client, again(&request), TRY).await.0 {
-                if began.elapsed() > PATIENCE {
-                    return Err(format!("member {at} does not answer {request:?}within {PATIENCE:?} after all is healed"));
+            while !self.record.send(number, at, &mut client, again(&request), ATTEMPT_TIMEOUT).await.0 {
+                if began.elapsed() > TIMEOUT {
+                    return Err(format!("member {at} does not answer {request:?}within {TIMEOUT:?} after all is healed"));
                 }
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
@@ -604,21 +604,21 @@ impl Cluster {
         Ok(())
     }
 
-    fn look_at(&mut self, at: usize) {
+    fn check_member(&mut self, at: usize) {
         let member = &mut self.members[at];
         if let Some(status) = member.exited() {
-            self.trouble = Some(format!("member {at} has ended by itself: {status}"));
+            self.deferred_error = Some(format!("member {at} exited unexpectedly: {status}"));
         }
         if !member.program.is_etcd && member.log().contains("panicked at") {
-            self.trouble = Some(format!("member {at} has panicked"));
+            self.deferred_error = Some(format!("member {at} has panicked"));
         }
     }
 
     /// # Errors
     /// When a member has exited by itself, or has panicked.
     pub fn check_running(&mut self) -> Result<(), String> {
-        (0..MEMBERS).for_each(|at| self.look_at(at));
-        self.trouble.take().map_or(Ok(()), Err)
+        (0..MEMBERS).for_each(|at| self.check_member(at));
+        self.deferred_error.take().map_or(Ok(()), Err)
     }
 
     pub fn client(&self, at: usize) -> Client {

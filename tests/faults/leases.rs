@@ -5,7 +5,7 @@
 //! - *Late by at most TTL and election timeout*, counted from the end of the last fault, because before that there may have been no leader to
 //!   revoke the lease, and each new leader may grant its TTL once more. There is a generous allowance for a busy machine.
 //!
-//! The checkers of the history verify that a lease deletes both keys at one revision: the history has the lease's end as a request that deletes
+//! The history checkers verify that a lease deletes both keys at one revision: the history represents the expiry as a request that deletes
 //! both keys and never gets a response.
 
 use std::sync::Arc;
@@ -25,13 +25,13 @@ use crate::wire::Client;
 const LIMIT: Duration = Duration::from_secs(9);
 
 /// Interval of reads once the lease is not renewed any more.
-const LOOK: Duration = Duration::from_millis(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(60);
 
 /// Allowance for a busy machine, in addition to the promised time.
 const GRACE: Duration = Duration::from_secs(60);
 
 /// The longest time that a lease may exist without renewals, whatever the faults.
-const NEVER: Duration = Duration::from_secs(180);
+const LIFETIME_MAX: Duration = Duration::from_secs(180);
 
 /// A lease and its keys. Times are nanoseconds on the history's clock.
 #[derive(Clone, Debug)]
@@ -50,26 +50,26 @@ pub struct Held {
 }
 
 impl Held {
-    fn ends(&self) -> u64 {
+    fn expiry(&self) -> u64 {
         self.renewed + self.ttl.as_nanos() as u64
     }
 
     /// Called when, at this time, the keys were deleted or the lease did not exist.
     fn check_gone(&self, record: &Record, at: u64) {
-        if !self.revoked && at < self.ends() {
-            let early = Duration::from_nanos(self.ends() - at);
-            record.wrong(format!("a lease has ended at least {early:?} early, found so at {:.3} ms: {self:?}", at as f64 / 1e6));
+        if !self.revoked && at < self.expiry() {
+            let early = Duration::from_nanos(self.expiry() - at);
+            record.violation(format!("a lease expired at least {early:?} early, observed at {:.3} ms: {self:?}", at as f64 / 1e6));
         }
     }
 
     /// Called when a read sent at this time found the keys.
-    fn check_there(&self, record: &Record, sent: u64) {
+    fn check_present(&self, record: &Record, sent: u64) {
         let nanos = |time: Duration| time.as_nanos() as u64;
         let due = self.touched + nanos(self.ttl);
         // `healed` is u64::MAX during a fault, hence the saturating addition.
         let promised = due.max(record.healed.load(SeqCst)).saturating_add(nanos(self.ttl + Duration::from_millis(ELECTION_MS) + GRACE));
-        if sent > promised || sent > due + nanos(NEVER) {
-            record.wrong(format!("a lease that ought to have ended long ago is there at {:.3} ms: {self:?}", sent as f64 / 1e6));
+        if sent > promised || sent > due + nanos(LIFETIME_MAX) {
+            record.violation(format!("a lease that should have expired long ago still exists at {:.3} ms: {self:?}", sent as f64 / 1e6));
         }
     }
 }
@@ -88,7 +88,7 @@ pub async fn hold(
         let client = &mut clients[at];
         let Some(lease) = &mut held else {
             held = begin(&record, number, at, client, &mut rng).await;
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             continue;
         };
         if lease.renewals > 0 {
@@ -123,10 +123,10 @@ pub async fn hold(
                 record.lease_ended(at.saturating_sub(lease.touched + lease.ttl.as_nanos() as u64), lease.revoked);
                 held = None;
             } else {
-                lease.check_there(&record, sent);
+                lease.check_present(&record, sent);
             }
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     held
 }
@@ -139,7 +139,7 @@ async fn begin(record: &Record, number: usize, at: usize, client: &mut Client, r
     let name = record.value();
     let keys = ["1", "2"].map(|half| format!("lease/{name}/{half}"));
     let changes = |value: Option<u64>| keys.clone().map(|key| Change { key, value }).to_vec();
-    // Represents the end of the lease, whenever that is.
+    // Represents the lease's expiry or revocation, whenever it happens.
     let end = Request { writes: changes(None), ..Request::default() };
     let start = record.starts[at].load(SeqCst);
     record.push(Op { client: number, member: at, start, call: record.now(), request: end, outcome: Outcome::Unknown });

@@ -85,7 +85,7 @@ impl Links {
             self.tasks.push(tokio::spawn(async move {
                 loop {
                     if let Ok((stream, _)) = listener.accept().await {
-                        tokio::spawn(pass_on(shared.clone(), stream, to, targets[to]));
+                        tokio::spawn(forward(shared.clone(), stream, to, targets[to]));
                     }
                 }
             }));
@@ -120,7 +120,7 @@ impl Drop for Links {
     }
 }
 
-async fn pass_on(shared: Arc<Shared>, inward: TcpStream, to: usize, target: SocketAddrV4) {
+async fn forward(shared: Arc<Shared>, inward: TcpStream, to: usize, target: SocketAddrV4) {
     let mut table = shared.table.subscribe();
     let resets = table.borrow_and_update().resets;
     // The other end may have closed the connection meanwhile.
@@ -155,7 +155,7 @@ async fn pump(mut table: watch::Receiver<Table>, from: usize, to: usize, mut rea
             return;
         }
     }
-    // A cut link also delays the news that the other end has closed.
+    // A cut link also delays the close of the connection.
     let _ = table.wait_for(|table| !table.links[from][to].is_cut).await;
 }
 
@@ -177,7 +177,7 @@ fn owner(shared: &Shared, theirs: SocketAddrV4, ours: SocketAddrV4) -> Option<us
         };
         let Some(inode) = inode else { continue };
         if inode == "0" {
-            // The member has given up this connection. Another search would only delay the other callers, until they give up, too.
+            // The member has abandoned this connection. Another search would only delay the other callers until they time out too.
             return None;
         }
         let socket = format!("socket:[{inode}]");

@@ -31,9 +31,9 @@ pub fn scope(witness: usize) -> Scope {
 /// The number of clients per member.
 const CLIENTS: usize = 2;
 
-/// Time limits of a client's requests: sometimes longer than a member's own, and often too short.
-const PATIENCE: Duration = Duration::from_secs(9);
-const IMPATIENCE: Duration = Duration::from_millis(300);
+/// Timeouts of a client's requests: one longer than a member's own, and one that is often too short.
+const LONG_TIMEOUT: Duration = Duration::from_secs(9);
+const SHORT_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// A client's pauses: the longest one after a response, and the one after an error.
 const REST_MS: u64 = 8;
@@ -44,7 +44,7 @@ const STREAM_LIMIT: Duration = Duration::from_secs(5);
 const STREAM_RETRY: Duration = Duration::from_millis(50);
 
 /// Interval of a watcher's progress requests.
-const ASK_INTERVAL: Duration = Duration::from_millis(70);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(70);
 
 /// The record that all tasks write to.
 pub struct Record {
@@ -56,8 +56,8 @@ pub struct Record {
     pub starts: [AtomicU32; MEMBERS],
     /// The injected faults and their times.
     notes: Mutex<Vec<String>>,
-    /// Errors found during the round.
-    wrong: Mutex<Vec<String>>,
+    /// Violations found during the round.
+    violations: Mutex<Vec<String>>,
     /// The number of leases that have expired, and the longest delay.
     leases: Mutex<(u64, Duration)>,
     /// When the last fault was healed; u64::MAX during a fault.
@@ -79,7 +79,7 @@ impl Record {
             told: Default::default(),
             starts: Default::default(),
             notes: Mutex::default(),
-            wrong: Mutex::default(),
+            violations: Mutex::default(),
             leases: Mutex::default(),
             healed: AtomicU64::new(u64::MAX),
             errors: Mutex::default(),
@@ -113,12 +113,12 @@ impl Record {
         *lock(&self.leases)
     }
 
-    pub fn wrong(&self, text: String) {
-        lock(&self.wrong).push(text);
+    pub fn violation(&self, text: String) {
+        lock(&self.violations).push(text);
     }
 
-    pub fn take_wrong(&self) -> Vec<String> {
-        std::mem::take(&mut *lock(&self.wrong))
+    pub fn take_violations(&self) -> Vec<String> {
+        std::mem::take(&mut *lock(&self.violations))
     }
 
     pub fn push(&self, op: Op) {
@@ -152,7 +152,7 @@ impl Record {
             Ok(Err(status)) => {
                 if request.at > 0 && !request.serializable && status.message() == "etcdserver: mvcc: required revision is a future revision"
                 {
-                    self.wrong(format!("a revision that had been seen is said to be still to come: {request:?}"));
+                    self.violation(format!("an observed revision was reported as a future revision: {request:?}"));
                 }
                 *lock(&self.errors).entry(format!("{:?}: {}", status.code(), status.message())).or_default() += 1;
                 if is_refusal(&status) { Outcome::Refused } else { Outcome::Unknown }
@@ -230,7 +230,7 @@ async fn work(record: Arc<Record>, stop: Arc<AtomicBool>, member: usize, mut cli
     let mut known: BTreeMap<String, i64> = BTreeMap::new();
     while !stop.load(SeqCst) {
         let request = choose(&mut rng, &known, || record.value());
-        let limit = if rng.random_ratio(1, 6) { IMPATIENCE } else { PATIENCE };
+        let limit = if rng.random_ratio(1, 6) { SHORT_TIMEOUT } else { LONG_TIMEOUT };
         let (answered, op) = record.send(number, member, &mut client, request, limit).await;
         if let Some((_, answer)) = op.answer() {
             for (key, item) in op.request.reads.iter().zip(&answer.found) {
@@ -248,7 +248,7 @@ pub async fn witness(record: Arc<Record>, witness: usize, url: String, mut next:
         let mut client = Client::new(&url);
         if let Ok(Ok(mut watching)) = tokio::time::timeout(STREAM_LIMIT, client.watch(scope(witness), next)).await {
             record.told(witness).push(Told::Opened(next));
-            let mut ask = tokio::time::interval(ASK_INTERVAL);
+            let mut ask = tokio::time::interval(PROGRESS_INTERVAL);
             loop {
                 let told = tokio::select! {
                     told = watching.next() => told,

@@ -39,7 +39,7 @@ impl Order {
     /// Reads a member's log up to a revision. None if it starts after the next entry.
     ///
     /// # Errors
-    /// A description of what is wrong with the log.
+    /// A description of the defect in the log.
     pub fn read(&mut self, program: &Path, data: &Path, upto: i64) -> Result<Option<()>, String> {
         let mut command = Command::new(program);
         let output = command.arg("log").arg("--json").arg(format!("--from={}", self.next)).arg("--data-dir").arg(data).output();
@@ -58,7 +58,7 @@ impl Order {
             }
             self.next = index + 1;
             for command in entry["commands"].as_array().into_iter().flatten() {
-                self.carry_out(command, &entry["term"]).map_err(|what| format!("{what} in {line}"))?;
+                self.apply(command, &entry["term"]).map_err(|err| format!("{err} in {line}"))?;
             }
         }
         if self.revision < upto { Ok(None) } else { Ok(Some(())) }
@@ -70,7 +70,7 @@ impl Order {
         std::mem::replace(&mut self.revisions, later)
     }
 
-    fn carry_out(&mut self, command: &Value, term: &Value) -> Result<(), String> {
+    fn apply(&mut self, command: &Value, term: &Value) -> Result<(), String> {
         let (name, of) = command.as_object().and_then(|command| command.iter().next()).ok_or("no command")?;
         match name.as_str() {
             "put" | "delete" => {
@@ -87,7 +87,7 @@ impl Order {
                     guard["with"].as_i64() == Some(modified)
                 });
                 let ops = of[if holds { "then" } else { "else" }].as_array().into_iter().flatten();
-                // A put with an expired lease refuses the whole request.
+                // A put with an expired lease fails the whole request.
                 if ops.clone().all(|op| self.has_lease(&op["put"])) {
                     let mut changes = Vec::new();
                     for op in ops {
@@ -110,7 +110,7 @@ impl Order {
                 self.commit(changes);
             }
             "compact" | "alarm" | "lease_checkpoint" | "lease_checkpoints" | "cluster_version" | "member_attributes" => {}
-            other => return Err(format!("{other}, of which this test knows nothing")),
+            other => return Err(format!("unknown command {other}")),
         }
         Ok(())
     }
@@ -125,7 +125,7 @@ impl Order {
         let revision = self.revision + 1;
         if let Some(put) = op.get("put") {
             let (key, lease) = (text(&put["key"]).to_owned(), number(&put["lease"]));
-            let value = text(&put["value"]).parse().map_err(|_| format!("{put} puts what is no number"))?;
+            let value = text(&put["value"]).parse().map_err(|_| format!("the value of {put} is not a number"))?;
             if let Some((_, old)) = self.items.insert(key.clone(), (revision, lease)) {
                 self.leases.get_mut(&old).map(|keys| keys.remove(&key));
             }

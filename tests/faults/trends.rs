@@ -1,4 +1,4 @@
-//! What members use during a soak, and whether that grows.
+//! The members' resource usage during a soak, and whether it grows.
 //!
 //! The first quarter of a run is its warm-up. A measure trends upwards if its median in the last quarter exceeds that in the second by more than
 //! its allowance.
@@ -14,17 +14,17 @@ const MEASURES: [(&str, f64, f64); 5] = [
     ("memory, MB", 1.1, 16.0),
     ("open files", 1.0, 8.0),
     ("threads", 1.0, 4.0),
-    // A log segment is reserved at once, and the state wastes as much before it is rewritten.
+    // A log segment is preallocated, and the state accumulates as much garbage before it is rewritten.
     ("disk, MB", 1.0, 140.0),
     ("p99, ms", 2.0, 10.0),
 ];
 
-/// One sample a round.
+/// One sample per round.
 #[derive(Default)]
 pub struct Trends(Vec<[f64; MEASURES.len()]>);
 
 impl Trends {
-    /// Notes the greatest use among these members, and the latency of a round's operations.
+    /// Records the highest usage among these members, and the latency of a round's operations.
     pub fn sample(&mut self, members: &[Member], ops: &[Op]) {
         let of = |member: &Member, name: &str| format!("/proc/{}/{name}", member.pid().as_raw_nonzero());
         let most = |used: &dyn Fn(&Member) -> u64| members.iter().map(used).max().unwrap_or(0) as f64;
@@ -57,7 +57,7 @@ fn quantile(values: impl Iterator<Item = f64>, part: f64) -> f64 {
     values.get((values.len() as f64 * part) as usize).copied().unwrap_or(0.0)
 }
 
-/// Bytes of all files below a path. They come and go meanwhile.
+/// The total size of the files below a path, which may be created and removed concurrently.
 fn size(path: &Path) -> u64 {
     match fs::read_dir(path) {
         Ok(entries) => entries.flatten().map(|entry| size(&entry.path())).sum(),
@@ -66,7 +66,7 @@ fn size(path: &Path) -> u64 {
 }
 
 #[test]
-fn growth_is_a_trend_and_neither_a_warm_up_nor_a_spike_is() {
+fn only_sustained_growth_is_a_trend() {
     let sample = |n: f64| [(10.0 * n).min(200.0), 20.0 + n, if n == 90.0 { 500.0 } else { 9.0 }, n % 10.0 * 50.0, n * n];
     let trends = Trends((0..100).map(f64::from).map(sample).collect());
     assert_eq!((trends.rising(true), trends.rising(false)), (vec!["open files", "p99, ms"], vec!["open files"]));
