@@ -1,4 +1,4 @@
-//! What users of etcd, and of programs that embed it, have run into. `docs/testing.md` has the public report of each test.
+//! Problems reported by users of etcd and of programs that embed it. `docs/testing.md` links each test to its public report.
 #![cfg(all(feature = "cli", feature = "tls"))]
 
 #[path = "common/certificates.rs"]
@@ -42,18 +42,18 @@ async fn start() -> (tempfile::TempDir, Server, Client) {
 }
 
 /// Repeats an attempt until it has a result.
-async fn until<T>(what: &str, mut attempt: impl AsyncFnMut() -> Option<T>) -> T {
+async fn until<T>(condition: &str, mut attempt: impl AsyncFnMut() -> Option<T>) -> T {
     let began = Instant::now();
     loop {
         if let Some(result) = attempt().await {
             return result;
         }
-        assert!(began.elapsed() < PATIENCE, "timed out: {what}");
+        assert!(began.elapsed() < PATIENCE, "timed out: {condition}");
         tokio::time::sleep(Duration::from_millis(30)).await;
     }
 }
 
-/// Which of these members leads.
+/// Waits until one of these members is the leader, and returns it.
 async fn leader_of(trio: &Trio, among: &[usize]) -> usize {
     until("a leader", async || {
         for &at in among {

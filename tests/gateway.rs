@@ -1,8 +1,8 @@
-//! The JSON gateway beside that of a real etcd: status, content type and body of every answer must be the same, for each path and for input
-//! that is no request.
+//! Compares the JSON gateway with that of a real etcd: the status, content type and body of every response must match, for each path and
+//! for malformed input.
 //!
-//! Both members get the same requests in the same order. What belongs to a member, such as ids, terms and ports, is replaced by a word, and
-//! what only releases after the reference's have is left out. The space that some builds of etcd print behind commas is not compared.
+//! Both members get the same requests in the same order. Member-specific values, such as ids, terms and ports, are replaced by
+//! placeholders, and fields newer than the reference release are dropped. The space that some builds of etcd print after commas is ignored.
 //!
 //! Random requests come from random users. `QUORATE_DIFF_SEEDS` and `QUORATE_DIFF_OPS` set how many, as in `differential.rs`.
 
@@ -16,8 +16,8 @@ use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio_tungstenite::tungstenite::protocol::Role;
 use tokio_tungstenite::tungstenite::{Message, WebSocket};
 
-/// Fields whose values belong to a member.
-const OWN: [&str; 13] = [
+/// Fields with member-specific values.
+const MEMBER_SPECIFIC: [&str; 13] = [
     "cluster_id",
     "member_id",
     "memberID",
@@ -33,13 +33,13 @@ const OWN: [&str; 13] = [
     "token",
 ];
 
-/// The releases that members say they are.
+/// The versions that members report.
 const RELEASES: [&str; 2] = ["3.5.30", "3.7.4"];
 
 /// Fields that the reference does not have yet.
 const NEWER: [&str; 4] = ["storageVersion", "dbSizeQuota", "downgradeInfo", "hash_revision"];
 
-/// An answer as it is compared.
+/// A response, normalized for comparison.
 #[derive(Debug, PartialEq, Eq)]
 struct Answer {
     code: String,
@@ -47,13 +47,13 @@ struct Answer {
     body: String,
 }
 
-/// Sends a request. Of a stream that goes on, it reads so many lines.
+/// Sends a request. For an open-ended stream, reads `lines` lines.
 fn send(member: &Process, method: &str, path: &str, headers: &str, body: &str, lines: usize) -> Answer {
     let (code, kind, body) = exchange(member, method, path, headers, body, lines);
-    Answer { code, kind, body: common_form(member, &body) }
+    Answer { code, kind, body: normalize(member, &body) }
 }
 
-/// As [`send`]: status, kinds, and the body as it came.
+/// Like [`send`], but returns the status, the content types and the raw body.
 fn exchange(member: &Process, method: &str, path: &str, headers: &str, body: &str, lines: usize) -> (String, String, String) {
     let address = format!("127.0.0.1:{}", member.client_port);
     let mut stream = TcpStream::connect(&address).expect("the member listens");
@@ -63,10 +63,10 @@ fn exchange(member: &Process, method: &str, path: &str, headers: &str, body: &st
         format!("{method} {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\nContent-Length: {length}\r\n{headers}\r\n{body}");
     stream.write_all(request.as_bytes()).expect("the member reads");
     let mut received = Vec::new();
-    let mut piece = vec![0; 64 << 10];
+    let mut part = vec![0; 64 << 10];
     loop {
-        let read = stream.read(&mut piece).unwrap_or_else(|err| panic!("{path} {body}: {err}"));
-        received.extend_from_slice(&piece[..read]);
+        let read = stream.read(&mut part).unwrap_or_else(|err| panic!("{path} {body}: {err}"));
+        received.extend_from_slice(&part[..read]);
         let text = String::from_utf8_lossy(&received);
         let (head, rest) = text.split_once("\r\n\r\n").unwrap_or((&text, ""));
         let rest = if head.to_lowercase().contains("transfer-encoding: chunked") { unchunked(rest) } else { rest.to_owned() };
@@ -82,7 +82,7 @@ fn exchange(member: &Process, method: &str, path: &str, headers: &str, body: &st
     }
 }
 
-/// The whole chunks of a body.
+/// Concatenates the complete chunks of a body.
 fn unchunked(mut text: &str) -> String {
     let mut body = String::new();
     while let Some((size, rest)) = text.split_once("\r\n") {
@@ -94,8 +94,8 @@ fn unchunked(mut text: &str) -> String {
     body
 }
 
-/// A body without what belongs to the member, and without space between values.
-fn common_form(member: &Process, body: &str) -> String {
+/// Removes member-specific values, and spaces between values, from a body.
+fn normalize(member: &Process, body: &str) -> String {
     let mut text = String::new();
     let mut in_string = false;
     let mut previous = ' ';
@@ -114,7 +114,7 @@ fn common_form(member: &Process, body: &str) -> String {
     for release in RELEASES {
         text = text.replace(release, "RELEASE");
     }
-    for name in OWN {
+    for name in MEMBER_SPECIFIC {
         text = replaced(&text, name, |value| format!("\"{name}\":{}", if value.starts_with('{') { value } else { "*" }));
     }
     for name in NEWER {
@@ -123,19 +123,19 @@ fn common_form(member: &Process, body: &str) -> String {
     text
 }
 
-/// Replaces a field with its value, if that is a text, a number or an empty object.
+/// Replaces a field and its value, if the value is a string, a number or an empty object.
 fn replaced(text: &str, name: &str, by: impl Fn(&str) -> String) -> String {
     let start = format!("\"{name}\":");
-    let mut pieces = text.split(&start);
-    let mut out = pieces.next().unwrap_or_default().to_owned();
-    for piece in pieces {
-        let end = match piece.chars().next() {
-            Some('"') => piece[1..].find('"').map_or(piece.len(), |at| at + 2),
-            Some('{') => piece.find('}').map_or(piece.len(), |at| at + 1),
-            _ => piece.find([',', '}', ']']).unwrap_or(piece.len()),
+    let mut parts = text.split(&start);
+    let mut out = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let end = match part.chars().next() {
+            Some('"') => part[1..].find('"').map_or(part.len(), |at| at + 2),
+            Some('{') => part.find('}').map_or(part.len(), |at| at + 1),
+            _ => part.find([',', '}', ']']).unwrap_or(part.len()),
         };
-        out += &by(&piece[..end]);
-        out += &piece[end..];
+        out += &by(&part[..end]);
+        out += &part[end..];
     }
     out
 }
@@ -147,20 +147,20 @@ async fn both() -> Option<[Process; 2]> {
     Some([Process::start(Kind::Etcd(reference.etcd), &[]).await, Process::start(subject, &[]).await])
 }
 
-/// Sends a request to both, and collects what differs.
-fn compare(members: &[Process; 2], request: (&str, &str, &str), headers: &str, lines: usize, wrong: &mut Vec<String>) {
+/// Sends a request to both members, and records any difference.
+fn compare(members: &[Process; 2], request: (&str, &str, &str), headers: &str, lines: usize, differences: &mut Vec<String>) {
     let (method, path, body) = request;
     let [expected, found] = members.each_ref().map(|member| send(member, method, path, headers, body, lines));
     if expected != found {
-        wrong.push(format!("{method} {path} {body}\n  etcd:    {expected:?}\n  quorate: {found:?}"));
+        differences.push(format!("{method} {path} {body}\n  etcd:    {expected:?}\n  quorate: {found:?}"));
     }
 }
 
-fn check(wrong: &[String]) {
-    assert!(wrong.is_empty(), "{} answers differ:\n{}", wrong.len(), wrong.join("\n"));
+fn check(differences: &[String]) {
+    assert!(differences.is_empty(), "{} responses differ:\n{}", differences.len(), differences.join("\n"));
 }
 
-/// Requests for every path but those of users, in an order in which they do something.
+/// Requests for every path except the auth paths, ordered so that they have an effect.
 const CALLS: &[(&str, &str)] = &[
     ("/v3/kv/put", r#"{"key":"Zm9v","value":"YmFy"}"#),
     ("/v3/kv/put", r#"{"key":"Zm9v","value":"-_8","prev_kv":true}"#),
@@ -220,7 +220,7 @@ const CALLS: &[(&str, &str)] = &[
     ("/v3/election/resign", r#"{"leader":{"name":"ZWxlY3Rpb24=","key":"YQ==","rev":"1"}}"#),
 ];
 
-/// Requests for the paths of users.
+/// Requests for the auth paths.
 const USERS: &[(&str, &str)] = &[
     ("/v3/auth/status", "{}"),
     ("/v3/auth/enable", "{}"),
@@ -254,15 +254,15 @@ const USERS: &[(&str, &str)] = &[
 #[tokio::test]
 async fn every_path() {
     let Some(members) = both().await else { return };
-    let mut wrong = Vec::new();
+    let mut differences = Vec::new();
     for (path, body) in CALLS.iter().chain(USERS) {
-        compare(&members, ("POST", path, body), "", 0, &mut wrong);
+        compare(&members, ("POST", path, body), "", 0, &mut differences);
     }
-    check(&wrong);
+    check(&differences);
 }
 
-/// The users of the random requests, with their passwords; the last one has no token, and the one before a made-up one.
-const PEOPLE: [&str; 6] = ["root", "anna", "ben", "carl", "stranger", ""];
+/// The users of the random requests; each name is also the password. The last one has no token, and the one before it an invalid one.
+const CALLERS: [&str; 6] = ["root", "anna", "ben", "carl", "stranger", ""];
 
 /// A random request: its path and body.
 fn random_request(rng: &mut StdRng) -> (&'static str, String) {
@@ -270,7 +270,7 @@ fn random_request(rng: &mut StdRng) -> (&'static str, String) {
         of[rng.random_range(0..of.len())]
     }
     let (key, end) = (one(rng, &["YQ==", "Yg==", "Yw==", "AA=="]), one(rng, &["", "", "Yg==", "Yw==", "ZA==", "AA=="]));
-    // Who may read a range without keys depends on the shape of a tree in etcd.
+    // In etcd, permission to read an empty range depends on the shape of a tree.
     let end = if end != "AA==" && end <= key { "" } else { end };
     let (user, role) = (one(rng, &["anna", "ben", "carl", "dora"]), one(rng, &["first", "second", "third"]));
     let (lease, number) = (rng.random_range(0..4), rng.random_range(0..30));
@@ -317,9 +317,9 @@ async fn random_users() {
     let setting = |name: &str, default: u64| std::env::var(name).map_or(default, |text| text.parse().expect("a number"));
     for seed in 1..=setting("QUORATE_DIFF_SEEDS", 2) {
         let Some(members) = both().await else { return };
-        let (mut rng, mut wrong) = (StdRng::seed_from_u64(seed), Vec::new());
-        let mut call = |path, body: String| compare(&members, ("POST", path, &body), "", 0, &mut wrong);
-        for user in &PEOPLE[..4] {
+        let (mut rng, mut differences) = (StdRng::seed_from_u64(seed), Vec::new());
+        let mut call = |path, body: String| compare(&members, ("POST", path, &body), "", 0, &mut differences);
+        for user in &CALLERS[..4] {
             call("/v3/auth/user/add", format!(r#"{{"name":"{user}","password":"{user}"}}"#));
         }
         for role in ["root", "first", "second", "third"] {
@@ -327,31 +327,31 @@ async fn random_users() {
         }
         call("/v3/auth/user/grant", r#"{"user":"root","role":"root"}"#.into());
         call("/v3/auth/enable", "{}".into());
-        let mut tokens = PEOPLE.map(|user| match user {
+        let mut tokens = CALLERS.map(|user| match user {
             "" => [const { String::new() }; 2],
             "stranger" => [const { String::new() }; 2].map(|_| "Authorization: abc.7\r\n".into()),
             _ => members.each_ref().map(|member| log_in(member, user)),
         });
         let (mut granted, mut refused) = (0, 0);
         for number in 0..setting("QUORATE_DIFF_OPS", 600) {
-            let who = if rng.random_bool(0.3) { 0 } else { rng.random_range(0..PEOPLE.len()) };
+            let who = if rng.random_bool(0.3) { 0 } else { rng.random_range(0..CALLERS.len()) };
             let (path, body) = random_request(&mut rng);
             let mut answers = (0..2).map(|at| send(&members[at], "POST", path, &tokens[who][at], &body, 0));
             let (expected, found) = (answers.next().expect("of etcd"), answers.next().expect("of quorate"));
             drop(answers);
             if expected != found {
-                wrong.push(format!(
+                differences.push(format!(
                     "seed {seed}, {number}, {:?}: {path} {body}\n  etcd:    {expected:?}\n  quorate: {found:?}",
-                    PEOPLE[who]
+                    CALLERS[who]
                 ));
             }
             *(if expected.code == "200" { &mut granted } else { &mut refused }) += 1;
-            // A change of a user ends its tokens.
+            // Changing a user invalidates its tokens.
             if who < 4 && expected.body.contains("invalid auth token") {
-                tokens[who] = members.each_ref().map(|member| log_in(member, PEOPLE[who]));
+                tokens[who] = members.each_ref().map(|member| log_in(member, CALLERS[who]));
             }
         }
-        check(&wrong);
+        check(&differences);
         assert!(granted > 50 && refused > 50, "{granted} granted, {refused} refused");
     }
 }
@@ -359,12 +359,12 @@ async fn random_users() {
 #[tokio::test]
 async fn watches_and_snapshots() {
     let Some(members) = both().await else { return };
-    let mut wrong = Vec::new();
+    let mut differences = Vec::new();
     for value in ["MQ==", "Mg=="] {
-        compare(&members, ("POST", "/v3/kv/put", &format!(r#"{{"key":"YQ==","value":"{value}"}}"#)), "", 0, &mut wrong);
+        compare(&members, ("POST", "/v3/kv/put", &format!(r#"{{"key":"YQ==","value":"{value}"}}"#)), "", 0, &mut differences);
     }
-    compare(&members, ("POST", "/v3/kv/deleterange", r#"{"key":"YQ=="}"#), "", 0, &mut wrong);
-    // Each has one order of its responses.
+    compare(&members, ("POST", "/v3/kv/deleterange", r#"{"key":"YQ=="}"#), "", 0, &mut differences);
+    // The order of the responses is deterministic for each of these.
     let watches = [
         (r#"{"create_request":{"key":"YQ==","start_revision":2}}"#, 2),
         (r#"{"create_request":{"key":"YQ==","startRevision":"2","filters":["NOPUT"]}}"#, 2),
@@ -373,11 +373,11 @@ async fn watches_and_snapshots() {
         (r#"{"create_request":{"key":"YQ=="}}{"cancel_request":{}}"#, 2),
     ];
     for (body, lines) in watches {
-        compare(&members, ("POST", "/v3/watch", body), "", lines, &mut wrong);
+        compare(&members, ("POST", "/v3/watch", body), "", lines, &mut differences);
     }
-    compare(&members, ("POST", "/v3/maintenance/snapshot", "{"), "", 0, &mut wrong);
-    check(&wrong);
-    // A snapshot's bytes are each member's own.
+    compare(&members, ("POST", "/v3/maintenance/snapshot", "{"), "", 0, &mut differences);
+    check(&differences);
+    // Snapshot contents differ between the members.
     let kinds = members.each_ref().map(|member| {
         let Answer { code, kind, body } = send(member, "POST", "/v3/maintenance/snapshot", "", "{}", 0);
         assert!(body.lines().all(|line| line.starts_with("{\"result\":{") && line.ends_with("}}")), "{}", &body[..200]);
@@ -386,7 +386,7 @@ async fn watches_and_snapshots() {
     assert_eq!(kinds[0], kinds[1]);
 }
 
-/// Sends messages over WebSocket. Returns the head of the response, and so many of the messages that come.
+/// Sends messages over WebSocket. Returns the response head and the first `answers` messages received.
 fn over_websocket(member: &Process, path: &str, headers: &str, messages: &[&str], answers: usize) -> (String, Vec<String>) {
     let address = format!("127.0.0.1:{}", member.client_port);
     let mut stream = TcpStream::connect(&address).expect("the member listens");
@@ -407,18 +407,18 @@ fn over_websocket(member: &Process, path: &str, headers: &str, messages: &[&str]
         socket.send(Message::text(*message)).expect("the member reads messages");
     }
     let answers = (0..answers).map(|_| match socket.read() {
-        Ok(message) => common_form(member, message.to_text().expect("a text")),
+        Ok(message) => normalize(member, message.to_text().expect("a text")),
         Err(err) => panic!("{path} {messages:?}: {err}"),
     });
     let answers = answers.collect();
-    // The headers in one order, without the time.
+    // Sort the headers, and drop the date.
     let head = String::from_utf8_lossy(&head).to_lowercase();
     let mut lines: Vec<&str> = head.lines().filter(|line| !line.is_empty() && !line.starts_with("date:")).collect();
     lines.sort_unstable();
     (lines.join("\n"), answers)
 }
 
-/// Web pages, and programs that send further requests on a stream, speak WebSocket.
+/// Web pages, and programs that send further requests on a stream, use WebSocket.
 #[tokio::test]
 async fn streams_over_websocket() {
     let Some(members) = both().await else { return };
@@ -438,9 +438,9 @@ async fn streams_over_websocket() {
 }
 
 #[tokio::test]
-async fn odd_requests() {
+async fn malformed_requests() {
     let Some(members) = both().await else { return };
-    let mut wrong = Vec::new();
+    let mut differences = Vec::new();
     let put = "/v3/kv/put";
     for body in [
         "",
@@ -467,17 +467,17 @@ async fn odd_requests() {
         "{\"key\":\"YQ==\",\"lease\":null}",
         "{\"key\":\"YQ\",\"value\":\"-w\"}",
     ] {
-        compare(&members, ("POST", put, body), "", 0, &mut wrong);
+        compare(&members, ("POST", put, body), "", 0, &mut differences);
     }
     for method in ["GET", "PUT", "DELETE", "PATCH", "HEAD", "OPTIONS"] {
-        compare(&members, (method, put, ""), "", 0, &mut wrong);
+        compare(&members, (method, put, ""), "", 0, &mut differences);
     }
     for path in
         ["/v3/", "/v3/nothing", "/v3/kv", "/v3/kv/put/", "/v3/KV/put", "/v2/keys", "/v3beta", "/v3alpha/kv/put", "/v3/kv/rangestream"]
     {
-        compare(&members, ("POST", path, "{}"), "", 0, &mut wrong);
+        compare(&members, ("POST", path, "{}"), "", 0, &mut differences);
     }
-    compare(&members, ("POST", "/v3/kv/put?key=YQ==", "{}"), "", 0, &mut wrong);
+    compare(&members, ("POST", "/v3/kv/put?key=YQ==", "{}"), "", 0, &mut differences);
     for headers in [
         "Content-Type: text/plain\r\n",
         "Content-Type: application/json\r\nAccept: text/html\r\n",
@@ -488,11 +488,11 @@ async fn odd_requests() {
         "Grpc-Metadata-Token: nonsense\r\n",
         "Grpc-Metadata-Te: x\r\n",
     ] {
-        compare(&members, ("POST", "/v3/kv/range", r#"{"key":"YQ=="}"#), headers, 0, &mut wrong);
+        compare(&members, ("POST", "/v3/kv/range", r#"{"key":"YQ=="}"#), headers, 0, &mut differences);
     }
     let large = "A".repeat(2_200_000);
-    compare(&members, ("POST", put, &format!(r#"{{"key":"YQ==","value":"{large}"}}"#)), "", 0, &mut wrong);
-    // A value of the wrong type has the same code, and another text.
+    compare(&members, ("POST", put, &format!(r#"{{"key":"YQ==","value":"{large}"}}"#)), "", 0, &mut differences);
+    // A type mismatch gives the same code, but a different message.
     for body in [
         "7",
         "[]",
@@ -508,5 +508,5 @@ async fn odd_requests() {
         assert!(expected.body.contains("\"code\":3") && found.body.contains("\"code\":3"), "{body}: {expected:?} {found:?}");
         assert_eq!((expected.code, expected.kind), (found.code, found.kind), "{body}");
     }
-    check(&wrong);
+    check(&differences);
 }

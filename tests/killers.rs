@@ -67,7 +67,7 @@ async fn survive(expected: Expected, attack: impl AsyncFnOnce(Clients) -> String
     if subject.is_etcd() && expected.etcd == Etcd::NotTried {
         return;
     }
-    let etcd_falls = subject.is_etcd() && expected.etcd != Etcd::Lives;
+    let etcd_crashes = subject.is_etcd() && expected.etcd != Etcd::Lives;
     let mut member = Process::start(subject, &[]).await;
     let mut clients = member.clients().await;
     for key in ["a", "b", "c"] {
@@ -75,13 +75,13 @@ async fn survive(expected: Expected, attack: impl AsyncFnOnce(Clients) -> String
     }
     let watchdog = Watchdog::start(member.pid());
     let answer = attack(clients.clone()).await;
-    if etcd_falls {
-        return etcd_has_fallen(member, expected.etcd, &answer).await;
+    if etcd_crashes {
+        return check_effect_on_etcd(member, expected.etcd, &answer).await;
     }
-    assert_eq!(member.exited(), None, "the member died; its answer: {answer}");
+    assert_eq!(member.exited(), None, "the member died; its response: {answer}");
     let peak = watchdog.stop();
     assert!(peak < MEMORY_LIMIT, "the attack took {} MiB of memory", peak >> 20);
-    assert!(expected.answers.iter().any(|e| answer.starts_with(e)), "unexpected answer: {answer}");
+    assert!(expected.answers.iter().any(|e| answer.starts_with(e)), "unexpected response: {answer}");
 
     // It serves requests, and a refused request has had no effect.
     let mut clients = member.clients().await;
@@ -107,10 +107,10 @@ async fn survive(expected: Expected, attack: impl AsyncFnOnce(Clients) -> String
 }
 
 /// Checks that the attack has the declared effect on etcd.
-async fn etcd_has_fallen(mut member: Process, expected: Etcd, answer: &str) {
+async fn check_effect_on_etcd(mut member: Process, expected: Etcd, answer: &str) {
     if expected == Etcd::DoesNotStart {
         member.kill();
-        assert!(!member.try_restart().await, "etcd starts again; its answer was: {answer}");
+        assert!(!member.try_restart().await, "etcd starts again; its response was: {answer}");
         return;
     }
     for _ in 0..100 {
@@ -119,7 +119,7 @@ async fn etcd_has_fallen(mut member: Process, expected: Etcd, answer: &str) {
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    panic!("etcd lives; its answer: {answer}");
+    panic!("etcd survived; its response: {answer}");
 }
 
 async fn revision(clients: &mut Clients) -> i64 {
@@ -307,7 +307,7 @@ attacks! {
         render::outcome(c.maintenance.downgrade(DowngradeRequest { action: 1, version: "3.4.0".into() }).await, |r| format!("{r:?}"))
     };
 
-    downgrades_to_nonsense: lives(&["done"]), async |mut c: Clients| {
+    downgrades_to_invalid_versions: lives(&["done"]), async |mut c: Clients| {
         for (action, version) in [(0, ""), (1, "x"), (1, "999999999999999999999.1.1"), (9, "3.4.0"), (-1, "")] {
             let answer = c.maintenance.downgrade(DowngradeRequest { action, version: version.into() }).await;
             assert!(answer.is_err(), "{action} {version}: {answer:?}");
@@ -368,7 +368,7 @@ attacks! {
     };
 
     /// On every method, including streams.
-    messages_that_are_no_protobuf: lives(&["done"]), async |c: Clients| {
+    malformed_protobuf_messages: lives(&["done"]), async |c: Clients| {
         let bodies: [&[u8]; 7] = [b"\xff", b"\x0a\xff\xff\xff\xff\x0f", b"\x0a", b"\x0b\x0c", b"\x0b", b"\x00\x00", b"\x07"];
         for path in UNARY {
             for body in bodies {
@@ -387,7 +387,7 @@ attacks! {
         "done".into()
     };
 
-    revisions_at_the_ends_of_the_numbers: lives(&["done"]), async |mut c: Clients| {
+    extreme_revisions: lives(&["done"]), async |mut c: Clients| {
         for revision in [i64::MIN, i64::MIN + 1, -1, i64::MAX - 1, i64::MAX] {
             let _ = c.kv.compact(CompactionRequest { revision, physical: true }).await.expect_err("a refusal");
             let _ = c.maintenance.hash_kv(HashKvRequest { revision }).await;
@@ -401,7 +401,7 @@ attacks! {
         "done".into()
     };
 
-    watches_at_the_ends_of_the_numbers: lives(&["done"]), async |c: Clients| {
+    watches_with_extreme_numbers: lives(&["done"]), async |c: Clients| {
         let mut stream = WatchStream::open(&c.watch).await;
         for start in [i64::MIN, -1, i64::MAX - 1, i64::MAX] {
             for watch_id in [0, -1, i64::MIN, i64::MAX] {
@@ -440,7 +440,7 @@ attacks! {
     };
 
     /// A lease's id may be any number: it can be granted, used, read, and can expire.
-    leases_at_the_ends_of_the_numbers: lives(&["done"]), async |mut c: Clients| {
+    leases_with_extreme_numbers: lives(&["done"]), async |mut c: Clients| {
         for id in [i64::MIN, -1, i64::MAX] {
             for ttl in [i64::MAX, 9_000_000_001] {
                 c.lease.lease_grant(LeaseGrantRequest { id, ttl }).await.expect_err("a refusal");
@@ -460,8 +460,8 @@ attacks! {
         }
         c.lease.lease_grant(LeaseGrantRequest { id: 7, ttl: 9_000_000_000 }).await.expect("a grant");
         c.kv.put(PutRequest { lease: 7, ..put("leased", "") }).await.expect("a put");
-        let mut beats = c.lease.lease_keep_alive(tokio_stream::iter([LeaseKeepAliveRequest { id: 7 }])).await.expect("a stream").into_inner();
-        assert_eq!(beats.message().await.expect("a beat").expect("a beat").ttl, 9_000_000_000);
+        let mut renewals = c.lease.lease_keep_alive(tokio_stream::iter([LeaseKeepAliveRequest { id: 7 }])).await.expect("a stream").into_inner();
+        assert_eq!(renewals.message().await.expect("a keep-alive response").expect("a keep-alive response").ttl, 9_000_000_000);
         c.lease.lease_revoke(LeaseRevokeRequest { id: 7 }).await.expect("a revoke");
         // The other leases expire.
         while c.lease.lease_leases(LeaseLeasesRequest {}).await.expect("a list").get_ref().leases.iter().len() > 0 {
@@ -471,7 +471,7 @@ attacks! {
     };
 
     /// The client cancels the request during the read, which once crashed etcd.
-    txn_given_up_while_it_runs: Expected { leaves: Some(ANYTHING), ..lives(&["done"]) }, async |mut c: Clients| {
+    txn_canceled_while_it_runs: Expected { leaves: Some(ANYTHING), ..lives(&["done"]) }, async |mut c: Clients| {
         for i in 0..60 {
             c.kv.put(PutRequest { key: format!("big{i}").into(), value: blob(100_000), ..Default::default() }).await.expect("a put");
         }
@@ -501,7 +501,7 @@ attacks! {
     };
 
     /// The request is answered whatever the headers contain.
-    headers_that_mean_nothing: lives(&["done"]), async |mut c: Clients| {
+    invalid_headers: lives(&["done"]), async |mut c: Clients| {
         let headers = [("grpc-timeout", "x"), ("grpc-timeout", "99999999H"), ("grpc-encoding", "nope"), ("hasleader", "x"), ("token", "x"), ("client-api-version", "")];
         for (name, value) in headers {
             let mut request = Request::new(range("a", ""));

@@ -17,7 +17,7 @@ use quorate::proto::etcdserverpb::{
 use quorate::{ApplyError, Config, Error, Server};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-/// How often binding a port is retried that was given up: another process may have it for a moment.
+/// The number of retries when binding a released port, which another process may hold briefly.
 const BIND_TRIES: u32 = 600;
 
 /// A configuration with a client port that the system picks, and no peer port.
@@ -29,8 +29,8 @@ fn config(dir: &Path) -> Config {
     config
 }
 
-/// The same for tests that write much: a request may take 105 s, because the disk may be busy.
-fn patient(dir: &Path) -> Config {
+/// Like `config`, for write-heavy tests: a request may take 105 s, because the disk may be busy.
+fn slow_disk_config(dir: &Path) -> Config {
     let mut config = config(dir);
     config.election_timeout_ms = 50_000;
     config
@@ -48,7 +48,7 @@ async fn keys_are_written_read_and_survive_a_restart() {
     assert!(!client.delete("b").await.unwrap());
     let hash = client.hash_kv(0).await.unwrap().hash;
     server.shutdown().await.unwrap();
-    assert!(matches!(client.put("a", "3").await, Err(Error::Stopped)), "a client outlives its server, and says so");
+    assert!(matches!(client.put("a", "3").await, Err(Error::Stopped)), "a client that outlives its server returns `Stopped`");
 
     let server = Server::start(config(dir.path())).await.unwrap();
     let client = server.client();
@@ -79,7 +79,7 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
 }
 
 #[test]
-fn a_client_needs_no_runtime() {
+fn client_needs_no_runtime() {
     let dir = tempfile::tempdir().unwrap();
     block_on(async {
         let server = Server::start(config(dir.path())).await.unwrap();
@@ -104,7 +104,7 @@ fn a_client_needs_no_runtime() {
 }
 
 #[tokio::test]
-async fn a_txn_happens_whole_or_not_at_all() {
+async fn txn_is_atomic() {
     let dir = tempfile::tempdir().unwrap();
     let server = Server::start(config(dir.path())).await.unwrap();
     let client = server.client();
@@ -128,7 +128,7 @@ async fn a_txn_happens_whole_or_not_at_all() {
 }
 
 #[tokio::test]
-async fn a_watch_sees_the_past_and_the_present_once() {
+async fn watch_delivers_past_and_new_events_once() {
     let dir = tempfile::tempdir().unwrap();
     let server = Server::start(config(dir.path())).await.unwrap();
     let client = server.client();
@@ -160,7 +160,7 @@ async fn a_watch_sees_the_past_and_the_present_once() {
 }
 
 #[tokio::test]
-async fn a_lease_takes_its_keys_with_it() {
+async fn lease_expiry_deletes_its_keys() {
     let dir = tempfile::tempdir().unwrap();
     let server = Server::start(config(dir.path())).await.unwrap();
     let client = server.client();
@@ -179,7 +179,7 @@ async fn a_lease_takes_its_keys_with_it() {
 }
 
 #[tokio::test]
-async fn servers_live_side_by_side_and_let_go_of_everything() {
+async fn servers_coexist_and_release_their_resources() {
     let dirs: Vec<_> = (0..3).map(|_| tempfile::tempdir().unwrap()).collect();
     let mut servers = Vec::new();
     for dir in &dirs {
@@ -208,7 +208,7 @@ async fn servers_live_side_by_side_and_let_go_of_everything() {
 }
 
 #[tokio::test]
-async fn a_start_that_fails_leaves_nothing_behind() {
+async fn failed_start_releases_its_resources() {
     let dir = tempfile::tempdir().unwrap();
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let mut config = config(dir.path());
@@ -267,7 +267,7 @@ impl<'a> Counts<'a> {
     fn value(&self, name: &str) -> f64 {
         let text = self.server.metrics().text();
         let found = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-        found.unwrap_or_else(|| panic!("{name} is not there")).parse().unwrap()
+        found.unwrap_or_else(|| panic!("{name} is missing")).parse().unwrap()
     }
 
     /// For example `puts+1 put bytes+2`, in the order of the names.
@@ -417,7 +417,7 @@ async fn operations_are_counted_as_etcd_counts_them() {
 }
 
 #[tokio::test]
-async fn a_member_is_looked_after() {
+async fn maintenance_calls_work() {
     let dir = tempfile::tempdir().unwrap();
     let server = Server::start(config(dir.path())).await.unwrap();
     let client = server.client();
@@ -456,9 +456,9 @@ async fn a_member_is_looked_after() {
 }
 
 #[tokio::test]
-async fn a_backup_is_whole() {
+async fn backup_is_complete() {
     let dir = tempfile::tempdir().unwrap();
-    let server = Server::start(patient(dir.path())).await.unwrap();
+    let server = Server::start(slow_disk_config(dir.path())).await.unwrap();
     let client = server.client();
     for number in 0..5 {
         client.put(format!("large/{number}"), vec![number; 700 << 10]).await.unwrap();
@@ -491,9 +491,9 @@ async fn a_backup_is_whole() {
 
 /// Clients that request everything and read nothing do not block other readers, and compaction continues once they have disconnected.
 #[tokio::test]
-async fn stalled_snapshots_stand_in_nobodys_way() {
+async fn stalled_snapshots_block_no_readers() {
     let dir = tempfile::tempdir().unwrap();
-    let server = Server::start(patient(dir.path())).await.unwrap();
+    let server = Server::start(slow_disk_config(dir.path())).await.unwrap();
     let client = server.client();
     for number in 0..8 {
         client.put(format!("large/{number}"), vec![b'v'; 512 << 10]).await.unwrap();
@@ -513,13 +513,13 @@ async fn stalled_snapshots_stand_in_nobodys_way() {
     let refused = channel().await.snapshot(SnapshotRequest {}).await.unwrap_err();
     assert_eq!((refused.code(), refused.message()), (tonic::Code::Unknown, "etcdserver: too many requests"));
 
-    let soon = |what: &'static str| async move {
+    let deadline = |operation: &'static str| async move {
         tokio::time::sleep(Duration::from_secs(120)).await;
-        panic!("{what} waits for clients that do not read");
+        panic!("{operation} waits for clients that do not read");
     };
     let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
-    tokio::select! { found = client.range(all) => assert_eq!(found.unwrap().kvs.len(), 2008), () = soon("a long Range") => {} }
-    tokio::select! { hash = client.hash_kv(0) => assert!(hash.is_ok()), () = soon("HashKV") => {} }
+    tokio::select! { found = client.range(all) => assert_eq!(found.unwrap().kvs.len(), 2008), () = deadline("a long Range") => {} }
+    tokio::select! { hash = client.hash_kv(0) => assert!(hash.is_ok()), () = deadline("HashKV") => {} }
 
     drop(stalled);
     let mut parts = loop {
@@ -537,7 +537,7 @@ async fn stalled_snapshots_stand_in_nobodys_way() {
 }
 
 #[tokio::test]
-async fn a_unix_socket_serves_grpc_and_http() {
+async fn unix_socket_serves_grpc_and_http() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("socket");
     let mut config = config(&dir.path().join("data"));
@@ -559,7 +559,7 @@ async fn a_unix_socket_serves_grpc_and_http() {
 
 /// This test cannot simulate a power cut; it shows that the data survives a stop of the process.
 #[tokio::test]
-async fn without_fsync_a_member_still_comes_back() {
+async fn data_survives_a_restart_without_fsync() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = config(dir.path());
     config.unsafe_no_fsync = true;
@@ -579,15 +579,15 @@ async fn without_fsync_a_member_still_comes_back() {
 
 /// The response is larger than the part that is kept in memory, and has more than 64 chunks: a 64-bit size would overflow if it doubled with each.
 #[tokio::test]
-async fn a_large_range_comes_whole_in_chunks_and_in_one() {
+async fn large_range_is_complete_with_and_without_streaming() {
     let dir = tempfile::tempdir().unwrap();
-    let server = Server::start(patient(dir.path())).await.unwrap();
+    let server = Server::start(slow_disk_config(dir.path())).await.unwrap();
     let client = server.client();
     for key in 0..70 {
         client.put(format!("large/{key:02}"), vec![key; 1 << 20]).await.unwrap();
     }
     let all = RangeRequest { key: "large/".into(), range_end: "large0".into(), ..Default::default() };
-    let is_whole = |kvs: &[EncodedKv]| {
+    let assert_complete = |kvs: &[EncodedKv]| {
         assert_eq!(kvs.len(), 70);
         for (at, kv) in kvs.iter().enumerate() {
             let kv = kv.decode().unwrap();
@@ -596,10 +596,10 @@ async fn a_large_range_comes_whole_in_chunks_and_in_one() {
         }
     };
     let whole = client.range(all.clone()).await.unwrap();
-    is_whole(&whole.kvs);
+    assert_complete(&whole.kvs);
     let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{}", server.client_addrs()[0])).unwrap();
     let mut remote = KvClient::new(endpoint.connect().await.unwrap()).max_decoding_message_size(usize::MAX);
-    is_whole(&remote.range(all.clone()).await.unwrap().into_inner().kvs);
+    assert_complete(&remote.range(all.clone()).await.unwrap().into_inner().kvs);
     let mut chunks = remote.range_stream(all).await.unwrap().into_inner();
     let (mut kvs, mut last) = (Vec::new(), None);
     while let Some(chunk) = chunks.message().await.unwrap() {
@@ -608,7 +608,7 @@ async fn a_large_range_comes_whole_in_chunks_and_in_one() {
         kvs.extend(chunk.kvs);
         last = chunk.header.map(|header| (header.revision, chunk.count, chunk.more));
     }
-    is_whole(&kvs);
+    assert_complete(&kvs);
     assert_eq!(last, Some((whole.header.unwrap().revision, 70, false)));
     server.shutdown().await.unwrap();
 }

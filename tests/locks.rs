@@ -1,6 +1,7 @@
-//! The Lock and Election services, over the wire: what they answer, and which keys they leave, is compared with real etcd request by request.
+//! The Lock and Election services over the wire: their responses, and the keys that they leave, are compared with real etcd request by
+//! request.
 //!
-//! Each script runs on both members, which have the same revisions then. What quorate does differently on purpose is in tests of its own.
+//! Each script runs on both members, so their revisions match. Intentional differences from etcd have their own tests.
 
 mod common;
 
@@ -18,8 +19,8 @@ use tokio::task::JoinHandle;
 use tonic::transport::Channel;
 use tonic::{Response, Status};
 
-/// Time limit for what has to happen; a test that exceeds it fails.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Timeout of every wait; a test that exceeds it fails.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The member under test, if it is not an etcd.
 fn quorate() -> Option<Kind> {
@@ -47,7 +48,7 @@ struct Services {
     elections: ElectionClient<Channel>,
 }
 
-/// A lock request, and what came of it.
+/// A lock request in flight.
 type Locking = JoinHandle<Result<Response<LockResponse>, Status>>;
 
 impl Services {
@@ -70,7 +71,7 @@ impl Services {
         render::outcome(locked, |locked| format!("{} {}", render::bytes(&locked.key), render::header(&locked.header)))
     }
 
-    /// Sends a lock request, and returns when it waits in the queue, which has so many keys then.
+    /// Sends a lock request, and returns once the queue has `keys` keys.
     async fn wait_for_lock(&mut self, name: &str, lease: i64, keys: usize) -> Locking {
         let (mut locks, request) = (self.locks.clone(), LockRequest { name: name.to_owned().into(), lease });
         let waiting = tokio::spawn(async move { locks.lock(request).await });
@@ -112,7 +113,7 @@ impl Services {
     async fn until_queued(&mut self, name: &str, keys: usize) {
         let began = Instant::now();
         while self.queue(name).await.len() != keys {
-            assert!(began.elapsed() < PATIENCE, "the queue {name} never has {keys} keys: {:?}", self.queue(name).await);
+            assert!(began.elapsed() < TIMEOUT, "the queue {name} never has {keys} keys: {:?}", self.queue(name).await);
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
@@ -131,7 +132,7 @@ macro_rules! note {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn locks_are_those_of_etcd() {
+async fn locks_match_etcd() {
     compare(async |mut s, out| {
         for lease in [7, -7, 0xab] {
             s.grant(lease).await;
@@ -139,7 +140,7 @@ async fn locks_are_those_of_etcd() {
         note!(out, "without a lease that exists: {}", s.lock("l", 99).await);
         note!(out, "free: {}", s.lock("l", 7).await);
         s.etcd.kv.put(put("other", "")).await.unwrap();
-        note!(out, "its own already: {}", s.lock("l", 7).await);
+        note!(out, "already held: {}", s.lock("l", 7).await);
         note!(out, "with a negative lease: {}", s.lock("negative", -7).await);
         note!(out, "without a name: {}", s.lock("", 7).await);
         note!(out, "unlocking nothing: {}", s.unlock("nothing").await);
@@ -151,14 +152,14 @@ async fn locks_are_those_of_etcd() {
         note!(out, "the next: {}", render::outcome(locked, |locked| render::bytes(&locked.key) + &render::header(&locked.header)));
         note!(out, "{:?}", s.queue("l").await);
 
-        // A lease that ends while its owner waits.
+        // A lease is revoked while its owner waits.
         let waiting = s.wait_for_lock("l", 7, 2).await;
         s.revoke(7).await;
         note!(out, "unlocking: {}", s.unlock("l/ab").await);
         note!(out, "expired: {}", render::outcome(waiting.await.unwrap(), |locked| render::bytes(&locked.key)));
         note!(out, "{:?}", s.queue("l").await);
 
-        // A client that goes away while it waits.
+        // A client cancels while it waits.
         s.grant(7).await;
         note!(out, "free: {}", s.lock("l", 7).await);
         s.wait_for_lock("l", 0xab, 2).await.abort();
@@ -169,7 +170,7 @@ async fn locks_are_those_of_etcd() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lock_without_a_lease_gets_one() {
+async fn lock_without_a_lease_gets_one() {
     compare(async |mut s, out| {
         let locked = s.locks.lock(LockRequest { name: "l".into(), lease: 0 }).await.unwrap().into_inner();
         let held = s.queue("l").await;
@@ -181,7 +182,7 @@ async fn a_lock_without_a_lease_gets_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn elections_are_those_of_etcd() {
+async fn elections_match_etcd() {
     compare(async |mut s, out| {
         for lease in [7, 0xab] {
             s.grant(lease).await;
@@ -223,9 +224,9 @@ async fn elections_are_those_of_etcd() {
         note!(out, "observed: {:?}", leader.kv.as_ref().map(kv));
         note!(out, "resigned again: {}", s.resign(key_of("e", 7, rev)).await);
 
-        // A candidate that goes away while it waits.
-        let mut given_up = s.clone();
-        let campaign = tokio::spawn(async move { given_up.campaign("e", 7, "x").await });
+        // A candidate cancels while it waits.
+        let mut canceled = s.clone();
+        let campaign = tokio::spawn(async move { canceled.campaign("e", 7, "x").await });
         s.until_queued("e", 2).await;
         campaign.abort();
         s.until_queued("e", 1).await;
@@ -234,9 +235,9 @@ async fn elections_are_those_of_etcd() {
     .await;
 }
 
-/// etcd tells such a candidate that it leads, as soon as the leader before it has resigned.
+/// etcd reports such a candidate as elected as soon as the previous leader resigns.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_candidate_without_its_lease_is_not_elected() {
+async fn candidate_with_revoked_lease_is_not_elected() {
     let Some(kind) = quorate() else { return };
     let process = Process::start(kind, &[]).await;
     let mut s = Services::of(&process).await;
@@ -254,9 +255,9 @@ async fn a_candidate_without_its_lease_is_not_elected() {
     assert!(s.queue("e").await.is_empty());
 }
 
-/// Whenever a call is given up, its key goes, and nothing else.
+/// Whenever a call is canceled, its key is deleted, and no other.
 #[tokio::test(flavor = "multi_thread")]
-async fn calls_that_are_given_up_leave_no_key() {
+async fn canceled_calls_leave_no_key() {
     let Some(kind) = quorate() else { return };
     let process = Process::start(kind, &[]).await;
     let mut s = Services::of(&process).await;
@@ -266,7 +267,7 @@ async fn calls_that_are_given_up_leave_no_key() {
     s.lock("l", 7).await;
     let held = s.queue("l").await;
     for round in 0..100_u64 {
-        // One that has to wait, and one of the lease that holds the lock.
+        // A call that has to wait, and a call with the lease that holds the lock.
         for lease in [9, 7] {
             let mut locks = s.locks.clone();
             let locking = locks.lock(LockRequest { name: "l".into(), lease });
@@ -280,9 +281,9 @@ async fn calls_that_are_given_up_leave_no_key() {
     s.until_queued("l", 1).await;
 }
 
-/// Calls that wait do not delay the end of the member, and are told of it.
+/// Waiting calls do not delay the member's shutdown, and fail with an error.
 #[tokio::test(flavor = "multi_thread")]
-async fn waiting_calls_end_with_the_member() {
+async fn waiting_calls_fail_on_shutdown() {
     let Some(kind) = quorate() else { return };
     let mut process = Process::start(kind, &[]).await;
     let mut s = Services::of(&process).await;

@@ -30,9 +30,9 @@ use ports::free_port;
 mod ports;
 
 /// Time limit for the cluster to reach an expected state; a test that exceeds it fails.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The errors of etcd 3.7. To a learner's clients, 3.5 says `Unavailable`.
+/// The errors of etcd 3.7. 3.5 returns `Unavailable` to a learner's clients.
 mod etcd {
     use tonic::Code;
     pub const NOT_FOUND: (Code, &str) = (Code::NotFound, "etcdserver: member not found");
@@ -66,7 +66,7 @@ fn config(dir: &Path, name: &str, port: u16, cluster: &[(&str, u16)], state: Clu
     config
 }
 
-struct One {
+struct TestMember {
     server: Server,
     name: String,
     port: u16,
@@ -74,13 +74,13 @@ struct One {
     channel: Channel,
 }
 
-impl One {
-    async fn start(config: Config) -> Result<One, Error> {
+impl TestMember {
+    async fn start(config: Config) -> Result<TestMember, Error> {
         let (name, dir) = (config.name.clone(), config.data_dir.clone().unwrap());
         let port = config.listen_peer_urls[0].to_string().rsplit(':').next().unwrap().parse().unwrap();
         let server = Server::start(config).await?;
         let channel = Channel::from_shared(format!("http://{}", server.client_addrs()[0])).unwrap().connect_lazy();
-        Ok(One { server, name, port, dir, channel })
+        Ok(TestMember { server, name, port, dir, channel })
     }
 
     fn id(&self) -> u64 {
@@ -134,18 +134,18 @@ impl One {
 }
 
 /// Three members with published names, and a leader that is in contact with all of them.
-async fn three(dir: &Path) -> Vec<One> {
+async fn three(dir: &Path) -> Vec<TestMember> {
     let cluster = [("a", free_port()), ("b", free_port()), ("c", free_port())];
     let mut members = Vec::new();
     for (name, port) in cluster {
-        members.push(One::start(config(&dir.join(name), name, port, &cluster, ClusterState::New)).await.unwrap());
+        members.push(TestMember::start(config(&dir.join(name), name, port, &cluster, ClusterState::New)).await.unwrap());
     }
     published(&members).await;
     members
 }
 
 /// Waits until each of these members knows each other's client URLs.
-async fn published(members: &[One]) {
+async fn published(members: &[TestMember]) {
     for member in members {
         let all = || async {
             member.client().last_members().iter().filter(|other| !other.client_urls.is_empty() && !other.name.is_empty()).count()
@@ -154,38 +154,38 @@ async fn published(members: &[One]) {
     }
 }
 
-async fn until(what: &str, condition: impl AsyncFn() -> bool) {
+async fn until(operation: &str, condition: impl AsyncFn() -> bool) {
     let began = Instant::now();
     while !condition().await {
-        assert!(began.elapsed() < PATIENCE, "timed out: {what}");
+        assert!(began.elapsed() < TIMEOUT, "timed out: {operation}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
 /// Retries a change while the cluster is unsettled: the leader has not heard from all members recently, or there is none.
-async fn settled<T>(what: &str, change: impl AsyncFn() -> Result<T, Status>) -> T {
+async fn settled<T>(operation: &str, change: impl AsyncFn() -> Result<T, Status>) -> T {
     let began = Instant::now();
     loop {
         match change().await {
             Ok(done) => return done,
             Err(err) => {
                 let answer = (err.code(), err.message());
-                let passing = err.code() == Code::Unavailable || answer == etcd::NOT_READY || answer == etcd::NOT_LEADER;
-                assert!(passing && began.elapsed() < PATIENCE, "{what}: {err}");
+                let is_transient = err.code() == Code::Unavailable || answer == etcd::NOT_READY || answer == etcd::NOT_LEADER;
+                assert!(is_transient && began.elapsed() < TIMEOUT, "{operation}: {err}");
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         }
     }
 }
 
-/// The same for a change of the members. An attempt without an answer may have made it: then a later one is refused with one of these
-/// errors, and the result is `None`.
-async fn settled_change<T>(what: &str, repeated: &[(Code, &str)], change: impl AsyncFn() -> Result<T, Status>) -> Option<T> {
-    let is_unsure = Cell::new(false);
-    settled(what, async || match change().await {
-        Err(err) if is_unsure.get() && repeated.contains(&(err.code(), err.message())) => Ok(None),
+/// Like `settled`, for a membership change. An attempt without a response may have been applied: then a later one fails with one of the
+/// `repeated` errors, and the result is `None`.
+async fn settled_change<T>(operation: &str, repeated: &[(Code, &str)], change: impl AsyncFn() -> Result<T, Status>) -> Option<T> {
+    let is_uncertain = Cell::new(false);
+    settled(operation, async || match change().await {
+        Err(err) if is_uncertain.get() && repeated.contains(&(err.code(), err.message())) => Ok(None),
         outcome => {
-            is_unsure.set(is_unsure.get() || outcome.as_ref().is_err_and(|err| err.code() == Code::Unavailable));
+            is_uncertain.set(is_uncertain.get() || outcome.as_ref().is_err_and(|err| err.code() == Code::Unavailable));
             outcome.map(Some)
         }
     })
@@ -193,17 +193,17 @@ async fn settled_change<T>(what: &str, repeated: &[(Code, &str)], change: impl A
 }
 
 /// Adds a member, and returns its id.
-async fn settled_add(by: &One, port: u16, is_learner: bool) -> u64 {
+async fn settled_add(by: &TestMember, port: u16, is_learner: bool) -> u64 {
     // A voter that was added and has not started may keep the cluster from adding another.
     let repeated = [etcd::URL_EXISTS, etcd::NOT_STARTED];
     match settled_change("adding", &repeated, async || by.add(port, is_learner).await).await {
         Some(id) => id,
-        None => by.list().await.iter().find(|told| told.peer_urls == [url(port)]).unwrap().id,
+        None => by.list().await.iter().find(|listed| listed.peer_urls == [url(port)]).unwrap().id,
     }
 }
 
 /// Removes a member, and returns the others.
-async fn settled_remove(by: &One, id: u64) -> Vec<Member> {
+async fn settled_remove(by: &TestMember, id: u64) -> Vec<Member> {
     match settled_change("removing", &[etcd::NOT_FOUND], async || by.remove(id).await).await {
         Some(members) => members,
         None => by.list().await,
@@ -211,7 +211,7 @@ async fn settled_remove(by: &One, id: u64) -> Vec<Member> {
 }
 
 /// Makes a learner a voter, and returns all members.
-async fn settled_promote(by: &One, id: u64) -> Vec<Member> {
+async fn settled_promote(by: &TestMember, id: u64) -> Vec<Member> {
     match settled_change("promoting", &[etcd::NOT_LEARNER], async || by.promote(id).await).await {
         Some(members) => members,
         None => by.list().await,
@@ -232,14 +232,14 @@ macro_rules! assert_refused {
             if refusal == expected {
                 break;
             }
-            assert!(refusal.0 == Code::Unavailable && began.elapsed() < PATIENCE, "{refusal:?}, not {expected:?}");
+            assert!(refusal.0 == Code::Unavailable && began.elapsed() < TIMEOUT, "{refusal:?}, not {expected:?}");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }};
 }
 
 /// The leader's index, once all members agree on it.
-async fn leader(members: &[One]) -> usize {
+async fn leader(members: &[TestMember]) -> usize {
     let agreed = Cell::new(None);
     until("all agree on a leader", async || {
         let id = members[0].client().last_status().leader;
@@ -255,7 +255,7 @@ async fn leader(members: &[One]) -> usize {
 async fn put(client: &Client, key: &str, value: &str) {
     let began = Instant::now();
     while let Err(err) = client.put(key.to_owned(), value.to_owned()).await {
-        assert!(began.elapsed() < PATIENCE, "putting {key}: {err}");
+        assert!(began.elapsed() < TIMEOUT, "failed to put {key}: {err}");
         assert!(matches!(err, Error::Timeout | Error::Apply(_)), "{err}");
     }
 }
@@ -265,44 +265,44 @@ async fn value(client: &Client, key: &str) -> Option<String> {
     loop {
         match client.get(key.to_owned()).await {
             Ok(kv) => return kv.map(|kv| String::from_utf8(kv.value.to_vec()).unwrap()),
-            Err(err) => assert!(began.elapsed() < PATIENCE, "getting {key}: {err}"),
+            Err(err) => assert!(began.elapsed() < TIMEOUT, "failed to get {key}: {err}"),
         }
     }
 }
 
-async fn stop(members: Vec<One>) {
+async fn stop(members: Vec<TestMember>) {
     for member in members {
         member.server.shutdown().await.unwrap();
     }
 }
 
 /// Joins a member, with the member list of the others.
-async fn join(dir: &Path, name: &str, port: u16, members: &[One]) -> Result<One, Error> {
+async fn join(dir: &Path, name: &str, port: u16, members: &[TestMember]) -> Result<TestMember, Error> {
     let mut cluster: Vec<(&str, u16)> = members.iter().map(|member| (member.name.as_str(), member.port)).collect();
     cluster.push((name, port));
-    One::start(config(dir, name, port, &cluster, ClusterState::Existing)).await
+    TestMember::start(config(dir, name, port, &cluster, ClusterState::Existing)).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_member_tells_all() {
+async fn each_member_lists_all_members() {
     let dir = tempfile::tempdir().unwrap();
     let members = three(dir.path()).await;
     let first = members[0].list().await;
     assert_eq!(first.len(), 3);
     for member in &members {
         assert_eq!(member.list().await, first);
-        let told = first.iter().find(|told| told.id == member.id()).unwrap();
-        assert_eq!(told.name, member.name);
-        assert_eq!(told.peer_urls, [url(member.port)]);
-        assert_eq!(told.client_urls, [format!("http://{}", member.server.client_addrs()[0])]);
-        assert!(!told.is_learner && !member.client().last_status().is_learner);
+        let listed = first.iter().find(|listed| listed.id == member.id()).unwrap();
+        assert_eq!(listed.name, member.name);
+        assert_eq!(listed.peer_urls, [url(member.port)]);
+        assert_eq!(listed.client_urls, [format!("http://{}", member.server.client_addrs()[0])]);
+        assert!(!listed.is_learner && !member.client().last_status().is_learner);
     }
     stop(members).await;
 }
 
 /// The member might vote twice in a term, and lacks entries that it has acknowledged.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_founder_without_its_data_does_not_found_again() {
+async fn wiped_member_does_not_bootstrap_again() {
     let dir = tempfile::tempdir().unwrap();
     let mut members = three(dir.path()).await;
     let cluster: Vec<(String, u16)> = members.iter().map(|member| (member.name.clone(), member.port)).collect();
@@ -322,13 +322,13 @@ async fn a_founder_without_its_data_does_not_found_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn leadership_moves_where_it_is_told() {
+async fn move_leader_transfers_leadership() {
     let dir = tempfile::tempdir().unwrap();
     let members = three(dir.path()).await;
     for to in [0, 1, 2, 0] {
         // Ask the current leader: it responds once it has seen the new one.
         settled("moving the leader", async || members[leader(&members).await].move_leader(members[to].id()).await).await;
-        settled("moving it where it is", async || members[leader(&members).await].move_leader(members[to].id()).await).await;
+        settled("moving the leadership to the current leader", async || members[leader(&members).await].move_leader(members[to].id()).await).await;
         let wrong = async || members[leader(&members).await].move_leader(0xdead).await;
         until("a bad transferee", async || refused(wrong().await) == (etcd::BAD_TRANSFEREE.0, etcd::BAD_TRANSFEREE.1.to_owned())).await;
         let elsewhere = async || members[(leader(&members).await + 1) % 3].move_leader(members[to].id()).await;
@@ -341,10 +341,10 @@ async fn leadership_moves_where_it_is_told() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn changes_are_refused_as_etcd_refuses_them() {
+async fn invalid_changes_fail_as_in_etcd() {
     let dir = tempfile::tempdir().unwrap();
     let mut members = three(dir.path()).await;
-    let ids: Vec<u64> = members.iter().map(One::id).collect();
+    let ids: Vec<u64> = members.iter().map(TestMember::id).collect();
     let taken = members[1].port;
     for member in &members {
         // A new leader must hear from all members before it accepts an addition: until then the cluster counts as unhealthy.
@@ -366,8 +366,8 @@ async fn changes_are_refused_as_etcd_refuses_them() {
         assert_refused!(member.add(free_port(), true).await, etcd::TOO_MANY_LEARNERS);
         assert_refused!(member.promote(learner).await, etcd::NOT_READY);
         let listed = member.list().await;
-        let told = listed.iter().find(|told| told.id == learner).unwrap();
-        assert!(told.is_learner && told.name.is_empty() && told.client_urls.is_empty());
+        let entry = listed.iter().find(|entry| entry.id == learner).unwrap();
+        assert!(entry.is_learner && entry.name.is_empty() && entry.client_urls.is_empty());
     }
     until("a bad transferee", async || {
         let moved = members[leader(&members).await].move_leader(learner).await;
@@ -382,9 +382,9 @@ async fn changes_are_refused_as_etcd_refuses_them() {
     let (leads, port) = (leader(&members).await, free_port());
     until("the leader considers the member dead", async || {
         let added = members[leads].add(port, false).await;
-        // An attempt without an answer may have added it, too.
-        if let Some(told) = members[leads].list().await.iter().find(|told| told.peer_urls == [url(port)]) {
-            settled_remove(&members[leads], told.id).await;
+        // An attempt without a response may have added it, too.
+        if let Some(listed) = members[leads].list().await.iter().find(|listed| listed.peer_urls == [url(port)]) {
+            settled_remove(&members[leads], listed.id).await;
         }
         added.is_err_and(|err| (err.code(), err.message()) == etcd::UNHEALTHY)
     })
@@ -404,7 +404,7 @@ async fn changes_are_refused_as_etcd_refuses_them() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_learner_joins_and_becomes_a_voter() {
+async fn learner_joins_and_is_promoted() {
     let dir = tempfile::tempdir().unwrap();
     let mut members = three(dir.path()).await;
     put(&members[0].client(), "before", "0").await;
@@ -416,7 +416,7 @@ async fn a_learner_joins_and_becomes_a_voter() {
     let mut wrong: Vec<(&str, u16)> = members.iter().map(|member| (member.name.as_str(), member.port)).collect();
     wrong[2].1 = self::free_port();
     wrong.push(("d", port));
-    let err = One::start(config(&dir.path().join("d"), "d", port, &wrong, ClusterState::Existing)).await.err().unwrap();
+    let err = TestMember::start(config(&dir.path().join("d"), "d", port, &wrong, ClusterState::Existing)).await.err().unwrap();
     assert!(err.to_string().contains("no match found for existing member"), "{err}");
 
     let learner = join(&dir.path().join("d"), "d", port, &members).await.unwrap();
@@ -440,7 +440,7 @@ async fn a_learner_joins_and_becomes_a_voter() {
     assert!(backup.message().await.unwrap().is_some());
     assert_refused!(WatchClient::new(learner.channel.clone()).watch(tokio_stream::empty()).await, etcd::LEARNER);
     assert_refused!(LeaseClient::new(learner.channel.clone()).lease_keep_alive(tokio_stream::empty()).await, etcd::LEARNER);
-    // It does not serve, until it is promoted.
+    // It reports `NotServing` until it is promoted.
     let mut health = HealthClient::new(learner.channel.clone());
     let checked = health.check(HealthCheckRequest::default()).await.unwrap().into_inner();
     assert_eq!(checked.status(), ServingStatus::NotServing);
@@ -450,7 +450,7 @@ async fn a_learner_joins_and_becomes_a_voter() {
     assert_eq!(paths.map(|path| learner.get(path)), [200, 200, 200, 503]);
 
     let listed = settled_promote(&members[2], id).await;
-    assert!(listed.iter().any(|told| told.id == id && !told.is_learner));
+    assert!(listed.iter().any(|entry| entry.id == id && !entry.is_learner));
     members.push(learner);
     until("the member knows that it is a voter", async || !members[3].client().last_status().is_learner).await;
     assert_eq!(states.message().await.unwrap().unwrap().status(), ServingStatus::Serving);
@@ -468,7 +468,7 @@ async fn a_learner_joins_and_becomes_a_voter() {
 async fn one_member_becomes_three() {
     let dir = tempfile::tempdir().unwrap();
     let (a, b, c) = (free_port(), free_port(), free_port());
-    let mut members = vec![One::start(config(&dir.path().join("a"), "a", a, &[("a", a)], ClusterState::New)).await.unwrap()];
+    let mut members = vec![TestMember::start(config(&dir.path().join("a"), "a", a, &[("a", a)], ClusterState::New)).await.unwrap()];
     put(&members[0].client(), "alone", "1").await;
     for (name, port) in [("b", b), ("c", c)] {
         let id = settled_add(&members[0], port, false).await;
@@ -490,14 +490,14 @@ async fn one_member_becomes_three() {
     stop(members).await;
     let mut members = Vec::new();
     for (name, port, dir) in &dirs {
-        members.push(One::start(config(dir, name, *port, &[], ClusterState::New)).await.unwrap());
+        members.push(TestMember::start(config(dir, name, *port, &[], ClusterState::New)).await.unwrap());
     }
     assert_eq!(value(&members[0].client(), "without").await.as_deref(), Some("a"));
     stop(members).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_removed_member_stops_for_good() {
+async fn removed_member_stops_permanently() {
     let dir = tempfile::tempdir().unwrap();
     let mut members = three(dir.path()).await;
     // First a follower, then the leader, each by a request to itself.
@@ -507,15 +507,15 @@ async fn a_removed_member_stops_for_good() {
         let id = members[at].id();
         tokio::select! {
             biased;
-            // If the request had to be repeated for want of a leader, the member may have stopped before it responds.
+            // If the request was retried because there was no leader, the member may stop before it responds.
             _ = members[at].server.stopped() => {}
             _ = settled_change("removing", &[etcd::NOT_FOUND], async || members[at].remove(id).await) => {}
         }
         let gone = members.swap_remove(at);
-        let stopped = tokio::time::timeout(PATIENCE, gone.server.stopped()).await.unwrap();
+        let stopped = tokio::time::timeout(TIMEOUT, gone.server.stopped()).await.unwrap();
         assert_eq!(stopped.unwrap_err().to_string(), etcd::REMOVED);
         let _ = gone.server.shutdown().await;
-        let again = One::start(config(&gone.dir, &gone.name, gone.port, &[], ClusterState::New)).await;
+        let again = TestMember::start(config(&gone.dir, &gone.name, gone.port, &[], ClusterState::New)).await;
         assert_eq!(again.err().unwrap().to_string(), etcd::REMOVED);
         put(&members[0].client(), "still", "there").await;
         assert_eq!(members[0].list().await.len(), members.len());
@@ -528,35 +528,35 @@ async fn a_removed_member_stops_for_good() {
 
 /// A member that was down while it was removed learns of it when it restarts.
 #[tokio::test(flavor = "multi_thread")]
-async fn who_was_away_is_told() {
+async fn member_removed_while_down_stops_after_restart() {
     let dir = tempfile::tempdir().unwrap();
     let mut members = three(dir.path()).await;
     let away = members.swap_remove((leader(&members).await + 1) % 3);
     let (id, name, port, dir) = (away.id(), away.name.clone(), away.port, away.dir.clone());
     away.server.shutdown().await.unwrap();
     settled_remove(&members[0], id).await;
-    let back = One::start(config(&dir, &name, port, &[], ClusterState::New)).await.unwrap();
-    let stopped = tokio::time::timeout(PATIENCE, back.server.stopped()).await.unwrap();
+    let back = TestMember::start(config(&dir, &name, port, &[], ClusterState::New)).await.unwrap();
+    let stopped = tokio::time::timeout(TIMEOUT, back.server.stopped()).await.unwrap();
     assert_eq!(stopped.unwrap_err().to_string(), etcd::REMOVED);
     let _ = back.server.shutdown().await;
-    assert!(matches!(One::start(config(&dir, &name, port, &[], ClusterState::New)).await, Err(Error::Removed)));
+    assert!(matches!(TestMember::start(config(&dir, &name, port, &[], ClusterState::New)).await, Err(Error::Removed)));
     stop(members).await;
 }
 
 /// A member moves: its peer URL is changed, then it is started at the new address.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_moves() {
+async fn member_moves_to_a_new_peer_url() {
     let dir = tempfile::tempdir().unwrap();
     let mut members = three(dir.path()).await;
     let at = (leader(&members).await + 1) % 3;
     let (id, to) = (members[at].id(), free_port());
     let listed = settled("updating", async || members[(at + 1) % 3].update(id, to).await).await;
-    assert!(listed.iter().any(|told| told.id == id && told.peer_urls == [url(to)]));
+    assert!(listed.iter().any(|entry| entry.id == id && entry.peer_urls == [url(to)]));
     let moved = members.remove(at);
     let (name, dir) = (moved.name.clone(), moved.dir.clone());
     moved.server.shutdown().await.unwrap();
     put(&members[0].client(), "moved", &name).await;
-    let moved = One::start(config(&dir, &name, to, &[], ClusterState::New)).await.unwrap();
+    let moved = TestMember::start(config(&dir, &name, to, &[], ClusterState::New)).await.unwrap();
     assert_eq!(value(&moved.client(), "moved").await.as_deref(), Some(name.as_str()));
     members.push(moved);
     stop(members).await;
@@ -571,7 +571,7 @@ async fn all_members_are_replaced_under_load() {
     let mut acknowledged: Vec<String> = Vec::new();
     for round in 0..3 {
         let gone = members.remove(0);
-        // Two writers, each at a member that is not replaced now.
+        // Two writers, one at each member that is not being replaced.
         let writers = members.iter().enumerate().map(|(at, member)| {
             let (client, done) = (member.client(), done.clone());
             tokio::spawn(async move {
@@ -591,7 +591,7 @@ async fn all_members_are_replaced_under_load() {
         });
         let writers: Vec<_> = writers.collect();
         settled_remove(&members[1], gone.id()).await;
-        let stopped = tokio::time::timeout(PATIENCE, gone.server.stopped()).await.unwrap();
+        let stopped = tokio::time::timeout(TIMEOUT, gone.server.stopped()).await.unwrap();
         assert_eq!(stopped.unwrap_err().to_string(), etcd::REMOVED);
         let _ = gone.server.shutdown().await;
         std::fs::remove_dir_all(&gone.dir).unwrap();
@@ -641,9 +641,9 @@ async fn etcdctl_sees_and_changes_the_whole_cluster() {
     let Some(etcdctl) = etcdctl() else { return };
     let dir = tempfile::tempdir().unwrap();
     let mut members = three(dir.path()).await;
-    let at = |member: &One| format!("http://{}", member.server.client_addrs()[0]);
-    // Returns the output and the error output.
-    let run = |member: &One, words: &str| {
+    let at = |member: &TestMember| format!("http://{}", member.server.client_addrs()[0]);
+    // Returns whether it succeeded, its stdout and its stderr.
+    let run = |member: &TestMember, words: &str| {
         let mut command = std::process::Command::new(&etcdctl);
         // The defaults are too short for a busy machine.
         command.args(["--dial-timeout=60s", "--command-timeout=60s"]);
@@ -651,7 +651,7 @@ async fn etcdctl_sees_and_changes_the_whole_cluster() {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         (out.status.success(), text(&out.stdout), text(&out.stderr))
     };
-    let works = |member: &One, words: &str| {
+    let works = |member: &TestMember, words: &str| {
         let (success, stdout, stderr) = run(member, words);
         assert!(success, "{words}: {stdout}{stderr}");
         stdout
@@ -662,15 +662,15 @@ async fn etcdctl_sees_and_changes_the_whole_cluster() {
     assert_eq!(listed.lines().count(), 3, "{listed}");
     for member in &members {
         let line = format!("{:x}, started, {}, {}, {}, false", member.id(), member.name, url(member.port), at(member));
-        assert!(listed.lines().any(|told| told == line), "{line}: {listed}");
+        assert!(listed.lines().any(|printed| printed == line), "{line}: {listed}");
     }
     // The leader may change at any moment.
-    until("the leader is told", async || {
+    until("the status shows the leader", async || {
         let leads = leader(&members).await;
-        let told = works(&members[(leads + 1) % 3], "endpoint status --cluster");
-        assert_eq!(told.lines().count(), 3, "{told}");
+        let printed = works(&members[(leads + 1) % 3], "endpoint status --cluster");
+        assert_eq!(printed.lines().count(), 3, "{printed}");
         members.iter().enumerate().all(|(number, member)| {
-            let line = told.lines().find(|line| line.starts_with(&format!("{}, {:x}, ", at(member), member.id()))).unwrap();
+            let line = printed.lines().find(|line| line.starts_with(&format!("{}, {:x}, ", at(member), member.id()))).unwrap();
             // The columns "is leader" and "is learner".
             let flags: Vec<&str> = line.split(", ").skip(4).take(2).collect();
             flags == [if number == leads { "true" } else { "false" }, "false"]
@@ -705,16 +705,16 @@ async fn etcdctl_sees_and_changes_the_whole_cluster() {
         if success {
             break stdout;
         }
-        assert!(began.elapsed() < PATIENCE, "{add}: {stderr}");
-        // An attempt without an answer may have added it: the next one has to print all.
-        if let Some(told) = members[0].list().await.iter().find(|told| told.peer_urls == [url(port)]) {
-            settled_remove(&members[0], told.id).await;
+        assert!(began.elapsed() < TIMEOUT, "{add}: {stderr}");
+        // An attempt without a response may have added it: remove it, so that the next attempt prints the full output.
+        if let Some(listed) = members[0].list().await.iter().find(|listed| listed.peer_urls == [url(port)]) {
+            settled_remove(&members[0], listed.id).await;
         }
     };
     assert!(added.contains("ETCD_INITIAL_CLUSTER_STATE=\"existing\""), "{added}");
     let learner = join(&dir.path().join("d"), "d", port, &members).await.unwrap();
-    // Whether a command is refused with this error. Others may only begin with its text.
-    let refused = |member: &One, words: &str, error: &str| run(member, words).2.trim_end().ends_with(&format!("Error: {error}"));
+    // Whether a command fails with exactly this error; other errors may start with the same text.
+    let refused = |member: &TestMember, words: &str, error: &str| run(member, words).2.trim_end().ends_with(&format!("Error: {error}"));
     let promote = format!("member promote {:x}", learner.id());
     until("promoted", async || run(&members[1], &promote).0 || refused(&members[1], &promote, etcd::NOT_LEARNER.1)).await;
     until("no learner any more", async || refused(&members[1], &promote, etcd::NOT_LEARNER.1)).await;
@@ -723,7 +723,7 @@ async fn etcdctl_sees_and_changes_the_whole_cluster() {
     let remove = format!("member remove {:x}", learner.id());
     until("removed", async || run(&members[0], &remove).0 || refused(&members[0], &remove, etcd::NOT_FOUND.1)).await;
     assert_eq!(works(&members[1], "member list").lines().count(), 3);
-    let stopped = tokio::time::timeout(PATIENCE, learner.server.stopped()).await.unwrap();
+    let stopped = tokio::time::timeout(TIMEOUT, learner.server.stopped()).await.unwrap();
     assert_eq!(stopped.unwrap_err().to_string(), etcd::REMOVED);
     let _ = learner.server.shutdown().await;
     stop(std::mem::take(&mut members)).await;

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 const NODES: usize = 5;
 
 /// Time limit of a round after the faults have ended. The machine may be busy.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// SplitMix64.
 struct Random(u64);
@@ -49,7 +49,7 @@ impl Net {
         if !ip(&format!("netns add {hub}")) {
             return None;
         }
-        let mut made = ip(&format!("-n {hub} link add br0 type bridge")) && ip(&format!("-n {hub} link set br0 up"));
+        let mut created = ip(&format!("-n {hub} link add br0 type bridge")) && ip(&format!("-n {hub} link set br0 up"));
         for at in 0..NODES {
             let ns = net.ns(at);
             for step in [
@@ -61,10 +61,10 @@ impl Net {
                 format!("-n {ns} addr add {}/24 dev eth0", address(at)),
                 format!("-n {ns} link set eth0 up"),
             ] {
-                made = made && ip(&step);
+                created = created && ip(&step);
             }
         }
-        made.then_some(net)
+        created.then_some(net)
     }
 
     fn ns(&self, at: usize) -> String {
@@ -203,19 +203,19 @@ fn round(net: &Net, number: u64, dir: &Path) -> String {
             assert_eq!(servers, 3, "round {number}: {bound:?}");
             let took = began.elapsed();
             return format!(
-                "round {number}: one cluster, {}, after {cuts} cuts and {kills} kills; all could write {took:.1?} after the end of the harm",
+                "round {number}: one cluster, {}, after {cuts} cuts and {kills} kills; all could write {took:.1?} after the faults ended",
                 clusters[0]
             );
         }
-        assert!(began.elapsed() < PATIENCE, "round {number}: not all are there: {bound:?}\n{}", logs(&nodes));
+        assert!(began.elapsed() < TIMEOUT, "round {number}: timed out waiting for all nodes: {bound:?}\n{}", logs(&nodes));
         std::thread::sleep(Duration::from_millis(100));
     }
 }
 
 #[test]
-fn five_processes_found_one_cluster() {
+fn five_processes_bootstrap_one_cluster() {
     let Some(net) = Net::new() else {
-        println!("network namespaces cannot be made here; nothing was tested");
+        println!("cannot create network namespaces here; nothing was tested");
         return;
     };
     let number = |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));

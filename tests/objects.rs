@@ -1,4 +1,4 @@
-//! Backups in an object store: making, listing, deleting and restoring them, and their behaviour when the store fails.
+//! Backups in an object store: creating, listing, deleting and restoring them, and their behaviour when the store fails.
 
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
@@ -17,15 +17,15 @@ mod ports;
 use bucket::{Fault, SECRET, Store};
 
 /// Time limit of every wait; a test that exceeds it fails.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Longer than any request timeout in these tests; no test waits for it.
 const NEVER: &str = "1h";
 
-async fn until(what: &str, mut is_so: impl AsyncFnMut() -> bool) {
+async fn until(condition: &str, mut holds: impl AsyncFnMut() -> bool) {
     let began = Instant::now();
-    while !is_so().await {
-        assert!(began.elapsed() < PATIENCE, "{what}: not within {PATIENCE:?}");
+    while !holds().await {
+        assert!(began.elapsed() < TIMEOUT, "timed out after {TIMEOUT:?}: {condition}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -35,18 +35,18 @@ async fn unlocked<T>(mut act: impl AsyncFnMut() -> Result<T, Error>) -> T {
     let began = Instant::now();
     loop {
         match act().await {
-            Err(Error::Locked { .. }) if began.elapsed() < PATIENCE => tokio::time::sleep(Duration::from_millis(20)).await,
+            Err(Error::Locked { .. }) if began.elapsed() < TIMEOUT => tokio::time::sleep(Duration::from_millis(20)).await,
             done => return done.unwrap_or_else(|err| panic!("{err}")),
         }
     }
 }
 
-/// Creates a key, and retries that on timeouts: on a busy disk it may exceed the request timeout. Only one attempt makes a revision.
+/// Creates a key, and retries that on timeouts: on a busy disk it may exceed the request timeout. Only one attempt creates a revision.
 async fn create(client: &Client, key: String, value: Vec<u8>) {
     let began = Instant::now();
     while let Err(err) = client.create(key.clone(), value.clone()).await {
         let is_late = err.kind() == ErrorKind::OutcomeUnknown || err.kind().nothing_was_done();
-        assert!(is_late && began.elapsed() < PATIENCE, "{key}: {err}");
+        assert!(is_late && began.elapsed() < TIMEOUT, "{key}: {err}");
     }
 }
 
@@ -65,7 +65,7 @@ async fn member(dir: &Path, is_large: bool) -> Server {
     server
 }
 
-fn told(store: &Store, more: &[(&'static str, &str)]) -> BackupConfig {
+fn store_config(store: &Store, more: &[(&'static str, &str)]) -> BackupConfig {
     let mut config = BackupConfig::new(store.url());
     let more = more.iter().map(|(name, value)| (*name, (*value).to_owned()));
     config.store_options = StoreOptions::new(store.options().into_iter().chain(more));
@@ -82,7 +82,7 @@ fn content(answer: RangeResponse) -> Vec<quorate::proto::KeyValue> {
 
 /// The same operations in a store and in a directory, by path and by URL: save, list, keep, delete, restore.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_store_keeps_backups_as_a_directory_does() {
+async fn store_keeps_backups_like_a_directory() {
     let home = tempfile::tempdir().unwrap();
     let (server, store) = (member(&home.path().join("data"), true).await, Store::start());
     let expected = content(server.client().range(all()).await.unwrap());
@@ -94,23 +94,23 @@ async fn a_store_keeps_backups_as_a_directory_does() {
     store.put("some/prefix/quorate-20201123T044012.345Z-r9.backup", b"damaged long ago");
     let directory = home.path().join("directory");
     let configs =
-        [told(&store, &[]), BackupConfig::new(&directory), BackupConfig::new(format!("file://{}", home.path().join("url").display()))];
+        [store_config(&store, &[]), BackupConfig::new(&directory), BackupConfig::new(format!("file://{}", home.path().join("url").display()))];
     for mut config in configs {
         let is_store = config.dir == Path::new(&store.url());
         config.keep = 2;
         let backups = Backups::start(&server, config.clone()).unwrap();
-        let mut made = Vec::new();
+        let mut created = Vec::new();
         for _ in 0..3 {
-            made.push(backups.back_up().await.unwrap());
+            created.push(backups.back_up().await.unwrap());
         }
-        let newest = made[2].clone();
+        let newest = created[2].clone();
         assert_eq!((newest.revision, newest.cluster_id), (22, Some(server.cluster_id())));
         let mut listed = backups.status().await.unwrap().backups;
-        // A process that makes no backups sees the same with the same options.
+        // A process that takes no backups gets the same list with the same options.
         assert_eq!(backup::list_with(&config.dir, &config.store_options).unwrap().backups, listed);
         let read = backup::list_verified_with(&config.dir, &config.store_options).unwrap().backups;
         let sound = read.iter().filter(|backup| backup.soundness == Soundness::Verified).map(|backup| &backup.name);
-        assert_eq!(sound.collect::<Vec<_>>(), [&made[1].name, &made[2].name]);
+        assert_eq!(sound.collect::<Vec<_>>(), [&created[1].name, &created[2].name]);
         if is_store {
             for revision in [8, 9] {
                 let damaged = listed.remove(0);
@@ -119,7 +119,7 @@ async fn a_store_keeps_backups_as_a_directory_does() {
             assert_eq!(store.uploads(), 0);
             assert_eq!(store.get(&format!("some/prefix/{}", newest.name)).map(|bytes| bytes.len() as u64), Some(newest.bytes));
         }
-        assert_eq!(listed, made[1..]);
+        assert_eq!(listed, created[1..]);
         assert_eq!(backups.status().await.unwrap().last_try.unwrap().outcome, Ok(newest.name.clone()));
         assert!(server.metrics().counters.backups.newest() > 0);
         backups.shutdown().await;
@@ -133,7 +133,7 @@ async fn a_store_keeps_backups_as_a_directory_does() {
         options.store_options = config.store_options.clone();
         let restored = unlocked(async || restore(&newest.path, &options)).await;
         assert_eq!((restored.from_cluster_id, restored.backup_revision), (server.cluster_id(), 22));
-        let there = member_of(&at).await;
+        let there = start_member(&at).await;
         assert!(content(there.client().range(all()).await.unwrap()) == expected);
         there.shutdown().await.unwrap();
         std::fs::remove_dir_all(&at).unwrap();
@@ -142,7 +142,7 @@ async fn a_store_keeps_backups_as_a_directory_does() {
     server.shutdown().await.unwrap();
 }
 
-async fn member_of(dir: &Path) -> Server {
+async fn start_member(dir: &Path) -> Server {
     let mut config = Config::default();
     config.data_dir = Some(dir.to_owned());
     config.listen_client_urls.clear();
@@ -152,14 +152,14 @@ async fn member_of(dir: &Path) -> Server {
 
 /// Whatever the store's fault, the attempt fails with a clear error, leaves nothing behind, blocks nothing, and the next one succeeds.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_store_that_fails_costs_a_backup_and_no_more() {
+async fn store_failure_costs_only_one_backup() {
     let home = tempfile::tempdir().unwrap();
     let (server, store) = (member(&home.path().join("data"), true).await, Store::start());
-    let patient = Backups::start(&server, told(&store, &[])).unwrap();
-    // With a short timeout, to detect a store that does not respond; even the busiest machine answers small requests within it, at least one of
-    // a few.
-    let hasty = Backups::start(&server, told(&store, &[("aws_timeout", "1s")])).unwrap();
-    let first = patient.back_up().await.unwrap();
+    let default_timeout = Backups::start(&server, store_config(&store, &[])).unwrap();
+    // A short timeout, to detect a store that does not respond. Even on the busiest machine, at least one of a few small requests completes
+    // within it.
+    let short_timeout = Backups::start(&server, store_config(&store, &[("aws_timeout", "1s")])).unwrap();
+    let first = default_timeout.back_up().await.unwrap();
     let before = store.objects();
     for (fault, word) in [
         (Fault::Away, "s3://bucket"),
@@ -168,7 +168,7 @@ async fn a_store_that_fails_costs_a_backup_and_no_more() {
         (Fault::Damage, "is damaged"),
         (Fault::Denied, "s3://bucket"),
     ] {
-        let backups = if fault == Fault::Hang { &hasty } else { &patient };
+        let backups = if fault == Fault::Hang { &short_timeout } else { &default_timeout };
         store.set(fault);
         let why = backups.back_up().await.unwrap_err();
         assert!(why.to_string().contains(word) && !why.to_string().contains(SECRET), "{fault:?}: {why}");
@@ -182,14 +182,14 @@ async fn a_store_that_fails_costs_a_backup_and_no_more() {
     assert_eq!((server.metrics().counters.backups.made.get(), server.metrics().counters.backups.failed.get()), (1, 5));
     // Occasional lost connections are retried, for uploads and downloads.
     store.set(Fault::Cut(2));
-    let second = patient.back_up().await.unwrap();
+    let second = default_timeout.back_up().await.unwrap();
     // An instance that has not read the header of the backup does so now.
     store.set(Fault::Cut(1));
-    assert_eq!(hasty.status().await.unwrap().backups, [first.clone(), second.clone()]);
-    assert_eq!(patient.status().await.unwrap().backups, [first.clone(), second.clone()]);
+    assert_eq!(short_timeout.status().await.unwrap().backups, [first.clone(), second.clone()]);
+    assert_eq!(default_timeout.status().await.unwrap().backups, [first.clone(), second.clone()]);
     // An unreadable backup is listed without its cluster; a refused request is reported, without any secrets.
     store.set(Fault::Denied);
-    let late = Backups::start(&server, told(&store, &[])).unwrap();
+    let late = Backups::start(&server, store_config(&store, &[])).unwrap();
     let why = late.status().await.unwrap_err().to_string();
     assert!(why.contains("SignatureDoesNotMatch") && !why.contains(SECRET), "{why}");
     store.set(Fault::Frozen);
@@ -201,14 +201,14 @@ async fn a_store_that_fails_costs_a_backup_and_no_more() {
     store.set(Fault::None);
     assert_eq!(late.status().await.unwrap().backups, [first, second]);
     late.shutdown().await;
-    patient.shutdown().await;
-    hasty.shutdown().await;
+    default_timeout.shutdown().await;
+    short_timeout.shutdown().await;
     server.shutdown().await.unwrap();
 }
 
 /// A shutdown does not wait for a store that hangs; the unfinished upload is aborted when the store responds again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stop_does_not_wait_for_a_store() {
+async fn shutdown_does_not_wait_for_a_hung_store() {
     let home = tempfile::tempdir().unwrap();
     let store = Store::start();
     let (peer, client) = (ports::free_port(), ports::free_port());
@@ -217,45 +217,45 @@ async fn a_stop_does_not_wait_for_a_store() {
     (config.peer_port, config.client_port) = (peer, client);
     config.join = vec![format!("127.0.0.1:{peer}")];
     config.data_dir = home.path().join("node");
-    config.backup = Some(told(&store, &[("aws_timeout", NEVER)]));
+    config.backup = Some(store_config(&store, &[("aws_timeout", NEVER)]));
     store.set(Fault::Hang);
     let node = Node::start(config.clone()).await.unwrap();
     let mut availability = node.availability();
-    let ready = tokio::time::timeout(PATIENCE, availability.wait_for(|now| now.access == Access::ReadWrite)).await;
+    let ready = tokio::time::timeout(TIMEOUT, availability.wait_for(|now| now.access == Access::ReadWrite)).await;
     assert!(ready.is_ok());
     {
-        let mut made = std::pin::pin!(node.back_up());
-        let hangs = until("the store is asked", async || store.requests().contains(&"HEAD some/prefix/last-try".into()));
+        let mut created = std::pin::pin!(node.back_up());
+        let hangs = until("a request to the store", async || store.requests().contains(&"HEAD some/prefix/last-try".into()));
         tokio::select! {
-            made = &mut made => panic!("{made:?}"),
+            created = &mut created => panic!("{created:?}"),
             () = hangs => {}
         }
     }
     node.client().put("volumes/a", "3 replicas").await.unwrap();
     // Within the time limit, which is far below the request timeout, and without interrupting anything.
-    node.shutdown_within(PATIENCE).await.unwrap();
+    node.shutdown_within(TIMEOUT).await.unwrap();
 
     // The same node with a working store; then a restore into another cluster.
     store.set(Fault::None);
     let node = unlocked(async || Node::start(config.clone()).await).await;
-    let mut made = None;
+    let mut created = None;
     until("a backup", async || {
-        made = node.back_up().await.ok();
-        made.is_some()
+        created = node.back_up().await.ok();
+        created.is_some()
     })
     .await;
-    let made = made.unwrap();
-    assert!(node.backups().await.unwrap().backups.contains(&made) && node.health_json()["backups"]["newestAt"].is_u64());
+    let created = created.unwrap();
+    assert!(node.backups().await.unwrap().backups.contains(&created) && node.health_json()["backups"]["newestAt"].is_u64());
     let before = node.cluster_id();
     node.shutdown().await.unwrap();
-    let restored = unlocked(async || quorate::embed::restore(&made.path, &config, backup::BUMP_REVISION)).await;
-    assert_eq!(Some(restored.server.from_cluster_id), made.cluster_id);
+    let restored = unlocked(async || quorate::embed::restore(&created.path, &config, backup::BUMP_REVISION)).await;
+    assert_eq!(Some(restored.server.from_cluster_id), created.cluster_id);
     let node = unlocked(async || Node::start(config.clone()).await).await;
     assert_ne!(node.cluster_id(), before);
-    until("what was there", async || node.client().get("volumes/a").await.is_ok_and(|found| found.is_some())).await;
+    until("the restored key", async || node.client().get("volumes/a").await.is_ok_and(|found| found.is_some())).await;
     // The new cluster sees the backup of the lost one, and has none of its own.
     let status = node.backups().await.unwrap();
-    assert_eq!(status.backups, [made]);
+    assert_eq!(status.backups, [created]);
     assert!(node.health_json()["backups"]["newestAt"].is_null(), "{}", node.health_json());
     let own = node.back_up().await.unwrap();
     assert!(own.cluster_id.is_some() && own.cluster_id != status.backups[0].cluster_id);
@@ -264,16 +264,16 @@ async fn a_stop_does_not_wait_for_a_store() {
 
 /// A shutdown during an upload, or dropping everything that belongs to it, leaves no parts at a store that responds.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stop_in_the_midst_of_an_upload_leaves_nothing() {
+async fn shutdown_during_an_upload_leaves_no_parts() {
     let home = tempfile::tempdir().unwrap();
     let (server, store) = (member(&home.path().join("data"), true).await, Store::start());
     store.set(Fault::HangParts);
     for is_dropped in [false, true] {
-        let backups = Backups::start(&server, told(&store, &[("aws_timeout", NEVER)])).unwrap();
+        let backups = Backups::start(&server, store_config(&store, &[("aws_timeout", NEVER)])).unwrap();
         {
-            let mut made = std::pin::pin!(backups.back_up());
+            let mut created = std::pin::pin!(backups.back_up());
             tokio::select! {
-                made = &mut made => panic!("{made:?}"),
+                created = &mut created => panic!("{created:?}"),
                 () = until("a part is sent", async || store.uploads() == 1 && store.hanging() > 0) => {}
             }
         }
@@ -302,15 +302,15 @@ fn quorate(store: &Store, args: &[&str]) -> (i32, String, String) {
 
 /// From a shell, with the store's own environment variables.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_binary_saves_lists_and_restores_at_a_store() {
+async fn binary_saves_lists_and_restores_with_a_store() {
     let home = tempfile::tempdir().unwrap();
     let (server, store) = (member(&home.path().join("data"), false).await, Store::start());
     let (at, url) = (format!("http://{}", server.client_addrs()[0]), store.url());
     let mut paths = Vec::new();
     for _ in 0..2 {
-        let (code, made, why) = quorate(&store, &["backup", "save", &url, "--endpoints", &at]);
+        let (code, created, why) = quorate(&store, &["backup", "save", &url, "--endpoints", &at]);
         assert_eq!((code, why.as_str()), (0, ""));
-        paths.push(made.trim_end().to_owned());
+        paths.push(created.trim_end().to_owned());
     }
     assert!(paths[0].starts_with(&url) && paths[0] != paths[1]);
     let cluster = format!("{:x}", server.cluster_id());

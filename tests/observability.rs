@@ -1,4 +1,4 @@
-//! What a node shows of itself: the status page, and the spans of requests. Alerts and dashboards are tested by `tests/monitoring/run`.
+//! A node's observability: the status page and request spans. Alerts and dashboards are tested by `tests/monitoring/run`.
 #![cfg(all(feature = "cli", feature = "opentelemetry"))]
 
 mod common;

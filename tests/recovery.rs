@@ -1,4 +1,4 @@
-//! What an operator does after a loss: inspect a damaged directory, move the log, go on with one member of three.
+//! Operator procedures after a loss: inspecting a damaged directory, moving the log, continuing with one member of three.
 #![cfg(feature = "cli")]
 
 mod common;
@@ -28,7 +28,7 @@ fn config(data_dir: &Path, wal_dir: Option<&Path>) -> Config {
     config
 }
 
-/// Starts a member, writes once, and stops it. Returns how often that has happened to its data.
+/// Starts a member, writes once, and stops it. Returns the total number of such writes in its data.
 async fn visit(data_dir: &Path, wal_dir: Option<&Path>) -> Result<i64, String> {
     let server = Server::start(config(data_dir, wal_dir)).await.map_err(|error| error.to_string())?;
     server.client().put("visits", "").await.unwrap();
@@ -37,7 +37,7 @@ async fn visit(data_dir: &Path, wal_dir: Option<&Path>) -> Result<i64, String> {
     Ok(visits)
 }
 
-/// Saves what a directory holds. Returns the file.
+/// Saves a directory's contents as a backup, and returns the file's path.
 fn saved(data_dir: &Path) -> PathBuf {
     let mut options = InspectOptions::new(data_dir);
     options.save = Some(data_dir.with_extension("backup"));
@@ -53,7 +53,7 @@ fn checksums(dir: &Path) -> BTreeMap<PathBuf, u32> {
         .collect()
 }
 
-/// Flips a bit wherever a file has this text.
+/// Flips a bit in every occurrence of `text` in a file.
 fn damage(file: &Path, text: &str) {
     let mut bytes = fs::read(file).unwrap();
     let places: Vec<usize> = (0..bytes.len()).filter(|at| bytes[*at..].starts_with(text.as_bytes())).collect();
@@ -63,7 +63,7 @@ fn damage(file: &Path, text: &str) {
 }
 
 #[tokio::test]
-async fn the_error_says_how_to_move_the_log() {
+async fn error_explains_how_to_move_the_log() {
     let dir = tempfile::tempdir().unwrap();
     let [data, fast, faster] = ["data", "fast disk", "faster"].map(|name| dir.path().join(name));
     assert_eq!(visit(&data, None).await, Ok(1));
@@ -76,7 +76,7 @@ async fn the_error_says_how_to_move_the_log() {
 }
 
 #[tokio::test]
-async fn a_missing_log_and_another_members_are_refused() {
+async fn missing_or_foreign_log_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let [a, b, new, log_a, log_b, away] = ["a", "b", "new", "log-a", "log-b", "away"].map(|name| dir.path().join(name));
     assert_eq!((visit(&a, Some(&log_a)).await, visit(&b, Some(&log_b)).await), (Ok(1), Ok(1)));
@@ -91,20 +91,20 @@ async fn a_missing_log_and_another_members_are_refused() {
 }
 
 #[tokio::test]
-async fn a_restore_writes_the_log_where_it_is_told_and_over_no_other() {
+async fn restore_uses_wal_dir_and_overwrites_no_log() {
     let dir = tempfile::tempdir().unwrap();
     let [data, old_log, new_log] = ["data", "old-log", "new-log"].map(|name| dir.path().join(name));
     visit(&data, Some(&old_log)).await.unwrap();
     let (file, mut options) = (saved(&data), RestoreOptions::new(&data));
     options.wal_dir = Some(old_log.clone());
     let before = checksums(dir.path());
-    assert!(matches!(restore(&file, &options), Err(Error::Config(what)) if what.contains("has a log already")));
+    assert!(matches!(restore(&file, &options), Err(Error::Config(message)) if message.contains("has a log already")));
     assert_eq!(checksums(dir.path()), before);
     options.wal_dir = Some(new_log.clone());
     restore(&file, &options).unwrap();
     assert!(visit(&data, None).await.is_err() && visit(&data, Some(&old_log)).await.is_err());
     assert_eq!(visit(&data, Some(&new_log)).await, Ok(2));
-    // The default place, by another name.
+    // The default location, through a symlink.
     std::os::unix::fs::symlink(&data, dir.path().join("link")).unwrap();
     options.wal_dir = Some(dir.path().join("link/member/wal"));
     restore(&file, &options).unwrap();
@@ -113,7 +113,7 @@ async fn a_restore_writes_the_log_where_it_is_told_and_over_no_other() {
 }
 
 #[tokio::test]
-async fn a_node_has_its_log_elsewhere_also_after_a_restore() {
+async fn node_keeps_a_separate_wal_dir_after_a_restore() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = EmbedConfig::default();
     (config.data_dir, config.wal_dir) = (dir.path().join("data"), Some(dir.path().join("logs")));
@@ -133,7 +133,7 @@ async fn a_node_has_its_log_elsewhere_also_after_a_restore() {
     assert_eq!(fs::read_dir(dir.path().join("logs")).unwrap().count(), 2);
 }
 
-/// What `quorate inspect` reports. It changes nothing, and fails exactly if it has found damage.
+/// The report of `quorate inspect`, which must change nothing, and fail exactly if it finds damage.
 fn report(data_dir: &Path) -> serde_json::Value {
     let before = checksums(data_dir);
     let run = Command::new(env!("CARGO_BIN_EXE_quorate")).args(["inspect", "--json", "--data-dir"]).arg(data_dir).output().unwrap();
@@ -148,7 +148,7 @@ fn numbered(number: usize) -> PutRequest {
 }
 
 #[tokio::test]
-async fn the_state_outlives_a_lost_log_and_identity() {
+async fn state_is_recoverable_without_log_and_identity() {
     let mut member = Process::start(Kind::Quorate(env!("CARGO_BIN_EXE_quorate").into()), &[]).await;
     let (data, mut kv) = (member.data_dir(), member.clients().await.kv);
     kv.put(PutRequest { key: "visits".into(), value: "a rare text".into(), ..Default::default() }).await.unwrap();
@@ -168,9 +168,9 @@ async fn the_state_outlives_a_lost_log_and_identity() {
     assert!(found["recoverable"].is_null() && found["damage"][2].as_str().unwrap().contains("member/state/CURRENT"), "{found}");
 }
 
-/// Members of three keep their whole log for a while.
+/// In a cluster of three, members keep their whole log for a while.
 #[tokio::test]
-async fn the_log_outlives_a_lost_state_up_to_its_own_damage() {
+async fn log_is_recoverable_without_state_up_to_the_damage() {
     let mut trio = Trio::start(Kind::Quorate(env!("CARGO_BIN_EXE_quorate").into())).await;
     // Without the third, nothing is acknowledged before `a` has it on disk.
     trio.kill("c");
@@ -185,14 +185,14 @@ async fn the_log_outlives_a_lost_state_up_to_its_own_damage() {
     assert!(found["state"].is_null() && found["complete"] == true && found["recoverable"]["keys"] == 40, "{found}");
     damage(&data.join("member/wal/0000000000000001.log"), "value 030");
     let found = report(&data);
-    // The last ones before the damage may not be known to be committed.
+    // The last entries before the damage may not be known to be committed.
     assert!(found["complete"] == false && (20..=30).contains(&found["recoverable"]["keys"].as_u64().unwrap()), "{found}");
     assert!(found["damage"][0].as_str().unwrap().contains("0000000000000001.log"), "{found}");
     assert_eq!(restore(saved(&data), &RestoreOptions::new(&data)).unwrap().keys, found["recoverable"]["keys"]);
 }
 
 #[tokio::test]
-async fn two_of_three_are_lost() {
+async fn recovers_from_losing_two_of_three() {
     const WRITES: usize = 200;
     let Some(reference) = common::reference() else { return };
     let mut trio = Trio::start(Kind::Quorate(env!("CARGO_BIN_EXE_quorate").into())).await;
@@ -204,7 +204,7 @@ async fn two_of_three_are_lost() {
     trio.until("an answer", async |trio| trio.answers(2).await).await;
     trio.kill("a");
     trio.kill("b");
-    // The cluster's id and size, and the number and hash of the acknowledged writes, as a member knows them by itself.
+    // The cluster's id and size, and the hash of the acknowledged writes, from a member's local state. Also checks their number.
     let view = async |trio: &Trio, at: usize| {
         let mut clients = trio.clients(at).await;
         let list = clients.cluster.member_list(MemberListRequest::default()).await.unwrap().into_inner();
@@ -252,13 +252,13 @@ async fn two_of_three_are_lost() {
 
 /// The third has the last acknowledged writes in its log, and may never learn that they are committed.
 #[tokio::test]
-async fn the_third_keeps_every_write_when_two_are_lost_under_load() {
+async fn survivor_keeps_every_write_when_two_are_lost_under_load() {
     const WRITERS: usize = 8;
     const WRITES: usize = 300;
     let mut trio = Trio::start(Kind::Quorate(env!("CARGO_BIN_EXE_quorate").into())).await;
     // Without the second, nothing is acknowledged before `c` has it on disk.
     trio.kill("b");
-    // A leader applies a write before it acknowledges it, so the one that is left has to be a follower.
+    // A leader applies a write before it acknowledges it, so the survivor has to be a follower.
     trio.until("`a` as the leader", async |trio| {
         let (target_id, leader) = trio.leader(0).await;
         if leader != target_id {
@@ -307,7 +307,7 @@ async fn the_third_keeps_every_write_when_two_are_lost_under_load() {
 
 /// Nodes have no `--force-new-cluster`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_third_node_is_saved_and_restored() {
+async fn surviving_node_is_saved_and_restored() {
     let (dir, places) = (tempfile::tempdir().unwrap(), nodes::places(3));
     let configs: Vec<_> = (0..3).map(|at| nodes::config(dir.path(), at, places[at], nodes::join(&places))).collect();
     let mut running = nodes::start_all(&configs).await;

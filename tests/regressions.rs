@@ -1,24 +1,24 @@
-//! Bugs that etcd's own robustness tests, and Antithesis, have found in etcd over the years, tried on three members: each test repeats what
-//! triggered the bug in etcd, and fails if it happens here.
+//! Bugs that etcd's robustness tests and Antithesis have found in etcd, tested against three members: each test reproduces the trigger, and
+//! fails if the bug occurs here.
 //!
-//! | etcd's issue | what went wrong there | test |
+//! | etcd's issue | symptom in etcd | test |
 //! |---|---|---|
 //! | 13766 | a crash under load repeats or skips requests: revisions differ | `faults.rs`, `all_are_killed_under_load` |
 //! | 14370 | a single member loses an acknowledged write in a crash | `crash.rs`, `killed_at_random_nothing_is_lost`, `power_lost_at_random_nothing_is_lost` |
 //! | 14571 | a member that joins by a snapshot does not know the users | does not apply: there are no users and roles, and requests about them are refused |
-//! | 14685 | a crash during a defragmentation: revisions differ | `faults.rs`, `killed_while_they_defragment` |
+//! | 14685 | a crash during a defragmentation: revisions differ | `faults.rs`, `killed_during_defragmentation` |
 //! | 15220 | a progress notification arrives before the events that it covers | here |
-//! | 15271 | a watch repeats old events when its member was disconnected and receives a snapshot | `faults.rs`, `cut_off_past_the_log_and_back` |
+//! | 15271 | a watch repeats old events when its member was disconnected and receives a snapshot | `faults.rs`, `partitioned_member_catches_up_from_snapshot` |
 //! | 17247 | a Txn's event is sent twice | here |
 //! | 17529 | a slow watcher loses events | here |
-//! | 17780 | a crash during the compaction of a deletion: the revision falls | here, and with a crash `crash.rs`, `killed_at_random_nothing_is_lost` |
+//! | 17780 | a crash during the compaction of a deletion: the revision decreases | here, and with a crash `crash.rs`, `killed_at_random_nothing_is_lost` |
 //! | 18055 | two snapshots in a short time: panic | here |
-//! | 18089 | a watch from a compacted deletion on lacks the deletion | here |
+//! | 18089 | a watch that starts at a compacted deletion misses the deletion | here |
 //! | 18667 | some members apply a Txn that reads a compacted revision, and others do not | here |
-//! | 19179 | the same as 18089, when the watch is opened while it is compacted | here |
+//! | 19179 | the same as 18089, when the watch is opened during the compaction | here |
 //! | 20221 | a watch from a future revision gets old events, after its member has received a snapshot | here |
 //! | 20271 | a defragmentation during the installation of a snapshot: later writes are lost | here |
-//! | 20418 | a member that was paused serves stale reads | `faults.rs`, `a_paused_leader_says_nothing_stale` |
+//! | 20418 | a member that was paused serves stale reads | `faults.rs`, `paused_leader_serves_no_stale_reads` |
 //!
 //! The last section has tests for bugs that released versions of quorate had.
 //!
@@ -46,9 +46,9 @@ mod three;
 static ONE_AT_A_TIME: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
 /// Time limit for a watcher to receive the expected events.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// How often a member is left behind: it may have caught up before the test can observe it.
+/// The maximum number of attempts to make a member lag: it may catch up before the test can observe it.
 const ROUNDS_MAX: usize = 6;
 
 fn channel(server: &Server) -> Channel {
@@ -78,7 +78,7 @@ async fn delete(client: &Client, key: &str) -> i64 {
     insist("a deletion", || client.delete_with(request.clone())).await.header.unwrap().revision
 }
 
-/// Compacts. It also counts if an earlier attempt succeeded and its response was lost.
+/// Compacts. Also succeeds if an earlier attempt was applied and its response was lost.
 async fn compact(client: &Client, revision: i64) {
     let request = CompactionRequest { revision, physical: true };
     loop {
@@ -98,11 +98,11 @@ fn watch_all(client: &Client, start_revision: i64) -> Watcher {
 ///
 /// # Panics
 /// When an event is repeated, out of order, in a split revision, or after a progress notification that covers it.
-async fn told(watcher: &mut Watcher, upto: i64) -> BTreeMap<i64, Vec<String>> {
-    let mut told: BTreeMap<i64, Vec<String>> = BTreeMap::new();
+async fn delivered(watcher: &mut Watcher, upto: i64) -> BTreeMap<i64, Vec<String>> {
+    let mut delivered: BTreeMap<i64, Vec<String>> = BTreeMap::new();
     let mut done = 0;
     while done < upto {
-        let message = tokio::time::timeout(PATIENCE, watcher.next()).await.expect("it is told in time").unwrap().unwrap();
+        let message = tokio::time::timeout(TIMEOUT, watcher.next()).await.expect("no event within the timeout").unwrap().unwrap();
         match message {
             WatchMessage::Events(events) => {
                 let mut message: BTreeMap<i64, Vec<String>> = BTreeMap::new();
@@ -113,7 +113,7 @@ async fn told(watcher: &mut Watcher, upto: i64) -> BTreeMap<i64, Vec<String>> {
                     message.entry(revision).or_default().push(format!("{sign}{}", String::from_utf8_lossy(&event.kv.key)));
                 }
                 done = message.last_key_value().map_or(done, |last| *last.0);
-                told.append(&mut message);
+                delivered.append(&mut message);
             }
             WatchMessage::Progress { revision } => {
                 assert!(revision >= done, "progress {revision} after {done}");
@@ -122,11 +122,11 @@ async fn told(watcher: &mut Watcher, upto: i64) -> BTreeMap<i64, Vec<String>> {
             other => panic!("{other:?}"),
         }
     }
-    told
+    delivered
 }
 
 /// Waits until all members have the same revision, and asserts that their data is equal.
-async fn are_equal(servers: &[Server]) {
+async fn assert_equal(servers: &[Server]) {
     let revision = put(&servers[0].client(), "last", "one").await;
     let mut hashes = Vec::new();
     for server in servers {
@@ -147,7 +147,7 @@ async fn restart_all(servers: Vec<Server>, config: impl Fn(usize) -> Config) -> 
 
 /// etcd 15220. Continuous progress requests for a watcher that has to catch up while more is written.
 #[tokio::test(flavor = "multi_thread")]
-async fn issue_15220_progress_comes_behind_what_it_promises() {
+async fn issue_15220_progress_follows_the_events_it_covers() {
     let _one = ONE_AT_A_TIME.lock().await;
     let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
     let servers = start_all(|at| three::config(dir.path(), &ports, at)).await;
@@ -174,7 +174,7 @@ async fn issue_15220_progress_comes_behind_what_it_promises() {
             let mut revisions = Vec::new();
             while done < 195 {
                 watcher.request_progress();
-                match tokio::time::timeout(PATIENCE, watcher.next()).await.expect("it is told in time").unwrap().unwrap() {
+                match tokio::time::timeout(TIMEOUT, watcher.next()).await.expect("no event within the timeout").unwrap().unwrap() {
                     WatchMessage::Events(events) => {
                         // A progress notification for `done` means that all events up to it have arrived.
                         assert!(events.iter().all(|event| event.kv.mod_revision > done), "{events:?} after {done}");
@@ -201,9 +201,9 @@ async fn issue_15220_progress_comes_behind_what_it_promises() {
     stop_all(servers).await;
 }
 
-/// etcd 17247. Txns that put and delete run beside Txns that only read; every member sends their events once, and in one piece.
+/// etcd 17247. Txns that put and delete run alongside read-only Txns; every member sends their events once, in a single response.
 #[tokio::test(flavor = "multi_thread")]
-async fn issue_17247_a_txn_is_told_once() {
+async fn issue_17247_txn_events_are_sent_once() {
     let _one = ONE_AT_A_TIME.lock().await;
     let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
     let servers = start_all(|at| three::config(dir.path(), &ports, at)).await;
@@ -231,20 +231,20 @@ async fn issue_17247_a_txn_is_told_once() {
     }
     let upto = *expected.last_key_value().unwrap().0;
     for watcher in &mut watchers {
-        let told = told(watcher, upto).await;
+        let delivered = delivered(watcher, upto).await;
         for (revision, events) in &expected {
             // An earlier attempt without a response may have deleted the key already.
             let without: Vec<String> = events[..2].to_vec();
-            assert!(told.get(revision).is_some_and(|told| told == events || *told == without), "{revision}: {:?}", told.get(revision));
+            assert!(delivered.get(revision).is_some_and(|delivered| delivered == events || *delivered == without), "{revision}: {:?}", delivered.get(revision));
         }
-        assert!(told.values().all(|events| events.len() <= 3), "{told:?}");
+        assert!(delivered.values().all(|events| events.len() <= 3), "{delivered:?}");
     }
     stop_all(servers).await;
 }
 
 /// etcd 17529. Watchers that read nothing while far more is written than is buffered for them, and then read everything.
 #[tokio::test(flavor = "multi_thread")]
-async fn issue_17529_a_slow_watcher_loses_nothing() {
+async fn issue_17529_slow_watcher_loses_no_events() {
     use quorate::proto::etcdserverpb::watch_client::WatchClient;
     use quorate::proto::etcdserverpb::watch_request::RequestUnion;
     const WATCHERS: usize = 20;
@@ -274,16 +274,16 @@ async fn issue_17529_a_slow_watcher_loses_nothing() {
         last = put(&client, "big", &value).await;
     }
     for (answers, _requests) in &mut streams {
-        let mut told: BTreeMap<i64, Vec<i64>> = BTreeMap::new();
-        while told.len() < WATCHERS || told.values().any(|revisions| *revisions.last().unwrap() < last) {
-            let answer = tokio::time::timeout(PATIENCE, answers.message()).await.expect("it is told in time").unwrap().unwrap();
+        let mut delivered: BTreeMap<i64, Vec<i64>> = BTreeMap::new();
+        while delivered.len() < WATCHERS || delivered.values().any(|revisions| *revisions.last().unwrap() < last) {
+            let answer = tokio::time::timeout(TIMEOUT, answers.message()).await.expect("no event within the timeout").unwrap().unwrap();
             assert!(!answer.canceled, "{}", answer.cancel_reason);
             for event in &answer.events {
                 let revision = event.kv.as_ref().unwrap().decode().unwrap().mod_revision;
-                told.entry(answer.watch_id).or_default().push(revision);
+                delivered.entry(answer.watch_id).or_default().push(revision);
             }
         }
-        for (watch, mut revisions) in told {
+        for (watch, mut revisions) in delivered {
             // A lagging member may send the very first put, too.
             revisions.retain(|revision| *revision >= first);
             assert!(revisions.iter().copied().eq(first..=last), "watcher {watch}: {} of {}", revisions.len(), last - first + 1);
@@ -296,7 +296,7 @@ async fn issue_17529_a_slow_watcher_loses_nothing() {
 
 /// etcd 17780. The newest revision is a deletion, and is compacted: the revision must not decrease when all members restart.
 #[tokio::test(flavor = "multi_thread")]
-async fn issue_17780_no_compaction_makes_the_revision_fall() {
+async fn issue_17780_compaction_never_decreases_the_revision() {
     let _one = ONE_AT_A_TIME.lock().await;
     let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
     let mut servers = start_all(|at| three::config(dir.path(), &ports, at)).await;
@@ -314,13 +314,13 @@ async fn issue_17780_no_compaction_makes_the_revision_fall() {
         let next = put(&servers[round].client(), "b", "1").await;
         assert!(next > deleted, "revision {next} after {deleted}");
     }
-    are_equal(&servers).await;
+    assert_equal(&servers).await;
     stop_all(servers).await;
 }
 
 /// etcd 18089. A key is written, deleted and written again; the history is compacted at the deletion, and a watch from there must still get it.
 #[tokio::test(flavor = "multi_thread")]
-async fn issue_18089_a_compacted_deletion_is_still_told() {
+async fn issue_18089_compacted_deletion_is_delivered() {
     let _one = ONE_AT_A_TIME.lock().await;
     let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
     let mut servers = start_all(|at| three::config(dir.path(), &ports, at)).await;
@@ -339,9 +339,9 @@ async fn issue_18089_a_compacted_deletion_is_still_told() {
         for server in &servers {
             let client = server.client();
             insist("a read", || client.get("k")).await;
-            let told = told(&mut watch_all(&client, deleted), again).await;
-            assert_eq!(told.get(&deleted).map(Vec::as_slice), Some(&["-k".to_owned()][..]), "restarted: {restarted}, {told:?}");
-            assert_eq!(told.get(&again).map(Vec::as_slice), Some(&["k".to_owned()][..]), "restarted: {restarted}, {told:?}");
+            let delivered = delivered(&mut watch_all(&client, deleted), again).await;
+            assert_eq!(delivered.get(&deleted).map(Vec::as_slice), Some(&["-k".to_owned()][..]), "restarted: {restarted}, {delivered:?}");
+            assert_eq!(delivered.get(&again).map(Vec::as_slice), Some(&["k".to_owned()][..]), "restarted: {restarted}, {delivered:?}");
         }
     }
     stop_all(servers).await;
@@ -349,7 +349,7 @@ async fn issue_18089_a_compacted_deletion_is_still_told() {
 
 /// etcd 19179. The same, with watches that are opened during the compaction, and with more keys, so that it takes several steps.
 #[tokio::test(flavor = "multi_thread")]
-async fn issue_19179_a_watch_beside_the_compaction_has_the_deletion() {
+async fn issue_19179_watch_during_compaction_gets_the_deletion() {
     let _one = ONE_AT_A_TIME.lock().await;
     let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
     let servers = start_all(|at| three::config(dir.path(), &ports, at)).await;
@@ -369,8 +369,8 @@ async fn issue_19179_a_watch_beside_the_compaction_has_the_deletion() {
             tasks.push(tokio::spawn(async move {
                 for _ in 0..20 {
                     insist("a read", || client.get("b")).await;
-                    let told = told(&mut watch_all(&client, deleted), deleted).await;
-                    assert_eq!(told.get(&deleted).map(Vec::as_slice), Some(&["-a".to_owned()][..]), "{told:?}");
+                    let delivered = delivered(&mut watch_all(&client, deleted), deleted).await;
+                    assert_eq!(delivered.get(&deleted).map(Vec::as_slice), Some(&["-a".to_owned()][..]), "{delivered:?}");
                 }
             }));
         }
@@ -378,21 +378,21 @@ async fn issue_19179_a_watch_beside_the_compaction_has_the_deletion() {
         for task in tasks {
             task.await.unwrap();
         }
-        // All of those may have been quicker than the compaction. To repeat it is to wait until that member has finished it.
+        // Those watches may all have finished before the compaction. Repeating it waits until that member has completed it.
         for server in &servers {
             let client = server.client();
             compact(&client, deleted).await;
-            let told = told(&mut watch_all(&client, deleted), deleted).await;
-            assert_eq!(told.get(&deleted).map(Vec::as_slice), Some(&["-a".to_owned()][..]), "{told:?}");
+            let delivered = delivered(&mut watch_all(&client, deleted), deleted).await;
+            assert_eq!(delivered.get(&deleted).map(Vec::as_slice), Some(&["-a".to_owned()][..]), "{delivered:?}");
         }
     }
-    are_equal(&servers).await;
+    assert_equal(&servers).await;
     stop_all(servers).await;
 }
 
-/// etcd 18667. A Txn that puts and reads a compacted revision is refused by all members alike, and has no effect.
+/// etcd 18667. A Txn that puts and reads a compacted revision is refused by all members, and has no effect.
 #[tokio::test(flavor = "multi_thread")]
-async fn issue_18667_a_txn_that_reads_what_is_compacted_does_nothing() {
+async fn issue_18667_txn_reading_a_compacted_revision_has_no_effect() {
     let _one = ONE_AT_A_TIME.lock().await;
     let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
     let mut servers = start_all(|at| three::config(dir.path(), &ports, at)).await;
@@ -405,7 +405,7 @@ async fn issue_18667_a_txn_that_reads_what_is_compacted_does_nothing() {
     let read = |revision| op(Request::RequestRange(RangeRequest { key: "k".into(), revision, ..Default::default() }));
     for server in &servers {
         let client = server.client();
-        // Also one that reads a future revision, both when it is proposed and when it is applied.
+        // The same for a Txn that reads a revision that is still in the future, both when it is proposed and when it is applied.
         for (revision, why) in [(newest - 1, ApplyError::Compacted), (newest + 1000, ApplyError::FutureRevision)] {
             let success = vec![put_op("k", "never"), put_op("other", "never"), read(revision)];
             let txn = TxnRequest { success, ..Default::default() };
@@ -428,18 +428,18 @@ async fn issue_18667_a_txn_that_reads_what_is_compacted_does_nothing() {
             assert_eq!((&kv.value[..], kv.mod_revision), (&b"4"[..], newest));
             assert!(insist("a read", || client.get("other")).await.is_none());
         }
-        are_equal(&servers).await;
+        assert_equal(&servers).await;
     }
     stop_all(servers).await;
 }
 
 // ---- Snapshots
 
-/// A member whose log retains no entries for lagging followers.
-fn forgetful(dir: &Path, ports: &[u16; 3], at: usize) -> Config {
+/// A member whose log retains only 10 entries for lagging followers.
+fn short_log_config(dir: &Path, ports: &[u16; 3], at: usize) -> Config {
     let mut config = three::config(dir, ports, at);
     config.snapshot_catchup_entries = 10;
-    // The start would wait for it, while the member already catches up.
+    // Otherwise the start would wait for the check, during which the member already catches up.
     config.initial_corrupt_check = false;
     config
 }
@@ -460,27 +460,27 @@ async fn leave_behind(dir: &Path, servers: &mut Vec<Server>, round: usize) -> i6
     }
     // The state is synced every few seconds, and the log is purged after it, but not during a snapshot transfer and shortly after.
     let first = |name: &str| wal::dump(dir.join(name).join("member/wal")).map_or(0, |(log, _)| log.state.first);
-    until("the log is cut off", || first("a") > before + 1 && first("b") > before + 1).await;
+    until("the logs are purged", || first("a") > before + 1 && first("b") > before + 1).await;
     last
 }
 
 fn received(server: &Server) -> u64 {
     let text = server.metrics().text();
     let line = text.lines().find_map(|line| line.strip_prefix("quorate_snapshots_received_total "));
-    line.expect("the metric is there").parse().unwrap()
+    line.expect("the metric exists").parse().unwrap()
 }
 
 /// etcd 18055. A second snapshot follows shortly after the first, and the leader changes during a transfer.
 #[tokio::test(flavor = "multi_thread")]
-async fn issue_18055_one_snapshot_after_the_other() {
+async fn issue_18055_snapshots_in_quick_succession() {
     let _one = ONE_AT_A_TIME.lock().await;
     let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
-    let mut servers = start_all(|at| forgetful(dir.path(), &ports, at)).await;
+    let mut servers = start_all(|at| short_log_config(dir.path(), &ports, at)).await;
     put(&servers[0].client(), "first", "1").await;
     let mut moved_meanwhile = 0;
     for round in 0..ROUNDS_MAX {
         let last = leave_behind(dir.path(), &mut servers, round).await;
-        let back = Server::start(forgetful(dir.path(), &ports, 2)).await.unwrap();
+        let back = Server::start(short_log_config(dir.path(), &ports, 2)).await.unwrap();
         let ids = [servers[0].member_id(), servers[1].member_id()];
         let client = back.client();
         let mut moves = 0;
@@ -488,7 +488,7 @@ async fn issue_18055_one_snapshot_after_the_other() {
             // The leader transfers its leadership to the other one of the two members that have the log.
             for (server, other) in [(&servers[0], ids[1]), (&servers[1], ids[0])] {
                 let mut maintenance = MaintenanceClient::new(channel(server));
-                let moved = tokio::time::timeout(PATIENCE, maintenance.move_leader(MoveLeaderRequest { target_id: other })).await;
+                let moved = tokio::time::timeout(TIMEOUT, maintenance.move_leader(MoveLeaderRequest { target_id: other })).await;
                 moves += usize::from(moved.is_ok_and(|moved| moved.is_ok()));
             }
             // Long enough for a snapshot now and then: each change of leader interrupts the current transfer.
@@ -497,7 +497,7 @@ async fn issue_18055_one_snapshot_after_the_other() {
         }
         assert!(received(&back) > 0, "no snapshot was needed");
         servers.push(back);
-        are_equal(&servers).await;
+        assert_equal(&servers).await;
         moved_meanwhile += usize::from(moves > 0);
         if round > 0 && moved_meanwhile > 0 {
             break;
@@ -509,15 +509,15 @@ async fn issue_18055_one_snapshot_after_the_other() {
 
 /// etcd 20221. Watches from a future revision, and from the current one, are open while a snapshot replaces the state.
 #[tokio::test(flavor = "multi_thread")]
-async fn issue_20221_a_watch_of_the_future_is_told_of_nothing_else() {
+async fn issue_20221_future_watch_gets_no_old_events() {
     let _one = ONE_AT_A_TIME.lock().await;
     let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
-    let mut servers = start_all(|at| forgetful(dir.path(), &ports, at)).await;
+    let mut servers = start_all(|at| short_log_config(dir.path(), &ports, at)).await;
     put(&servers[0].client(), "first", "1").await;
     let mut round = 0;
     let (last, back) = loop {
         let last = leave_behind(dir.path(), &mut servers, round).await;
-        let back = Server::start(forgetful(dir.path(), &ports, 2)).await.unwrap();
+        let back = Server::start(short_log_config(dir.path(), &ports, 2)).await.unwrap();
         if back.client().revision() < last {
             break (last, back);
         }
@@ -539,24 +539,24 @@ async fn issue_20221_a_watch_of_the_future_is_told_of_nothing_else() {
         newest = put(&client, "more", "x").await;
     }
     for (start, watcher) in &mut watchers {
-        let told = told(watcher, newest).await;
-        assert_eq!(told.first_key_value().map(|first| *first.0), Some(*start));
-        assert!(told.keys().copied().eq(*start..=newest), "{:?}", told.keys().collect::<Vec<_>>());
+        let delivered = delivered(watcher, newest).await;
+        assert_eq!(delivered.first_key_value().map(|first| *first.0), Some(*start));
+        assert!(delivered.keys().copied().eq(*start..=newest), "{:?}", delivered.keys().collect::<Vec<_>>());
     }
     servers.push(back);
-    are_equal(&servers).await;
+    assert_equal(&servers).await;
     stop_all(servers).await;
 }
 
 /// etcd 20271. A member is defragmented repeatedly while it receives a snapshot; then more is written, and it restarts.
 #[tokio::test(flavor = "multi_thread")]
-async fn issue_20271_what_comes_after_a_snapshot_is_kept() {
+async fn issue_20271_writes_after_a_snapshot_are_kept() {
     let _one = ONE_AT_A_TIME.lock().await;
     let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
-    let mut servers = start_all(|at| forgetful(dir.path(), &ports, at)).await;
+    let mut servers = start_all(|at| short_log_config(dir.path(), &ports, at)).await;
     put(&servers[0].client(), "first", "1").await;
     let last = leave_behind(dir.path(), &mut servers, 0).await;
-    let back = Server::start(forgetful(dir.path(), &ports, 2)).await.unwrap();
+    let back = Server::start(short_log_config(dir.path(), &ports, 2)).await.unwrap();
     let late = back.client();
     let mut defragmented = 0;
     while late.revision() < last || defragmented == 0 {
@@ -572,13 +572,13 @@ async fn issue_20271_what_comes_after_a_snapshot_is_kept() {
     }
     until("the member has all data", || late.revision() >= newest).await;
     back.shutdown().await.unwrap();
-    servers.push(Server::start(forgetful(dir.path(), &ports, 2)).await.unwrap());
+    servers.push(Server::start(short_log_config(dir.path(), &ports, 2)).await.unwrap());
     let again = servers[2].client();
     for number in 0..20 {
         let key = format!("after/{number}");
         assert!(insist("a read", || again.get(key.clone())).await.is_some(), "{key} is lost");
     }
-    are_equal(&servers).await;
+    assert_equal(&servers).await;
     stop_all(servers).await;
 }
 
@@ -594,7 +594,7 @@ fn get_ops(key: &str, times: usize) -> Vec<RequestOp> {
 
 /// Such a Txn used to succeed at the leader, and to time out at a follower although it was applied.
 #[tokio::test(flavor = "multi_thread")]
-async fn all_members_answer_a_txn_that_reads_its_own_put_alike() {
+async fn txn_reading_its_own_put_gives_the_same_result_on_all_members() {
     let _one = ONE_AT_A_TIME.lock().await;
     let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
     let servers = start_all(|at| three::config(dir.path(), &ports, at)).await;
@@ -620,7 +620,7 @@ async fn all_members_answer_a_txn_that_reads_its_own_put_alike() {
         assert!(prost::Message::encoded_len(&response) > 70_000_000);
         assert_eq!(response.header.unwrap().member_id, server.member_id());
     }
-    are_equal(&servers).await;
+    assert_equal(&servers).await;
     stop_all(servers).await;
 }
 
@@ -643,7 +643,7 @@ async fn members_with_different_election_timeouts_store_the_same_ttl() {
         assert_eq!(granted.ttl, expected);
         for server in &servers {
             let client = server.client();
-            let time = insist("the lease's time", || client.lease_time_to_live(granted.id)).await;
+            let time = insist("the lease's TTL", || client.lease_time_to_live(granted.id)).await;
             assert_eq!(time.expect("the lease exists").granted, expected);
         }
     }
@@ -652,7 +652,7 @@ async fn members_with_different_election_timeouts_store_the_same_ttl() {
 
 /// Such a Txn used to occupy Raft's thread and the store's lock until it was done, which caused elections.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_put_completes_during_a_long_read_only_txn() {
+async fn put_completes_during_a_long_read_only_txn() {
     let _one = ONE_AT_A_TIME.lock().await;
     let dir = tempfile::tempdir().unwrap();
     let mut config = Config::default();

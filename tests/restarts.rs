@@ -1,11 +1,11 @@
-//! A server leaves nothing behind in its host. This counts the threads and files of the whole process, and so is the only test of its program.
+//! A server leaks nothing in its host. This counts the threads and files of the whole process, so it is the only test in this binary.
 
 use std::fs;
 use std::time::{Duration, Instant};
 
 use quorate::{Client, Config, Server, Url};
 
-/// The process's threads but for the pool that sled keeps, its open files, and the tasks of the host's runtime.
+/// The number of the process's threads (except sled's pool), its open files, and the tasks of the host's runtime.
 fn resources() -> [usize; 3] {
     let names = fs::read_dir("/proc/self/task").unwrap().filter_map(|thread| fs::read_to_string(thread.ok()?.path().join("comm")).ok());
     let tasks = tokio::runtime::Handle::current().metrics().num_alive_tasks();
@@ -13,9 +13,9 @@ fn resources() -> [usize; 3] {
 }
 
 #[tokio::test]
-async fn a_hundred_restarts_on_the_same_ports_leak_nothing() {
+async fn restarts_on_the_same_ports_leak_nothing() {
     let (dir, before, mut config) = (tempfile::tempdir().unwrap(), resources(), Config::default());
-    // An address of its own, at which no other test's connection can take the ports in between.
+    // A dedicated address, so that no other test's connection can take the ports between restarts.
     let at = |port: u16| vec![format!("http://127.0.23.5:{port}").parse::<Url>().unwrap()];
     (config.data_dir, config.listen_client_urls, config.listen_peer_urls, config.threads) = (Some(dir.path().into()), at(0), at(0), 2);
     for round in 0..100 {

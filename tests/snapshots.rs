@@ -27,12 +27,12 @@ mod ports;
 mod three;
 
 /// Time limit for the logs to be purged.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The number of concurrent puts: enough to batch them into entries, few enough for more entries than the log retains.
 const AT_ONCE: usize = 8;
 
-/// A member whose log retains no entries for lagging followers.
+/// A member whose log retains only 10 entries for lagging followers.
 fn config(dir: &Path, ports: &[u16; 3], at: usize) -> Config {
     let mut config = three::config(dir, ports, at);
     config.snapshot_catchup_entries = 10;
@@ -58,19 +58,19 @@ fn metric(server: &Server, name: &str) -> u64 {
 }
 
 /// Returns when the first two members have purged the log entries that the third one, which is stopped, would need next.
-async fn log_is_gone(dir: &Path, client: &Client) {
+async fn wait_for_purge(dir: &Path, client: &Client) {
     let log = |name: &str| wal::dump(dir.join(name).join("member/wal")).map(|(log, _)| log.state);
     let (began, end) = (Instant::now(), log("c").unwrap().next());
     // A log that cannot be read while it is written to does not count as purged.
     while !["a", "b"].into_iter().all(|name| log(name).is_ok_and(|log| log.first > end)) {
-        assert!(began.elapsed() < PATIENCE, "the logs are not purged");
-        // The state is synced every few seconds if there are new entries, and the log is purged after it. This one changes nothing.
+        assert!(began.elapsed() < TIMEOUT, "the logs are not purged");
+        // The state is synced every few seconds if there are new entries, and the log is purged after it. The deletion changes nothing.
         insist("a deletion", || client.delete("none")).await;
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
 }
 
-async fn own(client: &Client, revision: i64) -> Vec<(Vec<u8>, Vec<u8>, i64, i64)> {
+async fn local_pairs(client: &Client, revision: i64) -> Vec<(Vec<u8>, Vec<u8>, i64, i64)> {
     let all = RangeRequest { key: vec![0].into(), range_end: vec![0].into(), serializable: true, revision, ..Default::default() };
     let found = client.range(all).await.unwrap();
     let pairs = found.kvs.iter().map(|kv| kv.decode().unwrap());
@@ -78,16 +78,16 @@ async fn own(client: &Client, revision: i64) -> Vec<(Vec<u8>, Vec<u8>, i64, i64)
 }
 
 /// Waits until all members have the same revision, and asserts that their data is equal.
-async fn are_equal(servers: &[&Server]) -> i64 {
+async fn assert_equal(servers: &[&Server]) -> i64 {
     let clients: Vec<Client> = servers.iter().map(|server| server.client()).collect();
     let revision = insist("a put", || clients[0].put("last", "one")).await.header.unwrap().revision;
     for client in &clients {
         until("a member catches up", || client.revision() >= revision).await;
     }
-    let expected = own(&clients[0], revision).await;
+    let expected = local_pairs(&clients[0], revision).await;
     let hash = clients[0].hash_kv(revision).await.unwrap();
     for client in &clients[1..] {
-        assert!(own(client, revision).await == expected, "the keys differ");
+        assert!(local_pairs(client, revision).await == expected, "the keys differ");
         let other = client.hash_kv(revision).await.unwrap();
         assert_eq!((other.hash, other.compact_revision), (hash.hash, hash.compact_revision));
     }
@@ -95,7 +95,7 @@ async fn are_equal(servers: &[&Server]) -> i64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_lags_past_the_log_gets_a_snapshot() {
+async fn member_behind_the_log_gets_a_snapshot() {
     let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
     let mut servers = start_all(|at| config(dir.path(), &ports, at)).await;
     let client = servers[0].client();
@@ -118,7 +118,7 @@ async fn who_lags_past_the_log_gets_a_snapshot() {
     let alarm = AlarmRequest { action: 1, member_id, alarm: AlarmType::Nospace as i32 };
     insist("an alarm", || client.alarm(alarm)).await;
     let last = client.revision();
-    log_is_gone(dir.path(), &client).await;
+    wait_for_purge(dir.path(), &client).await;
 
     let back = Server::start(config(dir.path(), &ports, 2)).await.unwrap();
     let late = back.client();
@@ -135,7 +135,7 @@ async fn who_lags_past_the_log_gets_a_snapshot() {
     insist("no alarm", || late.alarm(AlarmRequest { action: 2, ..alarm })).await;
     servers.push(back);
     let all: Vec<&Server> = servers.iter().collect();
-    are_equal(&all).await;
+    assert_equal(&all).await;
     assert!(all.iter().map(|server| metric(server, "quorate_snapshots_sent_total")).sum::<u64>() > 0);
 
     // The watch from the compacted revision gets the older events and then an error about the compaction; the other one gets every deletion.
@@ -157,7 +157,7 @@ async fn who_lags_past_the_log_gets_a_snapshot() {
     assert!(deleted.windows(2).all(|pair| pair[0] != pair[1]), "{deleted:?}");
 
     // The leases exist, and the member works normally.
-    let left = insist("a lease's time", || late.lease_time_to_live(lease)).await.unwrap();
+    let left = insist("a lease's TTL", || late.lease_time_to_live(lease)).await.unwrap();
     assert!(left.remaining > 500 && left.keys.len() == 1, "{left:?}");
     insist("a put here", || late.put("here", "too")).await;
     let mut watch = late.watch(WatchCreateRequest { key: "after".into(), ..Default::default() }).unwrap();
@@ -172,7 +172,7 @@ async fn who_lags_past_the_log_gets_a_snapshot() {
     assert!(std::fs::read_dir(&member).unwrap().all(|entry| !entry.unwrap().file_name().to_string_lossy().starts_with("incoming")));
     assert_eq!(std::fs::read_dir(member.join("state")).unwrap().count(), 2, "CURRENT and one generation");
     servers.push(again);
-    are_equal(&servers.iter().collect::<Vec<_>>()).await;
+    assert_equal(&servers.iter().collect::<Vec<_>>()).await;
     assert_eq!(metric(&servers[2], "quorate_snapshots_received_total"), 0);
     stop_all(servers).await;
 }
@@ -200,7 +200,7 @@ async fn cutting_proxy(listener: tokio::net::TcpListener, to: u16, after: u64, c
 
 /// Each connection to the lagging member breaks after one or two chunks: the transfer resumes, and each chunk is sent once.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_broken_connection_does_not_begin_the_snapshot_anew() {
+async fn broken_connection_resumes_the_snapshot() {
     const KEYS: usize = 300;
     const VALUE: usize = 12 << 10;
     let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
@@ -225,11 +225,11 @@ async fn a_broken_connection_does_not_begin_the_snapshot_anew() {
     for key in 0..KEYS {
         insist("a put", || client.put(format!("{key}"), vec![b'v'; VALUE])).await;
     }
-    log_is_gone(dir.path(), &client).await;
+    wait_for_purge(dir.path(), &client).await;
     let cut_before = cuts.load(Ordering::Relaxed);
     servers.push(Server::start(config(2)).await.unwrap());
     until("a snapshot is installed", || metric(&servers[2], "quorate_snapshots_received_total") > 0).await;
-    are_equal(&servers.iter().collect::<Vec<_>>()).await;
+    assert_equal(&servers.iter().collect::<Vec<_>>()).await;
     assert!(cuts.load(Ordering::Relaxed) > cut_before + 1, "no connection was broken");
     let sent: u64 = servers.iter().map(|server| metric(server, "quorate_snapshot_sent_bytes_total")).sum();
     let whole = (KEYS * VALUE) as u64;
@@ -252,7 +252,7 @@ fn to<T>(message: T, cluster: u64, member: u64) -> tonic::Request<T> {
 
 /// A member's responses to chunks that are repeated, damaged, out of order or from an old leader, and to invalid data.
 #[tokio::test(flavor = "multi_thread")]
-async fn pieces_are_taken_once_and_in_their_place() {
+async fn chunks_are_accepted_once_and_in_order() {
     let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
     let mut config = config(dir.path(), &ports, 0);
     config.initial_cluster = String::new();
@@ -269,7 +269,7 @@ async fn pieces_are_taken_once_and_in_their_place() {
             let vote = Some(Vote { term: 9, node: 1, committed: true });
             let request = InstallSnapshotRequest { id, size, vote, last: Some(LogId { term: 9, index: 1000 }) };
             match connect(ports[0]).await.install_snapshot(to(request, cluster, member)).await.unwrap().into_inner().outcome.unwrap() {
-                Outcome::Refused(what) => return what,
+                Outcome::Refused(reason) => return reason,
                 Outcome::Vote(vote) => panic!("{vote:?}"),
                 Outcome::Pending(_) => {}
             }
@@ -285,8 +285,8 @@ async fn pieces_are_taken_once_and_in_their_place() {
     assert_eq!(put(6, 8, 0, b"old", sum(b"old")).await, (0, true), "a chunk from an old leader");
     assert!(install(6, 3).await.contains("no such snapshot"));
     assert!(install(5, 7).await.contains("6 of its 7 bytes are here"));
-    let what = install(5, 6).await;
-    assert!(what.contains("incoming-0000000000000005"), "{what}");
+    let reason = install(5, 6).await;
+    assert!(reason.contains("incoming-0000000000000005"), "{reason}");
     assert_eq!(put(7, 9, 0, b"new", sum(b"new")).await, (3, false), "a new attempt");
     assert_eq!(server.client().get("key").await.unwrap().unwrap().value, "value");
     server.shutdown().await.unwrap();
@@ -304,7 +304,7 @@ async fn pieces_are_taken_once_and_in_their_place() {
     server.shutdown().await.unwrap();
 }
 
-/// A new leader whose entries have arrived, but not the answer, may send a snapshot that ends before them.
+/// A new leader whose entries arrived, but which did not get the response, may send a snapshot that ends before them.
 #[tokio::test(flavor = "multi_thread")]
 async fn entries_after_a_redundant_snapshot_are_applied() {
     let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
@@ -313,12 +313,12 @@ async fn entries_after_a_redundant_snapshot_are_applied() {
     let (client, mut peer) = (servers[0].client(), connect(ports[0]).await);
     let (cluster, leader) = (servers[0].cluster_id(), servers[0].member_id());
     insist("a put", || client.put("key", "in the snapshot")).await;
-    let (mut pieces, mut size, mut last) = (Vec::new(), 0, None);
+    let (mut chunks, mut size, mut last) = (Vec::new(), 0, None);
     while last.is_none() {
-        let piece = peer.get_snapshot(to(GetSnapshotRequest { id: 1, offset: size }, cluster, leader)).await.unwrap().into_inner();
-        assert_eq!(piece.refused, "");
-        pieces.push(PutSnapshotRequest { id: 1, term: 99, offset: size, bytes: piece.bytes.clone(), crc32c: piece.crc32c });
-        (size, last) = (size + piece.bytes.len() as u64, piece.last.filter(|_| piece.end));
+        let chunk = peer.get_snapshot(to(GetSnapshotRequest { id: 1, offset: size }, cluster, leader)).await.unwrap().into_inner();
+        assert_eq!(chunk.refused, "");
+        chunks.push(PutSnapshotRequest { id: 1, term: 99, offset: size, bytes: chunk.bytes.clone(), crc32c: chunk.crc32c });
+        (size, last) = (size + chunk.bytes.len() as u64, chunk.last.filter(|_| chunk.end));
     }
     insist("a put", || client.put("key", "after it")).await;
     stop_all(servers).await;
@@ -333,19 +333,19 @@ async fn entries_after_a_redundant_snapshot_are_applied() {
     let append = AppendRequest { vote, previous: entries[0].id, entries: entries[1..].to_vec(), committed: None };
     let appended = peer.append(to(append, cluster, member)).await.unwrap().into_inner().outcome;
     assert!(matches!(appended, Some(append_response::Outcome::Success(_))), "{appended:?}");
-    for piece in pieces {
-        peer.put_snapshot(to(piece, cluster, member)).await.unwrap();
+    for chunk in chunks {
+        peer.put_snapshot(to(chunk, cluster, member)).await.unwrap();
     }
     let install = InstallSnapshotRequest { id: 1, size, vote, last };
     loop {
         match peer.install_snapshot(to(install, cluster, member)).await.unwrap().into_inner().outcome.unwrap() {
-            Outcome::Refused(what) => panic!("{what}"),
+            Outcome::Refused(reason) => panic!("{reason}"),
             Outcome::Vote(answer) => break assert_eq!(Some(answer), vote),
             Outcome::Pending(_) => {}
         }
     }
     peer.append(to(AppendRequest { vote, previous: newest, entries: Vec::new(), committed: newest }, cluster, member)).await.unwrap();
     until("the last entry is applied", || metric(&server, "etcd_server_proposals_applied_total") == newest.unwrap().index).await;
-    assert_eq!(own(&server.client(), 0).await[0].1, b"after it");
+    assert_eq!(local_pairs(&server.client(), 0).await[0].1, b"after it");
     server.shutdown().await.unwrap();
 }

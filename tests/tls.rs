@@ -33,23 +33,23 @@ mod ports;
 mod three;
 
 /// Time limit of every wait; a test that exceeds it fails.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A TLS client.
 #[derive(Clone)]
-struct Speaker {
+struct TlsClient {
     config: Arc<ClientConfig>,
     addr: std::net::SocketAddr,
 }
 
-impl Speaker {
+impl TlsClient {
     /// A client that trusts a CA, presents a certificate if there is one, and negotiates a protocol.
-    fn new(addr: std::net::SocketAddr, ca: &Ca, shows: Option<&Signed>, protocol: &str) -> Speaker {
+    fn new(addr: std::net::SocketAddr, ca: &Ca, identity: Option<&Signed>, protocol: &str) -> TlsClient {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_slice(ca.pem.as_bytes()).unwrap()).unwrap();
         let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
         let builder = builder.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);
-        let mut config = match shows {
+        let mut config = match identity {
             Some(signed) => {
                 let chain = vec![CertificateDer::from_pem_slice(signed.cert.as_bytes()).unwrap()];
                 builder.with_client_auth_cert(chain, PrivateKeyDer::from_pem_slice(signed.key.as_bytes()).unwrap()).unwrap()
@@ -57,7 +57,7 @@ impl Speaker {
             None => builder.with_no_client_auth(),
         };
         config.alpn_protocols = vec![protocol.as_bytes().to_vec()];
-        Speaker { config: Arc::new(config), addr }
+        TlsClient { config: Arc::new(config), addr }
     }
 
     async fn connect(&self) -> std::io::Result<TlsStream<TcpStream>> {
@@ -80,7 +80,7 @@ impl Speaker {
     }
 }
 
-impl tonic::codegen::Service<http::Uri> for Speaker {
+impl tonic::codegen::Service<http::Uri> for TlsClient {
     type Response = TokioIo<TlsStream<TcpStream>>;
     type Error = std::io::Error;
     type Future = Pin<Box<dyn Future<Output = std::io::Result<Self::Response>> + Send>>;
@@ -145,24 +145,24 @@ async fn put(kv: &mut KvClient<Channel>, put: PutRequest) {
 }
 
 /// Asserts that the client is refused, during the handshake or at the first response.
-async fn refused(speaker: &Speaker) -> String {
-    match tokio::time::timeout(PATIENCE, speaker.health()).await.unwrap() {
+async fn refused(tls_client: &TlsClient) -> String {
+    match tokio::time::timeout(TIMEOUT, tls_client.health()).await.unwrap() {
         Err(err) => err.to_string(),
         Ok(answer) => panic!("the client was not refused: {answer}"),
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn clients_show_who_they_are() {
+async fn client_certificates_are_verified() {
     let pki = Pki::new();
     let server = Server::start(pki.config()).await.unwrap();
     let addr = server.client_addrs()[0];
     let good = pki.ca.sign("a client", &[]);
-    let speaker = |shows: Option<&Signed>, protocol| Speaker::new(addr, &pki.ca, shows, protocol);
-    assert!(speaker(Some(&good), "http/1.1").health().await.unwrap().ends_with("{\"health\":\"true\",\"reason\":\"\"}"));
+    let tls_client = |identity: Option<&Signed>, protocol| TlsClient::new(addr, &pki.ca, identity, protocol);
+    assert!(tls_client(Some(&good), "http/1.1").health().await.unwrap().ends_with("{\"health\":\"true\",\"reason\":\"\"}"));
 
     // gRPC, with responses larger than any buffer.
-    let mut kv = speaker(Some(&good), "h2").kv().await.unwrap();
+    let mut kv = tls_client(Some(&good), "h2").kv().await.unwrap();
     for at in 0..16 {
         put(&mut kv, PutRequest { key: format!("k{at}").into(), value: vec![at; 1 << 20].into(), ..Default::default() }).await;
     }
@@ -170,11 +170,11 @@ async fn clients_show_who_they_are() {
     assert_eq!((all.count, server.client().get("k7").await.unwrap().unwrap().value.len()), (16, 1 << 20));
 
     let (other, expired) = (Ca::new("another CA").sign("a client", &[]), pki.ca.sign_expired("a client", &[]));
-    let none = refused(&speaker(None, "http/1.1")).await;
+    let none = refused(&tls_client(None, "http/1.1")).await;
     assert!(none.contains("CertificateRequired"), "{none}");
-    let strange = refused(&speaker(Some(&other), "http/1.1")).await;
+    let strange = refused(&tls_client(Some(&other), "http/1.1")).await;
     assert!(strange.contains("UnknownCA") || strange.contains("CertificateRequired"), "{strange}");
-    let late = refused(&speaker(Some(&expired), "http/1.1")).await;
+    let late = refused(&tls_client(Some(&expired), "http/1.1")).await;
     assert!(late.contains("CertificateExpired"), "{late}");
     // A client without TLS gets no response in plain text.
     let mut plain = TcpStream::connect(addr).await.unwrap();
@@ -184,12 +184,12 @@ async fn clients_show_who_they_are() {
     assert!(!answer.starts_with(b"HTTP"), "{answer:?}");
 
     // A client that does not trust the server's CA closes the connection itself.
-    let stranger = Speaker::new(addr, &Ca::new("another CA"), Some(&good), "http/1.1");
+    let stranger = TlsClient::new(addr, &Ca::new("another CA"), Some(&good), "http/1.1");
     assert!(refused(&stranger).await.contains("UnknownIssuer"));
     server.shutdown().await.unwrap();
 }
 
-/// An address may have an `http` and an `https` URL, as while clients move to TLS.
+/// An address may have both an `http` and an `https` URL, for example while clients migrate to TLS.
 #[tokio::test(flavor = "multi_thread")]
 async fn one_address_serves_with_and_without_tls() {
     let (pki, [port, ..]) = (Pki::new(), ports());
@@ -198,31 +198,31 @@ async fn one_address_serves_with_and_without_tls() {
     let server = Server::start(config).await.unwrap();
     let addr = server.client_addrs()[0];
     let (own, client) = (server.client(), pki.ca.sign("a client", &[]));
-    // Begins no request, and holds nobody up.
+    // A connection that sends nothing must not block the others.
     let silent = TcpStream::connect(addr).await.unwrap();
     for round in 0..4 {
-        let mut secure = Speaker::new(addr, &pki.ca, Some(&client), "h2").kv().await.unwrap();
+        let mut secure = TlsClient::new(addr, &pki.ca, Some(&client), "h2").kv().await.unwrap();
         let mut plain = KvClient::new(Endpoint::from_shared(format!("http://{addr}")).unwrap().connect().await.unwrap());
         insist("a put", || own.put(format!("{round}"), "")).await;
         let get = RangeRequest { key: format!("{round}").into(), ..Default::default() };
         assert_eq!(secure.range(get.clone()).await.unwrap().into_inner().count, 1);
         assert_eq!(plain.range(get).await.unwrap().into_inner().count, 1);
     }
-    assert!(refused(&Speaker::new(addr, &pki.ca, None, "http/1.1")).await.contains("CertificateRequired"));
+    assert!(refused(&TlsClient::new(addr, &pki.ca, None, "http/1.1")).await.contains("CertificateRequired"));
     drop(silent);
     server.shutdown().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_those_who_are_named() {
+async fn only_allowed_names_are_accepted() {
     let pki = Pki::new();
     let mut config = pki.config();
     config.client_transport_security.allowed_cn = vec!["alice".into(), "bob".into()];
     let server = Server::start(config).await.unwrap();
     let addr = server.client_addrs()[0];
-    let speaker = |name| Speaker::new(addr, &pki.ca, Some(&pki.ca.sign(name, &[])), "http/1.1");
-    assert!(speaker("bob").health().await.unwrap().contains("true"));
-    let why = refused(&speaker("mallory")).await;
+    let tls_client = |name| TlsClient::new(addr, &pki.ca, Some(&pki.ca.sign(name, &[])), "http/1.1");
+    assert!(tls_client("bob").health().await.unwrap().contains("true"));
+    let why = refused(&tls_client("mallory")).await;
     assert!(why.contains("BadCertificate"), "{why}");
     server.shutdown().await.unwrap();
 
@@ -230,13 +230,13 @@ async fn only_those_who_are_named() {
     config.client_transport_security.allowed_hostname = vec!["alice.example.org".into()];
     let server = Server::start(config).await.unwrap();
     let addr = server.client_addrs()[0];
-    let speaker = |host: &str| Speaker::new(addr, &pki.ca, Some(&pki.ca.sign("x", &[host])), "http/1.1");
-    assert!(speaker("*.example.org").health().await.unwrap().contains("true"));
-    assert!(refused(&speaker("alice.example.com")).await.contains("BadCertificate"));
+    let tls_client = |host: &str| TlsClient::new(addr, &pki.ca, Some(&pki.ca.sign("x", &[host])), "http/1.1");
+    assert!(tls_client("*.example.org").health().await.unwrap().contains("true"));
+    assert!(refused(&tls_client("alice.example.com")).await.contains("BadCertificate"));
     server.shutdown().await.unwrap();
 }
 
-/// A certificate is revoked while the server runs; other listeners of the plane know of it, too.
+/// A certificate is revoked while the server runs; the plane's other listeners refuse it too.
 #[tokio::test(flavor = "multi_thread")]
 async fn revoked_clients_are_refused() {
     let (pki, file) = (Pki::new(), "clients.crl");
@@ -247,26 +247,26 @@ async fn revoked_clients_are_refused() {
     config.client_transport_security.crl_file = Some(pki.path().join(file));
     config.listen_metrics_urls = vec![format!("https://127.0.0.1:{port}").parse().unwrap()];
     let server = Server::start(config).await.unwrap();
-    let speaker = |addr, shows| Speaker::new(addr, &pki.ca, Some(shows), "http/1.1");
+    let tls_client = |addr, identity| TlsClient::new(addr, &pki.ca, Some(identity), "http/1.1");
     let addrs = [server.client_addrs()[0], ([127, 0, 0, 1], port).into()];
     for addr in addrs {
-        assert!(speaker(addr, &bad).health().await.unwrap().contains("true"));
+        assert!(tls_client(addr, &bad).health().await.unwrap().contains("true"));
     }
     std::fs::write(pki.path().join("new"), pki.ca.revoke(&[&bad]).1).unwrap();
     std::fs::rename(pki.path().join("new"), pki.path().join(file)).unwrap();
     let began = Instant::now();
-    while speaker(addrs[0], &bad).health().await.is_ok() {
-        assert!(began.elapsed() < PATIENCE);
+    while tls_client(addrs[0], &bad).health().await.is_ok() {
+        assert!(began.elapsed() < TIMEOUT);
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     for addr in addrs {
-        refused(&speaker(addr, &bad)).await;
-        assert!(speaker(addr, &good).health().await.unwrap().contains("true"));
+        refused(&tls_client(addr, &bad)).await;
+        assert!(tls_client(addr, &good).health().await.unwrap().contains("true"));
     }
     server.shutdown().await.unwrap();
 }
 
-/// Three members that have no certificates but those that they generate, which they keep over a restart.
+/// Three members that use only self-generated certificates, which they keep across a restart.
 #[tokio::test(flavor = "multi_thread")]
 async fn members_with_generated_certificates() {
     let (pki, dir, ports) = (Pki::new(), tempfile::tempdir().unwrap(), ports());
@@ -293,7 +293,7 @@ async fn members_with_generated_certificates() {
 
 /// Clients that start a handshake and do not complete it do not block others.
 #[tokio::test(flavor = "multi_thread")]
-async fn strangers_do_not_hold_the_server() {
+async fn stalled_handshakes_block_no_clients() {
     let pki = Pki::new();
     let server = Server::start(pki.config()).await.unwrap();
     let addr = server.client_addrs()[0];
@@ -307,9 +307,9 @@ async fn strangers_do_not_hold_the_server() {
         idle.push(stream);
     }
     let good = pki.ca.sign("a client", &[]);
-    assert!(Speaker::new(addr, &pki.ca, Some(&good), "http/1.1").health().await.unwrap().contains("true"));
+    assert!(TlsClient::new(addr, &pki.ca, Some(&good), "http/1.1").health().await.unwrap().contains("true"));
     // The oldest connections were closed in favour of the newest.
-    let ended = tokio::time::timeout(PATIENCE, idle[0].read(&mut [0])).await.unwrap();
+    let ended = tokio::time::timeout(TIMEOUT, idle[0].read(&mut [0])).await.unwrap();
     assert!(matches!(ended, Ok(0) | Err(_)), "{ended:?}");
     server.shutdown().await.unwrap();
 }
@@ -321,10 +321,10 @@ async fn certificates_are_renewed_without_a_restart() {
     let server = Server::start(pki.config()).await.unwrap();
     let addr = server.client_addrs()[0];
     let good = pki.ca.sign("a client", &[]);
-    let speaker = Speaker::new(addr, &pki.ca, Some(&good), "http/1.1");
-    let shown = async || speaker.connect().await.unwrap().get_ref().1.peer_certificates().unwrap()[0].to_vec();
+    let tls_client = TlsClient::new(addr, &pki.ca, Some(&good), "http/1.1");
+    let shown = async || tls_client.connect().await.unwrap().get_ref().1.peer_certificates().unwrap()[0].to_vec();
     let der = |signed: &Signed| CertificateDer::from_pem_slice(signed.cert.as_bytes()).unwrap().to_vec();
-    let mut open = Speaker::new(addr, &pki.ca, Some(&good), "h2").kv().await.unwrap();
+    let mut open = TlsClient::new(addr, &pki.ca, Some(&good), "h2").kv().await.unwrap();
     let first = shown().await;
 
     replace(&pki.cert, "-----BEGIN CERTIFICATE-----\nbroken\n");
@@ -337,7 +337,7 @@ async fn certificates_are_renewed_without_a_restart() {
     renewed.write(pki.path(), "server");
     let began = Instant::now();
     while shown().await != der(&renewed) {
-        assert!(began.elapsed() < PATIENCE);
+        assert!(began.elapsed() < TIMEOUT);
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 
@@ -345,35 +345,35 @@ async fn certificates_are_renewed_without_a_restart() {
     let next = Ca::new("the next CA");
     replace(&pki.ca_file, &next.pem);
     let began = Instant::now();
-    while speaker.health().await.is_ok() {
-        assert!(began.elapsed() < PATIENCE);
+    while tls_client.health().await.is_ok() {
+        assert!(began.elapsed() < TIMEOUT);
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     let new = next.sign("a client", &[]);
-    assert!(Speaker::new(addr, &pki.ca, Some(&new), "http/1.1").health().await.unwrap().contains("true"));
+    assert!(TlsClient::new(addr, &pki.ca, Some(&new), "http/1.1").health().await.unwrap().contains("true"));
     put(&mut open, PutRequest { key: "still".into(), value: "open".into(), ..Default::default() }).await;
     server.shutdown().await.unwrap();
 }
 
 /// The error names the file and its defect.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_wrong_file_is_named() {
+async fn error_names_the_invalid_file() {
     let pki = Pki::new();
-    let said = async |change: &dyn Fn(&mut TransportSecurity)| {
+    let start_error = async |change: &dyn Fn(&mut TransportSecurity)| {
         let mut config = pki.config();
         change(&mut config.client_transport_security);
-        Server::start(config).await.expect_err("it does not start").to_string()
+        Server::start(config).await.expect_err("the start should fail").to_string()
     };
     let at = |name: &str| pki.path().join(name);
-    let missing = said(&|files| files.cert_file = Some(at("none"))).await;
+    let missing = start_error(&|files| files.cert_file = Some(at("none"))).await;
     assert!(missing.contains(&format!("cert-file is {}; it cannot be read: No such file", at("none").display())), "{missing}");
     std::fs::write(at("empty"), "").unwrap();
-    let empty = said(&|files| files.trusted_ca_file = Some(at("empty"))).await;
+    let empty = start_error(&|files| files.trusted_ca_file = Some(at("empty"))).await;
     assert!(empty.contains(&format!("trusted-ca-file is {}; there is no certificate in it", at("empty").display())), "{empty}");
-    let keyless = said(&|files| files.key_file = files.cert_file.clone()).await;
+    let keyless = start_error(&|files| files.key_file = files.cert_file.clone()).await;
     assert!(keyless.contains("key-file is") && keyless.contains("there is no private key in it"), "{keyless}");
     let (_, other) = pki.ca.sign("x", &[]).write(pki.path(), "other");
-    let unlike = said(&|files| files.key_file = Some(other.clone())).await;
+    let unlike = start_error(&|files| files.key_file = Some(other.clone())).await;
     assert!(unlike.contains("server.crt; it does not match the key in key-file"), "{unlike}");
     // The start has changed nothing.
     assert!(!pki.path().join("data").exists());
@@ -393,7 +393,7 @@ fn member(pki: &Pki, dir: &Path, ports: &[u16; 3], at: usize) -> Config {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn members_speak_tls_with_each_other() {
+async fn members_use_tls_between_each_other() {
     let (pki, dir, ports) = (Pki::new(), tempfile::tempdir().unwrap(), ports());
     let mut servers = start_all(|at| member(&pki, dir.path(), &ports, at)).await;
     let put = async |client: &Client, key: &str| {
@@ -410,13 +410,13 @@ async fn members_speak_tls_with_each_other() {
     let _ = plain.read_to_end(&mut answer).await;
     // At most a TLS alert.
     assert!(answer.is_empty() || answer[0] == 21, "{answer:?}");
-    refused(&Speaker::new(peer, &pki.ca, None, "http/1.1")).await;
-    refused(&Speaker::new(peer, &pki.ca, Some(&Ca::new("another CA").sign("x", &["127.0.0.1"])), "http/1.1")).await;
+    refused(&TlsClient::new(peer, &pki.ca, None, "http/1.1")).await;
+    refused(&TlsClient::new(peer, &pki.ca, Some(&Ca::new("another CA").sign("x", &["127.0.0.1"])), "http/1.1")).await;
     // A certificate for another address than that of the client.
-    let elsewhere = Speaker::new(peer, &pki.ca, Some(&pki.ca.sign("x", &["192.0.2.1"])), "http/1.1");
+    let elsewhere = TlsClient::new(peer, &pki.ca, Some(&pki.ca.sign("x", &["192.0.2.1"])), "http/1.1");
     let _ = refused_or_closed(&elsewhere).await;
     // A valid certificate.
-    let good = Speaker::new(peer, &pki.ca, Some(&pki.ca.sign("x", &["127.0.0.1"])), "http/1.1");
+    let good = TlsClient::new(peer, &pki.ca, Some(&pki.ca.sign("x", &["127.0.0.1"])), "http/1.1");
     assert!(good.health().await.unwrap().contains("true"));
 
     // One member restarts with another certificate.
@@ -430,14 +430,14 @@ async fn members_speak_tls_with_each_other() {
 }
 
 /// The address is checked after the handshake: the connection is closed without a response.
-async fn refused_or_closed(speaker: &Speaker) {
-    let answer = tokio::time::timeout(PATIENCE, speaker.health()).await.unwrap();
+async fn refused_or_closed(tls_client: &TlsClient) {
+    let answer = tokio::time::timeout(TIMEOUT, tls_client.health()).await.unwrap();
     assert!(answer.as_ref().map_or(true, String::is_empty), "{answer:?}");
 }
 
 /// A member whose certificate the others reject cannot join, and reports the reason.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_with_a_strange_certificate_stays_out() {
+async fn member_with_untrusted_certificate_cannot_join() {
     let (pki, other, dir, ports) = (Pki::new(), Pki::new(), tempfile::tempdir().unwrap(), ports());
     let mut servers = Vec::new();
     for (at, pki) in [&pki, &pki, &other].into_iter().enumerate() {
@@ -480,14 +480,14 @@ async fn etcdctl_over_tls() {
             break;
         }
         // On a busy disk a put may exceed the member's request timeout.
-        assert!(err.contains("request timed out") && began.elapsed() < PATIENCE, "{out}{err}");
+        assert!(err.contains("request timed out") && began.elapsed() < TIMEOUT, "{out}{err}");
     }
     assert_eq!(run(&known, "get greeting").1, "greeting\nhello\n");
     let (_, out, err) = run(&known, "endpoint health");
     assert!((out + &err).contains("is healthy"));
     assert!(run(&known, "member list").1.contains(&url));
-    let in_vain = ["--dial-timeout=2s", "--command-timeout=5s"];
-    assert!(!run(&[&["--cacert", &cacert][..], &in_vain].concat(), "get greeting").0, "without a certificate");
-    assert!(!run(&in_vain, "get greeting").0, "without the CA");
+    let short_timeouts = ["--dial-timeout=2s", "--command-timeout=5s"];
+    assert!(!run(&[&["--cacert", &cacert][..], &short_timeouts].concat(), "get greeting").0, "without a certificate");
+    assert!(!run(&short_timeouts, "get greeting").0, "without the CA");
     server.shutdown().await.unwrap();
 }

@@ -14,17 +14,17 @@ use tokio_stream::StreamExt;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Status};
 
-/// etcd's limit for a request that it cannot carry out: five seconds, and twice the election timeout.
+/// etcd's timeout for a request that it cannot complete: five seconds plus twice the election timeout.
 const REQUEST_LIMIT: Duration = Duration::from_secs(5 + 2);
 
 /// Allowance for a busy machine. It is shorter than the limit itself, so that two consecutive timeouts are detected.
 const SLACK: Duration = Duration::from_secs(5);
 
-/// How often a request is sent whose answers come too late.
+/// The number of attempts for a request whose responses are late.
 const TRIES: usize = 3;
 
-/// etcd's errors after a timeout, when the outcome of a write is unknown. Which of them it sends depends on what the member has noticed of the
-/// leader's failure, and when.
+/// etcd's errors after a timeout, when the outcome of a write is unknown. Which one it sends depends on whether and when the member noticed
+/// the leader's failure.
 const TIMEOUTS: [&str; 3] = [
     "DeadlineExceeded: context deadline exceeded",
     "Unavailable: etcdserver: request timed out",
@@ -41,7 +41,7 @@ fn kinds() -> Vec<Kind> {
     reference.map(|reference| Kind::Etcd(reference.etcd)).into_iter().chain([subject]).collect()
 }
 
-fn told(status: &Status) -> String {
+fn status_text(status: &Status) -> String {
     format!("{:?}: {}", status.code(), status.message())
 }
 
@@ -84,32 +84,32 @@ async fn snapshot(clients: &mut Clients) -> Result<(), Status> {
     Ok(())
 }
 
-/// An answer as it is compared.
-fn written(what: &str, answer: Result<(), Status>) -> String {
-    let answer = answer.map_or_else(|status| told(&status), |()| "done".into());
-    let is_unknown = ["a put", "a grant"].contains(&what) && TIMEOUTS.contains(&answer.as_str());
-    format!("{what}: {}", if is_unknown { "it is not known" } else { answer.as_str() })
+/// A response, normalized for comparison.
+fn normalize(operation: &str, answer: Result<(), Status>) -> String {
+    let answer = answer.map_or_else(|status| status_text(&status), |()| "done".into());
+    let is_unknown = ["a put", "a grant"].contains(&operation) && TIMEOUTS.contains(&answer.as_str());
+    format!("{operation}: {}", if is_unknown { "outcome unknown" } else { answer.as_str() })
 }
 
-/// Sends a request, and returns its answer, which has to come in time. On a busy machine it may be late, so the request is repeated:
+/// Sends a request, and returns its response, which must arrive in time. On a busy machine it may be late, so the request is retried:
 /// without a quorum it has no effect.
-async fn in_time(what: &str, limit: Duration, mut request: impl AsyncFnMut() -> Result<(), Status>) -> String {
+async fn in_time(operation: &str, limit: Duration, mut request: impl AsyncFnMut() -> Result<(), Status>) -> String {
     let mut late = Vec::new();
     while late.len() < TRIES {
         let began = Instant::now();
         let answer = request().await;
         let took = began.elapsed();
-        println!("{what}: {answer:?} after {took:.1?}");
+        println!("{operation}: {answer:?} after {took:.1?}");
         if took < limit + SLACK {
-            return written(what, answer);
+            return normalize(operation, answer);
         }
         late.push(took);
     }
-    panic!("{what}: answered after {late:.1?}");
+    panic!("{operation}: answered after {late:.1?}");
 }
 
 /// Two of three members are killed, and the remaining one gets requests: its responses, their texts, and whether they are in time.
-async fn answers_of_one_left(kind: Kind, leads: bool) -> Vec<String> {
+async fn responses_of_survivor(kind: Kind, leads: bool) -> Vec<String> {
     let mut trio = Trio::start(kind).await;
     let mut leader = None;
     while leader.is_none() {
@@ -134,9 +134,9 @@ async fn answers_of_one_left(kind: Kind, leads: bool) -> Vec<String> {
     let refused = async |_: &mut Trio| clients.clone().kv.range(with_leader(get(true))).await.is_err();
     trio.until("no leader", refused).await;
     let ended = tokio::time::timeout(PATIENCE, cut.message()).await.expect("the watch is canceled").map(drop);
-    let mut answers = vec![written("a watch that wants a leader", ended)];
+    let mut answers = vec![normalize("a watch that wants a leader", ended)];
     let ended = tokio::time::timeout(PATIENCE, renewed.message()).await.expect("the renewals are canceled").map(drop);
-    answers.push(written("renewals that want a leader", ended));
+    answers.push(normalize("renewals that want a leader", ended));
     let at_once = Duration::ZERO;
     let write = async || clients.kv.put(with_leader(put())).await.map(drop);
     answers.push(in_time("a put that wants a leader", at_once, write).await);
@@ -144,7 +144,7 @@ async fn answers_of_one_left(kind: Kind, leads: bool) -> Vec<String> {
     answers.push(in_time("a serializable read that wants a leader", at_once, read).await);
     let read = async || clients.kv.range(get(true)).await.map(drop);
     answers.push(in_time("a serializable read", at_once, read).await);
-    // What this member knows and has, it tells without the others.
+    // The member serves local state without the others.
     let leases = async || {
         clients.lease.lease_leases(common::pb::LeaseLeasesRequest {}).await.map(|leases| {
             assert_eq!(leases.get_ref().leases.iter().map(|lease| lease.id).collect::<Vec<_>>(), [LEASE]);
@@ -177,7 +177,7 @@ async fn answers_of_one_left(kind: Kind, leads: bool) -> Vec<String> {
     answers.push(in_time("a leadership transfer", at_once, transfer).await);
     // Concurrently, because all of them wait for the same timeout.
     let (mut writer, mut txns, mut leases, mut reader) = (clients.clone(), clients.clone(), clients.clone(), clients.clone());
-    let (mut renewer, mut looker) = (clients.clone(), clients.clone());
+    let (mut renewer, mut ttl_reader) = (clients.clone(), clients.clone());
     let slow = tokio::join!(
         in_time("a put", REQUEST_LIMIT, async || writer.kv.put(put()).await.map(drop)),
         in_time("a txn", REQUEST_LIMIT, async || txns.kv.txn(common::pb::TxnRequest::default()).await.map(drop)),
@@ -190,26 +190,26 @@ async fn answers_of_one_left(kind: Kind, leads: bool) -> Vec<String> {
             renewer.lease.lease_keep_alive(renewals(LEASE)).await?.into_inner().message().await.map(drop)
         }),
         in_time("a lease", REQUEST_LIMIT, async || {
-            looker.lease.lease_time_to_live(common::pb::LeaseTimeToLiveRequest { id: LEASE, keys: false }).await.map(drop)
+            ttl_reader.lease.lease_time_to_live(common::pb::LeaseTimeToLiveRequest { id: LEASE, keys: false }).await.map(drop)
         }),
     );
     answers.extend(<[String; 6]>::from(slow));
     answers.push(format!("its leader: {}", trio.leader(at).await.1));
     // A watch that does not require a leader continues.
     let still = tokio::time::timeout(Duration::from_millis(100), kept.message()).await;
-    answers.push(format!("a watch: {}", if still.is_err() { "goes on" } else { "has ended" }));
+    answers.push(format!("a watch: {}", if still.is_err() { "still open" } else { "closed" }));
     answers
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_a_quorum_they_answer_as_etcd_does() {
+async fn responses_without_a_quorum_match_etcd() {
     let _one = ONE_AT_A_TIME.lock().await;
     for leads in [false, true] {
         let mut answers = Vec::new();
         for kind in kinds() {
-            answers.push(answers_of_one_left(kind, leads).await);
+            answers.push(responses_of_survivor(kind, leads).await);
         }
-        assert!(answers.iter().all(|other| *other == answers[0]), "the remaining member led before: {leads}; {answers:#?}");
+        assert!(answers.iter().all(|other| *other == answers[0]), "the survivor was the leader: {leads}; {answers:#?}");
     }
 }
 
@@ -218,7 +218,7 @@ async fn without_a_quorum_they_answer_as_etcd_does() {
 /// A member with another token belongs to another cluster, even at a known address; one with an unknown name is not a member. Both are refused
 /// with an error that gives the reason, and the others continue.
 #[tokio::test(flavor = "multi_thread")]
-async fn who_does_not_belong_is_refused() {
+async fn foreign_members_are_refused() {
     let _one = ONE_AT_A_TIME.lock().await;
     let subject = Kind::subject(common::reference().as_ref()).expect("a program to test");
     if subject.is_etcd() {
@@ -241,7 +241,7 @@ async fn who_does_not_belong_is_refused() {
     let dir = elsewhere(&trio, "another-token");
     trio.spawn(2, &["--initial-cluster-token=another", &dir]);
     let refusal = format!("belongs to cluster {cluster:x}, not to ");
-    trio.until("a refusal that is told", async |trio| trio.log("c").contains(&refusal)).await;
+    trio.until("a logged refusal", async |trio| trio.log("c").contains(&refusal)).await;
     for at in [0, 1] {
         let mut clients = trio.clients(at).await;
         trio.until("a write", async |_| clients.kv.put(put()).await.is_ok()).await;
@@ -251,18 +251,18 @@ async fn who_does_not_belong_is_refused() {
     let own = stranger.kv.range(get(true)).await;
     assert!(own.as_ref().is_err() || own.as_ref().is_ok_and(|own| own.get_ref().count == 0), "{own:?}");
     let refused = stranger.kv.range(with_leader(get(false))).await.unwrap_err();
-    assert_eq!(told(&refused), "Unavailable: etcdserver: no leader");
+    assert_eq!(status_text(&refused), "Unavailable: etcdserver: no leader");
     trio.kill("c");
 
     // As an initial member with another name at a known address.
     let all = format!("--initial-cluster=a={},b={},d={}", url(trio.peer_ports[0]), url(trio.peer_ports[1]), url(trio.peer_ports[2]));
     let (dir, client, peer) = (elsewhere(&trio, "another-name"), trio.client_ports[2], trio.peer_ports[2]);
     trio.spawn_other("d", client, peer, &[&all, &dir]);
-    trio.until("its end", async |trio| trio.has_ended("d")).await;
+    trio.until("its exit", async |trio| trio.has_ended("d")).await;
     assert!(trio.log("d").contains("has already been bootstrapped"), "{}", trio.log("d"));
     // A member that is not in its own list of initial members.
     trio.spawn_other("e", free_port(), free_port(), &[]);
-    trio.until("its end", async |trio| trio.has_ended("e")).await;
+    trio.until("its exit", async |trio| trio.has_ended("e")).await;
     assert!(trio.log("e").contains("it must contain this member, \\\"e\\\""), "{}", trio.log("e"));
     // With its own data the member can return.
     trio.spawn(2, &[]);
@@ -279,7 +279,7 @@ async fn etcdctl_sees_and_changes_three_processes() {
     let subject = Kind::subject(Some(&reference)).expect("a program to test");
     let is_etcd = subject.is_etcd();
     let mut trio = Trio::start(subject).await;
-    // Returns the output and the error output.
+    // Returns whether it succeeded, its stdout and its stderr.
     let run = |url: &str, words: &str| {
         let mut command = std::process::Command::new(&reference.etcdctl);
         // The defaults are too short for a busy machine.
@@ -299,7 +299,7 @@ async fn etcdctl_sees_and_changes_three_processes() {
     };
     let remove = |url: &str, id: &str| {
         let words = format!("member remove {id}");
-        // An attempt without an answer may have removed it: then the next one is refused.
+        // An attempt without a response may have removed it: then the next one is refused.
         run(url, &words).0 || refused(url, &words, "etcdserver: member not found")
     };
     // Returns the output.
@@ -308,7 +308,7 @@ async fn etcdctl_sees_and_changes_three_processes() {
         if success {
             return Some(stdout);
         }
-        // An attempt without an answer may have added it: the next one has to print all.
+        // An attempt without a response may have added it: remove it, so that the next attempt prints the full output.
         if let Some(line) = works(at, "member list").lines().find(|line| line.contains(peer)) {
             remove(at, line.split(',').next().unwrap());
         }
@@ -357,10 +357,10 @@ async fn etcdctl_sees_and_changes_three_processes() {
     assert!(works(&urls[2], "member list").contains(&format!("{id}, unstarted, , {}, , false", url(peer))));
     trio.spawn_other("d", client, peer, &[&format!("--initial-cluster={cluster}"), "--initial-cluster-state=existing"]);
     trio.until("four members", async |_| works(&urls[0], "member list").matches(", started, ").count() == 4).await;
-    trio.until("four that are healthy", async |_| run(&urls[0], "endpoint health --cluster").1.matches("is healthy").count() == 4).await;
+    trio.until("four healthy members", async |_| run(&urls[0], "endpoint health --cluster").1.matches("is healthy").count() == 4).await;
     assert!(works(&url(client), "get key").contains("value"));
     trio.until("the member is removed", async |_| remove(&urls[0], &id)).await;
-    trio.until("its end", async |trio| is_etcd || trio.has_ended("d")).await;
+    trio.until("its exit", async |trio| is_etcd || trio.has_ended("d")).await;
     trio.until("it is not found", async |_| refused(&urls[0], &format!("member remove {id}"), "etcdserver: member not found")).await;
 
     // A learner that is never started.
@@ -398,9 +398,9 @@ async fn etcdctl_sees_and_changes_three_processes() {
     trio.until("another write", async |_| run(&urls[1], "put key again").0).await;
 }
 
-/// Two of three members are lost. The third goes on alone with all that it had, and the others, should they come back, have no part in it.
+/// Two of three members are lost. The third continues alone with all its data; the others, if they return, are not part of its cluster.
 #[tokio::test(flavor = "multi_thread")]
-async fn one_of_three_goes_on_alone() {
+async fn survivor_continues_with_force_new_cluster() {
     let _one = ONE_AT_A_TIME.lock().await;
     let subject = Kind::subject(common::reference().as_ref()).expect("a program to test");
     if subject.is_etcd() {
@@ -421,7 +421,7 @@ async fn one_of_three_goes_on_alone() {
         found.kvs.first().map(|found| common::pb::kv(found).version)
     };
     let mut written = None;
-    trio.until("the last member has all", async |trio| {
+    trio.until("the last member has all writes", async |trio| {
         written = version(trio, 2, false).await;
         written.is_some()
     })
@@ -429,7 +429,7 @@ async fn one_of_three_goes_on_alone() {
     // While there is a majority, the flag would split the cluster.
     trio.kill("c");
     trio.spawn(2, &["--force-new-cluster"]);
-    trio.until("its end", async |trio| trio.has_ended("c")).await;
+    trio.until("its exit", async |trio| trio.has_ended("c")).await;
     assert!(trio.log("c").contains("a majority together with this one"), "{}", trio.log("c"));
     trio.kill("a");
     trio.kill("b");
@@ -445,7 +445,7 @@ async fn one_of_three_goes_on_alone() {
     }
     assert_eq!(version(&trio, 2, false).await, written);
     trio.clients(2).await.kv.put(put()).await.unwrap();
-    // The others are a majority of the old cluster, and stay with themselves.
+    // The others are a majority of the old cluster, and stay in it.
     for at in [0, 1] {
         trio.spawn(at, &[]);
     }

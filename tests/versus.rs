@@ -1,6 +1,6 @@
 //! The tests of the comparison harness in `benches/versus`, because a bench target without Cargo's test harness cannot run them. They start no
 //! server.
-#![allow(dead_code)] // Half of it is used by the harness's own main file alone.
+#![allow(dead_code)] // Half of it is used only by the harness's main file.
 
 #[path = "../benches/versus/args.rs"]
 mod args;

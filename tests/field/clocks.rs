@@ -1,4 +1,4 @@
-//! Wall clocks that jump: leases, elections and tokens go on, or say why not.
+//! Wall clock jumps: leases, elections and tokens keep working, or fail with a clear error.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -20,7 +20,7 @@ fn faketime() -> Option<PathBuf> {
     path.exists().then_some(path)
 }
 
-/// Starts a member whose clock is shifted by what the returned file says.
+/// Starts a member whose clock is shifted by the offset in the returned file.
 fn spawn_with_clock(trio: &mut Trio, library: &Path, at: usize, flags: &[&str]) -> PathBuf {
     let clock = trio.data_dir(NAMES[at]).with_extension("clock");
     crate::certificates::replace(&clock, "+0");
@@ -30,7 +30,7 @@ fn spawn_with_clock(trio: &mut Trio, library: &Path, at: usize, flags: &[&str]) 
     clock
 }
 
-/// By how many hours, according to each warning in a log, the clock of a member was ahead.
+/// The hours by which a member's clock was ahead, according to each warning in a log.
 fn drifts(log: &str, id: u64) -> Vec<i32> {
     let id = format!("{id:x}");
     let warnings = log.lines().filter(|line| line.contains("prober found high clock drift") && line.contains(&id));
@@ -39,10 +39,10 @@ fn drifts(log: &str, id: u64) -> Vec<i32> {
 }
 
 #[tokio::test]
-async fn a_clock_that_jumps_ends_no_lease_and_causes_no_election() {
+async fn clock_jump_expires_no_lease_and_causes_no_election() {
     let Some(library) = faketime() else { return };
     let mut trio = Trio::new(quorate());
-    // So long that a busy machine causes no election either.
+    // Long enough that a busy machine causes no election either.
     let clocks = [0, 1, 2].map(|at| spawn_with_clock(&mut trio, &library, at, &["--election-timeout=10000"]));
     for at in 0..3 {
         trio.until("an answer", async |trio| trio.answers(at).await).await;
@@ -76,9 +76,9 @@ async fn a_clock_that_jumps_ends_no_lease_and_causes_no_election() {
     }
 }
 
-/// A simple token lives by the monotonic clock. A JWT has a time of day in it: it is refused by the error on which clients log in again.
+/// A simple token uses the monotonic clock. A JWT contains wall-clock time: it is rejected with the error that makes clients log in again.
 #[tokio::test]
-async fn a_clock_that_jumps_ends_no_simple_token_and_a_jwt_with_a_clear_error() {
+async fn clock_jump_expires_jwts_but_not_simple_tokens() {
     let Some(library) = faketime() else { return };
     for is_jwt in [false, true] {
         let mut trio = Trio::new(quorate());

@@ -1,4 +1,4 @@
-//! Leases end when they should, and not before, whatever else happens.
+//! Leases expire on time, and not early, despite overload and leader changes.
 
 use std::time::{Duration, Instant};
 
@@ -16,7 +16,7 @@ pub const LEASE: i64 = 7;
 pub async fn open_session(trio: &Trio, ttl: i64) {
     let mut clients = trio.clients(0).await;
     until("a session", async || {
-        // It exists if an earlier attempt has got so far.
+        // The lease may exist from an earlier attempt.
         let _ = clients.lease.lease_grant(LeaseGrantRequest { id: LEASE, ttl }).await;
         clients.kv.put(PutRequest { lease: LEASE, ..put("session", "") }).await.ok()
     })
@@ -27,7 +27,7 @@ async fn has_session(trio: &Trio, at: usize) -> bool {
     until("a read", async || trio.clients(at).await.kv.range(range("session", "")).await.ok()).await.into_inner().count == 1
 }
 
-/// Renews [`LEASE`]. Returns its TTL, which is 0 if it has ended.
+/// Renews [`LEASE`]. Returns its TTL, which is 0 if it has expired.
 async fn renew(trio: &Trio, at: usize) -> i64 {
     let attempt = async || {
         let (mut lease, requests) = (trio.clients(at).await.lease, stream::iter([LeaseKeepAliveRequest { id: LEASE }]));
@@ -37,11 +37,11 @@ async fn renew(trio: &Trio, at: usize) -> i64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lease_ends_while_the_member_is_overloaded_with_grants() {
+async fn lease_expires_under_a_flood_of_grants() {
     let (_dir, server, client) = start().await;
     let lease = client.lease_grant(0, 5).await.unwrap().id;
     client.put_with(PutRequest { lease, ..put("session", "") }).await.unwrap();
-    // Ten times what the two log entries that may be under way take.
+    // Ten times the capacity of the two log entries that may be in flight.
     let flooder = client.clone();
     let flood = tokio::spawn(stream::repeat(()).for_each_concurrent(20_480, move |()| {
         let client = flooder.clone();
@@ -50,39 +50,39 @@ async fn a_lease_ends_while_the_member_is_overloaded_with_grants() {
             tokio::task::yield_now().await;
         }
     }));
-    until("the lease's end", async || client.get("session").await.ok()?.is_none().then_some(())).await;
+    until("the lease's expiry", async || client.get("session").await.ok()?.is_none().then_some(())).await;
     assert!(!flood.is_finished());
     flood.abort();
     server.shutdown().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_hundred_thousand_leases_end_at_once() {
+async fn hundred_thousand_leases_expire_at_once() {
     const LEASES: i64 = 100_000;
     let (_dir, server, client) = start().await;
     let (client, end) = (&client, Instant::now() + Duration::from_secs(25));
     let session = |id| async move {
-        // On a machine too slow for the common end, the last ones end later.
+        // On a machine too slow to meet the common deadline, the last leases expire later.
         client.lease_grant(id, end.saturating_duration_since(Instant::now()).as_secs().max(10) as i64).await.unwrap();
         client.put_with(PutRequest { lease: id, ..put(&format!("s/{id}"), "") }).await.unwrap();
     };
     stream::iter(1..=LEASES).for_each_concurrent(1000, session).await;
-    until("their end", async || (client.revision() == 1 + 2 * LEASES).then_some(())).await;
+    until("the expiry of all leases", async || (client.revision() == 1 + 2 * LEASES).then_some(())).await;
     assert_eq!((client.range(range("s/", "s0")).await.unwrap().count, client.leases().await.unwrap().len()), (0, 0));
     server.shutdown().await.unwrap();
 }
 
 #[tokio::test]
-async fn a_lease_ends_after_three_leader_changes_in_a_row() {
+async fn lease_expires_after_three_leader_changes() {
     let mut trio = Trio::start(quorate()).await;
     open_session(&trio, 15).await;
     for change in 1..=3 {
         let leader = leader_of(&trio, &[0, 1, 2]).await;
         trio.kill(NAMES[leader]);
         let next = leader_of(&trio, &[(leader + 1) % 3, (leader + 2) % 3]).await;
-        assert!(has_session(&trio, next).await, "it has ended before leader change {change}");
+        assert!(has_session(&trio, next).await, "the lease expired before leader change {change}");
         trio.spawn(leader, &[]);
-        trio.until("its return", async |trio| {
+        trio.until("the member's restart", async |trio| {
             // A restart may take long. The last leader knows of the lease from the log alone.
             if change < 3 {
                 renew(trio, next).await;
@@ -92,12 +92,12 @@ async fn a_lease_ends_after_three_leader_changes_in_a_row() {
         .await;
     }
     for at in 0..3 {
-        trio.until("the lease's end", async |trio| !has_session(trio, at).await).await;
+        trio.until("the lease's expiry", async |trio| !has_session(trio, at).await).await;
     }
 }
 
 #[tokio::test]
-async fn a_leader_that_was_paused_and_replaced_revokes_no_lease() {
+async fn paused_and_replaced_leader_revokes_no_lease() {
     const TTL: u64 = 15;
     let trio = Trio::start(quorate()).await;
     open_session(&trio, TTL as i64).await;

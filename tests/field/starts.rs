@@ -1,4 +1,4 @@
-//! Starts on the wrong directory, on sockets of all kinds, and starts that are interrupted.
+//! Startup on the wrong directory, on all kinds of sockets, and with interruptions.
 
 use std::net::TcpListener;
 use std::path::PathBuf;
@@ -23,19 +23,19 @@ async fn ids(url: &str) -> [String; 2] {
 }
 
 #[tokio::test]
-async fn another_members_or_clusters_directory_is_refused_with_both_ids() {
+async fn foreign_data_dir_is_refused_with_both_ids() {
     let (mut trio, mut single) = (Trio::start(quorate()).await, Process::start(quorate(), &[]).await);
     let ([cluster, b], [_, c], [foreign, _]) = (ids(&trio.url(1)).await, ids(&trio.url(2)).await, ids(&single.url()).await);
     single.stop().await;
     let refused = async |trio: &mut Trio, dir: PathBuf, named: [&String; 2]| {
-        // Peers that a busy machine keeps from answering in time count as down, and the member starts: only then is it tried again.
+        // On a busy machine peers may respond too late and count as down, so that the member starts: retry only in that case.
         trio.until("a refusal", async |trio| {
             trio.kill("c");
             let seen = trio.log("c").len();
             trio.spawn(2, &["--data-dir", dir.to_str().unwrap()]);
-            trio.until("its start", async |trio| trio.has_ended("c") || trio.log("c")[seen..].contains("serving client traffic")).await;
+            trio.until("the member's start", async |trio| trio.has_ended("c") || trio.log("c")[seen..].contains("serving client traffic")).await;
             let has_ended = trio.has_ended("c");
-            assert!(has_ended || trio.log("c")[seen..].contains("peers do not answer"), "it has started on {}", dir.display());
+            assert!(has_ended || trio.log("c")[seen..].contains("peers do not answer"), "the member started on {}", dir.display());
             has_ended
         })
         .await;
@@ -47,7 +47,7 @@ async fn another_members_or_clusters_directory_is_refused_with_both_ids() {
     trio.kill("b");
     let [dir_b, dir_c] = ["b", "c"].map(|name| trio.data_dir(name));
     refused(&mut trio, dir_b, [&b, &c]).await;
-    // The cluster is made anew at the same addresses, and one directory is forgotten.
+    // The cluster is recreated at the same addresses, but one old directory is left over.
     trio.kill("a");
     for at in [0, 1] {
         std::fs::remove_dir_all(trio.data_dir(NAMES[at])).unwrap();
@@ -55,12 +55,12 @@ async fn another_members_or_clusters_directory_is_refused_with_both_ids() {
     }
     let [anew, _] = ids(&trio.url(0)).await;
     refused(&mut trio, dir_c, [&cluster, &anew]).await;
-    // A refusal has done no harm.
+    // The refusal has not damaged the directory.
     single.restart().await;
 }
 
 #[tokio::test]
-async fn a_member_that_began_alone_warns_that_it_ignores_the_initial_cluster() {
+async fn standalone_member_warns_that_initial_cluster_is_ignored() {
     const WARNING: &str = "initial-cluster is ignored";
     let mut trio = Trio::new(quorate());
     let alone = format!("--initial-cluster=a={}", url(trio.peer_ports[0]));
@@ -77,7 +77,7 @@ async fn a_member_that_began_alone_warns_that_it_ignores_the_initial_cluster() {
     NAMES.iter().for_each(|name| trio.kill(name));
     trio.spawn(0, &[]);
     assert_eq!((&ids(&trio.url(0)).await[0], warnings(&trio)), (&own, 2));
-    // One that was made the only member is meant to be alone, whatever its flags still say.
+    // After `--force-new-cluster` a member is meant to be alone, whatever its other flags say.
     for flags in [&["--force-new-cluster"][..], &[]] {
         trio.spawn(1, flags);
         ids(&trio.url(1)).await;
@@ -86,9 +86,9 @@ async fn a_member_that_began_alone_warns_that_it_ignores_the_initial_cluster() {
     assert!(!trio.log("b").contains(WARNING));
 }
 
-struct Killed(Child);
+struct KillOnDrop(Child);
 
-impl Drop for Killed {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         let _ = self.0.kill().and_then(|()| self.0.wait());
     }
@@ -100,8 +100,8 @@ struct Nodes {
     ports: Vec<[u16; 3]>,
 }
 
-/// What the first start of a server makes, in this order.
-const MOMENTS: [&str; 7] =
+/// The files that a server creates on its first start, in order.
+const STARTUP_FILES: [&str; 7] =
     ["LOCK", "kv-state.json", "server", "server/member/identity", "server/member/wal", "server/member/state", "server/member/peers"];
 
 impl Nodes {
@@ -113,29 +113,29 @@ impl Nodes {
         self.dir.path().join(at.to_string())
     }
 
-    fn spawn(&self, at: usize) -> Killed {
+    fn spawn(&self, at: usize) -> KillOnDrop {
         let join: Vec<String> = self.ports.iter().map(|[peer, ..]| format!("127.0.0.1:{peer}")).collect();
         let mut command = Command::new(quorate().program());
         command.arg("embed").env_clear().env("JOIN", join.join(","));
         command.envs(["KV_PEER_PORT", "KV_CLIENT_PORT", "KV_HEALTH_PORT"].into_iter().zip(self.ports[at].map(|port| port.to_string())));
         command.env("HOSTNAME", format!("n{at}")).env("KV_DATA_DIR", self.data_dir(at));
-        Killed(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap())
+        KillOnDrop(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap())
     }
 
-    /// Starts a node, and kills it as soon as it has made a file.
-    async fn interrupt(&self, at: usize, moment: &str) {
+    /// Starts a node, and kills it as soon as it has created a file.
+    async fn interrupt(&self, at: usize, file: &str) {
         let _node = self.spawn(at);
         let reached = async {
-            while !self.data_dir(at).join(moment).exists() {
+            while !self.data_dir(at).join(file).exists() {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         };
-        tokio::time::timeout(crate::PATIENCE, reached).await.expect(moment);
+        tokio::time::timeout(crate::PATIENCE, reached).await.expect(file);
     }
 
     /// The id of a node's cluster, once it can write there, as a server or as a client.
     async fn cluster(&self, at: usize) -> String {
-        until("a cluster that takes writes", async || {
+        until("a cluster that accepts writes", async || {
             let health: serde_json::Value = serde_json::from_str(&try_http_get(self.ports[at][2], "/v1/health")?).ok()?;
             health["cluster"].as_str().filter(|_| health["access"] == "read-write").map(str::to_owned)
         })
@@ -145,34 +145,34 @@ impl Nodes {
 
 /// With three entries in JOIN the bootstrap needs all three: the others wait for it.
 #[tokio::test]
-async fn a_node_that_is_killed_during_its_first_start_joins_the_others() {
-    for moment in MOMENTS {
+async fn node_killed_during_first_start_joins_the_others() {
+    for file in STARTUP_FILES {
         let nodes = Nodes::new(3);
         let _others = [0, 1].map(|at| nodes.spawn(at));
-        nodes.interrupt(2, moment).await;
+        nodes.interrupt(2, file).await;
         let _again = nodes.spawn(2);
         let ([ours, _], [theirs, _]) = (ids(&url(nodes.ports[2][1])).await, ids(&url(nodes.ports[0][1])).await);
-        assert_eq!(ours, theirs, "killed at {moment}");
+        assert_eq!(ours, theirs, "killed at {file}");
     }
 }
 
 /// With four entries any three will do. The killed node is the first of the list, which proposes first.
 #[tokio::test]
-async fn a_node_that_is_killed_during_its_first_start_joins_the_cluster_formed_without_it() {
-    for moment in MOMENTS {
+async fn node_killed_during_first_start_joins_cluster_formed_without_it() {
+    for file in STARTUP_FILES {
         let nodes = Nodes::new(4);
-        // The fourth comes late, so that the first becomes a server if it gets so far.
+        // The fourth starts late, so that the first becomes a server if it gets that far.
         let _others = [1, 2].map(|at| nodes.spawn(at));
-        nodes.interrupt(0, moment).await;
+        nodes.interrupt(0, file).await;
         let _fourth = nodes.spawn(3);
         let theirs = nodes.cluster(1).await;
         let _again = nodes.spawn(0);
-        assert_eq!(nodes.cluster(0).await, theirs, "killed at {moment}");
+        assert_eq!(nodes.cluster(0).await, theirs, "killed at {file}");
     }
 }
 
 #[tokio::test]
-async fn unix_sockets_serve_with_and_without_tls_alone_and_beside_tcp() {
+async fn unix_sockets_work_with_tls_and_alongside_tcp() {
     let (dir, ca) = (tempfile::tempdir().unwrap(), Ca::new("a CA"));
     let ((cert, key), ca_file) = (ca.sign("server", &["localhost"]).write(dir.path(), "server"), dir.path().join("ca.crt"));
     std::fs::write(&ca_file, &ca.pem).unwrap();
@@ -200,7 +200,7 @@ async fn unix_sockets_serve_with_and_without_tls_alone_and_beside_tcp() {
 
 /// With a wrong clock every certificate may be refused like this.
 #[tokio::test]
-async fn an_expired_certificate_is_logged_as_expired() {
+async fn expired_certificate_is_logged_as_expired() {
     let (dir, ca) = (tempfile::tempdir().unwrap(), Ca::new("a CA"));
     let ((cert, key), ca_file) = (ca.sign("server", &["127.0.0.1"]).write(dir.path(), "server"), dir.path().join("ca.crt"));
     std::fs::write(&ca_file, &ca.pem).unwrap();
@@ -217,7 +217,7 @@ async fn an_expired_certificate_is_logged_as_expired() {
 }
 
 #[tokio::test]
-async fn a_port_in_use_is_named_with_its_setting() {
+async fn port_in_use_error_names_the_setting() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap();
     let settings: [(&str, fn(&mut Config) -> &mut Vec<Url>); 3] = [
@@ -235,9 +235,9 @@ async fn a_port_in_use_is_named_with_its_setting() {
 }
 
 #[tokio::test]
-async fn a_member_is_added_at_once_and_an_absent_one_is_named() {
+async fn member_add_succeeds_at_once_or_logs_absent_members() {
     let mut trio = Trio::new(quorate());
-    // So long that a busy machine makes no member absent.
+    // Long enough that no member counts as absent on a busy machine.
     (0..3).for_each(|at| trio.spawn(at, &["--election-timeout=5000"]));
     for at in 0..3 {
         trio.until("an answer", async |trio| trio.answers(at).await).await;
@@ -252,10 +252,10 @@ async fn a_member_is_added_at_once_and_an_absent_one_is_named() {
     let is_logged =
         |trio: &Trio, at: usize, parts: &[&str]| trio.log(NAMES[at]).lines().any(|line| parts.iter().all(|part| line.contains(*part)));
     let (unhealthy, refused) = ("etcdserver: unhealthy cluster", "refused a change of the members");
-    trio.until("that it is missed", async |trio| is_logged(trio, leader, &["does not respond", id.as_str()])).await;
+    trio.until("the warning about the absent member", async |trio| is_logged(trio, leader, &["does not respond", id.as_str()])).await;
     assert_eq!(cluster.member_add(add.clone()).await.unwrap_err().message(), unhealthy);
-    trio.until("its name", async |trio| is_logged(trio, leader, &[refused, id.as_str()])).await;
-    // Without a leader the member that is asked names them. Until it misses the leader, the outcome may be unknown.
+    trio.until("the logged refusal", async |trio| is_logged(trio, leader, &[refused, id.as_str()])).await;
+    // Without a leader, the member that receives the request logs them. Until it detects the leader's loss, the outcome may be unknown.
     let (last, leader_id) = ((leader + 2) % 3, format!("{:x}", trio.leader(leader).await.0));
     trio.kill(NAMES[leader]);
     let mut cluster = trio.clients(last).await.cluster;

@@ -1,4 +1,4 @@
-//! Watches from far back, in great numbers, and as Kubernetes uses them.
+//! Watches from old revisions, in large numbers, and as Kubernetes uses them.
 
 use futures_util::future::try_join_all;
 use futures_util::{StreamExt, stream};
@@ -12,7 +12,7 @@ use crate::common::trio::PATIENCE;
 use crate::common::watch::WatchStream;
 use crate::{http_get, quorate, start, until};
 
-/// Reads one event of each revision from `next` to at least `last`. Returns the revision that comes then.
+/// Reads one event of each revision from `next` to at least `last`. Returns the next expected revision.
 async fn read(watcher: &mut Watcher, mut next: i64, last: i64) -> i64 {
     while next <= last {
         let message = tokio::time::timeout(PATIENCE, watcher.next()).await.unwrap();
@@ -26,7 +26,7 @@ async fn read(watcher: &mut Watcher, mut next: i64, last: i64) -> i64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watch_from_far_back_gets_every_event_and_then_the_live_ones() {
+async fn watch_from_old_revision_gets_history_then_live_events() {
     const HISTORY: i64 = 75_000;
     const LAST: i64 = HISTORY + 2000;
     let (_dir, server, client) = start().await;
@@ -36,7 +36,7 @@ async fn a_watch_from_far_back_gets_every_event_and_then_the_live_ones() {
             .for_each_concurrent(500, move |n: i64| async move { drop(client.put(format!("k/{}", n % 100), "v").await.unwrap()) })
     };
     write(HISTORY - 1).await;
-    // A hundred that have begun and are not read any further hold up neither puts nor another watcher.
+    // A hundred stalled watchers block neither puts nor another watcher.
     let mut watchers = Vec::new();
     for _ in 0..100 {
         let mut watcher = client.watch(watch("k/", "k0", 1000)).unwrap();
@@ -46,7 +46,7 @@ async fn a_watch_from_far_back_gets_every_event_and_then_the_live_ones() {
     let mut watcher = client.watch(watch("k/", "k0", 1000)).unwrap();
     let ((), next) = tokio::join!(write(1000), read(&mut watcher, 1000, HISTORY + 1000));
     watchers.push((watcher, next));
-    // Then all catch up at once, while puts go on.
+    // Then all catch up at once, while puts continue.
     let readers = watchers.into_iter().map(|(mut watcher, next)| {
         tokio::spawn(async move {
             read(&mut watcher, next, LAST).await;
@@ -63,7 +63,7 @@ async fn a_watch_from_far_back_gets_every_event_and_then_the_live_ones() {
 
 /// kube-apiserver serves consistent lists from its cache if the version is at least 3.5.13, and then relies on requested progress.
 #[tokio::test]
-async fn the_version_promises_progress_notifications_and_they_come() {
+async fn advertised_version_supports_progress_requests() {
     let member = Process::start(quorate(), &[]).await;
     let mut clients = member.clients().await;
     let semantic = |text: &str| <[u32; 3]>::try_from(text.split('.').map(|part| part.parse().unwrap()).collect::<Vec<_>>()).unwrap();
@@ -79,9 +79,9 @@ async fn the_version_promises_progress_notifications_and_they_come() {
     assert_eq!(stream.seen.iter().map(|response| response.events.len()).sum::<usize>(), 1);
 }
 
-/// The allocator keeps what is freed, so what shows is that the next connections need no more: a leak of a twelfth would.
+/// The allocator retains freed memory, so this checks that later connections need no more. It detects a leak of one twelfth.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_closed_connection_frees_its_fifty_thousand_watches() {
+async fn closed_connection_frees_its_watches() {
     const WATCHES: usize = 50_000;
     let member = Process::start(quorate(), &["--threads=1"]).await;
     let metric = |name: &str| -> f64 {
@@ -89,7 +89,7 @@ async fn a_closed_connection_frees_its_fifty_thousand_watches() {
     };
     let mut memory = vec![metric("process_resident_memory_bytes")];
     for round in 0..8 {
-        // All of a client ends with its runtime, as with its process.
+        // Dropping the runtime tears down the whole client, as a process exit would.
         let client = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let url = member.url();
         let opened = client.spawn(async move {

@@ -29,7 +29,7 @@ struct Bounds {
     crashes: u8,
     wipes: u8,
     /// Whether nodes learn the decision from each other. Without it the case is smaller, and every node may propose.
-    tells: bool,
+    gossip: bool,
 }
 
 #[derive(Hash)]
@@ -63,7 +63,7 @@ struct World {
 }
 
 #[derive(Clone)]
-enum What {
+enum Action {
     Attempt(usize),
     /// The node joins the cluster that it has heard of.
     Settle(usize),
@@ -73,7 +73,7 @@ enum What {
 }
 
 struct Step {
-    what: What,
+    action: Action,
     before: Option<Rc<Step>>,
 }
 
@@ -94,7 +94,7 @@ fn node_digest(node: &PaxosNode) -> u128 {
 impl World {
     fn new(bounds: &Bounds) -> World {
         let disk = |_| Shared::new(new_disk(), digest);
-        let node = |at| Shared::new(begin(bounds, at, NodeId(at as u128 + 1), new_disk()), node_digest);
+        let node = |at| Shared::new(new_node(bounds, at, NodeId(at as u128 + 1), new_disk()), node_digest);
         World {
             nodes: (0..bounds.listed).map(node).collect(),
             saved: (0..bounds.listed).map(disk).collect(),
@@ -115,13 +115,13 @@ impl World {
         digest(&(nodes, saved, sent, &self.attempts, self.crashes, self.wipes, &self.decided))
     }
 
-    fn then(&self, what: What) -> World {
+    fn then(&self, action: Action) -> World {
         let mut next = self.clone();
-        next.trace = Some(Rc::new(Step { what, before: self.trace.clone() }));
+        next.trace = Some(Rc::new(Step { action, before: self.trace.clone() }));
         next
     }
 
-    fn carry(&mut self, bounds: &Bounds, at: usize, asker: Option<usize>, effects: Vec<Effect>) {
+    fn apply_effects(&mut self, bounds: &Bounds, at: usize, requester: Option<usize>, effects: Vec<Effect>) {
         for effect in effects {
             let message = match effect {
                 Effect::Save(state) => {
@@ -131,10 +131,10 @@ impl World {
                     self.saved[at] = Shared::new(state, digest);
                     continue;
                 }
-                Effect::Ask { ask: NodeRequest::Decided { .. }, .. } if !bounds.tells => continue,
+                Effect::Ask { ask: NodeRequest::Decided { .. }, .. } if !bounds.gossip => continue,
                 Effect::Ask { at: to, ask } => Message::Ask { from: at, to, ask },
-                Effect::Answer(answer) => match asker {
-                    Some(to) if bounds.tells || !matches!(answer, NodeResponse::Bound { .. }) => Message::Answer { from: at, to, answer },
+                Effect::Answer(answer) => match requester {
+                    Some(to) if bounds.gossip || !matches!(answer, NodeResponse::Bound { .. }) => Message::Answer { from: at, to, answer },
                     _ => continue,
                 },
                 Effect::Bound => continue,
@@ -150,12 +150,12 @@ impl World {
     fn steps(&self, bounds: &Bounds, mut each: impl FnMut(World)) {
         for (at, left) in self.attempts.iter().enumerate() {
             if *left > 0 && matches!(self.nodes[at].0.state(), NodeState::Unbound(_)) {
-                let mut next = self.then(What::Attempt(at));
+                let mut next = self.then(Action::Attempt(at));
                 next.attempts[at] -= 1;
                 let mut node = (*self.nodes[at].0).clone();
                 let effects = node.propose();
                 next.nodes[at] = Shared::new(node, node_digest);
-                next.carry(bounds, at, None, effects);
+                next.apply_effects(bounds, at, None, effects);
                 each(next);
             }
         }
@@ -163,14 +163,14 @@ impl World {
             let mut node = (*self.nodes[at].0).clone();
             let effects = node.join_only_cluster();
             if !effects.is_empty() {
-                let mut next = self.then(What::Settle(at));
+                let mut next = self.then(Action::Settle(at));
                 next.nodes[at] = Shared::new(node, node_digest);
-                next.carry(bounds, at, None, effects);
+                next.apply_effects(bounds, at, None, effects);
                 each(next);
             }
         }
         for message in self.sent.values() {
-            let (to, asker) = match &**message {
+            let (to, requester) = match &**message {
                 Message::Ask { from, to, .. } => (*to, Some(*from)),
                 Message::Answer { to, .. } => (*to, None),
             };
@@ -183,23 +183,23 @@ impl World {
             if effects.is_empty() && node.1 == self.nodes[to].1 {
                 continue;
             }
-            let mut next = self.then(What::Deliver(message.clone()));
+            let mut next = self.then(Action::Deliver(message.clone()));
             next.nodes[to] = node;
-            next.carry(bounds, to, asker, effects);
+            next.apply_effects(bounds, to, requester, effects);
             each(next);
         }
         for at in 0..self.nodes.len() {
             let id = self.nodes[at].0.me().node;
             if self.crashes > 0 {
-                let mut next = self.then(What::Crash(at));
+                let mut next = self.then(Action::Crash(at));
                 next.crashes -= 1;
-                next.nodes[at] = Shared::new(begin(bounds, at, id, (*self.saved[at].0).clone()), node_digest);
+                next.nodes[at] = Shared::new(new_node(bounds, at, id, (*self.saved[at].0).clone()), node_digest);
                 each(next);
             }
             if self.wipes > 0 {
-                let mut next = self.then(What::Wipe(at));
+                let mut next = self.then(Action::Wipe(at));
                 next.wipes -= 1;
-                next.nodes[at] = Shared::new(begin(bounds, at, NodeId(id.0 + 100), new_disk()), node_digest);
+                next.nodes[at] = Shared::new(new_node(bounds, at, NodeId(id.0 + 100), new_disk()), node_digest);
                 next.saved[at] = Shared::new(new_disk(), digest);
                 each(next);
             }
@@ -209,10 +209,10 @@ impl World {
 
 /// A node without a cluster cannot be promoted, and one with a cluster keeps it.
 fn check_promotion(node: &PaxosNode) {
-    const STRANGE: u128 = 1 << 100;
+    const FOREIGN: u128 = 1 << 100;
     let cluster = node.bound().map(|(_, known)| known.decision.cluster);
-    for theirs in cluster.into_iter().chain([STRANGE]) {
-        let who = NodeInfo { node: NodeId(STRANGE), name: String::new(), peer_url: String::new(), client_url: String::new() };
+    for theirs in cluster.into_iter().chain([FOREIGN]) {
+        let who = NodeInfo { node: NodeId(FOREIGN), name: String::new(), peer_url: String::new(), client_url: String::new() };
         let decision = Decision { cluster: theirs, founders: vec![who.clone()] };
         let known = ClusterView { decision, servers: vec![who], as_of: u64::MAX };
         let (mut asked, ask) =
@@ -222,17 +222,17 @@ fn check_promotion(node: &PaxosNode) {
             assert!(matches!(effects[..], [Effect::Answer(_)]) && asked.state() == node.state(), "{node:?} does {effects:?}");
         }
         assert_eq!(asked.bound().map(|(_, known)| known.decision.cluster), cluster);
-        assert_eq!(asked.bound().map(|(role, _)| role), node.bound().map(|(role, _)| role), "a role does not change in one life");
+        assert_eq!(asked.bound().map(|(role, _)| role), node.bound().map(|(role, _)| role), "a role changed without a restart");
     }
 }
 
-fn show(what: &What) -> String {
-    match what {
-        What::Attempt(at) => format!("{at} begins an attempt"),
-        What::Settle(at) => format!("{at} joins the cluster that it has heard of"),
-        What::Crash(at) => format!("{at} crashes and starts again"),
-        What::Wipe(at) => format!("the disk of {at} is wiped"),
-        What::Deliver(message) => match &**message {
+fn show(action: &Action) -> String {
+    match action {
+        Action::Attempt(at) => format!("{at} begins an attempt"),
+        Action::Settle(at) => format!("{at} joins the cluster that it has heard of"),
+        Action::Crash(at) => format!("{at} crashes and starts again"),
+        Action::Wipe(at) => format!("the disk of {at} is wiped"),
+        Action::Deliver(message) => match &**message {
             Message::Ask { from, to, ask } => format!("{from} asks {to}: {ask:?}"),
             Message::Answer { from, to, answer } => format!("{from} answers {to}: {answer:?}"),
         },
@@ -243,7 +243,7 @@ fn new_disk() -> NodeState {
     NodeState::Unbound(Unbound::default())
 }
 
-fn begin(bounds: &Bounds, at: usize, id: NodeId, state: NodeState) -> PaxosNode {
+fn new_node(bounds: &Bounds, at: usize, id: NodeId, state: NodeState) -> PaxosNode {
     let entries = (0..bounds.listed).map(|at| at.to_string()).collect();
     let list = JoinList { quorum: bounds.quorum, ..JoinList::new(entries, bounds.servers) };
     let candidate = |node: NodeId| NodeInfo { node, name: String::new(), peer_url: node.to_string(), client_url: String::new() };
@@ -259,9 +259,9 @@ fn explore(bounds: &Bounds) -> Result<(usize, usize), String> {
     let first = World::new(bounds);
     let mut visited = BTreeSet::from([first.essence()]);
     let mut frontier = VecDeque::from([first]);
-    let (mut founded, mut wrong) = (0, None);
+    let (mut bootstrapped, mut wrong) = (0, None);
     while let Some(world) = frontier.pop_front() {
-        founded += usize::from(!world.decided.is_empty());
+        bootstrapped += usize::from(!world.decided.is_empty());
         world.nodes.iter().for_each(|node| check_promotion(&node.0));
         world.steps(bounds, |next| {
             if wrong.is_none() && visited.insert(next.essence()) {
@@ -275,27 +275,27 @@ fn explore(bounds: &Bounds) -> Result<(usize, usize), String> {
         if let Some(world) = wrong {
             let (mut lines, mut step) = (Vec::new(), world.trace.clone());
             while let Some(at) = step {
-                lines.push(show(&at.what));
+                lines.push(show(&at.action));
                 step = at.before.clone();
             }
             lines.reverse();
             return Err(lines.join("\n"));
         }
     }
-    Ok((visited.len(), founded))
+    Ok((visited.len(), bootstrapped))
 }
 
 /// The cases that must hold. Small ones always run, those that take minutes only on request.
 #[test]
-fn model_never_founds_twice() {
-    let case = |listed, servers, attempts, crashes, wipes, tells| Bounds {
+fn model_never_bootstraps_twice() {
+    let case = |listed, servers, attempts, crashes, wipes, gossip| Bounds {
         listed,
         servers,
         quorum: quorum(listed),
         attempts,
         crashes,
         wipes,
-        tells,
+        gossip,
     };
     let mut cases = vec![case(1, 1, &[3][..], 2, 0, true), case(2, 1, &[1, 1], 0, 1, true), case(3, 3, &[1, 1], 0, 0, false)];
     if std::env::var_os("FOUNDING_DEEP").is_some() {
@@ -310,20 +310,20 @@ fn model_never_founds_twice() {
         ]);
     }
     for bounds in cases {
-        let (worlds, founded) = explore(&bounds).unwrap_or_else(|way| panic!("two clusters with {bounds:?}:\n{way}"));
-        println!("{worlds:>9} worlds, {founded:>9} of them with a cluster, none with two: {bounds:?}");
-        assert!(founded > 0, "{bounds:?}: no cluster was ever bootstrapped, so the case proves nothing");
+        let (worlds, bootstrapped) = explore(&bounds).unwrap_or_else(|path| panic!("two clusters with {bounds:?}:\n{path}"));
+        println!("{worlds:>9} worlds, {bootstrapped:>9} of them with a cluster, none with two: {bounds:?}");
+        assert!(bootstrapped > 0, "{bounds:?}: no cluster was ever bootstrapped, so the case proves nothing");
     }
 }
 
 /// The quorum size matters, and the model shows it: with a simple majority, one wiped disk is enough for two clusters.
 #[test]
-fn model_finds_the_fault_of_a_plain_majority() {
-    let bounds = Bounds { listed: 3, servers: 1, quorum: 2, attempts: &[1, 1], crashes: 0, wipes: 1, tells: false };
-    let way = explore(&bounds).expect_err("a majority of three and a wiped disk found two clusters");
-    println!("the shortest way to two clusters with {bounds:?}:\n{way}");
+fn model_finds_two_clusters_with_a_simple_majority() {
+    let bounds = Bounds { listed: 3, servers: 1, quorum: 2, attempts: &[1, 1], crashes: 0, wipes: 1, gossip: false };
+    let path = explore(&bounds).expect_err("a majority of three with a wiped disk should allow two clusters");
+    println!("the shortest path to two clusters with {bounds:?}:\n{path}");
     // Without the wipe it is ordinary Paxos.
     let bounds = Bounds { wipes: 0, ..bounds };
-    let (worlds, founded) = explore(&bounds).unwrap();
-    println!("{worlds:>9} worlds, {founded:>9} of them with a cluster, none with two: {bounds:?}");
+    let (worlds, bootstrapped) = explore(&bounds).unwrap();
+    println!("{worlds:>9} worlds, {bootstrapped:>9} of them with a cluster, none with two: {bounds:?}");
 }

@@ -12,7 +12,7 @@ use quorate::embed::bootstrap::paxos::{
 };
 
 /// The number of ticks after the end of the faults within which all running nodes must have a cluster.
-const PATIENCE: u64 = 2_000;
+const TIMEOUT_TICKS: u64 = 2_000;
 
 /// SplitMix64.
 struct Random(u64);
@@ -136,8 +136,8 @@ impl Sim {
         sim
     }
 
-    fn say(&mut self, what: std::fmt::Arguments<'_>) {
-        writeln!(self.trace, "{:>5} {what}", self.now).unwrap();
+    fn say(&mut self, message: std::fmt::Arguments<'_>) {
+        writeln!(self.trace, "{:>5} {message}", self.now).unwrap();
     }
 
     fn candidate(&self, at: usize) -> NodeInfo {
@@ -176,7 +176,7 @@ impl Sim {
     }
 
     /// Applies a machine's effects, and may crash it before, during or after each of them.
-    fn carry(&mut self, at: usize, asker: Option<usize>, effects: Vec<Effect>) {
+    fn apply_effects(&mut self, at: usize, requester: Option<usize>, effects: Vec<Effect>) {
         for effect in effects {
             if matches!(effect, Effect::Save(_)) && self.random.percent(self.crash) {
                 if self.random.percent(50) {
@@ -189,8 +189,8 @@ impl Sim {
                 Effect::Save(_) => self.save(at, effect),
                 Effect::Ask { at: to, ask } => self.send(at, to, Message::Ask { from: at, ask }),
                 Effect::Answer(answer) => {
-                    if let Some(asker) = asker {
-                        self.send(at, asker, Message::Answer { at, answer });
+                    if let Some(requester) = requester {
+                        self.send(at, requester, Message::Answer { at, answer });
                     }
                 }
                 Effect::Bound => {}
@@ -229,7 +229,7 @@ impl Sim {
             }
             if let Some(running) = &mut self.machines[at].running {
                 let effects = running.tick();
-                self.carry(at, None, effects);
+                self.apply_effects(at, None, effects);
             }
         }
         while let Some(entry) = self.wire.first_entry()
@@ -240,17 +240,17 @@ impl Sim {
             match message {
                 Message::Ask { from, ask } => {
                     let effects = running.handle_request(&ask);
-                    self.carry(to, Some(from), effects);
+                    self.apply_effects(to, Some(from), effects);
                 }
                 Message::Answer { at, answer } => {
                     let effects = running.handle_response(at, answer);
-                    self.carry(to, None, effects);
+                    self.apply_effects(to, None, effects);
                 }
             }
         }
     }
 
-    fn harm(&mut self) {
+    fn inject_faults(&mut self) {
         if self.random.percent(5) {
             for at in 0..self.machines.len() {
                 self.side[at] = self.random.below(2) as u8;
@@ -327,10 +327,10 @@ impl Sim {
 
 pub fn run(seed: u64) -> Outcome {
     let mut sim = Sim::new(seed);
-    let harm = 50 + sim.random.below(400);
+    let fault_ticks = 50 + sim.random.below(400);
     let mut wrong = None;
-    for _ in 0..harm {
-        sim.harm();
+    for _ in 0..fault_ticks {
+        sim.inject_faults();
         sim.tick();
         wrong = wrong.or_else(|| sim.check());
     }
@@ -341,9 +341,9 @@ pub fn run(seed: u64) -> Outcome {
     while wrong.is_none() && !up.iter().all(|at| is_bound(&sim, *at)) {
         sim.tick();
         wrong = sim.check();
-        if wrong.is_none() && sim.now - healed > PATIENCE {
+        if wrong.is_none() && sim.now - healed > TIMEOUT_TICKS {
             let missing: Vec<_> = up.iter().filter(|at| !is_bound(&sim, **at)).collect();
-            wrong = Some(format!("{missing:?} of {up:?} are not bound {PATIENCE} ticks after the harm has ended"));
+            wrong = Some(format!("{missing:?} of {up:?} are not bound {TIMEOUT_TICKS} ticks after the faults ended"));
         }
     }
     let Sim { trace, listed, saves, crashes, .. } = sim;
@@ -355,7 +355,7 @@ fn number(name: &str) -> Option<u64> {
 }
 
 #[test]
-fn seeds_found_one_cluster() {
+fn seeds_bootstrap_one_cluster() {
     let seeds = number("FOUNDING_SEEDS").unwrap_or(2_000);
     let began = std::time::Instant::now();
     let (mut wiped, mut saves, mut crashes, mut took, mut failed) = (0, 0, 0, Vec::new(), 0);
@@ -378,7 +378,7 @@ fn seeds_found_one_cluster() {
         "{seeds} seeds ({per_seed:?} each; of 1 to 5 listed nodes: {:?}), {wiped} with a wiped disk, {crashes} crashes, {saves} saves: {failed} failed",
         &by_size[1..]
     );
-    println!("ticks from the end of the harm until all are bound: median {}, most {}", took[took.len() / 2], took[took.len() - 1]);
+    println!("ticks from the end of the faults until all are bound: median {}, max {}", took[took.len() / 2], took[took.len() - 1]);
     assert_eq!(failed, 0);
 }
 
@@ -392,7 +392,7 @@ fn one_seed() {
 }
 
 #[test]
-fn the_same_seed_has_the_same_trace() {
+fn same_seed_gives_same_trace() {
     for seed in [1, 2, 3, 77, 1234] {
         assert_eq!(run(seed).trace, run(seed).trace, "seed {seed}");
     }

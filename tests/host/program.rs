@@ -1,4 +1,4 @@
-//! A host outside the checkout: one embedded node, written to and read from.
+//! A host program built outside the checkout: it starts one embedded node, writes a key and reads it back.
 
 use quorate::embed::{Access, EmbedConfig, Node};
 

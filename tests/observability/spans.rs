@@ -54,7 +54,7 @@ async fn traced_member(collector: &str, flag: &str) -> Process {
 }
 
 #[tokio::test]
-async fn a_request_goes_on_with_its_callers_trace_and_shows_no_data() {
+async fn request_continues_the_callers_trace_and_leaks_no_data() {
     let address = format!("127.0.0.1:{}", free_port());
     let collector = Collector::start(&address);
     let member = traced_member(&address, "--distributed-tracing-instance-id=the-first").await;
@@ -74,7 +74,7 @@ async fn a_request_goes_on_with_its_callers_trace_and_shows_no_data() {
 }
 
 #[tokio::test]
-async fn a_collector_may_be_away() {
+async fn unreachable_collector_is_tolerated() {
     let address = format!("127.0.0.1:{}", free_port());
     let mut member = traced_member(&address, "--distributed-tracing-sampling-rate=1000000").await;
     let mut kv = member.clients().await.kv;
@@ -85,7 +85,7 @@ async fn a_collector_may_be_away() {
     assert!(member.stop().await.success() && !member.log().contains("panicked"), "{}", member.log());
 }
 
-/// Notes each span as `parent > name fields`.
+/// Records each span as `parent > name fields`.
 #[derive(Clone, Default)]
 struct HostLayer(Arc<Mutex<Vec<String>>>);
 
@@ -98,7 +98,7 @@ impl Layer<Registry> for HostLayer {
 }
 
 #[tokio::test]
-async fn the_hosts_subscriber_gets_the_spans() {
+async fn host_subscriber_gets_the_spans() {
     let (seen, dir) = (HostLayer::default(), tempfile::tempdir().unwrap());
     let wanted = Targets::new().with_target(quorate::spans::TARGET, Level::DEBUG).with_target("host", Level::INFO);
     tracing::subscriber::set_global_default(Registry::default().with(seen.clone()).with(wanted)).unwrap();

@@ -38,12 +38,12 @@ fn column<'a>(list: &'a Value, key: &str) -> Vec<&'a str> {
     list.as_array().into_iter().flatten().filter_map(|item| item[key].as_str()).collect()
 }
 
-/// Waits for a status with exactly these problems, of which more is so.
-async fn until_status(at: &str, problems: &[&str], is_so: impl Fn(&Value) -> bool) -> Value {
+/// Waits for a status that has exactly these problems and satisfies `holds`.
+async fn until_status(at: &str, problems: &[&str], holds: impl Fn(&Value) -> bool) -> Value {
     let began = Instant::now();
     loop {
         let status: Value = serde_json::from_str(&http_get(at, "/status.json").unwrap_or_default()).unwrap_or_default();
-        if status.is_object() && column(&status["problems"], "id") == problems && is_so(&status) {
+        if status.is_object() && column(&status["problems"], "id") == problems && holds(&status) {
             return status;
         }
         assert!(began.elapsed() < PATIENCE, "expected {problems:?}: {status:#}");
@@ -64,7 +64,7 @@ async fn until_page(at: &str, screenshot: &str, text: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn servers_and_clients_say_who_is_away() {
+async fn servers_and_clients_report_unreachable_servers() {
     let dir = tempfile::tempdir().unwrap();
     let configs = configs(&dir, 4);
     let (server, client) = (page_of(&configs[0]), page_of(&configs[3]));
@@ -116,7 +116,7 @@ async fn servers_and_clients_say_who_is_away() {
 }
 
 #[tokio::test]
-async fn the_advice_on_space_helps() {
+async fn suggested_action_frees_space() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = configs(&dir, 1).remove(0);
     config.server.quota_backend_bytes = 8 << 20;
@@ -139,7 +139,7 @@ async fn the_advice_on_space_helps() {
 }
 
 #[tokio::test]
-async fn a_missed_backup_is_shown_with_its_cause() {
+async fn missed_backup_is_shown_with_its_cause() {
     let dir = tempfile::tempdir().unwrap();
     let (mut config, mount) = (configs(&dir, 1).remove(0), dir.path().join("mount"));
     let mut backup = BackupConfig::new(mount.join("backups"));
@@ -147,7 +147,7 @@ async fn a_missed_backup_is_shown_with_its_cause() {
     config.backup = Some(backup);
     let (node, at) = (start(&config).await.unwrap(), page_of(&config));
     until_status(&at, &[], |status| status["backups"]["newestAt"].is_u64()).await;
-    // A backup may make the directory again at any moment.
+    // A backup may recreate the directory at any moment.
     until("a file in the store's place", async || std::fs::remove_dir_all(&mount).and_then(|()| std::fs::write(&mount, "")).is_ok()).await;
     until_status(&at, &["backup-overdue"], |status| status["backups"]["error"].as_str().is_some_and(|why| why.contains("mount"))).await;
     until_page(&at, "backup-too-old", "One was due at").await;
@@ -157,7 +157,7 @@ async fn a_missed_backup_is_shown_with_its_cause() {
 }
 
 #[tokio::test]
-async fn a_client_shows_its_external_etcd() {
+async fn client_shows_its_external_etcd() {
     let Some(reference) = reference() else { return };
     let (mut etcd, dir) = (Process::start(Kind::Etcd(reference.etcd), &[]).await, tempfile::tempdir().unwrap());
     let mut config = configs(&dir, 1).remove(0);
@@ -182,7 +182,7 @@ fn get_with(at: &str, path: &str, authorization: &str) -> String {
 }
 
 #[tokio::test]
-async fn the_page_obeys_the_authentication_of_its_port() {
+async fn page_requires_the_authentication_of_its_port() {
     let (mut trio, metrics) = (Trio::new(quorate()), url(free_port()));
     trio.spawn(0, &["--bcrypt-cost=4", "--listen-metrics-urls", &metrics]);
     (1..3).for_each(|at| trio.spawn(at, &[]));
@@ -191,7 +191,7 @@ async fn the_page_obeys_the_authentication_of_its_port() {
     let nobody = User::nobody(&Endpoint::from_shared(at.clone()).unwrap().connect_lazy());
     let mut token = String::new();
     until("a login", async || {
-        // Each may have been done by an earlier attempt, whose answer was lost in an election.
+        // Each step may have succeeded in an earlier attempt whose response was lost in an election.
         let _ = (nobody.add_user("root", "pass:word").await, nobody.give("root", "root").await);
         let _ = nobody.auth().auth_enable(quorate::proto::etcdserverpb::AuthEnableRequest {}).await;
         let login = nobody.auth().authenticate(AuthenticateRequest { name: "root".into(), password: "pass:word".into() }).await;
