@@ -7,8 +7,8 @@
 //!
 //! ```text
 //! cargo bench --bench catchup -- --run                          a million keys of 100 bytes
-//! cargo bench --bench catchup -- --run --keys 20000             does it work?
-//! cargo bench --bench catchup -- --run --quorate /opt/etcd      the same of an etcd
+//! cargo bench --bench catchup -- --run --keys 20000             smoke test
+//! cargo bench --bench catchup -- --run --quorate /opt/etcd      the same for etcd
 //! ```
 #![forbid(unsafe_code)]
 
@@ -38,7 +38,7 @@ usage: cargo bench --bench catchup -- --run [options]
 
   --keys N          keys that the member lacks [1000000]
   --value BYTES     bytes of each value [100]
-  --quorate PATH    another binary than this package's own
+  --quorate PATH    use this binary instead of this package's own
   --dir DIR         where the members keep their data; not a tmpfs [below target]
 ";
 
@@ -112,7 +112,7 @@ async fn catch_up(args: &Args) -> Result<()> {
     cluster.members[behind].start()?;
     while revision(&cluster.members[behind]).await.unwrap_or(0) < wanted {
         if began.elapsed() > LIMIT {
-            return Err(format!("it has not caught up within {LIMIT:?}: {}", cluster.logs()).into());
+            return Err(format!("the member did not catch up within {LIMIT:?}: {}", cluster.logs()).into());
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -147,7 +147,7 @@ async fn revision(member: &Member) -> Result<i64> {
 }
 
 fn pid(member: &Member) -> Result<u32> {
-    Ok(member.process.as_ref().ok_or("it does not run")?.0.id())
+    Ok(member.process.as_ref().ok_or("the member is not running")?.0.id())
 }
 
 /// The time of the last acknowledged write, the longest time between two, and their number.

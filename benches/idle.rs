@@ -1,11 +1,11 @@
-//! What members cost that have nothing to do: threads, memory and wake-ups of a process that runs many.
+//! The cost of idle members: threads, memory and wake-ups of a process that runs many.
 //!
 //! ```text
 //! cargo bench --bench idle -- 200 1        200 single members; each reserves some 80 MB of the disk
 //! cargo bench --bench idle -- 1 3          one cluster of three
 //! ```
 //!
-//! It uses only what the first release had, so that a copy of this file measures that one.
+//! It uses only the API of the first release, so that a copy of this file can measure that release.
 #![forbid(unsafe_code)]
 
 use std::error::Error;
@@ -18,7 +18,7 @@ use quorate::{Config, Server};
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
-/// Until the state is synced, and the threads for blocking work have ended.
+/// Long enough for the state to be synced, and for the blocking threads to exit.
 const SETTLE: Duration = Duration::from_secs(15);
 const MEASURED: Duration = Duration::from_secs(10);
 
@@ -71,7 +71,7 @@ fn wake_ups() -> Result<f64> {
     Ok(std::fs::read_dir("/proc/self/task")?.flatten().map(|thread| status(&thread.path(), "voluntary_ctxt_switches:")).sum())
 }
 
-/// A figure of a process or thread; 0 if that has ended.
+/// A value from the status file of a process or thread; 0 if it has exited.
 fn status(of: &Path, name: &str) -> f64 {
     let text = std::fs::read_to_string(of.join("status")).unwrap_or_default();
     text.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse().ok()).unwrap_or(0.0)

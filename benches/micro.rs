@@ -6,15 +6,15 @@
 //! ```text
 //! cargo bench --bench micro --features internals                   everything, some two minutes
 //! cargo bench --bench micro --features internals -- apply          those with `apply` in the name
-//! cargo bench --bench micro --features internals -- --quick        about
-//! cargo bench --bench micro --features internals -- --test         each once: does it work?
+//! cargo bench --bench micro --features internals -- --quick        a rough estimate
+//! cargo bench --bench micro --features internals -- --test         each once, as a smoke test
 //! ```
 //!
 //! | group | what is measured |
 //! |---|---|
 //! | `index` | the tree of keys with [`KEYS`] in it: 1000 new keys, one key looked up, a walk over 1000 |
 //! | `range` | a Range of 1000 keys, from the request to the pairs: the index, and the values from the history's cache |
-//! | `txn` | if a key is there, put it and get it: a Txn on the store |
+//! | `txn` | if a key exists, put it and get it: a Txn on the store |
 //! | `apply` | a committed log entry of 64 puts, applied through openraft's interface of the state machine |
 //! | `watch` | one event, from its commit to the frames of 1, 100 and 1000 clients, which share one encoding |
 //! | `log` | 64 entries of 300 bytes, until one group commit has them on disk; and for comparison the disk alone |
@@ -52,7 +52,7 @@ use tempfile::TempDir;
 
 /// Keys of the index and of the stores.
 const KEYS: usize = 100_000;
-/// Keys of a range, and new keys in one go.
+/// Keys in a range, and new keys per batch.
 const SOME_KEYS: usize = 1000;
 /// The step from one visited key to the next. It is coprime to [`KEYS`], so every key is visited once before any is repeated.
 const STRIDE: usize = 61_803;
@@ -95,7 +95,7 @@ impl Places {
 }
 
 /// The data of a benchmark, created on first use, so that benchmarks excluded by the command line cost nothing.
-fn made<T>(slot: &mut Option<T>, make: impl FnOnce() -> T) -> &T {
+fn lazy<T>(slot: &mut Option<T>, make: impl FnOnce() -> T) -> &T {
     slot.get_or_insert_with(make)
 }
 
@@ -115,7 +115,7 @@ fn index(c: &mut Criterion<CpuTime>) {
     let mut group = c.benchmark_group("index");
     group.throughput(Throughput::Elements(SOME_KEYS as u64));
     group.bench_function("insert-1000", |b| {
-        let (index, inserted) = made(&mut growing, || (RefCell::new(full()), RefCell::new(Vec::<Bytes>::new())));
+        let (index, inserted) = lazy(&mut growing, || (RefCell::new(full()), RefCell::new(Vec::<Bytes>::new())));
         let fresh = || {
             let mut index = index.borrow_mut();
             inserted.borrow_mut().drain(..).for_each(|key| index.remove(&key));
@@ -132,12 +132,12 @@ fn index(c: &mut Criterion<CpuTime>) {
     });
     group.throughput(Throughput::Elements(1));
     group.bench_function("get", |b| {
-        let index = made(&mut shared, full);
+        let index = lazy(&mut shared, full);
         b.iter(|| index.get(&keys[places.next()]).unwrap());
     });
     group.throughput(Throughput::Elements(SOME_KEYS as u64));
     group.bench_function("range-1000", |b| {
-        let index = made(&mut shared, full);
+        let index = lazy(&mut shared, full);
         b.iter(|| index.range(&keys[places.next().min(KEYS - SOME_KEYS)], SOME_KEYS, i64::MAX));
     });
     group.finish();
@@ -194,7 +194,7 @@ fn store(c: &mut Criterion<CpuTime>) {
     let mut group = c.benchmark_group("range");
     group.throughput(Throughput::Elements(SOME_KEYS as u64));
     group.bench_function("1000", |b| {
-        let filled = made(&mut filled, Filled::new);
+        let filled = lazy(&mut filled, Filled::new);
         let member = filled.member.borrow();
         b.iter(|| {
             let start = filled.places.next().min(KEYS - SOME_KEYS - 1);
@@ -209,7 +209,7 @@ fn store(c: &mut Criterion<CpuTime>) {
     let mut group = c.benchmark_group("txn");
     group.throughput(Throughput::Elements(1));
     group.bench_function("compare-put-get", |b| {
-        let filled = made(&mut filled, Filled::new);
+        let filled = lazy(&mut filled, Filled::new);
         let request = || {
             filled.about_to_write(1);
             let (key, value) = (filled.key().clone(), filled.value.clone());
@@ -237,7 +237,7 @@ fn store(c: &mut Criterion<CpuTime>) {
     let mut group = c.benchmark_group("apply");
     group.throughput(Throughput::Elements(BATCH as u64));
     group.bench_function("64-puts", |b| {
-        let filled = made(&mut filled, Filled::new);
+        let filled = lazy(&mut filled, Filled::new);
         let entry = || {
             filled.about_to_write(BATCH);
             let commands = (0..BATCH).map(|_| put(filled.key(), &filled.value)).collect();
@@ -260,7 +260,7 @@ fn watch(c: &mut Criterion<CpuTime>) {
             let watchers = watchers.get_or_insert_with(|| Watchers::new(count, &request, &kv).unwrap());
             b.iter(|| {
                 let Delivered { answers, encodings, bytes } = watchers.deliver().unwrap();
-                assert_eq!((answers, encodings), (count, 1), "each is told once, and all of them with the same bytes");
+                assert_eq!((answers, encodings), (count, 1), "each watcher gets the event once, from one shared encoding");
                 bytes
             });
         });
@@ -309,7 +309,7 @@ fn log(c: &mut Criterion) {
 
     let mut appending = None;
     group.bench_function("append-64", |b| {
-        let log = made(&mut appending, Log::new);
+        let log = lazy(&mut appending, Log::new);
         let append = |entries: Vec<LogEntry>| log.wait(|done| log.wal.append(entries, done));
         b.iter_batched(|| log.entries(), append, BatchSize::PerIteration);
     });
@@ -319,7 +319,7 @@ fn log(c: &mut Criterion) {
     group.bench_function("disk-alone", |b| {
         let frame = [b'x'; BATCH * ENTRY_BYTES];
         let at = |place: u64| place * frame.len() as u64;
-        let file = made(&mut bare, || {
+        let file = lazy(&mut bare, || {
             let file = tempfile::tempfile().unwrap();
             (0..PURGE_BATCHES).for_each(|place| file.write_all_at(&frame, at(place)).unwrap());
             file.sync_all().unwrap();
@@ -340,7 +340,7 @@ fn encoding(c: &mut Criterion<CpuTime>) {
     group.throughput(Throughput::Elements(SOME_KEYS as u64));
     let mut answer = None;
     group.bench_function("range-answer-1000", |b| {
-        let answer = made(&mut answer, || {
+        let answer = lazy(&mut answer, || {
             let filled = Filled::new();
             let (key, range_end) = (filled.keys[0].clone(), filled.keys[SOME_KEYS].clone());
             filled.member.into_inner().range(&RangeRequest { key, range_end, ..RangeRequest::default() }).unwrap()

@@ -1,4 +1,4 @@
-//! What watchers that start far back do to puts: `cargo bench --bench replay -- --etcd PATH`.
+//! The effect on puts of watchers that start at an old revision: `cargo bench --bench replay -- --etcd PATH`.
 //!
 //! A member has [`HISTORY`] revisions of a hundred keys. One client puts these keys, first alone, and then while [`WATCHERS`] watchers, each on a
 //! connection of its own, read everything from revision [`FROM`] on. Their events are counted but not decoded, to leave the cores to the member.
@@ -25,7 +25,7 @@ mod three;
 const USAGE: &str = "\
 usage: cargo bench --bench replay -- --etcd PATH [options]
 
-  --quorate PATH    another binary than this package's own
+  --quorate PATH    use this binary instead of this package's own
   --rounds N        etcd and quorate in turn [3]
 ";
 
@@ -34,11 +34,11 @@ const FROM: usize = 1000;
 const KEYS: usize = 100;
 const WATCHERS: usize = 100;
 
-/// How long puts are timed without watchers, and with them at most.
+/// How long puts are timed without watchers, and at most with them.
 const REST: Duration = Duration::from_secs(2);
 const LIMIT: Duration = Duration::from_secs(20);
 
-/// Of a `WatchResponse` only the events, as they were sent.
+/// Only the events of a `WatchResponse`, undecoded.
 #[derive(prost::Message)]
 struct Events {
     #[prost(bytes = "bytes", repeated, tag = "11")]
@@ -86,9 +86,9 @@ async fn put(channel: &Channel, number: usize) -> Result<()> {
 }
 
 /// Puts one after the other. Returns the median latency and the 99th percentile.
-async fn time_puts(channel: &Channel, goes_on: impl Fn() -> bool) -> Result<String> {
+async fn time_puts(channel: &Channel, keep_going: impl Fn() -> bool) -> Result<String> {
     let mut times = Vec::new();
-    while times.is_empty() || goes_on() {
+    while times.is_empty() || keep_going() {
         let began = Instant::now();
         put(channel, times.len()).await?;
         times.push(began.elapsed());
@@ -97,7 +97,7 @@ async fn time_puts(channel: &Channel, goes_on: impl Fn() -> bool) -> Result<Stri
     Ok(format!("{:.2?}, {:.2?}", times[times.len() / 2], times[times.len() * 99 / 100]))
 }
 
-/// Watches all keys until the history has come.
+/// Watches all keys until the whole history has arrived.
 async fn replay(url: String) -> Result<()> {
     let create = WatchCreateRequest { key: key(0), range_end: key(KEYS), start_revision: FROM as i64, ..Default::default() };
     let requests = stream::iter([WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }]).chain(stream::pending());

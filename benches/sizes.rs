@@ -1,7 +1,7 @@
-//! What happens far beyond the usual size: `cargo bench --bench sizes -- --etcd PATH`.
+//! Behaviour far beyond the usual data size: `cargo bench --bench sizes -- --etcd PATH`.
 //!
-//! Each row is done once by a new member at the usual size and once at the large one, which an etcd tries, too. Its growth is the member's CPU time
-//! for one item at the large size, over that at the usual one: well above 1, something grows faster than its work.
+//! Each row runs on a new member once at the usual size and once at the large size; etcd runs the large size too. Growth is the member's
+//! CPU time per item at the large size divided by that at the usual size: a value well above 1 means superlinear cost.
 #![forbid(unsafe_code)]
 
 use std::path::Path;
@@ -30,8 +30,8 @@ const USAGE: &str = "\
 usage: cargo bench --bench sizes -- --etcd PATH [options]
 
   --rows NAME,...   keys, history, connections, leases, watches, range, data [all]; with it --etcd may be left out
-  --quorate PATH    another binary than this package's own
-  --seconds N       after which a member is given up [600]
+  --quorate PATH    use this binary instead of this package's own
+  --seconds N       timeout of each measurement [600]
 ";
 
 /// Name, usual and large number of items.
@@ -45,7 +45,7 @@ const ROWS: [(&str, usize, usize); 7] = [
     ("data", 200_000, 2_000_000),
 ];
 
-/// Requests under way.
+/// Requests in flight.
 const AT_ONCE: usize = 500;
 
 /// Bytes of a value in the rows `range` and `data`.
@@ -78,7 +78,7 @@ fn main() -> ExitCode {
             println!("| {row} | {usual}, {large} | {} | {} | {growth} | {etcd} |", cell(&small), cell(&great));
             failures.extend([small.err(), great.err()].into_iter().flatten().map(|error| format!("{row}: {error}")));
         }
-        // Those of etcd are results.
+        // Failures of etcd are results, not errors.
         if failures.is_empty() { Ok(()) } else { Err(failures.join("\n").into()) }
     })
 }
@@ -91,12 +91,12 @@ fn cell(measured: &Result<(f64, Usage)>) -> String {
     }
 }
 
-/// The seconds that a new member takes for a row, and what it uses.
+/// The seconds that a new member takes for a row, and its resource usage.
 async fn measure(binary: &str, row: &str, items: usize, limit: Duration) -> Result<(f64, Usage)> {
     let flags = vec!["--quota-backend-bytes=60000000000".to_owned()];
     let cluster = Cluster::start_of(1, Path::new(binary), Path::new(env!("CARGO_TARGET_TMPDIR")), flags).await?;
     let member = &cluster.members[0];
-    // The start's own work is over by then.
+    // Let the startup work finish.
     tokio::time::sleep(Duration::from_secs(1)).await;
     let pid = member.process.as_ref().ok_or("it does not run")?.0.id();
     let (before, began) = (Usage::of(pid)?, Instant::now());

@@ -1,7 +1,7 @@
-//! Snapshot and restore beside etcd, and the move of a platform between the two: `cargo bench --bench snapshot -- --etcd DIR`.
+//! Snapshot and restore compared with etcd, and migration between the two: `cargo bench --bench snapshot -- --etcd DIR`.
 //!
-//! An etcd and a quorate get the same keys. Each round goes every way in turn: `etcdctl snapshot save`, a restore, and the start of the restored
-//! member until it acknowledges a write. The three together are the time for which a platform that moves is read-only.
+//! An etcd and a quorate get the same keys. Each round runs every direction in turn: `etcdctl snapshot save`, a restore, and the start of
+//! the restored member until it acknowledges a write. Their sum is the time for which a migrating platform is read-only.
 #![forbid(unsafe_code)]
 
 use std::collections::BTreeMap;
@@ -27,15 +27,15 @@ const USAGE: &str = "\
 usage: cargo bench --bench snapshot -- --etcd DIR [options]
 
   --etcd DIR        the directory with etcd, etcdctl and etcdutl
-  --quorate PATH    another binary than this package's own
+  --quorate PATH    use this binary instead of this package's own
   --keys N          keys, with values of 256 bytes [1000000]
   --rounds N        [5]
 ";
 
-/// How long both servers get to write out what they were loaded with.
+/// The time that both servers get to write the loaded data to disk.
 const SETTLE: Duration = Duration::from_secs(10);
 
-/// How often a process is looked at.
+/// The interval at which a process is polled.
 const POLL: Duration = Duration::from_millis(10);
 
 struct Args {
@@ -53,7 +53,7 @@ enum Program {
     Node,
 }
 
-/// From where to where. The ratios are those of the second to the first.
+/// Source and destination of each migration. The ratios compare the second with the first.
 const MOVES: [(Program, Program); 4] = [
     (Program::Etcd, Program::Etcd),
     (Program::Quorate, Program::Quorate),
@@ -137,7 +137,7 @@ async fn move_once(from: &Single<'_>, server: &Guard, to: Program, dir: &Path) -
     ])
 }
 
-/// Runs a command to its end. Returns its seconds, and what it has used.
+/// Runs a command to completion. Returns its duration in seconds, and its resource usage.
 async fn run(command: &mut Command) -> Result<(f64, Usage)> {
     let (began, mut peak_mb) = (Instant::now(), 0.0_f64);
     let mut process = Guard(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?);
@@ -189,7 +189,7 @@ impl<'a> Single<'a> {
         }
     }
 
-    /// Returns when it has acknowledged a write.
+    /// Starts the member, and returns once it has acknowledged a write.
     async fn start(&self) -> Result<(Guard, Channel)> {
         let (client, peer, began) = (url(self.client), url(self.peer), Instant::now());
         let listen = ["--listen-client-urls", &client, "--advertise-client-urls", &client, "--listen-peer-urls", &peer];
@@ -207,7 +207,7 @@ impl<'a> Single<'a> {
             }
             tokio::time::sleep(POLL).await;
         }
-        Err(format!("{command:?} does not answer").into())
+        Err(format!("{command:?} does not respond").into())
     }
 }
 

@@ -22,7 +22,7 @@ pub const MEMBERS: usize = 3;
 pub const LIMIT: Duration = Duration::from_secs(60);
 
 /// Time limit of one request in a wait that retries.
-const TRY: Duration = Duration::from_secs(3);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Puts in one Txn, and concurrent Txns, to load the keys quickly.
 const KEYS_AT_ONCE: usize = 100;
@@ -30,8 +30,8 @@ const TXNS: usize = 8;
 
 pub type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
-/// A bench's main function: prints the usage without valid arguments, and returns the exit code. An interrupt ends the work and all started
-/// processes.
+/// A bench's main function: prints the usage if there is nothing to run, and returns the exit code. An interrupt cancels the work and kills
+/// all started processes.
 pub fn main<A>(name: &str, usage: &str, args: Result<Option<A>>, work: impl AsyncFnOnce(A) -> Result<()>) -> ExitCode {
     let run = async || {
         let Some(args) = args? else {
@@ -40,7 +40,7 @@ pub fn main<A>(name: &str, usage: &str, args: Result<Option<A>>, work: impl Asyn
         };
         tokio::select! {
             done = work(args) => done,
-            // The guards end all started processes.
+            // The guards kill all started processes.
             _ = tokio::signal::ctrl_c() => Err("interrupted".into()),
         }
     };
@@ -133,10 +133,10 @@ impl Cluster {
         for member in &self.members {
             loop {
                 let mut kv = KvClient::new(member.channel()?);
-                match timeout(TRY, kv.put(put("ready"))).await {
+                match timeout(ATTEMPT_TIMEOUT, kv.put(put("ready"))).await {
                     Ok(Ok(_)) => break,
                     other if began.elapsed() > LIMIT => {
-                        return Err(format!("{} does not answer: {other:?}: {}", member.url, self.logs()).into());
+                        return Err(format!("{} does not respond: {other:?}: {}", member.url, self.logs()).into());
                     }
                     _ => tokio::time::sleep(Duration::from_millis(50)).await,
                 }
@@ -149,16 +149,16 @@ impl Cluster {
     pub async fn leader(&self) -> Result<usize> {
         let began = Instant::now();
         loop {
-            let mut told = Vec::new();
+            let mut statuses = Vec::new();
             for member in &self.members {
                 let status = member.status().await?;
-                told.push((status.header.map_or(0, |header| header.member_id), status.leader));
+                statuses.push((status.header.map_or(0, |header| header.member_id), status.leader));
             }
-            let (_, leader) = told[0];
-            let found = told.iter().position(|(id, _)| *id == leader);
-            match found.filter(|_| told.iter().all(|(_, other)| *other == leader)) {
+            let (_, leader) = statuses[0];
+            let found = statuses.iter().position(|(id, _)| *id == leader);
+            match found.filter(|_| statuses.iter().all(|(_, other)| *other == leader)) {
                 Some(leader) => return Ok(leader),
-                None if began.elapsed() > LIMIT => return Err(format!("no leader: {told:x?}").into()),
+                None if began.elapsed() > LIMIT => return Err(format!("no leader: {statuses:x?}").into()),
                 None => tokio::time::sleep(Duration::from_millis(50)).await,
             }
         }
@@ -195,11 +195,11 @@ impl Member {
     }
 
     pub fn channel(&self) -> Result<Channel> {
-        Ok(Endpoint::from_shared(self.url.clone())?.connect_timeout(TRY).connect_lazy())
+        Ok(Endpoint::from_shared(self.url.clone())?.connect_timeout(ATTEMPT_TIMEOUT).connect_lazy())
     }
 
     pub async fn status(&self) -> Result<StatusResponse> {
-        Ok(timeout(TRY, MaintenanceClient::new(self.channel()?).status(StatusRequest {})).await??.into_inner())
+        Ok(timeout(ATTEMPT_TIMEOUT, MaintenanceClient::new(self.channel()?).status(StatusRequest {})).await??.into_inner())
     }
 }
 
@@ -208,7 +208,7 @@ pub fn put(value: &'static str) -> PutRequest {
     PutRequest { key: "three".into(), value: value.into(), ..Default::default() }
 }
 
-/// Writes so many keys, below `key/`.
+/// Writes `keys` keys below `key/`.
 pub async fn fill(channel: Channel, keys: usize, value_bytes: usize) -> Result<()> {
     let kv = KvClient::new(channel);
     let mut txns: JoinSet<Result<()>> = JoinSet::new();

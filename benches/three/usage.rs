@@ -1,4 +1,4 @@
-//! What a process has used, as the kernel tells it.
+//! A process's resource usage, as reported by the kernel.
 
 use std::fs::{read_to_string, write};
 use std::io::Result;
@@ -6,16 +6,16 @@ use std::io::Result;
 #[derive(Clone, Copy, Debug)]
 pub struct Usage {
     pub cpu_s: f64,
-    /// 0, as the peak, of a process that has ended.
+    /// 0 for a process that has exited, as is the peak.
     pub resident_mb: f64,
     pub peak_mb: f64,
-    /// To disks.
+    /// Bytes written to disk, in MB.
     pub written_mb: f64,
 }
 
 impl Usage {
     pub fn of(pid: u32) -> Result<Usage> {
-        // Only root may read the I/O of a process that has ended.
+        // Only root may read the I/O of a process that has exited.
         let text = read_to_string(format!("/proc/{pid}/status"))? + &read_to_string(format!("/proc/{pid}/io")).unwrap_or_default();
         let line =
             |name: &str| text.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse().ok()).unwrap_or(0.0);
@@ -29,7 +29,7 @@ impl Usage {
         })
     }
 
-    /// The same, and the peak counts from now.
+    /// Resets the peak, and returns the current usage.
     pub fn reset_peak(pid: u32) -> Result<Usage> {
         write(format!("/proc/{pid}/clear_refs"), "5")?;
         Usage::of(pid)

@@ -15,25 +15,25 @@ servers
   --etcd PATH             binary of A
   --quorate PATH          binary of B [the one of this package]
   --members N             members on each side, 1 or 3 [1]
-  --args-a, --args-b ARGS further flags for A or B, separated by blanks
+  --args-a, --args-b ARGS further flags for A or B, separated by spaces
   --endpoints-a, --endpoints-b URL,...
                           use running servers instead; keys below /versus/ are overwritten and deleted
   --pids-a, --pids-b PID,...
-                          their processes, to weigh their CPU, memory and bytes
+                          their processes, to measure their CPU, memory and bytes
 
-what
+workload
   --rows NAME,...         rows by name or by the name's first part, such as put-64,get,limits [all]
   --rounds N              rounds, A and B in turn [5]
   --seconds S             measured time of a round [3]
   --keys N                keys in the store [100000]
   --value-bytes N         length of a value [256]
-  --quick                 see that it works: one round of half a second, little data; the figures mean nothing
+  --quick                 smoke test: one round of half a second, little data; the figures mean nothing
   --growth                the rows of interest again with more keys and more revisions, nothing else
   --growth-keys, --growth-versions N,...
                           at which sizes [10000,100000,1000000,5000000 keys; 1,10,100 versions of --keys keys]
-  --server-threads N,...  gets and puts with B at so many threads, nothing else; it needs many --connections
+  --server-threads N,...  gets and puts with B at these thread counts, nothing else; it needs many --connections
 
-how
+setup
   --connections N         connections of the generator [4]
   --threads N             threads of the generator [1]
   --dir DIR               where the servers keep their data; not a tmpfs [below target]
@@ -82,7 +82,7 @@ impl Args {
     /// `None` when there is nothing to do: `cargo bench` without arguments runs every bench target, this one too.
     ///
     /// # Errors
-    /// A sentence that names the invalid argument.
+    /// A message that names the invalid argument.
     pub fn parse(args: impl IntoIterator<Item = String>, own_binary: Option<&str>) -> Result<Option<Self>> {
         let mut parsed = Self {
             sides: [Side::default(), Side { binary: own_binary.map(PathBuf::from), ..Side::default() }],
@@ -158,21 +158,21 @@ impl Args {
     }
 
     fn check(&self) -> Result<()> {
-        let wrong = |text: &str| Err(text.into());
+        let invalid = |text: &str| Err(text.into());
         for (side, names) in self.sides.iter().zip(["--etcd or --endpoints-a", "--quorate or --endpoints-b"]) {
             if side.endpoints.is_empty() && side.binary.is_none() {
-                return wrong(&format!("{names}: missing"));
+                return invalid(&format!("{names}: missing"));
             }
         }
         match self {
-            _ if self.members != 1 && self.members != 3 => wrong("--members: 1 or 3"),
+            _ if self.members != 1 && self.members != 3 => invalid("--members: 1 or 3"),
             _ if !self.server_threads.is_empty() && (self.members != 1 || !self.sides[1].endpoints.is_empty()) => {
-                wrong("--server-threads: for a single member that the harness starts")
+                invalid("--server-threads: for a single member that the harness starts")
             }
-            _ if !(2000..=90_000_000).contains(&self.keys) => wrong("--keys: from 2000, for ranges of 1000, to 90000000"),
-            _ if !(1..=100_000).contains(&self.value_bytes) => wrong("--value-bytes: from 1 to 100000"),
-            _ if self.rounds == 0 || self.connections == 0 || self.threads == 0 => wrong("--rounds, --connections, --threads: at least 1"),
-            _ if self.measured < Duration::from_millis(100) => wrong("--seconds: at least 0.1"),
+            _ if !(2000..=90_000_000).contains(&self.keys) => invalid("--keys: from 2000, for ranges of 1000, to 90000000"),
+            _ if !(1..=100_000).contains(&self.value_bytes) => invalid("--value-bytes: from 1 to 100000"),
+            _ if self.rounds == 0 || self.connections == 0 || self.threads == 0 => invalid("--rounds, --connections, --threads: at least 1"),
+            _ if self.measured < Duration::from_millis(100) => invalid("--seconds: at least 0.1"),
             _ => match self.rows.iter().find(|name| !all_names().any(|known| matches(name, known))) {
                 Some(name) => Err(format!("--rows: there is no {name}; there are {}", all_names().collect::<Vec<_>>().join(" ")).into()),
                 None => Ok(()),
@@ -204,7 +204,7 @@ fn matches(wanted: &str, name: &str) -> bool {
 }
 
 fn one<T: std::str::FromStr>(name: &str, value: &str) -> Result<T> {
-    value.parse().map_err(|_| format!("{name}: {value} is not a number of that kind").into())
+    value.parse().map_err(|_| format!("{name}: invalid value {value}").into())
 }
 
 fn list<T: std::str::FromStr>(name: &str, value: &str) -> Result<Vec<T>> {
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn what_can_be_said() {
+    fn valid_arguments_are_parsed() {
         assert!(parse("--bench").unwrap().is_none());
         assert!(parse("--help").unwrap().is_none());
         let args = parse("--etcd etcd --rows put,get-64 --rounds=2 --quick --keys 5000 --bench").unwrap().unwrap();
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot() {
+    fn invalid_arguments_are_rejected() {
         for line in [
             "--etcd",
             "--etcd x --rows putt",

@@ -1,4 +1,4 @@
-//! Quorate in the process that uses it, against the same server over gRPC.
+//! Quorate called in-process, compared with the same server over gRPC.
 //!
 //! The server runs within the harness. Its client calls it directly, from its own thread and runtime as any host would; for comparison the usual
 //! generator calls the same server through a socket. Both do the same, on the same data, in turn.
@@ -36,7 +36,7 @@ impl Embedded {
         config.listen_client_urls = vec!["http://127.0.0.1:0".parse()?];
         config.listen_peer_urls = Vec::new();
         let server = runtime.block_on(Server::start(config))?;
-        let address = server.client_addrs().first().ok_or("the server listens nowhere")?;
+        let address = server.client_addrs().first().ok_or("the server has no client address")?;
         let sides =
             [Cluster::join("over gRPC", &[format!("http://{address}")], &[])?, Cluster::embedded("in the process", server.client())];
         Ok((Self { server: Some(server), runtime, _dir: dir }, sides))

@@ -31,7 +31,7 @@ const APPEND_BYTES: usize = 320;
 /// Length of the file; at its end the next append starts again at the beginning.
 const FILE_BYTES: usize = 64 << 20;
 /// Bytes of a response to send at once: one HTTP/2 frame of default size.
-const PIECE_BYTES: usize = 16 << 10;
+const CHUNK_BYTES: usize = 16 << 10;
 
 /// Runs the server without a store: prints its port to the standard output, then responds until it is killed.
 pub fn serve_nothing() -> Result<()> {
@@ -70,12 +70,12 @@ async fn serve(listener: tokio::net::TcpListener) -> Result<()> {
 }
 
 async fn answer_one(mut body: h2::RecvStream, mut respond: h2::server::SendResponse<Bytes>, mut answer: Bytes) -> Result<()> {
-    while let Some(piece) = body.data().await.transpose()? {
-        body.flow_control().release_capacity(piece.len())?;
+    while let Some(chunk) = body.data().await.transpose()? {
+        body.flow_control().release_capacity(chunk.len())?;
     }
     let mut stream = respond.send_response(Response::builder().header("content-type", "application/grpc").body(())?, false)?;
     while !answer.is_empty() {
-        stream.send_data(answer.split_to(answer.len().min(PIECE_BYTES)), false)?;
+        stream.send_data(answer.split_to(answer.len().min(CHUNK_BYTES)), false)?;
     }
     let mut trailers = HeaderMap::new();
     trailers.insert("grpc-status", http::HeaderValue::from_static("0"));
@@ -133,7 +133,7 @@ mod tests {
 
     /// The whole generator without an installed server: every response is received, checked and counted.
     #[test]
-    fn the_generator_against_nothing() {
+    fn generator_works_against_the_null_server() {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
         let endpoint = format!("http://{}", listener.local_addr().unwrap());
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn the_disk_syncs() {
+    fn disk_syncs_are_measured() {
         let syncs = syncs(Path::new(env!("CARGO_TARGET_TMPDIR")), Duration::from_millis(20)).unwrap();
         assert!(syncs.per_second > 0.0 && syncs.p50_us <= syncs.p99_us, "{syncs:?}");
     }

@@ -36,12 +36,12 @@ use crate::threads::ThreadTime;
 use crate::wire::{Channel, Result, block_on};
 
 /// Time limit for setting up all clients, and for the last responses. Beyond it the round has failed.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 /// The pause between the last response and the reading of CPU time and bytes. A server's work right after a response belongs to the round; work
 /// that it defers for longer falls into its next round, because it is stopped while the other one is measured.
 const SETTLE: Duration = Duration::from_millis(250);
 /// Time limit for loading data before a measurement.
-const BULK_PATIENCE: Duration = Duration::from_secs(3600);
+const BULK_TIMEOUT: Duration = Duration::from_secs(3600);
 /// The pause of a client after an error, so that a dead server does not get a million requests.
 const AFTER_ERROR: Duration = Duration::from_millis(10);
 /// Concurrent transactions while data is loaded.
@@ -258,7 +258,7 @@ pub fn run(cluster: &Cluster, row: &Row, settings: &Settings) -> Result<Round> {
     Ok(round)
 }
 
-/// Counts what the clients signal.
+/// Counts the clients' signals.
 struct Inbox {
     signals: Receiver<Signal>,
     ready: usize,
@@ -266,14 +266,14 @@ struct Inbox {
 }
 
 impl Inbox {
-    fn wait(&mut self, what: &str, missing: impl Fn(&Self) -> usize) -> Result<()> {
+    fn wait(&mut self, failure: &str, missing: impl Fn(&Self) -> usize) -> Result<()> {
         let began = Instant::now();
         while missing(self) > 0 {
-            match self.signals.recv_timeout(PATIENCE.saturating_sub(began.elapsed())) {
+            match self.signals.recv_timeout(TIMEOUT.saturating_sub(began.elapsed())) {
                 Ok(Signal::Ready) => self.ready += 1,
                 Ok(Signal::Finished) => self.finished += 1,
                 Ok(Signal::Failed(error)) => return Err(error.into()),
-                Err(RecvTimeoutError::Timeout) => return Err(format!("{} clients {what}", missing(self)).into()),
+                Err(RecvTimeoutError::Timeout) => return Err(format!("{} clients {failure}", missing(self)).into()),
                 Err(RecvTimeoutError::Disconnected) => return Err("the generator's threads are gone".into()),
             }
         }
@@ -497,5 +497,5 @@ pub fn bulk(
         }
         Ok(())
     };
-    block_on(async { tokio::time::timeout(BULK_PATIENCE, all).await.unwrap_or_else(|_| Err("the data were not written in time".into())) })
+    block_on(async { tokio::time::timeout(BULK_TIMEOUT, all).await.unwrap_or_else(|_| Err("timed out loading the data".into())) })
 }

@@ -7,7 +7,7 @@
 //! ```text
 //! cargo bench --bench versus -- --etcd etcd                                 everything, about half an hour
 //! cargo bench --bench versus -- --etcd etcd --rows put,get-64 --rounds 3    some rows
-//! cargo bench --bench versus -- --etcd etcd --quick                         does it work?
+//! cargo bench --bench versus -- --etcd etcd --quick                         smoke test
 //! cargo bench --bench versus -- --etcd etcd --growth                        10k to 5M keys, 1 to 100 versions
 //! cargo bench --bench versus -- --etcd etcd --server-threads 1,2,4,8 --connections 64
 //! cargo bench --bench versus -- --endpoints-a http://10.0.0.1:2379 --endpoints-b http://10.0.0.2:2379
@@ -97,7 +97,7 @@ const GROWTH_SETTLE: Duration = Duration::from_secs(20);
 const DISK_SETTLE: Duration = Duration::from_secs(15);
 
 /// Time limit of one call, for example a compaction of half of all keys.
-const PATIENCE: Duration = Duration::from_secs(600);
+const TIMEOUT: Duration = Duration::from_secs(600);
 
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
@@ -119,9 +119,9 @@ fn compare(words: &[String]) -> Result<()> {
     fs::create_dir_all(&args.dir)?;
     let mount = machine::mount_of(&args.dir);
     if mount.is_some_and(|mount| mount.kind == "tmpfs") {
-        return Err(format!("{} is in memory, where no write is ever slow; see --dir", args.dir.display()).into());
+        return Err(format!("{} is on a tmpfs, so disk writes would not be measured; see --dir", args.dir.display()).into());
     }
-    member::end_with_signals()?;
+    member::exit_on_signals()?;
     let mut run = Run::new(args, words)?;
     run.all()?;
     run.write()
@@ -199,20 +199,20 @@ impl Run {
         Ok(())
     }
 
-    fn say(&self, text: &str) {
+    fn log(&self, text: &str) {
         let s = self.began.elapsed().as_secs();
         // Overwrites the progress line.
         let clear = if std::io::stderr().is_terminal() { "\r\x1b[K" } else { "" };
         eprintln!("{clear}[{:02}:{:02}] {text}", s / 60, s % 60);
     }
 
-    fn say_round(&self, row: &str, round: usize, of: usize, name: &str, measured: &Round) {
+    fn log_round(&self, row: &str, round: usize, of: usize, name: &str, measured: &Round) {
         let cpu = measured.server.map_or(String::new(), |server| format!(", {}/op", time(measured.per_operation(server.cpu_us))));
         let error = measured.first_error.as_ref().map_or(String::new(), |error| format!(", {} ERRORS: {error}", measured.errors));
         let (p50, p99) = (time(measured.p50_us), time(measured.p99_us));
         let generator = time(measured.per_operation(measured.generator_cpu_us));
         let speed = count(measured.per_second());
-        self.say(&format!("{row} {}/{of} {name}: {speed}/s, p50 {p50}, p99 {p99}{cpu} (generator {generator}/op){error}", round + 1));
+        self.log(&format!("{row} {}/{of} {name}: {speed}/s, p50 {p50}, p99 {p99}{cpu} (generator {generator}/op){error}", round + 1));
     }
 
     /// Both sides, with this many keys in this many versions: new members, or the given ones without the harness's earlier keys.
@@ -237,7 +237,7 @@ impl Run {
             cluster
         };
         self.fill(&cluster, keys, versions)?;
-        self.say(&format!("{name} is up with {} keys, {}", whole(keys), time(began.elapsed().as_micros() as f64)));
+        self.log(&format!("{name} is up with {} keys, {}", whole(keys), time(began.elapsed().as_micros() as f64)));
         Ok(cluster)
     }
 
@@ -255,15 +255,15 @@ impl Run {
     }
 
     fn limits(&mut self) -> Result<()> {
-        self.say("limits: transport and disk");
+        self.log("limits: transport and disk");
         let (cluster, _process) = limits::start_nothing()?;
         for row in NULL_ROWS {
             let round = load::run(&cluster, row, &self.settings)?;
-            self.say_round(row.name, 0, 1, "a server that does nothing", &round);
+            self.log_round(row.name, 0, 1, "a server that does nothing", &round);
             self.report.transport.push((*row, round));
         }
         let syncs = limits::syncs(&self.args.dir, self.settings.measured)?;
-        self.say(&format!("fdatasync: {}/s, p50 {}, p99 {}", count(syncs.per_second), time(syncs.p50_us), time(syncs.p99_us)));
+        self.log(&format!("fdatasync: {}/s, p50 {}, p99 {}", count(syncs.per_second), time(syncs.p50_us), time(syncs.p99_us)));
         self.report.syncs = Some(syncs);
         Ok(())
     }
@@ -272,7 +272,7 @@ impl Run {
         let wanted: Vec<&Row> = ROWS.iter().filter(|row| self.args.wants(row.name)).collect();
         let mut clusters = None;
         for (index, row) in wanted.iter().enumerate() {
-            self.say(&format!("row {} of {}: {}", index + 1, wanted.len(), row.title));
+            self.log(&format!("row {} of {}: {}", index + 1, wanted.len(), row.title));
             let both = match clusters.take() {
                 Some(both) if row.only_reads() => both,
                 _ => self.fresh(self.settings.keys, 1)?,
@@ -297,9 +297,9 @@ impl Run {
         let mut measured = vec![Vec::new(); clusters.len()];
         for round in 0..self.args.rounds {
             for (cluster, rounds) in clusters.iter().zip(&mut measured) {
-                let _still: Vec<_> = clusters.iter().filter(|other| !std::ptr::eq(*other, cluster)).map(Cluster::still).collect();
+                let _paused: Vec<_> = clusters.iter().filter(|other| !std::ptr::eq(*other, cluster)).map(Cluster::pause).collect();
                 let result = load::run(cluster, row, &self.settings).map_err(|error| format!("{}, {}: {error}", row.name, cluster.name))?;
-                self.say_round(row.name, round, self.args.rounds, &cluster.name, &result);
+                self.log_round(row.name, round, self.args.rounds, &cluster.name, &result);
                 rounds.push(result);
             }
         }
@@ -308,7 +308,7 @@ impl Run {
 
     fn embedded(&mut self) -> Result<()> {
         for row in EMBEDDED_ROWS.iter().filter(|row| self.args.wants(row.name)) {
-            self.say(row.title);
+            self.log(row.title);
             let (_server, sides) = Embedded::start(&self.args.dir)?;
             self.fill(&sides[0], self.settings.keys, 1)?;
             let measured = self.measure(&sides, row)?;
@@ -323,7 +323,7 @@ impl Run {
             return Ok(());
         }
         for row in USER_ROWS.iter().filter(|row| self.args.wants(row.name)) {
-            self.say(row.title);
+            self.log(row.title);
             let (mut without, mut with) = (self.fresh_side(1, self.settings.keys, 1)?, self.fresh_side(1, self.settings.keys, 1)?);
             users::add(&with)?;
             with.endpoints = users::enable(&with)?;
@@ -336,7 +336,7 @@ impl Run {
 
     fn memory_and_start(&mut self) -> Result<()> {
         let keys = self.args.memory_keys;
-        self.say(&format!("memory with {} keys, and the start on them", whole(keys)));
+        self.log(&format!("memory with {} keys, and the start on them", whole(keys)));
         let mut clusters = self.fresh(keys, 1)?;
         std::thread::sleep(MEMORY_SETTLE);
         let resident = |cluster: &Cluster| cluster.usage().map(|usage| usage.rss_bytes);
@@ -352,7 +352,7 @@ impl Run {
                     cluster.stop(signal)?;
                     let took = cluster.run()?.as_micros() as f64;
                     starts[how][side].push(took);
-                    self.say(&format!(
+                    self.log(&format!(
                         "start {}/{} {} after {}: {}",
                         round + 1,
                         self.args.rounds,
@@ -397,19 +397,19 @@ impl Run {
         let revisions = self.args.pause_revisions;
         let events: Vec<Event> = Event::ALL.into_iter().filter(|event| event.name().is_none_or(|name| self.args.wants(name))).collect();
         let titles: Vec<_> = events.iter().map(|event| event.title()).collect();
-        self.say(&format!("pauses: {}", titles.join(", ")));
+        self.log(&format!("pauses: {}", titles.join(", ")));
         let window = if self.args.is_quick { self.settings.measured } else { pause::WINDOW };
         let clusters = self.fresh(self.settings.keys, 1)?;
         clusters.iter().filter(|cluster| cluster.is_own()).try_for_each(users::add)?;
         for _ in 0..self.args.rounds {
             let side = |cluster: &Cluster, other: &Cluster| {
-                let _still = other.still();
+                let _paused = other.pause();
                 let written = |revisions| tick(&format!("{} revisions", whole(revisions)));
                 pause::round(cluster, &self.settings, &events, (revisions, window), written, |phase| {
                     let (event, took) = (phase.event.title(), time(phase.took_s * 1e6));
                     let error = phase.first_error.as_ref().map_or(String::new(), |error| format!(", {} ERRORS: {error}", phase.errors));
                     let (p50, p99, max) = (time(phase.p50_us), time(phase.p99_us), time(phase.max_us));
-                    self.say(&format!("{} {event} ({took}): p50 {p50}, p99 {p99}, greatest {max}{error}", cluster.name));
+                    self.log(&format!("{} {event} ({took}): p50 {p50}, p99 {p99}, greatest {max}{error}", cluster.name));
                 })
             };
             let both = [side(&clusters[0], &clusters[1])?, side(&clusters[1], &clusters[0])?];
@@ -423,7 +423,7 @@ impl Run {
         let by_versions = growth.versions.iter().filter(|versions| **versions > 1).map(|versions| (self.args.keys, *versions));
         for (keys, versions) in by_keys.chain(by_versions).collect::<Vec<_>>() {
             self.settings.keys = keys;
-            self.say(&format!("growth: {} keys in {versions} versions", whole(keys)));
+            self.log(&format!("growth: {} keys in {versions} versions", whole(keys)));
             let clusters = self.fresh(keys, versions)?;
             // Deferred work of the load is not part of a row's cost with this many keys.
             std::thread::sleep(if self.args.is_quick { Duration::ZERO } else { GROWTH_SETTLE });
@@ -475,7 +475,7 @@ impl Run {
         fs::write(out.join(format!("{file}.md")), &text)?;
         fs::write(out.join(format!("{file}.json")), format!("{:#}\n", self.report.json()))?;
         print!("{text}");
-        self.say(&format!("written to {}", out.display()));
+        self.log(&format!("written to {}", out.display()));
         Ok(())
     }
 }
@@ -491,7 +491,7 @@ fn tick(text: &str) {
 fn call<A: prost::Message + Default>(cluster: &Cluster, method: &str, request: &impl prost::Message) -> Result<A> {
     let endpoint = cluster.endpoints.first().ok_or("no endpoints")?;
     block_on(async {
-        let answer = tokio::time::timeout(PATIENCE, async { Channel::connect(endpoint).await?.call(method, request).await }).await;
-        answer.unwrap_or_else(|_| Err(format!("{method}: no answer within {} s", PATIENCE.as_secs()).into()))
+        let answer = tokio::time::timeout(TIMEOUT, async { Channel::connect(endpoint).await?.call(method, request).await }).await;
+        answer.unwrap_or_else(|_| Err(format!("{method}: no response within {} s", TIMEOUT.as_secs()).into()))
     })
 }

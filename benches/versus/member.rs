@@ -4,7 +4,7 @@
 //! empty directory each, or the endpoints of an external server. Its resource usage is read from `/proc`: CPU time of all threads, resident
 //! memory, bytes written to the disk.
 //!
-//! All started processes end with the harness: on drop, and on SIGINT and SIGTERM too (see [`end_with_signals`]).
+//! All started processes are killed with the harness: on drop, and on SIGINT and SIGTERM (see [`exit_on_signals`]).
 //!
 //! Caveats: a server's written bytes are those of its disk after a sync, so on a machine with other activity they are too high. (The kernel's
 //! count for a process, `write_bytes`, is used only for external servers: it adds a whole folio of the page cache, up to a megabyte, when one
@@ -38,7 +38,7 @@ const STOP_LIMIT: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(1);
 /// The kernel reports CPU time to programs in hundredths of a second, on every relevant architecture.
 const TICK_US: f64 = 10_000.0;
-/// Space quota of every member. The default of 2 GiB would end the larger rows.
+/// Space quota of every member. The default of 2 GiB is too small for the larger rows.
 const QUOTA_BYTES: u64 = 16 << 30;
 /// Lines of a member's log that are shown when it fails.
 const LOG_LINES: usize = 15;
@@ -51,7 +51,7 @@ fn live() -> MutexGuard<'static, (Vec<u32>, Vec<PathBuf>)> {
 }
 
 /// On SIGINT and SIGTERM: kills the members, removes their directories and exits with 130.
-pub fn end_with_signals() -> Result<()> {
+pub fn exit_on_signals() -> Result<()> {
     use tokio::signal::unix::{SignalKind, signal};
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let mut signals = {
@@ -82,7 +82,7 @@ fn kill(pid: u32, signal: Signal) {
     }
 }
 
-/// A directory that is removed on drop, or when the harness ends.
+/// A directory that is removed on drop, or when the harness exits.
 pub struct DataDir(TempDir);
 
 impl DataDir {
@@ -148,7 +148,7 @@ struct Member {
 pub struct Guard(Child);
 
 impl Guard {
-    /// Starts a process. If a signal has arrived before, this blocks until the harness ends.
+    /// Starts a process. If a signal has arrived before, this blocks until the harness exits.
     pub fn start(command: &mut Command) -> Result<Self> {
         let mut live = live();
         let child = command.spawn().map_err(|error| format!("{}: {error}", command.get_program().display()))?;
@@ -174,9 +174,9 @@ impl Drop for Guard {
 }
 
 /// A stopped member (SIGSTOP): its deferred work happens, and counts, in its own rounds.
-pub struct Still(u32);
+pub struct Paused(u32);
 
-impl Drop for Still {
+impl Drop for Paused {
     fn drop(&mut self) {
         kill(self.0, Signal::CONT);
     }
@@ -251,12 +251,12 @@ impl Cluster {
     }
 
     /// Stops a single member with SIGSTOP, if the harness has started it, until the returned guard is dropped. Several members would elect a
-    /// leader when they continue, so they keep running.
-    pub fn still(&self) -> Option<Still> {
+    /// leader when they resume, so they keep running.
+    pub fn pause(&self) -> Option<Paused> {
         let [member] = self.members.as_slice() else { return None };
         let pid = member.process.as_ref()?.pid();
         kill(pid, Signal::STOP);
-        Some(Still(pid))
+        Some(Paused(pid))
     }
 
     /// Asks the members to stop, or kills them, and waits until they have exited.
@@ -322,12 +322,12 @@ impl Cluster {
         let began = Instant::now();
         for endpoint in &self.endpoints {
             let mut last = None;
-            while let Err(error) = block_on(tokio_limit(read_once(endpoint))) {
-                if let Some(member) = self.members.iter().find(|member| member.has_ended()) {
-                    return Err(format!("{} ended early: {}", self.name, member.log_tail()).into());
+            while let Err(error) = block_on(with_timeout(read_once(endpoint))) {
+                if let Some(member) = self.members.iter().find(|member| member.has_exited()) {
+                    return Err(format!("{} exited early: {}", self.name, member.log_tail()).into());
                 }
                 if began.elapsed() > START_LIMIT {
-                    return Err(format!("{} at {endpoint} does not answer: {}", self.name, last.unwrap_or(error)).into());
+                    return Err(format!("{} at {endpoint} does not respond: {}", self.name, last.unwrap_or(error)).into());
                 }
                 last = Some(error);
                 sleep(POLL);
@@ -338,7 +338,7 @@ impl Cluster {
 }
 
 /// A server may accept a request before it has a leader and never respond to it.
-async fn tokio_limit(read: impl Future<Output = Result<()>>) -> Result<()> {
+async fn with_timeout(read: impl Future<Output = Result<()>>) -> Result<()> {
     tokio::time::timeout(Duration::from_secs(10), read).await?
 }
 
@@ -349,7 +349,7 @@ async fn read_once(endpoint: &str) -> Result<()> {
 }
 
 impl Member {
-    fn has_ended(&self) -> bool {
+    fn has_exited(&self) -> bool {
         // A zombie still has its directory in /proc; its state shows that.
         let stat = self.process.as_ref().and_then(|process| fs::read_to_string(format!("/proc/{}/stat", process.pid())).ok());
         stat.is_none_or(|stat| stat.rsplit_once(") ").is_none_or(|(_, rest)| rest.starts_with('Z')))
@@ -397,7 +397,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_weighs_itself() {
+    fn process_measures_its_own_usage() {
         let usage = usage_of("self").unwrap();
         assert!(usage.rss_bytes > 1e5 && usage.cpu_us >= 0.0, "{usage:?}");
         assert!(usage_of("0").is_none());

@@ -46,7 +46,7 @@ const REST: Duration = Duration::from_secs(10);
 /// The measured time at rest, and the minimum during an event, which gives 20,000 puts for the 99th percentile.
 pub const WINDOW: Duration = Duration::from_secs(10);
 /// Time limit of an event.
-const PATIENCE: Duration = Duration::from_secs(600);
+const TIMEOUT: Duration = Duration::from_secs(600);
 /// Width of a point in a plot.
 pub const POINT: Duration = Duration::from_millis(100);
 
@@ -74,7 +74,7 @@ impl Event {
         }
     }
 
-    /// What selects it; nothing for the rest, with which all are compared.
+    /// The row name that selects the event; `None` for the baseline at rest.
     pub fn name(self) -> Option<&'static str> {
         let at = Self::ALL.iter().position(|event| *event == self)?;
         PAUSES.get(at.checked_sub(1)?).copied()
@@ -129,7 +129,7 @@ pub fn round(
     progress: impl Fn(&Phase),
 ) -> Result<Vec<Phase>> {
     let (stamp, keys) = (Stamp::put(settings.value_bytes), settings.keys);
-    // Logins do not depend on them.
+    // Logins do not need the revisions.
     let revisions = if events.iter().any(|event| ![Event::Quiet, Event::Logins].contains(event)) { revisions } else { 0 };
     bulk(cluster, PUT, revisions, FILL_CLIENTS, move |number, buffer| {
         if number.is_multiple_of(1 << 14) {
@@ -157,11 +157,11 @@ fn phase(endpoints: &[String], settings: &Settings, window: Duration, event: Eve
     thread::sleep(MARGIN);
     let began = load.began.elapsed();
     let outcome = block_on(async {
-        let in_time = tokio::time::timeout(PATIENCE, take_place(event, endpoint, window)).await;
-        in_time.unwrap_or_else(|_| Err(format!("{}: not over within {} s", event.title(), PATIENCE.as_secs()).into()))
+        let in_time = tokio::time::timeout(TIMEOUT, run_event(event, endpoint, window)).await;
+        in_time.unwrap_or_else(|_| Err(format!("{}: did not finish within {} s", event.title(), TIMEOUT.as_secs()).into()))
     });
     let ended = load.began.elapsed();
-    // A short event is measured as long as the rest, for enough samples.
+    // A short event is measured for as long as the baseline, to get enough samples.
     let window = (ended - began).max(window);
     thread::sleep((began + window + MARGIN).saturating_sub(load.began.elapsed()));
     // The load stops first, whatever the outcome of the event.
@@ -178,7 +178,7 @@ fn phase(endpoints: &[String], settings: &Settings, window: Duration, event: Eve
 }
 
 /// Runs the event to its end. Returns its [`amount`](Phase::amount).
-async fn take_place(event: Event, endpoint: String, window: Duration) -> Result<u64> {
+async fn run_event(event: Event, endpoint: String, window: Duration) -> Result<u64> {
     let mut channel = Channel::connect(&endpoint).await?;
     match event {
         Event::Quiet => Ok(0),
@@ -258,7 +258,7 @@ async fn pace(endpoints: Vec<String>, settings: Settings, began: Instant, stop: 
     }
     let (stamp, next) = (Arc::new(Stamp::put(settings.value_bytes)), Arc::new(AtomicU64::new(0)));
     // Connecting took a while; the server is not charged for puts that were due meanwhile.
-    let behind = began.elapsed();
+    let offset = began.elapsed();
     let mut tasks = JoinSet::new();
     for (client, channel) in (0..PACE_CLIENTS).zip(channels.iter().cycle()) {
         let (mut channel, stamp, next, stop) = (channel.clone(), stamp.clone(), next.clone(), stop.clone());
@@ -267,7 +267,7 @@ async fn pace(endpoints: Vec<String>, settings: Settings, began: Instant, stop: 
             let (method, mut buffer, mut trace) = (channel.method(PUT), BytesMut::new(), Trace::default());
             while !stop.load(Ordering::Relaxed) {
                 let number = next.fetch_add(1, Ordering::Relaxed);
-                let mut due = behind + Duration::from_secs(number) / u32::try_from(PACE_PER_S).unwrap_or(u32::MAX);
+                let mut due = offset + Duration::from_secs(number) / u32::try_from(PACE_PER_S).unwrap_or(u32::MAX);
                 if began.elapsed() < due {
                     tokio::time::sleep_until((began + due).into()).await;
                     // The timer's own delay, up to a millisecond, does not count for the server.

@@ -310,7 +310,7 @@ impl Report {
         self.errors(text, &self.rows);
     }
 
-    /// The second server's alone: Go moves the work of a program from thread to thread.
+    /// Only for the second server: Go moves a program's work between threads.
     fn threads(&self, text: &mut String) {
         let weighed: Vec<&Measured> = self.rows.iter().filter(|row| row.sides[1].iter().any(|round| !round.threads.is_empty())).collect();
         let Some(name) = self.names.get(1).filter(|_| !weighed.is_empty()) else { return };
@@ -609,7 +609,7 @@ mod tests {
     }
 
     #[test]
-    fn rounds_are_paired_and_judged() {
+    fn rounds_are_paired_and_checked_against_bounds() {
         let measured = put_64(&[10_000, 20_000, 10_000], &[25_000, 50_000, 29_000]);
         let findings = measured.findings();
         assert_eq!(findings[0].ratio(), Some(Spread { median: 2.5, min: 2.5, max: 2.9 }));
@@ -624,7 +624,7 @@ mod tests {
     }
 
     #[test]
-    fn growth_is_held_against_the_logarithm() {
+    fn growth_is_compared_with_the_logarithm() {
         let size = |keys, per_second| Size { keys, versions: 1, rows: vec![put_64(&[1000], &[per_second])] };
         let grown = |last| Report { sizes: vec![size(10_000, 30_000), size(1_000_000, last)], ..Report::default() };
         assert!(grown(20_001).falls_slowly(0));
@@ -632,7 +632,7 @@ mod tests {
     }
 
     #[test]
-    fn figures_for_readers() {
+    fn figures_are_formatted() {
         assert_eq!((count(950.0), count(21_600.0), count(1_234_567.0)), ("950".into(), "21.6k".into(), "1.23M".into()));
         assert_eq!(
             (whole(2000), whole(100_000), whole(5_000_000), whole(1_050_000)),
@@ -643,7 +643,7 @@ mod tests {
     }
 
     #[test]
-    fn the_report_has_every_table_and_is_valid_json() {
+    fn report_has_every_table_and_valid_json() {
         let report = Report {
             names: ["etcd".into(), "quorate".into()],
             rows: vec![put_64(&[10_000], &[25_000])],

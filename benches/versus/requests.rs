@@ -233,7 +233,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_filled_stamp_is_the_request() {
+    fn filled_stamp_decodes_as_the_request() {
         let mut buffer = BytesMut::new();
         let frame = Stamp::put(256).fill(&mut buffer, 42, 0, 7);
         let put = PutRequest::decode(&frame[5..]).unwrap();
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_come_back() {
+    fn key_numbers_round_trip() {
         assert_eq!(number_of(fan_key(17).as_bytes()), Some(17));
         assert_eq!(quick_key(&mut BytesMut::new(), 1042), key(1042));
         assert_eq!(number_of(b"short"), None);
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_are_checked() {
+    fn responses_are_checked() {
         let header = Some(ResponseHeader { revision: 7, ..Default::default() });
         let kv = EncodedKv::encode(&KeyValue { key: "k".into(), ..Default::default() });
         let range = |kvs: usize, count| RangeResponse { header, kvs: vec![kv.clone(); kvs], count, more: false }.encode_to_vec();

@@ -218,10 +218,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_are_in_order() {
+    fn rows_are_consistent() {
         let rows = || ROWS.iter().chain(EMBEDDED_ROWS).chain(USER_ROWS);
         for row in rows() {
-            assert_eq!(rows().filter(|other| other.name == row.name).count(), 1, "{} is there twice", row.name);
+            assert_eq!(rows().filter(|other| other.name == row.name).count(), 1, "{} is defined twice", row.name);
             for bound in row.bounds {
                 assert!(bound.metric.higher_is_better() == (bound.aim > bound.must), "{}: the aim is easier than the must", row.name);
             }

@@ -1,4 +1,5 @@
-//! The second server with different numbers of threads (`--server-threads`): how the work spreads, and what enough cores could reach.
+//! The second server with different numbers of threads (`--server-threads`): how the work is distributed, and the throughput that enough
+//! cores could reach.
 //!
 //! All of them, and the first server, take turns within each round.
 
@@ -9,11 +10,11 @@ use crate::report::{Measured, count, three_digits, time};
 use crate::rows::Metric;
 use crate::stats::median;
 
-/// The thread that has Raft, in a single member that the harness has started.
+/// The Raft thread of a single member that the harness has started.
 const RAFT_THREAD: &str = "quorate-m0";
 
-/// The bounds with several threads: the busiest one's share of a read, times their number; the microseconds of a write in the thread that has Raft;
-/// the CPU time of all, against the first line's.
+/// The bounds with several threads: the busiest thread's share of a read, times the number of threads; the Raft thread's microseconds per
+/// write; and the total CPU time, relative to the first line's.
 const SHARE_MAX: f64 = 1.25;
 const RAFT_US_MAX: f64 = 8.0;
 const CPU_MAX: f64 = 1.15;
@@ -38,7 +39,7 @@ impl ThreadCosts {
         }
     }
 
-    /// Operations a second with a core for each thread.
+    /// Operations per second with a core for each thread.
     pub fn ceiling(&self) -> f64 {
         1e6 / self.busiest
     }

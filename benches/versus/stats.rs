@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn random_numbers_stay_below_and_cover() {
+    fn random_numbers_cover_their_range() {
         let mut rng = Rng::new(0);
         let mut seen = [0_u32; 10];
         for _ in 0..10_000 {

@@ -82,19 +82,19 @@ pub struct GrantRevoke {
     channel: Channel,
     grant: Request<()>,
     revoke: Request<()>,
-    wish: Bytes,
+    grant_frame: Bytes,
 }
 
 impl GrantRevoke {
     pub fn new(channel: Channel) -> Self {
         let (grant, revoke) = (channel.method(LEASE_GRANT), channel.method(LEASE_REVOKE));
-        Self { channel, grant, revoke, wish: frame(&LeaseGrantRequest { ttl: LEASE_TTL_S, id: 0 }) }
+        Self { channel, grant, revoke, grant_frame: frame(&LeaseGrantRequest { ttl: LEASE_TTL_S, id: 0 }) }
     }
 }
 
 impl Client for GrantRevoke {
     async fn step(&mut self) -> Result<u64> {
-        let granted = LeaseGrantResponse::decode(self.channel.unary(&self.grant, self.wish.clone()).await?)?;
+        let granted = LeaseGrantResponse::decode(self.channel.unary(&self.grant, self.grant_frame.clone()).await?)?;
         if granted.id == 0 || granted.ttl != LEASE_TTL_S {
             return Err(format!("lease {} was granted for {} s", granted.id, granted.ttl).into());
         }
@@ -112,7 +112,7 @@ pub struct Fan {
 #[derive(Default)]
 struct FanSlot {
     arrived: AtomicUsize,
-    all_here: Notify,
+    all_arrived: Notify,
 }
 
 impl Fan {
@@ -165,7 +165,7 @@ impl Fan {
                     let slot = slot_of(event)?.and_then(|slot| self.slots.get(slot)).ok_or("an event of a key that nobody wrote")?;
                     let arrived = slot.arrived.fetch_add(1, Ordering::Relaxed) + 1;
                     if arrived == self.watchers {
-                        slot.all_here.notify_one();
+                        slot.all_arrived.notify_one();
                     } else if arrived > self.watchers {
                         return Err("an event came twice".into());
                     }
@@ -215,7 +215,7 @@ impl Client for FanWriter {
         let answer = self.channel.unary(&self.put, self.frame.clone()).await?;
         Check::Put.check(&answer)?;
         while slot.arrived.load(Ordering::Relaxed) < self.fan.watchers {
-            slot.all_here.notified().await;
+            slot.all_arrived.notified().await;
         }
         Ok(self.fan.watchers as u64)
     }
@@ -248,12 +248,12 @@ impl Watches {
         let listener = watches.clone();
         tokio::spawn(async move {
             loop {
-                let heard = match answers.next().await {
-                    Ok(Some(answer)) => listener.hear(&answer),
+                let handled = match answers.next().await {
+                    Ok(Some(answer)) => listener.handle_response(&answer),
                     Ok(None) => Err("the watch stream ended".into()),
                     Err(error) => Err(error),
                 };
-                if let Err(error) = heard {
+                if let Err(error) = handled {
                     // This also notifies the clients that wait for a watch.
                     lock(&listener.state).starting.clear();
                     return shared.fail(error);
@@ -264,7 +264,7 @@ impl Watches {
     }
 
     /// Events are read and not checked: the load is sending and receiving them.
-    fn hear(&self, answer: &[u8]) -> Result<()> {
+    fn handle_response(&self, answer: &[u8]) -> Result<()> {
         let (mut id, mut created, mut cancelled) = (0, false, false);
         for field in fields(answer) {
             match field? {
@@ -302,8 +302,8 @@ impl Watches {
         Ok(created.await?)
     }
 
-    /// Ends the oldest watch.
-    fn end_oldest(&self) -> Result<()> {
+    /// Cancels the oldest watch.
+    fn cancel_oldest(&self) -> Result<()> {
         let oldest = lock(&self.state).live.pop_front();
         oldest.map_or(Ok(()), |watch_id| self.send(RequestUnion::CancelRequest(WatchCancelRequest { watch_id })))
     }
@@ -399,7 +399,7 @@ impl Client for Mixed {
             80..95 => self.update().await?,
             _ => {
                 self.watches.start(&mut self.rng, self.keys).await?;
-                self.watches.end_oldest()?;
+                self.watches.cancel_oldest()?;
             }
         }
         Ok(1)

@@ -1,7 +1,8 @@
-//! The CPU time of a server's threads, and what it can reach with more cores.
+//! The CPU time of a server's threads, and the throughput that it could reach with more cores.
 //!
-//! A server is done when its busiest thread is: with threads that take 8 and 2 us for an operation, no number of cores gives more than 125,000 a
-//! second. So a machine of two cores shows where one of sixteen ends, but not what caches and memory, which the cores share, take from that.
+//! A server is limited by its busiest thread: with threads that take 8 and 2 us per operation, no number of cores gives more than 125,000
+//! per second. So a machine with two cores shows the ceiling of one with sixteen, but not the cost of contention for shared caches and
+//! memory.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -12,7 +13,7 @@ pub const CORES: [f64; 4] = [2.0, 4.0, 8.0, 16.0];
 /// The name of each thread and its CPU time so far, by the paths in `/proc`.
 pub struct ThreadTimes(BTreeMap<String, (String, f64)>);
 
-/// What a thread used during a round.
+/// A thread's CPU time during a round.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ThreadTime {
     pub name: String,
@@ -22,7 +23,7 @@ pub struct ThreadTime {
 impl ThreadTimes {
     pub fn of(pids: &[u32]) -> Self {
         let threads = pids.iter().flat_map(|pid| fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten());
-        // Those that end meanwhile do not count.
+        // Threads that exit meanwhile do not count.
         let times = threads.filter_map(|thread| {
             let path = thread.path();
             let name = fs::read_to_string(path.join("comm")).ok()?.trim().to_string();
@@ -33,7 +34,7 @@ impl ThreadTimes {
         Self(times.collect())
     }
 
-    /// What each thread has used since then, the busiest first.
+    /// Each thread's CPU time since `then`, the busiest first.
     pub fn since(self, then: &Self) -> Vec<ThreadTime> {
         let before = |path: &String| then.0.get(path).map_or(0.0, |(_, time)| *time);
         let mut used: Vec<_> = self.0.into_iter().map(|(path, (name, time))| ThreadTime { cpu_us: time - before(&path), name }).collect();
@@ -43,7 +44,7 @@ impl ThreadTimes {
     }
 }
 
-/// Operations a second with so many cores, given the CPU time of an operation in all threads and in the busiest.
+/// Operations per second with `cores` cores, given an operation's CPU time in all threads and in the busiest one.
 pub fn ceiling(cores: f64, all_us: f64, busiest_us: f64) -> f64 {
     (cores * 1e6 / all_us).min(1e6 / busiest_us)
 }
@@ -54,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn threads_are_weighed_by_themselves() {
+    fn threads_are_measured_separately() {
         let then = ThreadTimes::of(&[std::process::id()]);
         assert!(!then.0.is_empty());
         let busy = std::thread::Builder::new().name("busy".into()).spawn(|| {
@@ -67,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn the_busiest_thread_is_the_limit() {
+    fn busiest_thread_is_the_limit() {
         assert_eq!(CORES.map(|cores| ceiling(cores, 10.0, 8.0)), [125_000.0; 4]);
         assert_eq!(CORES.map(|cores| ceiling(cores, 10.0, 2.0)), [200_000.0, 400_000.0, 500_000.0, 500_000.0]);
     }

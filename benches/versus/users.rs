@@ -1,4 +1,4 @@
-//! Users with passwords, to measure what authentication costs and what many logins do to others.
+//! Users with passwords, to measure the cost of authentication, and the effect of many logins on other clients.
 //!
 //! ```text
 //! add(cluster)                           root, and USERS others who may read and write every key
@@ -34,7 +34,7 @@ fn name(number: usize) -> String {
     format!("versus-{number}")
 }
 
-/// Adds the users. At the default cost of a password's hash it takes some ten seconds.
+/// Adds the users. At the default password hash cost this takes about ten seconds.
 pub fn add(cluster: &Cluster) -> Result<()> {
     let endpoint = cluster.endpoints.first().ok_or("no endpoints")?;
     block_on(async {
@@ -85,7 +85,7 @@ async fn log_in(channel: &mut Channel, name: String) -> Result<String> {
     Ok(answer.token)
 }
 
-/// Has all users log in at the same time, and again as soon as they are, for this long. Returns the number of logins.
+/// Logs in all users concurrently and repeatedly, for this long. Returns the number of logins.
 pub async fn log_in_all(endpoint: &str, time: Duration) -> Result<u64> {
     let mut channels = Vec::new();
     for _ in 0..CONNECTIONS {

@@ -37,7 +37,7 @@ const FRAME_HEAD_BYTES: usize = 5;
 /// The longest valid message. Beyond it the response counts as invalid data.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
-/// Where etcd's clients put the token. HTTP/2 sends it in full once for each connection, and `authorization` with each request.
+/// The header in which etcd's clients send the token. HTTP/2 sends it in full once per connection, but `authorization` with each request.
 const TOKEN: HeaderName = HeaderName::from_static("token");
 
 /// One HTTP/2 connection.
@@ -50,7 +50,7 @@ pub struct Channel {
 }
 
 impl Channel {
-    /// Connects to `http://host:port`, or `http://TOKEN@host:port` as the user who has the token. Must be called within a runtime, which then also
+    /// Connects to `http://host:port`, or `http://TOKEN@host:port` as the token's user. Must be called within a runtime, which then also
     /// drives the connection.
     pub async fn connect(endpoint: &str) -> Result<Self> {
         let authority = endpoint.strip_prefix("http://").ok_or_else(|| format!("{endpoint}: only http:// endpoints are supported"))?;
@@ -86,19 +86,19 @@ impl Channel {
         let (response, mut request) = self.start(method).await?;
         request.send_data(frame, true)?;
         let mut body = checked(response.await?)?.into_body();
-        // Nearly always the whole response is in one piece, which is then returned without copying.
+        // Nearly always the whole response is in one chunk, which is then returned without copying.
         let mut first = Bytes::new();
         let mut whole = BytesMut::new();
-        while let Some(piece) = next_piece(&mut body).await? {
+        while let Some(chunk) = next_chunk(&mut body).await? {
             if first.is_empty() {
-                first = piece;
+                first = chunk;
                 continue;
             }
             if whole.is_empty() {
                 whole.reserve(FRAME_HEAD_BYTES + message_length(&first)?.unwrap_or_default());
                 whole.put_slice(&first);
             }
-            whole.put_slice(&piece);
+            whole.put_slice(&chunk);
         }
         check_status(body.trailers().await?.as_ref())?;
         let mut answer = if whole.is_empty() { first } else { whole.freeze() };
@@ -149,13 +149,13 @@ impl Incoming {
                 self.rest.advance(FRAME_HEAD_BYTES);
                 return Ok(Some(self.rest.split_to(length)));
             }
-            let Some(piece) = next_piece(body).await? else { break };
+            let Some(chunk) = next_chunk(body).await? else { break };
             if self.rest.is_empty() {
-                self.rest = piece;
+                self.rest = chunk;
             } else {
-                let mut joined = BytesMut::with_capacity(self.rest.len() + piece.len());
+                let mut joined = BytesMut::with_capacity(self.rest.len() + chunk.len());
                 joined.put_slice(&self.rest);
-                joined.put_slice(&piece);
+                joined.put_slice(&chunk);
                 self.rest = joined.freeze();
             }
         }
@@ -165,12 +165,12 @@ impl Incoming {
 }
 
 /// The next bytes of a response. They are released to the flow control at once, because the harness never limits the server.
-async fn next_piece(body: &mut RecvStream) -> Result<Option<Bytes>> {
+async fn next_chunk(body: &mut RecvStream) -> Result<Option<Bytes>> {
     loop {
-        let Some(piece) = body.data().await.transpose()? else { return Ok(None) };
-        body.flow_control().release_capacity(piece.len())?;
-        if !piece.is_empty() {
-            return Ok(Some(piece));
+        let Some(chunk) = body.data().await.transpose()? else { return Ok(None) };
+        body.flow_control().release_capacity(chunk.len())?;
+        if !chunk.is_empty() {
+            return Ok(Some(chunk));
         }
     }
 }
@@ -245,8 +245,8 @@ fn next_field<'a>(rest: &mut &'a [u8]) -> Result<Field<'a>> {
         WireType::Varint => Ok(Field::Number(number, decode_varint(rest)?)),
         WireType::LengthDelimited => {
             let length = usize::try_from(decode_varint(rest)?)?;
-            let (bytes, behind) = rest.split_at_checked(length).ok_or("a field longer than its message")?;
-            *rest = behind;
+            let (bytes, after) = rest.split_at_checked(length).ok_or("a field longer than its message")?;
+            *rest = after;
             Ok(Field::Bytes(number, bytes))
         }
         other => Err(format!("field {number} has wire type {other:?}").into()),
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn garbage_is_an_error_and_an_end() {
+    fn invalid_data_gives_one_error() {
         for bytes in [&b"\x0a\x05k"[..], b"\x0a", b"\x08\xff", b"\x0d\0\0\0\0", b"\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff"] {
             let seen: Vec<_> = fields(bytes).collect();
             assert_eq!(seen.len(), 1);
