@@ -107,5 +107,5 @@ async fn waiting_node_reports_config_mismatch() {
     }
     let mut unlisted = config(dir.path(), "c", places[2], &places[..2]);
     unlisted.start_timeout = Duration::from_secs(4);
-    refused_until(&unlisted, &[&format!("http://127.0.0.1:{}, was reached at no entry of JOIN", places[2].0), "is missing"]).await;
+    refused_until(&unlisted, &[&format!("http://127.0.0.1:{}, was not reached at any entry of JOIN", places[2].0), "is missing"]).await;
 }

@@ -542,7 +542,7 @@ async fn server_is_removed() {
     // client's address.
     until_accepted(async || nodes[2].remove(&client).await).await;
     let (done, output) = command(&configs[3], &["remove", "n9"]);
-    assert!(!done && output.contains("NotAServer: \"n9\" is no server"), "{output}");
+    assert!(!done && output.contains("NotAServer: \"n9\" is not a server"), "{output}");
     until("the command succeeds", async || {
         let (done, output) = command(&configs[3], &["remove", "n2"]);
         println!("{output}");

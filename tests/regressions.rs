@@ -4,14 +4,14 @@
 //! | etcd's issue | symptom in etcd | test |
 //! |---|---|---|
 //! | 13766 | a crash under load repeats or skips requests: revisions differ | `faults.rs`, `all_are_killed_under_load` |
-//! | 14370 | a single member loses an acknowledged write in a crash | `crash.rs`, `killed_at_random_nothing_is_lost`, `power_lost_at_random_nothing_is_lost` |
+//! | 14370 | a single member loses an acknowledged write in a crash | `crash.rs`, `killed_member_loses_nothing`, `power_loss_loses_no_acknowledged_data` |
 //! | 14571 | a member that joins by a snapshot does not know the users | does not apply: there are no users and roles, and requests about them are refused |
 //! | 14685 | a crash during a defragmentation: revisions differ | `faults.rs`, `killed_during_defragmentation` |
 //! | 15220 | a progress notification arrives before the events that it covers | here |
 //! | 15271 | a watch repeats old events when its member was disconnected and receives a snapshot | `faults.rs`, `partitioned_member_catches_up_from_snapshot` |
 //! | 17247 | a Txn's event is sent twice | here |
 //! | 17529 | a slow watcher loses events | here |
-//! | 17780 | a crash during the compaction of a deletion: the revision decreases | here, and with a crash `crash.rs`, `killed_at_random_nothing_is_lost` |
+//! | 17780 | a crash during the compaction of a deletion: the revision decreases | here, and with a crash `crash.rs`, `killed_member_loses_nothing` |
 //! | 18055 | two snapshots in a short time: panic | here |
 //! | 18089 | a watch that starts at a compacted deletion misses the deletion | here |
 //! | 18667 | some members apply a Txn that reads a compacted revision, and others do not | here |

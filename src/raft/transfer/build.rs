@@ -318,7 +318,7 @@ mod tests {
             changed[at] ^= 0x10;
             refused(&changed);
         }
-        assert!(refused(&sound[..sound.len() / 2]).contains("cut off"));
+        assert!(refused(&sound[..sound.len() / 2]).contains("truncated"));
         fs::write(&file, &sound).unwrap();
         assert!(StateBuilder::begin(&file, &receiver, CLUSTER + 1, last).err().unwrap().to_string().contains("cluster"));
         assert!(StateBuilder::begin(&file, &receiver, CLUSTER, log_id(2, 999)).err().unwrap().to_string().contains("999"));
