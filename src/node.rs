@@ -144,7 +144,7 @@ impl Node {
         let fitness = Fitness::new(ctx.clone(), background.clone());
         let election = Election::new(ctx.clone(), fitness.clone());
         let leader = LeaderClient::new(ctx.clone());
-        let queue = ProposalQueue::new(ctx.clone(), background.clone(), fitness.clone());
+        let queue = ProposalQueue::new(ctx.clone(), background.clone());
         let proposer = Proposer::new(ctx.clone(), leader.clone(), queue.clone());
         let reads = ReadIndex::new(ctx.clone(), leader.clone());
         let maintenance =
@@ -159,7 +159,12 @@ impl Node {
             maintenance: Arc::new(maintenance),
             leases: LeaseKeeper::new(ctx.clone(), leader.clone(), queue.clone(), proposer.clone()),
             membership: ClusterMembership::new(ctx.clone(), leader, reads.clone(), proposer.clone()),
-            transfer: Arc::new(LeadershipTransfer { ctx: ctx.clone(), fitness: fitness.clone(), election: election.clone() }),
+            transfer: Arc::new(LeadershipTransfer {
+                ctx: ctx.clone(),
+                fitness: fitness.clone(),
+                election: election.clone(),
+                queue: queue.clone(),
+            }),
             users: Users::new(ctx.clone(), proposer.clone(), reads.clone()),
             corruption: CorruptionChecker::new(ctx.clone(), proposer.clone()),
             raft_service: RaftService::new(ctx.clone(), fitness.clone()),

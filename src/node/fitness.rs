@@ -182,17 +182,25 @@ impl Fitness {
         let (id, membership) = (self.ctx.id(), now.membership_config.membership());
         let in_contact = |voter: &u64| self.ctx.leadership.contact(&now, *voter).ago.unwrap_or(tenure) < self.election_timeout_of(*voter);
         let in_contact: BTreeSet<u64> = membership.voter_ids().filter(in_contact).collect();
+        let (Disks { log, state }, timeout) = (*lock(&self.disks), self.ctx.options.election_timeout);
+        let takes_entries =
+            |voter: &u64| *voter == id || !matches!(self.problem_of(*voter), Some(Problem::NotReplicating | Problem::DiskFull));
+        let can_commit = is_quorum(&in_contact.iter().copied().filter(takes_entries).collect(), membership.get_joint_config());
+        let has_quorum = is_quorum(&in_contact, membership.get_joint_config());
+        let is_blocked =
+            !can_commit || own.problem() == Problem::DiskFull || log.current().max(state.current()) >= STALL_TIMEOUTS * timeout;
+        let may_guess = has_quorum && is_blocked && tenure >= GUESS_TIMEOUTS * timeout;
         let followers = membership.voter_ids().filter(|voter| *voter != id && self.is_ready(&now, *voter)).map(|voter| {
-            let condition = self.reported(voter).unwrap_or_else(|| self.assumed_condition(voter, &own, &in_contact, membership, tenure));
+            let condition = self.reported(voter).unwrap_or_else(|| self.assumed_condition(voter, membership, may_guess));
             Follower { id: voter, matched: matched(&now, voter), condition }
         });
         let followers = followers.filter(|follower| !self.ctx.machine.is_corrupt(follower.id)).collect();
         let is_listed = |membership: &crate::raft::StoredMembership| membership.membership().get_node(&id).is_some();
-        let Disks { log, state } = *lock(&self.disks);
         LeaderView {
             id,
             is_removed: !is_listed(&now.membership_config) && !is_listed(&now.committed_membership_config),
-            has_quorum: is_quorum(&in_contact, membership.get_joint_config()),
+            has_quorum,
+            can_commit,
             log_wait: log.current(),
             state_wait: state.current(),
             condition: own,
@@ -201,24 +209,12 @@ impl Fitness {
         }
     }
 
-    /// The condition of a follower without streams, which reports none. It is taken to reach the same voters as this leader. If those are
-    /// too few to commit, it is taken to reach all that are not known to be unfit: a wrong guess costs nothing then.
-    fn assumed_condition(
-        &self,
-        id: u64,
-        own: &Condition,
-        in_contact: &BTreeSet<u64>,
-        membership: &Membership,
-        tenure: Duration,
-    ) -> Condition {
-        let (problems, sets) = (lock(&self.problems), membership.get_joint_config());
-        let is_fit = |voter: &u64| !problems.contains_key(voter);
-        let reached: BTreeSet<u64> = own.reaches.iter().copied().filter(|voter| in_contact.contains(voter) && is_fit(voter)).collect();
-        let is_stuck = is_quorum(in_contact, sets) && !is_quorum(&reached, sets);
-        let may_guess = is_stuck && tenure >= GUESS_TIMEOUTS * self.ctx.options.election_timeout;
+    /// The condition of a follower without streams, which reports none. It is taken to be no better than this leader, unless this leader
+    /// cannot serve and `may_guess` that the follower reaches all voters that are not known to be unfit.
+    fn assumed_condition(&self, id: u64, membership: &Membership, may_guess: bool) -> Condition {
         Condition {
-            problem: problems.get(&id).copied().unwrap_or(Problem::None).into(),
-            reaches: if may_guess { membership.voter_ids().filter(is_fit).collect() } else { reached.into_iter().collect() },
+            problem: self.problem_of(id).unwrap_or(Problem::None).into(),
+            reaches: membership.voter_ids().filter(|voter| may_guess && self.problem_of(*voter).is_none()).collect(),
             ..Condition::default()
         }
     }

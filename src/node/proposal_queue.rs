@@ -4,6 +4,7 @@
 //! too many unwritten bytes.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use openraft::errors::ClientWriteError;
@@ -14,11 +15,9 @@ use tokio::time::Instant;
 
 use super::batcher::{BatchLimits, Batcher, answer_all};
 use super::context::MemberContext;
-use super::fitness::Fitness;
 use crate::background::BackgroundWriter;
 use crate::error::{ApplyError, Error, Result};
 use crate::proto::internal::Command;
-use crate::proto::stream::Problem;
 use crate::raft::{Callback, Outcome, Proposal, Reply, TypeConfig};
 use crate::storage::wal::MAX_QUEUED_BYTES;
 
@@ -37,18 +36,23 @@ const BEHIND_RETRY: Duration = Duration::from_millis(5);
 pub(super) struct ProposalQueue {
     ctx: Arc<MemberContext>,
     background: Arc<BackgroundWriter>,
-    fitness: Arc<Fitness>,
     commands: Batcher<Command, Outcome>,
+    is_handover_expected: AtomicBool,
 }
 
 impl ProposalQueue {
-    pub fn new(ctx: Arc<MemberContext>, background: Arc<BackgroundWriter>, fitness: Arc<Fitness>) -> Arc<ProposalQueue> {
-        Arc::new(ProposalQueue { ctx, background, fitness, commands: Batcher::new(COMMANDS) })
+    pub fn new(ctx: Arc<MemberContext>, background: Arc<BackgroundWriter>) -> Arc<ProposalQueue> {
+        Arc::new(ProposalQueue { ctx, background, commands: Batcher::new(COMMANDS), is_handover_expected: AtomicBool::new(false) })
     }
 
     /// Commands that wait to be proposed.
     pub fn len(&self) -> usize {
         self.commands.len()
+    }
+
+    /// While a handover is expected because the state's disk has stalled, this leader buffers as much as a follower, so that writes do not pause.
+    pub fn set_handover_expected(&self, is_expected: bool) {
+        self.is_handover_expected.store(is_expected, Ordering::Relaxed);
     }
 
     /// Proposes a command and waits for its outcome.
@@ -99,9 +103,8 @@ impl ProposalQueue {
     fn is_disk_backlogged(&self) -> bool {
         let store = self.ctx.store();
         let history = store.history();
-        // A leader whose disk has stalled is about to hand over. Until then it buffers as much as a follower, so that writes do not pause.
-        let may_buffer = || !history.is_far_behind() && self.fitness.problem() == Problem::StateStalled;
-        (history.is_behind() && !may_buffer()) || self.ctx.wal.queued_bytes() > LOG_QUEUED_BYTES
+        let is_state_full = if self.is_handover_expected.load(Ordering::Relaxed) { history.is_far_behind() } else { history.is_behind() };
+        is_state_full || self.ctx.wal.queued_bytes() > LOG_QUEUED_BYTES
     }
 
     /// Waits until the storage has caught up and the queue has room.

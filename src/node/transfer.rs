@@ -18,6 +18,7 @@ use tokio::time::Instant;
 use super::context::{LEADER_RETRY, MemberContext};
 use super::election::Election;
 use super::fitness::{Fitness, POLLS, Reason, Verdict};
+use super::proposal_queue::ProposalQueue;
 use crate::error::{ApplyError, Error, Result};
 
 /// Polls in a row for which a verdict must hold. After a pause of this process, replies need a moment to arrive.
@@ -31,6 +32,7 @@ pub(crate) struct LeadershipTransfer {
     pub(super) ctx: Arc<MemberContext>,
     pub(super) fitness: Arc<Fitness>,
     pub(super) election: Arc<Election>,
+    pub(super) queue: Arc<ProposalQueue>,
 }
 
 impl LeadershipTransfer {
@@ -39,6 +41,7 @@ impl LeadershipTransfer {
         loop {
             self.ctx.leadership.leads().await;
             self.supervise(self.ctx.leadership.term()).await;
+            self.queue.set_handover_expected(false);
         }
     }
 
@@ -57,7 +60,10 @@ impl LeadershipTransfer {
                 }
                 continue;
             }
-            let Some(Verdict { reason, successor }) = self.fitness.leader_view(began.elapsed()).verdict() else {
+            let view = self.fitness.leader_view(began.elapsed());
+            let is_stalling = view.state_wait >= self.ctx.options.election_timeout / 2;
+            self.queue.set_handover_expected(is_stalling && view.has_successor_for_state_stall());
+            let Some(Verdict { reason, successor }) = view.verdict() else {
                 polls = 0;
                 continue;
             };

@@ -5,7 +5,7 @@ use std::time::Duration;
 use harness::{Dns, RenewedLease, eventually, load};
 use tokio::time::sleep;
 
-use crate::common::{LEASE_TTL, TIMEOUT, assert_lease_alive, assert_serving, builder};
+use crate::common::{LEASE_TTL, TIMEOUT, assert_leader_among, assert_lease_alive, assert_serving, builder};
 
 #[tokio::test]
 #[ignore = "needs root for network namespaces"]
@@ -58,6 +58,19 @@ async fn follower_that_gets_heartbeats_but_no_entries_is_unhealthy() {
     assert_serving(&cluster, &cluster.all_except(starved)).await;
     cluster.network().heal();
     await_health(200).await;
+}
+
+#[tokio::test]
+#[ignore = "needs root for network namespaces"]
+async fn leader_whose_large_packets_are_dropped_is_replaced() {
+    let cluster = builder().isolated().start().await;
+    let (leader, followers) = cluster.roles().await;
+    for &follower in &followers {
+        cluster.network().change(leader, follower, |link| link.packet_bytes_max = Some(600));
+    }
+    eventually("a put succeeds", TIMEOUT, async || cluster[followers[0]].client().put("large", vec![b'x'; 2000]).await).await;
+    assert_serving(&cluster, &followers).await;
+    assert_leader_among(&cluster, &followers).await;
 }
 
 #[tokio::test]

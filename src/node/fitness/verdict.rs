@@ -29,6 +29,8 @@ pub(in crate::node) struct LeaderView {
     pub is_removed: bool,
     /// A quorum has answered it lately (CheckQuorum).
     pub has_quorum: bool,
+    /// A quorum also takes its entries.
+    pub can_commit: bool,
     /// How long it has been waiting for each disk.
     pub log_wait: Duration,
     pub state_wait: Duration,
@@ -41,6 +43,8 @@ pub(in crate::node) struct LeaderView {
 pub(in crate::node) enum Reason {
     Removed,
     NoQuorum,
+    /// A quorum answers heartbeats but takes no entries, as when large packets are dropped.
+    NoCommit,
     Unfit(Problem),
     /// Some voter is cut off from the leader, but not from the successor.
     FewerReached,
@@ -51,6 +55,7 @@ impl Reason {
         match self {
             Reason::Removed => "it was removed from the cluster",
             Reason::NoQuorum => "it has no contact with a quorum",
+            Reason::NoCommit => "its entries reach no quorum",
             Reason::Unfit(problem) => problem.description(),
             Reason::FewerReached => "another member reaches more voters",
         }
@@ -64,6 +69,10 @@ pub(in crate::node) struct Verdict {
     pub successor: Option<u64>,
 }
 
+fn is_faster(follower_delay_ms: u64, leader_wait: Duration) -> bool {
+    Duration::from_millis(follower_delay_ms).saturating_mul(SLOWER_BY) < leader_wait
+}
+
 impl LeaderView {
     /// `None`: go on leading.
     pub fn verdict(&self) -> Option<Verdict> {
@@ -74,14 +83,18 @@ impl LeaderView {
             let verdict = Verdict { reason: Reason::NoQuorum, successor: self.best(|follower| self.can_replace(follower)) };
             return Some(verdict).filter(|_| !environment::has_fault(Fault::NoCheckQuorum));
         }
+        if !self.can_commit
+            && let successor @ Some(_) = self.best(|follower| self.can_replace(follower))
+        {
+            return Some(Verdict { reason: Reason::NoCommit, successor });
+        }
         let problem = self.condition.problem();
-        let is_faster = |delay_ms, own_wait| Duration::from_millis(delay_ms).saturating_mul(SLOWER_BY) < own_wait;
         let successor = self.best(|follower| match problem {
-            Problem::None => false,
+            Problem::None | Problem::NotReplicating => false,
             Problem::LogStalled => is_faster(follower.condition.log_delay_ms, self.log_wait) && self.can_replace(follower),
-            Problem::StateStalled => is_faster(follower.condition.state_delay_ms, self.state_wait) && self.can_replace(follower),
+            Problem::StateStalled => self.has_faster_state_disk(follower),
             Problem::DiskFull => self.can_replace(follower) && !environment::has_fault(Fault::NoHandoverOnFullDisk),
-            Problem::ApplyBacklog | Problem::NotReplicating => self.can_replace(follower),
+            Problem::ApplyBacklog => self.can_replace(follower),
             // Any member is better than none.
             Problem::Corrupt | Problem::Stopping | Problem::LostEntries => true,
         });
@@ -93,10 +106,19 @@ impl LeaderView {
         successor.map(|_| Verdict { reason: Reason::FewerReached, successor })
     }
 
+    /// Whether a follower would take over if the stall of this leader's state disk went on.
+    pub fn has_successor_for_state_stall(&self) -> bool {
+        self.followers.iter().any(|follower| self.has_faster_state_disk(follower))
+    }
+
+    fn has_faster_state_disk(&self, follower: &Follower) -> bool {
+        is_faster(follower.condition.state_delay_ms, self.state_wait) && self.can_replace(follower)
+    }
+
     /// Whether a follower is fit, and reaches a quorum of fit voters. Its report may be older than this leader's problem.
     fn can_replace(&self, follower: &Follower) -> bool {
         let reached = follower.condition.reaches.iter().copied();
-        let reached = reached.filter(|id| *id != self.id || self.condition.problem() == Problem::None).collect();
+        let reached = reached.filter(|id| *id != self.id || (self.can_commit && self.condition.problem() == Problem::None)).collect();
         follower.condition.problem() == Problem::None && is_quorum(&reached, &self.voter_sets)
     }
 
@@ -124,6 +146,7 @@ mod tests {
             id: 1,
             is_removed: false,
             has_quorum: true,
+            can_commit: true,
             log_wait: Duration::ZERO,
             state_wait: Duration::ZERO,
             condition: condition(problem, reaches),
@@ -154,6 +177,15 @@ mod tests {
     fn leader_without_quorum_steps_down() {
         let isolated = LeaderView { has_quorum: false, followers: Vec::new(), ..view(Problem::None, &[1]) };
         assert_eq!(isolated.verdict(), Some(Verdict { reason: Reason::NoQuorum, successor: None }));
+    }
+
+    #[test]
+    fn leader_that_cannot_commit_hands_over_only_to_a_quorum_without_it() {
+        let mut stuck = LeaderView { can_commit: false, ..view(Problem::None, &[1, 2, 3]) };
+        assert_eq!(stuck.verdict(), Some(Verdict { reason: Reason::NoCommit, successor: Some(3) }));
+        stuck.followers.pop();
+        stuck.followers[0].condition.reaches = vec![1, 2];
+        assert_eq!(stuck.verdict(), None);
     }
 
     #[test]
