@@ -27,8 +27,8 @@ pub enum Error {
     #[error("invalid configuration: {0}")]
     Config(String),
 
-    /// An operating system call failed. `what` is the operation, and `path` the file or directory.
-    #[error("{what} {}: {source}", path.display())]
+    /// An operating system call failed. `what` is the operation, such as "read", and `path` the file or directory.
+    #[error("failed to {what} {}: {source}", path.display())]
     Io { what: &'static str, path: PathBuf, source: std::sync::Arc<io::Error> },
 
     /// Data on disk is corrupt. Nothing was modified. `what` describes the defect, and `offset` is its position, if known.

@@ -135,7 +135,7 @@ impl Server {
         let (started, wait) = oneshot::channel();
         let (finished, done) = oneshot::channel();
         let thread = spawn(config, bootstrap, cancel, origin, started, finished);
-        let thread = thread.map_err(|err| Error::io("starting the thread of", "the server", err))?;
+        let thread = thread.map_err(|err| Error::io("start the thread of", "the server", err))?;
         let running = match wait.await {
             Ok(Ok(running)) => running,
             Ok(Err(err)) => {
@@ -276,7 +276,7 @@ fn spawn(
         // The runtime is dropped before the result is sent, so that the receiver only has to wait for the thread to exit.
         let ended = match runtime {
             Ok(runtime) => runtime.block_on(run(config, bootstrap, &cancel, &origin, &mut started)),
-            Err(err) => Err(Error::io("creating the runtime of", &name, err)),
+            Err(err) => Err(Error::io("create the runtime of", &name, err)),
         };
         // The receivers may be gone.
         match (started, ended) {

@@ -119,7 +119,7 @@ impl Bucket {
         let (store, prefix) = connect(url, options).map_err(|err| Error::Config(format!("the location of backups is {url:?}: {err}")))?;
         let runtime =
             Builder::new_multi_thread().worker_threads(1).max_blocking_threads(1).thread_name("quorate-backup").enable_all().build();
-        let runtime = runtime.map_err(|err| Error::io("starting the thread for", url, err))?;
+        let runtime = runtime.map_err(|err| Error::io("start the thread for", url, err))?;
         let (runtime, uploads) = (Some(runtime), TaskTracker::new());
         let client = BucketClient { url: url.to_owned(), prefix, store, runtime, uploads, stop: stop.clone() };
         Ok(Bucket { client: Arc::new(client), cluster_ids: ClusterIds::default() })
@@ -187,7 +187,7 @@ impl BucketClient {
     /// Checks whether an object exists. Fails like [`request`](Self::request).
     fn exists(&self, name: &str) -> Result<bool> {
         let key = self.key(name);
-        match self.request("checking for", name, move |store| async move { store.head(&key).await }) {
+        match self.request("check for", name, move |store| async move { store.head(&key).await }) {
             Err(Error::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => Ok(false),
             found => found.map(|_| true),
         }
@@ -220,7 +220,7 @@ impl BucketClient {
     /// Reads a range of an object; returns its bytes and the size of the object.
     fn get(&self, name: &str, from: u64, bytes: u64) -> Result<(Bytes, u64)> {
         let key = self.key(name);
-        self.request("reading", name, move |store| async move {
+        self.request("read", name, move |store| async move {
             let options = GetOptions::new().with_range(Some(from..from.saturating_add(bytes)));
             let object = store.get_opts(&key, options).await?;
             let size = object.meta.size;
@@ -292,7 +292,7 @@ fn redacted_response(response: &str) -> String {
 impl BackupStore for Bucket {
     fn list(&self) -> Result<Vec<BackupInfo>> {
         let prefix = self.client.prefix.clone();
-        let objects = self.client.request("listing", "", move |store| async move {
+        let objects = self.client.request("list", "", move |store| async move {
             let (mut objects, mut seen) = (Vec::new(), 0);
             let mut listed = store.list(Some(&prefix));
             while let Some(object) = listed.try_next().await? {
@@ -346,7 +346,7 @@ impl BackupStore for Bucket {
 
     fn remove(&self, name: &str) -> Result<()> {
         let key = self.client.key(name);
-        match self.client.request("removing", name, move |store| async move { store.delete(&key).await }) {
+        match self.client.request("remove", name, move |store| async move { store.delete(&key).await }) {
             Err(Error::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => Ok(()),
             outcome => outcome,
         }
@@ -354,7 +354,7 @@ impl BackupStore for Bucket {
 
     fn write_last_try(&self, last: &LastTry) -> Result<()> {
         let (key, text) = (self.client.key(LAST_TRY), last.to_text());
-        let written = self.client.request("writing", LAST_TRY, move |store| async move { store.put(&key, text.into()).await.map(drop) });
+        let written = self.client.request("write", LAST_TRY, move |store| async move { store.put(&key, text.into()).await.map(drop) });
         // After a failed backup the store is probably unavailable, which has already been logged.
         if last.outcome.is_err() { Ok(()) } else { written }
     }
@@ -461,12 +461,12 @@ impl ObjectWriter {
             Some(upload) => upload.clone(),
             None => {
                 let key = self.client.key(&name);
-                let begun = self.client.request("starting the upload of", &name, move |store| async move { store.put_multipart(&key).await })?;
+                let begun = self.client.request("start the upload of", &name, move |store| async move { store.put_multipart(&key).await })?;
                 self.upload.insert(Arc::new(tokio::sync::Mutex::new(begun))).clone()
             }
         };
         let part = self.buffer.split_to(bytes).freeze();
-        self.client.request("sending", &name, move |_| async move {
+        self.client.request("send", &name, move |_| async move {
             let sent = upload.lock().await.put_part(part.into());
             sent.await
         })?;
@@ -486,13 +486,13 @@ impl ObjectWriter {
         self.may_exist = true;
         match self.upload.clone() {
             Some(upload) => {
-                self.client.request("completing", &name, move |_| async move { upload.lock().await.complete().await.map(drop) })?;
+                self.client.request("complete", &name, move |_| async move { upload.lock().await.complete().await.map(drop) })?;
                 self.upload = None;
             }
             None => {
                 let (key, bytes) = (self.client.key(&name), std::mem::take(&mut self.buffer).freeze());
                 self.sent = bytes.len() as u64;
-                self.client.request("sending", &name, move |store| async move { store.put(&key, bytes.into()).await.map(drop) })?;
+                self.client.request("send", &name, move |store| async move { store.put(&key, bytes.into()).await.map(drop) })?;
             }
         }
         let path = self.client.path(&name);

@@ -101,7 +101,7 @@ fn prepare(path: &Path) -> Result<files::DirLock> {
 }
 
 fn remove_unfinished(path: &Path) -> Result<()> {
-    let fault = |err| Error::io("listing", path, err);
+    let fault = |err| Error::io("list", path, err);
     for entry in fs::read_dir(path).map_err(fault)? {
         let entry = entry.map_err(fault)?;
         if entry.file_name().to_str().is_some_and(|name| name.starts_with(UNFINISHED)) {
@@ -113,12 +113,12 @@ fn remove_unfinished(path: &Path) -> Result<()> {
 
 /// Removes a file, if it exists.
 fn remove(path: &Path) -> Result<()> {
-    files::if_existing(fs::remove_file(path)).map_err(|err| Error::io("removing", path, err))
+    files::if_existing(fs::remove_file(path)).map_err(|err| Error::io("remove", path, err))
 }
 
 impl BackupStore for BackupDirectory {
     fn list(&self) -> Result<Vec<BackupInfo>> {
-        let fault = |err| Error::io("listing", &self.path, err);
+        let fault = |err| Error::io("list", &self.path, err);
         let entries = match fs::read_dir(&self.path) {
             Err(err) if err.kind() == io::ErrorKind::NotFound && !self.must_exist => return Ok(Vec::new()),
             entries => entries.map_err(fault)?,
@@ -150,7 +150,7 @@ impl BackupStore for BackupDirectory {
         remove_unfinished(&self.path)?;
         let path = self.path.join(format!("{UNFINISHED}-{:016x}", environment::random()));
         let file = OpenOptions::new().create_new(true).read(true).write(true).mode(0o600).open(&path);
-        let file = file.map_err(|err| Error::io("creating", &path, err))?;
+        let file = file.map_err(|err| Error::io("create", &path, err))?;
         Ok(Box::new(FileWriter { dir: self.path.clone(), begun, path, file, is_finished: false, _lock: lock }))
     }
 
@@ -179,7 +179,7 @@ impl BackupStore for BackupDirectory {
                     file.write_all(text.as_bytes())?;
                     file.sync_all()
                 };
-                overwrite().map_err(|err| Error::io("writing", &path, err))
+                overwrite().map_err(|err| Error::io("write", &path, err))
             }
             outcome => outcome,
         }
@@ -202,11 +202,11 @@ struct FileWriter {
 
 impl BackupWriter for FileWriter {
     fn write(&mut self, bytes: &[u8]) -> Result<()> {
-        self.file.write_all(bytes).map_err(|err| Error::io("writing", &self.path, err))
+        self.file.write_all(bytes).map_err(|err| Error::io("write", &self.path, err))
     }
 
     fn finish(mut self: Box<Self>, min_revision: i64, stop: &CancellationToken) -> Result<BackupInfo> {
-        self.file.sync_all().map_err(|err| Error::io("syncing", &self.path, err))?;
+        self.file.sync_all().map_err(|err| Error::io("sync", &self.path, err))?;
         // Read back from the disk rather than the page cache, where the system supports it.
         let _ = fadvise(&self.file, 0, None, Advice::DontNeed);
         let Summary { header, size, .. } = format::verify(open_file(&self.path)?, &self.path)?;
@@ -216,7 +216,7 @@ impl BackupWriter for FileWriter {
         if stop.is_cancelled() {
             return Err(Error::Stopped);
         }
-        fs::rename(&self.path, &path).map_err(|err| Error::io("renaming", &self.path, err))?;
+        fs::rename(&self.path, &path).map_err(|err| Error::io("rename", &self.path, err))?;
         // If the rename cannot be made durable, the file is removed by its new name.
         self.path.clone_from(&path);
         files::sync_dir(&self.dir)?;

@@ -160,7 +160,7 @@ impl EtcdSnapshot {
         if kv.key.is_empty() || !(tombstone || is_put) {
             return Err(damaged("the record has an empty key or inconsistent revisions"));
         }
-        self.checksum.advance(bytes.len() as u64).map_err(|err| Error::io("reading", &self.path, err))?;
+        self.checksum.advance(bytes.len() as u64).map_err(|err| Error::io("read", &self.path, err))?;
         self.writes.push((BuildHasherDefault::<DefaultHasher>::new().hash_one(&kv.key), tombstone));
         self.summary.records += 1;
         self.summary.content_bytes += bytes.len() as u64;
@@ -183,11 +183,11 @@ impl EtcdSnapshot {
 /// `Locked` while etcd is running; `Io`.
 pub(super) fn lock_data(dir: &Path) -> Result<File> {
     let path = dir.join(DATABASE);
-    let file = File::open(&path).map_err(|err| Error::io("opening", &path, err))?;
+    let file = File::open(&path).map_err(|err| Error::io("open", &path, err))?;
     match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => Ok(file),
         Err(Errno::WOULDBLOCK) => Err(Error::Locked { path: dir.to_owned() }),
-        Err(err) => Err(Error::io("locking", &path, err.into())),
+        Err(err) => Err(Error::io("lock", &path, err.into())),
     }
 }
 
@@ -245,7 +245,7 @@ struct Checksum {
 
 impl Checksum {
     fn begin(path: &Path, is_verified: bool) -> Result<Checksum> {
-        let failed = |err| Error::io("reading", path, err);
+        let failed = |err| Error::io("read", path, err);
         let file = File::open(path).map_err(failed)?;
         let (size, mut expected) = (file.metadata().map_err(failed)?.len(), [0; 32]);
         let content = if size % BLOCK_BYTES == SUM_BYTES { size - SUM_BYTES } else { size };
@@ -271,7 +271,7 @@ impl Checksum {
     }
 
     fn finish(&mut self, path: &Path) -> Result<[u8; 32]> {
-        self.advance(u64::MAX).map_err(|err| Error::io("reading", path, err))?;
+        self.advance(u64::MAX).map_err(|err| Error::io("read", path, err))?;
         let found = self.digest.clone().finalize().into();
         if self.expected.is_some_and(|expected| expected != found) { Err(corrupt(path, "its checksum is wrong")) } else { Ok(found) }
     }

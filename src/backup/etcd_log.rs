@@ -167,12 +167,12 @@ impl EtcdLog {
     /// `Io`; `Corrupt`.
     pub fn open(dir: &Path, after: u64, alarms: Vec<AlarmMember>) -> Result<EtcdLog> {
         let names = std::fs::read_dir(dir).and_then(|names| names.map(|name| Ok(name?.path())).collect::<std::io::Result<Vec<_>>>());
-        let mut names = names.map_err(|err| Error::io("reading", dir, err))?;
+        let mut names = names.map_err(|err| Error::io("read", dir, err))?;
         names.retain(|path| path.extension().is_some_and(|ending| ending == "wal"));
         names.sort();
         let open = |path: PathBuf| match File::open(&path) {
             Ok(file) => Ok((path, file)),
-            Err(err) => Err(Error::io("opening", &path, err)),
+            Err(err) => Err(Error::io("open", &path, err)),
         };
         let files = names.into_iter().map(open).collect::<Result<Vec<_>>>()?;
         let mut log = EtcdLog { files, entries: Vec::new(), last: 0, alarms };
@@ -195,7 +195,7 @@ impl EtcdLog {
     /// Reads all records of a file.
     fn scan(&mut self, number: usize, after: u64, crc: &mut u32) -> Result<()> {
         let Some((path, file)) = self.files.get(number) else { return Ok(()) };
-        let failed = |err| Error::io("reading", path, err);
+        let failed = |err| Error::io("read", path, err);
         let end = file.metadata().map_err(failed)?.len();
         let mut reader = BufReader::with_capacity(1 << 20, file.try_clone().map_err(failed)?);
         let (mut at, mut entries, mut last) = (0, Vec::new(), self.last);
@@ -278,7 +278,7 @@ impl EtcdLog {
         for Location { file, at, bytes } in std::mem::take(&mut self.entries) {
             let Some((path, from)) = self.files.get(file) else { continue };
             let mut record = vec![0; bytes as usize];
-            from.read_exact_at(&mut record, at).map_err(|err| Error::io("reading", path, err))?;
+            from.read_exact_at(&mut record, at).map_err(|err| Error::io("read", path, err))?;
             let entry = Record::decode(Bytes::from(record)).and_then(|record| Entry::decode(record.data));
             let entry = entry.map_err(|err| self.damaged(file, at, &err.to_string()))?;
             if entry.kind != 0 || entry.data.is_empty() || is_v2_request(&entry.data) {

@@ -111,7 +111,7 @@ pub fn inspect(options: &InspectOptions) -> Result<Inspection> {
 
     let parent = options.save.as_deref().map_or_else(std::env::temp_dir, |file| parent_of(file).to_owned());
     let scratch = tempfile::Builder::new().prefix("quorate-inspect-").tempdir_in(&parent);
-    let scratch = scratch.map_err(|err| Error::io("creating a directory in", &parent, err))?;
+    let scratch = scratch.map_err(|err| Error::io("create a directory in", &parent, err))?;
     let stored = found.unless_damaged(open_copy(&member.join("state"), &scratch.path().join("copy")))?;
     if stored.is_some() {
         found.unless_damaged(Sled::verify_file(&member.join("state")))?;

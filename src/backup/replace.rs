@@ -18,7 +18,7 @@ pub(super) const MEMBER: &str = "member";
 pub(super) fn replace_member(data_dir: &Path, working: &Path) -> Result<Option<PathBuf>> {
     let (restored, member) = (working.join(MEMBER), data_dir.join(MEMBER));
     if !member.exists() {
-        fs::rename(&restored, &member).map_err(|err| Error::io("renaming", &restored, err))?;
+        fs::rename(&restored, &member).map_err(|err| Error::io("rename", &restored, err))?;
         files::sync_dir(data_dir)
             .map_err(|err| Error::Failed(format!("the backup is restored, but this may not survive a power cut: {err}")))?;
         // The directory is now empty. If this fails, the next restore removes it.
@@ -28,13 +28,13 @@ pub(super) fn replace_member(data_dir: &Path, working: &Path) -> Result<Option<P
     // After the exchange this directory holds the previous member, which a later restore must not remove, so rename it first. It becomes
     // `old-...` only after the exchange, because until then it holds the restored member.
     let (changing, old) = free_names(data_dir);
-    fs::rename(working, &changing).map_err(|err| Error::io("renaming", working, err))?;
+    fs::rename(working, &changing).map_err(|err| Error::io("rename", working, err))?;
     match exchange(&changing.join(MEMBER), &member) {
         Ok(()) => {}
         Err(ExchangeError::Unchanged(err)) => {
             // The caller removes it under its original name.
             let _ = fs::rename(&changing, working);
-            return Err(Error::io("exchanging the restored member with", &member, err));
+            return Err(Error::io("exchange the restored member with", &member, err));
         }
         Err(ExchangeError::Halfway { old, new, error }) => {
             let (old, new, member) = (old.display(), new.display(), member.display());

@@ -236,7 +236,7 @@ impl NewMember<'_> {
             let (filled, batches) = mpsc::sync_channel(0);
             let write = move || batches.iter().try_for_each(|()| history.write_out().map(drop));
             let writer = std::thread::Builder::new().name("quorate-restore".into()).spawn_scoped(threads, write);
-            let writer = writer.map_err(|err| Error::io("starting a thread to restore", self.file, err))?;
+            let writer = writer.map_err(|err| Error::io("start a thread to restore", self.file, err))?;
             let read = self.read_items(history, filled);
             writer.join().unwrap_or_else(|_| Err(Error::Failed("the thread writing the restored state panicked".into()))).and(read)
         })

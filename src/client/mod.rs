@@ -558,7 +558,7 @@ impl Client {
     /// # Errors
     /// As [`get`](Self::get), and `Io` if the writer fails; then the written data is not a backup.
     pub async fn backup_to(&self, writer: &mut impl io::Write) -> Result<u64> {
-        let io_error = |err| Error::io("writing", "the backup", err);
+        let io_error = |err| Error::io("write", "the backup", err);
         let mut backup = self.backup().await?;
         let mut bytes = 0;
         while let Some(chunk) = backup.next().await? {

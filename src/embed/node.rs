@@ -82,7 +82,7 @@ impl Node {
                     runtime.shutdown_background();
                     ended
                 }
-                Err(err) => Err(Error::io("creating the runtime of", "the node", err)),
+                Err(err) => Err(Error::io("create the runtime of", "the node", err)),
             };
             // The receivers may be gone.
             match (started, ended) {
@@ -90,7 +90,7 @@ impl Node {
                 (_, ended) => drop(finished.send(ended)),
             }
         });
-        let thread = thread.map_err(|err| Error::io("starting the thread of", "the node", err))?;
+        let thread = thread.map_err(|err| Error::io("start the thread of", "the node", err))?;
         let running = match wait.await.unwrap_or_else(|_| Err(Error::Failed("the node's thread exited during startup".into()))) {
             Ok(running) => running,
             Err(err) => {

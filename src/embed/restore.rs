@@ -88,7 +88,7 @@ pub fn restore_with(file: impl AsRef<Path>, config: &EmbedConfig, options: &Rest
     let member = data_dir.join(node_dir::SERVER).join("member");
     let _old = if member.exists() { Some(lock_dir(&member)?) } else { None };
     let working = data_dir.join(RESTORING);
-    if_existing(fs::remove_dir_all(&working)).map_err(|err| Error::io("removing", &working, err))?;
+    if_existing(fs::remove_dir_all(&working)).map_err(|err| Error::io("remove", &working, err))?;
 
     let (peer, client) = (peer_url.to_string(), client_url.to_string());
     let founder = NodeInfo { node: NodeId(rand::random()), name: name.clone(), peer_url: peer.clone(), client_url: client };
@@ -126,14 +126,14 @@ fn swap_in(data_dir: &Path, working: &Path) -> Result<Option<PathBuf>> {
     let there: Vec<&str> = PARTS.into_iter().filter(|part| data_dir.join(part).exists()).collect();
     let aside = if there.is_empty() { None } else { Some(free_names(data_dir).1) };
     if let Some(aside) = &aside {
-        fs::create_dir(aside).map_err(|err| Error::io("creating directory", aside, err))?;
+        fs::create_dir(aside).map_err(|err| Error::io("create directory", aside, err))?;
     }
     let away = aside.iter().flat_map(|aside| there.iter().map(|part| (data_dir.join(part), aside.join(part))));
     let into = PARTS.into_iter().rev().map(|part| (working.join(part), data_dir.join(part)));
     let mut done: Vec<(PathBuf, PathBuf)> = Vec::new();
     for (from, to) in away.chain(into) {
         // Each step is on disk before the next, so that a power cut leaves the directory as after one of them.
-        let moved = fs::rename(&from, &to).map_err(|err| Error::io("renaming", &from, err));
+        let moved = fs::rename(&from, &to).map_err(|err| Error::io("rename", &from, err));
         let moved = moved
             .inspect(|()| done.push((from, to)))
             .and_then(|()| aside.iter().map(PathBuf::as_path).chain([data_dir]).try_for_each(sync_dir));

@@ -143,7 +143,7 @@ impl SnapshotFile {
         let path = dir::incoming(member_dir, id);
         let mut options = OpenOptions::new();
         let opened = options.create(true).truncate(true).write(true).mode(0o600).open(&path);
-        let file = opened.map_err(|err| Error::io("creating the snapshot file", &path, err))?;
+        let file = opened.map_err(|err| Error::io("create the snapshot file", &path, err))?;
         Ok(SnapshotFile { path, file })
     }
 
@@ -156,7 +156,7 @@ impl SnapshotFile {
     /// # Errors
     /// `Io`.
     pub fn write(&self, offset: u64, piece: &[u8]) -> Result<()> {
-        self.file.write_all_at(piece, offset).map_err(|err| Error::io("writing the snapshot", &self.path, err))
+        self.file.write_all_at(piece, offset).map_err(|err| Error::io("write the snapshot", &self.path, err))
     }
 }
 

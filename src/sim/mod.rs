@@ -591,7 +591,7 @@ async fn open(cluster: Arc<Cluster>, member: usize) -> Result<Up> {
     let (began, rate) = (Instant::now(), surroundings.rate);
     let clock: Clock = Arc::new(move || began.elapsed().mul_f64(rate));
     let member_dir = cluster.dir.join(Cluster::name(member));
-    std::fs::create_dir_all(&member_dir).map_err(|err| Error::io("creating", &member_dir, err))?;
+    std::fs::create_dir_all(&member_dir).map_err(|err| Error::io("create", &member_dir, err))?;
     let log_barrier = LogBarrier(Arc::new(move || stepper.drain()));
     let history = HistoryOptions { cache_bytes: config.value_cache(), log_barrier: Some(log_barrier) };
     let metrics = Metrics::new(ETCD_VERSION, "3.7");

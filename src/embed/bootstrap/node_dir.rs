@@ -58,7 +58,7 @@ impl NodeDir {
     pub fn open(path: &Path) -> Result<(NodeDir, NodeState)> {
         let hold = lock_dir(path)?;
         let file = path.join(FILE);
-        if let Some(bytes) = read_existing(&file).map_err(|err| Error::io("reading", &file, err))? {
+        if let Some(bytes) = read_existing(&file).map_err(|err| Error::io("read", &file, err))? {
             let (node, state) = decode(&file, &bytes)?;
             return Ok((NodeDir { path: path.to_owned(), node, _hold: hold }, state));
         }
@@ -101,7 +101,7 @@ impl NodeDir {
         match fs::remove_dir_all(&server) {
             Ok(()) => tracing::info!(path = %server.display(), "removed the data of this node's former server"),
             Err(err) if err.kind() == io::ErrorKind::NotFound => return Ok(()),
-            Err(err) => return Err(Error::io("removing", &server, err)),
+            Err(err) => return Err(Error::io("remove", &server, err)),
         }
         sync_dir(&self.path)
     }

@@ -41,7 +41,7 @@ impl Saver {
             drop::<oneshot::Sender<()>>(alive);
         };
         let thread = std::thread::Builder::new().name("quorate-embed-save".into()).spawn(write);
-        let thread = thread.map_err(|err| Error::io("starting the thread that writes", "the node's state", err))?;
+        let thread = thread.map_err(|err| Error::io("start the thread that writes", "the node's state", err))?;
         Ok((Saver(saves), SaverThread { thread, ended }))
     }
 
