@@ -19,7 +19,7 @@
 //! [complete](BackgroundWriter::compacted) when the storage has all its dead records.
 //!
 //! # When the disk is full
-//! Writes fail, and the changes stay in memory. The node sees this through [`BackgroundWriter::is_full`], and then refuses requests that
+//! Writes fail, and the changes stay in memory. The member sees this through [`BackgroundWriter::is_full`], and then refuses requests that
 //! need space while still serving those that free it. Every [`FULL_RETRY`] the storage is reopened and the write is retried. Any other
 //! failure is fatal: the member stops.
 //!
@@ -96,7 +96,7 @@ const THROTTLED_STEP_BYTES: usize = 64 << 10;
 /// its size after the last rewrite.
 const REWRITE_BYTES_MIN: u64 = 64 << 20;
 
-/// Callbacks through which the writer notifies the node.
+/// Callbacks through which the writer notifies the member.
 pub(crate) trait WriterEvents: Send + 'static {
     /// The state is on disk up to the entry that these bytes were committed with.
     fn durable(&self, applied: Bytes);
@@ -375,7 +375,7 @@ impl Worker {
             self.written = (self.clock)();
         }
         Some(if self.store.history().is_behind() && !self.failed {
-            // The node slows down writers until the thread has caught up.
+            // The member slows down writers until the thread has caught up.
             Duration::ZERO
         } else if busy {
             if is_throttled() { PAUSE } else { Duration::ZERO }

@@ -25,7 +25,7 @@ use crate::mvcc::range::{HOLD_BYTES, RangeResult, RangeScan};
 use crate::mvcc::tree::{Bound, Tree};
 use crate::mvcc::watch::{Session, WatchHub, encode_answer};
 use crate::mvcc::{Committed, Event, Store, txn, write_entry};
-use crate::node::RangeAnswer;
+use crate::member::RangeAnswer;
 use crate::proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader, TxnRequest, TxnResponse, WatchCreateRequest, WatchResponse};
 use crate::proto::internal::{Applied, Command};
 use crate::proto::{EncodedKv, KeyValue};
@@ -134,7 +134,7 @@ impl Member {
         Ok(response)
     }
 
-    /// Serves a Range, as the node and the KV service do together.
+    /// Serves a Range, as the member and the KV service do together.
     ///
     /// # Errors
     /// The request is rejected, or the store fails.

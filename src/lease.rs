@@ -52,7 +52,7 @@
 //!
 //! - `min_ttl` follows from the election timeout and may differ between members, so `grant` does not use it. The member that proposes a
 //!   grant calls [`raised_ttl`](Lessor::raised_ttl) first.
-//! - The number of leases is not limited here: the node refuses grants before it proposes them.
+//! - The number of leases is not limited here: the member refuses grants before it proposes them.
 //! - etcd spreads expiries on promotion where more than 750 fall into one second, because it revokes one lease per log entry. Here one
 //!   entry revokes many leases and each call of `expired` has a `max`, so the only delay after an expiry is that of the proposals.
 //! - `attach` keeps the `Bytes` that it receives; a slice of a request keeps the whole request in memory. Pass the store's own copy.

@@ -61,10 +61,10 @@ mod lock;
 #[cfg(feature = "cli")]
 pub mod log_dump;
 mod log_limiter;
+mod member;
 mod member_ids;
 pub mod metrics;
 mod mvcc;
-mod node;
 mod peer;
 pub mod proto;
 mod raft;

@@ -37,11 +37,11 @@ use crate::config::Config;
 use crate::error::{Error, Result};
 use crate::lock::lock;
 use crate::metrics::Metrics;
-use crate::node::{Health, Node};
+use crate::member::{Health, Member};
 use crate::status::StatusSource;
 
 pub(crate) use bootstrap::{IdScheme, Origin, Promotion, bootstrap_identity, initial_members};
-pub(crate) use member::Member;
+pub(crate) use member::OpenMember;
 #[cfg(feature = "simulation")]
 pub(crate) use member::MemberParts;
 pub(crate) use state::load_state_machine;
@@ -96,7 +96,7 @@ pub struct Server {
 
 /// State shared between the host's threads and the server's.
 struct Running {
-    node: Arc<Node>,
+    member: Arc<Member>,
     api: Api,
     status: Arc<dyn StatusSource>,
     client_addrs: Vec<SocketAddr>,
@@ -152,7 +152,7 @@ impl Server {
 
     /// An in-process client that calls this member directly, without a socket or encoding.
     pub fn client(&self) -> Client {
-        Client::local(self.running.node.clone(), self.running.api.clone())
+        Client::local(self.running.member.clone(), self.running.api.clone())
     }
 
     /// The bound client addresses. Where port 0 was configured, this has the port that the system chose.
@@ -173,16 +173,16 @@ impl Server {
 
     /// This member's id.
     pub fn member_id(&self) -> u64 {
-        self.running.node.identity.member_id
+        self.running.member.identity.member_id
     }
 
     /// The cluster's id.
     pub fn cluster_id(&self) -> u64 {
-        self.running.node.identity.cluster_id
+        self.running.member.identity.cluster_id
     }
 
-    pub(crate) fn node(&self) -> &Arc<Node> {
-        &self.running.node
+    pub(crate) fn member(&self) -> &Arc<Member> {
+        &self.running.member
     }
 
     pub(crate) fn status(&self) -> Arc<dyn StatusSource> {
@@ -191,13 +191,13 @@ impl Server {
 
     /// The index of the last applied log entry.
     pub(crate) fn applied(&self) -> u64 {
-        self.running.node.machine.applied_log_id().map_or(0, |id| id.index)
+        self.running.member.machine.applied_log_id().map_or(0, |id| id.index)
     }
 
     /// Returns once the member's thread has responded or exited. It needs no quorum, so a host's watchdog can use it to detect a hang.
     pub async fn ping(&self) {
         // An error means that the thread has exited, which `stopped` reports.
-        let _ = self.running.node.runtime().spawn(async {}).await;
+        let _ = self.running.member.runtime().spawn(async {}).await;
     }
 
     /// Returns when the member has stopped, by itself or through [`shutdown`](Self::shutdown).
@@ -205,7 +205,7 @@ impl Server {
     /// # Errors
     /// The failure that stopped the member. Call [`shutdown`](Self::shutdown) even then, to release the remaining resources.
     pub async fn stopped(&self) -> Result<()> {
-        let mut health = self.running.node.health();
+        let mut health = self.running.member.health();
         let stopped = health.wait_for(|health| !matches!(health, Health::Running)).await.map(|health| health.clone());
         match stopped {
             Ok(Health::Failed(err)) => Err(err),
@@ -249,7 +249,7 @@ impl Drop for Server {
 impl std::fmt::Debug for Server {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Server")
-            .field("identity", &self.running.node.identity)
+            .field("identity", &self.running.member.identity)
             .field("client_addrs", &self.running.client_addrs)
             .finish_non_exhaustive()
     }
@@ -314,22 +314,22 @@ async fn run(
         "auto-compaction-retention" = config.auto_compaction_retention,
         "starting"
     );
-    let member = Member::open(&config, origin, &given_up).await?;
+    let opened = OpenMember::open(&config, origin, &given_up).await?;
     let stop = CancellationToken::new();
-    let listeners = match member.listen(&config, bootstrap.as_ref(), &stop).await {
+    let listeners = match opened.listen(&config, bootstrap.as_ref(), &stop).await {
         Ok(listeners) => listeners,
         Err(err) => {
-            let _ = member.close().await;
+            let _ = opened.close().await;
             return Err(err);
         }
     };
     let running = Arc::new(Running {
-        node: member.node.clone(),
+        member: opened.member.clone(),
         api: listeners.api.clone(),
         status: listeners.status.clone(),
         client_addrs: listeners.client_addrs.clone(),
         peer_addrs: listeners.peer_addrs.clone(),
-        metrics: member.metrics.clone(),
+        metrics: opened.metrics.clone(),
         stop: stop.clone(),
         deadline: Mutex::default(),
     });
@@ -339,7 +339,7 @@ async fn run(
     }
     // Scripts wait for this line and then write, which needs a leader, or query the learner status, which a joining member gets from the
     // leader.
-    let leadership = &member.node.leadership;
+    let leadership = &opened.member.leadership;
     let is_ready = || leadership.has_leader() && leadership.is_member();
     let announced = async {
         if !is_ready() {
@@ -350,9 +350,9 @@ async fn run(
         }
         tracing::info!(
             version = env!("CARGO_PKG_VERSION"),
-            name = %member.node.identity.name,
-            member = %format_args!("{:x}", member.node.identity.member_id),
-            cluster = %format_args!("{:x}", member.node.identity.cluster_id),
+            name = %opened.member.identity.name,
+            member = %format_args!("{:x}", opened.member.identity.member_id),
+            cluster = %format_args!("{:x}", opened.member.identity.cluster_id),
             data_dir = %config.effective_data_dir().display(),
             clients = ?listeners.client_addrs,
             peers = ?listeners.peer_addrs,
@@ -360,7 +360,7 @@ async fn run(
         );
         std::future::pending::<()>().await;
     };
-    let mut health = member.node.health();
+    let mut health = opened.member.health();
     tokio::select! {
         () = stop.cancelled() => {}
         // A member that has failed closes its ports at once, so that clients go elsewhere.
@@ -375,7 +375,7 @@ async fn run(
     let deadline = *lock(&running.deadline);
     let left = |most: Duration| deadline.map_or(most, |deadline| deadline.saturating_duration_since(Instant::now()).min(most));
     if failed.is_ok() {
-        member.node.transfer.leave(left(Duration::from_millis(config.election_timeout_ms / 2))).await;
+        opened.member.transfer.leave(left(Duration::from_millis(config.election_timeout_ms / 2))).await;
     }
     let mut cut = Vec::new();
     let threads = listeners.threads.clone();
@@ -383,13 +383,13 @@ async fn run(
         cut.push("connections");
     }
     if left(Duration::MAX).is_zero() {
-        member.skip_final_write();
+        opened.skip_final_write();
         cut.push("writing the state out, which the log has");
     }
     if matches!(failed, Err(Error::Removed)) {
-        member.record_removal();
+        opened.record_removal();
     }
-    let closed = member.close().await;
+    let closed = opened.close().await;
     drop(threads);
     Ok((failed.and(closed), cut))
 }

@@ -18,7 +18,7 @@ const LAYERS: &[&[&str]] = &[
     &["peer"],
     &["raft"],
     &["background", "log_dump"],
-    &["node"],
+    &["member"],
     &["api"],
     &["client"],
     &["server"],

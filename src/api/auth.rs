@@ -23,8 +23,8 @@ pub(super) fn add_methods(router: Router, api: &Arc<Api>) -> Router {
     macro_rules! add_changes {
         ($($name:literal: $change:ident -> $response:ident;)*) => {
             router$(.unary(AUTH, $name, api, |api, call, request| async move {
-                api.node.users.change(call.caller, Change::$change(request)).await?;
-                Ok::<_, Error>($response { header: Some(api.node.header_now()) })
+                api.member.users.change(call.caller, Change::$change(request)).await?;
+                Ok::<_, Error>($response { header: Some(api.member.header_now()) })
             }))*
         };
     }
@@ -54,40 +54,40 @@ impl Api {
     /// Requires no permission, but as in etcd an invalid token is rejected.
     async fn auth_status(&self, caller: Caller) -> Result<AuthStatusResponse> {
         caller.check_token()?;
-        let (enabled, auth_revision) = self.node.users.get(|auth| Ok((auth.is_enabled(), auth.revision()))).await?;
-        Ok(AuthStatusResponse { header: Some(self.node.header_now()), enabled, auth_revision })
+        let (enabled, auth_revision) = self.member.users.get(|auth| Ok((auth.is_enabled(), auth.revision()))).await?;
+        Ok(AuthStatusResponse { header: Some(self.member.header_now()), enabled, auth_revision })
     }
 
     async fn authenticate(&self, request: AuthenticateRequest) -> Result<AuthenticateResponse> {
-        let token = self.node.users.log_in(request).await?;
-        Ok(AuthenticateResponse { header: Some(self.node.header_now()), token })
+        let token = self.member.users.log_in(request).await?;
+        Ok(AuthenticateResponse { header: Some(self.member.header_now()), token })
     }
 
     async fn user_get(&self, caller: Caller, request: AuthUserGetRequest) -> Result<AuthUserGetResponse> {
-        let roles = self.node.users.get(|auth| {
+        let roles = self.member.users.get(|auth| {
             auth.check_user_get(&caller, &request.name)?;
             auth.roles_of(&request.name)
         });
         let roles = roles.await?;
-        Ok(AuthUserGetResponse { header: Some(self.node.header_now()), roles })
+        Ok(AuthUserGetResponse { header: Some(self.member.header_now()), roles })
     }
 
     async fn user_list(&self, caller: Caller) -> Result<AuthUserListResponse> {
-        let users = self.node.users.get(|auth| auth.check_admin(&caller).map(|()| auth.user_names())).await?;
-        Ok(AuthUserListResponse { header: Some(self.node.header_now()), users })
+        let users = self.member.users.get(|auth| auth.check_admin(&caller).map(|()| auth.user_names())).await?;
+        Ok(AuthUserListResponse { header: Some(self.member.header_now()), users })
     }
 
     async fn role_get(&self, caller: Caller, request: AuthRoleGetRequest) -> Result<AuthRoleGetResponse> {
-        let perm = self.node.users.get(|auth| {
+        let perm = self.member.users.get(|auth| {
             auth.check_role_get(&caller, &request.role)?;
             auth.role_permissions(&request.role)
         });
         let perm = perm.await?;
-        Ok(AuthRoleGetResponse { header: Some(self.node.header_now()), perm })
+        Ok(AuthRoleGetResponse { header: Some(self.member.header_now()), perm })
     }
 
     async fn role_list(&self, caller: Caller) -> Result<AuthRoleListResponse> {
-        let roles = self.node.users.get(|auth| auth.check_admin(&caller).map(|()| auth.role_names())).await?;
-        Ok(AuthRoleListResponse { header: Some(self.node.header_now()), roles })
+        let roles = self.member.users.get(|auth| auth.check_admin(&caller).map(|()| auth.role_names())).await?;
+        Ok(AuthRoleListResponse { header: Some(self.member.header_now()), roles })
     }
 }

@@ -1,10 +1,10 @@
-//! The Cluster service: lists and changes the members. Any member accepts changes; see [`members`](crate::node::membership).
+//! The Cluster service: lists and changes the members. Any member accepts changes; see [`members`](crate::member::membership).
 
 use tonic::Status;
 
 use crate::error::{ApplyError, Result};
 use crate::lock::lock;
-use crate::node::is_learner;
+use crate::member::is_learner;
 use crate::proto::etcdserverpb::{
     Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse, MemberPromoteRequest, MemberPromoteResponse,
     MemberRemoveRequest, MemberRemoveResponse, MemberUpdateRequest, MemberUpdateResponse,
@@ -15,14 +15,14 @@ use super::{Api, status};
 impl Api {
     /// All members, sorted by id.
     pub fn members(&self) -> Vec<Member> {
-        let applied = self.node.machine.applied().membership;
+        let applied = self.member.machine.applied().membership;
         let membership = applied.membership();
-        let known = lock(&self.node.machine.members);
+        let known = lock(&self.member.machine.members);
         let members = membership.nodes().map(|(&id, member)| {
             let published = known.attributes(id);
             let client_urls = match published {
                 // Prefer this member's current URLs: they may change across restarts.
-                _ if id == self.node.identity.member_id => &self.info.client_urls,
+                _ if id == self.member.identity.member_id => &self.info.client_urls,
                 Some(published) => &published.client_urls,
                 None => &member.client_urls,
             };
@@ -41,35 +41,35 @@ impl Api {
 // Headers of this service have no revision.
 impl Api {
     pub(super) async fn member_add(&self, request: MemberAddRequest) -> Result<MemberAddResponse> {
-        let id = self.node.membership.add(&request.peer_urls, request.is_learner).await?;
+        let id = self.member.membership.add(&request.peer_urls, request.is_learner).await?;
         let members = self.members();
         let member = members.iter().find(|member| member.id == id).cloned();
-        Ok(MemberAddResponse { header: Some(self.node.header(0)), member, members })
+        Ok(MemberAddResponse { header: Some(self.member.header(0)), member, members })
     }
 
     pub(super) async fn member_remove(&self, request: MemberRemoveRequest) -> Result<MemberRemoveResponse> {
-        self.node.membership.remove(request.id).await?;
+        self.member.membership.remove(request.id).await?;
         let mut members = self.members();
         // This member may not have applied the change yet, if it is the one that was removed.
         members.retain(|member| member.id != request.id);
-        Ok(MemberRemoveResponse { header: Some(self.node.header(0)), members })
+        Ok(MemberRemoveResponse { header: Some(self.member.header(0)), members })
     }
 
     pub(super) async fn member_update(&self, request: MemberUpdateRequest) -> Result<MemberUpdateResponse> {
-        self.node.membership.update(request.id, &request.peer_urls).await?;
-        Ok(MemberUpdateResponse { header: Some(self.node.header(0)), members: self.members() })
+        self.member.membership.update(request.id, &request.peer_urls).await?;
+        Ok(MemberUpdateResponse { header: Some(self.member.header(0)), members: self.members() })
     }
 
     pub(super) async fn member_list(&self, request: MemberListRequest) -> Result<MemberListResponse> {
         if request.linearizable {
-            self.node.reads.barrier().await?;
+            self.member.reads.barrier().await?;
         }
-        Ok(MemberListResponse { header: Some(self.node.header(0)), members: self.members() })
+        Ok(MemberListResponse { header: Some(self.member.header(0)), members: self.members() })
     }
 
     pub(super) async fn member_promote(&self, request: MemberPromoteRequest) -> Result<MemberPromoteResponse> {
-        self.node.membership.promote(request.id).await?;
-        Ok(MemberPromoteResponse { header: Some(self.node.header(0)), members: self.members() })
+        self.member.membership.promote(request.id).await?;
+        Ok(MemberPromoteResponse { header: Some(self.member.header(0)), members: self.members() })
     }
 }
 

@@ -30,30 +30,30 @@ impl Api {
             }
             Ok(DowngradeAction::Enable) => {
                 let (major, minor) = self.downgrade_target(own, &request.version).await?;
-                self.node.set_cluster_version(format!("{major}.{minor}.0")).await?;
+                self.member.set_cluster_version(format!("{major}.{minor}.0")).await?;
             }
             Ok(DowngradeAction::Cancel) => {
-                self.node.reads.barrier().await?;
+                self.member.reads.barrier().await?;
                 // If no downgrade is enabled, etcd only logs that and reports success.
                 if self.downgrade_info().enabled {
-                    self.node.set_cluster_version(String::new()).await?;
+                    self.member.set_cluster_version(String::new()).await?;
                 }
             }
             Err(_) => return Err(Error::Refused { code: Code::Unknown as i32, message: "etcdserver: unknown method".into() }),
         }
-        Ok(DowngradeResponse { header: Some(self.node.header_now()), version: format!("{}.{}", own.0, own.1) })
+        Ok(DowngradeResponse { header: Some(self.member.header_now()), version: format!("{}.{}", own.0, own.1) })
     }
 
     /// The downgrade state that Status reports.
     pub(super) fn downgrade_info(&self) -> DowngradeInfo {
-        let cluster = self.node.machine.cluster_version();
+        let cluster = self.member.machine.cluster_version();
         enabled_target(own_version().ok(), &cluster.unwrap_or_default())
     }
 
     /// Parses the requested version and checks that a downgrade to it can be enabled now.
     async fn downgrade_target(&self, own: Version, target: &str) -> Result<Version> {
         let target = version(target).ok_or(ApplyError::WrongDowngradeVersionFormat)?;
-        self.node.reads.barrier().await?;
+        self.member.reads.barrier().await?;
         Ok(check_target(own, target, self.downgrade_info().enabled)?)
     }
 }

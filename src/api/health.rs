@@ -6,7 +6,7 @@ use futures_util::StreamExt;
 use tonic::Code;
 
 use crate::error::{Error, Result};
-use crate::node::Health;
+use crate::member::Health;
 use crate::proto::health::health_check_response::ServingStatus;
 use crate::proto::health::{HealthCheckRequest, HealthCheckResponse, HealthListResponse};
 
@@ -20,7 +20,7 @@ fn response(health: &Health, is_learner: bool) -> HealthCheckResponse {
 
 impl Api {
     fn health_now(&self) -> HealthCheckResponse {
-        response(&self.node.health().borrow(), self.node.leadership.is_learner())
+        response(&self.member.health().borrow(), self.member.leadership.is_learner())
     }
 
     pub(super) fn health_check(&self, request: &HealthCheckRequest) -> Result<HealthCheckResponse> {
@@ -42,16 +42,16 @@ impl Api {
             let forever = futures_util::stream::pending();
             return futures_util::stream::iter([Ok(unknown)]).chain(forever).take_until(stop).boxed();
         }
-        let begin = (self.node.clone(), self.node.health(), self.node.leadership.is_learner(), None);
-        let states = futures_util::stream::unfold(begin, |(node, mut health, mut is_learner, last)| async move {
+        let begin = (self.member.clone(), self.member.health(), self.member.leadership.is_learner(), None);
+        let states = futures_util::stream::unfold(begin, |(member, mut health, mut is_learner, last)| async move {
             loop {
                 let now = response(&health.borrow_and_update(), is_learner);
                 if last != Some(now) {
-                    return Some((Ok(now), (node, health, is_learner, Some(now))));
+                    return Some((Ok(now), (member, health, is_learner, Some(now))));
                 }
                 tokio::select! {
                     changed = health.changed() => changed.ok()?,
-                    () = node.membership.until_learner_is(!is_learner) => is_learner = !is_learner,
+                    () = member.membership.until_learner_is(!is_learner) => is_learner = !is_learner,
                 }
             }
         });

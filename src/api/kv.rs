@@ -1,4 +1,4 @@
-//! The read methods of the KV service. The other methods go directly to the node.
+//! The read methods of the KV service. The other methods go directly to the member.
 //!
 //! A range that is too large to hold in memory is read chunk by chunk, as the client consumes it; the revision is pinned from the first
 //! chunk to the last. A large range that is in memory is also sent in chunks, so that other responses on the connection can interleave.
@@ -17,7 +17,7 @@ use tonic::Code;
 use crate::error::{ApplyError, Error, Result};
 use crate::mvcc::range::{self, RangeResult};
 use crate::mvcc::txn;
-use crate::node::{Node, RangeAnswer};
+use crate::member::{Member, RangeAnswer};
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::proto::etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse};
 
@@ -51,8 +51,8 @@ impl RangeAnswer {
 }
 
 /// Collects the whole response in memory. Disk reads run on a blocking thread.
-pub(crate) async fn collect(node: &Node, answer: RangeAnswer) -> Result<RangeResponse> {
-    if answer.result.held { answer.collect() } else { node.blocking(move || answer.collect()).await? }
+pub(crate) async fn collect(member: &Member, answer: RangeAnswer) -> Result<RangeResponse> {
+    if answer.result.held { answer.collect() } else { member.blocking(move || answer.collect()).await? }
 }
 
 /// Rechecks a read's credentials after it failed with `refused`: the users may have changed while it waited, or were not yet known here. As
@@ -60,16 +60,16 @@ pub(crate) async fn collect(node: &Node, answer: RangeAnswer) -> Result<RangeRes
 ///
 /// # Errors
 /// `refused`, if the recheck yields the same caller.
-async fn identify_again(node: &Arc<Node>, call: &mut CallInfo, refused: ApplyError) -> Result<()> {
-    let caller = permissions::identify(node, call.credentials()).await?;
+async fn identify_again(member: &Arc<Member>, call: &mut CallInfo, refused: ApplyError) -> Result<()> {
+    let caller = permissions::identify(member, call.credentials()).await?;
     if std::mem::replace(&mut call.caller, caller) == call.caller { Err(refused.into()) } else { Ok(()) }
 }
 
-async fn read(node: &Arc<Node>, call: &mut CallInfo, request: &RangeRequest) -> Result<RangeAnswer> {
+async fn read(member: &Arc<Member>, call: &mut CallInfo, request: &RangeRequest) -> Result<RangeAnswer> {
     loop {
-        match node.range(&call.caller, request).await {
+        match member.range(&call.caller, request).await {
             Err(Error::Apply(refused @ (ApplyError::AuthOldRevision | ApplyError::UserEmpty))) => {
-                Box::pin(identify_again(node, call, refused)).await?;
+                Box::pin(identify_again(member, call, refused)).await?;
             }
             answer => return answer,
         }
@@ -77,20 +77,20 @@ async fn read(node: &Arc<Node>, call: &mut CallInfo, request: &RangeRequest) -> 
 }
 
 /// Runs a Txn. A read-only Txn waits like a Range.
-pub(super) async fn txn(node: Arc<Node>, mut call: CallInfo, request: TxnRequest) -> Result<TxnResponse> {
+pub(super) async fn txn(member: Arc<Member>, mut call: CallInfo, request: TxnRequest) -> Result<TxnResponse> {
     while txn::is_read_only(&request) {
-        match node.read_only_txn(&call.caller, &request).await {
+        match member.read_only_txn(&call.caller, &request).await {
             Err(Error::Apply(refused @ (ApplyError::AuthOldRevision | ApplyError::UserEmpty))) => {
-                Box::pin(identify_again(&node, &mut call, refused)).await?;
+                Box::pin(identify_again(&member, &mut call, refused)).await?;
             }
             response => return response,
         }
     }
-    node.txn(call.caller, request).await
+    member.txn(call.caller, request).await
 }
 
-pub(super) async fn range(node: Arc<Node>, mut call: CallInfo, request: RangeRequest) -> Result<MaybeStreamed<RangeResponse>> {
-    let mut answer = read(&node, &mut call, &request).await?;
+pub(super) async fn range(member: Arc<Member>, mut call: CallInfo, request: RangeRequest) -> Result<MaybeStreamed<RangeResponse>> {
+    let mut answer = read(&member, &mut call, &request).await?;
     if answer.result.held {
         let whole = if answer.held.is_some() { LONG_READ_UNCHUNKED_BYTES } else { UNCHUNKED_BYTES };
         if answer.result.hits.iter().map(|hit| hit.len).sum::<usize>() <= whole {
@@ -105,32 +105,32 @@ pub(super) async fn range(node: Arc<Node>, mut call: CallInfo, request: RangeReq
     let pairs: usize = answer.result.hits.iter().map(|hit| 1 + encoded_len_varint(hit.len as u64) + hit.len).sum();
     let len = head.len() + pairs + tail.encoded_len();
     let encode = |chunk: RangeResponse| Bytes::from(RangeResponse { header: None, ..chunk }.encode_to_vec());
-    let chunks = chunks(node, answer, usize::MAX, RANGE_CHUNK_BYTES, encode).map_err(status);
+    let chunks = chunks(member, answer, usize::MAX, RANGE_CHUNK_BYTES, encode).map_err(status);
     let head = futures_util::stream::once(std::future::ready(Ok(Bytes::from(head))));
     Ok(MaybeStreamed::Streamed(Streamed { len, chunks: head.chain(chunks).boxed() }))
 }
 
-pub(super) async fn range_stream(node: Arc<Node>, mut call: CallInfo, request: RangeRequest) -> Result<Responses<RangeStreamResponse>> {
+pub(super) async fn range_stream(member: Arc<Member>, mut call: CallInfo, request: RangeRequest) -> Result<Responses<RangeStreamResponse>> {
     range::check(&request)?;
     if let Some(unsupported) = unsupported_in_stream(&request) {
         return Err(Error::Refused { code: Code::Unimplemented as i32, message: unsupported.into() });
     }
-    let answer = read(&node, &mut call, &request).await?;
-    Ok(chunks(node, answer, CHUNK_KEYS, CHUNK_BYTES, |chunk| RangeStreamResponse { range_response: Some(chunk) }).boxed())
+    let answer = read(&member, &mut call, &request).await?;
+    Ok(chunks(member, answer, CHUNK_KEYS, CHUNK_BYTES, |chunk| RangeStreamResponse { range_response: Some(chunk) }).boxed())
 }
 
 /// Reads the pairs of an answer in chunks of up to `keys` keys (doubled each time) and `bytes` bytes. The last chunk carries the remaining
 /// fields. `convert` runs on the reading thread, so that its copying does not block connections.
 fn chunks<T: Send + 'static>(
-    node: Arc<Node>,
+    member: Arc<Member>,
     answer: RangeAnswer,
     keys: usize,
     bytes: usize,
     convert: fn(RangeResponse) -> T,
 ) -> impl Stream<Item = Result<T>> + Send {
     let RangeAnswer { result: RangeResult { hits, more, count, .. }, pin, keys_only, header, held } = answer;
-    let begin = (node, Some((hits.into_iter(), (pin, held))), keys);
-    futures_util::stream::try_unfold(begin, move |(node, left, keys)| async move {
+    let begin = (member, Some((hits.into_iter(), (pin, held))), keys);
+    futures_util::stream::try_unfold(begin, move |(member, left, keys)| async move {
         // None: the last chunk was read.
         let Some((mut hits, kept)) = left else { return Ok(None) };
         let on_disk = hits.as_slice().first().is_some_and(|hit| hit.kv.is_none());
@@ -151,8 +151,8 @@ fn chunks<T: Send + 'static>(
             };
             Ok::<_, Error>((convert(chunk), left))
         };
-        let (chunk, left) = if on_disk { node.blocking(read).await?? } else { read()? };
-        Ok(Some((chunk, (node, left, keys.saturating_mul(2)))))
+        let (chunk, left) = if on_disk { member.blocking(read).await?? } else { read()? };
+        Ok(Some((chunk, (member, left, keys.saturating_mul(2)))))
     })
 }
 

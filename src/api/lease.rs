@@ -1,4 +1,4 @@
-//! The Lease methods whose responses need more than the node returns.
+//! The Lease methods whose responses need more than the member returns.
 
 use crate::error::{ApplyError, Error, Result};
 use crate::lock::lock;
@@ -13,19 +13,19 @@ impl Api {
     pub async fn keep_alive(&self, request: LeaseKeepAliveRequest) -> Result<LeaseKeepAliveResponse> {
         let id = request.id;
         // The revision from before the renewal: a client that sees the lease alive in the response may rely on it from then on.
-        let header = Some(self.node.header_now());
-        let ttl = self.node.leases.renew(id).await.map_err(|err| self.leaderless(err))?;
+        let header = Some(self.member.header_now());
+        let ttl = self.member.leases.renew(id).await.map_err(|err| self.leaderless(err))?;
         Ok(LeaseKeepAliveResponse { header, id, ttl })
     }
 
     pub async fn time_to_live(&self, request: LeaseTimeToLiveRequest) -> Result<LeaseTimeToLiveResponse> {
         let remaining = async {
-            self.node.reads.barrier().await?;
-            self.node.leases.remaining(request.id).await
+            self.member.reads.barrier().await?;
+            self.member.leases.remaining(request.id).await
         };
         let remaining = remaining.await.map_err(|err| self.leaderless(err))?;
-        let found = lock(&self.node.machine.lessor).time_to_live(request.id, self.node.machine.now(), request.keys);
-        let header = Some(self.node.header_now());
+        let found = lock(&self.member.machine.lessor).time_to_live(request.id, self.member.machine.now(), request.keys);
+        let header = Some(self.member.header_now());
         // If only one of the two knows the lease, it was granted or revoked in between.
         Ok(match found.filter(|_| remaining >= 0) {
             Some(found) => LeaseTimeToLiveResponse { header, id: request.id, ttl: remaining, granted_ttl: found.granted, keys: found.keys },
@@ -36,14 +36,14 @@ impl Api {
     /// Lists the leases that this member knows. As in etcd, no other member is consulted, so it works without a quorum but may miss the
     /// newest leases.
     pub async fn leases(&self) -> Result<LeaseLeasesResponse> {
-        let leases = lock(&self.node.machine.lessor).leases().into_iter().map(|id| LeaseStatus { id }).collect();
-        Ok(LeaseLeasesResponse { header: Some(self.node.header_now()), leases })
+        let leases = lock(&self.member.machine.lessor).leases().into_iter().map(|id| LeaseStatus { id }).collect();
+        Ok(LeaseLeasesResponse { header: Some(self.member.header_now()), leases })
     }
 
     /// For requests that only the leader serves: maps a timeout to `NoLeader` if there is no leader, as in etcd.
     fn leaderless(&self, err: Error) -> Error {
         match err {
-            Error::Timeout if !self.node.leadership.has_leader() => ApplyError::NoLeader.into(),
+            Error::Timeout if !self.member.leadership.has_leader() => ApplyError::NoLeader.into(),
             err => err,
         }
     }

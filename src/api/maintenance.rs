@@ -1,4 +1,4 @@
-//! The Maintenance service: Status, Hash, HashKV and Snapshot. The other methods go directly to the node.
+//! The Maintenance service: Status, Hash, HashKV and Snapshot. The other methods go directly to the member.
 //!
 //! Snapshot streams the member's state at one log position: in [etcd's format](crate::raft::transfer::etcd) to etcd's clients, and in the
 //! [backup format](crate::snapshot) to this crate's. It is produced in steps, each after the client has consumed the previous one. A
@@ -14,7 +14,7 @@ use http::HeaderMap;
 
 use crate::config::{ETCD_VERSION, STORAGE_VERSION};
 use crate::error::{ApplyError, Error, Result};
-use crate::node::Node;
+use crate::member::Member;
 use crate::peer::unary::CLUSTER;
 use crate::proto::etcdserverpb::{AlarmType, HashKvResponse, HashResponse, Member, SnapshotResponse, StatusResponse};
 use crate::raft::transfer::etcd::EtcdSnapshotWriter;
@@ -38,39 +38,39 @@ const PAUSE_FACTOR: u32 = 2;
 impl Api {
     /// This member's status, without asking other members.
     pub fn status_now(&self) -> StatusResponse {
-        let node = &self.node;
-        let stats = node.store().history().stats();
-        let applied = node.machine.applied_log_id().map_or(0, |id| id.index);
-        let alarms = node.machine.alarms();
+        let member = &self.member;
+        let stats = member.store().history().stats();
+        let applied = member.machine.applied_log_id().map_or(0, |id| id.index);
+        let alarms = member.machine.alarms();
         let alarms = alarms.iter().filter_map(|alarm| {
             let name = AlarmType::try_from(alarm.alarm).ok()?.as_str_name();
             Some(format!("memberID:{} alarm:{name} ", alarm.member_id))
         });
-        let leader = if node.leadership.has_leader() { node.leadership.leader() } else { 0 };
+        let leader = if member.leadership.has_leader() { member.leadership.leader() } else { 0 };
         let leaderless = (leader == 0).then(|| ApplyError::NoLeader.to_string());
         let signed = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);
         StatusResponse {
-            header: Some(node.header_now()),
+            header: Some(member.header_now()),
             version: ETCD_VERSION.into(),
             db_size: signed(stats.disk_bytes),
             leader,
-            raft_index: node.committed().max(applied),
-            raft_term: node.leadership.term(),
+            raft_index: member.committed().max(applied),
+            raft_term: member.leadership.term(),
             raft_applied_index: applied,
             errors: leaderless.into_iter().chain(alarms).collect(),
             db_size_in_use: signed(stats.in_use_bytes()),
-            is_learner: node.leadership.is_learner(),
+            is_learner: member.leadership.is_learner(),
             storage_version: STORAGE_VERSION.into(),
-            db_size_quota: node.options.quota_bytes.map_or(-1, signed),
+            db_size_quota: member.options.quota_bytes.map_or(-1, signed),
             downgrade_info: Some(self.downgrade_info()),
         }
     }
 
     /// A hash of the history up to a revision (0: the newest).
     pub async fn hash_of(&self, revision: i64) -> Result<HashKvResponse> {
-        let hash = self.node.hash_kv(revision).await?;
+        let hash = self.member.hash_kv(revision).await?;
         Ok(HashKvResponse {
-            header: Some(self.node.header(hash.revision)),
+            header: Some(self.member.header(hash.revision)),
             hash: hash.hash,
             compact_revision: hash.compacted,
             hash_revision: hash.hashed,
@@ -79,8 +79,8 @@ impl Api {
 
     /// A hash of the whole history.
     pub(super) async fn hash(&self) -> Result<HashResponse> {
-        let hash = self.node.hash_kv(0).await?;
-        Ok(HashResponse { header: Some(self.node.header(hash.revision)), hash: hash.hash })
+        let hash = self.member.hash_kv(0).await?;
+        Ok(HashResponse { header: Some(self.member.header(hash.revision)), hash: hash.hash })
     }
 
     pub(super) async fn snapshot(&self, headers: &HeaderMap) -> Result<Responses<SnapshotResponse>> {
@@ -88,12 +88,12 @@ impl Api {
         // Embedded nodes, including those of the first release, send the cluster header instead.
         let is_backup = headers.contains_key(BACKUP) || headers.contains_key(CLUSTER);
         let mut backup = match is_backup {
-            true => Backup::start(self.node.clone(), false).await?,
+            true => Backup::start(self.member.clone(), false).await?,
             false => {
                 // The previous etcd release accepts only its own storage version; this is the purpose of enabling a downgrade.
                 let downgrade = self.downgrade_info();
                 let version = if downgrade.enabled { downgrade.target_version } else { STORAGE_VERSION.into() };
-                Backup::start_for_etcd(self.node.clone(), self.members(), version).await?
+                Backup::start_for_etcd(self.member.clone(), self.members(), version).await?
             }
         };
         let (first, left) = (backup.next().await?, backup.size());
@@ -135,7 +135,7 @@ impl Writer {
 ///
 /// It pins the data it has yet to read: compaction retains that data until the backup is dropped.
 pub(crate) struct Backup {
-    node: Arc<Node>,
+    member: Arc<Member>,
     began: Duration,
     /// `None` while a step is running, and after a step was cancelled.
     writer: Option<Writer>,
@@ -152,29 +152,29 @@ impl Backup {
     ///
     /// # Errors
     /// `Corrupt` if the state is known to be corrupt; `Stopped`; with `newest`, the errors of a linearizable read.
-    pub async fn start(node: Arc<Node>, newest: bool) -> Result<Backup> {
-        let began = node.machine.now();
-        let start = node.start_backup(newest).await?;
+    pub async fn start(member: Arc<Member>, newest: bool) -> Result<Backup> {
+        let began = member.machine.now();
+        let start = member.start_backup(newest).await?;
         let created = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        let writer = SnapshotWriter::new(node.identity.cluster_id, node.identity.member_id, created.as_secs(), start)?;
-        let size = node.store().history().stats().live_bytes;
-        Ok(Backup::new(node, began, Writer::Backup(Box::new(writer)), size))
+        let writer = SnapshotWriter::new(member.identity.cluster_id, member.identity.member_id, created.as_secs(), start)?;
+        let size = member.store().history().stats().live_bytes;
+        Ok(Backup::new(member, began, Writer::Backup(Box::new(writer)), size))
     }
 
     /// Starts a snapshot of this member's current state in etcd's format, with the given members and storage version.
     ///
     /// # Errors
     /// As [`start`](Self::start).
-    async fn start_for_etcd(node: Arc<Node>, members: Vec<Member>, version: String) -> Result<Backup> {
-        let began = node.machine.now();
-        let start = node.start_backup(false).await?;
-        let writer = node.blocking(move || EtcdSnapshotWriter::new(start, &members, &version)).await??;
+    async fn start_for_etcd(member: Arc<Member>, members: Vec<Member>, version: String) -> Result<Backup> {
+        let began = member.machine.now();
+        let start = member.start_backup(false).await?;
+        let writer = member.blocking(move || EtcdSnapshotWriter::new(start, &members, &version)).await??;
         let size = writer.size();
-        Ok(Backup::new(node, began, Writer::Etcd(Box::new(writer)), size))
+        Ok(Backup::new(member, began, Writer::Etcd(Box::new(writer)), size))
     }
 
-    fn new(node: Arc<Node>, began: Duration, writer: Writer, size: u64) -> Backup {
-        Backup { node, began, writer: Some(writer), size, ready: VecDeque::new(), activity: Activity::default() }
+    fn new(member: Arc<Member>, began: Duration, writer: Writer, size: u64) -> Backup {
+        Backup { member, began, writer: Some(writer), size, ready: VecDeque::new(), activity: Activity::default() }
     }
 
     fn size(&self) -> u64 {
@@ -197,15 +197,15 @@ impl Backup {
                 self.writer = Some(writer);
                 return Ok(None);
             }
-            let began = self.node.machine.now();
-            let has_recent_writes = self.activity.is_recent(began, self.node.store().revision());
-            let step = self.node.blocking(move || writer.step().map(|chunks| (writer, chunks))).await?;
+            let began = self.member.machine.now();
+            let has_recent_writes = self.activity.is_recent(began, self.member.store().revision());
+            let step = self.member.blocking(move || writer.step().map(|chunks| (writer, chunks))).await?;
             let (writer, chunks) = step?;
             if !writer.is_finished() && has_recent_writes {
-                self.node.pause(PAUSE_FACTOR * self.node.machine.now().saturating_sub(began)).await?;
+                self.member.pause(PAUSE_FACTOR * self.member.machine.now().saturating_sub(began)).await?;
             }
             if writer.is_finished() {
-                self.node.counters().snapshot.observe(self.node.machine.now().saturating_sub(self.began));
+                self.member.counters().snapshot.observe(self.member.machine.now().saturating_sub(self.began));
             }
             self.writer = Some(writer);
             self.ready = chunks;

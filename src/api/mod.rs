@@ -1,7 +1,7 @@
-//! The network interface: etcd's services on top of the node, plain HTTP, and the underlying connections.
+//! The network interface: etcd's services on top of the member, plain HTTP, and the underlying connections.
 //!
-//! Each service module only handles protocol concerns (headers, streams, limits), calls the [node](crate::node), and returns the result in
-//! etcd's format. The node defines the *semantics* of a request.
+//! Each service module only handles protocol concerns (headers, streams, limits), calls the [member](crate::member), and returns the result in
+//! etcd's format. The member defines the *semantics* of a request.
 //!
 //! | modules | job |
 //! |---|---|
@@ -21,7 +21,7 @@ use std::sync::Arc;
 use tonic::{Code, Status};
 
 use crate::error::{ApplyError, Error};
-use crate::node::Node;
+use crate::member::Member;
 
 mod auth;
 mod cluster;
@@ -52,7 +52,7 @@ pub(crate) use transport::{App, ConnectionThreads, Listener, Serving};
 /// State shared by the services.
 #[derive(Clone)]
 pub(crate) struct Api {
-    pub node: Arc<Node>,
+    pub member: Arc<Member>,
     pub info: Arc<Info>,
     /// Closes the streams when the server stops.
     pub stop: tokio_util::sync::CancellationToken,
@@ -60,7 +60,7 @@ pub(crate) struct Api {
     pub snapshots: Arc<tokio::sync::Semaphore>,
 }
 
-/// Member settings that the services use in addition to the node's state.
+/// Member settings that the services use in addition to the member's state.
 #[derive(Debug)]
 pub(crate) struct Info {
     pub client_urls: Vec<String>,

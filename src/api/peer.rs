@@ -16,7 +16,7 @@ use crate::lock::lock;
 use crate::log_limiter::LogLimiter;
 use crate::metrics::Metrics;
 use crate::metrics::peers::PeerMetrics;
-use crate::node::{Node, REMOVED};
+use crate::member::{Member, REMOVED};
 use crate::peer::{Handler, MESSAGE_BYTES_MAX, Method, unary};
 use crate::proto::founding::Envelope;
 use crate::proto::stream::Hello;
@@ -32,7 +32,7 @@ const BOOTSTRAP_BYTES_MAX: usize = 256 << 10;
 const BOOTSTRAP: &str = "quorate.founding.Founding";
 const PEER: &str = "quorate.peer.Peer";
 
-/// Expands `$then!` with each method of the gRPC service, and the node component and method that handle it.
+/// Expands `$then!` with each method of the gRPC service, and the member component and method that handle it.
 macro_rules! peer_methods {
     ($then:ident) => {
         $then! {
@@ -63,8 +63,8 @@ fn add_bootstrap(router: Router, handler: &BootstrapHandler) -> Router {
 }
 
 /// The router of a member's peer port. Requests that take longer than `slow` are logged.
-pub(crate) fn router(node: &Arc<Node>, bootstrap: Option<&BootstrapHandler>, slow: Duration, metrics: &Arc<Metrics>) -> Router {
-    let (called, log) = (node.clone(), LogLimiter::default());
+pub(crate) fn router(member: &Arc<Member>, bootstrap: Option<&BootstrapHandler>, slow: Duration, metrics: &Arc<Metrics>) -> Router {
+    let (called, log) = (member.clone(), LogLimiter::default());
     let router = Router::new(MESSAGE_BYTES_MAX, slow, metrics.clone()).guard(move |path, headers, _| {
         let checked = admission::check_headers(&called.identity, path, headers, &lock(&called.machine.members));
         if let Err(status) = &checked
@@ -77,9 +77,9 @@ pub(crate) fn router(node: &Arc<Node>, bootstrap: Option<&BootstrapHandler>, slo
     });
     macro_rules! add_methods {
         ($($name:ident => $part:ident.$method:ident,)*) => {
-            router$(.unary(PEER, stringify!($name), node, |node: Arc<Node>, call, request| async move {
-                let peer = received(&node, &call.headers, &request);
-                let response = node.$part.$method(request).await?;
+            router$(.unary(PEER, stringify!($name), member, |member: Arc<Member>, call, request| async move {
+                let peer = received(&member, &call.headers, &request);
+                let response = member.$part.$method(request).await?;
                 if let Some(peer) = &peer {
                     peer.sent_bytes.add(response.encoded_len() as u64);
                 }
@@ -95,34 +95,34 @@ pub(crate) fn router(node: &Arc<Node>, bootstrap: Option<&BootstrapHandler>, slo
 }
 
 /// Counts a request from another member. Returns that member's metrics.
-fn received(node: &Node, headers: &HeaderMap, request: &impl Message) -> Option<Arc<PeerMetrics>> {
-    let peer = node.counters().peers.get(unary::from_headers(headers).ok()??.from)?;
+fn received(member: &Member, headers: &HeaderMap, request: &impl Message) -> Option<Arc<PeerMetrics>> {
+    let peer = member.counters().peers.get(unary::from_headers(headers).ok()??.from)?;
     peer.received_bytes.add(request.encoded_len() as u64);
     Some(peer)
 }
 
-/// Serves a node's streams. The node owns the transport, and so this handler.
+/// Serves a member's streams. The member owns the transport, and so this handler.
 pub(crate) struct StreamHandler {
-    node: Weak<Node>,
+    member: Weak<Member>,
     /// Rate limiters for refusals by this member and of this member, which recur on every dial.
     refusing: LogLimiter,
     refused: LogLimiter,
 }
 
 impl StreamHandler {
-    pub fn new(node: &Arc<Node>) -> StreamHandler {
-        StreamHandler { node: Arc::downgrade(node), refusing: LogLimiter::default(), refused: LogLimiter::default() }
+    pub fn new(member: &Arc<Member>) -> StreamHandler {
+        StreamHandler { member: Arc::downgrade(member), refusing: LogLimiter::default(), refused: LogLimiter::default() }
     }
 
-    fn node(&self) -> Result<Arc<Node>, Status> {
-        self.node.upgrade().ok_or_else(|| super::status(Error::Stopped))
+    fn member(&self) -> Result<Arc<Member>, Status> {
+        self.member.upgrade().ok_or_else(|| super::status(Error::Stopped))
     }
 }
 
 impl Handler for StreamHandler {
     fn admit(&self, hello: &Hello) -> Result<(), Status> {
-        let node = self.node()?;
-        let checked = admission::check(&node.identity, hello, &lock(&node.machine.members));
+        let member = self.member()?;
+        let checked = admission::check(&member.identity, hello, &lock(&member.machine.members));
         if let Err(status) = &checked
             && let Some(unreported) = self.refusing.admit()
         {
@@ -136,12 +136,12 @@ impl Handler for StreamHandler {
     }
 
     fn incarnation(&self, id: u64) -> Option<u64> {
-        lock(&self.node.upgrade()?.machine.members).incarnation(id)
+        lock(&self.member.upgrade()?.machine.members).incarnation(id)
     }
 
     fn serve(&self, method: Method, request: Bytes) -> BoxFuture<'static, Result<Bytes, Status>> {
-        match self.node() {
-            Ok(node) => dispatch(node, method, request),
+        match self.member() {
+            Ok(member) => dispatch(member, method, request),
             Err(status) => Box::pin(async { Err(status) }),
         }
     }
@@ -152,16 +152,16 @@ impl Handler for StreamHandler {
         {
             tracing::warn!(peer = %format_args!("{by:x}"), error = reason, unreported, "a peer refused a call from this member");
         }
-        self.node.upgrade().inspect(|node| node.handle_refusal(reason));
+        self.member.upgrade().inspect(|member| member.handle_refusal(reason));
     }
 }
 
-fn dispatch(node: Arc<Node>, method: Method, request: Bytes) -> BoxFuture<'static, Result<Bytes, Status>> {
+fn dispatch(member: Arc<Member>, method: Method, request: Bytes) -> BoxFuture<'static, Result<Bytes, Status>> {
     macro_rules! call {
         ($part:ident.$method:ident) => {
             Box::pin(async move {
                 let request = Message::decode(request).map_err(undecodable)?;
-                Ok(node.$part.$method(request).await.map_err(super::status)?.encode_to_vec().into())
+                Ok(member.$part.$method(request).await.map_err(super::status)?.encode_to_vec().into())
             })
         };
     }
@@ -178,8 +178,8 @@ fn dispatch(node: Arc<Node>, method: Method, request: Bytes) -> BoxFuture<'stati
 
 /// Handles a unary call as the router would. Used by the simulation, which transports the bytes itself.
 #[cfg(feature = "simulation")]
-pub(crate) async fn serve(node: &Arc<Node>, call: crate::channel::transport::SimulatedCall) -> Result<Bytes, Status> {
+pub(crate) async fn serve(member: &Arc<Member>, call: crate::channel::transport::SimulatedCall) -> Result<Bytes, Status> {
     let crate::channel::transport::SimulatedCall { path, headers, message } = call;
-    admission::check_headers(&node.identity, &path, &headers, &lock(&node.machine.members))?;
-    dispatch(node.clone(), Method::from_path(&path).ok_or_else(|| Status::unimplemented(path))?, message).await
+    admission::check_headers(&member.identity, &path, &headers, &lock(&member.machine.members))?;
+    dispatch(member.clone(), Method::from_path(&path).ok_or_else(|| Status::unimplemented(path))?, message).await
 }

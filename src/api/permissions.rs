@@ -2,7 +2,7 @@
 //!
 //! | request | needs |
 //! |---|---|
-//! | reads, puts, deletions, Txns, watches | key permissions; checked by [node](crate::node) and [applier](crate::raft::apply) |
+//! | reads, puts, deletions, Txns, watches | key permissions; checked by [member](crate::member) and [applier](crate::raft::apply) |
 //! | leases | any user; with `keys`, and to renew or revoke one, the permission for its keys |
 //! | Authenticate, health checks | nothing |
 //! | AuthStatus | nothing, but an invalid token is rejected |
@@ -17,7 +17,7 @@ use tonic::Status;
 use crate::auth::Caller;
 use crate::error::{ApplyError, Result};
 use crate::lock::lock;
-use crate::node::{Node, Unidentified};
+use crate::member::{Member, Unidentified};
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::{AlarmRequest, LeaseKeepAliveRequest, LeaseTimeToLiveRequest};
 
@@ -28,21 +28,21 @@ use super::{Api, status};
 const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
 
 /// Identifies the caller. An invalid token is rejected only by methods that need one.
-pub(super) fn admit(node: &Arc<Node>, path: &str, headers: &HeaderMap, certificate: Option<&Arc<str>>) -> Result<Admission, Status> {
-    let is_enabled = node.machine.is_auth_enabled();
-    if (!is_enabled && node.leadership.is_sole_voter()) || path == AUTHENTICATE || path.starts_with("/grpc.") {
+pub(super) fn admit(member: &Arc<Member>, path: &str, headers: &HeaderMap, certificate: Option<&Arc<str>>) -> Result<Admission, Status> {
+    let is_enabled = member.machine.is_auth_enabled();
+    if (!is_enabled && member.leadership.is_sole_voter()) || path == AUTHENTICATE || path.starts_with("/grpc.") {
         return Ok(Admission::Admitted(Caller::default()));
     }
     let credentials = Credentials::new(headers, certificate);
-    if !is_enabled && credentials.unapplied_login(node).is_none() {
+    if !is_enabled && credentials.unapplied_login(member).is_none() {
         return Ok(Admission::Admitted(Caller::default()));
     }
-    match credentials.identify(node, false) {
+    match credentials.identify(member, false) {
         Ok(caller) if is_enabled => Ok(Admission::Admitted(caller)),
         Err(Unidentified::InvalidToken) => Ok(Admission::Admitted(Caller::invalid())),
         _ => {
-            let node = node.clone();
-            Ok(Admission::Pending(Box::pin(async move { identify(&node, credentials).await.map_err(status) })))
+            let member = member.clone();
+            Ok(Admission::Pending(Box::pin(async move { identify(&member, credentials).await.map_err(status) })))
         }
     }
 }
@@ -51,22 +51,22 @@ pub(super) fn admit(node: &Arc<Node>, path: &str, headers: &HeaderMap, certifica
 ///
 /// # Errors
 /// If this member cannot determine the caller.
-pub(super) async fn identify(node: &Arc<Node>, credentials: Credentials) -> Result<Caller> {
-    let identified = match credentials.unapplied_login(node) {
-        Some(index) if !node.machine.is_auth_enabled() => Err(Unidentified::NotApplied(index)),
-        _ => credentials.identify(node, false),
+pub(super) async fn identify(member: &Arc<Member>, credentials: Credentials) -> Result<Caller> {
+    let identified = match credentials.unapplied_login(member) {
+        Some(index) if !member.machine.is_auth_enabled() => Err(Unidentified::NotApplied(index)),
+        _ => credentials.identify(member, false),
     };
     match identified {
         Ok(caller) => Ok(caller),
         Err(Unidentified::InvalidToken) => Ok(Caller::invalid()),
         // Verify on a blocking thread: this one serves all clients, and a client that sends forged tokens could keep it busy.
         Err(Unidentified::NotVerified) => {
-            let verifying = node.clone();
-            Ok(node.blocking(move || credentials.identify(&verifying, true)).await?.unwrap_or_else(|_| Caller::invalid()))
+            let verifying = member.clone();
+            Ok(member.blocking(move || credentials.identify(&verifying, true)).await?.unwrap_or_else(|_| Caller::invalid()))
         }
         Err(Unidentified::NotApplied(index)) => {
             let token = credentials.token.as_ref().map(|token| token.as_bytes());
-            node.users.identify_later(token, credentials.certificate.as_deref(), index).await
+            member.users.identify_later(token, credentials.certificate.as_deref(), index).await
         }
     }
 }
@@ -74,31 +74,31 @@ pub(super) async fn identify(node: &Arc<Node>, credentials: Credentials) -> Resu
 impl Credentials {
     /// The log index of the token's login, if this member may still have to apply it. A lagging member may not know yet that authentication
     /// is enabled, either.
-    fn unapplied_login(&self, node: &Node) -> Option<u64> {
-        let is_up_to_date = node.leadership.is_sole_voter() || node.leadership.is_learner();
-        self.token.as_ref().filter(|_| !is_up_to_date).and_then(|token| node.users.unapplied_login(token.as_bytes()))
+    fn unapplied_login(&self, member: &Member) -> Option<u64> {
+        let is_up_to_date = member.leadership.is_sole_voter() || member.leadership.is_learner();
+        self.token.as_ref().filter(|_| !is_up_to_date).and_then(|token| member.users.unapplied_login(token.as_bytes()))
     }
 
-    fn identify(&self, node: &Node, can_wait: bool) -> Result<Caller, Unidentified> {
-        node.users.identify(self.token.as_ref().map(|token| token.as_bytes()), self.certificate.as_deref(), can_wait)
+    fn identify(&self, member: &Member, can_wait: bool) -> Result<Caller, Unidentified> {
+        member.users.identify(self.token.as_ref().map(|token| token.as_bytes()), self.certificate.as_deref(), can_wait)
     }
 
     /// The current caller, for a request on a stream. The token was verified when the stream opened, and the result is cached.
-    pub fn caller(&self, node: &Node) -> Result<Caller, ApplyError> {
-        if self.is_refused && node.machine.is_auth_enabled() {
+    pub fn caller(&self, member: &Member) -> Result<Caller, ApplyError> {
+        if self.is_refused && member.machine.is_auth_enabled() {
             return Err(ApplyError::InvalidAuthToken);
         }
-        self.identify(node, true).map_err(|_| ApplyError::InvalidAuthToken)
+        self.identify(member, true).map_err(|_| ApplyError::InvalidAuthToken)
     }
 }
 
 impl Api {
     pub fn check_admin(&self, caller: &Caller) -> Result<(), ApplyError> {
-        self.node.auth().check_admin(caller)
+        self.member.auth().check_admin(caller)
     }
 
     pub fn check_known(&self, caller: &Caller) -> Result<(), ApplyError> {
-        self.node.auth().check_known(caller)
+        self.member.auth().check_known(caller)
     }
 
     pub fn check_alarm(&self, caller: &Caller, request: &AlarmRequest) -> Result<(), ApplyError> {
@@ -106,29 +106,29 @@ impl Api {
     }
 
     pub(super) fn check_time_to_live(&self, caller: &Caller, request: &LeaseTimeToLiveRequest) -> Result<(), ApplyError> {
-        let auth = self.node.auth();
+        let auth = self.member.auth();
         auth.check_known(caller)?;
-        if request.keys { auth.check_lease_read(caller, request.id, &lock(&self.node.machine.lessor)) } else { Ok(()) }
+        if request.keys { auth.check_lease_read(caller, request.id, &lock(&self.member.machine.lessor)) } else { Ok(()) }
     }
 
     /// A caller that lists the leases must be permitted to read the keys of all of them.
     pub fn check_leases(&self, caller: &Caller, leases: &[i64]) -> Result<(), ApplyError> {
-        let auth = self.node.auth();
+        let auth = self.member.auth();
         auth.check_known(caller)?;
         if auth.check_admin(caller).is_ok() {
             return Ok(());
         }
-        let lessor = lock(&self.node.machine.lessor);
+        let lessor = lock(&self.member.machine.lessor);
         leases.iter().try_for_each(|lease| auth.check_lease_read(caller, *lease, &lessor))
     }
 
     pub(super) fn check_keep_alive(&self, credentials: &Credentials, request: &LeaseKeepAliveRequest) -> Result<(), ApplyError> {
-        if !self.node.machine.is_auth_enabled() {
+        if !self.member.machine.is_auth_enabled() {
             return Ok(());
         }
-        let caller = credentials.caller(&self.node)?;
-        let auth = self.node.auth();
+        let caller = credentials.caller(&self.member)?;
+        let auth = self.member.auth();
         auth.check_known(&caller)?;
-        auth.check_lease_write(&caller, request.id, &lock(&self.node.machine.lessor))
+        auth.check_lease_write(&caller, request.id, &lock(&self.member.machine.lessor))
     }
 }

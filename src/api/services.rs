@@ -9,7 +9,7 @@ use tonic::service::Routes;
 
 use crate::error::{ApplyError, Error, Result};
 use crate::metrics::Metrics;
-use crate::node::membership::checked_urls;
+use crate::member::membership::checked_urls;
 use crate::peer::unary::CLUSTER;
 use crate::proto::FILE_DESCRIPTOR_SET;
 use crate::proto::etcdserverpb::{
@@ -48,46 +48,46 @@ pub(crate) fn router(api: &Api, slow: Duration, metrics: &Arc<Metrics>) -> Resul
     const HEALTH: &str = "grpc.health.v1.Health";
     let ending = api.clone();
     let api = &Arc::new(api.clone());
-    let limit = api.node.options.max_request_bytes + MESSAGE_OVERHEAD;
+    let limit = api.member.options.max_request_bytes + MESSAGE_OVERHEAD;
     let reflection = || tonic_reflection::server::Builder::configure().register_encoded_file_descriptor_set(FILE_DESCRIPTOR_SET);
     let unusable = |err: tonic_reflection::server::Error| Error::Failed(format!("failed to build the reflection service: {err}"));
     let services = Routes::new(WatchService { api: api.clone(), max_request_bytes: limit })
         .add_service(reflection().build_v1().map_err(unusable)?)
         .add_service(reflection().build_v1alpha().map_err(unusable)?);
-    let node = api.node.clone();
+    let member = api.member.clone();
     let router = Router::new(limit, slow, metrics.clone())
         .guard(move |path, headers, certificate| {
-            check_cluster(node.identity.cluster_id, headers)?;
-            check_learner(node.leadership.is_learner(), path)?;
-            if requires_leader(headers) && !node.leadership.has_leader() {
+            check_cluster(member.identity.cluster_id, headers)?;
+            check_learner(member.leadership.is_learner(), path)?;
+            if requires_leader(headers) && !member.leadership.has_leader() {
                 return Err(status(ApplyError::NoLeader.into()));
             }
-            permissions::admit(&node, path, headers, certificate)
+            permissions::admit(&member, path, headers, certificate)
         })
         .stream_end(move |headers| ending.stream_end(headers))
-        .unary(KV, "Range", api, |api, call, request| kv::range(api.node.clone(), call, request))
-        .unary(KV, "Put", api, |api, call, request| async move { api.node.put(call.caller, request).await })
-        .unary(KV, "DeleteRange", api, |api, call, request| async move { api.node.delete_range(call.caller, request).await })
-        .unary(KV, "Txn", api, |api, call, request| kv::txn(api.node.clone(), call, request))
+        .unary(KV, "Range", api, |api, call, request| kv::range(api.member.clone(), call, request))
+        .unary(KV, "Put", api, |api, call, request| async move { api.member.put(call.caller, request).await })
+        .unary(KV, "DeleteRange", api, |api, call, request| async move { api.member.delete_range(call.caller, request).await })
+        .unary(KV, "Txn", api, |api, call, request| kv::txn(api.member.clone(), call, request))
         .unary(KV, "Compact", api, |api, call, request| async move {
             api.check_admin(&call.caller)?;
-            api.node.compact(request).await
+            api.member.compact(request).await
         })
-        .server_stream(KV, "RangeStream", Some(STREAM_STALL), api, |api, call, request| kv::range_stream(api.node.clone(), call, request))
+        .server_stream(KV, "RangeStream", Some(STREAM_STALL), api, |api, call, request| kv::range_stream(api.member.clone(), call, request))
         .service_stream("etcdserverpb.Watch", "Watch")
         .unary(LEASE, "LeaseGrant", api, |api, call, request| async move {
             api.check_known(&call.caller)?;
-            api.node.lease_grant(request).await
+            api.member.lease_grant(request).await
         })
         .unary(LEASE, "LeaseRevoke", api, |api, call, request| async move {
             api.check_known(&call.caller)?;
-            api.node.lease_revoke(call.caller, request).await
+            api.member.lease_revoke(call.caller, request).await
         })
         .unary(LEASE, "LeaseTimeToLive", api, |api, call, request| async move {
             api.check_time_to_live(&call.caller, &request)?;
             let response = api.time_to_live(request).await?;
             // Also check the returned keys: this member may have been lagging, or keys may have been attached to the lease in the meantime.
-            let auth = api.node.auth();
+            let auth = api.member.auth();
             if auth.check_admin(&call.caller).is_err() {
                 response.keys.iter().try_for_each(|key| auth.check_range(&call.caller, key, &[]))?;
             }
@@ -126,7 +126,7 @@ pub(crate) fn router(api: &Api, slow: Duration, metrics: &Arc<Metrics>) -> Resul
         })
         .unary(MAINTENANCE, "Alarm", api, |api, call, request| async move {
             api.check_alarm(&call.caller, &request)?;
-            api.node.alarm(request).await
+            api.member.alarm(request).await
         })
         .unary(MAINTENANCE, "Status", api, |api, call, _: StatusRequest| async move {
             api.check_known(&call.caller)?;
@@ -135,7 +135,7 @@ pub(crate) fn router(api: &Api, slow: Duration, metrics: &Arc<Metrics>) -> Resul
         // As in etcd, the responses of Defragment and MoveLeader have no header.
         .unary(MAINTENANCE, "Defragment", api, |api, call, _: DefragmentRequest| async move {
             api.check_admin(&call.caller)?;
-            api.node.background().defragment().await.map(|()| DefragmentResponse::default())
+            api.member.background().defragment().await.map(|()| DefragmentResponse::default())
         })
         .unary(MAINTENANCE, "Hash", api, |api, call, _: HashRequest| async move {
             api.check_admin(&call.caller)?;
@@ -147,7 +147,7 @@ pub(crate) fn router(api: &Api, slow: Duration, metrics: &Arc<Metrics>) -> Resul
         })
         .unary(MAINTENANCE, "MoveLeader", api, |api, call, request: MoveLeaderRequest| async move {
             api.check_admin(&call.caller)?;
-            api.node.transfer.move_leader(request.target_id).await.map(|()| MoveLeaderResponse::default())
+            api.member.transfer.move_leader(request.target_id).await.map(|()| MoveLeaderResponse::default())
         })
         .unary(MAINTENANCE, "Downgrade", api, |api, call, request| async move {
             api.check_admin(&call.caller)?;

@@ -24,7 +24,7 @@ use tonic_prost::{ProstCodec, ProstDecoder};
 
 use crate::error::{ApplyError, Error};
 use crate::mvcc::watch::{Session, WatchAnswer, encode_answer};
-use crate::node::Node;
+use crate::member::Member;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::{WatchRequest, WatchResponse};
 
@@ -54,15 +54,15 @@ impl Api {
     /// Resolves to an error when a long-lived stream must be closed: the server is stopping, or the client requires a leader and there has
     /// been none for [`LEADERLESS_CHECKS`] election timeouts.
     pub(super) fn stream_end(&self, headers: &HeaderMap) -> SendFuture<'static, Error> {
-        let (node, stop, requires_leader) = (self.node.clone(), self.stop.clone(), requires_leader(headers));
+        let (member, stop, requires_leader) = (self.member.clone(), self.stop.clone(), requires_leader(headers));
         let leaderless = async move {
             if !requires_leader {
                 return std::future::pending().await;
             }
-            let (mut checks, mut without) = (ticks(node.options.election_timeout), 0);
+            let (mut checks, mut without) = (ticks(member.options.election_timeout), 0);
             while without < LEADERLESS_CHECKS {
                 checks.tick().await;
-                without = if node.leadership.has_leader() { 0 } else { without + 1 };
+                without = if member.leadership.has_leader() { 0 } else { without + 1 };
             }
         };
         Box::pin(async move {
@@ -164,8 +164,8 @@ impl StreamingService<WatchRequest> for Open {
         let credentials = request.extensions().get::<Credentials>().cloned().unwrap_or_default();
         let stream = WatchStream {
             end: api.stream_end(request.metadata().as_ref()).fuse(),
-            session: api.node.watch(),
-            node: api.node.clone(),
+            session: api.member.watch(),
+            member: api.member.clone(),
             credentials,
             requests: Some(request.into_inner()),
             every: api.info.watch_progress_interval,
@@ -186,7 +186,7 @@ fn ticks(period: Duration) -> Interval {
 /// The watches of one stream.
 pub(crate) struct WatchStream {
     session: Session,
-    node: Arc<Node>,
+    member: Arc<Member>,
     /// Checked with each watch that is created.
     credentials: Credentials,
     /// None once the client has closed its side.
@@ -203,7 +203,7 @@ impl WatchStream {
     fn take(&mut self, request: WatchRequest) {
         match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => {
-                self.node.create_watch(&mut self.session, self.credentials.caller(&self.node), &create);
+                self.member.create_watch(&mut self.session, self.credentials.caller(&self.member), &create);
                 if self.progress.is_none() && create.progress_notify {
                     let jitter = self.every * rand::random_range(0..=PROGRESS_JITTER_PERCENT) / 100;
                     self.progress = Some(ticks(self.every + jitter));
@@ -220,21 +220,21 @@ impl WatchStream {
     fn encode(&mut self, answer: WatchAnswer) -> Result<Option<Frame>, Status> {
         if !answer.is_long() {
             let bodies = answer.bodies(self.session.store()).map_err(status)?;
-            return Ok(Some(Frame::new(&self.node, answer, bodies)));
+            return Ok(Some(Frame::new(&self.member, answer, bodies)));
         }
-        let (node, store) = (self.node.clone(), self.session.store().clone());
+        let (member, store) = (self.member.clone(), self.session.store().clone());
         self.encoding = Some(Box::pin(async move {
-            let (bodies, answer) = node.blocking(move || (answer.bodies(&store), answer)).await?;
-            Ok(Frame::new(&node, answer, bodies?))
+            let (bodies, answer) = member.blocking(move || (answer.bodies(&store), answer)).await?;
+            Ok(Frame::new(&member, answer, bodies?))
         }));
         Ok(None)
     }
 }
 
 impl Frame {
-    fn new(node: &Node, answer: WatchAnswer, bodies: Vec<Bytes>) -> Frame {
+    fn new(member: &Member, answer: WatchAnswer, bodies: Vec<Bytes>) -> Frame {
         let head = WatchResponse {
-            header: Some(node.header(answer.revision)),
+            header: Some(member.header(answer.revision)),
             watch_id: answer.watch_id,
             created: answer.created,
             canceled: answer.canceled,
@@ -252,7 +252,7 @@ impl Stream for WatchStream {
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = &mut *self;
-        if this.node.is_quarantined() {
+        if this.member.is_quarantined() {
             return Poll::Ready(Some(Err(status(ApplyError::Corrupt.into()))));
         }
         while this.session.backlog() < BACKLOG_MAX {
@@ -284,7 +284,7 @@ impl Stream for WatchStream {
             }
         }
         // Check again, now that the waker is registered.
-        if this.node.is_quarantined() {
+        if this.member.is_quarantined() {
             return Poll::Ready(Some(Err(status(ApplyError::Corrupt.into()))));
         }
         this.end.poll_unpin(cx).map(|err| Some(Err(status(err))))

@@ -13,7 +13,7 @@
 //! | [`tokens`], [`jwt`] | the tokens that identify a user after login |
 //! | [`password`] | hashing, off the threads that serve requests |
 //!
-//! Logins, auth changes and token lookups that have to wait are handled in `node::users`.
+//! Logins, auth changes and token lookups that have to wait are handled in `member::users`.
 //!
 //! # Invariants
 //! - A write is checked when it is applied, against the users and roles at that log position. A permission change therefore cannot race

@@ -63,7 +63,7 @@ impl ClientBackend {
     /// `Stopped` if the in-process member, or the node that owns the client, stops.
     pub async fn sleep(&self, duration: Duration) -> Result<()> {
         match self {
-            ClientBackend::InProcess(member) => member.node.pause(duration).await,
+            ClientBackend::InProcess(local) => local.member.pause(duration).await,
             ClientBackend::Remote(remote) => remote.timers.sleep(duration).await,
         }
     }
@@ -71,7 +71,7 @@ impl ClientBackend {
     /// Spawns a task on a runtime with timers: the server's, or the one that the client was created on.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> Task {
         let runtime = match self {
-            ClientBackend::InProcess(member) => member.node.runtime(),
+            ClientBackend::InProcess(local) => local.member.runtime(),
             ClientBackend::Remote(remote) => remote.timers.runtime(),
         };
         Task::spawn(runtime, task)

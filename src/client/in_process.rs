@@ -1,4 +1,4 @@
-//! The in-process backend: calls go directly to the member's node.
+//! The in-process backend: calls go directly to the member.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::auth::Caller;
 use crate::error::{ApplyError, Error};
 use crate::lock::lock;
 use crate::mvcc::watch::{Batch, Session, WatchAnswer};
-use crate::node::{Health, Node};
+use crate::member::{Health, Member};
 use crate::proto::etcdserverpb::{
     AlarmRequest, AlarmResponse, CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, HashKvRequest,
     HashKvResponse, LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest, LeaseRevokeResponse, Member, PutRequest, PutResponse,
@@ -25,7 +25,7 @@ use crate::proto::etcdserverpb::{
 
 #[derive(Clone)]
 pub(super) struct InProcess {
-    pub node: Arc<Node>,
+    pub member: Arc<Member>,
     pub api: Api,
     pub identity: Identity,
 }
@@ -45,8 +45,8 @@ impl InProcess {
     fn caller(&self) -> Caller {
         match &self.identity {
             Identity::Host => Caller::host(),
-            Identity::User(name) => Caller::user(name, self.node.auth().revision()),
-            Identity::Client(credentials) => credentials.caller(&self.node).unwrap_or_else(|_| Caller::invalid()),
+            Identity::User(name) => Caller::user(name, self.member.auth().revision()),
+            Identity::Client(credentials) => credentials.caller(&self.member).unwrap_or_else(|_| Caller::invalid()),
         }
     }
 
@@ -54,7 +54,7 @@ impl InProcess {
     fn check_admin(&self) -> Result<()> {
         // Get the caller first, here and below: locking the users again while holding `auth()` deadlocks if a writer is waiting.
         let caller = self.caller();
-        Ok(self.node.auth().check_admin(&caller)?)
+        Ok(self.member.auth().check_admin(&caller)?)
     }
 
     /// Makes a request on behalf of the caller. Retries if the users changed while it was queued, in which case it was not executed.
@@ -77,41 +77,41 @@ impl InProcess {
 
     pub async fn range(&self, request: RangeRequest) -> Result<RangeResponse> {
         let read =
-            |caller: Caller, request: RangeRequest| async move { collect(&self.node, self.node.range(&caller, &request).await?).await };
+            |caller: Caller, request: RangeRequest| async move { collect(&self.member, self.member.range(&caller, &request).await?).await };
         self.as_caller(request, read).await
     }
 
     pub async fn put(&self, request: PutRequest) -> Result<PutResponse> {
-        self.written(self.as_caller(request, |caller, request| self.node.put(caller, request))).await
+        self.written(self.as_caller(request, |caller, request| self.member.put(caller, request))).await
     }
 
     pub async fn delete_range(&self, request: DeleteRangeRequest) -> Result<DeleteRangeResponse> {
-        self.written(self.as_caller(request, |caller, request| self.node.delete_range(caller, request))).await
+        self.written(self.as_caller(request, |caller, request| self.member.delete_range(caller, request))).await
     }
 
     pub async fn txn(&self, request: TxnRequest) -> Result<TxnResponse> {
-        self.written(self.as_caller(request, |caller, request| self.node.txn(caller, request))).await
+        self.written(self.as_caller(request, |caller, request| self.member.txn(caller, request))).await
     }
 
     pub async fn compact(&self, request: CompactionRequest) -> Result<CompactionResponse> {
         self.check_admin()?;
-        self.written(self.node.compact(request)).await
+        self.written(self.member.compact(request)).await
     }
 
     pub async fn lease_grant(&self, request: LeaseGrantRequest) -> Result<LeaseGrantResponse> {
         let caller = self.caller();
-        self.node.auth().check_known(&caller)?;
-        self.written(self.node.lease_grant(request)).await
+        self.member.auth().check_known(&caller)?;
+        self.written(self.member.lease_grant(request)).await
     }
 
     pub async fn lease_revoke(&self, request: LeaseRevokeRequest) -> Result<LeaseRevokeResponse> {
-        self.written(self.as_caller(request, |caller, request| self.node.lease_revoke(caller, request))).await
+        self.written(self.as_caller(request, |caller, request| self.member.lease_revoke(caller, request))).await
     }
 
     pub async fn lease_renew(&self, id: i64) -> Result<i64> {
         let caller = self.caller();
-        self.node.auth().check_lease_write(&caller, id, &lock(&self.node.machine.lessor))?;
-        self.node.leases.renew(id).await
+        self.member.auth().check_lease_write(&caller, id, &lock(&self.member.machine.lessor))?;
+        self.member.leases.renew(id).await
     }
 
     /// The member forwards the renewal to the leader, and retries every few milliseconds while there is none.
@@ -120,29 +120,29 @@ impl InProcess {
     }
 
     pub async fn lease_time_to_live(&self, id: i64) -> Result<Option<LeaseTime>> {
-        self.node.reads.barrier().await?;
-        let remaining = self.node.leases.remaining(id).await?;
+        self.member.reads.barrier().await?;
+        let remaining = self.member.leases.remaining(id).await?;
         // Checked this late because keys may have been attached to the lease in the meantime.
         let caller = self.caller();
-        self.node.auth().check_lease_read(&caller, id, &lock(&self.node.machine.lessor))?;
-        let found = lock(&self.node.machine.lessor).time_to_live(id, self.node.machine.now(), true);
+        self.member.auth().check_lease_read(&caller, id, &lock(&self.member.machine.lessor))?;
+        let found = lock(&self.member.machine.lessor).time_to_live(id, self.member.machine.now(), true);
         Ok(found.filter(|_| remaining >= 0).map(|found| LeaseTime { granted: found.granted, remaining, keys: found.keys }))
     }
 
     pub async fn leases(&self) -> Result<Vec<i64>> {
-        self.node.reads.barrier().await?;
-        let leases = lock(&self.node.machine.lessor).leases();
+        self.member.reads.barrier().await?;
+        let leases = lock(&self.member.machine.lessor).leases();
         self.api.check_leases(&self.caller(), &leases)?;
         Ok(leases)
     }
 
     pub async fn alarm(&self, request: AlarmRequest) -> Result<AlarmResponse> {
         self.api.check_alarm(&self.caller(), &request)?;
-        self.written(self.node.alarm(request)).await
+        self.written(self.member.alarm(request)).await
     }
 
     pub async fn member_list(&self) -> Result<Vec<Member>> {
-        self.node.reads.barrier().await?;
+        self.member.reads.barrier().await?;
         Ok(self.api.members())
     }
 
@@ -158,16 +158,16 @@ impl InProcess {
 
     pub async fn defragment(&self) -> Result<()> {
         self.check_admin()?;
-        self.node.background().defragment().await
+        self.member.background().defragment().await
     }
 
     pub async fn backup(&self) -> Result<Backup> {
         self.check_admin()?;
-        Backup::start(self.node.clone(), true).await
+        Backup::start(self.member.clone(), true).await
     }
 
     fn is_running(&self) -> bool {
-        matches!(*self.node.health().borrow(), Health::Running)
+        matches!(*self.member.health().borrow(), Health::Running)
     }
 
     fn check_running(&self) -> Result<()> {
@@ -187,7 +187,7 @@ impl InProcess {
 /// A watch on the member in this process.
 pub(super) struct InProcessWatch {
     session: Session,
-    node: Arc<Node>,
+    member: Arc<Member>,
     /// Ticks when a progress notification is due, if they were requested.
     progress_ticks: Option<Interval>,
     /// The first revision, once the watch is created.
@@ -197,19 +197,19 @@ pub(super) struct InProcessWatch {
 }
 
 impl InProcessWatch {
-    pub fn new(member: &InProcess, request: WatchCreateRequest) -> Self {
-        let node = member.node.clone();
-        let mut session = node.watch();
+    pub fn new(local: &InProcess, request: WatchCreateRequest) -> Self {
+        let member = local.member.clone();
+        let mut session = member.watch();
         let progress_ticks = request.progress_notify.then(|| {
-            let _entered = node.runtime().enter();
-            let every = member.api.info.watch_progress_interval;
+            let _entered = member.runtime().enter();
+            let every = local.api.info.watch_progress_interval;
             let mut ticks = interval_at(tokio::time::Instant::now() + every, every);
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
             ticks
         });
         let requested_start = request.start_revision;
-        node.create_watch(&mut session, Ok(member.caller()), &WatchCreateRequest { watch_id: 0, fragment: false, ..request });
-        InProcessWatch { session, node, progress_ticks, start: None, requested_start, has_ended: false }
+        member.create_watch(&mut session, Ok(local.caller()), &WatchCreateRequest { watch_id: 0, fragment: false, ..request });
+        InProcessWatch { session, member, progress_ticks, start: None, requested_start, has_ended: false }
     }
 
     /// As [`Watcher::started`](super::Watcher::started).
@@ -239,9 +239,9 @@ impl InProcessWatch {
     }
 
     async fn answer(&mut self) -> Result<WatchAnswer> {
-        let mut health = self.node.health();
+        let mut health = self.member.health();
         loop {
-            let (session, progress_ticks, node) = (&mut self.session, &mut self.progress_ticks, &self.node);
+            let (session, progress_ticks, member) = (&mut self.session, &mut self.progress_ticks, &self.member);
             let tick = async {
                 match progress_ticks {
                     Some(ticks) => drop(ticks.tick().await),
@@ -253,7 +253,7 @@ impl InProcessWatch {
                 _ = health.wait_for(|health| !matches!(health, Health::Running)) => return Err(Error::Stopped),
                 answer = poll_fn(|cx| match session.poll_next(cx) {
                     // Checked only after polling, which registers the waker that is woken when this changes.
-                    Poll::Pending if node.is_quarantined() => Poll::Ready(Err(ApplyError::Corrupt.into())),
+                    Poll::Pending if member.is_quarantined() => Poll::Ready(Err(ApplyError::Corrupt.into())),
                     polled => polled,
                 }) => return answer,
                 () = tick => {}
@@ -263,7 +263,7 @@ impl InProcessWatch {
     }
 
     fn take(&mut self, answer: WatchAnswer) -> Result<Option<WatchMessage>> {
-        if self.node.is_quarantined() {
+        if self.member.is_quarantined() {
             return Err(ApplyError::Corrupt.into());
         }
         if answer.canceled {

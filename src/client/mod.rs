@@ -53,7 +53,7 @@ use bytes::{Bytes, BytesMut};
 use crate::api::{Api, Credentials};
 use crate::config::Url;
 use crate::error::{ApplyError, Error, Result};
-use crate::node::Node;
+use crate::member;
 use crate::proto::KeyValue;
 use crate::proto::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmResponse, CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse,
@@ -133,7 +133,7 @@ impl std::fmt::Debug for Client {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let mut f = f.debug_struct("Client");
         match &self.backend {
-            ClientBackend::InProcess(member) => f.field("member", &member.node.identity),
+            ClientBackend::InProcess(local) => f.field("member", &local.member.identity),
             ClientBackend::Remote(remote) => f.field("endpoint", &remote.endpoint()),
         };
         f.finish_non_exhaustive()
@@ -173,17 +173,17 @@ fn prefix_range(prefix: Bytes) -> (Bytes, Bytes) {
 
 impl Client {
     /// The client of the program that runs a member.
-    pub(crate) fn local(node: Arc<Node>, api: Api) -> Self {
-        Self::local_as(Identity::Host, node, api)
+    pub(crate) fn local(member: Arc<member::Member>, api: Api) -> Self {
+        Self::local_as(Identity::Host, member, api)
     }
 
     /// An in-process client with the permissions that the member grants to these credentials.
-    pub(crate) fn local_for(credentials: Credentials, node: Arc<Node>, api: Api) -> Self {
-        Self::local_as(Identity::Client(Arc::new(credentials)), node, api)
+    pub(crate) fn local_for(credentials: Credentials, member: Arc<member::Member>, api: Api) -> Self {
+        Self::local_as(Identity::Client(Arc::new(credentials)), member, api)
     }
 
-    fn local_as(identity: Identity, node: Arc<Node>, api: Api) -> Self {
-        Client { backend: ClientBackend::InProcess(InProcess { node, api, identity }), namespace: None, write_gate: None }
+    fn local_as(identity: Identity, member: Arc<member::Member>, api: Api) -> Self {
+        Client { backend: ClientBackend::InProcess(InProcess { member, api, identity }), namespace: None, write_gate: None }
     }
 
     /// This client with the host's permissions, if it is in process. Used to clean up after a caller whose credentials have since expired.
@@ -499,7 +499,7 @@ impl Client {
     /// [`alarm_list`](Self::alarm_list), and none before the first.
     pub fn last_alarms(&self) -> Vec<AlarmMember> {
         match &self.backend {
-            ClientBackend::InProcess(member) => member.node.machine.alarms(),
+            ClientBackend::InProcess(local) => local.member.machine.alarms(),
             ClientBackend::Remote(remote) => remote.last_known().alarms,
         }
     }
@@ -526,7 +526,7 @@ impl Client {
     /// newest in a response, and 0 before the first.
     pub fn revision(&self) -> i64 {
         match &self.backend {
-            ClientBackend::InProcess(member) => member.node.store().revision(),
+            ClientBackend::InProcess(local) => local.member.store().revision(),
             ClientBackend::Remote(remote) => remote.revision(),
         }
     }

@@ -350,7 +350,7 @@ impl Client {
     /// The header of a response of the member in this process, with a revision; `None` for a remote client.
     pub(crate) fn header(&self, revision: i64) -> Option<ResponseHeader> {
         match &self.backend {
-            ClientBackend::InProcess(member) => Some(member.node.header(revision)),
+            ClientBackend::InProcess(local) => Some(local.member.header(revision)),
             ClientBackend::Remote(_) => None,
         }
     }

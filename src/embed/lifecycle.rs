@@ -128,7 +128,7 @@ pub(super) async fn run(
         failed,
         promoted: parts.driver.as_ref().map_or_else(|| watch::channel(false).1, Driver::promoted),
         requests,
-        runtimes: parts.server.iter().map(|server| server.node().runtime().clone()).chain([Handle::current()]).collect(),
+        runtimes: parts.server.iter().map(|server| server.member().runtime().clone()).chain([Handle::current()]).collect(),
     };
     if started.take().is_none_or(|started| started.send(Ok(running)).is_err()) {
         stop.cancel();
@@ -310,7 +310,7 @@ impl NodeParts {
             };
             match started {
                 Ok(server) => {
-                    server.node().membership.set_promotion_timeout(config.promotion_limit());
+                    server.member().membership.set_promotion_timeout(config.promotion_limit());
                     self.server = Some(server);
                 }
                 Err(Error::Removed) if driver.promotion.is_some() => {
@@ -341,7 +341,7 @@ impl NodeParts {
             facts.cluster = self.known.as_ref().map(|known| known.decision.cluster);
             facts.promoted = self.driver.as_ref().map(Driver::promoted);
             if let Some(server) = &self.server {
-                facts.checks = Some(server.node().clone());
+                facts.checks = Some(server.member().clone());
                 facts.metrics = server.metrics().clone();
                 facts.status = Some(server.status());
             }
@@ -353,8 +353,8 @@ impl NodeParts {
     fn start_backups(&mut self, config: &EmbedConfig, client: Client, report: &Report) -> Result<()> {
         let Some(wanted) = &config.backup else { return Ok(()) };
         let is_leader = self.server.as_ref().map(|server| {
-            let node = server.node().clone();
-            Arc::new(move || node.leadership.is_leader()) as backup::RunsSchedule
+            let member = server.member().clone();
+            Arc::new(move || member.leadership.is_leader()) as backup::RunsSchedule
         });
         let cluster = self.known.as_ref().and_then(|known| raft_cluster_id(&known.decision));
         let backups = Arc::new(NodeBackups::start(client, wanted, report.facts().metrics.counters.clone(), cluster, is_leader)?);
@@ -459,8 +459,8 @@ impl NodeParts {
 
 /// Transfers the leadership to another voter, if this server has it, so that the others need no election.
 async fn transfer_leadership(server: &Server, limit: &mut ShutdownLimit) {
-    let node = server.node();
-    if !node.leadership.is_leader() {
+    let local = server.member();
+    if !local.leadership.is_leader() {
         return;
     }
     let others = server.client().last_members().into_iter().filter(|member| !member.is_learner && member.id != server.member_id());
@@ -468,7 +468,7 @@ async fn transfer_leadership(server: &Server, limit: &mut ShutdownLimit) {
         if limit.left(TRANSFER_TIMEOUT).is_zero() {
             return limit.cut("the transfer of leadership");
         }
-        match tokio::time::timeout(limit.left(TRANSFER_TIMEOUT), node.transfer.move_leader(member.id)).await {
+        match tokio::time::timeout(limit.left(TRANSFER_TIMEOUT), local.transfer.move_leader(member.id)).await {
             Ok(Ok(())) => return,
             Ok(Err(err)) => tracing::debug!(to = %member.name, error = %err, "failed to transfer leadership"),
             Err(_) if limit.left(TRANSFER_TIMEOUT).is_zero() => return limit.cut("the transfer of leadership"),

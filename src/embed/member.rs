@@ -12,7 +12,7 @@ use super::bootstrap::paxos::{ClusterView, Decision, NodeId, NodeInfo, Promotion
 use super::config::EmbedConfig;
 use crate::config::{ClusterState, Config, Url};
 use crate::error::{Error, Result};
-use crate::node::MemberInfo;
+use crate::member::MemberInfo;
 use crate::server::{IdScheme, Promotion};
 use crate::storage::dir::identity_in;
 

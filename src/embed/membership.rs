@@ -76,7 +76,7 @@ use super::config::{Backend, EmbedConfig};
 use super::probe::nodes::ADDRESSES_MAX;
 use super::security::Security;
 use crate::error::{Error, Result};
-use crate::node::membership::promotion::{ineligible, reason};
+use crate::member::membership::promotion::{ineligible, reason};
 
 pub(super) mod promote;
 pub(super) mod requests;

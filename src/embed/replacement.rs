@@ -47,8 +47,8 @@ use super::probe::nodes::NodeProber;
 use crate::error::{Error, Result};
 use crate::lock::lock;
 use crate::metrics::node::ReplacementFigures;
-use crate::node::MemberInfo;
-use crate::node::membership::promotion::reason;
+use crate::member::MemberInfo;
+use crate::member::membership::promotion::reason;
 use crate::server::Server;
 
 use self::decide::{
@@ -121,7 +121,7 @@ pub(super) async fn run(server: &Server, driver: &Driver, config: &EmbedConfig, 
             done = &mut promoting => Some(done),
         };
         let now = Instant::now();
-        let listed = server.node().membership.members().1;
+        let listed = server.member().membership.members().1;
         let promoted: BTreeMap<NodeId, bool> = listed.values().filter_map(|listed| Some((promoted_node(listed)?, listed.votes))).collect();
         failures.update(now, after, &promoted);
         match attempt.update(&promoted) {
@@ -159,7 +159,7 @@ pub(super) async fn run(server: &Server, driver: &Driver, config: &EmbedConfig, 
             }
             continue;
         }
-        let contact = server.node().membership.voter_contact();
+        let contact = server.member().membership.voter_contact();
         let counted = timer.check(now, contact.as_ref());
         let (term, is_changing, voters) = contact.map_or_else(Default::default, |now| (now.term, now.is_changing, now.voters));
         let ago = |at: Option<Instant>| at.map(|at| now.duration_since(at));
@@ -236,6 +236,6 @@ fn ask_clients(driver: &Driver, prober: &NodeProber, addresses: Vec<String>) -> 
 }
 
 async fn promote(server: &Server, who: NodeInfo, replaced: u64, term: u64) -> (NodeInfo, u64, Result<bool>) {
-    let done = server.node().membership.add_servers_in_term(promotion(vec![who.clone()], vec![replaced], false), term).await;
+    let done = server.member().membership.add_servers_in_term(promotion(vec![who.clone()], vec![replaced], false), term).await;
     (who, replaced, done)
 }

@@ -35,7 +35,7 @@
 //! KiB, which takes 1 to 2 ms when everything comes from disk. Only indivisible work takes longer: one large value (5 ms per MiB), one
 //! revision with many records, and one extra read for each requested previous pair. A member's sessions run their steps on threads that may
 //! block ([`Session::reading_elsewhere`]); the runtime only delivers the results. Sessions take turns, so that requests are served in
-//! between: see `node/catch_up_queue.rs`.
+//! between: see `member/catch_up_queue.rs`.
 //!
 //! While a step is in flight, its watches stay behind and only its result advances them; the next step reads the events published in the
 //! meantime. A watch that was canceled in the meantime, recognised by its serial number, receives nothing.

@@ -2,7 +2,7 @@
 //!
 //! openraft derives its RPC deadlines and its leader lease from its heartbeat and election timers, and discards replies that miss them. Its
 //! timers are therefore disabled and set too long to matter. The member uses its own timers to send heartbeats, stand for election, support
-//! a live leader and step down (`node::heartbeat`, `node::election`, `node::transfer`), and the transport fails calls that make no
+//! a live leader and step down (`member::heartbeat`, `member::election`, `member::transfer`), and the transport fails calls that make no
 //! progress.
 
 use openraft::StepDownPolicy;
@@ -23,11 +23,11 @@ pub(crate) fn config(cluster_id: u64) -> Result<openraft::Config> {
         removed_leader_step_down: StepDownPolicy::Never,
         // The delays after a member has rejected an append.
         backoff: "20ms 40ms ...500ms".into(),
-        // A member that has lost entries is sent them again, and does not vote meanwhile: see `node::lost_entries`.
+        // A member that has lost entries is sent them again, and does not vote meanwhile: see `member::lost_entries`.
         allow_log_reversion: Some(true),
         // Snapshots follow the background writer's syncs, not the number of entries.
         snapshot_policy: openraft::SnapshotPolicy::Never,
-        // `node::maintenance` decides how much of the log is purged.
+        // `member::maintenance` decides how much of the log is purged.
         max_in_snapshot_log_to_keep: u64::MAX,
         purge_batch_size: 1,
         // A leader restarted in its own term would confirm reads by that term's first entry, without knowing what was committed since. It

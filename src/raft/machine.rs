@@ -42,7 +42,7 @@ pub(super) const META_VERSION: &[u8] = b"cluster/version";
 /// The last entry of the installed snapshot. Local to this member, and never part of a snapshot.
 pub(super) const META_INSTALLED: &[u8] = b"raft/installed";
 
-/// Monotonic time since the server started. Injected, so that no layer below `node` reads a clock.
+/// Monotonic time since the server started. Injected, so that no layer below `member` reads a clock.
 pub(crate) type Clock = Arc<dyn Fn() -> Duration + Send + Sync>;
 
 /// A member's applied state: store, leases, users, alarms and membership.

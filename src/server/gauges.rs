@@ -6,31 +6,31 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use crate::api::Limits;
 use crate::lock::lock;
 use crate::metrics::{AlarmGauges, Gauges, Histogram, SYNC_BUCKETS};
-use crate::node::Node;
+use crate::member::Member;
 use crate::proto::etcdserverpb::AlarmType;
 
 /// Returns the function that reads a member's gauges. `limits` are those of all listeners.
-pub(super) fn gauges(node: Arc<Node>, limits: [Arc<Limits>; 3], compacted_at: Arc<AtomicU64>) -> Arc<dyn Fn() -> Gauges + Send + Sync> {
+pub(super) fn gauges(member: Arc<Member>, limits: [Arc<Limits>; 3], compacted_at: Arc<AtomicU64>) -> Arc<dyn Fn() -> Gauges + Send + Sync> {
     Arc::new(move || {
-        let store = node.store();
+        let store = member.store();
         let history = store.history().stats();
-        let wal = node.wal().metrics();
+        let wal = member.wal().metrics();
         let (revision, compact_revision) = store.revisions();
-        let applied = node.machine.applied_log_id().map_or(0, |id| id.index);
-        let watches = node.machine.hub.figures();
+        let applied = member.machine.applied_log_id().map_or(0, |id| id.index);
+        let watches = member.machine.hub.figures();
         Gauges {
-            member_id: node.identity.member_id,
-            has_leader: node.leadership.has_leader(),
-            is_leader: node.leadership.is_leader() && node.leadership.has_leader(),
-            snapshot_apply_in_progress: node.snapshot_receiver.is_installing(),
-            is_learner: node.leadership.is_learner(),
-            proposals_committed: node.committed().max(applied),
+            member_id: member.identity.member_id,
+            has_leader: member.leadership.has_leader(),
+            is_leader: member.leadership.is_leader() && member.leadership.has_leader(),
+            snapshot_apply_in_progress: member.snapshot_receiver.is_installing(),
+            is_learner: member.leadership.is_learner(),
+            proposals_committed: member.committed().max(applied),
             proposals_applied: applied,
-            proposals_pending: node.waiting() as u64,
-            quota_bytes: node.options.quota_bytes.unwrap_or(0),
+            proposals_pending: member.waiting() as u64,
+            quota_bytes: member.options.quota_bytes.unwrap_or(0),
             db_total_bytes: history.disk_bytes,
             db_in_use_bytes: history.in_use_bytes(),
-            defrag_inflight: node.background().is_rewriting(),
+            defrag_inflight: member.background().is_rewriting(),
             open_reads: store.open_reads() as u64,
             revision,
             compact_revision,
@@ -40,7 +40,7 @@ pub(super) fn gauges(node: Arc<Node>, limits: [Arc<Limits>; 3], compacted_at: Ar
             watchers: watches.watches as u64,
             slow_watchers: watches.slow as u64,
             pending_events: watches.pending as u64,
-            leases: lock(&node.machine.lessor).len() as u64,
+            leases: lock(&member.machine.lessor).len() as u64,
             wal_fsync: Histogram { bounds: &SYNC_BUCKETS, counts: wal.fsync_buckets.to_vec(), sum: wal.fsync_seconds },
             wal_written_bytes: wal.written_bytes,
             wal_segments: wal.segments,
@@ -57,12 +57,12 @@ pub(super) fn gauges(node: Arc<Node>, limits: [Arc<Limits>; 3], compacted_at: Ar
     })
 }
 
-/// Returns the function that reads the alarm gauges. It does not keep the [`Node`] alive.
-pub(super) fn alarms(node: &Arc<Node>) -> Arc<dyn Fn() -> AlarmGauges + Send + Sync> {
-    let node = Arc::downgrade(node);
+/// Returns the function that reads the alarm gauges. It does not keep the [`Member`] alive.
+pub(super) fn alarms(member: &Arc<Member>) -> Arc<dyn Fn() -> AlarmGauges + Send + Sync> {
+    let member = Arc::downgrade(member);
     Arc::new(move || {
-        let Some(node) = node.upgrade() else { return AlarmGauges::default() };
-        let [nospace, corrupt] = [AlarmType::Nospace, AlarmType::Corrupt].map(|alarm| node.machine.has_alarm(alarm));
-        AlarmGauges { nospace, corrupt, disk_full: node.is_disk_full() }
+        let Some(member) = member.upgrade() else { return AlarmGauges::default() };
+        let [nospace, corrupt] = [AlarmType::Nospace, AlarmType::Corrupt].map(|alarm| member.machine.has_alarm(alarm));
+        AlarmGauges { nospace, corrupt, disk_full: member.is_disk_full() }
     })
 }

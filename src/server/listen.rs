@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::gauges::{alarms, gauges};
 use super::status::MemberStatus;
-use super::{DRAIN, Member, lock};
+use super::{DRAIN, OpenMember, lock};
 use crate::api::http::{Access, Checks, Http, StatusPage, Versions};
 use crate::api::maintenance::SNAPSHOTS_MAX;
 use crate::api::peer::BootstrapHandler;
@@ -20,7 +20,7 @@ use crate::api::{self, Api, App, ConnectionThreads, Limits, Listener, ServeOptio
 use crate::config::{Config, ETCD_VERSION, STORAGE_VERSION, Url};
 use crate::error::{Error, Result};
 use crate::metrics::Metrics;
-use crate::node::Node;
+use crate::member::Member;
 use crate::proto::stream::Problem;
 use crate::status::NodeRole;
 use crate::tls::Acceptor;
@@ -46,15 +46,15 @@ impl Listeners {
         let deadline = Instant::now() + limit;
         let mut cut = join_all(self.serving.iter().map(|serving| serving.stop(limit))).await;
         let peers = join_all(self.serving_peers.iter().map(|serving| serving.stop(deadline.saturating_duration_since(Instant::now()))));
-        let (streams, peers) = tokio::join!(timeout_at(deadline, self.api.node.transport().drain()), peers);
+        let (streams, peers) = tokio::join!(timeout_at(deadline, self.api.member.transport().drain()), peers);
         cut.extend(peers.into_iter().chain([streams.is_err()]));
-        // The source holds the `Node`, which must not stay alive for as long as a host keeps the metrics.
+        // The source holds the `Member`, which must not stay alive for as long as a host keeps the metrics.
         self.metrics.set_source(None);
         cut.contains(&true)
     }
 }
 
-impl Member {
+impl OpenMember {
     /// Opens the listeners and begins to serve.
     pub(super) async fn listen(
         &self,
@@ -65,7 +65,7 @@ impl Member {
         let shared = config.socket_reuse_port;
         let threads = Arc::new(ConnectionThreads::start(&config.name, config.threads())?);
         if bootstrap.is_some() {
-            self.node.users.serve_nodes();
+            self.member.users.serve_nodes();
         }
         let bind = async |urls, tls, setting| bind_all(urls, tls, shared).await.map_err(|error| error.of_setting(setting));
         let (for_clients, for_peers) =
@@ -85,7 +85,7 @@ impl Member {
         };
         let client_urls = info.client_urls.clone();
         let snapshots = Arc::new(Semaphore::new(SNAPSHOTS_MAX));
-        let api = Api { node: self.node.clone(), info: Arc::new(info), stop: stop.child_token(), snapshots };
+        let api = Api { member: self.member.clone(), info: Arc::new(info), stop: stop.child_token(), snapshots };
         let options = ServeOptions { max_concurrent_streams: config.max_concurrent_streams, keepalive: config.grpc_keepalive() };
         let limits = Limits::new(options.clone());
         // Separate limits, so that peers and health checks get through however busy the clients are.
@@ -93,37 +93,37 @@ impl Member {
         let (peer_limits, metrics_limits) = (Limits::new(options.clone()), Limits::for_monitoring(options));
         let metrics = self.metrics.clone();
         metrics.set_source(Some(gauges(
-            self.node.clone(),
+            self.member.clone(),
             [&limits, &peer_limits, &metrics_limits].map(Arc::clone),
             self.compacted_at.clone(),
         )));
-        metrics.set_alarm_source(alarms(&self.node));
+        metrics.set_alarm_source(alarms(&self.member));
         let versions = Versions { server: ETCD_VERSION, cluster: STORAGE_VERSION, storage: STORAGE_VERSION };
         let grpc = router(&api, config.warning_unary_request_duration, &metrics)?;
         let grpc = Arc::new(lock::add_methods(grpc, &api));
         let http = |hosts: &[String]| {
             let access = Access { origins: config.cors.clone(), hosts: hosts.to_vec() };
-            Http::new(self.node.clone(), metrics.clone(), versions).with_access(access)
+            Http::new(self.member.clone(), metrics.clone(), versions).with_access(access)
         };
         #[cfg(feature = "gateway")]
         let gateway = config.enable_grpc_gateway.then(|| api::gateway::Gateway::new(grpc.clone(), config.max_request_bytes)).transpose()?;
         #[cfg(not(feature = "gateway"))]
         let gateway = None;
         let status = MemberStatus::new(api.clone(), metrics.clone(), if bootstrap.is_some() { NodeRole::Server } else { NodeRole::Member });
-        let for_users = StatusPage::new(status.clone(), Some(self.node.clone()));
+        let for_users = StatusPage::new(status.clone(), Some(self.member.clone()));
         let client_http =
             App { grpc: None, http: Some(Arc::new(http(&config.host_whitelist).with_gateway(gateway).with_status(for_users))) };
         // With a separate HTTP port, the client port serves only gRPC, as in etcd.
         let client = App { grpc: Some(grpc), http: client_http.http.clone().filter(|_| config.listen_client_http_urls.is_empty()) };
         let plain = App { grpc: None, http: Some(Arc::new(http(&[]).with_status(StatusPage::new(status.clone(), None)))) };
-        let router = Arc::new(api::peer::router(&self.node, bootstrap, config.warning_unary_request_duration, &metrics));
-        let peer = App { grpc: Some(router), http: Some(Arc::new(http(&[]).with_streams(self.node.transport().clone()))) };
+        let router = Arc::new(api::peer::router(&self.member, bootstrap, config.warning_unary_request_duration, &metrics));
+        let peer = App { grpc: Some(router), http: Some(Arc::new(http(&[]).with_streams(self.member.transport().clone()))) };
         let serving_peers: Vec<_> = peers.into_iter().map(|listener| Serving::start(listener, peer_limits.clone(), peer.clone())).collect();
         // Check before serving any client: this member's state may be corrupt.
         if config.initial_corrupt_check
-            && let Err(err) = self.node.corruption.check_initially().await
+            && let Err(err) = self.member.corruption.check_initially().await
         {
-            self.node.transport().stop().await;
+            self.member.transport().stop().await;
             join_all(serving_peers.iter().map(|serving| serving.stop(DRAIN))).await;
             metrics.set_source(None);
             return Err(err);
@@ -137,7 +137,7 @@ impl Member {
         serving.extend(https.into_iter().map(|listener| Serving::start_on(threads.clone(), listener, limits.clone(), client_http.clone())));
         // Not on the connection threads: a scraper's connection would permanently take the slot of the first client's.
         serving.extend(metrics_only.into_iter().map(|listener| Serving::start(listener, metrics_limits.clone(), plain.clone())));
-        self.node.publish(client_urls);
+        self.member.publish(client_urls);
         Ok(Listeners { api, status, client_addrs, peer_addrs, serving, serving_peers, metrics, threads })
     }
 }
@@ -172,7 +172,7 @@ fn addrs_of(listeners: &[Listener]) -> Vec<SocketAddr> {
     listeners.iter().filter_map(Listener::local_addr).collect()
 }
 
-impl Checks for Node {
+impl Checks for Member {
     fn alarms(&self) -> Vec<i32> {
         self.machine.alarms().iter().map(|alarm| alarm.alarm).collect()
     }

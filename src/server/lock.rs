@@ -31,7 +31,7 @@ const SESSION_EXPIRED: &str = "mutex: session is expired";
 pub(super) fn add_methods(router: Router, api: &Api) -> Router {
     const LOCK: &str = "v3lockpb.Lock";
     const ELECTION: &str = "v3electionpb.Election";
-    let client = |api: &Api, call: CallInfo| Client::local_for(call.credentials(), api.node.clone(), api.clone());
+    let client = |api: &Api, call: CallInfo| Client::local_for(call.credentials(), api.member.clone(), api.clone());
     let locking = QueueCalls::default();
     let campaigning = locking.clone();
     router

@@ -20,7 +20,7 @@ use crate::config::{ClusterState, Config, ETCD_VERSION, Url};
 use crate::error::{Error, Result};
 use crate::lock::lock;
 use crate::metrics::Metrics;
-use crate::node::{Health, Node, NodeOptions, StorageEvents, UserOptions};
+use crate::member::{Health, Member, MemberOptions, StorageEvents, UserOptions};
 use crate::peer::Transport;
 use crate::proto::internal;
 use crate::raft::Raft;
@@ -52,8 +52,8 @@ pub(crate) struct MemberParts {
 }
 
 /// A running member without listeners.
-pub(crate) struct Member {
-    pub node: Arc<Node>,
+pub(crate) struct OpenMember {
+    pub member: Arc<Member>,
     background: Arc<BackgroundWriter>,
     wal: Arc<Wal>,
     pub metrics: Arc<Metrics>,
@@ -63,10 +63,10 @@ pub(crate) struct Member {
     dir: Option<DataDir>,
 }
 
-impl Member {
+impl OpenMember {
     /// Opens a member's data. A new member first joins or bootstraps its cluster. May wait for other members, until `given_up` returns
     /// true.
-    pub(super) async fn open(config: &Config, origin: &Origin, given_up: &(dyn Fn() -> bool + Sync)) -> Result<Member> {
+    pub(super) async fn open(config: &Config, origin: &Origin, given_up: &(dyn Fn() -> bool + Sync)) -> Result<OpenMember> {
         // First, because an error in the configuration must not leave anything behind.
         let mut tls = Tls::open(config)?;
         let tokens = Arc::new(TokenProvider::open(config)?);
@@ -168,7 +168,7 @@ impl Member {
     }
 
     /// Connects the parts and starts them. Returns when the member can serve.
-    pub async fn assemble(config: &Config, parts: MemberParts) -> Result<Member> {
+    pub async fn assemble(config: &Config, parts: MemberParts) -> Result<OpenMember> {
         let MemberParts { identity, wal, machine, metrics, history, clock, member_dir, dir, tls, tokens } = parts;
         let counters = metrics.counters.clone();
         if lock(&machine.members).is_removed(identity.member_id) {
@@ -197,7 +197,7 @@ impl Member {
             let members = initial_membership(config, &identity)?;
             raft.initialize(members).await.map_err(Error::failed)?;
         }
-        let options = NodeOptions {
+        let options = MemberOptions {
             quota_bytes: config.quota(),
             max_request_bytes: config.max_request_bytes,
             max_txn_ops: config.max_txn_ops,
@@ -220,13 +220,13 @@ impl Member {
                 by_certificate: config.client_transport_security.client_cert_auth,
             },
         };
-        let node = Node::start(options, machine, raft, wal.clone(), background.clone(), &events, network);
-        transport.start(StreamHandler::new(&node));
-        let member = Member { node, background, wal, metrics, compacted_at, tls, dir };
-        match member.node.ready().await {
-            Ok(()) => Ok(member),
+        let member = Member::start(options, machine, raft, wal.clone(), background.clone(), &events, network);
+        transport.start(StreamHandler::new(&member));
+        let opened = OpenMember { member, background, wal, metrics, compacted_at, tls, dir };
+        match opened.member.ready().await {
+            Ok(()) => Ok(opened),
             Err(err) => {
-                let _ = member.close().await;
+                let _ = opened.close().await;
                 Err(err)
             }
         }
@@ -248,9 +248,9 @@ impl Member {
 
     /// Stops all components in order. A failure does not skip later steps.
     pub(super) async fn close(self) -> Result<()> {
-        self.node.stop().await;
+        self.member.stop().await;
         self.background.stop();
-        self.node.machine.close();
+        self.member.machine.close();
         self.wal.close()
     }
 }

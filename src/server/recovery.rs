@@ -38,7 +38,7 @@ use super::bootstrap::{initial_peer_urls, members_at_each};
 use super::state::{OpenError, StateOpener};
 use crate::config::Config;
 use crate::error::{Error, Result};
-use crate::node::REMOVED;
+use crate::member::REMOVED;
 use crate::peer::Transport;
 use crate::proto::internal::Member;
 use crate::raft::LogId;

@@ -29,13 +29,13 @@ impl MemberStatus {
 
     /// Takes samples until it is dropped.
     pub async fn sample(&self) {
-        let node = &self.api.node;
+        let member = &self.api.member;
         loop {
             self.observe_access();
-            let wal = node.wal().metrics();
+            let wal = member.wal().metrics();
             self.history.record(Totals {
-                revision: Some(node.store().revision().unsigned_abs()),
-                reads: Some(node.counters().ranges.get()),
+                revision: Some(member.store().revision().unsigned_abs()),
+                reads: Some(member.counters().ranges.get()),
                 requests: Timed::of(&self.metrics.latencies("etcdserverpb.KV")),
                 syncs: Timed { count: wal.fsync_buckets.iter().sum(), seconds: wal.fsync_seconds },
             });
@@ -44,7 +44,7 @@ impl MemberStatus {
     }
 
     fn observe_access(&self) -> WriteAccess {
-        let refusal = self.api.node.write_refusal().map(str::to_owned);
+        let refusal = self.api.member.write_refusal().map(str::to_owned);
         let own = WriteAccess::update(&mut lock(&self.access), refusal).clone();
         // An embedded node probes twice a second, so it knows more precisely when access changed, and its host relies on that.
         self.metrics.counters.node.write_access().filter(|probed| probed.refusal.is_some() || own.refusal.is_none()).unwrap_or(own)
@@ -54,13 +54,13 @@ impl MemberStatus {
 impl StatusSource for MemberStatus {
     fn status(&self) -> BoxFuture<'_, Status> {
         Box::pin(async {
-            let node = &self.api.node;
+            let local = &self.api.member;
             let servers = self.api.members().into_iter().map(|member| async move {
-                let answer = match member.id == node.identity.member_id {
-                    true => Ok(ServerAnswer { round_trip: None, applied: node.machine.applied_log_id().map(|id| id.index), problem: None }),
-                    false => node.membership.ask_applied(member.id, SERVER_TIMEOUT).await,
+                let answer = match member.id == local.identity.member_id {
+                    true => Ok(ServerAnswer { round_trip: None, applied: local.machine.applied_log_id().map(|id| id.index), problem: None }),
+                    false => local.membership.ask_applied(member.id, SERVER_TIMEOUT).await,
                 };
-                let answer = answer.map(|answer| ServerAnswer { problem: node.fitness.problem_of(member.id), ..answer });
+                let answer = answer.map(|answer| ServerAnswer { problem: local.fitness.problem_of(member.id), ..answer });
                 ServerStatus { member, answer }
             });
             let mut servers = join_all(servers).await;
@@ -68,7 +68,7 @@ impl StatusSource for MemberStatus {
             let at = SystemTime::now();
             Status {
                 at,
-                name: node.identity.name.clone(),
+                name: member.identity.name.clone(),
                 role: self.role,
                 access: self.observe_access(),
                 servers,

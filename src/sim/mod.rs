@@ -1,7 +1,7 @@
 //! A deterministic single-threaded cluster, whose time, randomness, disks and network depend only on a seed. For tests (feature
 //! `simulation`); not part of the API.
 //!
-//! The members are real: [`Member::assemble`] connects the same components as in a server. Only their environment is simulated:
+//! The members are real: [`OpenMember::assemble`] connects the same components as in a server. Only their environment is simulated:
 //!
 //! | outside | in a simulation |
 //! |---|---|
@@ -55,10 +55,10 @@ use crate::environment::{self, Process};
 use crate::error::{Error, Result};
 use crate::lock::lock;
 use crate::metrics::Metrics;
-use crate::node::{Health, Node};
+use crate::member::{Health, Member};
 use crate::proto::peer::{Enlist, Enlisted};
 use crate::raft::machine::Clock;
-use crate::server::{IdScheme, Member, MemberParts, OpenError, check_log_matches, load_state_machine};
+use crate::server::{IdScheme, OpenMember, MemberParts, OpenError, check_log_matches, load_state_machine};
 use crate::storage::dir::Identity;
 use crate::storage::history::{HistoryOptions, LogBarrier};
 use crate::storage::mem::Mem;
@@ -174,10 +174,10 @@ struct RunningMember {
 
 #[derive(Clone)]
 struct Up {
-    node: Arc<Node>,
+    running: Arc<Member>,
     client: Client,
     // Keeps the member alive.
-    _member: Arc<Member>,
+    _opened: Arc<OpenMember>,
 }
 
 /// Everything that happened, as a hash, and as text if enabled.
@@ -349,7 +349,7 @@ impl Cluster {
             };
             let err = match opened {
                 Ok(up) => {
-                    let mut health = up.node.health();
+                    let mut health = up.running.health();
                     if let Some(running) = cluster.inner().slots.get_mut(member).and_then(|slot| slot.running.as_mut()) {
                         running.up = Some(up);
                     }
@@ -470,11 +470,11 @@ impl Cluster {
 
     /// The leader of the highest term, among the members that are up.
     pub fn leader(&self) -> Option<usize> {
-        let ups: Vec<(usize, Arc<Node>)> = (0..self.places())
-            .filter_map(|member| Some((member, self.up(member)?.0.node)))
-            .filter(|(_, node)| node.leadership.is_leader())
+        let ups: Vec<(usize, Arc<Member>)> = (0..self.places())
+            .filter_map(|member| Some((member, self.up(member)?.0.running)))
+            .filter(|(_, running)| running.leadership.is_leader())
             .collect();
-        ups.into_iter().max_by_key(|(_, node)| node.leadership.term()).map(|(member, _)| member)
+        ups.into_iter().max_by_key(|(_, running)| running.leadership.term()).map(|(member, _)| member)
     }
 
     /// Calls a member through an in-process client. `None` if the member is not up, or terminates before it responds.
@@ -487,28 +487,28 @@ impl Cluster {
         run_in(&process, &gone, call(up.client)).await
     }
 
-    async fn at_node<T, F>(&self, member: usize, call: impl FnOnce(Arc<Node>) -> F) -> Option<T>
+    async fn call_at<T, F>(&self, member: usize, call: impl FnOnce(Arc<Member>) -> F) -> Option<T>
     where
         T: Send + 'static,
         F: Future<Output = T> + Send + 'static,
     {
         let (up, process, gone) = self.up(member)?;
-        run_in(&process, &gone, call(up.node)).await
+        run_in(&process, &gone, call(up.running)).await
     }
 
     /// Adds `member` through member `at`. Returns the new id; `None` if `at` is gone.
     pub async fn member_add(&self, at: usize, member: usize, learner: bool) -> Option<Result<u64>> {
-        self.at_node(at, move |node| async move { node.membership.add(&[Self::peer_url(member)], learner).await }).await
+        self.call_at(at, move |running| async move { running.membership.add(&[Self::peer_url(member)], learner).await }).await
     }
 
     /// Removes a member through member `at`.
     pub async fn member_remove(&self, at: usize, id: u64) -> Option<Result<()>> {
-        self.at_node(at, move |node| async move { node.membership.remove(id).await }).await
+        self.call_at(at, move |running| async move { running.membership.remove(id).await }).await
     }
 
     /// Promotes a learner through member `at`.
     pub async fn member_promote(&self, at: usize, id: u64) -> Option<Result<()>> {
-        self.at_node(at, move |node| async move { node.membership.promote(id).await }).await
+        self.call_at(at, move |running| async move { running.membership.promote(id).await }).await
     }
 
     /// Makes every member supervise promotions from its next start, as embedded servers do.
@@ -521,22 +521,22 @@ impl Cluster {
         let node = |member: usize| (member as u128).to_be_bytes().to_vec().into();
         let members = members.iter().map(|&member| Enlisted { peer_urls: vec![Self::peer_url(member)], node: node(member) });
         let enlist = Enlist { members: members.collect(), replaces: replaces.into_iter().collect(), even_alive };
-        self.at_node(at, move |node| async move { node.membership.add_servers(enlist).await }).await
+        self.call_at(at, move |running| async move { running.membership.add_servers(enlist).await }).await
     }
 
     /// The voter sets in a member's log (two in a joint membership), and whether that membership is committed.
     pub fn voting(&self, member: usize) -> Option<(Vec<BTreeSet<u64>>, bool)> {
-        Some(self.up(member)?.0.node.membership.voter_sets())
+        Some(self.up(member)?.0.running.membership.voter_sets())
     }
 
     /// Waits until a member's latest membership is joint or, with `is_committed`, its committed one. `None` if the member is gone.
     pub async fn until_joint(&self, member: usize, is_committed: bool) -> Option<()> {
-        self.at_node(member, move |node| async move { node.membership.until_joint(is_committed).await }).await
+        self.call_at(member, move |running| async move { running.membership.until_joint(is_committed).await }).await
     }
 
     /// Transfers the leadership from a member to another.
     pub async fn move_leader(&self, at: usize, to: u64) -> Option<Result<()>> {
-        self.at_node(at, move |node| async move { node.transfer.move_leader(to).await }).await
+        self.call_at(at, move |running| async move { running.transfer.move_leader(to).await }).await
     }
 }
 
@@ -567,7 +567,7 @@ async fn open(cluster: Arc<Cluster>, member: usize) -> Result<Up> {
     let identity = match identity {
         Some(identity) => identity,
         None => {
-            let identity = Member::identify(&config, IdScheme::Sha1, &ChannelConnector::for_peers(None, None), &|| false).await?;
+            let identity = OpenMember::identify(&config, IdScheme::Sha1, &ChannelConnector::for_peers(None, None), &|| false).await?;
             Identity { incarnation: environment::random().max(1), ..identity }
         }
     };
@@ -600,15 +600,15 @@ async fn open(cluster: Arc<Cluster>, member: usize) -> Result<Up> {
     let tls = Tls::open(&config)?;
     let tokens = Arc::new(TokenProvider::open(&config)?);
     let parts = MemberParts { identity, wal, machine, metrics, history, clock, member_dir, dir: None, tls, tokens };
-    let assembled = Member::assemble(&config, parts).await?;
-    let node = assembled.node.clone();
+    let assembled = OpenMember::assemble(&config, parts).await?;
+    let running = assembled.member.clone();
     let client_urls = vec![format!("http://client-of-{}", config.name)];
     let info = Info { client_urls: client_urls.clone(), watch_progress_interval: config.watch_progress_notify_interval };
-    let api = Api { node: node.clone(), info: Arc::new(info), stop: CancellationToken::new(), snapshots: Arc::new(Semaphore::new(1)) };
-    node.publish(client_urls);
+    let api = Api { member: running.clone(), info: Arc::new(info), stop: CancellationToken::new(), snapshots: Arc::new(Semaphore::new(1)) };
+    running.publish(client_urls);
     let limit = cluster.inner().promote_timeout;
     if let Some(limit) = limit {
-        node.membership.set_promotion_timeout(limit);
+        running.membership.set_promotion_timeout(limit);
     }
-    Ok(Up { client: Client::local(node.clone(), api), node, _member: Arc::new(assembled) })
+    Ok(Up { client: Client::local(running.clone(), api), running, _opened: Arc::new(assembled) })
 }

@@ -15,7 +15,7 @@ use http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
 use super::{JSON, NOSNIFF, only_get, plain_text, respond, values};
 use crate::api::{Credentials, permissions};
 use crate::error::{ApplyError, Error, Result};
-use crate::node::Node;
+use crate::member::Member;
 use crate::status::{StatusCache, StatusSource};
 
 const HTML: HeaderValue = HeaderValue::from_static("text/html; charset=utf-8");
@@ -27,11 +27,11 @@ const POLICY: HeaderValue = HeaderValue::from_static("default-src 'none'; style-
 pub(crate) struct StatusPage {
     cache: StatusCache,
     /// The member whose users may view the page; `None` on a port without authentication.
-    users_of: Option<Arc<Node>>,
+    users_of: Option<Arc<Member>>,
 }
 
 impl StatusPage {
-    pub fn new(source: Arc<dyn StatusSource>, users_of: Option<Arc<Node>>) -> StatusPage {
+    pub fn new(source: Arc<dyn StatusSource>, users_of: Option<Arc<Member>>) -> StatusPage {
         StatusPage { cache: StatusCache::new(source), users_of }
     }
 
@@ -63,12 +63,12 @@ impl StatusPage {
     }
 
     async fn admit(&self, headers: &HeaderMap, certificate: Option<&Arc<str>>) -> Result<()> {
-        let Some(node) = self.users_of.as_ref().filter(|node| node.machine.is_auth_enabled()) else { return Ok(()) };
+        let Some(member) = self.users_of.as_ref().filter(|member| member.machine.is_auth_enabled()) else { return Ok(()) };
         if let Some((name, password)) = basic_login(headers) {
-            return node.users.check_password(&name, &password).await.map(drop);
+            return member.users.check_password(&name, &password).await.map(drop);
         }
-        let caller = permissions::identify(node, Credentials::new(headers, certificate)).await?;
-        Ok(node.auth().check_known(&caller)?)
+        let caller = permissions::identify(member, Credentials::new(headers, certificate)).await?;
+        Ok(member.auth().check_known(&caller)?)
     }
 }
 

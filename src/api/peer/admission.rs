@@ -8,13 +8,13 @@
 //! A member that restarts with a different data directory has lost its votes and acknowledged entries, so its vote could elect a leader
 //! that lacks acknowledged writes. Each caller therefore sends the [incarnation](crate::storage::dir) of its directory, and is refused if
 //! that differs from the published one. It also sends the incarnation that it expects of the callee, so that a member that lost its data
-//! refuses calls itself. An older copy of the same directory is handled by `node::lost_entries`. A loss goes undetected if it happens
+//! refuses calls itself. An older copy of the same directory is handled by `member::lost_entries`. A loss goes undetected if it happens
 //! before all other members have applied the entry with the incarnation, which is among a cluster's first entries.
 
 use http::HeaderMap;
 use tonic::Status;
 
-use crate::node::{OTHER_DATA, REMOVED};
+use crate::member::{OTHER_DATA, REMOVED};
 use crate::peer::unary;
 use crate::proto::stream::Hello;
 use crate::raft::members::Members;

@@ -39,7 +39,7 @@
 //!
 //! # Caveats
 //! - Results that a handler has not encoded yet are not counted: a request that waited for the log or for a thread returns its pairs as
-//!   slices of data that the store holds or has read. The node bounds those of long reads.
+//!   slices of data that the store holds or has read. The member bounds those of long reads.
 //! - Responses of up to 64 KiB that fit the window go to h2 at once and are not counted; [`WRITE_STALL`] disconnects peers that do not read
 //!   them.
 //! - Idle streams stay open, because an idle Watch is normal. Dead peers are detected by pings, or by TCP keepalive on HTTP/1.

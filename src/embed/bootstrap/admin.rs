@@ -16,7 +16,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::paxos::{MembershipChange, Refusal};
 use crate::lock::lock;
-use crate::node::membership::promotion::reason;
+use crate::member::membership::promotion::reason;
 
 /// Maximum requests queued while one is executing. More are rejected: an operator should see the outcome of one change before making the
 /// next.

@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use crate::embed::bootstrap::driver::Driver;
 use crate::embed::bootstrap::paxos::{NodeRequest, NodeResponse, PromotionGrant};
 use crate::embed::member::promoted_node;
-use crate::node::MemberInfo;
+use crate::member::MemberInfo;
 use crate::server::Server;
 
 /// How often the leader retries nodes that have not responded.
@@ -19,7 +19,7 @@ pub(in crate::embed) async fn run(server: &Server, driver: &Driver) {
     let mut informed = BTreeSet::new();
     loop {
         tokio::time::sleep(INTERVAL).await;
-        if server.node().leadership.is_leader() {
+        if server.member().leadership.is_leader() {
             inform(server, driver, &mut informed).await;
         } else {
             informed.clear();
@@ -29,7 +29,7 @@ pub(in crate::embed) async fn run(server: &Server, driver: &Driver) {
 
 /// Informs each promoted node that has not run as a member yet, and is not among the `informed`.
 pub(super) async fn inform(server: &Server, driver: &Driver, informed: &mut BTreeSet<u64>) {
-    let (since, members) = server.node().membership.members();
+    let (since, members) = server.member().membership.members();
     let Some(known) = driver.known() else { return };
     informed.retain(|id| members.contains_key(id));
     let waits = |(id, listed): &(&u64, &MemberInfo)| listed.is_being_promoted() && !listed.published && !informed.contains(id);

@@ -13,7 +13,7 @@ use crate::embed::bootstrap::paxos::{NodeInfo, NodeRequest, NodeResponse, NodeSt
 use crate::embed::config::address;
 use crate::embed::probe::nodes::PeerAnswer;
 use crate::error::{ApplyError, Error, ErrorKind, Result};
-use crate::node::membership::promotion::{ineligible, reason};
+use crate::member::membership::promotion::{ineligible, reason};
 use crate::proto::etcdserverpb::Member;
 use crate::proto::peer::{Enlist, Enlisted};
 use crate::server::Server;
@@ -25,7 +25,7 @@ pub(in crate::embed) async fn serve(server: &Server, driver: &Driver, port: u16,
     loop {
         tokio::select! {
             Some((change, answer)) = host.recv() => {
-                let is_learner = server.node().leadership.is_learner();
+                let is_learner = server.member().leadership.is_learner();
                 let done = if is_learner { forward(driver, change).await } else { carry_out(server, driver, port, &change).await };
                 let _ = answer.send(done);
             }
@@ -47,7 +47,7 @@ fn refusal(err: Error) -> Refusal {
 }
 
 async fn carry_out(server: &Server, driver: &Driver, port: u16, change: &MembershipChange) -> Result<()> {
-    if server.node().leadership.is_learner() {
+    if server.member().leadership.is_learner() {
         return Err(ineligible(reason::NOT_READY, "this server does not vote yet"));
     }
     tracing::info!(?change, "changing the servers");
@@ -89,14 +89,14 @@ fn find(server: &Server, port: u16, name: &str) -> Result<u64> {
 
 async fn remove(server: &Server, port: u16, name: &str) -> Result<()> {
     let id = find(server, port, name)?;
-    server.node().membership.remove(id).await.map_err(|err| match err {
+    server.member().membership.remove(id).await.map_err(|err| match err {
         Error::Apply(ApplyError::UnhealthyCluster | ApplyError::NotEnoughStarted) => {
             ineligible(reason::QUORUM_AT_RISK, format!("without {name} too few live servers are left"))
         }
         Error::Apply(ApplyError::MemberNotFound) => ineligible(reason::NOT_A_SERVER, format!("{name:?} is no longer a server")),
         err => err,
     })?;
-    if server.node().membership.members().1.values().filter(|listed| listed.votes).count() == 2 {
+    if server.member().membership.members().1.values().filter(|listed| listed.votes).count() == 2 {
         tracing::warn!("two servers are left, and neither may fail: promote another node");
     }
     Ok(())
@@ -112,7 +112,7 @@ async fn promote_nodes(server: &Server, driver: &Driver, port: u16, nodes: &[Str
         }
         new.push(who);
     }
-    server.node().membership.add_servers(promotion(new, replaces, even_alive)).await?;
+    server.member().membership.add_servers(promotion(new, replaces, even_alive)).await?;
     // The leader informs those that do not answer now.
     promote::inform(server, driver, &mut Default::default()).await;
     Ok(())

@@ -21,7 +21,7 @@ pub(in crate::embed) async fn run(server: &Server, driver: &Driver, mut known: C
         // Read first, so that the view is not marked as newer than the members are.
         let applied = server.applied();
         let members = client.last_members();
-        let listed = server.node().membership.members().1;
+        let listed = server.member().membership.members().1;
         if !votes && listed.get(&server.member_id()).is_some_and(|own| own.votes) {
             votes = true;
             driver.votes().await;
@@ -53,7 +53,7 @@ pub(in crate::embed) async fn run(server: &Server, driver: &Driver, mut known: C
         let moved = members.iter().find(|member| member.id == server.member_id() && !member.is_learner && !member.peer_urls.contains(own));
         if let Some(member) = moved {
             let before = &member.peer_urls;
-            match server.node().membership.update(member.id, std::slice::from_ref(own)).await {
+            match server.member().membership.update(member.id, std::slice::from_ref(own)).await {
                 Ok(()) => tracing::info!(?before, now = %own, "this server has moved, and updated its address in the membership"),
                 Err(err) => {
                     tracing::warn!(error = %err, ?before, now = %own, "this server has moved, but failed to update the membership")

@@ -231,7 +231,7 @@ impl NodeProber {
             }
             let Some(known) = driver.known() else { continue };
             let (cluster, now) = (known.decision.cluster, Instant::now());
-            let is_leaderless = server.is_none_or(|server| !server.node().leadership.has_leader());
+            let is_leaderless = server.is_none_or(|server| !server.member().leadership.has_leader());
             let (newer, foreign, due, mut found) = {
                 let mut table = lock(&self.table);
                 let followed = table.followed(&known, me.node).filter(|_| server.is_none());

@@ -32,9 +32,9 @@ pub(super) fn hint(server: &Server, driver: &Driver, known: &ClusterView, mut fo
     if found.is_empty() {
         return;
     }
-    for (id, node) in nodes_of(&known.decision, &server.node().membership.members().1) {
+    for (id, node) in nodes_of(&known.decision, &server.member().membership.members().1) {
         for who in found.iter().filter(|who| who.node == node) {
-            if server.node().hint(id, &who.peer_url) {
+            if server.member().hint(id, &who.peer_url) {
                 tracing::info!(member = %format_args!("{id:x}"), name = %who.name, url = %who.peer_url, "a server was found at another address");
             }
         }

@@ -6,8 +6,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::embed::bootstrap::paxos::{NodeId, NodeInfo};
-use crate::node::Contact;
-use crate::node::membership::VoterContact;
+use crate::member::Contact;
+use crate::member::membership::VoterContact;
 
 /// The cluster size at which servers are replaced: a single server cannot replace itself, and other sizes are left to operators.
 const SERVERS: usize = 3;

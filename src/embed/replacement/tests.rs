@@ -1,7 +1,7 @@
 use super::decide::*;
 use super::*;
-use crate::node::Contact;
-use crate::node::membership::VoterContact;
+use crate::member::Contact;
+use crate::member::membership::VoterContact;
 
 const AFTER: Duration = Duration::from_secs(180);
 

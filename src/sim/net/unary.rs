@@ -64,7 +64,7 @@ async fn round_trip(cluster: Arc<Cluster>, path: Path, start: u64, call: Simulat
         }
         let (up, process, gone) = cluster.up(to).filter(|_| cluster.starts(to) == start).ok_or_else(broken)?;
         cluster.note(&format!("{from}->{to} {method} arrives"));
-        let mut handled = tokio::spawn(process.enter(async move { peer::serve(&up.node, call).await }));
+        let mut handled = tokio::spawn(process.enter(async move { peer::serve(&up.running, call).await }));
         let given_up = async {
             reply.closed().await;
             // The other end is notified, perhaps before it is done.

@@ -1,7 +1,7 @@
 //! The layer of a member between Raft and the API. All waiting, timeouts and background tasks are here.
 //!
 //! # A write
-//! [`Node::put`] validates the request, checks the space quota in [`maintenance`], and queues a command. One task batches the queued
+//! [`Member::put`] validates the request, checks the space quota in [`maintenance`], and queues a command. One task batches the queued
 //! commands into a Raft entry, with at most two entries in flight: while the disk syncs one batch, the next accumulates. The applier
 //! responds to each caller with its own outcome. A follower forwards its commands to the leader in the same way; see [`proposer`].
 //!
@@ -11,7 +11,7 @@
 //! long reads run on a small dedicated thread pool.
 //!
 //! # Components
-//! Each takes its dependencies in its constructor; [`Node::start`] wires them together and spawns the background tasks.
+//! Each takes its dependencies in its constructor; [`Member::start`] wires them together and spawns the background tasks.
 //!
 //! | component | purpose |
 //! |---|---|
@@ -64,7 +64,7 @@ use snapshot_server::SnapshotServer;
 use transfer::LeadershipTransfer;
 use users::Users;
 
-pub(crate) use context::{Health, NodeOptions};
+pub(crate) use context::{Health, MemberOptions};
 pub(crate) use leadership::{Contact, is_learner};
 pub(crate) use membership::directory::MemberInfo;
 pub(crate) use peer_monitor::{OTHER_DATA, REMOVED};
@@ -102,9 +102,9 @@ mod users;
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// A running member: owns its components and serves requests.
-pub(crate) struct Node {
+pub(crate) struct Member {
     pub identity: Identity,
-    pub options: NodeOptions,
+    pub options: MemberOptions,
     pub machine: Arc<StateMachine>,
     ctx: Arc<MemberContext>,
     background: Arc<BackgroundWriter>,
@@ -127,17 +127,17 @@ pub(crate) struct Node {
     held_answers: Arc<Semaphore>,
 }
 
-impl Node {
+impl Member {
     /// Builds the components and starts the background tasks. Must be called on the server's runtime.
     pub fn start(
-        options: NodeOptions,
+        options: MemberOptions,
         machine: Arc<StateMachine>,
         raft: Raft,
         wal: Arc<Wal>,
         background: Arc<BackgroundWriter>,
         events: &StorageEvents,
         network: Network,
-    ) -> Arc<Node> {
+    ) -> Arc<Member> {
         let identity = network.transport.identity().clone();
         let ctx = MemberContext::new(network, options.clone(), machine.clone(), raft, wal, events.health.clone());
         let fitness = Fitness::new(ctx.clone(), background.clone());
@@ -150,7 +150,7 @@ impl Node {
             Maintenance { ctx: ctx.clone(), proposer: proposer.clone(), background: background.clone(), fitness: fitness.clone() };
         let (catch_ups, read_catch_ups) = CatchUpQueue::new(ctx.runtime.clone());
         ctx.spawn(read_catch_ups);
-        let node = Arc::new(Node {
+        let member = Arc::new(Member {
             identity,
             options,
             machine,
@@ -180,9 +180,9 @@ impl Node {
             reads,
         });
         // Must precede the first request: an in-process client does not wait for the tasks to start.
-        node.corruption.follow_alarms();
-        node.spawn_tasks(events.durable.subscribe());
-        node
+        member.corruption.follow_alarms();
+        member.spawn_tasks(events.durable.subscribe());
+        member
     }
 
     fn spawn_tasks(self: &Arc<Self>, durable: watch::Receiver<u64>) {
@@ -373,7 +373,7 @@ fn hex_list(ids: &[u64]) -> String {
     ids.iter().map(|id| format!("{id:x}")).collect::<Vec<_>>().join(", ")
 }
 
-/// Receives the background writer's events. Created before the [`Node`], because storage starts first.
+/// Receives the background writer's events. Created before the [`Member`], because storage starts first.
 #[derive(Clone)]
 pub(crate) struct StorageEvents {
     pub machine: Arc<StateMachine>,

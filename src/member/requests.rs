@@ -18,7 +18,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::Node;
+use super::Member;
 use super::maintenance::{put_cost, txn_cost};
 use super::proposer::{Pending, costlier_branch};
 use crate::auth::Caller;
@@ -62,15 +62,15 @@ pub(crate) struct RangeAnswer {
 
 /// Extracts the response of the given kind from a reply, and sets this member's header.
 macro_rules! response {
-    ($node:expr, $kind:ident, $reply:expr) => {{
+    ($member:expr, $kind:ident, $reply:expr) => {{
         // A reply of another kind is a bug, but is reported as an error rather than a panic.
         let Reply::$kind(mut response) = $reply else { return Err(Error::Failed("the reply does not match the command's type".into())) };
-        response.header = Some($node.header(response.header.map_or(0, |header| header.revision)));
+        response.header = Some($member.header(response.header.map_or(0, |header| header.revision)));
         Ok(response)
     }};
 }
 
-impl Node {
+impl Member {
     /// Puts a key. The put starts immediately rather than on the first poll, so that the future need not hold the request.
     pub fn put(&self, caller: Caller, request: PutRequest) -> impl Future<Output = Result<PutResponse>> + Send + '_ {
         let pending = self.begin_put(caller, request);
@@ -346,15 +346,15 @@ mod tests {
     use super::*;
 
     /// The size of a call's future.
-    fn size<'a, T, F>(_: impl FnOnce(&'a Node, T) -> F) -> usize {
+    fn size<'a, T, F>(_: impl FnOnce(&'a Member, T) -> F) -> usize {
         size_of::<F>()
     }
 
     /// These are embedded in each request's future, which must fit the allocator's fast bins (1 kB).
     #[test]
     fn futures_of_frequent_requests_are_small() {
-        let put = size::<PutRequest, _>(|node, request| node.put(Caller::default(), request));
-        let range = size::<(&Caller, &RangeRequest), _>(|node, (caller, request)| node.range(caller, request));
+        let put = size::<PutRequest, _>(|member, request| member.put(Caller::default(), request));
+        let range = size::<(&Caller, &RangeRequest), _>(|member, (caller, request)| member.range(caller, request));
         assert!(put <= 800 && range <= 800, "put {put}, range {range}");
     }
 }

@@ -46,7 +46,7 @@ const LOG_RESERVE_BYTES: u64 = 256 << 10;
 
 /// The part of the configuration that this module uses.
 #[derive(Clone, Debug)]
-pub(crate) struct NodeOptions {
+pub(crate) struct MemberOptions {
     /// Puts are rejected when more bytes than this are in use. `None` disables the quota.
     pub quota_bytes: Option<u64>,
     pub max_request_bytes: usize,
@@ -112,7 +112,7 @@ impl Health {
 /// The state and helpers shared by a member's components.
 pub(super) struct MemberContext {
     pub identity: Identity,
-    pub options: NodeOptions,
+    pub options: MemberOptions,
     pub machine: Arc<StateMachine>,
     pub raft: Raft,
     pub wal: Arc<Wal>,
@@ -132,7 +132,7 @@ impl MemberContext {
     /// Must be called on the server's runtime.
     pub fn new(
         network: Network,
-        options: NodeOptions,
+        options: MemberOptions,
         machine: Arc<StateMachine>,
         raft: Raft,
         wal: Arc<Wal>,

@@ -16,14 +16,14 @@ const SLOWER_BY: u32 = 4;
 
 /// A voter that was heard from lately and has most of the log.
 #[derive(Clone, Debug)]
-pub(in crate::node) struct Follower {
+pub(in crate::member) struct Follower {
     pub id: u64,
     pub matched: u64,
     pub condition: Condition,
 }
 
 #[derive(Clone, Debug)]
-pub(in crate::node) struct LeaderView {
+pub(in crate::member) struct LeaderView {
     pub id: u64,
     /// Its removal is committed.
     pub is_removed: bool,
@@ -40,7 +40,7 @@ pub(in crate::node) struct LeaderView {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::node) enum Reason {
+pub(in crate::member) enum Reason {
     Removed,
     NoQuorum,
     /// A quorum answers heartbeats but takes no entries, as when large packets are dropped.
@@ -64,7 +64,7 @@ impl Reason {
 
 /// The decision to stop leading.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::node) struct Verdict {
+pub(in crate::member) struct Verdict {
     pub reason: Reason,
     pub successor: Option<u64>,
 }

@@ -54,7 +54,7 @@ use super::super::leadership::quorum;
 use super::ClusterMembership;
 use super::plan::{MembershipView, Plan, checked_urls};
 use crate::error::{ApplyError, Error, Result};
-use crate::node::hex_list;
+use crate::member::hex_list;
 use crate::proto::internal::Member;
 use crate::proto::peer::{Enlist, Enlisted};
 use crate::raft::Membership;
@@ -264,7 +264,7 @@ impl ClusterMembership {
     }
 
     /// Promotes learners whenever this member leads.
-    pub(in crate::node) async fn promote_learners(self: Arc<Self>) {
+    pub(in crate::member) async fn promote_learners(self: Arc<Self>) {
         let mut stalled = StalledLearners::default();
         loop {
             self.ctx.next_tick(POLL_INTERVAL).await;

@@ -228,7 +228,7 @@ pub(crate) fn checked_urls(urls: &[String]) -> Result<Vec<String>, ApplyError> {
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use crate::node::leadership::is_learner;
+    use crate::member::leadership::is_learner;
     use crate::proto::peer::{AddMember, UpdateMember};
 
     pub fn url(id: u64) -> Vec<String> {
