@@ -3,7 +3,7 @@
 //! No client waits for it. Applied state is in memory, and in the Raft log on disk; this thread writes it to the storage every
 //! [`WRITE_INTERVAL`] or [`WRITE_BYTES`], syncs it every [`SYNC_INTERVAL`] or [`SYNC_BYTES`] so that the log can be purged up to there,
 //! runs compactions, and rewrites the storage when it wastes space. Each step is bounded, so that the thread can switch tasks or stop
-//! within milliseconds. While clients write, it is [throttled](crate::throttle): it takes smaller steps and runs a third of the time,
+//! within milliseconds. While clients write, it is [throttled](crate::util::throttle): it takes smaller steps and runs a third of the time,
 //! unless it would fall behind.
 //!
 //! ```text
@@ -42,12 +42,12 @@ use bytes::Bytes;
 use tokio::sync::{oneshot, watch};
 
 use crate::error::{Error, Result};
-use crate::lock::lock;
+use crate::util::sync::lock;
 use crate::metrics::Counters;
 use crate::mvcc::{Current, Store};
 use crate::raft::machine::Clock;
 use crate::storage::Backend;
-use crate::throttle::{Activity, PAUSE, is_throttled, throttled, yield_if_throttled};
+use crate::util::throttle::{Activity, PAUSE, is_throttled, throttled, yield_if_throttled};
 
 /// How often the thread checks for work.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -79,7 +79,7 @@ const COMPACT_TIME: Duration = Duration::from_millis(10);
 /// before a waiting request wakes up.
 const STEP_PAUSE: Duration = Duration::from_micros(100);
 
-/// Work is [throttled](crate::throttle) in favour of clients that write, unless more than this many bytes wait to be written.
+/// Work is [throttled](crate::util::throttle) in favour of clients that write, unless more than this many bytes wait to be written.
 const THROTTLE_BYTES_MAX: u64 = 4 * WRITE_BYTES;
 
 /// Dead records that may wait in memory while the disk is full, about 64 MiB; beyond it compaction pauses too.
@@ -182,8 +182,8 @@ impl BackgroundWriter {
             written: Duration::ZERO,
         };
         #[cfg(feature = "simulation")]
-        if crate::environment::is_simulated() {
-            tokio::spawn(crate::environment::owned(worker.run_as_task()));
+        if crate::util::environment::is_simulated() {
+            tokio::spawn(crate::util::environment::owned(worker.run_as_task()));
             return Ok(BackgroundWriter { shared, thread: Mutex::new(None) });
         }
         let thread = std::thread::Builder::new().name(format!("quorate-store-{name}")).spawn(move || worker.run());
@@ -209,7 +209,7 @@ impl BackgroundWriter {
     /// Whether the thread is running.
     pub fn is_running(&self) -> bool {
         #[cfg(feature = "simulation")]
-        if crate::environment::is_simulated() {
+        if crate::util::environment::is_simulated() {
             return true;
         }
         lock(&self.thread).as_ref().is_some_and(|thread| !thread.is_finished())
@@ -324,7 +324,7 @@ impl Worker {
             let _ = tokio::time::timeout(wait.max(Duration::from_millis(1)), shared.notified.notified()).await;
             let requests = self.wait(Duration::ZERO);
             shared.turns.fetch_add(1, Ordering::Relaxed);
-            crate::environment::state_disk().await;
+            crate::util::environment::state_disk().await;
             pause = self.turn(full, requests);
             shared.turns.fetch_add(1, Ordering::Relaxed);
         }
@@ -508,7 +508,7 @@ impl Worker {
                 break;
             }
             #[cfg(feature = "simulation")]
-            if crate::environment::is_simulated() {
+            if crate::util::environment::is_simulated() {
                 continue;
             }
             if is_throttled() && removed > 0 {

@@ -54,13 +54,10 @@ pub mod cli;
 pub mod client;
 pub mod config;
 pub mod embed;
-mod environment;
 mod error;
 mod lease;
-mod lock;
 #[cfg(feature = "cli")]
 pub mod log_dump;
-mod log_limiter;
 mod member;
 mod member_ids;
 pub mod metrics;
@@ -74,6 +71,7 @@ mod server;
 pub mod sim;
 pub mod spans;
 mod status;
+mod util;
 // For the fuzz targets, which are a separate crate. Not part of the API.
 #[doc(hidden)]
 pub mod snapshot;
@@ -85,7 +83,6 @@ pub mod storage;
 pub mod internals;
 #[cfg(test)]
 mod testing;
-mod throttle;
 #[cfg(feature = "tls")]
 mod tls;
 #[cfg(not(feature = "tls"))]

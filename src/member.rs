@@ -34,7 +34,7 @@ use tokio::sync::{Semaphore, watch};
 
 use crate::background::{BackgroundWriter, WriterEvents};
 use crate::error::{Error, Result};
-use crate::lock::lock;
+use crate::util::sync::lock;
 use crate::metrics::Counters;
 use crate::mvcc::Store;
 use crate::peer::Transport;

@@ -30,7 +30,7 @@ use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
 use prometheus_client::registry::Registry;
 
-use crate::lock::lock;
+use crate::util::sync::lock;
 
 pub mod backups;
 mod grpc;

@@ -35,8 +35,8 @@ use tokio_util::task::TaskTracker;
 use tonic::Status;
 
 use crate::channel::{ByteStream, ChannelConnector};
-use crate::environment;
-use crate::lock::lock;
+use crate::util::environment;
+use crate::util::sync::lock;
 use crate::metrics::Counters;
 use crate::proto::stream::{Condition, Hello, Lane};
 use crate::storage::dir::Identity;

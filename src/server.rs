@@ -35,7 +35,7 @@ use crate::auth::password;
 use crate::client::Client;
 use crate::config::Config;
 use crate::error::{Error, Result};
-use crate::lock::lock;
+use crate::util::sync::lock;
 use crate::metrics::Metrics;
 use crate::member::{Health, Member};
 use crate::status::StatusSource;

@@ -3,7 +3,7 @@
 use tonic::Status;
 
 use crate::error::{ApplyError, Result};
-use crate::lock::lock;
+use crate::util::sync::lock;
 use crate::member::is_learner;
 use crate::proto::etcdserverpb::{
     Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse, MemberPromoteRequest, MemberPromoteResponse,

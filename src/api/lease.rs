@@ -1,7 +1,7 @@
 //! The Lease methods whose responses need more than the member returns.
 
 use crate::error::{ApplyError, Error, Result};
-use crate::lock::lock;
+use crate::util::sync::lock;
 use crate::proto::etcdserverpb::{
     LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesResponse, LeaseStatus, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };

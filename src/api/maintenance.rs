@@ -19,7 +19,7 @@ use crate::peer::unary::CLUSTER;
 use crate::proto::etcdserverpb::{AlarmType, HashKvResponse, HashResponse, Member, SnapshotResponse, StatusResponse};
 use crate::raft::transfer::etcd::EtcdSnapshotWriter;
 use crate::raft::transfer::write::SnapshotWriter;
-use crate::throttle::Activity;
+use crate::util::throttle::Activity;
 
 use super::Api;
 use super::grpc::Responses;

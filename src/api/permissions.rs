@@ -16,7 +16,7 @@ use tonic::Status;
 
 use crate::auth::Caller;
 use crate::error::{ApplyError, Result};
-use crate::lock::lock;
+use crate::util::sync::lock;
 use crate::member::{Member, Unidentified};
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::{AlarmRequest, LeaseKeepAliveRequest, LeaseTimeToLiveRequest};

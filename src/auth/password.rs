@@ -10,7 +10,7 @@
 //! ```
 //!
 //! # Invariants
-//! - While callers are waiting, hashing is [throttled](crate::throttle).
+//! - While callers are waiting, hashing is [throttled](crate::util::throttle).
 //! - Concurrent hashes are limited to the number of processors minus one, which is left for other work.
 //! - Each hash has its own salt. Changing a password therefore produces a new hash, which cached results for the old one do not match.
 //! - Passwords never appear in errors or logs, and stay in memory only for the duration of their request.
@@ -28,9 +28,9 @@ use tokio::time::Instant;
 use tonic::Code;
 
 use crate::config::BCRYPT_COSTS;
-use crate::environment;
+use crate::util::environment;
 use crate::error::{ApplyError, Error, Result};
-use crate::throttle::{is_throttled, throttled};
+use crate::util::throttle::{is_throttled, throttled};
 
 mod bcrypt;
 mod recent;

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use sha2::{Digest, Sha256};
 
-use crate::lock::lock;
+use crate::util::sync::lock;
 
 /// Letters of a token: 91 random bits.
 const LETTERS: usize = 16;

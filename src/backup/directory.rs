@@ -31,7 +31,7 @@ use super::store::{
     BackupInfo, BackupStore, BackupWriter, ClusterIds, LAST_TRY, LAST_TRY_BYTES, LastTry, check_revision, free_name, open_file, parse_name,
     read_last_try,
 };
-use crate::environment;
+use crate::util::environment;
 use crate::error::{Error, Result};
 use crate::snapshot::Summary;
 use crate::storage::files;

@@ -21,7 +21,7 @@ use prost::Message;
 use super::offline::OfflineState;
 use crate::config::InspectOptions;
 use crate::error::{Error, Result};
-use crate::lock::{lock, read};
+use crate::util::sync::{lock, read};
 use crate::proto::internal;
 use crate::raft::log::decode;
 use crate::raft::machine::StateMachine;

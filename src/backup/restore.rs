@@ -44,7 +44,7 @@ use super::replace::{MEMBER, replace_member};
 use crate::auth::Caller;
 use crate::auth::store::META_ENABLED;
 use crate::config::{Config, RestoreOptions, Url};
-use crate::environment;
+use crate::util::environment;
 use crate::error::{Error, Result};
 use crate::mvcc::META_COMPACTED;
 use crate::proto::etcdserverpb::AuthDisableRequest;

@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime};
 use chrono::{DateTime, Utc};
 use croner::Cron;
 
-use crate::environment;
+use crate::util::environment;
 
 /// Maximum sleep before the clock is read again, because the clock may be adjusted or the machine suspended.
 const SLEEP_MAX: Duration = Duration::from_secs(30);

@@ -22,7 +22,7 @@ use super::directory::BackupDirectory;
 use super::format::BackupSource;
 use crate::config::{BackupConfig, BackupLocation, StoreOptions};
 use crate::error::{Error, Result};
-use crate::lock::lock;
+use crate::util::sync::lock;
 
 pub(super) const LAST_TRY: &str = "last-try";
 const PREFIX: &str = "quorate-";

@@ -102,7 +102,7 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;
-    use crate::lock::lock;
+    use crate::util::sync::lock;
 
     /// Records each write, optionally accepting only part of it.
     #[derive(Clone, Default)]

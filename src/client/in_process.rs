@@ -14,7 +14,7 @@ use crate::api::maintenance::Backup;
 use crate::api::{Api, Credentials};
 use crate::auth::Caller;
 use crate::error::{ApplyError, Error};
-use crate::lock::lock;
+use crate::util::sync::lock;
 use crate::mvcc::watch::{Batch, Session, WatchAnswer};
 use crate::member::{Health, Member};
 use crate::proto::etcdserverpb::{

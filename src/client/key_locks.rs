@@ -15,7 +15,7 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
-use crate::lock::lock;
+use crate::util::sync::lock;
 
 /// The locks of a session.
 #[derive(Default)]

@@ -11,7 +11,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use crate::error::{Error, Result};
-use crate::lock::{read, write};
+use crate::util::sync::{read, write};
 
 /// A task that is aborted when this is dropped.
 pub(super) struct Task(Option<JoinHandle<()>>);

@@ -31,7 +31,7 @@ use crate::backup::{self, BackupConfig, BackupInfo, Backups, RunsSchedule, Statu
 use crate::client::Client;
 use crate::config::BackupLocation;
 use crate::error::Result;
-use crate::lock::lock;
+use crate::util::sync::lock;
 use crate::metrics::Counters;
 use crate::status::unix_ms;
 

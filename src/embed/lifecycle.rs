@@ -40,7 +40,7 @@ use crate::backup;
 use crate::client::{Client, RemoteOptions, RuntimeShutdown, WriteGate};
 use crate::config::{Config, ETCD_VERSION, Url};
 use crate::error::{Error, Result};
-use crate::lock::lock;
+use crate::util::sync::lock;
 use crate::metrics::Metrics;
 use crate::server::{Origin, Server};
 

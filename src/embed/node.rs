@@ -18,7 +18,7 @@ use super::probe::Peer;
 use crate::backup::{self, BackupInfo};
 use crate::client::Client;
 use crate::error::{Error, Result};
-use crate::lock::lock;
+use crate::util::sync::lock;
 use crate::metrics::Metrics;
 
 /// Threads for resolving names and checking certificate files. They share a pool with the [backup threads](backups::THREADS); work waits

@@ -45,7 +45,7 @@ use super::member::{nodes_of, promoted_node};
 use super::membership::requests::{eligible, promotion};
 use super::probe::nodes::NodeProber;
 use crate::error::{Error, Result};
-use crate::lock::lock;
+use crate::util::sync::lock;
 use crate::metrics::node::ReplacementFigures;
 use crate::member::MemberInfo;
 use crate::member::membership::promotion::reason;

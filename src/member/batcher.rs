@@ -16,9 +16,9 @@ use std::sync::{Arc, Mutex};
 use tokio::runtime::Handle;
 use tokio::sync::{AcquireError, Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 
-use crate::environment;
+use crate::util::environment;
 use crate::error::ApplyError;
-use crate::lock::lock;
+use crate::util::sync::lock;
 
 pub(super) struct BatchLimits {
     /// Maximum number of queued requests. Further ones are rejected with `too many requests`.
@@ -137,7 +137,7 @@ impl<T, R> Batcher<T, R> {
             }
             if self.len() == 0 {
                 #[cfg(test)]
-                crate::lock::interleavings::switch();
+                crate::util::sync::interleavings::switch();
                 self.pushed.notified().await;
             }
         }
@@ -258,7 +258,7 @@ mod tests {
     #[test]
     fn in_any_interleaving_each_request_is_answered() {
         use shuttle::future::block_on;
-        crate::lock::interleavings::explore(|| {
+        crate::util::sync::interleavings::explore(|| {
             let batcher = Arc::new(Batcher::new(LIMITS));
             let callers = [0, 10, 20].map(|first| {
                 let batcher = batcher.clone();

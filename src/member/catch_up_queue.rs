@@ -22,7 +22,7 @@ use futures_util::future::join_all;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
-use crate::environment;
+use crate::util::environment;
 use crate::mvcc::watch::PendingStep;
 
 /// How long a slow step (a huge revision, or a slow disk) may delay the next one.

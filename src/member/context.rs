@@ -23,7 +23,7 @@ use tokio_util::task::TaskTracker;
 use super::leadership::LeaderTracker;
 use super::users::UserOptions;
 use crate::config::AutoCompaction;
-use crate::environment;
+use crate::util::environment;
 use crate::error::{ApplyError, Error, Result};
 use crate::metrics::Counters;
 use crate::mvcc::Store;

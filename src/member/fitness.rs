@@ -16,7 +16,7 @@ use super::context::MemberContext;
 use super::leadership::{is_quorum, matched};
 use super::lost_entries::LostEntries;
 use crate::background::BackgroundWriter;
-use crate::lock::lock;
+use crate::util::sync::lock;
 use crate::proto::stream::{Condition, Problem};
 use crate::raft::{Membership, TypeConfig};
 

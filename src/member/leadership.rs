@@ -23,7 +23,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use crate::error::{ApplyError, Result};
-use crate::lock::lock;
+use crate::util::sync::lock;
 use crate::raft::machine::StateMachine;
 use crate::raft::network::Network;
 use crate::raft::{Membership, Raft, TypeConfig};

@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex};
 
 use super::context::MemberContext;
 use crate::error::Result;
-use crate::lock::lock;
+use crate::util::sync::lock;
 use crate::raft::{LogId, log_id};
 use crate::storage::dir;
 

@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 
 use super::context::MemberContext;
 use crate::error::Error;
-use crate::lock::lock;
+use crate::util::sync::lock;
 use crate::peer::unary::members_at;
 use crate::proto::peer::MembersRequest;
 use crate::proto::stream::Lane;
@@ -48,7 +48,7 @@ fn is_without_data(id: u64, refusal: &str) -> bool {
 /// The wall clock, as Unix time in milliseconds. `None` in a simulation, which must depend only on its seed.
 pub(super) fn wall_clock_ms() -> Option<i64> {
     #[cfg(feature = "simulation")]
-    if crate::environment::is_simulated() {
+    if crate::util::environment::is_simulated() {
         return None;
     }
     i64::try_from(UNIX_EPOCH.elapsed().unwrap_or_default().as_millis()).ok()

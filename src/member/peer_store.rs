@@ -12,8 +12,8 @@ use std::sync::{Arc, Mutex};
 
 use tokio::runtime::Handle;
 
-use crate::environment;
-use crate::lock::lock;
+use crate::util::environment;
+use crate::util::sync::lock;
 use crate::raft::Membership;
 use crate::storage::dir;
 

@@ -19,7 +19,7 @@ use tokio::time::{Instant, timeout_at};
 use super::batcher::{BatchLimits, Batcher, answer_all};
 use super::context::{LEADER_RETRY, MemberContext};
 use super::leader_client::LeaderClient;
-use crate::environment;
+use crate::util::environment;
 use crate::error::{Error, Result};
 use crate::proto::peer::{ReadIndexRequest, ReadIndexResponse};
 

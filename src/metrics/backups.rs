@@ -8,7 +8,7 @@ use chrono::{DateTime, Utc};
 use croner::Cron;
 
 use super::Counter;
-use crate::lock::lock;
+use crate::util::sync::lock;
 
 /// How long a scheduled backup may take before it counts as missed, unless the next one is due sooner.
 const GRACE: Duration = Duration::from_secs(3600);

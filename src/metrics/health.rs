@@ -8,7 +8,7 @@ use prometheus_client::metrics::MetricType;
 
 use super::instruments::Counter;
 use super::text::{Page, encode_counter};
-use crate::lock::lock;
+use crate::util::sync::lock;
 
 /// The checks by path and name. A check appears after its first run.
 #[derive(Debug, Default)]

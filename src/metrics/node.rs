@@ -17,7 +17,7 @@ use prometheus_client::encoding::EncodeGaugeValue;
 use prometheus_client::metrics::MetricType;
 
 use super::text::Page;
-use crate::lock::lock;
+use crate::util::sync::lock;
 
 /// The results of this node's probes of one server.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -20,7 +20,7 @@ use prometheus_client::metrics::MetricType;
 
 use super::instruments::{Counter, Latency};
 use super::text::{Page, encode_counter, encode_histogram};
-use crate::lock::lock;
+use crate::util::sync::lock;
 
 /// Bucket bounds, in seconds, of etcd's round-trip histogram.
 const ROUND_TRIP_BUCKETS: [f64; 16] =

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::tree::Bound;
 use super::{Store, leased_keys};
-use crate::lock::lock;
+use crate::util::sync::lock;
 use crate::proto::EncodedKv;
 use crate::storage::Revision;
 

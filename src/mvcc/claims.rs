@@ -13,7 +13,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-use crate::lock::lock;
+use crate::util::sync::lock;
 use crate::proto::etcdserverpb::response_op::Response;
 
 /// The claimed responses of one store, by command id.

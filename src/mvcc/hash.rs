@@ -21,7 +21,7 @@
 use std::sync::Arc;
 
 use crate::error::{ApplyError, Result};
-use crate::lock::lock;
+use crate::util::sync::lock;
 use crate::proto::EncodedKv;
 use crate::storage::{Record, Revision};
 

@@ -22,7 +22,7 @@ use super::stream::{self, Stream};
 use super::{CallError, Local, Method, Request, stopping, unary};
 use crate::channel::peer::PeerChannel;
 use crate::config::Url;
-use crate::lock::lock;
+use crate::util::sync::lock;
 use crate::metrics::peers::PeerMetrics;
 use crate::proto::peer::MembersRequest;
 use crate::proto::stream::{Condition, Lane};

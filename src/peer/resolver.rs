@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use tonic::codegen::Service;
 
 use super::Local;
-use crate::lock::lock;
+use crate::util::sync::lock;
 
 /// The time after a lookup during which its result is reused, even a failure.
 const LOOKUP_PAUSE: Duration = Duration::from_millis(250);

@@ -30,7 +30,7 @@ use tonic::Status;
 use super::frame::{self, Decoder, Header, kind};
 use super::handshake::Opened;
 use super::{CallError, Link, MESSAGE_BYTES_MAX, Method, stopping};
-use crate::lock::lock;
+use crate::util::sync::lock;
 use crate::proto::stream::{Failure, Hello, Lane, Ping};
 
 /// Ping intervals of silence after which the control lane is closed. That member's other lanes are then replaced if equally quiet.

@@ -7,7 +7,7 @@
 
 use openraft::StepDownPolicy;
 
-use crate::environment::{self, Fault};
+use crate::util::environment::{self, Fault};
 use crate::error::{Error, Result};
 
 /// An hour: longer than any limit of the transport.

@@ -20,7 +20,7 @@ use prost::Message;
 use tokio::sync::oneshot;
 
 use crate::error::{Error, Result};
-use crate::lock::lock;
+use crate::util::sync::lock;
 use crate::proto::internal;
 use crate::storage::wal::{self, LogEntry, Wal};
 

@@ -10,7 +10,7 @@ use tonic::Status;
 
 use super::machine::StateMachine;
 use super::{LogId, Membership};
-use crate::lock::lock;
+use crate::util::sync::lock;
 use crate::peer::{Link, Request, Transport};
 use crate::proto::internal;
 

@@ -18,7 +18,7 @@ use openraft::{AnyError, OptionalSend};
 use tokio::time::Instant;
 use tonic::Status;
 
-use crate::environment::{self, Fault};
+use crate::util::environment::{self, Fault};
 use crate::peer::{Method, Route};
 use crate::proto::internal;
 use crate::proto::peer::append_response::Outcome;

@@ -23,9 +23,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::environment;
+use crate::util::environment;
 use crate::error::{Error, Result};
-use crate::lock::lock;
+use crate::util::sync::lock;
 use crate::storage::dir;
 
 use super::LogId;

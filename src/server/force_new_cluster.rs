@@ -18,7 +18,7 @@ use futures_util::StreamExt;
 
 use super::bootstrap::members_at_each;
 use crate::channel::ChannelConnector;
-use crate::environment;
+use crate::util::environment;
 use crate::error::{Error, Result};
 use crate::raft::Membership;
 use crate::raft::log::append_forced;

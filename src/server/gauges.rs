@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::api::Limits;
-use crate::lock::lock;
+use crate::util::sync::lock;
 use crate::metrics::{AlarmGauges, Gauges, Histogram, SYNC_BUCKETS};
 use crate::member::Member;
 use crate::proto::etcdserverpb::AlarmType;

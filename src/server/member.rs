@@ -18,7 +18,7 @@ use crate::background::BackgroundWriter;
 use crate::channel::ChannelConnector;
 use crate::config::{ClusterState, Config, ETCD_VERSION, Url};
 use crate::error::{Error, Result};
-use crate::lock::lock;
+use crate::util::sync::lock;
 use crate::metrics::Metrics;
 use crate::member::{Health, Member, MemberOptions, StorageEvents, UserOptions};
 use crate::peer::Transport;

@@ -20,7 +20,7 @@ use std::time::Duration;
 use crate::channel::ChannelConnector;
 use crate::config::Config;
 #[cfg(feature = "simulation")]
-use crate::environment;
+use crate::util::environment;
 use crate::error::{Error, Result};
 use crate::lease::{Lessor, LessorOptions};
 use crate::metrics::Counters;

@@ -6,7 +6,7 @@ use std::time::SystemTime;
 use futures_util::future::{BoxFuture, join_all};
 
 use crate::api::Api;
-use crate::lock::lock;
+use crate::util::sync::lock;
 use crate::metrics::Metrics;
 use crate::metrics::node::WriteAccess;
 use crate::status::history::{History, INTERVAL, Timed, Totals};

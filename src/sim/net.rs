@@ -21,7 +21,7 @@ use tonic::Status;
 use super::{Cluster, STARTS_MAX};
 use crate::channel::ByteStream;
 use crate::channel::transport::{PeerTransport, SimulatedNetwork};
-use crate::lock::lock;
+use crate::util::sync::lock;
 use crate::peer::Method;
 use crate::proto::peer::AppendRequest;
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::lock::lock;
+use crate::util::sync::lock;
 use crate::metrics::Histogram;
 
 /// The minimum time between two samples.

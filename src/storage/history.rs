@@ -71,7 +71,7 @@ pub use self::read::{LazyRecord, Reader};
 use self::tail::Tail;
 use super::{Backend, Record, Revision, WriteBatch};
 use crate::error::{Error, Result};
-use crate::lock::{lock, read};
+use crate::util::sync::{lock, read};
 
 mod block;
 #[cfg(any(test, fuzzing))]

@@ -24,7 +24,7 @@ use bytes::Bytes;
 
 use super::{Backend, ScanVisitor, WriteBatch};
 use crate::error::{Error, Result};
-use crate::lock::lock;
+use crate::util::sync::lock;
 
 /// Entries that a scan copies at a time between calls of its visitor.
 const CHUNK_ENTRIES: usize = 64;

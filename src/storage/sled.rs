@@ -53,8 +53,8 @@ use self::rewrite::Rewrite;
 use super::files::{make_dir, remove_tree};
 use super::{Backend, ScanVisitor, WriteBatch};
 use crate::error::{Error, Result};
-use crate::lock::{lock, read, write};
-use crate::throttle::yield_if_throttled;
+use crate::util::sync::{lock, read, write};
+use crate::util::throttle::yield_if_throttled;
 
 mod cache;
 mod current;

@@ -80,7 +80,7 @@ mod writer;
 pub use frame::{FORMAT_VERSION, LogRecord, ScannedRecord, SegmentError, SegmentScan, SegmentTail, decode_segment};
 
 use crate::error::{ApplyError, Error, Result};
-use crate::lock::lock;
+use crate::util::sync::lock;
 use crate::storage::files::make_dir;
 use bytes::Bytes;
 use disk::{Directory, Disk};
@@ -390,7 +390,7 @@ impl Wal {
     /// [`Error::Io`] with `is_disk_full()` if both the disk and the current segment are full.
     pub fn append(&self, entries: Vec<LogEntry>, done: WriteCallback) -> Result<()> {
         #[cfg(feature = "simulation")]
-        if crate::environment::has_fault(crate::environment::Fault::EarlyAcknowledgement) {
+        if crate::util::environment::has_fault(crate::util::environment::Fault::EarlyAcknowledgement) {
             self.append_entries(entries, Box::new(|_| ()))?;
             done(Ok(()));
             return Ok(());

@@ -23,7 +23,7 @@ use std::time::{Duration, SystemTime};
 use tokio::time::Instant;
 
 use crate::error::Result;
-use crate::lock::lock;
+use crate::util::sync::lock;
 
 /// Minimum time between checks. A replaced certificate is in use by the first handshake after this interval.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

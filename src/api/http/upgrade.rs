@@ -9,7 +9,7 @@ use http::{HeaderValue, Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 
 use super::body::ResponseBody;
-use crate::lock::lock;
+use crate::util::sync::lock;
 use crate::peer::{Transport, UPGRADE_PATH, UPGRADE_PROTOCOL};
 
 /// The future that serves a connection after its upgrade. The response's extensions carry it to the connection's task.

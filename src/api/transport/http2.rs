@@ -27,7 +27,7 @@ use super::super::http::Http;
 use super::super::limits::{ConnectionUsage, OpenStream, WRITE_STALL};
 use super::socket::{ConnectionIo, SharedMeter, WriteBuffer};
 use super::{App, PREFACE_TIMEOUT};
-use crate::lock::lock;
+use crate::util::sync::lock;
 
 /// Maximum open streams per connection, unless configured lower. The limit is advertised, so the peer's library queues further requests. A
 /// stream beyond it is refused (RST_STREAM, REFUSED_STREAM).

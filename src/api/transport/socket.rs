@@ -24,7 +24,7 @@ use tokio::net::{TcpStream, UnixStream, tcp, unix};
 
 use super::super::limits::{ConnectionUsage, HeaderBytes};
 use super::headers::HeaderMeter;
-use crate::lock::lock;
+use crate::util::sync::lock;
 use crate::tls::{self, ServerStream};
 
 /// Maximum bytes buffered for a single write at the end of a connection's turn. Beyond it, they are sent earlier or wait in h2. The

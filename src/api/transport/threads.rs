@@ -19,7 +19,7 @@ use std::thread::JoinHandle;
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
-use crate::environment;
+use crate::util::environment;
 use crate::error::{Error, Result};
 
 /// Blocking threads per connection thread, for decompression and JSON gateway conversions. They are started on demand.

@@ -16,8 +16,8 @@ use std::sync::Mutex;
 use hmac::{Hmac, KeyInit, Mac};
 use sha2::Sha256;
 
-use crate::environment;
-use crate::lock::lock;
+use crate::util::environment;
+use crate::util::sync::lock;
 
 /// The key of an entry.
 pub(in crate::auth) type Digest = [u8; 32];

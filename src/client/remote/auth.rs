@@ -24,7 +24,7 @@ use super::options::Secret;
 use super::with_leader;
 use crate::channel::error_chain;
 use crate::error::{ApplyError, Error};
-use crate::lock::lock;
+use crate::util::sync::lock;
 use crate::proto::etcdserverpb::AuthenticateRequest;
 use crate::proto::etcdserverpb::auth_client::AuthClient;
 

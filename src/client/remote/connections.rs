@@ -9,7 +9,7 @@ use super::auth_channel::{AuthChannel, AuthConnector};
 use super::{RemoteOptions, Timers};
 use crate::config::Url;
 use crate::error::{Error, Result};
-use crate::lock::lock;
+use crate::util::sync::lock;
 
 /// A connection to a member.
 #[derive(Clone)]

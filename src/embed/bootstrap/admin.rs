@@ -15,7 +15,7 @@ use std::sync::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
 use super::paxos::{MembershipChange, Refusal};
-use crate::lock::lock;
+use crate::util::sync::lock;
 use crate::member::membership::promotion::reason;
 
 /// Maximum requests queued while one is executing. More are rejected: an operator should see the outcome of one change before making the

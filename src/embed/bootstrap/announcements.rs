@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 
 use super::paxos::{JOIN_MAX, NodeId, NodeInfo};
-use crate::lock::lock;
+use crate::util::sync::lock;
 
 /// Maximum nodes remembered. When full, the node whose last announcement is oldest is evicted.
 const NODES_MAX: usize = JOIN_MAX;

@@ -30,7 +30,7 @@ use super::wire;
 use crate::api::peer::BootstrapHandler;
 use crate::channel::ChannelConnector;
 use crate::error::{Error, Result};
-use crate::lock::lock;
+use crate::util::sync::lock;
 use crate::proto::founding::Envelope;
 
 /// The time between two ticks of Paxos.

@@ -24,7 +24,7 @@ use tonic::{Code, Status};
 
 use crate::client::{AuthChannel, AuthConnector, ConnectionFault, TokenVersion};
 use crate::config::Url;
-use crate::lock::lock;
+use crate::util::sync::lock;
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::cluster_client::ClusterClient;
 use crate::proto::etcdserverpb::kv_client::KvClient;

@@ -37,7 +37,7 @@ use crate::embed::bootstrap::client::NodeClient;
 use crate::embed::bootstrap::driver::Driver;
 use crate::embed::bootstrap::paxos::{ClusterView, JOIN_MAX, NodeId, NodeInfo, NodeRequest, NodeResponse, NodeStanding};
 use crate::embed::config::EmbedConfig;
-use crate::lock::lock;
+use crate::util::sync::lock;
 use crate::server::Server;
 
 /// How often the schedule is checked.

@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use super::connection::StoreConnection;
-use crate::lock::lock;
+use crate::util::sync::lock;
 use crate::proto::etcdserverpb::{Member, StatusResponse};
 use crate::status::history::{History, Timed, Totals};
 use crate::status::{SERVER_TIMEOUT, ServerAnswer, ServerStatus};

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::super::leadership::is_quorum;
-use crate::environment::{self, Fault};
+use crate::util::environment::{self, Fault};
 use crate::proto::stream::{Condition, Problem};
 
 /// How many times as long as a follower's disk the leader's must have taken. The follower's report is older, and coarser.

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use super::ClusterMembership;
 use crate::error::Result;
-use crate::lock::lock;
+use crate::util::sync::lock;
 use crate::member::peer_monitor::wall_clock_ms;
 use crate::proto::internal::command::Op;
 use crate::proto::internal::{Command, Member, MemberAttributes};

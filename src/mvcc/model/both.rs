@@ -13,7 +13,7 @@ use super::source::Source;
 use super::{Answer, Change, KEYS, LEASES, MAX_OPS, Model, check, header, within};
 use crate::error::{ApplyError, Error};
 use crate::lease::{Lease, Lessor, LessorOptions};
-use crate::lock::lock;
+use crate::util::sync::lock;
 use crate::mvcc::range::{self, RangeResult, RangeScan};
 use crate::mvcc::watch::{NO_WATCH, PendingStep, Session, WatchAnswer, WatchHub, WatchLimits, encode_answer};
 use crate::mvcc::{Pin, Store, Writer, txn};

@@ -1,4 +1,4 @@
-//! Tests the store under [many schedules](crate::lock::interleavings) of the threads that share it: the applier, the background writer and
+//! Tests the store under [many schedules](crate::util::sync::interleavings) of the threads that share it: the applier, the background writer and
 //! readers.
 //!
 //! Each revision puts all keys with the revision number as their value, so a reader can check that it saw exactly one revision.
@@ -10,7 +10,7 @@ use bytes::Bytes;
 use shuttle::thread::{JoinHandle, spawn};
 
 use super::LIMITS;
-use crate::lock::interleavings::explore;
+use crate::util::sync::interleavings::explore;
 use crate::mvcc::Store;
 use crate::mvcc::range::{RangeResult, RangeScan};
 use crate::mvcc::watch::{Session, WatchAnswer, WatchHub, WatchLimits};

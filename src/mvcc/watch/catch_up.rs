@@ -11,7 +11,7 @@ use super::events::Batch;
 use super::queue::EventQueue;
 use super::{EventFilter, WatchLimits};
 use crate::error::{Error, Result};
-use crate::lock::lock;
+use crate::util::sync::lock;
 use crate::mvcc::intervals::Intervals;
 use crate::mvcc::{Event, KeyRange, Store, deleted};
 use crate::proto::{EncodedKv, leading_key};

@@ -16,7 +16,7 @@ use prost::Message;
 use super::events::{BATCH_OVERHEAD, Batch};
 use super::queue::EventQueue;
 use super::{EventFilter, LIMITS, WATCHES_MAX, WatchLimits};
-use crate::lock::lock;
+use crate::util::sync::lock;
 use crate::metrics::Counters;
 use crate::mvcc::intervals::Intervals;
 use crate::mvcc::{Committed, KeyRange, Store};

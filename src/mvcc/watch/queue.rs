@@ -9,7 +9,7 @@ use futures_util::task::AtomicWaker;
 
 use super::WatchLimits;
 use super::events::Batch;
-use crate::lock::lock;
+use crate::util::sync::lock;
 
 /// The events queued for one session. The hub pushes, the session pops.
 pub(super) struct EventQueue {

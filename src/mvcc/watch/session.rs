@@ -16,7 +16,7 @@ use super::hub::WatchHub;
 use super::queue::EventQueue;
 use super::{EventFilter, NO_WATCH, WATCHES_MAX};
 use crate::error::{ApplyError, Error, Result};
-use crate::lock::lock;
+use crate::util::sync::lock;
 use crate::mvcc::{KeyRange, Store};
 use crate::proto::etcdserverpb::watch_create_request::FilterType;
 use crate::proto::etcdserverpb::{WatchCreateRequest, WatchResponse};

@@ -11,7 +11,7 @@ use super::events::Batch;
 use super::hub::COMMIT_QUEUES;
 use super::{LIMITS, PendingStep, Session, WatchHub, WatchLimits};
 use crate::error::Error;
-use crate::lock::lock;
+use crate::util::sync::lock;
 use crate::mvcc::Store;
 use crate::mvcc::model::both::poll;
 use crate::proto::etcdserverpb::WatchCreateRequest;

@@ -142,7 +142,7 @@ mod tests {
 
     use super::*;
     use crate::lease::{Lessor, LessorOptions};
-    use crate::lock::lock;
+    use crate::util::sync::lock;
     use crate::proto::etcdserverpb::{AlarmRequest, CompactionRequest, DeleteRangeRequest, LeaseCheckpoint, LeaseGrantRequest, PutRequest};
     use crate::proto::internal::{Command, command::Op};
     use crate::raft::apply::Applier;

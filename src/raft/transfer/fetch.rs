@@ -7,7 +7,7 @@ use tokio::time::sleep;
 use tonic::Code;
 
 use super::{CHUNK_TIMEOUT, SnapshotFile};
-use crate::environment;
+use crate::util::environment;
 use crate::error::Error;
 use crate::proto::peer::GetSnapshotRequest;
 use crate::raft::network::MemberClient;

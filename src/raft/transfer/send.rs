@@ -11,7 +11,7 @@ use tonic::{Code, Status};
 
 use super::write::SnapshotStart;
 use super::{CHUNK_TIMEOUT, OutgoingSnapshot};
-use crate::environment;
+use crate::util::environment;
 use crate::error::Error;
 use crate::proto::peer::install_snapshot_response::Outcome;
 use crate::proto::peer::{InstallSnapshotRequest, PutSnapshotRequest};

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use super::block::{self, Totals};
 use super::map::BlockMeta;
 use super::{History, RECORD_OVERHEAD, successor};
-use crate::lock::{lock, read};
+use crate::util::sync::{lock, read};
 use crate::storage::Revision;
 use crate::storage::keys::Key;
 

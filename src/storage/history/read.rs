@@ -15,7 +15,7 @@ use super::block::{self, Block, LargeRecord, StoredRecord};
 use super::map::{BlockMeta, BlockSlot};
 use super::{History, successor};
 use crate::error::Result;
-use crate::lock::{lock, read, write};
+use crate::util::sync::{lock, read, write};
 use crate::storage::keys::Key;
 use crate::storage::{Record, Revision};
 

@@ -65,7 +65,7 @@ use super::retired::Retired;
 use crate::error::{Error, Result};
 use crate::storage::KEY_BYTES_MAX;
 use crate::storage::files::{free_bytes, make_dir, remove_tree, sync_dir};
-use crate::throttle::yield_if_throttled;
+use crate::util::throttle::yield_if_throttled;
 
 /// Size of sled's log segments. A page beyond a quarter of it goes to a blob file; see the module docs.
 pub(super) const SEGMENT_BYTES: usize = 2 * 1024 * 1024;

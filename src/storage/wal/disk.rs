@@ -20,7 +20,7 @@ use std::sync::{Arc, Mutex};
 
 use rustix::io::Errno;
 
-use crate::lock::lock;
+use crate::util::sync::lock;
 
 /// The unit of direct writes: the largest block size of common disks, and the size of a page.
 const BLOCK: usize = 4096;

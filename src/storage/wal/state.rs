@@ -5,7 +5,7 @@ use super::frame::LogRecord;
 use super::index::{EntryCache, LocationIndex, TermIndex};
 use super::{FRAME_OVERHEAD, LogEntry, LogId, LogState, MAX_QUEUED_BYTES, WalMetrics, WalOptions, WriteCallback};
 use crate::error::{ApplyError, Error, Result};
-use crate::lock::lock;
+use crate::util::sync::lock;
 use bytes::Bytes;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};

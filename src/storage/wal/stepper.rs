@@ -9,7 +9,7 @@ use super::state::WalShared;
 use super::writer::{LogWriter, MARK_DELAY, WriterTask};
 use super::{Recovered, Wal, WalOptions, space};
 use crate::error::Result;
-use crate::lock::lock;
+use crate::util::sync::lock;
 use std::sync::{Arc, Mutex};
 
 /// Does the work of a log's threads.

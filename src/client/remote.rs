@@ -38,7 +38,7 @@ use super::{LeaseTime, revision_of};
 use crate::api::maintenance::BACKUP;
 use crate::config::Url;
 use crate::error::{Error, Result};
-use crate::lock::lock;
+use crate::util::sync::lock;
 use crate::mvcc::txn;
 use crate::proto::etcdserverpb::cluster_client::ClusterClient;
 use crate::proto::etcdserverpb::kv_client::KvClient;

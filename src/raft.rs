@@ -63,7 +63,7 @@ impl openraft::RaftTypeConfig for TypeConfig {
     type Vote = openraft::impls::Vote<Self::LeaderId>;
     type Payload = EntryPayload<Proposal, u64, internal::Member>;
     type Entry = openraft::Entry<<Self::LeaderId as openraft::vote::RaftLeaderId>::Committed, Self::Payload>;
-    type AsyncRuntime = crate::environment::Runtime;
+    type AsyncRuntime = crate::util::environment::Runtime;
     type Responder<T>
         = Callback<T>
     where

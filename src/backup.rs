@@ -75,7 +75,7 @@ use tokio_util::task::TaskTracker;
 use crate::client::Client;
 use crate::config::BackupLocation;
 use crate::error::{Error, Result};
-use crate::lock::lock;
+use crate::util::sync::lock;
 use crate::metrics::Counters;
 use crate::server::Server;
 

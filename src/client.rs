@@ -112,7 +112,7 @@ impl WriteGate {
     /// Rejects writes with the given reason, or accepts them again if it is `None`.
     pub fn set(&self, reason: Option<&str>) {
         if let Some(reason) = reason {
-            reason.clone_into(&mut crate::lock::lock(&self.reason));
+            reason.clone_into(&mut crate::util::sync::lock(&self.reason));
         }
         self.is_closed.store(reason.is_some(), Ordering::Release);
     }
@@ -125,7 +125,7 @@ impl WriteGate {
         }
         // A caller that retries in a loop must not starve other tasks.
         tokio::task::yield_now().await;
-        Err(Error::Unavailable(format!("the store is read-only: {}", crate::lock::lock(&self.reason))))
+        Err(Error::Unavailable(format!("the store is read-only: {}", crate::util::sync::lock(&self.reason))))
     }
 }
 

@@ -46,7 +46,7 @@ use tracing::Instrument;
 use super::limits::OpenStream;
 use crate::auth::Caller;
 use crate::error::Error;
-use crate::log_limiter::LogLimiter;
+use crate::util::log_limiter::LogLimiter;
 use crate::metrics::{MethodKind, MethodMetrics, Metrics};
 use crate::spans;
 

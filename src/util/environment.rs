@@ -112,7 +112,7 @@ mod simulated {
     use tokio::sync::watch;
     use tokio::task::JoinHandle;
 
-    use crate::lock::lock;
+    use crate::util::sync::lock;
 
     thread_local! {
         static RNG: RefCell<Option<StdRng>> = const { RefCell::new(None) };

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::lock::lock;
+use crate::util::sync::lock;
 
 /// The minimum time between two lines.
 const INTERVAL: Duration = Duration::from_secs(1);

@@ -26,7 +26,7 @@ use crate::member::Member;
 mod auth;
 mod cluster;
 mod downgrade;
-#[cfg_attr(not(feature = "gateway"), path = "gateway/off.rs")]
+#[cfg_attr(not(feature = "gateway"), path = "api/gateway/off.rs")]
 pub(crate) mod gateway;
 mod grpc;
 mod health;

@@ -51,9 +51,9 @@ use crate::channel::ChannelConnector;
 use crate::channel::transport::set_simulated_network;
 use crate::client::Client;
 use crate::config::{ClusterState, Config, ETCD_VERSION};
-use crate::environment::{self, Process};
+use crate::util::environment::{self, Process};
 use crate::error::{Error, Result};
-use crate::lock::lock;
+use crate::util::sync::lock;
 use crate::metrics::Metrics;
 use crate::member::{Health, Member};
 use crate::proto::peer::{Enlist, Enlisted};
@@ -67,7 +67,7 @@ use crate::storage::wal::stepper::{self, Stepper};
 use crate::storage::wal::{Wal, WalOptions};
 use crate::tls::Tls;
 
-pub use crate::environment::Fault;
+pub use crate::util::environment::Fault;
 
 mod disks;
 mod net;

@@ -93,7 +93,7 @@ mod tests {
     use std::sync::{Arc, Mutex, RwLock};
 
     use super::explore;
-    use crate::lock::{lock, read, write};
+    use crate::util::sync::{lock, read, write};
 
     #[test]
     #[should_panic(expected = "an update was lost")]
