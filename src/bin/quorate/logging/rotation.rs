@@ -48,7 +48,11 @@ impl RotatingFile {
     }
 
     fn rotate(&mut self) -> io::Result<()> {
-        fs::rename(&self.path, self.old_path(&format_time((self.now)())))?;
+        match fs::rename(&self.path, self.old_path(&format_time((self.now)()))) {
+            // The file may have been removed, or an earlier rotation may have failed to create it.
+            Err(err) if err.kind() != io::ErrorKind::NotFound => return Err(err),
+            _ => {}
+        }
         self.file = append_to(&self.path)?;
         self.remove_old()?;
         if self.rotation.compress { self.compress_old() } else { Ok(()) }
@@ -203,6 +207,19 @@ mod tests {
         let mut file = RotatingFile::open(&path, &rotation, daily).unwrap();
         file.write_all(b"a line of more than twenty bytes\n").unwrap();
         assert_eq!(names(dir.path()).len(), 3, "{:?}", names(dir.path()));
+    }
+
+    #[test]
+    fn rotation_recreates_a_missing_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("q.log");
+        let mut rotation = LogRotation::default();
+        rotation.max_bytes = 10;
+        let mut file = RotatingFile::open(&path, &rotation, SystemTime::now).unwrap();
+        file.write_all(b"first\n").unwrap();
+        fs::remove_file(&path).unwrap();
+        file.write_all(b"second\n").unwrap();
+        assert_eq!(fs::read_to_string(&path).unwrap(), "second\n");
     }
 
     #[test]
