@@ -153,7 +153,7 @@ impl DataDir {
         self.member.join(FORCED).exists()
     }
 
-    /// Durably sets, or clears, the flag that [`was_forced`](Self::was_forced) returns.
+    /// Durably sets or clears the flag that [`was_forced`](Self::was_forced) returns.
     ///
     /// # Errors
     /// `Io`.
@@ -162,7 +162,8 @@ impl DataDir {
             true => write_whole(&self.member, FORCED, b""),
             false if self.was_forced() => {
                 let path = self.member.join(FORCED);
-                std::fs::remove_file(&path).map_err(|err| Error::io("remove", &path, err))
+                fs::remove_file(&path).map_err(|err| Error::io("remove", &path, err))?;
+                sync_dir(&self.member)
             }
             false => Ok(()),
         }
