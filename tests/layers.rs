@@ -1,42 +1,25 @@
-//! The order of the layers: a file uses only the layers below it, so that the architecture has no cycles.
+//! A module uses only the layers below it, so that the architecture has no cycles.
 //!
-//! Each row may use the rows before it, and files of the same row in the same folder may use each other. A new file must be added here, or the
-//! test fails.
+//! The layers are the rows of the table in `docs/architecture.md`, lowest first. A new top-level module must be added there.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The layers, lowest first.
-const LAYERS: &[&[&str]] = &[
-    &["error", "lock", "member_ids", "proto", "spans", "testing", "throttle"],
-    &["environment", "log_limiter"],
-    &["storage", "config", "lease", "metrics", "bolt"],
-    &["tls", "status"],
-    &["auth", "mvcc", "snapshot", "cli"],
-    &["channel"],
-    &["peer"],
-    &["raft"],
-    &["background", "log_dump"],
-    &["member"],
-    &["api"],
-    &["client"],
-    &["server"],
-    &["backup"],
-    &["embed", "sim"],
-    &["lib", "main", "backups", "embedding", "logging", "systemd", "internals", "fuzz"],
-];
+/// The row of each module in the table of layers.
+fn layers() -> BTreeMap<&'static str, usize> {
+    let (_, section) = include_str!("../docs/architecture.md").split_once("\n## Layers\n").expect("the page has a section on layers");
+    let rows = section.lines().take_while(|line| !line.starts_with('#')).filter_map(|line| line.strip_prefix("| `"));
+    let modules = |row: &'static str| row.split('|').next().unwrap().split(',').map(|name| name.trim_matches([' ', '`']));
+    rows.enumerate().flat_map(|(layer, row)| modules(row).map(move |name| (name, layer))).collect()
+}
 
 #[test]
-fn files_use_only_what_is_below_them() {
-    let mut rank = BTreeMap::new();
-    for (layer, names) in LAYERS.iter().enumerate() {
-        for name in *names {
-            rank.insert(*name, layer);
-        }
-    }
+fn modules_use_only_lower_layers() {
+    let rank = layers();
     let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
-    let mut wrong = Vec::new();
+    let is_missing = |name: &&&str| !src.join(name).is_dir() && !src.join(format!("{name}.rs")).is_file();
+    let mut wrong: Vec<_> = rank.keys().filter(is_missing).map(|name| format!("`{name}` is in the table, but is no module")).collect();
     for file in rust_files(&src) {
         let relative = file.strip_prefix(&src).unwrap();
         let own = relative.iter().next().unwrap().to_str().unwrap().trim_end_matches(".rs");
@@ -47,11 +30,12 @@ fn files_use_only_what_is_below_them() {
         let text = fs::read_to_string(&file).unwrap();
         for (number, line) in text.lines().enumerate() {
             let code = line.split("//").next().unwrap();
-            for used in uses(code) {
+            // In the binary, `crate` is the binary itself.
+            for used in uses(code).into_iter().filter(|_| own != "bin") {
                 match rank.get(used.as_str()) {
                     Some(&used_rank) if used == own || used_rank < own_rank => {}
                     Some(_) => {
-                        wrong.push(format!("{}:{} uses `{used}`, which does not stand below `{own}`", relative.display(), number + 1))
+                        wrong.push(format!("{}:{} uses `{used}`, which is not below `{own}`", relative.display(), number + 1))
                     }
                     // Items that `lib.rs` re-exports at the top: errors and the configuration.
                     None if used.starts_with(char::is_uppercase) => {}
