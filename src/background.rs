@@ -42,11 +42,11 @@ use bytes::Bytes;
 use tokio::sync::{oneshot, watch};
 
 use crate::error::{Error, Result};
-use crate::util::sync::lock;
 use crate::metrics::Counters;
 use crate::mvcc::{Current, Store};
 use crate::raft::machine::Clock;
 use crate::storage::Backend;
+use crate::util::sync::lock;
 use crate::util::throttle::{Activity, PAUSE, is_throttled, throttled, yield_if_throttled};
 
 /// How often the thread checks for work.

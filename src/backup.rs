@@ -75,9 +75,9 @@ use tokio_util::task::TaskTracker;
 use crate::client::Client;
 use crate::config::BackupLocation;
 use crate::error::{Error, Result};
-use crate::util::sync::lock;
 use crate::metrics::Counters;
 use crate::server::Server;
+use crate::util::sync::lock;
 
 #[cfg(feature = "object-store")]
 mod bucket;

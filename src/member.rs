@@ -34,7 +34,6 @@ use tokio::sync::{Semaphore, watch};
 
 use crate::background::{BackgroundWriter, WriterEvents};
 use crate::error::{Error, Result};
-use crate::util::sync::lock;
 use crate::metrics::Counters;
 use crate::mvcc::Store;
 use crate::peer::Transport;
@@ -44,6 +43,7 @@ use crate::raft::machine::StateMachine;
 use crate::raft::network::Network;
 use crate::storage::dir::Identity;
 use crate::storage::wal::Wal;
+use crate::util::sync::lock;
 
 use catch_up_queue::CatchUpQueue;
 use context::MemberContext;

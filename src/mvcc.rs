@@ -37,11 +37,11 @@ use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use bytes::Bytes;
 
 use crate::error::{ApplyError, Error, Result};
-use crate::util::sync::{lock, read, write};
 use crate::proto::{EncodedKv, KeyValue};
 pub(crate) use crate::storage::history::Saved;
 use crate::storage::history::{History, HistoryOptions, Reader};
 use crate::storage::{Backend, Record, Revision};
+use crate::util::sync::{lock, read, write};
 use crate::util::throttle::sort_yielding;
 
 #[cfg(any(test, fuzzing))]

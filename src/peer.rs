@@ -35,11 +35,11 @@ use tokio_util::task::TaskTracker;
 use tonic::Status;
 
 use crate::channel::{ByteStream, ChannelConnector};
-use crate::util::environment;
-use crate::util::sync::lock;
 use crate::metrics::Counters;
 use crate::proto::stream::{Condition, Hello, Lane};
 use crate::storage::dir::Identity;
+use crate::util::environment;
+use crate::util::sync::lock;
 
 pub(crate) use handshake::{UPGRADE_PATH, UPGRADE_PROTOCOL};
 pub(crate) use link::{Link, Route};

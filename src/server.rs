@@ -35,15 +35,15 @@ use crate::auth::password;
 use crate::client::Client;
 use crate::config::Config;
 use crate::error::{Error, Result};
-use crate::util::sync::lock;
-use crate::metrics::Metrics;
 use crate::member::{Health, Member};
+use crate::metrics::Metrics;
 use crate::status::StatusSource;
+use crate::util::sync::lock;
 
 pub(crate) use bootstrap::{IdScheme, Origin, Promotion, bootstrap_identity, initial_members};
-pub(crate) use member::OpenMember;
 #[cfg(feature = "simulation")]
 pub(crate) use member::MemberParts;
+pub(crate) use member::OpenMember;
 pub(crate) use state::load_state_machine;
 #[cfg(feature = "simulation")]
 pub(crate) use state::{OpenError, check_log_matches};

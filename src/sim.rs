@@ -51,14 +51,12 @@ use crate::channel::ChannelConnector;
 use crate::channel::transport::set_simulated_network;
 use crate::client::Client;
 use crate::config::{ClusterState, Config, ETCD_VERSION};
-use crate::util::environment::{self, Process};
 use crate::error::{Error, Result};
-use crate::util::sync::lock;
-use crate::metrics::Metrics;
 use crate::member::{Health, Member};
+use crate::metrics::Metrics;
 use crate::proto::peer::{Enlist, Enlisted};
 use crate::raft::machine::Clock;
-use crate::server::{IdScheme, OpenMember, MemberParts, OpenError, check_log_matches, load_state_machine};
+use crate::server::{IdScheme, MemberParts, OpenError, OpenMember, check_log_matches, load_state_machine};
 use crate::storage::dir::Identity;
 use crate::storage::history::{HistoryOptions, LogBarrier};
 use crate::storage::mem::Mem;
@@ -66,6 +64,8 @@ use crate::storage::wal::sim::SimDisk;
 use crate::storage::wal::stepper::{self, Stepper};
 use crate::storage::wal::{Wal, WalOptions};
 use crate::tls::Tls;
+use crate::util::environment::{self, Process};
+use crate::util::sync::lock;
 
 pub use crate::util::environment::Fault;
 

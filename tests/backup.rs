@@ -609,7 +609,8 @@ async fn restored_cluster_accepts_new_member() {
     for server in &servers {
         let client = server.client();
         let here = || RangeRequest { serializable: true, ..all(0) };
-        until("the member has all data", async || client.range(here()).await.is_ok_and(|answer| answer.kvs.len() == expected.len() + 1)).await;
+        until("the member has all data", async || client.range(here()).await.is_ok_and(|answer| answer.kvs.len() == expected.len() + 1))
+            .await;
         let found = content(client.range(here()).await.unwrap());
         assert!(found.iter().filter(|kv| kv.key != "after").eq(&expected), "{}", server.member_id());
         assert!(client.revision() > made.revision + BUMP as i64);

@@ -213,7 +213,12 @@ fn valid_histories_are_accepted() {
     for seed in 0..2_000 {
         let world = world(&mut StdRng::seed_from_u64(seed));
         let (log_errors, search_errors) = run_checkers(&world);
-        assert!(log_errors.is_empty() && search_errors.is_empty(), "seed {seed}\n{log_errors:#?}\n{search_errors:#?}\n{:#?}\n{:#?}", world.log, world.ops);
+        assert!(
+            log_errors.is_empty() && search_errors.is_empty(),
+            "seed {seed}\n{log_errors:#?}\n{search_errors:#?}\n{:#?}\n{:#?}",
+            world.log,
+            world.ops
+        );
         // Without the outcomes of unanswered requests the search has to infer them.
         let unaided_errors = kv::check(&world.ops, world.log.base, &world.log.start, None);
         assert!(unaided_errors.is_empty(), "seed {seed}\n{unaided_errors:#?}\n{:#?}\n{:#?}", world.log, world.ops);
@@ -402,7 +407,12 @@ fn corrupted_histories_are_rejected() {
             *tried.entry(name).or_default() += 1;
             let (log_errors, search_errors) = run_checkers(&world);
             assert!(!log_errors.is_empty(), "{name}, seed {seed}: missed by the log\n{:#?}\n{:#?}", world.log, world.ops);
-            assert!(!by_search || !search_errors.is_empty(), "{name}, seed {seed}: missed by the search\n{:#?}\n{:#?}", world.log, world.ops);
+            assert!(
+                !by_search || !search_errors.is_empty(),
+                "{name}, seed {seed}: missed by the search\n{:#?}\n{:#?}",
+                world.log,
+                world.ops
+            );
         }
     }
     for (name, _, _) in CORRUPTIONS {

@@ -486,7 +486,10 @@ async fn member_that_lost_its_data_is_refused_by_peers() {
     write(&servers[0].client(), "k", 10).await;
     let (id, clients) = (servers[2].member_id(), servers.iter().map(Server::client).collect::<Vec<_>>());
     for client in &clients {
-        until("all members have published their client URLs", || client.last_members().iter().filter(|member| !member.client_urls.is_empty()).count() == 3).await;
+        until("all members have published their client URLs", || {
+            client.last_members().iter().filter(|member| !member.client_urls.is_empty()).count() == 3
+        })
+        .await;
     }
     drop(clients);
     stop_all(servers).await;

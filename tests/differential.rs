@@ -419,7 +419,10 @@ async fn run_seed(reference: &Reference, subject: Kind, seed: u64, ops: usize) -
     let restored = async |side: &Side| content(&moved(reference, &side.process, Kind::Etcd(reference.etcd.clone())).await).await;
     compare(seed, "the snapshots", &restored(&pair.reference).await, &restored(&pair.subject).await);
     assert_eq!(pair.differences, 0, "differences were printed above");
-    println!("seed {seed}: {} operations, no differences; revision {}, compacted {}", pair.count, pair.known.revision, pair.known.compacted);
+    println!(
+        "seed {seed}: {} operations, no differences; revision {}, compacted {}",
+        pair.count, pair.known.revision, pair.known.compacted
+    );
     pair.tally
 }
 

@@ -488,7 +488,10 @@ async fn dead_server_is_replaced_automatically() {
     let counts = |nodes: &[Node], what: &str| nodes.iter().any(|node| replacement(node)[what].as_u64().unwrap() >= 1);
     until("the replacement is counted, and none is pending", async || counts(&nodes, "begun") && !nodes.iter().any(wanting)).await;
     let second = 5 - first;
-    until("both servers know the first replacement", async || nodes[..2].iter().all(|node| node.local().unwrap().last_members().len() == 4)).await;
+    until("both servers know the first replacement", async || {
+        nodes[..2].iter().all(|node| node.local().unwrap().last_members().len() == 4)
+    })
+    .await;
     until_accepted(async || nodes[0].remove(&at(&short_timeouts[first + 1])).await).await;
     one_promoted(&nodes, &[second]).await;
     until("the failure of the first replacement is counted", async || counts(&nodes, "failed")).await;

@@ -74,7 +74,10 @@ async fn cluster_is_restored_from_backup() {
     let newest = newest.unwrap();
     assert!(newest.revision >= 2);
     for node in &nodes {
-        until("the health report shows the backup", async || node.backups().await.is_ok() && node.health_json()["backups"]["newestAt"].is_u64()).await;
+        until("the health report shows the backup", async || {
+            node.backups().await.is_ok() && node.health_json()["backups"]["newestAt"].is_u64()
+        })
+        .await;
         assert!(node.metrics().text().contains("quorate_backup_newest_age_seconds"));
     }
     put(client.client(), "volumes/b", "written later").await;
@@ -409,7 +412,10 @@ async fn every_node_serves_health_endpoints() {
     until("the client is not ready", async || http_get(client_port, "/readyz").await.0 == 503).await;
     assert_eq!(http_get(client_port, "/livez").await, (200, "ok\n".into()));
     until("the server is reported unavailable", async || client.health_json()["servers"][0]["status"] == "unavailable").await;
-    until("the metrics show that the node cannot write", async || http_get(client_port, "/metrics").await.1.contains("quorate_node_can_write 0")).await;
+    until("the metrics show that the node cannot write", async || {
+        http_get(client_port, "/metrics").await.1.contains("quorate_node_can_write 0")
+    })
+    .await;
     client.shutdown().await.unwrap();
     assert_eq!(http_get(client_port, "/livez").await.0, 0);
 }

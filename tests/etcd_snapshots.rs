@@ -243,7 +243,10 @@ async fn killed_etcd_is_imported() {
                 let found = kv.range(RangeRequest { key: key.clone().into(), ..Default::default() }).await.unwrap().into_inner();
                 let value = found.kvs.first().map(|found| String::from_utf8(kv_of(found).value.to_vec()).unwrap().parse::<u64>().unwrap());
                 let value = value.unwrap_or(0);
-                assert!(value == acknowledged || Some(value) == in_flight, "seed {seed}, {key}: found {value}, but {acknowledged} was acknowledged");
+                assert!(
+                    value == acknowledged || Some(value) == in_flight,
+                    "seed {seed}, {key}: found {value}, but {acknowledged} was acknowledged"
+                );
                 writes += acknowledged;
             }
         }

@@ -34,9 +34,7 @@ fn modules_use_only_lower_layers() {
             for used in uses(code).into_iter().filter(|_| own != "bin") {
                 match rank.get(used.as_str()) {
                     Some(&used_rank) if used == own || used_rank < own_rank => {}
-                    Some(_) => {
-                        wrong.push(format!("{}:{} uses `{used}`, which is not below `{own}`", relative.display(), number + 1))
-                    }
+                    Some(_) => wrong.push(format!("{}:{} uses `{used}`, which is not below `{own}`", relative.display(), number + 1)),
                     // Items that `lib.rs` re-exports at the top: errors and the configuration.
                     None if used.starts_with(char::is_uppercase) => {}
                     None => wrong.push(format!("{}:{} uses `{used}`, which has no place in the layers", relative.display(), number + 1)),

@@ -328,7 +328,10 @@ async fn move_leader_transfers_leadership() {
     for to in [0, 1, 2, 0] {
         // Ask the current leader: it responds once it has seen the new one.
         settled("moving the leader", async || members[leader(&members).await].move_leader(members[to].id()).await).await;
-        settled("moving the leadership to the current leader", async || members[leader(&members).await].move_leader(members[to].id()).await).await;
+        settled("moving the leadership to the current leader", async || {
+            members[leader(&members).await].move_leader(members[to].id()).await
+        })
+        .await;
         let wrong = async || members[leader(&members).await].move_leader(0xdead).await;
         until("a bad transferee", async || refused(wrong().await) == (etcd::BAD_TRANSFEREE.0, etcd::BAD_TRANSFEREE.1.to_owned())).await;
         let elsewhere = async || members[(leader(&members).await + 1) % 3].move_leader(members[to].id()).await;

@@ -93,8 +93,11 @@ async fn store_keeps_backups_like_a_directory() {
     store.put("some/prefix/quorate-20201123T044012.345Z-r8.backup", b"");
     store.put("some/prefix/quorate-20201123T044012.345Z-r9.backup", b"damaged long ago");
     let directory = home.path().join("directory");
-    let configs =
-        [store_config(&store, &[]), BackupConfig::new(&directory), BackupConfig::new(format!("file://{}", home.path().join("url").display()))];
+    let configs = [
+        store_config(&store, &[]),
+        BackupConfig::new(&directory),
+        BackupConfig::new(format!("file://{}", home.path().join("url").display())),
+    ];
     for mut config in configs {
         let is_store = config.dir == Path::new(&store.url());
         config.keep = 2;

@@ -235,7 +235,11 @@ async fn issue_17247_txn_events_are_sent_once() {
         for (revision, events) in &expected {
             // An earlier attempt without a response may have deleted the key already.
             let without: Vec<String> = events[..2].to_vec();
-            assert!(delivered.get(revision).is_some_and(|delivered| delivered == events || *delivered == without), "{revision}: {:?}", delivered.get(revision));
+            assert!(
+                delivered.get(revision).is_some_and(|delivered| delivered == events || *delivered == without),
+                "{revision}: {:?}",
+                delivered.get(revision)
+            );
         }
         assert!(delivered.values().all(|events| events.len() <= 3), "{delivered:?}");
     }

@@ -171,7 +171,9 @@ impl Args {
             }
             _ if !(2000..=90_000_000).contains(&self.keys) => invalid("--keys: from 2000, for ranges of 1000, to 90000000"),
             _ if !(1..=100_000).contains(&self.value_bytes) => invalid("--value-bytes: from 1 to 100000"),
-            _ if self.rounds == 0 || self.connections == 0 || self.threads == 0 => invalid("--rounds, --connections, --threads: at least 1"),
+            _ if self.rounds == 0 || self.connections == 0 || self.threads == 0 => {
+                invalid("--rounds, --connections, --threads: at least 1")
+            }
             _ if self.measured < Duration::from_millis(100) => invalid("--seconds: at least 0.1"),
             _ => match self.rows.iter().find(|name| !all_names().any(|known| matches(name, known))) {
                 Some(name) => Err(format!("--rows: there is no {name}; there are {}", all_names().collect::<Vec<_>>().join(" ")).into()),

@@ -3,12 +3,12 @@
 use tonic::Status;
 
 use crate::error::{ApplyError, Result};
-use crate::util::sync::lock;
 use crate::member::is_learner;
 use crate::proto::etcdserverpb::{
     Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse, MemberPromoteRequest, MemberPromoteResponse,
     MemberRemoveRequest, MemberRemoveResponse, MemberUpdateRequest, MemberUpdateResponse,
 };
+use crate::util::sync::lock;
 
 use super::{Api, status};
 

@@ -46,9 +46,9 @@ use tracing::Instrument;
 use super::limits::OpenStream;
 use crate::auth::Caller;
 use crate::error::Error;
-use crate::util::log_limiter::LogLimiter;
 use crate::metrics::{MethodKind, MethodMetrics, Metrics};
 use crate::spans;
+use crate::util::log_limiter::LogLimiter;
 
 mod call;
 mod format;

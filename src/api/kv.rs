@@ -15,9 +15,9 @@ use prost::encoding::encoded_len_varint;
 use tonic::Code;
 
 use crate::error::{ApplyError, Error, Result};
+use crate::member::{Member, RangeAnswer};
 use crate::mvcc::range::{self, RangeResult};
 use crate::mvcc::txn;
-use crate::member::{Member, RangeAnswer};
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::proto::etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse};
 

@@ -1,10 +1,10 @@
 //! The Lease methods whose responses need more than the member returns.
 
 use crate::error::{ApplyError, Error, Result};
-use crate::util::sync::lock;
 use crate::proto::etcdserverpb::{
     LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesResponse, LeaseStatus, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
+use crate::util::sync::lock;
 
 use super::Api;
 

@@ -12,14 +12,14 @@ use tonic::Status;
 use super::grpc::{Admission, Router, undecodable};
 use crate::auth::Caller;
 use crate::error::Error;
-use crate::util::sync::lock;
-use crate::util::log_limiter::LogLimiter;
+use crate::member::{Member, REMOVED};
 use crate::metrics::Metrics;
 use crate::metrics::peers::PeerMetrics;
-use crate::member::{Member, REMOVED};
 use crate::peer::{Handler, MESSAGE_BYTES_MAX, Method, unary};
 use crate::proto::founding::Envelope;
 use crate::proto::stream::Hello;
+use crate::util::log_limiter::LogLimiter;
+use crate::util::sync::lock;
 
 mod admission;
 

@@ -16,10 +16,10 @@ use tonic::Status;
 
 use crate::auth::Caller;
 use crate::error::{ApplyError, Result};
-use crate::util::sync::lock;
 use crate::member::{Member, Unidentified};
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::{AlarmRequest, LeaseKeepAliveRequest, LeaseTimeToLiveRequest};
+use crate::util::sync::lock;
 
 use super::grpc::{Admission, Credentials};
 use super::{Api, status};

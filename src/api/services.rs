@@ -8,8 +8,8 @@ use tonic::Status;
 use tonic::service::Routes;
 
 use crate::error::{ApplyError, Error, Result};
-use crate::metrics::Metrics;
 use crate::member::membership::checked_urls;
+use crate::metrics::Metrics;
 use crate::peer::unary::CLUSTER;
 use crate::proto::FILE_DESCRIPTOR_SET;
 use crate::proto::etcdserverpb::{

@@ -23,8 +23,8 @@ use tonic::{Request, Response, Status, Streaming};
 use tonic_prost::{ProstCodec, ProstDecoder};
 
 use crate::error::{ApplyError, Error};
-use crate::mvcc::watch::{Session, WatchAnswer, encode_answer};
 use crate::member::Member;
+use crate::mvcc::watch::{Session, WatchAnswer, encode_answer};
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::{WatchRequest, WatchResponse};
 

@@ -28,8 +28,8 @@ use tokio::time::Instant;
 use tonic::Code;
 
 use crate::config::BCRYPT_COSTS;
-use crate::util::environment;
 use crate::error::{ApplyError, Error, Result};
+use crate::util::environment;
 use crate::util::throttle::{is_throttled, throttled};
 
 mod bcrypt;

@@ -461,7 +461,8 @@ impl ObjectWriter {
             Some(upload) => upload.clone(),
             None => {
                 let key = self.client.key(&name);
-                let begun = self.client.request("start the upload of", &name, move |store| async move { store.put_multipart(&key).await })?;
+                let begun =
+                    self.client.request("start the upload of", &name, move |store| async move { store.put_multipart(&key).await })?;
                 self.upload.insert(Arc::new(tokio::sync::Mutex::new(begun))).clone()
             }
         };
@@ -498,7 +499,11 @@ impl ObjectWriter {
         let path = self.client.path(&name);
         let stored = format::verify(self.client.reader(&name), &path)?;
         if (stored.header.cluster_id, stored.header.revision, stored.size) != (cluster_id, revision, self.sent) {
-            return Err(Error::Corrupt { path, offset: None, what: "the backup read back from the store differs from the one uploaded".into() });
+            return Err(Error::Corrupt {
+                path,
+                offset: None,
+                what: "the backup read back from the store differs from the one uploaded".into(),
+            });
         }
         self.may_exist = false;
         let info = BackupInfo::of_name(&name, path, Some(cluster_id), stored.size);

@@ -31,10 +31,10 @@ use super::store::{
     BackupInfo, BackupStore, BackupWriter, ClusterIds, LAST_TRY, LAST_TRY_BYTES, LastTry, check_revision, free_name, open_file, parse_name,
     read_last_try,
 };
-use crate::util::environment;
 use crate::error::{Error, Result};
 use crate::snapshot::Summary;
 use crate::storage::files;
+use crate::util::environment;
 
 /// Name prefix of unfinished backups. A random suffix follows, because the file of a cancelled backup may still exist when the next backup
 /// starts, and removing it must not affect the new file.

@@ -250,7 +250,8 @@ impl EtcdLog {
             at = begin + bytes + padding;
         }
         if at + 8 <= end && has_data(&mut reader).map_err(failed)? {
-            let what = "the log breaks off here, but more data follows; after a power failure, start and stop this etcd once to discard the rest";
+            let what =
+                "the log breaks off here, but more data follows; after a power failure, start and stop this etcd once to discard the rest";
             return Err(self.damaged(number, at, what));
         }
         self.last = last;
@@ -262,7 +263,11 @@ impl EtcdLog {
             }
             let position = (index - after - 1) as usize;
             if position > self.entries.len() {
-                return Err(self.damaged(number, location.at, &format!("entry {index} follows entry {}", after + self.entries.len() as u64)));
+                return Err(self.damaged(
+                    number,
+                    location.at,
+                    &format!("entry {index} follows entry {}", after + self.entries.len() as u64),
+                ));
             }
             self.entries.truncate(position);
             self.entries.push(location);

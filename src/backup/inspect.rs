@@ -21,7 +21,6 @@ use prost::Message;
 use super::offline::OfflineState;
 use crate::config::InspectOptions;
 use crate::error::{Error, Result};
-use crate::util::sync::{lock, read};
 use crate::proto::internal;
 use crate::raft::log::decode;
 use crate::raft::machine::StateMachine;
@@ -30,6 +29,7 @@ use crate::storage::dir::{Identity, identity_in};
 use crate::storage::sled::Sled;
 use crate::storage::wal::{self, Wal};
 use crate::storage::{files, log_dir};
+use crate::util::sync::{lock, read};
 
 /// Bytes of log entries that are read at a time.
 const READ_BYTES: usize = 1 << 20;

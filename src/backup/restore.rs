@@ -44,7 +44,6 @@ use super::replace::{MEMBER, replace_member};
 use crate::auth::Caller;
 use crate::auth::store::META_ENABLED;
 use crate::config::{Config, RestoreOptions, Url};
-use crate::util::environment;
 use crate::error::{Error, Result};
 use crate::mvcc::META_COMPACTED;
 use crate::proto::etcdserverpb::AuthDisableRequest;
@@ -60,6 +59,7 @@ use crate::storage::history::{History, META_BYTES_MAX, META_NAME_BYTES_MAX};
 use crate::storage::sled::Sled;
 use crate::storage::wal::{Wal, WalOptions, WriteCallback};
 use crate::storage::{Backend, Record, Revision, files, log_dir};
+use crate::util::environment;
 
 /// The subdirectory for a member while it is being written.
 const RESTORING: &str = "restoring";
@@ -306,7 +306,9 @@ impl NewMember<'_> {
             etcd::end_of_log(self.file, self.options.etcd_wal_dir.as_deref())?.for_each(&mut apply)?;
         }
         if self.is_embedded && state.machine.is_auth_enabled() {
-            tracing::warn!("authentication was enabled in the backup, but is disabled in the restored cluster: embedded nodes have no credentials");
+            tracing::warn!(
+                "authentication was enabled in the backup, but is disabled in the restored cluster: embedded nodes have no credentials"
+            );
             let disable = AuthChange { change: Some(Change::Disable(AuthDisableRequest {})) };
             apply(Command { users: Some(Users::AuthChange(disable)), caller: Some(Caller::host()), ..Command::default() })?;
         }

@@ -14,14 +14,14 @@ use crate::api::maintenance::Backup;
 use crate::api::{Api, Credentials};
 use crate::auth::Caller;
 use crate::error::{ApplyError, Error};
-use crate::util::sync::lock;
-use crate::mvcc::watch::{Batch, Session, WatchAnswer};
 use crate::member::{Health, Member};
+use crate::mvcc::watch::{Batch, Session, WatchAnswer};
 use crate::proto::etcdserverpb::{
     AlarmRequest, AlarmResponse, CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, HashKvRequest,
     HashKvResponse, LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest, LeaseRevokeResponse, Member, PutRequest, PutResponse,
     RangeRequest, RangeResponse, StatusResponse, TxnRequest, TxnResponse, WatchCreateRequest,
 };
+use crate::util::sync::lock;
 
 #[derive(Clone)]
 pub(super) struct InProcess {

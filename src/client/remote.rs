@@ -38,7 +38,6 @@ use super::{LeaseTime, revision_of};
 use crate::api::maintenance::BACKUP;
 use crate::config::Url;
 use crate::error::{Error, Result};
-use crate::util::sync::lock;
 use crate::mvcc::txn;
 use crate::proto::etcdserverpb::cluster_client::ClusterClient;
 use crate::proto::etcdserverpb::kv_client::KvClient;
@@ -51,6 +50,7 @@ use crate::proto::etcdserverpb::{
     PutRequest, PutResponse, RangeRequest, RangeResponse, ResponseHeader, SnapshotRequest, SnapshotResponse, StatusRequest, StatusResponse,
     TxnRequest, TxnResponse, WatchCreateRequest, alarm_request::AlarmAction,
 };
+use crate::util::sync::lock;
 use auth::TOKEN_RETRIES_MAX;
 use connections::{Connections, MemberConnection};
 use failure::{CallFailure, classify};

@@ -31,9 +31,9 @@ use crate::backup::{self, BackupConfig, BackupInfo, Backups, RunsSchedule, Statu
 use crate::client::Client;
 use crate::config::BackupLocation;
 use crate::error::Result;
-use crate::util::sync::lock;
 use crate::metrics::Counters;
 use crate::status::unix_ms;
+use crate::util::sync::lock;
 
 /// How often the store is listed to find other nodes' backups. Object stores are listed less often, because each request may cost money.
 const LIST_INTERVAL: Duration = Duration::from_secs(30);

@@ -37,10 +37,10 @@ use crate::api::http::{Checks, ExtraPaths, Http, StatusPage, Versions};
 use crate::api::{App, Limits, Listener, ServeOptions, Serving};
 use crate::config::{Config, ETCD_VERSION, STORAGE_VERSION};
 use crate::error::{Error, Result};
-use crate::util::sync::lock;
 use crate::metrics::node::WriteAccess;
 use crate::metrics::{Metrics, TEXT_TYPE};
 use crate::status::{NodeRole, Status, StatusSource};
+use crate::util::sync::lock;
 
 /// The state of a node.
 pub(super) struct Report {

@@ -40,9 +40,9 @@ use crate::backup;
 use crate::client::{Client, RemoteOptions, RuntimeShutdown, WriteGate};
 use crate::config::{Config, ETCD_VERSION, Url};
 use crate::error::{Error, Result};
-use crate::util::sync::lock;
 use crate::metrics::Metrics;
 use crate::server::{Origin, Server};
+use crate::util::sync::lock;
 
 /// How long connections to the bootstrap port may take to finish when the server takes the port over.
 const DRAIN: Duration = Duration::from_millis(200);

@@ -18,8 +18,8 @@ use super::probe::Peer;
 use crate::backup::{self, BackupInfo};
 use crate::client::Client;
 use crate::error::{Error, Result};
-use crate::util::sync::lock;
 use crate::metrics::Metrics;
+use crate::util::sync::lock;
 
 /// Threads for resolving names and checking certificate files. They share a pool with the [backup threads](backups::THREADS); work waits
 /// when the whole pool is busy.

@@ -45,11 +45,11 @@ use super::member::{nodes_of, promoted_node};
 use super::membership::requests::{eligible, promotion};
 use super::probe::nodes::NodeProber;
 use crate::error::{Error, Result};
-use crate::util::sync::lock;
-use crate::metrics::node::ReplacementFigures;
 use crate::member::MemberInfo;
 use crate::member::membership::promotion::reason;
+use crate::metrics::node::ReplacementFigures;
 use crate::server::Server;
+use crate::util::sync::lock;
 
 use self::decide::{
     ClientAnswer, FailedPromotions, Idle, LastPromotion, LeadershipTimer, PromotionEvent, ReplacementDecision, ReplacementFacts,

@@ -16,8 +16,8 @@ use std::sync::{Arc, Mutex};
 use tokio::runtime::Handle;
 use tokio::sync::{AcquireError, Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 
-use crate::util::environment;
 use crate::error::ApplyError;
+use crate::util::environment;
 use crate::util::sync::lock;
 
 pub(super) struct BatchLimits {

@@ -22,8 +22,8 @@ use futures_util::future::join_all;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
-use crate::util::environment;
 use crate::mvcc::watch::PendingStep;
+use crate::util::environment;
 
 /// How long a slow step (a huge revision, or a slow disk) may delay the next one.
 const TURN_MAX: Duration = Duration::from_millis(5);

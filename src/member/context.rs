@@ -23,7 +23,6 @@ use tokio_util::task::TaskTracker;
 use super::leadership::LeaderTracker;
 use super::users::UserOptions;
 use crate::config::AutoCompaction;
-use crate::util::environment;
 use crate::error::{ApplyError, Error, Result};
 use crate::metrics::Counters;
 use crate::mvcc::Store;
@@ -33,6 +32,7 @@ use crate::raft::network::Network;
 use crate::storage::dir::Identity;
 use crate::storage::history::HistoryOptions;
 use crate::storage::wal::Wal;
+use crate::util::environment;
 
 /// The initial and maximum delay before a request retries the leader.
 pub(super) const LEADER_RETRY: Duration = Duration::from_millis(10);

@@ -31,13 +31,13 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::context::MemberContext;
 use super::fitness::Fitness;
 use super::leadership::is_quorum;
-use crate::util::environment;
 use crate::error::{Error, Result};
-use crate::util::sync::lock;
 use crate::proto::peer::{VoteRequest, VoteResponse};
 use crate::proto::stream::Problem;
 use crate::raft::network::MemberClient;
 use crate::raft::{LogId, Vote, log_id, log_id_from_proto, log_id_to_proto, vote_from_proto, vote_to_proto};
+use crate::util::environment;
+use crate::util::sync::lock;
 
 /// The first pause before a member that has refused its pre-vote is asked again. It doubles up to a quarter of an election timeout.
 const PRE_VOTE_RETRY: Duration = Duration::from_millis(5);

@@ -16,9 +16,9 @@ use super::context::MemberContext;
 use super::leadership::{is_quorum, matched};
 use super::lost_entries::LostEntries;
 use crate::background::BackgroundWriter;
-use crate::util::sync::lock;
 use crate::proto::stream::{Condition, Problem};
 use crate::raft::{Membership, TypeConfig};
+use crate::util::sync::lock;
 
 use stall::StallDetector;
 pub(super) use verdict::{Follower, LeaderView, Reason, Verdict};

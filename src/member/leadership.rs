@@ -23,10 +23,10 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use crate::error::{ApplyError, Result};
-use crate::util::sync::lock;
 use crate::raft::machine::StateMachine;
 use crate::raft::network::Network;
 use crate::raft::{Membership, Raft, TypeConfig};
+use crate::util::sync::lock;
 
 /// This member's view of the current leader and of its own role.
 pub(crate) struct LeaderTracker {

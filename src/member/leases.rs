@@ -26,16 +26,16 @@ use super::batcher::{BatchLimits, Batcher, answer_all};
 use super::context::{LEADER_RETRY, MemberContext};
 use super::leadership::has_applied_own_term;
 use super::{LeaderClient, ProposalQueue, Proposer};
-use crate::util::environment;
 use crate::error::{ApplyError, Error, Result};
 use crate::lease::Renewal;
-use crate::util::sync::lock;
-use crate::util::log_limiter::LogLimiter;
 use crate::proto::etcdserverpb::LeaseCheckpoint;
 use crate::proto::internal::command::Op;
 use crate::proto::internal::{Command, LeaseCheckpoints, LeaseExpiry};
 use crate::proto::peer::{RenewRequest, RenewResponse, TimeToLiveRequest, TimeToLiveResponse};
 use crate::raft::TypeConfig;
+use crate::util::environment;
+use crate::util::log_limiter::LogLimiter;
+use crate::util::sync::lock;
 
 /// Maximum number of leases; further grants fail with `database space exceeded`. The quota does not count leases, and each takes about 700
 /// bytes of memory.

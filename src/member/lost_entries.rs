@@ -12,9 +12,9 @@ use std::sync::{Arc, Mutex};
 
 use super::context::MemberContext;
 use crate::error::Result;
-use crate::util::sync::lock;
 use crate::raft::{LogId, log_id};
 use crate::storage::dir;
+use crate::util::sync::lock;
 
 pub(super) struct LostEntries {
     ctx: Arc<MemberContext>,

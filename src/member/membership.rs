@@ -31,14 +31,14 @@ use super::context::{LEADER_RETRY, MemberContext};
 use super::leader_client::{LeaderClient, Sent, refusal};
 use super::leadership::{Contact, is_learner, matched};
 use super::{Proposer, ReadIndex};
-use crate::util::environment;
 use crate::error::{ApplyError, Error, Result};
-use crate::util::sync::lock;
 use crate::member_ids::member_id;
 use crate::proto::peer::change_request::Change;
 use crate::proto::peer::change_response::Outcome;
 use crate::proto::peer::{AddMember, ChangeRequest, ChangeResponse, Enlist, Ineligible, Nothing, UpdateMember};
 use crate::raft::LogId;
+use crate::util::environment;
+use crate::util::sync::lock;
 pub(crate) use plan::checked_urls;
 use plan::{MemberStatus, MembershipView, Plan};
 

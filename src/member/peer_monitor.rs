@@ -10,10 +10,10 @@ use tokio::time::{Instant, sleep};
 
 use super::context::MemberContext;
 use crate::error::Error;
-use crate::util::sync::lock;
 use crate::peer::unary::members_at;
 use crate::proto::peer::MembersRequest;
 use crate::proto::stream::Lane;
+use crate::util::sync::lock;
 
 /// How often a member pings another, which also checks that it still belongs to the cluster.
 const PING_INTERVAL: Duration = Duration::from_secs(1);

@@ -12,10 +12,10 @@ use std::sync::{Arc, Mutex};
 
 use tokio::runtime::Handle;
 
-use crate::util::environment;
-use crate::util::sync::lock;
 use crate::raft::Membership;
 use crate::storage::dir;
+use crate::util::environment;
+use crate::util::sync::lock;
 
 type Peers = Vec<(u64, Vec<String>)>;
 

@@ -19,9 +19,9 @@ use tokio::time::{Instant, timeout_at};
 use super::batcher::{BatchLimits, Batcher, answer_all};
 use super::context::{LEADER_RETRY, MemberContext};
 use super::leader_client::LeaderClient;
-use crate::util::environment;
 use crate::error::{Error, Result};
 use crate::proto::peer::{ReadIndexRequest, ReadIndexResponse};
+use crate::util::environment;
 
 /// All waiting reads share one confirmation. Their number is bounded by the connections' request limits.
 const LIMITS: BatchLimits = BatchLimits { queue_len: usize::MAX, queue_bytes: 0, batch_len: usize::MAX, batch_size: 0, in_flight: 1 };

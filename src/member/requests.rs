@@ -23,9 +23,7 @@ use super::maintenance::{put_cost, txn_cost};
 use super::proposer::{Pending, costlier_branch};
 use crate::auth::Caller;
 use crate::auth::store::AuthStore;
-use crate::util::environment;
 use crate::error::{ApplyError, Error, Result};
-use crate::util::sync::{lock, read};
 use crate::mvcc::hash::KvHash;
 use crate::mvcc::range::{self, HOLD_BYTES, RangeResult, RangeScan};
 use crate::mvcc::read_txn::{self, Evaluated, Started};
@@ -44,6 +42,8 @@ use crate::proto::internal::{ClusterVersion, Command};
 use crate::raft::Reply;
 use crate::raft::apply::TTL_IS_FINAL;
 use crate::raft::transfer::write::SnapshotStart;
+use crate::util::environment;
+use crate::util::sync::{lock, read};
 
 /// How many long reads may each buffer [`HOLD_BYTES`] until their clients consume them. Further ones buffer [`HOLD_BYTES_MIN`], and read
 /// the rest a second time.

@@ -29,15 +29,15 @@ use crate::auth::TokenProvider;
 use crate::auth::password::PasswordPool;
 use crate::auth::store::{AuthStore, has_no_password};
 use crate::auth::tokens::{self, ParsedToken};
-use crate::util::environment;
 use crate::error::{ApplyError, Error, Result};
-use crate::util::sync::{lock, read};
 use crate::proto::etcdserverpb::AuthenticateRequest;
 use crate::proto::internal::auth_change::Change;
 use crate::proto::internal::command::Users as Command;
 use crate::proto::internal::{AuthChange, Login, Member};
 use crate::proto::peer::MembersRequest;
 use crate::storage::dir;
+use crate::util::environment;
+use crate::util::sync::{lock, read};
 
 /// How long a member may take to report whether it supports users.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(3);

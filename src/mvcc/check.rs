@@ -6,9 +6,9 @@ use bytes::Bytes;
 
 use super::tree::Bound;
 use super::{Store, leased_keys};
-use crate::util::sync::lock;
 use crate::proto::EncodedKv;
 use crate::storage::Revision;
+use crate::util::sync::lock;
 
 impl Store {
     /// All keys that are attached to a lease, with its id.

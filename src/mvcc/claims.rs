@@ -13,8 +13,8 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-use crate::util::sync::lock;
 use crate::proto::etcdserverpb::response_op::Response;
+use crate::util::sync::lock;
 
 /// The claimed responses of one store, by command id.
 #[derive(Clone, Default)]

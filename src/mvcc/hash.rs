@@ -21,9 +21,9 @@
 use std::sync::Arc;
 
 use crate::error::{ApplyError, Result};
-use crate::util::sync::lock;
 use crate::proto::EncodedKv;
 use crate::storage::{Record, Revision};
+use crate::util::sync::lock;
 
 use super::tree::Bound;
 use super::{Pin, STEP_KEYS, Store};

@@ -22,10 +22,10 @@ use super::stream::{self, Stream};
 use super::{CallError, Local, Method, Request, stopping, unary};
 use crate::channel::peer::PeerChannel;
 use crate::config::Url;
-use crate::util::sync::lock;
 use crate::metrics::peers::PeerMetrics;
 use crate::proto::peer::MembersRequest;
 use crate::proto::stream::{Condition, Lane};
+use crate::util::sync::lock;
 
 const LANES: [Lane; 3] = [Lane::Control, Lane::Log, Lane::Bulk];
 

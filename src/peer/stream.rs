@@ -30,8 +30,8 @@ use tonic::Status;
 use super::frame::{self, Decoder, Header, kind};
 use super::handshake::Opened;
 use super::{CallError, Link, MESSAGE_BYTES_MAX, Method, stopping};
-use crate::util::sync::lock;
 use crate::proto::stream::{Failure, Hello, Lane, Ping};
+use crate::util::sync::lock;
 
 /// Ping intervals of silence after which the control lane is closed. That member's other lanes are then replaced if equally quiet.
 const SILENCE_INTERVALS: u32 = 4;

@@ -30,10 +30,8 @@ use prost::Message;
 use crate::auth::Caller;
 use crate::auth::store::has_no_password;
 use crate::auth::tokens::TokenHash;
-use crate::util::environment;
 use crate::error::{ApplyError, Error, Result};
 use crate::lease::Lease;
-use crate::util::sync::{lock, read, write};
 use crate::mvcc::txn::{self, Tally};
 use crate::mvcc::{Committed, Writer};
 use crate::proto::EncodedKv;
@@ -45,6 +43,8 @@ use crate::proto::etcdserverpb::{
 use crate::proto::internal::auth_change::Change;
 use crate::proto::internal::{self, command};
 use crate::proto::peer::Nothing;
+use crate::util::environment;
+use crate::util::sync::{lock, read, write};
 
 use super::machine::{META_MEMBERSHIP, META_VERSION, Position, PreparedState, StateMachine, lease_name};
 use super::members::StoredChange;

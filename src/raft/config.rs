@@ -7,8 +7,8 @@
 
 use openraft::StepDownPolicy;
 
-use crate::util::environment::{self, Fault};
 use crate::error::{Error, Result};
+use crate::util::environment::{self, Fault};
 
 /// An hour: longer than any limit of the transport.
 const UNUSED_TIMER_MS: u64 = 3_600_000;

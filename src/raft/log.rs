@@ -20,9 +20,9 @@ use prost::Message;
 use tokio::sync::oneshot;
 
 use crate::error::{Error, Result};
-use crate::util::sync::lock;
 use crate::proto::internal;
 use crate::storage::wal::{self, LogEntry, Wal};
+use crate::util::sync::lock;
 
 use super::{
     LogId, Membership, RaftEntry, TypeConfig, Vote, decode_payload, encode_payload, log_id, log_id_from_proto, log_id_to_proto, to_io,

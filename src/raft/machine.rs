@@ -21,13 +21,13 @@ use crate::auth::store::AuthStore;
 use crate::auth::tokens::SimpleTokens;
 use crate::error::{ApplyError, Result};
 use crate::lease::{Lease, Lessor};
-use crate::util::sync::{lock, read, write};
-use crate::util::log_limiter::LogLimiter;
 use crate::metrics::Counters;
 use crate::mvcc::watch::WatchHub;
 use crate::mvcc::{Current, Saved, Store};
 use crate::proto::etcdserverpb::{AlarmMember, AlarmType};
 use crate::proto::internal;
+use crate::util::log_limiter::LogLimiter;
+use crate::util::sync::{lock, read, write};
 
 use super::alarms::Alarms;
 use super::members::Members;
@@ -379,7 +379,8 @@ impl LoadedState {
         let damaged = |what: String| store.history().damaged(what);
         let mut position = Position::default();
         if let Some(bytes) = saved.applied {
-            let applied = internal::Applied::decode(bytes).map_err(|err| damaged(format!("failed to decode the applied position: {err}")))?;
+            let applied =
+                internal::Applied::decode(bytes).map_err(|err| damaged(format!("failed to decode the applied position: {err}")))?;
             if applied.revision != store.revision() {
                 let what = format!("the history ends at revision {}, but the applied position says {}", store.revision(), applied.revision);
                 return Err(damaged(what));
@@ -393,12 +394,15 @@ impl LoadedState {
                 let lease = Lease::decode(&value).map_err(|what| damaged(format!("lease {id:02x?}: {what}")))?;
                 leases.push(lease);
             } else if name == META_MEMBERSHIP {
-                let stored = internal::StoredMembership::decode(value).map_err(|err| damaged(format!("failed to decode the membership: {err}")))?;
-                position.membership = stored_membership_from_proto(stored).map_err(|what| damaged(format!("invalid membership: {what}")))?;
+                let stored =
+                    internal::StoredMembership::decode(value).map_err(|err| damaged(format!("failed to decode the membership: {err}")))?;
+                position.membership =
+                    stored_membership_from_proto(stored).map_err(|what| damaged(format!("invalid membership: {what}")))?;
             } else if name == META_VERSION {
                 cluster_version = Some(value);
             } else if name == META_INSTALLED {
-                let id = internal::LogId::decode(value).map_err(|err| damaged(format!("failed to decode the installed position: {err}")))?;
+                let id =
+                    internal::LogId::decode(value).map_err(|err| damaged(format!("failed to decode the installed position: {err}")))?;
                 installed = Some(log_id_from_proto(id));
             } else {
                 let loaded = alarms.load(&name, &value).and_then(|known| Ok(known || auth.load(&name, &value)?));

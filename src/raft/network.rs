@@ -10,9 +10,9 @@ use tonic::Status;
 
 use super::machine::StateMachine;
 use super::{LogId, Membership};
-use crate::util::sync::lock;
 use crate::peer::{Link, Request, Transport};
 use crate::proto::internal;
+use crate::util::sync::lock;
 
 /// Creates clients for other members. Clones share the transport.
 #[derive(Clone)]

@@ -18,11 +18,11 @@ use openraft::{AnyError, OptionalSend};
 use tokio::time::Instant;
 use tonic::Status;
 
-use crate::util::environment::{self, Fault};
 use crate::peer::{Method, Route};
 use crate::proto::internal;
 use crate::proto::peer::append_response::Outcome;
 use crate::proto::peer::{self, AppendRequest, AppendResponse, LogEntry};
+use crate::util::environment::{self, Fault};
 
 use super::apply::SnapshotHandle;
 use super::network::{Acknowledged, MemberClient, Network};

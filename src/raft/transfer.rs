@@ -23,10 +23,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::util::environment;
 use crate::error::{Error, Result};
-use crate::util::sync::lock;
 use crate::storage::dir;
+use crate::util::environment;
+use crate::util::sync::lock;
 
 use super::LogId;
 use super::machine::Clock;

@@ -18,12 +18,12 @@ use futures_util::StreamExt;
 
 use super::bootstrap::members_at_each;
 use crate::channel::ChannelConnector;
-use crate::util::environment;
 use crate::error::{Error, Result};
 use crate::raft::Membership;
 use crate::raft::log::append_forced;
 use crate::storage::dir::DataDir;
 use crate::storage::wal::Wal;
+use crate::util::environment;
 
 /// Makes this member the only one of a new cluster. `membership` is the latest in the directory. Returns whether there were other members.
 ///

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::api::Limits;
-use crate::util::sync::lock;
-use crate::metrics::{AlarmGauges, Gauges, Histogram, SYNC_BUCKETS};
 use crate::member::Member;
+use crate::metrics::{AlarmGauges, Gauges, Histogram, SYNC_BUCKETS};
 use crate::proto::etcdserverpb::AlarmType;
+use crate::util::sync::lock;
 
 /// Returns the function that reads a member's gauges. `limits` are those of all listeners.
 pub(super) fn gauges(member: Arc<Member>, limits: [Arc<Limits>; 3], compacted_at: Arc<AtomicU64>) -> Arc<dyn Fn() -> Gauges + Send + Sync> {

@@ -18,9 +18,8 @@ use crate::background::BackgroundWriter;
 use crate::channel::ChannelConnector;
 use crate::config::{ClusterState, Config, ETCD_VERSION, Url};
 use crate::error::{Error, Result};
-use crate::util::sync::lock;
-use crate::metrics::Metrics;
 use crate::member::{Health, Member, MemberOptions, StorageEvents, UserOptions};
+use crate::metrics::Metrics;
 use crate::peer::Transport;
 use crate::proto::internal;
 use crate::raft::Raft;
@@ -33,6 +32,7 @@ use crate::storage::dir::{DataDir, Identity, lost_entries};
 use crate::storage::history::{HistoryOptions, LogBarrier};
 use crate::storage::wal::{Wal, WalOptions};
 use crate::tls::Tls;
+use crate::util::sync::lock;
 
 /// The components from which a member is assembled.
 pub(crate) struct MemberParts {

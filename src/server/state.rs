@@ -19,8 +19,6 @@ use std::time::Duration;
 
 use crate::channel::ChannelConnector;
 use crate::config::Config;
-#[cfg(feature = "simulation")]
-use crate::util::environment;
 use crate::error::{Error, Result};
 use crate::lease::{Lessor, LessorOptions};
 use crate::metrics::Counters;
@@ -31,6 +29,8 @@ use crate::storage::Backend;
 use crate::storage::history::HistoryOptions;
 use crate::storage::sled::Sled;
 use crate::storage::wal::{LogState, Wal};
+#[cfg(feature = "simulation")]
+use crate::util::environment;
 
 /// Detects a snapshot installation that a crash interrupted: the state was replaced, but the log was not yet purged.
 ///

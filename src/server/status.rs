@@ -6,11 +6,11 @@ use std::time::SystemTime;
 use futures_util::future::{BoxFuture, join_all};
 
 use crate::api::Api;
-use crate::util::sync::lock;
 use crate::metrics::Metrics;
 use crate::metrics::node::WriteAccess;
 use crate::status::history::{History, INTERVAL, Timed, Totals};
 use crate::status::{NodeRole, SERVER_TIMEOUT, ServerAnswer, ServerStatus, Status, StatusSource};
+use crate::util::sync::lock;
 
 /// Collects a member's status and samples its history.
 pub(super) struct MemberStatus {
@@ -57,7 +57,9 @@ impl StatusSource for MemberStatus {
             let local = &self.api.member;
             let servers = self.api.members().into_iter().map(|member| async move {
                 let answer = match member.id == local.identity.member_id {
-                    true => Ok(ServerAnswer { round_trip: None, applied: local.machine.applied_log_id().map(|id| id.index), problem: None }),
+                    true => {
+                        Ok(ServerAnswer { round_trip: None, applied: local.machine.applied_log_id().map(|id| id.index), problem: None })
+                    }
                     false => local.membership.ask_applied(member.id, SERVER_TIMEOUT).await,
                 };
                 let answer = answer.map(|answer| ServerAnswer { problem: local.fitness.problem_of(member.id), ..answer });

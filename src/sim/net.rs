@@ -21,9 +21,9 @@ use tonic::Status;
 use super::{Cluster, STARTS_MAX};
 use crate::channel::ByteStream;
 use crate::channel::transport::{PeerTransport, SimulatedNetwork};
-use crate::util::sync::lock;
 use crate::peer::Method;
 use crate::proto::peer::AppendRequest;
+use crate::util::sync::lock;
 
 mod stream;
 mod unary;

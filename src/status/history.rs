@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::util::sync::lock;
 use crate::metrics::Histogram;
+use crate::util::sync::lock;
 
 /// The minimum time between two samples.
 pub(crate) const INTERVAL: Duration = Duration::from_secs(10);

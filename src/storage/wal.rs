@@ -80,8 +80,8 @@ mod writer;
 pub use frame::{FORMAT_VERSION, LogRecord, ScannedRecord, SegmentError, SegmentScan, SegmentTail, decode_segment};
 
 use crate::error::{ApplyError, Error, Result};
-use crate::util::sync::lock;
 use crate::storage::files::make_dir;
+use crate::util::sync::lock;
 use bytes::Bytes;
 use disk::{Directory, Disk};
 use recover::Repair;

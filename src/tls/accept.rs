@@ -27,8 +27,8 @@ use super::files::Watched;
 use super::reason;
 use super::settings::Settings;
 use crate::error::Result;
-use crate::util::sync::lock;
 use crate::util::log_limiter::LogLimiter;
+use crate::util::sync::lock;
 
 /// How long a handshake may take, checks included. Beyond it the connection is closed.
 pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -213,7 +213,9 @@ impl Settings {
     fn mismatch(&self, cert: &str, key: &str, path: Option<&Path>, err: &rustls::Error) -> Error {
         let path = path.unwrap_or(Path::new(""));
         match err {
-            rustls::Error::InconsistentKeys(_) => self.invalid_file(cert, path, format!("it does not match the key in {}", self.named(key))),
+            rustls::Error::InconsistentKeys(_) => {
+                self.invalid_file(cert, path, format!("it does not match the key in {}", self.named(key)))
+            }
             err => self.invalid_file(cert, path, format!("it cannot be used with {}: {err}", self.named(key))),
         }
     }
@@ -249,7 +251,8 @@ impl Settings {
             }
         }
         let private = PrivateKeyDer::from_pem_slice(&self.read(key_name, key, FILE_BYTES_MAX)?);
-        let private = private.map_err(|err| self.invalid_file(key_name, key, format!("there is no private key in it that can be read: {err}")))?;
+        let private =
+            private.map_err(|err| self.invalid_file(key_name, key, format!("there is no private key in it that can be read: {err}")))?;
         Ok((chain, private))
     }
 

@@ -289,7 +289,8 @@ async fn work(record: Arc<Record>, user: usize, mut rng: StdRng) {
             _ => {
                 let (way, other) = (rng.random_range(0..WAYS), (user + rng.random_range(1..USERS)) % USERS);
                 let key = format!("{}/{:08}", name(other), 1);
-                let outcome = record.outcome(&sessions.send(&record, at, async |it| touch(&record.endpoints[at], &it, &key, way).await).await);
+                let outcome =
+                    record.outcome(&sessions.send(&record, at, async |it| touch(&record.endpoints[at], &it, &key, way).await).await);
                 match outcome {
                     Some(Outcome::Served) => record.wrong(format!("member {at} served {} {key}, way {way}", name(user))),
                     Some(Outcome::Denied) => drop(record.denials.fetch_add(1, SeqCst)),

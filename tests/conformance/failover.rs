@@ -181,7 +181,12 @@ async fn writes_watches_and_sessions_fail_over() {
     assert!(stored.keys().all(|key| keys.contains(key.as_bytes())), "the watcher missed a write");
     assert_eq!(keys.len(), stored.len());
     assert!(rounds >= 3 && outcomes.done.len() > 50, "{rounds} rounds, {} writes", outcomes.done.len());
-    println!("{rounds} rounds: {} writes done, {} not done, {} unknown", outcomes.done.len(), outcomes.not_done.len(), outcomes.unknown.len());
+    println!(
+        "{rounds} rounds: {} writes done, {} not done, {} unknown",
+        outcomes.done.len(),
+        outcomes.not_done.len(),
+        outcomes.unknown.len()
+    );
     // On a machine that stalls for long the session may have been lost, but it must report that.
     let has_session_key = client.get("session").await.unwrap().is_some();
     println!("the session {}", if session.is_lost() { "was lost" } else { "survived" });

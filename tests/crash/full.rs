@@ -62,8 +62,18 @@ async fn load_until(
         if responses > progress.1 {
             progress = (Instant::now(), responses);
         }
-        assert!(progress.0.elapsed() < TIMEOUT, "{what}: no response after {responses} others, {:#?}:\n{}", load.unknown(), tail(&member.log()));
-        assert!(begun.elapsed() < 4 * TIMEOUT, "{what}: timed out after {:?} and {responses} responses:\n{}", 4 * TIMEOUT, tail(&member.log()));
+        assert!(
+            progress.0.elapsed() < TIMEOUT,
+            "{what}: no response after {responses} others, {:#?}:\n{}",
+            load.unknown(),
+            tail(&member.log())
+        );
+        assert!(
+            begun.elapsed() < 4 * TIMEOUT,
+            "{what}: timed out after {:?} and {responses} responses:\n{}",
+            4 * TIMEOUT,
+            tail(&member.log())
+        );
         assert!(member.exited().is_none(), "{what}: the member has exited:\n{}", tail(&member.log()));
         tokio::time::sleep(Duration::from_millis(5)).await;
     }

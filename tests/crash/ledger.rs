@@ -357,7 +357,10 @@ impl Mirror {
         let mut client = self.member.client();
         for (op, revision) in std::mem::take(&mut ledger.applied) {
             let answer = client.send(&op).await.unwrap_or_else(|err| panic!("the reference refused {op:?}: {err}"));
-            assert!(revision.is_none_or(|revision| answer.revision == revision), "{op:?} created revision {revision:?}, but the reference returned {answer:?}");
+            assert!(
+                revision.is_none_or(|revision| answer.revision == revision),
+                "{op:?} created revision {revision:?}, but the reference returned {answer:?}"
+            );
         }
         let theirs = client.hash().await.expect("HashKV succeeds");
         let ours = member.client().hash().await.expect("HashKV succeeds");

@@ -412,7 +412,9 @@ impl Cluster {
         self.record.note(&format!("member {at} is removed"));
         self.wait_for("removing a member", async || match members(&mut client).await {
             Some(None) => true,
-            Some(Some((id, _))) => tokio::time::timeout(ATTEMPT_TIMEOUT, client.remove_member(id)).await.is_ok_and(|removed| removed.is_ok()),
+            Some(Some((id, _))) => {
+                tokio::time::timeout(ATTEMPT_TIMEOUT, client.remove_member(id)).await.is_ok_and(|removed| removed.is_ok())
+            }
             None => false,
         })
         .await?;
@@ -433,7 +435,9 @@ impl Cluster {
         self.spawn(at);
         self.wait_for("promoting the learner", async || match members(&mut client).await {
             Some(Some((_, false))) => true,
-            Some(Some((id, true))) => tokio::time::timeout(ATTEMPT_TIMEOUT, client.promote_member(id)).await.is_ok_and(|promoted| promoted.is_ok()),
+            Some(Some((id, true))) => {
+                tokio::time::timeout(ATTEMPT_TIMEOUT, client.promote_member(id)).await.is_ok_and(|promoted| promoted.is_ok())
+            }
             _ => false,
         })
         .await?;

@@ -33,7 +33,8 @@ async fn foreign_data_dir_is_refused_with_both_ids() {
             trio.kill("c");
             let seen = trio.log("c").len();
             trio.spawn(2, &["--data-dir", dir.to_str().unwrap()]);
-            trio.until("the member's start", async |trio| trio.has_ended("c") || trio.log("c")[seen..].contains("serving client traffic")).await;
+            trio.until("the member's start", async |trio| trio.has_ended("c") || trio.log("c")[seen..].contains("serving client traffic"))
+                .await;
             let has_ended = trio.has_ended("c");
             assert!(has_ended || trio.log("c")[seen..].contains("peers do not answer"), "the member started on {}", dir.display());
             has_ended

@@ -169,7 +169,9 @@ impl Replies {
             self.buf.extend_from_slice(&data);
         }
         let trailers = self.body.trailers().await.map_err(interrupted)?;
-        finished(trailers.and_then(|trailers| Status::from_header_map(&trailers)).unwrap_or_else(|| interrupted("the response has no status")))
+        finished(
+            trailers.and_then(|trailers| Status::from_header_map(&trailers)).unwrap_or_else(|| interrupted("the response has no status")),
+        )
     }
 }
 

@@ -190,7 +190,8 @@ impl Scanner {
                 if self.open.len() >= DEPTH_MAX {
                     return Err(invalid(byte, "exceeded max depth"));
                 }
-                let (container, state) = if byte == b'{' { (Container::ObjectKey, State::KeyOrEnd) } else { (Container::Array, State::ValueOrEnd) };
+                let (container, state) =
+                    if byte == b'{' { (Container::ObjectKey, State::KeyOrEnd) } else { (Container::Array, State::ValueOrEnd) };
                 self.open.push(container);
                 state
             }

@@ -106,7 +106,11 @@ impl HeaderMeter {
 
     fn count(&mut self) -> io::Result<()> {
         let estimate = self.waiting + estimate(self.block);
-        if estimate == self.held.bytes() || self.held.set(estimate) { Ok(()) } else { Err(io::Error::other("request headers exceed the memory limit")) }
+        if estimate == self.held.bytes() || self.held.set(estimate) {
+            Ok(())
+        } else {
+            Err(io::Error::other("request headers exceed the memory limit"))
+        }
     }
 
     /// Whether any block is counted.

@@ -24,8 +24,8 @@ use tokio::net::{TcpStream, UnixStream, tcp, unix};
 
 use super::super::limits::{ConnectionUsage, HeaderBytes};
 use super::headers::HeaderMeter;
-use crate::util::sync::lock;
 use crate::tls::{self, ServerStream};
+use crate::util::sync::lock;
 
 /// Maximum bytes buffered for a single write at the end of a connection's turn. Beyond it, they are sent earlier or wait in h2. The
 /// allocation may be twice as large.

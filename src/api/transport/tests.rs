@@ -418,7 +418,10 @@ async fn too_many_connections() {
     let server = TestServer { addr, state, metrics, limits, serving };
     let one = server.connect().await;
     let _two = server.connect().await;
-    assert!(TcpStream::connect(addr).await.unwrap().read(&mut [0]).await.is_ok_and(|read| read == 0), "the excess connection must be closed at once");
+    assert!(
+        TcpStream::connect(addr).await.unwrap().read(&mut [0]).await.is_ok_and(|read| read == 0),
+        "the excess connection must be closed at once"
+    );
     assert_eq!(post(&one, request(PUT), vec![put("k")]).await.unwrap().status(), (0, ""));
     drop(one);
     server.until(|server| server.limits.connections() == 1).await;

@@ -19,8 +19,8 @@ use std::thread::JoinHandle;
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
-use crate::util::environment;
 use crate::error::{Error, Result};
+use crate::util::environment;
 
 /// Blocking threads per connection thread, for decompression and JSON gateway conversions. They are started on demand.
 const BLOCKING_THREADS: usize = 4;

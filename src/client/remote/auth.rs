@@ -24,9 +24,9 @@ use super::options::Secret;
 use super::with_leader;
 use crate::channel::error_chain;
 use crate::error::{ApplyError, Error};
-use crate::util::sync::lock;
 use crate::proto::etcdserverpb::AuthenticateRequest;
 use crate::proto::etcdserverpb::auth_client::AuthClient;
+use crate::util::sync::lock;
 
 /// Maximum retries of a call or watch with a new token. After that it fails: users and roles are changing too fast, or the server does not
 /// accept its own tokens.

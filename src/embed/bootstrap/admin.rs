@@ -15,8 +15,8 @@ use std::sync::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
 use super::paxos::{MembershipChange, Refusal};
-use crate::util::sync::lock;
 use crate::member::membership::promotion::reason;
+use crate::util::sync::lock;
 
 /// Maximum requests queued while one is executing. More are rejected: an operator should see the outcome of one change before making the
 /// next.

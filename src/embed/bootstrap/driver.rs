@@ -30,8 +30,8 @@ use super::wire;
 use crate::api::peer::BootstrapHandler;
 use crate::channel::ChannelConnector;
 use crate::error::{Error, Result};
-use crate::util::sync::lock;
 use crate::proto::founding::Envelope;
+use crate::util::sync::lock;
 
 /// The time between two ticks of Paxos.
 const TICK: Duration = Duration::from_millis(100);

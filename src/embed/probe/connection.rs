@@ -24,7 +24,6 @@ use tonic::{Code, Status};
 
 use crate::client::{AuthChannel, AuthConnector, ConnectionFault, TokenVersion};
 use crate::config::Url;
-use crate::util::sync::lock;
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::cluster_client::ClusterClient;
 use crate::proto::etcdserverpb::kv_client::KvClient;
@@ -32,6 +31,7 @@ use crate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use crate::proto::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmType, Member, MemberListRequest, RangeRequest, StatusRequest, StatusResponse,
 };
+use crate::util::sync::lock;
 
 /// Timeout for connecting and logging in. After that the next probe starts a new attempt.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);

@@ -37,8 +37,8 @@ use crate::embed::bootstrap::client::NodeClient;
 use crate::embed::bootstrap::driver::Driver;
 use crate::embed::bootstrap::paxos::{ClusterView, JOIN_MAX, NodeId, NodeInfo, NodeRequest, NodeResponse, NodeStanding};
 use crate::embed::config::EmbedConfig;
-use crate::util::sync::lock;
 use crate::server::Server;
+use crate::util::sync::lock;
 
 /// How often the schedule is checked.
 const TICK: Duration = Duration::from_millis(500);

@@ -7,10 +7,10 @@ use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use super::connection::StoreConnection;
-use crate::util::sync::lock;
 use crate::proto::etcdserverpb::{Member, StatusResponse};
 use crate::status::history::{History, Timed, Totals};
 use crate::status::{SERVER_TIMEOUT, ServerAnswer, ServerStatus};
+use crate::util::sync::lock;
 
 /// Collects the history and the server statuses for a client node's status page.
 #[derive(Default)]

@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::super::leadership::is_quorum;
-use crate::util::environment::{self, Fault};
 use crate::proto::stream::{Condition, Problem};
+use crate::util::environment::{self, Fault};
 
 /// How many times as long as a follower's disk the leader's must have taken. The follower's report is older, and coarser.
 const SLOWER_BY: u32 = 4;

@@ -12,7 +12,6 @@ use tokio::time::Instant;
 
 use super::ClusterMembership;
 use crate::error::Result;
-use crate::util::sync::lock;
 use crate::member::peer_monitor::wall_clock_ms;
 use crate::proto::internal::command::Op;
 use crate::proto::internal::{Command, Member, MemberAttributes};
@@ -20,6 +19,7 @@ use crate::proto::peer::{ListedMember, MembersRequest, MembersResponse};
 use crate::proto::stream::Lane;
 use crate::status::ServerAnswer;
 use crate::storage::dir;
+use crate::util::sync::lock;
 
 /// How long a request for the latest member list waits for a leader before falling back to the local list.
 const LEADER_WAIT: Duration = Duration::from_secs(1);

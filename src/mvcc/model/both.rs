@@ -13,7 +13,6 @@ use super::source::Source;
 use super::{Answer, Change, KEYS, LEASES, MAX_OPS, Model, check, header, within};
 use crate::error::{ApplyError, Error};
 use crate::lease::{Lease, Lessor, LessorOptions};
-use crate::util::sync::lock;
 use crate::mvcc::range::{self, RangeResult, RangeScan};
 use crate::mvcc::watch::{NO_WATCH, PendingStep, Session, WatchAnswer, WatchHub, WatchLimits, encode_answer};
 use crate::mvcc::{Pin, Store, Writer, txn};
@@ -27,6 +26,7 @@ use crate::proto::mvccpb::{Event, event::EventType};
 use crate::storage::history::HistoryOptions;
 use crate::storage::mem::{Fault, Mem};
 use crate::storage::{Backend, Revision};
+use crate::util::sync::lock;
 
 /// The expected state of a watch: it has yet to receive the events from `next` on. After a cancellation by a compaction it receives none,
 /// but its id stays in use until the client cancels it too.

@@ -10,7 +10,6 @@ use bytes::Bytes;
 use shuttle::thread::{JoinHandle, spawn};
 
 use super::LIMITS;
-use crate::util::sync::interleavings::explore;
 use crate::mvcc::Store;
 use crate::mvcc::range::{RangeResult, RangeScan};
 use crate::mvcc::watch::{Session, WatchAnswer, WatchHub, WatchLimits};
@@ -18,6 +17,7 @@ use crate::proto::EncodedKv;
 use crate::proto::etcdserverpb::{RangeRequest, WatchCreateRequest};
 use crate::storage::history::HistoryOptions;
 use crate::storage::mem::Mem;
+use crate::util::sync::interleavings::explore;
 
 /// More keys than one step of a range visits.
 const KEYS: [&str; 4] = ["a", "b", "c", "d"];

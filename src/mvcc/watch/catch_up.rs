@@ -11,11 +11,11 @@ use super::events::Batch;
 use super::queue::EventQueue;
 use super::{EventFilter, WatchLimits};
 use crate::error::{Error, Result};
-use crate::util::sync::lock;
 use crate::mvcc::intervals::Intervals;
 use crate::mvcc::{Event, KeyRange, Store, deleted};
 use crate::proto::{EncodedKv, leading_key};
 use crate::storage::Revision;
+use crate::util::sync::lock;
 
 /// The watches that a step reads for, indexed by key range.
 pub(super) struct BehindWatches {

@@ -16,10 +16,10 @@ use prost::Message;
 use super::events::{BATCH_OVERHEAD, Batch};
 use super::queue::EventQueue;
 use super::{EventFilter, LIMITS, WATCHES_MAX, WatchLimits};
-use crate::util::sync::lock;
 use crate::metrics::Counters;
 use crate::mvcc::intervals::Intervals;
 use crate::mvcc::{Committed, KeyRange, Store};
+use crate::util::sync::lock;
 
 /// Limit on the events of one commit collected for all matching groups together, as a multiple of the queue size. Beyond it, groups that
 /// match further events fall behind.

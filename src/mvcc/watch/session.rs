@@ -16,10 +16,10 @@ use super::hub::WatchHub;
 use super::queue::EventQueue;
 use super::{EventFilter, NO_WATCH, WATCHES_MAX};
 use crate::error::{ApplyError, Error, Result};
-use crate::util::sync::lock;
 use crate::mvcc::{KeyRange, Store};
 use crate::proto::etcdserverpb::watch_create_request::FilterType;
 use crate::proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
+use crate::util::sync::lock;
 
 /// Batch references that one catch-up step adds to the responses of all watches together. Beyond it, watches wait for the next step.
 const DELIVERED_MAX: usize = if cfg!(test) { 3 } else { 1 << 20 };

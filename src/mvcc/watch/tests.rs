@@ -11,12 +11,12 @@ use super::events::Batch;
 use super::hub::COMMIT_QUEUES;
 use super::{LIMITS, PendingStep, Session, WatchHub, WatchLimits};
 use crate::error::Error;
-use crate::util::sync::lock;
 use crate::mvcc::Store;
 use crate::mvcc::model::both::poll;
 use crate::proto::etcdserverpb::WatchCreateRequest;
 use crate::storage::history::HistoryOptions;
 use crate::storage::mem::Mem;
+use crate::util::sync::lock;
 
 pub(crate) fn furnished(limits: WatchLimits) -> (Arc<Mem>, Arc<Store>, Arc<WatchHub>) {
     let backend = Arc::new(Mem::new());

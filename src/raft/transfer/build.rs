@@ -142,13 +142,13 @@ mod tests {
 
     use super::*;
     use crate::lease::{Lessor, LessorOptions};
-    use crate::util::sync::lock;
     use crate::proto::etcdserverpb::{AlarmRequest, CompactionRequest, DeleteRangeRequest, LeaseCheckpoint, LeaseGrantRequest, PutRequest};
     use crate::proto::internal::{Command, command::Op};
     use crate::raft::apply::Applier;
     use crate::raft::transfer::write::SnapshotWriter;
     use crate::raft::{Membership, Proposal, RaftEntry};
     use crate::storage::sled::Sled;
+    use crate::util::sync::lock;
 
     const CLUSTER: u64 = 0xc;
 

@@ -7,11 +7,11 @@ use tokio::time::sleep;
 use tonic::Code;
 
 use super::{CHUNK_TIMEOUT, SnapshotFile};
-use crate::util::environment;
 use crate::error::Error;
 use crate::proto::peer::GetSnapshotRequest;
 use crate::raft::network::MemberClient;
 use crate::raft::{LogId, log_id_from_proto};
+use crate::util::environment;
 
 /// Consecutive failures allowed before another member is tried. Each received chunk resets the count.
 const ATTEMPTS: u32 = 5;

@@ -11,12 +11,12 @@ use tonic::{Code, Status};
 
 use super::write::SnapshotStart;
 use super::{CHUNK_TIMEOUT, OutgoingSnapshot};
-use crate::util::environment;
 use crate::error::Error;
 use crate::proto::peer::install_snapshot_response::Outcome;
 use crate::proto::peer::{InstallSnapshotRequest, PutSnapshotRequest};
 use crate::raft::network::MemberClient;
 use crate::raft::{Vote, log_id_to_proto, vote_from_proto, vote_to_proto};
+use crate::util::environment;
 
 /// How long a transfer may make no progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);

@@ -6,9 +6,9 @@ use std::sync::atomic::Ordering;
 use super::block::{self, Totals};
 use super::map::BlockMeta;
 use super::{History, RECORD_OVERHEAD, successor};
-use crate::util::sync::{lock, read};
 use crate::storage::Revision;
 use crate::storage::keys::Key;
+use crate::util::sync::{lock, read};
 
 impl History {
     /// Panics with the values when an invariant does not hold. Reads every block. No other

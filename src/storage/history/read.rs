@@ -15,9 +15,9 @@ use super::block::{self, Block, LargeRecord, StoredRecord};
 use super::map::{BlockMeta, BlockSlot};
 use super::{History, successor};
 use crate::error::Result;
-use crate::util::sync::{lock, read, write};
 use crate::storage::keys::Key;
 use crate::storage::{Record, Revision};
+use crate::util::sync::{lock, read, write};
 
 /// Maximum number of blocks to read ahead in a sequential read, which wastes at most half a megabyte. The first run is one block, and each
 /// further run doubles.

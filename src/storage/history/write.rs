@@ -18,9 +18,9 @@ use super::map::BlockMeta;
 use super::tail::ChangeSet;
 use super::{History, LogBarrier, PendingBatch, RECORD_OVERHEAD, WriterState, successor};
 use crate::error::Result;
-use crate::util::sync::{lock, read, write};
 use crate::storage::keys::Key;
 use crate::storage::{Revision, WriteBatch};
+use crate::util::sync::{lock, read, write};
 use crate::util::throttle::yield_if_throttled;
 
 /// Maximum number of blocks that are marked or removed per acquisition of the map's lock, which blocks readers.

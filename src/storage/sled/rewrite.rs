@@ -17,8 +17,8 @@ use super::current::{read_current, write_current};
 use super::generation::{Generation, sled_batch};
 use super::{CHUNK_BYTES, CHUNK_ENTRIES, Sled, SledState};
 use crate::error::{Error, Result};
-use crate::util::sync::lock;
 use crate::storage::WriteBatch;
+use crate::util::sync::lock;
 
 /// The look-ahead, in entries and bytes, for which a rewrite [inserts placeholders](Generation::insert_placeholders): eight batches.
 const AHEAD_ENTRIES: usize = 4 * CHUNK_ENTRIES;
