@@ -39,6 +39,7 @@
 //! - Reads are linearizable unless they ask to be `serializable`. A watch gets every event once, in order.
 //! - No request makes a member panic. The library never exits the process, installs no logger and no signal handler, and leaves no task
 //!   behind after [`Server::shutdown`]; the storage engine, sled, keeps some idle threads for the whole process. Log lines go to [`tracing`].
+//! - The host must be built with `panic = "unwind"`, the default. sled may panic on a damaged store, and quorate turns that into an error.
 // The docs of public modules link to private ones, which `cargo doc --document-private-items` shows.
 #![allow(rustdoc::private_intra_doc_links)]
 #![forbid(unsafe_code)]
