@@ -11,6 +11,8 @@
 //! The expected behaviour is etcd's: with `QUORATE_REFERENCE_DIR` each test also runs against the reference. Releases before 3.7 lack some
 //! of the current rules, so those checks are skipped for them. `QUORATE_DIFF_SEED` and related variables work as in `differential.rs`,
 //! except that the default is 1000 operations. `QUORATE_AUTH_SECONDS` (default 10) sets the duration of the fault test.
+//!
+//! The random test needs the reference, and one upgrade test needs the released binary. They run only with `-- --include-ignored`.
 #![cfg(all(feature = "cli", feature = "tls"))]
 
 #[path = "auth/advisories.rs"]
@@ -92,10 +94,9 @@ struct Member {
 impl Member {
     /// Starts the reference, if there is one, and the program under test.
     async fn start_each(flags: &[&str]) -> Vec<Member> {
-        let reference = common::reference();
-        let subject = Kind::subject(reference.as_ref());
+        let reference = common::optional_reference();
         let mut members = Vec::new();
-        for kind in reference.map(|reference| Kind::Etcd(reference.etcd)).into_iter().chain(subject) {
+        for kind in reference.map(|reference| Kind::Etcd(reference.etcd)).into_iter().chain([Kind::subject()]) {
             let release = release(&kind);
             let process = Process::start(kind, flags).await;
             let channel = process.clients().await.channel;

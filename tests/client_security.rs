@@ -113,8 +113,9 @@ async fn untrusted_peers_are_refused_with_reason() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn untrusted_peers_are_refused_with_reason_on_etcd() {
-    let Some(reference) = common::reference() else { return };
+    let reference = common::reference();
     let pki = Pki::new();
     let process = Process::start_with_tls(Kind::Etcd(reference.etcd), &[], Some(pki.server_files())).await;
     let known = client(&process.tls_url(), pki.options());
@@ -214,8 +215,9 @@ fn user(pki: &Pki, name: &str, password: &str) -> RemoteOptions {
 
 /// Against etcd: a user can log in, can access only the keys of its role, and keeps working when its token expires.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn user_logs_in_and_refreshes_token() {
-    let Some(reference) = common::reference() else { return };
+    let reference = common::reference();
     let pki = Pki::new();
     let process = Process::start_with_tls(Kind::Etcd(reference.etcd), &[], Some(pki.server_files())).await;
     let (url, mut users) = (process.tls_url(), Users::of(&process).await);

@@ -1,10 +1,10 @@
 //! One suite for every kind of client: in-process, remote, and connected to a real etcd.
 //!
 //! The cases are in `conformance/cases.rs` and `conformance/queues.rs`, and are independent of the backend. Each is a separate test on each
-//! backend: `cargo test --test conformance in_process`, `... remote`, `... etcd`. The last needs the reference binaries; without them each test
-//! prints a line and passes, unless `CI` is `true`. `remote_tls` and `etcd_tls` repeat the last two over TLS with certificates on both sides,
-//! and with a user of the etcd. `failover.rs` has the cases that need several members or stop the client's node, with a gate between client and
-//! members that can drop connections; `etcdctl.rs` has locks and elections shared with etcdctl.
+//! backend: `cargo test --test conformance in_process`, `... remote`, `... etcd`. The last needs the reference binaries (see `common`), so it
+//! runs only with `-- --include-ignored`. `remote_tls` and `etcd_tls` repeat the last two over TLS with certificates on both sides, and with a
+//! user of the etcd. `failover.rs` has the cases that need several members or stop the client's node, with a gate between client and members
+//! that can drop connections; `etcdctl.rs` has locks and elections shared with etcdctl, which need the reference, too.
 
 mod common;
 
@@ -74,41 +74,41 @@ impl Store {
     }
 
     /// The server has no listener, so a client that tried to use a socket would fail.
-    async fn in_process() -> Option<Store> {
+    async fn in_process() -> Store {
         let (server, dir) = Self::server(false).await;
         assert_eq!(server.client_addrs(), []);
-        Some(Store { client: server.client(), is_etcd: false, held: Held::Server(server, dir), pki: None })
+        Store { client: server.client(), is_etcd: false, held: Held::Server(server, dir), pki: None }
     }
 
-    async fn remote() -> Option<Store> {
+    async fn remote() -> Store {
         let (server, dir) = Self::server(true).await;
         let client = remote_client(&[format!("http://{}", server.client_addrs()[0])]);
-        Some(Store { client, is_etcd: false, held: Held::Server(server, dir), pki: None })
+        Store { client, is_etcd: false, held: Held::Server(server, dir), pki: None }
     }
 
-    async fn etcd() -> Option<Store> {
-        let reference = common::reference()?;
+    async fn etcd() -> Store {
+        let reference = common::reference();
         let process = Process::start(Kind::Etcd(reference.etcd), &[]).await;
-        Some(Store { client: remote_client(&[process.url()]), is_etcd: true, held: Held::Process(Box::new(process)), pki: None })
+        Store { client: remote_client(&[process.url()]), is_etcd: true, held: Held::Process(Box::new(process)), pki: None }
     }
 
     /// A member that requires client certificates.
-    async fn remote_tls() -> Option<Store> {
+    async fn remote_tls() -> Store {
         let (pki, dir) = (Pki::new(), tempfile::tempdir().unwrap());
         let server = Server::start(pki.server(dir.path())).await.unwrap();
         let client = remote_client_with(&[format!("https://{}", server.client_addrs()[0])], pki.options());
-        Some(Store { client, is_etcd: false, held: Held::Server(server, dir), pki: Some(pki) })
+        Store { client, is_etcd: false, held: Held::Server(server, dir), pki: Some(pki) }
     }
 
     /// An etcd that requires client certificates and has users.
-    async fn etcd_tls() -> Option<Store> {
-        let (reference, pki) = (common::reference()?, Pki::new());
+    async fn etcd_tls() -> Store {
+        let (reference, pki) = (common::reference(), Pki::new());
         let process = Process::start_with_tls(Kind::Etcd(reference.etcd), &[], Some(pki.server_files())).await;
         Users::of(&process).await.enable().await;
         let mut options = pki.options();
         (options.username, options.password) = ("root".into(), Secret::new(secure::ROOT_PASSWORD));
         let client = remote_client_with(&[process.tls_url()], options);
-        Some(Store { client, is_etcd: true, held: Held::Process(Box::new(process)), pki: Some(pki) })
+        Store { client, is_etcd: true, held: Held::Process(Box::new(process)), pki: Some(pki) }
     }
 
     /// The URL for further clients.
@@ -120,8 +120,7 @@ impl Store {
         }
     }
 
-    async fn run(store: Option<Store>, case: impl AsyncFnOnce(&Store)) {
-        let Some(store) = store else { return };
+    async fn run(store: Store, case: impl AsyncFnOnce(&Store)) {
         tokio::time::timeout(CASE_TIMEOUT, case(&store)).await.expect("the case timed out");
         if let Held::Server(server, _dir) = store.held {
             server.shutdown().await.unwrap();
@@ -129,23 +128,33 @@ impl Store {
     }
 }
 
+/// Generates a module for each backend, with a test for each case. A backend's attributes apply to each of its tests.
 macro_rules! on_each_backend {
-    ($backend:ident: $($case:ident)*) => {
-        mod $backend {
-            $(
-                #[tokio::test]
-                async fn $case() {
-                    super::Store::run(super::Store::$backend().await, super::cases::$case).await;
-                }
-            )*
+    (@test [$(#[$attribute:meta])*] $backend:ident $case:ident) => {
+        #[tokio::test]
+        $(#[$attribute])*
+        async fn $case() {
+            super::Store::run(super::Store::$backend().await, super::cases::$case).await;
         }
     };
-    ($($backend:ident),*; $cases:tt) => { $(on_each_backend! { @ $backend $cases })* };
-    (@ $backend:ident { $($case:ident)* }) => { on_each_backend! { $backend: $($case)* } };
+    (@module $attributes:tt $backend:ident { $($case:ident)* }) => {
+        mod $backend {
+            $(on_each_backend! { @test $attributes $backend $case })*
+        }
+    };
+    ($($(#[$attribute:meta])* $backend:ident),*; $cases:tt) => {
+        $(on_each_backend! { @module [$(#[$attribute])*] $backend $cases })*
+    };
 }
 
 on_each_backend! {
-    in_process, remote, etcd, remote_tls, etcd_tls;
+    in_process,
+    remote,
+    remote_tls,
+    #[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
+    etcd,
+    #[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
+    etcd_tls;
     {
         keys_are_put_read_and_deleted
         range_options_work

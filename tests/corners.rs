@@ -17,8 +17,8 @@ use tokio_stream::wrappers::ReceiverStream;
 
 /// Runs a script on both members and compares the output.
 async fn compare(script: impl AsyncFn(&mut Process, &mut String)) {
-    let Some(reference) = common::reference() else { return };
-    let Some(subject) = Kind::subject(Some(&reference)) else { return };
+    let reference = common::reference();
+    let subject = Kind::subject();
     let mut written = Vec::new();
     for kind in [Kind::Etcd(reference.etcd.clone()), subject] {
         let mut process = Process::start(kind, &[]).await;
@@ -35,14 +35,15 @@ async fn compare(script: impl AsyncFn(&mut Process, &mut String)) {
 /// Runs a script that uses features new in etcd 3.7 on the member under test, and on the reference unless it is older. The output must
 /// equal `expected`, which was recorded from etcd 3.7.4.
 async fn expect(expected: &str, script: impl AsyncFn(&mut Process, &mut String)) {
-    let reference = common::reference();
+    let reference = common::optional_reference();
     let is_new = |reference: &common::Reference| {
         let version = std::process::Command::new(&reference.etcd).arg("--version").output().expect("the reference runs");
         let version = String::from_utf8_lossy(&version.stdout).into_owned();
         !version.contains("etcd Version: 3.5.") && !version.contains("etcd Version: 3.6.")
     };
     let etcd = reference.as_ref().filter(|reference| is_new(reference)).map(|reference| Kind::Etcd(reference.etcd.clone()));
-    for kind in etcd.into_iter().chain(Kind::subject(None)) {
+    let quorate = Some(Kind::subject()).filter(|kind| !kind.is_etcd());
+    for kind in etcd.into_iter().chain(quorate) {
         let mut process = Process::start(kind, &[]).await;
         let mut out = String::new();
         script(&mut process, &mut out).await;
@@ -62,6 +63,7 @@ async fn put_note(c: &mut Clients, out: &mut String, request: PutRequest) {
 
 /// An expired lease deletes its keys in one revision, in order, and not before its TTL has passed.
 #[tokio::test]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn leases_expire() {
     compare(async |process, out| {
         let mut c = process.clients().await;
@@ -103,6 +105,7 @@ async fn contents(c: &mut Clients) -> String {
 
 /// A lease keeps its remaining time over a restart, as far as a client can tell without a clock.
 #[tokio::test]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn leases_and_keys_survive_a_restart() {
     compare(async |process, out| {
         let mut c = process.clients().await;
@@ -132,6 +135,7 @@ async fn leases_and_keys_survive_a_restart() {
 
 /// More events than fit into one message: split where the watch allows fragments, otherwise sent whole.
 #[tokio::test]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn watches_of_big_events() {
     compare(async |process, out| {
         let mut c = process.clients().await;
@@ -162,6 +166,7 @@ async fn watches_of_big_events() {
 
 /// Requests that exceed a size limit: the error texts, and the order of the checks.
 #[tokio::test]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn sizes() {
     compare(async |process, out| {
         let mut c = process.clients().await;
@@ -192,6 +197,7 @@ async fn sizes() {
 
 /// One KeepAlive stream for many leases, some of which do not exist.
 #[tokio::test]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn long_lived_keep_alive_stream() {
     compare(async |process, out| {
         let mut c = process.clients().await;
@@ -218,6 +224,7 @@ async fn long_lived_keep_alive_stream() {
 
 /// A Watch stream stays open when the client sends no more requests; empty requests are ignored.
 #[tokio::test]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn watch_streams() {
     compare(async |process, out| {
         let mut c = process.clients().await;
@@ -259,6 +266,7 @@ async fn watch_streams() {
 
 /// The server cancels a watch below the compacted revision; its id is free again when the client has canceled it, too.
 #[tokio::test]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn watches_from_compacted_revisions() {
     compare(async |process, out| {
         let mut c = process.clients().await;
@@ -302,6 +310,7 @@ async fn watches_from_compacted_revisions() {
 
 /// A watch from a future revision gets neither earlier events nor progress notifications.
 #[tokio::test]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn watches_from_future_revisions() {
     compare(async |process, out| {
         let mut c = process.clients().await;
@@ -326,6 +335,7 @@ async fn watches_from_future_revisions() {
 
 /// Responses that are not about keys: which fields are set, and how a snapshot is split.
 #[tokio::test]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn maintenance() {
     compare(async |process, out| {
         let mut c = process.clients().await;
@@ -375,6 +385,7 @@ async fn maintenance() {
 
 /// Code and text of the error for unknown methods and services.
 #[tokio::test]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn unknown_methods() {
     compare(async |process, out| {
         let c = process.clients().await;
@@ -397,6 +408,7 @@ async fn unknown_methods() {
 
 /// The NOSPACE alarm: which requests are refused, with which text, and which still work.
 #[tokio::test]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn alarms() {
     compare(async |process, out| {
         let mut c = process.clients().await;

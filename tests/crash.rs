@@ -14,14 +14,14 @@
 //! expected effect of each request, and `ledger.rs` compares. Where a reference etcd is available (`QUORATE_REFERENCE_DIR`) it gets the same
 //! requests in the same order, and HashKV must be equal.
 //!
-//! `power.rs` and `full.rs` mount file systems, which needs root, and `sync.rs` needs strace. A test that cannot run prints `skipped: ...`, and
-//! fails when `CI` is `true`. `QUORATE_CRASH_SEED` repeats a run's random choices (not its timing), `QUORATE_CRASH_KEEP=1` keeps the directories
-//! of a failed test, `QUORATE_SUBJECT=etcd` checks the tests themselves on etcd.
+//! `power.rs` and `full.rs` mount file systems, which needs root, and `sync.rs` needs strace. Those tests, and the one that only compares with
+//! etcd, run only with `-- --include-ignored`. `QUORATE_CRASH_SEED` repeats a run's random choices (not its timing), `QUORATE_CRASH_KEEP=1`
+//! keeps the directories of a failed test, `QUORATE_SUBJECT=etcd` checks the tests themselves on etcd.
 //!
 //! ```text
 //! cargo test --test crash                          # a minute or two
 //! QUORATE_KILL_ROUNDS=200 cargo test --test crash killed -- --nocapture
-//! CI=true QUORATE_REFERENCE_DIR=/opt/etcd cargo test --test crash -- --nocapture
+//! CI=true QUORATE_REFERENCE_DIR=/opt/etcd cargo test --test crash -- --include-ignored --nocapture
 //! ```
 #![cfg(feature = "cli")]
 
@@ -54,7 +54,7 @@ use std::sync::OnceLock;
 use rand::prelude::*;
 use rand::rngs::StdRng;
 
-/// Whether every test must run, with its full number of rounds.
+/// Whether the tests run their full number of rounds.
 fn on_ci() -> bool {
     std::env::var("CI").is_ok_and(|ci| ci == "true")
 }
@@ -66,12 +66,6 @@ fn setting(name: &str, default: u64, on_ci_default: u64) -> u64 {
         Err(_) if on_ci() => on_ci_default,
         Err(_) => default,
     }
-}
-
-/// Reports that a test cannot run here, and fails it on CI.
-fn unavailable(why: &str) {
-    println!("skipped: {why}");
-    assert!(!on_ci(), "no test may be skipped with CI=true: {why}");
 }
 
 /// The random choices of one test. All tests of a process have the same seed, which is printed when a test fails.

@@ -1,5 +1,5 @@
 //! Random requests to real etcd and to the member under test, one at a time: every field of every response, every error code and text, and every
-//! watch event must be the same.
+//! watch event must be the same. The test needs the reference (see `common`), so it runs only with `-- --include-ignored`.
 //!
 //! `QUORATE_DIFF_SEEDS` (2) and `QUORATE_DIFF_OPS` (3000) set the amount; `QUORATE_DIFF_SEED` runs only one seed. A failure prints the seed, the
 //! number of the operation, the request, both responses and how to repeat it; with `QUORATE_DIFF_STOP_AT` above 1 the test continues until it
@@ -276,7 +276,7 @@ impl Pair {
         let message = format!(
             "seed {seed}, operation {count} ({known:?}): the members differ\nREQUEST: {what:?}\nETCD: {expected}\nFOUND: {found}\n\
              first in line {first}:\n  etcd:  {:?}\n  found: {:?}\nREPRODUCE WITH: QUORATE_DIFF_SEED={seed} QUORATE_DIFF_OPS={ops} \
-             cargo test --test differential random_requests -- --nocapture",
+             cargo test --test differential random_requests -- --include-ignored --nocapture",
             expected.lines().nth(first),
             found.lines().nth(first),
         );
@@ -430,9 +430,10 @@ async fn run_seed(reference: &Reference, subject: Kind, seed: u64, ops: usize) -
 const JOBS: usize = 4;
 
 #[test]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 fn random_requests() {
-    let Some(reference) = common::reference() else { return };
-    let Some(subject) = Kind::subject(Some(&reference)) else { return };
+    let reference = common::reference();
+    let subject = Kind::subject();
     let ops = setting("QUORATE_DIFF_OPS", 3000) as usize;
     let seeds: Vec<u64> = match setting("QUORATE_DIFF_SEED", 0) {
         0 => (1..=setting("QUORATE_DIFF_SEEDS", 2)).collect(),

@@ -15,7 +15,8 @@
 //!   a digit in it (an id, a date, the name of a backup) matches every other such word.
 //! - Commands that cannot run here are listed in [`EXCEPTIONS`], with the reason. So every new command is either run or listed.
 //!
-//! The pages need the reference etcd binaries (see `common`) and network namespaces; without them they are skipped with a message.
+//! Pages with commands to run need the reference etcd binaries (see `common`) and network namespaces, so their tests run only with
+//! `-- --include-ignored`.
 
 mod common;
 
@@ -37,7 +38,7 @@ const EXCEPTIONS: &[(&str, &str, &str)] = &[
     ("cargo run --release", "quorate 2>quorate.log &", "a release build takes minutes; this build's member serves instead"),
     ("cargo ", "", "it compiles, or runs tests and benchmarks; CI has separate steps for most of them"),
     ("QUORATE_", "", "the same, with variables"),
-    (".ci/reference", "", "it downloads packages"),
+    (".ci/", "", "it downloads packages, or runs the checks that include this test"),
     ("tests/etcd-suites/run", "", "it builds etcd, and takes half an hour"),
     ("deploy/package/", "", "`tests/deploy/run` builds the packages"),
     ("sudo ", "", "it changes the machine; `tests/deploy/run` installs the package in an isolated Debian system"),
@@ -48,39 +49,52 @@ const EXCEPTIONS: &[(&str, &str, &str)] = &[
     ("quorate restore s3://", "", "the same"),
 ];
 
+/// Generates a test for each page. A page in the wrong group fails its test.
 macro_rules! pages {
-    ($($test:ident: $page:literal,)*) => {
-        const PAGES: &[&str] = &[$($page),*];
+    (with_commands { $($test:ident: $page:literal,)* } without_commands { $($other_test:ident: $other_page:literal,)* }) => {
+        const PAGES: &[&str] = &[$($page,)* $($other_page,)*];
         $(#[test]
+        #[ignore = "needs etcd and network namespaces: set QUORATE_REFERENCE_DIR"]
         fn $test() {
             run_page($page);
+        })*
+        $(#[test]
+        fn $other_test() {
+            assert!(steps_to_run($other_page).is_empty(), "{} has commands to run: move it to `with_commands`", $other_page);
         })*
     };
 }
 
 pages! {
-    readme: "README.md",
-    architecture: "docs/architecture.md",
-    authentication: "docs/authentication.md",
-    backup_and_restore: "docs/backup-and-restore.md",
-    clusters: "docs/clusters.md",
-    compatibility: "docs/compatibility.md",
-    configuration: "docs/configuration.md",
-    embedding: "docs/embedding.md",
-    getting_started: "docs/getting-started.md",
-    installation: "docs/installation.md",
-    kubernetes: "docs/kubernetes.md",
-    limits: "docs/limits.md",
-    migration: "docs/migration.md",
-    monitoring: "docs/monitoring.md",
-    performance: "docs/performance.md",
-    recovery: "docs/recovery.md",
-    security: "docs/SECURITY.md",
-    status_page: "docs/status-page.md",
-    testing: "docs/testing.md",
-    threat_model: "docs/threat-model.md",
-    tls: "docs/tls.md",
-    tracing: "docs/tracing.md",
+    with_commands {
+        readme: "README.md",
+        authentication: "docs/authentication.md",
+        backup_and_restore: "docs/backup-and-restore.md",
+        clusters: "docs/clusters.md",
+        configuration: "docs/configuration.md",
+        embedding: "docs/embedding.md",
+        getting_started: "docs/getting-started.md",
+        migration: "docs/migration.md",
+        recovery: "docs/recovery.md",
+        status_page: "docs/status-page.md",
+        tls: "docs/tls.md",
+        tracing: "docs/tracing.md",
+    }
+    without_commands {
+        architecture: "docs/architecture.md",
+        compatibility: "docs/compatibility.md",
+        contributing: "docs/CONTRIBUTING.md",
+        installation: "docs/installation.md",
+        kubernetes: "docs/kubernetes.md",
+        limits: "docs/limits.md",
+        metrics: "docs/metrics.md",
+        monitoring: "docs/monitoring.md",
+        performance: "docs/performance.md",
+        production: "docs/production.md",
+        security: "docs/SECURITY.md",
+        testing: "docs/testing.md",
+        threat_model: "docs/threat-model.md",
+    }
 }
 
 fn root() -> &'static Path {
@@ -126,7 +140,8 @@ fn exception_for(command: &str) -> Option<&'static (&'static str, &'static str, 
     EXCEPTIONS.iter().find(|(start, ..)| command.starts_with(start))
 }
 
-fn run_page(page: &str) {
+/// The steps of a page, with the [`EXCEPTIONS`] substituted or removed.
+fn steps_to_run(page: &str) -> Vec<Step> {
     let mut steps = steps(page);
     for step in &mut steps {
         if let Some((_, substitute, _)) = exception_for(&step.command) {
@@ -134,14 +149,14 @@ fn run_page(page: &str) {
         }
     }
     steps.retain(|step| !step.command.is_empty());
-    if steps.is_empty() {
-        return;
-    }
-    let Some(reference) = common::reference() else { return };
-    let Some(mut shell) = Shell::start(&reference.etcdctl) else {
-        println!("skipped: cannot create network namespaces");
-        return;
-    };
+    steps
+}
+
+fn run_page(page: &str) {
+    let steps = steps_to_run(page);
+    assert!(!steps.is_empty(), "{page} has no commands to run: move it to `without_commands`");
+    let reference = common::reference();
+    let mut shell = Shell::start(&reference.etcdctl).expect("network namespaces need `unshare`, `ip`, and root or user namespaces");
     for step in &steps {
         let began = Instant::now();
         loop {

@@ -379,8 +379,9 @@ async fn invalid_tls_file_is_named_in_error() {
 /// A node whose store is an etcd uses its certificate and logs in, also for its health probe. With a wrong password it reports that, and
 /// recovers when the password is right again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn node_authenticates_to_external_etcd() {
-    let Some(reference) = common::reference() else { return };
+    let reference = common::reference();
     let pki = Pki::new();
     let process = Process::start_with_tls(Kind::Etcd(reference.etcd), &[], Some(pki.server_files())).await;
     let mut users = Users::of(&process).await;

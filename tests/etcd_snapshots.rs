@@ -78,9 +78,10 @@ fn seeds() -> std::ops::RangeInclusive<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn snapshots_round_trip_through_etcd() {
-    let Some(reference) = common::reference() else { return };
-    let subject = Kind::subject(Some(&reference)).unwrap();
+    let reference = common::reference();
+    let subject = Kind::subject();
     for seed in seeds() {
         let mut rng = StdRng::seed_from_u64(seed);
         let etcd = Kind::Etcd(reference.etcd.clone());
@@ -97,15 +98,16 @@ async fn snapshots_round_trip_through_etcd() {
 
 /// `etcdutl` 3.5 has no `hashkv`, so the test also queries an etcd restored from the file, which works with every release.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn etcd_computes_same_hash_for_snapshot() {
-    let Some(reference) = common::reference() else { return };
+    let reference = common::reference();
     let has_hashkv = run(&reference.etcdutl, &["--help"]).contains("hashkv");
     let hash_of = async |member: &Process| {
         let answer = member.clients().await.maintenance.hash_kv(HashKvRequest { revision: 0 }).await.unwrap().into_inner();
         (i64::from(answer.hash), answer.header.unwrap().revision, answer.compact_revision)
     };
     for seed in seeds() {
-        let member = Process::start(Kind::subject(Some(&reference)).unwrap(), &[]).await;
+        let member = Process::start(Kind::subject(), &[]).await;
         change(&member, &mut StdRng::seed_from_u64(seed)).await;
         // Advance the revision: at the compaction revision itself a member returns the hash from before the compaction.
         run(&reference.etcdctl, &["--endpoints", &member.url(), "put", "a", "1"]);
@@ -125,12 +127,13 @@ async fn etcd_computes_same_hash_for_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn alarms_survive_snapshot_restore() {
-    let Some(reference) = common::reference() else { return };
+    let reference = common::reference();
     let mut member = Process::start(Kind::Etcd(reference.etcd.clone()), &[]).await;
     let alarm = AlarmRequest { action: alarm_request::AlarmAction::Activate as i32, member_id: 7, alarm: AlarmType::Nospace as i32 };
     member.clients().await.maintenance.alarm(alarm).await.unwrap();
-    let (expected, subject) = (content(&member).await, Kind::subject(Some(&reference)).unwrap());
+    let (expected, subject) = (content(&member).await, Kind::subject());
     let put = PutRequest { key: "a".into(), ..Default::default() };
     for into in [subject.clone(), member.kind.clone(), subject] {
         member = moved(&reference, &member, into).await;
@@ -143,9 +146,10 @@ async fn alarms_survive_snapshot_restore() {
 
 /// Snapshots of an empty store, and of a store with authentication enabled.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn empty_store_and_passwords_survive_restore() {
-    let Some(reference) = common::reference() else { return };
-    let subject = Kind::subject(Some(&reference)).unwrap();
+    let reference = common::reference();
+    let subject = Kind::subject();
     let first = Process::start(subject, &[]).await;
     let empty = moved(&reference, &first, Kind::Etcd(reference.etcd.clone())).await;
     compare(0, "an empty store", &content(&first).await, &content(&empty).await);
@@ -202,9 +206,10 @@ async fn write_until_killed(mut kv: KvClient<Channel>, writer: usize) -> BTreeMa
 
 /// However etcd exited, its data directory has everything that it acknowledged, some of it only in the WAL.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn killed_etcd_is_imported() {
-    let Some(reference) = common::reference() else { return };
-    let subject = Kind::subject(Some(&reference)).unwrap();
+    let reference = common::reference();
+    let subject = Kind::subject();
     if subject.is_etcd() {
         return;
     }

@@ -1,5 +1,5 @@
 //! etcd's own command-line client against real etcd and against the member under test: the same commands must have the same output and the same
-//! exit codes.
+//! exit codes. The tests need the reference (see `common`), so they run only with `-- --include-ignored`.
 //!
 //! The commands are in `tests/etcdctl/*.txt`, one test per file. A section (`== title`) starts with two new, empty members; its lines run one
 //! after another on both:
@@ -18,7 +18,7 @@
 //!
 //! Words may be quoted with `'` or `"`. In them, `{lease}` is the id that the last `lease grant` printed, `{url}` the member, `{dest}` a second
 //! member of the same kind, `{tmp}` a directory, `{member}` the member's id in hexadecimal. A title that ends in `[progress]` starts the members
-//! with a progress notification every second; a section whose title ends in `[slow]` runs only with `CI=true` or `QUORATE_SLOW_TESTS=1`.
+//! with a progress notification every second; a section whose title ends in `[slow]` runs in the test `slow_sections`, not in its file's.
 //!
 //! Before the comparison names, ids, addresses, sizes, times, terms and Raft indexes are replaced by placeholders; see [`Side::mask`].
 
@@ -395,17 +395,13 @@ async fn step(side: &mut Side, line: &str, input: &str) -> String {
     }
 }
 
-async fn run_file(name: &str, file: &str) {
-    let Some(reference) = common::reference() else { return };
-    let Some(subject) = Kind::subject(Some(&reference)) else { return };
-    let slow = common::on_ci() || std::env::var("QUORATE_SLOW_TESTS").is_ok_and(|v| v == "1");
+/// Runs either the slow sections of a file, or the others.
+async fn run_file(name: &str, file: &str, slow: bool) {
+    let reference = common::reference();
+    let subject = Kind::subject();
     let verbose = std::env::var_os("QUORATE_ETCDCTL_PRINT").is_some();
     let mut commands = 0;
-    for section in sections(file) {
-        if section.slow && !slow {
-            println!("skipped: {} (takes a minute; runs with CI=true or QUORATE_SLOW_TESTS=1)", section.title);
-            continue;
-        }
+    for section in sections(file).into_iter().filter(|section| section.slow == slow) {
         let mut expected = Side::start(&reference.etcdctl, Kind::Etcd(reference.etcd.clone()), &section).await;
         let mut found = Side::start(&reference.etcdctl, subject.clone(), &section).await;
         let mut lines = section.lines.iter().peekable();
@@ -427,12 +423,22 @@ async fn run_file(name: &str, file: &str) {
     println!("{name}: {commands} steps, no differences");
 }
 
-/// Generates a test for each file.
+/// Generates a test for each file, and one for the slow sections of all files.
 macro_rules! files {
     ($($name:ident)*) => {
-        $(#[tokio::test] async fn $name() {
-            run_file(stringify!($name), include_str!(concat!("etcdctl/", stringify!($name), ".txt"))).await
+        $(#[tokio::test]
+        #[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
+        async fn $name() {
+            run_file(stringify!($name), include_str!(concat!("etcdctl/", stringify!($name), ".txt")), false).await
         })*
+
+        #[tokio::test]
+        #[ignore = "needs etcd: set QUORATE_REFERENCE_DIR; takes a minute"]
+        async fn slow_sections() {
+            for (name, file) in [$((stringify!($name), include_str!(concat!("etcdctl/", stringify!($name), ".txt")))),*] {
+                run_file(name, file, true).await;
+            }
+        }
     };
 }
 

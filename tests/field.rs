@@ -22,7 +22,7 @@ use common::trio::{PATIENCE, Trio};
 use quorate::{Client, Config, Server};
 
 fn quorate() -> Kind {
-    Kind::subject(None).expect("a program to test")
+    Kind::subject()
 }
 
 /// A member in this process, without sockets.

@@ -141,10 +141,9 @@ fn replaced(text: &str, name: &str, by: impl Fn(&str) -> String) -> String {
 }
 
 /// The reference and the member under test.
-async fn both() -> Option<[Process; 2]> {
-    let reference = common::reference()?;
-    let subject = Kind::subject(Some(&reference))?;
-    Some([Process::start(Kind::Etcd(reference.etcd), &[]).await, Process::start(subject, &[]).await])
+async fn both() -> [Process; 2] {
+    let reference = common::reference();
+    [Process::start(Kind::Etcd(reference.etcd), &[]).await, Process::start(Kind::subject(), &[]).await]
 }
 
 /// Sends a request to both members, and records any difference.
@@ -252,8 +251,9 @@ const USERS: &[(&str, &str)] = &[
 ];
 
 #[tokio::test]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn every_path() {
-    let Some(members) = both().await else { return };
+    let members = both().await;
     let mut differences = Vec::new();
     for (path, body) in CALLS.iter().chain(USERS) {
         compare(&members, ("POST", path, body), "", 0, &mut differences);
@@ -313,10 +313,11 @@ fn log_in(member: &Process, user: &str) -> String {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn random_users() {
     let setting = |name: &str, default: u64| std::env::var(name).map_or(default, |text| text.parse().expect("a number"));
     for seed in 1..=setting("QUORATE_DIFF_SEEDS", 2) {
-        let Some(members) = both().await else { return };
+        let members = both().await;
         let (mut rng, mut differences) = (StdRng::seed_from_u64(seed), Vec::new());
         let mut call = |path, body: String| compare(&members, ("POST", path, &body), "", 0, &mut differences);
         for user in &CALLERS[..4] {
@@ -357,8 +358,9 @@ async fn random_users() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn watches_and_snapshots() {
-    let Some(members) = both().await else { return };
+    let members = both().await;
     let mut differences = Vec::new();
     for value in ["MQ==", "Mg=="] {
         compare(&members, ("POST", "/v3/kv/put", &format!(r#"{{"key":"YQ==","value":"{value}"}}"#)), "", 0, &mut differences);
@@ -420,8 +422,9 @@ fn over_websocket(member: &Process, path: &str, headers: &str, messages: &[&str]
 
 /// Web pages, and programs that send further requests on a stream, use WebSocket.
 #[tokio::test]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn streams_over_websocket() {
-    let Some(members) = both().await else { return };
+    let members = both().await;
     let both = |path: &str, headers: &str, messages: &[&str], answers: usize| {
         let [expected, found] = members.each_ref().map(|member| over_websocket(member, path, headers, messages, answers));
         assert_eq!(expected, found, "{path} {messages:?}");
@@ -438,8 +441,9 @@ async fn streams_over_websocket() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn malformed_requests() {
-    let Some(members) = both().await else { return };
+    let members = both().await;
     let mut differences = Vec::new();
     let put = "/v3/kv/put";
     for body in [

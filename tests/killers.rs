@@ -59,11 +59,7 @@ async fn contents(clients: &mut Clients) -> String {
 
 /// Runs an attack on a new member and checks that the member survives.
 async fn survive(expected: Expected, attack: impl AsyncFnOnce(Clients) -> String) {
-    let reference = std::env::var_os("QUORATE_REFERENCE_DIR").and_then(|_| common::reference());
-    let Some(subject) = Kind::subject(reference.as_ref()) else {
-        println!("skipped: no quorate binary, and QUORATE_REFERENCE_DIR is not set");
-        return;
-    };
+    let subject = Kind::subject();
     if subject.is_etcd() && expected.etcd == Etcd::NotTried {
         return;
     }

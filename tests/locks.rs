@@ -24,13 +24,13 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The member under test, if it is not an etcd.
 fn quorate() -> Option<Kind> {
-    Kind::subject(common::reference().as_ref()).filter(|kind| !kind.is_etcd())
+    Some(Kind::subject()).filter(|kind| !kind.is_etcd())
 }
 
 /// Runs a script on both members and compares the output.
 async fn compare(script: impl AsyncFn(Services, &mut String)) {
-    let Some(reference) = common::reference() else { return };
-    let Some(subject) = Kind::subject(Some(&reference)) else { return };
+    let reference = common::reference();
+    let subject = Kind::subject();
     let mut written = Vec::new();
     for kind in [Kind::Etcd(reference.etcd.clone()), subject] {
         let process = Process::start(kind, &[]).await;
@@ -132,6 +132,7 @@ macro_rules! note {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn locks_match_etcd() {
     compare(async |mut s, out| {
         for lease in [7, -7, 0xab] {
@@ -170,6 +171,7 @@ async fn locks_match_etcd() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn lock_without_a_lease_gets_one() {
     compare(async |mut s, out| {
         let locked = s.locks.lock(LockRequest { name: "l".into(), lease: 0 }).await.unwrap().into_inner();
@@ -182,6 +184,7 @@ async fn lock_without_a_lease_gets_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn elections_match_etcd() {
     compare(async |mut s, out| {
         for lease in [7, 0xab] {

@@ -1,12 +1,12 @@
 //! Bootstrap with real processes: five of them in five network namespaces start in random order, and are disconnected and killed while they
 //! bootstrap their cluster. In every case the result is one cluster, with three of the five as its servers.
 //!
-//! The test needs root, and `ip`; where namespaces cannot be created it prints a line and passes. All traffic stays within the namespaces, which
-//! have their own bridge and no route to other networks.
+//! The test needs root and `ip`, so it is ignored by default. All traffic stays within the namespaces, which have their own bridge and no route
+//! to other networks.
 //!
 //! ```text
-//! FOUNDING_ROUNDS=50 cargo test --test namespaces -- --nocapture
-//! FOUNDING_ROUND=17 cargo test --test namespaces -- --nocapture      # one round again
+//! FOUNDING_ROUNDS=50 cargo test --test namespaces -- --include-ignored --nocapture
+//! FOUNDING_ROUND=17 cargo test --test namespaces -- --include-ignored --nocapture      # one round again
 //! ```
 
 use std::fs;
@@ -213,11 +213,9 @@ fn round(net: &Net, number: u64, dir: &Path) -> String {
 }
 
 #[test]
+#[ignore = "needs root for network namespaces"]
 fn five_processes_bootstrap_one_cluster() {
-    let Some(net) = Net::new() else {
-        println!("cannot create network namespaces here; nothing was tested");
-        return;
-    };
+    let net = Net::new().expect("network namespaces need root and `ip`");
     let number = |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));
     let rounds = match number("FOUNDING_ROUND") {
         Some(one) => one..one + 1,

@@ -192,9 +192,10 @@ async fn log_is_recoverable_without_state_up_to_the_damage() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn recovers_from_losing_two_of_three() {
     const WRITES: usize = 200;
-    let Some(reference) = common::reference() else { return };
+    let reference = common::reference();
     let mut trio = Trio::start(Kind::Quorate(env!("CARGO_BIN_EXE_quorate").into())).await;
     let (mut kv, mut revision) = (trio.clients(2).await.kv, 0);
     for number in 0..WRITES {

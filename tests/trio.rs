@@ -36,9 +36,8 @@ static ONE_AT_A_TIME: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(())
 
 /// The program under test, and the reference if it is available.
 fn kinds() -> Vec<Kind> {
-    let reference = common::reference();
-    let subject = Kind::subject(reference.as_ref()).expect("a program to test");
-    reference.map(|reference| Kind::Etcd(reference.etcd)).into_iter().chain([subject]).collect()
+    let reference = common::optional_reference();
+    reference.map(|reference| Kind::Etcd(reference.etcd)).into_iter().chain([Kind::subject()]).collect()
 }
 
 fn status_text(status: &Status) -> String {
@@ -220,7 +219,7 @@ async fn responses_without_a_quorum_match_etcd() {
 #[tokio::test(flavor = "multi_thread")]
 async fn foreign_members_are_refused() {
     let _one = ONE_AT_A_TIME.lock().await;
-    let subject = Kind::subject(common::reference().as_ref()).expect("a program to test");
+    let subject = Kind::subject();
     if subject.is_etcd() {
         return;
     }
@@ -273,10 +272,11 @@ async fn foreign_members_are_refused() {
 
 /// The commands for cluster membership, as an operator runs them.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn etcdctl_sees_and_changes_three_processes() {
     let _one = ONE_AT_A_TIME.lock().await;
-    let Some(reference) = common::reference() else { return };
-    let subject = Kind::subject(Some(&reference)).expect("a program to test");
+    let reference = common::reference();
+    let subject = Kind::subject();
     let is_etcd = subject.is_etcd();
     let mut trio = Trio::start(subject).await;
     // Returns whether it succeeded, its stdout and its stderr.
@@ -402,7 +402,7 @@ async fn etcdctl_sees_and_changes_three_processes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn survivor_continues_with_force_new_cluster() {
     let _one = ONE_AT_A_TIME.lock().await;
-    let subject = Kind::subject(common::reference().as_ref()).expect("a program to test");
+    let subject = Kind::subject();
     if subject.is_etcd() {
         return;
     }

@@ -347,9 +347,8 @@ async fn passwordless_user_cannot_log_in() {
 async fn gateway_requests_are_not_authenticated_by_certificate() {
     let pki = Pki::new();
     // The common names of both the server and the client certificate are user names.
-    let reference = common::reference();
-    let subject = common::Kind::subject(reference.as_ref());
-    for kind in reference.map(|reference| common::Kind::Etcd(reference.etcd)).into_iter().chain(subject) {
+    let reference = common::optional_reference();
+    for kind in reference.map(|reference| common::Kind::Etcd(reference.etcd)).into_iter().chain([common::Kind::subject()]) {
         let release = release(&kind);
         let process = Process::start_with_tls(kind, &[CHEAP], Some(pki.server_files())).await;
         let member = Member { channel: process.clients().await.channel, process, release };

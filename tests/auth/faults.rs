@@ -26,9 +26,9 @@ use tokio::task::{LocalSet, spawn_local};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
+use crate::common::Kind;
 use crate::common::pb::*;
 use crate::common::trio::{NAMES, PATIENCE, Trio, url};
-use crate::common::{self, Kind};
 use crate::requests::ROOT_PASSWORD;
 use crate::tls::{TlsClient, post};
 use crate::users::User;
@@ -375,12 +375,11 @@ async fn members_are_killed_and_permissions_hold() {
 }
 
 async fn run() {
-    let Some(subject) = Kind::subject(common::reference().as_ref()) else { return };
     let seed = setting("QUORATE_AUTH_SEED", rand::rng().random_range(0..1_000_000));
     let seconds = setting("QUORATE_AUTH_SECONDS", 10);
     println!("QUORATE_AUTH_SEED={seed}");
     let mut rng = StdRng::seed_from_u64(seed);
-    let mut trio = Trio::start(subject).await;
+    let mut trio = Trio::start(Kind::subject()).await;
     let has_tls = setting("QUORATE_AUTH_TLS", 0) == 1;
     let ports = trio.client_ports;
     let flags = ports.map(|port| {

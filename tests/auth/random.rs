@@ -43,7 +43,7 @@ impl Pair {
         let message = format!(
             "seed {seed}, operation {count} ({known:?}, {accounts:?}): the members differ\nREQUEST: {what:?}\nETCD: {expected}\n\
              FOUND: {found}\nREPRODUCE WITH: QUORATE_DIFF_SEED={seed} QUORATE_DIFF_OPS={ops} \
-             cargo test --test auth random_users -- --nocapture",
+             cargo test --test auth random_users -- --include-ignored --nocapture",
         );
         self.differences += 1;
         assert!(self.differences < self.max_differences, "{message}");
@@ -229,9 +229,10 @@ async fn run_seed(reference: Kind, subject: Kind, seed: u64, ops: usize) -> BTre
 const JOBS: usize = 4;
 
 #[test]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 fn random_users() {
-    let Some(reference) = common::reference() else { return };
-    let Some(subject) = Kind::subject(Some(&reference)) else { return };
+    let reference = common::reference();
+    let subject = Kind::subject();
     let ops = setting("QUORATE_DIFF_OPS", 1000) as usize;
     let seeds: Vec<u64> = match setting("QUORATE_DIFF_SEED", 0) {
         0 => (1..=setting("QUORATE_DIFF_SEEDS", 2)).collect(),

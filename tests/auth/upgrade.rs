@@ -2,7 +2,7 @@
 //!
 //! `QUORATE_RELEASED_BIN` names a binary of that version, as for `released/upgrade.rs`.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 use std::time::Instant;
 
@@ -11,9 +11,9 @@ use quorate::proto::authpb::permission::Type;
 use tonic::{Code, Status};
 
 use crate::CHEAP;
-use crate::common::{Clients, on_ci, pb::*};
+use crate::common::{Clients, pb::*};
 use crate::faults::{changed, enable, settled};
-use crate::member::{Member, PATIENCE, current};
+use crate::member::{Member, PATIENCE, current, released};
 use crate::requests::ROOT_PASSWORD;
 use crate::users::User;
 
@@ -88,15 +88,6 @@ async fn auth_can_be_enabled_on_released_data() {
     }
 }
 
-fn released() -> Option<PathBuf> {
-    let path = std::env::var_os("QUORATE_RELEASED_BIN").map(PathBuf::from);
-    assert!(path.is_some() || !on_ci(), "QUORATE_RELEASED_BIN must be set when CI=true");
-    if path.is_none() {
-        println!("skipped: QUORATE_RELEASED_BIN is not set");
-    }
-    path
-}
-
 const NAMES: [&str; 3] = ["m0", "m1", "m2"];
 const ADDRESSES: [(&str, &str); 3] = [("m0", "127.83.4.1"), ("m1", "127.83.4.2"), ("m2", "127.83.4.3")];
 
@@ -122,8 +113,9 @@ async fn changes(user: &User) -> Vec<(&'static str, Result<(), Status>)> {
 
 /// While any member lacks auth support, the cluster refuses auth changes and names that member. It accepts them once all are upgraded.
 #[tokio::test]
+#[ignore = "needs the released binary: set QUORATE_RELEASED_BIN"]
 async fn auth_requires_all_members_to_be_upgraded() {
-    let Some(released) = released() else { return };
+    let released = released("QUORATE_RELEASED_BIN");
     let dir = tempfile::Builder::new().prefix("quorate-upgrade-").tempdir().unwrap();
     let old = |name| start(&released, dir.path(), name, &ADDRESSES, &[]);
     let new = |name| start(&current(), dir.path(), name, &ADDRESSES, &[CHEAP]);

@@ -1,11 +1,12 @@
 //! Shared by all integration tests: member processes, clients for them, and a printed form of every response.
 //!
 //! A test compares two members. One is always real etcd, the *reference*; the other is the *subject*. The reference binaries are not part of
-//! this repository: `QUORATE_REFERENCE_DIR` names a directory with `etcd`, `etcdctl` and `etcdutl` of release 3.5.30. Without it a test that
-//! needs them prints one line and passes, unless `CI` is `true`.
+//! this repository: `QUORATE_REFERENCE_DIR` names a directory with `etcd`, `etcdctl` and `etcdutl` of release 3.5.30. A test that needs them
+//! calls [`reference`] and is marked `#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]`; `cargo test -- --include-ignored` runs it. A test
+//! that is also useful without them calls [`optional_reference`] and is not ignored.
 //!
 //! ```no_run
-//! let Some(reference) = common::reference() else { return };
+//! let reference = common::reference();
 //! let mut member = Process::start(Kind::Etcd(reference.etcd), &[]).await;
 //! member.clients().kv.put(PutRequest { key: "a".into(), ..Default::default() }).await.unwrap();
 //! member.kill();
@@ -60,26 +61,27 @@ pub struct Reference {
     pub etcdutl: PathBuf,
 }
 
-/// The reference binaries. If they are missing and optional, prints a line and returns `None`.
+/// The reference binaries.
 ///
 /// # Panics
-/// When they are missing and `CI` is `true`, or when the directory is set but does not hold them.
-pub fn reference() -> Option<Reference> {
-    let Some(dir) = std::env::var_os("QUORATE_REFERENCE_DIR") else {
-        assert!(!on_ci(), "QUORATE_REFERENCE_DIR must be set when CI=true");
-        println!("skipped: QUORATE_REFERENCE_DIR is not set");
-        return None;
-    };
+/// When `QUORATE_REFERENCE_DIR` is not set, or the directory does not hold them.
+pub fn reference() -> Reference {
+    let dir = std::env::var_os("QUORATE_REFERENCE_DIR").expect("set QUORATE_REFERENCE_DIR to a directory with etcd; see .ci/reference");
     let find = |name: &str| {
         let path = Path::new(&dir).join(name);
         assert!(path.is_file(), "QUORATE_REFERENCE_DIR has no {name}: {}", path.display());
         path
     };
-    Some(Reference { etcd: find("etcd"), etcdctl: find("etcdctl"), etcdutl: find("etcdutl") })
+    Reference { etcd: find("etcd"), etcdctl: find("etcdctl"), etcdutl: find("etcdutl") }
 }
 
-pub fn on_ci() -> bool {
-    std::env::var("CI").is_ok_and(|v| v == "true")
+/// The reference binaries if `QUORATE_REFERENCE_DIR` is set, for a test that only adds a comparison with them.
+///
+/// # Panics
+/// When the variable is not set and `CI` is `true`, or the directory does not hold them.
+pub fn optional_reference() -> Option<Reference> {
+    let is_required = std::env::var("CI").is_ok_and(|v| v == "true");
+    (is_required || std::env::var_os("QUORATE_REFERENCE_DIR").is_some()).then(reference)
 }
 
 /// The program that a member runs. Tests pass the same flags to both.
@@ -91,16 +93,16 @@ pub enum Kind {
 
 impl Kind {
     /// The program under test: the package's own binary, or the one that `QUORATE_BIN` names. With `QUORATE_SUBJECT=etcd`, or if there is no
-    /// such binary, it is a second etcd; `None` if that is missing, too.
-    pub fn subject(reference: Option<&Reference>) -> Option<Kind> {
-        let etcd = || reference.map(|r| Kind::Etcd(r.etcd.clone()));
+    /// such binary, it is a second etcd, which requires the [`reference`].
+    pub fn subject() -> Kind {
+        let etcd = || Kind::Etcd(reference().etcd);
         if std::env::var("QUORATE_SUBJECT").is_ok_and(|v| v == "etcd") {
             return etcd();
         }
         if let Some(path) = std::env::var_os("QUORATE_BIN") {
-            return Some(Kind::Quorate(path.into()));
+            return Kind::Quorate(path.into());
         }
-        option_env!("CARGO_BIN_EXE_quorate").map(|path| Kind::Quorate(path.into())).or_else(etcd)
+        option_env!("CARGO_BIN_EXE_quorate").map_or_else(etcd, |path| Kind::Quorate(path.into()))
     }
 
     pub fn is_etcd(&self) -> bool {

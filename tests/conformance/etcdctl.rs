@@ -59,7 +59,7 @@ impl Drop for Etcdctl {
 }
 
 async fn shares_locks(store: &Store) {
-    let Some(reference) = common::reference() else { return };
+    let reference = common::reference();
     let (client, url) = (&store.client, store.url());
     let session = client.session(60).await.unwrap();
     let lock = session.lock("l").await.unwrap();
@@ -80,7 +80,7 @@ async fn shares_locks(store: &Store) {
 }
 
 async fn shares_elections(store: &Store) {
-    let Some(reference) = common::reference() else { return };
+    let reference = common::reference();
     let (client, url) = (&store.client, store.url());
     let mut observer = client.observe("e");
     let theirs = Etcdctl::start(&reference.etcdctl, &url, &["elect", "e", "etcdctl"]);
@@ -104,21 +104,25 @@ async fn shares_elections(store: &Store) {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn locks_are_shared_on_quorate() {
     Store::run(Store::remote().await, shares_locks).await;
 }
 
 #[tokio::test]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn locks_are_shared_on_etcd() {
     Store::run(Store::etcd().await, shares_locks).await;
 }
 
 #[tokio::test]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn elections_are_shared_on_quorate() {
     Store::run(Store::remote().await, shares_elections).await;
 }
 
 #[tokio::test]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn elections_are_shared_on_etcd() {
     Store::run(Store::etcd().await, shares_elections).await;
 }

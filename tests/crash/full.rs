@@ -10,9 +10,9 @@ use rand::rngs::StdRng;
 use crate::disk::small_disk;
 use crate::ledger::{Ledger, Mirror};
 use crate::load::{Entry, Load, Outcome, Round, Shape};
-use crate::member::{Home, Member, reference, subject, tail};
+use crate::member::{Home, Member, optional_reference, subject, tail};
 use crate::model::Op;
-use crate::{random, run, unavailable};
+use crate::{random, run};
 
 /// Room for two segments of the log, a small state, and not much more.
 const DISK_BYTES: u64 = 160 << 20;
@@ -90,7 +90,7 @@ async fn restart(member: &mut Member, ledger: &mut Ledger, rng: &mut StdRng) {
 }
 
 async fn compare(member: &Member, ledger: &mut Ledger, home: &Home) {
-    if let Some(reference) = reference() {
+    if let Some(reference) = optional_reference() {
         Mirror::start(&reference, home.path()).await.compare(ledger, member).await;
     }
 }
@@ -133,10 +133,7 @@ async fn full_disk(restarted: bool) {
     if program.is_etcd {
         return; // etcd exits when the disk is full.
     }
-    let disk = match small_disk(&home.path().join("disk"), DISK_BYTES) {
-        Ok(disk) => disk,
-        Err(why) => return unavailable(&why),
-    };
+    let disk = small_disk(&home.path().join("disk"), DISK_BYTES).expect("mounting a tmpfs needs root");
     let mut member = Member::new(&program, home.path(), &disk.path.join("data"), &[]);
     let mut ledger = Ledger::new();
     member.start().await;
@@ -160,11 +157,13 @@ async fn full_disk(restarted: bool) {
 }
 
 #[test]
+#[ignore = "needs root for mounting a tmpfs"]
 fn survives_full_disk() {
     run(full_disk(false));
 }
 
 #[test]
+#[ignore = "needs root for mounting a tmpfs"]
 fn survives_crash_on_full_disk() {
     run(full_disk(true));
 }

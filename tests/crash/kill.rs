@@ -7,8 +7,8 @@ use rand::rngs::StdRng;
 
 use crate::ledger::{Ledger, Mirror};
 use crate::load::{Load, Shape};
-use crate::member::{Home, Member, reference, subject};
-use crate::{random, run, setting, unavailable};
+use crate::member::{Home, Member, Program, optional_reference, reference, subject};
+use crate::{random, run, setting};
 
 /// The largest number of requests in a round. More would show nothing new.
 const MAX_REQUESTS: u64 = 800;
@@ -49,16 +49,13 @@ pub async fn start_again(member: &mut Member, ledger: &mut Ledger, rng: &mut Std
     ledger.note_start(took);
 }
 
-async fn killed_under_load(name: &str, rounds: u64, mirrored: bool, one_writer: bool) {
+async fn killed_under_load(name: &str, rounds: u64, reference: Option<Program>, one_writer: bool) {
     let mut rng = random();
     let (home, program) = (Home::new(name), subject());
-    let mut mirror = None;
-    if mirrored {
-        let Some(reference) = reference() else {
-            return unavailable("QUORATE_REFERENCE_DIR is not set, so there is nothing to compare HashKV with");
-        };
-        mirror = Some(Mirror::start(&reference, home.path()).await);
-    }
+    let mut mirror = match reference {
+        Some(reference) => Some(Mirror::start(&reference, home.path()).await),
+        None => None,
+    };
     let mut member = Member::new(&program, home.path(), &home.path().join("data"), &[]);
     let mut ledger = Ledger::new();
     member.start().await;
@@ -83,13 +80,14 @@ async fn killed_under_load(name: &str, rounds: u64, mirrored: bool, one_writer: 
 #[test]
 fn killed_member_loses_nothing() {
     let rounds = setting("QUORATE_KILL_ROUNDS", 5, 20);
-    run(killed_under_load("kill", rounds, reference().is_some(), false));
+    run(killed_under_load("kill", rounds, optional_reference(), false));
 }
 
 /// One writer, whose requests the reference gets one at a time.
 #[test]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 fn killed_member_hash_matches_reference() {
-    run(killed_under_load("kill-one-writer", setting("QUORATE_KILL_ROUNDS", 5, 20).div_ceil(5), true, true));
+    run(killed_under_load("kill-one-writer", setting("QUORATE_KILL_ROUNDS", 5, 20).div_ceil(5), Some(reference()), true));
 }
 
 #[test]

@@ -37,14 +37,19 @@ pub struct Program {
 /// the tests themselves.
 pub fn subject() -> Program {
     if std::env::var("QUORATE_SUBJECT").is_ok_and(|subject| subject == "etcd") {
-        return reference().expect("QUORATE_REFERENCE_DIR for QUORATE_SUBJECT=etcd");
+        return reference();
     }
     let path = std::env::var_os("QUORATE_BIN").map(PathBuf::from).or_else(|| option_env!("CARGO_BIN_EXE_quorate").map(PathBuf::from));
     Program { path: path.expect("QUORATE_BIN or the package's own binary"), is_etcd: false }
 }
 
-/// The reference: etcd 3.5.30 in the directory that `QUORATE_REFERENCE_DIR` names. `None` where it is not set.
-pub fn reference() -> Option<Program> {
+/// The reference: etcd 3.5.30 in the directory that `QUORATE_REFERENCE_DIR` names.
+pub fn reference() -> Program {
+    optional_reference().expect("set QUORATE_REFERENCE_DIR to a directory with etcd; see .ci/reference")
+}
+
+/// The reference, or `None` if `QUORATE_REFERENCE_DIR` is not set.
+pub fn optional_reference() -> Option<Program> {
     let path = PathBuf::from(std::env::var_os("QUORATE_REFERENCE_DIR")?).join("etcd");
     assert!(path.is_file(), "QUORATE_REFERENCE_DIR holds no etcd: {}", path.display());
     Some(Program { path, is_etcd: true })

@@ -8,21 +8,19 @@ use crate::disk::PowerDisk;
 use crate::kill::{run_for_a_while, shape, start_again};
 use crate::ledger::{Ledger, Mirror};
 use crate::load::Load;
-use crate::member::{Home, Member, reference, subject};
-use crate::{random, run, setting, unavailable};
+use crate::member::{Home, Member, optional_reference, subject};
+use crate::{random, run, setting};
 
 const DISK_BYTES: u64 = 3 << 30;
 
 #[test]
+#[ignore = "needs root for mounting a loop device"]
 fn power_loss_loses_no_acknowledged_data() {
     run(async {
         let mut rng = random();
         let (home, program) = (Home::new("power"), subject());
-        let mut disk = match PowerDisk::new(home.path(), DISK_BYTES) {
-            Ok(disk) => disk,
-            Err(why) => return unavailable(&why),
-        };
-        let mut mirror = match reference() {
+        let mut disk = PowerDisk::new(home.path(), DISK_BYTES).expect("an ext4 on a loop device needs root and mkfs.ext4");
+        let mut mirror = match optional_reference() {
             Some(reference) => Some(Mirror::start(&reference, home.path()).await),
             None => None,
         };

@@ -12,7 +12,7 @@ use crate::kill::start_again;
 use crate::ledger::Ledger;
 use crate::load::{Load, Outcome, Shape};
 use crate::member::{Home, LIMIT, Member, subject, tail};
-use crate::{random, run, setting, unavailable};
+use crate::{random, run, setting};
 
 /// An strace attached to a member. It detaches on drop.
 struct Fault {
@@ -105,6 +105,7 @@ const KINDS: [Kind; 6] = [
 ];
 
 #[test]
+#[ignore = "needs strace"]
 fn failed_sync_stops_acknowledgements_and_loses_nothing() {
     run(async {
         let mut rng = random();
@@ -126,13 +127,9 @@ fn failed_sync_stops_acknowledgements_and_loses_nothing() {
                     tokio::time::sleep(Duration::from_millis(5)).await;
                 }
                 // Other threads write, too, and their calls may fail first: the state's thread, and the one that creates the log's files.
-                let mut fault = match Fault::inject(&member, &home, kind.inject, kind.log.then_some("quorate-log")) {
-                    Ok(fault) => fault,
-                    Err(why) => return unavailable(&why),
-                };
-                if let Err(why) = fault.wait_for_trigger(&mut member).await {
-                    return unavailable(&why);
-                }
+                let thread = kind.log.then_some("quorate-log");
+                let mut fault = Fault::inject(&member, &home, kind.inject, thread).expect("strace must be installed");
+                fault.wait_for_trigger(&mut member).await.expect("strace must be permitted to attach to the member");
                 let triggered = Instant::now();
                 if kind.fatal {
                     // The load continues until the member has exited, or reports that it is unhealthy.

@@ -11,13 +11,10 @@ use crate::leases::{LEASE, open_session};
 use crate::{leader_of, quorate, until};
 
 /// libfaketime, which shifts the wall clock of one process.
-fn faketime() -> Option<PathBuf> {
+fn faketime() -> PathBuf {
     let path = PathBuf::from(format!("/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1", std::env::consts::ARCH));
-    if !path.exists() {
-        assert!(!crate::common::on_ci(), "libfaketime must be installed when CI=true");
-        println!("skipped: libfaketime is not installed");
-    }
-    path.exists().then_some(path)
+    assert!(path.exists(), "install libfaketime: {} is missing", path.display());
+    path
 }
 
 /// Starts a member whose clock is shifted by the offset in the returned file.
@@ -39,8 +36,9 @@ fn drifts(log: &str, id: u64) -> Vec<i32> {
 }
 
 #[tokio::test]
+#[ignore = "needs libfaketime"]
 async fn clock_jump_expires_no_lease_and_causes_no_election() {
-    let Some(library) = faketime() else { return };
+    let library = faketime();
     let mut trio = Trio::new(quorate());
     // Long enough that a busy machine causes no election either.
     let clocks = [0, 1, 2].map(|at| spawn_with_clock(&mut trio, &library, at, &["--election-timeout=10000"]));
@@ -78,8 +76,9 @@ async fn clock_jump_expires_no_lease_and_causes_no_election() {
 
 /// A simple token uses the monotonic clock. A JWT contains wall-clock time: it is rejected with the error that makes clients log in again.
 #[tokio::test]
+#[ignore = "needs libfaketime"]
 async fn clock_jump_expires_jwts_but_not_simple_tokens() {
-    let Some(library) = faketime() else { return };
+    let library = faketime();
     for is_jwt in [false, true] {
         let mut trio = Trio::new(quorate());
         let key = trio.data_dir("token").with_extension("key");

@@ -188,7 +188,7 @@ async fn unix_sockets_work_with_tls_and_alongside_tcp() {
         for url in urls {
             let options = if url.is_tls() { options.clone() } else { RemoteOptions::default() };
             Client::remote(vec![url.clone()], options).unwrap().put("by", url.to_string()).await.unwrap();
-            if let Some(reference) = crate::common::reference() {
+            if let Some(reference) = crate::common::optional_reference() {
                 let mut etcdctl = Command::new(reference.etcdctl);
                 etcdctl.args(["--dial-timeout=60s", "--command-timeout=60s", "--endpoints", &url.to_string(), "get", "by"]);
                 let run = etcdctl.args(url.is_tls().then(|| format!("--cacert={}", ca_file.display()))).output().unwrap();

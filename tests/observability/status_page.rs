@@ -157,8 +157,9 @@ async fn missed_backup_is_shown_with_its_cause() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn client_shows_its_external_etcd() {
-    let Some(reference) = reference() else { return };
+    let reference = reference();
     let (mut etcd, dir) = (Process::start(Kind::Etcd(reference.etcd), &[]).await, tempfile::tempdir().unwrap());
     let mut config = configs(&dir, 1).remove(0);
     (config.backend, config.addr) = (Backend::Etcd, vec![etcd.url().parse().unwrap()]);

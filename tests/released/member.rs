@@ -15,6 +15,11 @@ pub fn current() -> PathBuf {
     std::env::var_os("QUORATE_BIN").unwrap_or_else(|| env!("CARGO_BIN_EXE_quorate").into()).into()
 }
 
+/// The binary of a released version, which `variable` names.
+pub fn released(variable: &str) -> PathBuf {
+    std::env::var_os(variable).unwrap_or_else(|| panic!("set {variable} to the released binary; see tests/released/README.md")).into()
+}
+
 /// A running member. Dropped, it is killed, and prints the end of its log if the test has failed.
 pub struct Member {
     url: String,

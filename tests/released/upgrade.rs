@@ -1,7 +1,7 @@
 //! A cluster of each released version is upgraded one member at a time, while clients write and read.
 //!
 //! `QUORATE_RELEASED_BIN` names a binary of 8161826, and `QUORATE_RELEASED_B69908E_BIN` one of b69908e; `released/build` builds them.
-//! Without its binary a test prints one line and passes, unless `CI` is `true`.
+//! The tests run only with `-- --include-ignored`, and fail without their binary.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 
 use quorate::storage::wal;
 
-use crate::common::{Clients, on_ci, pb};
-use crate::member::{Member, PATIENCE, current};
+use crate::common::{Clients, pb};
+use crate::member::{Member, PATIENCE, current, released};
 
 /// What one call of the load may take before it is tried at another member.
 const CALL: Duration = Duration::from_secs(5);
@@ -23,37 +23,32 @@ const CATCHUP: usize = 20;
 const BIN_8161826: &str = "QUORATE_RELEASED_BIN";
 const BIN_B69908E: &str = "QUORATE_RELEASED_B69908E_BIN";
 
-fn released(variable: &str) -> Option<PathBuf> {
-    let path = std::env::var_os(variable).map(PathBuf::from);
-    assert!(path.is_some() || !on_ci(), "{variable} must be set when CI=true");
-    if path.is_none() {
-        println!("skipped: {variable} is not set");
-    }
-    path
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the released binary: set QUORATE_RELEASED_BIN"]
 async fn three_members_from_8161826() {
     three_members(BIN_8161826, "127.83.1").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the released binary: set QUORATE_RELEASED_B69908E_BIN"]
 async fn three_members_from_b69908e() {
     three_members(BIN_B69908E, "127.83.6").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the released binary: set QUORATE_RELEASED_BIN"]
 async fn three_nodes_from_8161826() {
     three_nodes(BIN_8161826, "127.83.2").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the released binary: set QUORATE_RELEASED_B69908E_BIN"]
 async fn three_nodes_from_b69908e() {
     three_nodes(BIN_B69908E, "127.83.7").await;
 }
 
 async fn three_members(variable: &str, subnet: &str) {
-    let Some(released) = released(variable) else { return };
+    let released = released(variable);
     let dir = tempfile::Builder::new().prefix("quorate-upgrade-").tempdir().unwrap();
     let start = |program: &Path, at: usize| {
         let url = |at: usize, port: u16| format!("http://{subnet}.{}:{port}", at + 1);
@@ -76,7 +71,7 @@ async fn three_members(variable: &str, subnet: &str) {
 }
 
 async fn three_nodes(variable: &str, subnet: &str) {
-    let Some(released) = released(variable) else { return };
+    let released = released(variable);
     let dir = tempfile::Builder::new().prefix("quorate-upgrade-").tempdir().unwrap();
     let start = |program: &Path, at: usize| {
         let ip = |at: usize| format!("{subnet}.{}", at + 1);
