@@ -1,6 +1,6 @@
 //! Cluster membership and its changes: members in one process, over loopback, with gRPC requests.
 //!
-//! The errors are exactly those of etcd: `ETCD` has the responses of etcd 3.5.30 to the same requests.
+//! The errors are exactly those of etcd: the module `etcd` has the responses of etcd 3.7 to the same requests.
 
 use std::cell::Cell;
 use std::io::{Read, Write};
@@ -475,7 +475,7 @@ async fn one_member_becomes_three() {
     put(&members[0].client(), "alone", "1").await;
     for (name, port) in [("b", b), ("c", c)] {
         let id = settled_add(&members[0], port, false).await;
-        // A learner that is not running does not affect the quorum.
+        // A new voter does not count for the quorum until it has started and caught up.
         put(&members[0].client(), "meanwhile", name).await;
         let joined = join(&dir.path().join(name), name, port, &members).await.unwrap();
         assert_eq!(joined.id(), id);

@@ -5,7 +5,7 @@
 //! |---|---|---|
 //! | 13766 | a crash under load repeats or skips requests: revisions differ | `faults.rs`, `all_are_killed_under_load` |
 //! | 14370 | a single member loses an acknowledged write in a crash | `crash.rs`, `killed_member_loses_nothing`, `power_loss_loses_no_acknowledged_data` |
-//! | 14571 | a member that joins by a snapshot does not know the users | does not apply: there are no users and roles, and requests about them are refused |
+//! | 14571 | a member that joins by a snapshot does not know the users | none; `released/samples.rs` only opens data with users from a snapshot that a released version received |
 //! | 14685 | a crash during a defragmentation: revisions differ | `faults.rs`, `killed_during_defragmentation` |
 //! | 15220 | a progress notification arrives before the events that it covers | here |
 //! | 15271 | a watch repeats old events when its member was disconnected and receives a snapshot | `faults.rs`, `partitioned_member_catches_up_from_snapshot` |

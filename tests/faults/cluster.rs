@@ -509,7 +509,7 @@ impl Cluster {
         led.map(|()| Some(took))
     }
 
-    /// Waits until the members agree on the leader.
+    /// Waits until any member names a leader that responds. The other members may not agree yet.
     async fn known_leader(&self) -> Result<usize, String> {
         let began = Instant::now();
         loop {
