@@ -188,6 +188,7 @@ fn all_are_replaced_under_load() {
 
 /// A leader whose disk stalls transfers its leadership to a member that can write, and the cluster continues.
 #[test]
+#[ignore = "needs root for loop devices"]
 fn leader_with_stalled_disk_transfers_leadership() {
     test(Plan::LeaderDiskStall, "leader_with_stalled_disk_transfers_leadership", 3);
 }
