@@ -16,7 +16,7 @@ use crate::config::{ETCD_VERSION, STORAGE_VERSION};
 use crate::error::{ApplyError, Error, Result};
 use crate::member::Member;
 use crate::peer::unary::CLUSTER;
-use crate::proto::etcdserverpb::{AlarmType, HashKvResponse, HashResponse, Member, SnapshotResponse, StatusResponse};
+use crate::proto::etcdserverpb::{self, AlarmType, HashKvResponse, HashResponse, SnapshotResponse, StatusResponse};
 use crate::raft::transfer::etcd::EtcdSnapshotWriter;
 use crate::raft::transfer::write::SnapshotWriter;
 use crate::util::throttle::Activity;
@@ -165,7 +165,7 @@ impl Backup {
     ///
     /// # Errors
     /// As [`start`](Self::start).
-    async fn start_for_etcd(member: Arc<Member>, members: Vec<Member>, version: String) -> Result<Backup> {
+    async fn start_for_etcd(member: Arc<Member>, members: Vec<etcdserverpb::Member>, version: String) -> Result<Backup> {
         let began = member.machine.now();
         let start = member.start_backup(false).await?;
         let writer = member.blocking(move || EtcdSnapshotWriter::new(start, &members, &version)).await??;

@@ -17,9 +17,9 @@ use crate::error::{ApplyError, Error};
 use crate::member::{Health, Member};
 use crate::mvcc::watch::{Batch, Session, WatchAnswer};
 use crate::proto::etcdserverpb::{
-    AlarmRequest, AlarmResponse, CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, HashKvRequest,
-    HashKvResponse, LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest, LeaseRevokeResponse, Member, PutRequest, PutResponse,
-    RangeRequest, RangeResponse, StatusResponse, TxnRequest, TxnResponse, WatchCreateRequest,
+    self, AlarmRequest, AlarmResponse, CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, HashKvRequest,
+    HashKvResponse, LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest, LeaseRevokeResponse, PutRequest, PutResponse, RangeRequest,
+    RangeResponse, StatusResponse, TxnRequest, TxnResponse, WatchCreateRequest,
 };
 use crate::util::sync::lock;
 
@@ -141,7 +141,7 @@ impl InProcess {
         self.written(self.member.alarm(request)).await
     }
 
-    pub async fn member_list(&self) -> Result<Vec<Member>> {
+    pub async fn member_list(&self) -> Result<Vec<etcdserverpb::Member>> {
         self.member.reads.barrier().await?;
         Ok(self.api.members())
     }

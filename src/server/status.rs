@@ -70,7 +70,7 @@ impl StatusSource for MemberStatus {
             let at = SystemTime::now();
             Status {
                 at,
-                name: member.identity.name.clone(),
+                name: local.identity.name.clone(),
                 role: self.role,
                 access: self.observe_access(),
                 servers,
