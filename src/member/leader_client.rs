@@ -4,11 +4,13 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::OptionFuture;
 use tokio_util::context::TokioContext;
 
 use super::context::MemberContext;
 use crate::error::ApplyError;
 use crate::peer::{CallError, Link, Request};
+use crate::proto::stream::Lane;
 
 /// The outcome of a request to the leader.
 pub(super) enum Sent<T> {
@@ -55,6 +57,16 @@ impl LeaderClient {
         };
         // It uses timers, and the caller may be on another executor.
         TokioContext::new(sending, self.ctx.runtime.clone()).await
+    }
+
+    /// Returns when further requests of a lane go another way than those sent now: to another leader, or over another stream.
+    pub async fn until_rerouted(&self, leader: u64, lane: Lane) {
+        let link = self.ctx.network.transport.get(leader);
+        tokio::select! {
+            biased;
+            () = self.ctx.leadership.until_deposed(leader) => {}
+            Some(()) = OptionFuture::from(link.as_ref().map(|link| link.until_rerouted(lane))) => {}
+        }
     }
 
     /// Waits for the response to an idempotent request. Returns `None` if the request fails or the leader changes first, so a leader that

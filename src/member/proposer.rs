@@ -28,7 +28,7 @@ use super::request_size::request_bytes;
 use crate::auth::Caller;
 use crate::error::{ApplyError, Error, Result};
 use crate::mvcc::txn;
-use crate::peer::MESSAGE_BYTES_MAX;
+use crate::peer::{MESSAGE_BYTES_MAX, Request as _};
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{RequestOp, TxnRequest};
 use crate::proto::internal::command::{Op, Users};
@@ -193,8 +193,8 @@ impl Proposer {
         let sent = tokio::select! {
             biased;
             sent = &mut sending => sent,
-            () = self.ctx.leadership.until_deposed(leader) => {
-                // Commands for the next leader need not wait for this answer.
+            () = self.leader.until_rerouted(leader, ProposeRequest::METHOD.lane()) => {
+                // Commands for the next leader, or on the next stream, need not wait for this response.
                 drop(in_flight);
                 sending.await
             }

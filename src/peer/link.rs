@@ -265,6 +265,25 @@ impl Link {
         let _ = timeout(self.local.ping_interval, connected).await;
     }
 
+    /// Returns when the stream that carries a lane's calls now, or next, is out of use.
+    pub async fn until_rerouted(&self, lane: Lane) {
+        let (mut changed, mut first) = (self.route_changes(), None);
+        loop {
+            let current = lock(&self.state).stream(lane).cloned();
+            match (&first, current) {
+                (None, current) => first = current,
+                (Some(first), Some(current)) if Arc::ptr_eq(first, &current) => {}
+                _ => return,
+            }
+            // The sender is in `self`, so this does not fail.
+            let _ = changed.changed().await;
+        }
+    }
+
+    pub(super) fn route_changes(&self) -> watch::Receiver<()> {
+        self.changed.subscribe()
+    }
+
     /// Connects and calls the member. The limit applies to each of the two.
     pub async fn call<R: Request>(self: &Arc<Self>, method: Method, request: R, limit: Duration) -> Result<R::Response, CallError> {
         let connected = timeout(limit, self.connect(method.lane())).await;
@@ -318,12 +337,21 @@ impl Link {
     /// An idle stream does not notice that its path has failed, or that the member has closed it. The control lane shows both.
     pub(super) fn replace_quiet_streams(&self, lanes: impl IntoIterator<Item = Lane>) {
         let of_lane = |lane| lock(&self.state).streams.iter().filter(|stream| stream.lane() == lane).cloned().collect::<Vec<_>>();
-        for stream in lanes.into_iter().flat_map(of_lane).filter(|stream| stream.is_quiet()) {
-            self.retire(&stream, Status::unavailable("the stream is closing"));
-            // Appends can be repeated on a new stream; forwarded writes wait for their outcome.
-            if stream.lane() != Lane::Bulk {
-                stream.close();
-            }
+        lanes.into_iter().flat_map(of_lane).filter(|stream| stream.is_quiet() && !stream.is_new()).for_each(|stream| self.replace(&stream));
+    }
+
+    /// Whether bytes arrive on a stream that was dialed by the other side than this one was.
+    pub(super) fn hears_other_origin(&self, stream: &Stream) -> bool {
+        let streams = lock(&self.state).streams.clone();
+        streams.iter().any(|other| other.is_outbound != stream.is_outbound && !other.is_quiet())
+    }
+
+    /// Gives up a stream that seems to have failed, so that its lane is dialed again.
+    pub(super) fn replace(&self, stream: &Stream) {
+        self.retire(stream, Status::unavailable("the stream is closing"));
+        // Appends can be repeated on a new stream; forwarded writes wait for their outcome.
+        if stream.lane() != Lane::Bulk {
+            stream.close();
         }
     }
 

@@ -6,6 +6,9 @@
 //! The control lane always pings. The other lanes ping only while they serve a call or receive a large frame. A side that expects bytes
 //! and gets none for some ping intervals closes the stream. Intervals are counted, not timed, so a paused process blames no other.
 //!
+//! A firewall may block the streams that one side has dialed, and pass those of the other. So a silent stream is replaced sooner while one of
+//! the other origin works.
+//!
 //! # Graceful close
 //! Each side sends a goodbye, after which it makes no calls and refuses those that still arrive. The stream closes when both goodbyes were
 //! sent and every call is answered.
@@ -41,6 +44,9 @@ const LOG_SILENCE_INTERVALS: u32 = 8;
 
 /// The same for a bulk lane. Closing it leaves the outcome of writes open, so it waits as long as a client's request does.
 const BULK_SILENCE_INTERVALS: u32 = 14;
+
+/// Ping intervals without a byte that a stream which pings does not reach.
+const QUIET_INTERVALS: u32 = 2;
 
 /// Pings whose round trips are remembered, so that a lost packet does not make a link look slow.
 const ROUND_TRIP_SAMPLES: usize = 4;
@@ -81,6 +87,8 @@ struct State {
     /// Ping intervals since the last byte; and how many of them this side has spent expecting one.
     quiet: u32,
     waited: u32,
+    /// Ping intervals since the stream was opened.
+    age: u32,
     /// A large frame has made progress in this interval.
     is_receiving: bool,
     /// When a large frame last made progress, in either direction.
@@ -186,9 +194,14 @@ impl Stream {
         lock(&self.state).round_trips.into_iter().min().unwrap_or_default()
     }
 
-    /// Whether nothing has arrived for as long as closes a control lane.
+    /// Whether nothing has arrived lately.
     pub(super) fn is_quiet(&self) -> bool {
-        lock(&self.state).quiet >= SILENCE_INTERVALS
+        lock(&self.state).quiet >= QUIET_INTERVALS
+    }
+
+    /// Whether it is so new that the other side's reports may predate it.
+    pub(super) fn is_new(&self) -> bool {
+        lock(&self.state).age < SILENCE_INTERVALS
     }
 
     /// Begins to close the stream gracefully.
@@ -392,7 +405,8 @@ impl Driver<'_> {
         let mut conditions = local.condition.subscribe();
         let mut intervals = tokio::time::interval_at(local.epoch, local.ping_interval);
         intervals.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        let mut is_draining = false;
+        let (mut routes, mut is_draining) = (self.link.route_changes(), false);
+        let is_control = self.stream.lane() == Lane::Control;
         loop {
             tokio::select! {
                 biased;
@@ -401,10 +415,11 @@ impl Driver<'_> {
                     self.link.retire(self.stream, stopping());
                 }
                 _ = conditions.changed() => {}
+                // The other side may be the only one that can dial a missing lane.
+                _ = routes.changed(), if is_control => {}
                 _ = intervals.tick() => self.count_silence()?,
             }
             self.check_admission();
-            let is_control = self.stream.lane() == Lane::Control;
             let condition = is_control.then(|| conditions.borrow_and_update().clone());
             let missing = if is_control { self.link.missing_lanes().into_iter().map(i32::from).collect() } else { Vec::new() };
             let mut state = lock(&self.stream.state);
@@ -420,13 +435,21 @@ impl Driver<'_> {
     fn count_silence(&self) -> io::Result<()> {
         let (lane, mut state) = (self.stream.lane(), lock(&self.stream.state));
         let expects_bytes = lane == Lane::Control || !state.pending.is_empty() || state.goodbye.is_some();
-        state.quiet = state.quiet.saturating_add(1);
+        (state.quiet, state.age) = (state.quiet.saturating_add(1), state.age.saturating_add(1));
         state.waited = if expects_bytes { state.waited + 1 } else { 0 };
         let limit = match lane {
             Lane::Control => SILENCE_INTERVALS,
             Lane::Log => LOG_SILENCE_INTERVALS,
             Lane::Bulk => BULK_SILENCE_INTERVALS,
         };
-        if state.waited > limit { Err(io::Error::new(io::ErrorKind::TimedOut, "the member is silent")) } else { Ok(()) }
+        if state.waited > limit {
+            return Err(io::Error::new(io::ErrorKind::TimedOut, "the member is silent"));
+        }
+        let is_overdue = state.waited > QUIET_INTERVALS && state.goodbye.is_none();
+        drop(state);
+        if is_overdue && self.link.hears_other_origin(self.stream) {
+            self.link.replace(self.stream);
+        }
+        Ok(())
     }
 }

@@ -84,14 +84,22 @@ fn pair() -> Pair {
     let (members, is_cut) = ([Member::default(), Member::default()], Arc::default());
     let transports = [transport(0, &members[0]), transport(1, &members[1])];
     let links = [transports[0].link(1, &[]), transports[1].link(0, &[])];
+    let pair = Pair { transports, members, links, is_cut };
     for lane in [Lane::Control, Lane::Log, Lane::Bulk] {
-        for (own, socket) in slow_pipe(&is_cut).into_iter().enumerate() {
-            let hello = transports[1 - own].local.hello(own as u64, lane);
+        pair.open(lane, 0, &pair.is_cut);
+    }
+    pair
+}
+
+impl Pair {
+    /// Adds a stream that `dialer` has dialed.
+    fn open(&self, lane: Lane, dialer: usize, is_cut: &Arc<AtomicBool>) {
+        for (own, socket) in slow_pipe(is_cut).into_iter().enumerate() {
+            let hello = self.transports[1 - own].local.hello(own as u64, lane);
             let opened = Opened { socket: Box::new(socket), decoder: Decoder::default(), hello };
-            transports[own].local.spawn(links[own].attach(opened, own == 0));
+            self.transports[own].local.spawn(self.links[own].attach(opened, own == dialer));
         }
     }
-    Pair { transports, members, links, is_cut }
 }
 
 /// Starts a call on the bulk lane.
@@ -148,6 +156,23 @@ async fn idle_stream_that_only_this_side_has_is_closed() {
     assert_eq!((pair.links[0].missing_lanes(), pair.links[1].missing_lanes()), (vec![], vec![Lane::Log]));
     sleep(LIMIT).await;
     assert_eq!(pair.links[0].missing_lanes(), [Lane::Log]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn blocked_lane_is_replaced_soon_while_the_other_origin_works() {
+    let pair = pair();
+    // Only the control lane has a stream that member 1 has dialed, and those of member 0 are blocked.
+    pair.open(Lane::Control, 1, &Arc::default());
+    sleep(LIMIT).await;
+    pair.is_cut.store(true, Ordering::Relaxed);
+    let (stuck, began) = (start(&pair.links[0], 1, 0).await, Instant::now());
+    pair.links[0].until_rerouted(Lane::Bulk).await;
+    sleep(Duration::from_millis(10)).await;
+    assert!(began.elapsed() < Duration::from_millis(1600), "{:?}", began.elapsed());
+    assert!(pair.links[1].missing_lanes().contains(&Lane::Bulk), "the member that can dial knows that it has to");
+    pair.open(Lane::Bulk, 1, &Arc::default());
+    assert_eq!(start(&pair.links[0], 2, 0).await.await.unwrap(), 2);
+    assert!(matches!(stuck.await, Err(CallError::Failed(_))));
 }
 
 #[tokio::test(start_paused = true)]
