@@ -36,7 +36,7 @@
 //!
 //! | file | purpose |
 //! |---|---|
-//! | `mod` | creates backups, one at a time, and reports the results |
+//! | `backup` | creates backups, one at a time, and reports the results |
 //! | `schedule` | when the next backup is due |
 //! | `store` | the store interface, and backup names |
 //! | `directory` | a directory as a store: fsync, locking |
@@ -50,17 +50,17 @@
 //! - One backup runs at a time. While it runs, on-demand backups wait and scheduled backups are skipped.
 //! - A listed backup was synced, read back and verified when it was written. A failed backup, notably on a full disk, leaves no files,
 //!   reports the cause, and does not block later backups.
-//! - No backup is removed before a new one is complete, so the store needs space for one more than the number retained.
+//! - No backup is removed before a new one is complete, so the store needs space for one more backup than the number retained.
 //! - Metrics and health consider only backups of the member's or node's own cluster. Listings show all backups, each with its cluster.
 //! - A directory shared by embedded nodes is locked per backup; other nodes wait a few seconds for the lock.
 //! - Retention applies only to the cluster that was just backed up. Backups of a lost cluster stay until the operator removes them, because
 //!   a restored or newly bootstrapped cluster has a different ID.
 //!
 //! # Caveats
-//! - An object store is not locked. The leader runs scheduled backups; if two nodes run one at the same time, both are stored. See `bucket`
-//!   for the guarantees.
-//! - A backup is a copy of one member's data. Each member may back up to its own directory, except a learner, which does not know how far
-//!   it lags.
+//! - An object store is not locked. The leader runs scheduled backups; if two nodes back up at the same time, both backups are stored. See
+//!   `bucket` for the guarantees.
+//! - A backup is a copy of one member's data. Each member may back up to its own directory, except a learner, because a learner does not
+//!   know how far it lags.
 //! - Writes after the backup are lost in a restore, and systems that depend on them may be inconsistent with the store.
 
 use std::path::Path;
@@ -114,7 +114,7 @@ const WRITE_BYTES: usize = 1 << 20;
 pub struct Listing {
     /// The backups, oldest first.
     pub backups: Vec<BackupInfo>,
-    /// The result of the last backup attempt; `None` before the first.
+    /// The result of the last backup attempt; `None` if there has been no attempt.
     pub last_try: Option<LastTry>,
 }
 
@@ -130,7 +130,7 @@ pub fn list(dir: impl AsRef<Path>) -> Result<Listing> {
 /// ignored for a directory.
 ///
 /// # Errors
-/// As [`list`]; `Config` for an unknown option.
+/// The errors of [`list`], and `Config` for an unknown option.
 pub fn list_with(dir: impl AsRef<Path>, options: &StoreOptions) -> Result<Listing> {
     let store = store::store_to_read(dir.as_ref(), options)?;
     Ok(Listing { backups: store.list()?, last_try: store.read_last_try() })
@@ -139,7 +139,7 @@ pub fn list_with(dir: impl AsRef<Path>, options: &StoreOptions) -> Result<Listin
 /// Like [`list`], but reads and verifies each backup in full. Blocks until done.
 ///
 /// # Errors
-/// `Io` for the directory. A damaged or unreadable backup is reported in its [`soundness`](BackupInfo::soundness).
+/// `Io` if the directory cannot be read. A damaged or unreadable backup is reported in its [`soundness`](BackupInfo::soundness).
 pub fn list_verified(dir: impl AsRef<Path>) -> Result<Listing> {
     list_verified_with(dir, &StoreOptions::default())
 }
@@ -147,7 +147,7 @@ pub fn list_verified(dir: impl AsRef<Path>) -> Result<Listing> {
 /// Like [`list_verified`], with object store options as in [`list_with`].
 ///
 /// # Errors
-/// As [`list_verified`]; `Config` for an unknown option.
+/// The errors of [`list_verified`], and `Config` for an unknown option.
 pub fn list_verified_with(dir: impl AsRef<Path>, options: &StoreOptions) -> Result<Listing> {
     let store = store::store_to_read(dir.as_ref(), options)?;
     let mut listing = Listing { backups: store.list()?, last_try: store.read_last_try() };
@@ -164,7 +164,7 @@ pub fn list_verified_with(dir: impl AsRef<Path>, options: &StoreOptions) -> Resu
 /// Reads an etcd database as a restore does.
 ///
 /// # Errors
-/// Those of a restore.
+/// The same errors as a restore.
 #[cfg(fuzzing)]
 pub fn read_etcd_database(path: &Path) -> Result<()> {
     etcd::EtcdSnapshot::open(path, false)?.finish().map(drop)
@@ -173,7 +173,7 @@ pub fn read_etcd_database(path: &Path) -> Result<()> {
 /// Reads an etcd WAL as an import does.
 ///
 /// # Errors
-/// Those of an import.
+/// The same errors as an import.
 #[cfg(fuzzing)]
 pub fn read_etcd_log(dir: &Path) -> Result<()> {
     etcd_log::EtcdLog::open(dir, 0, Vec::new())?.for_each(&mut |_| Ok(()))
@@ -191,7 +191,7 @@ pub(crate) fn newest(backups: &[BackupInfo], cluster_id: Option<u64>, now: Syste
 pub struct Status {
     /// The stored backups, oldest first.
     pub backups: Vec<BackupInfo>,
-    /// The result of the last backup attempt, possibly by an earlier process; `None` before the first.
+    /// The result of the last backup attempt, possibly by an earlier process; `None` if there has been no attempt.
     pub last_try: Option<LastTry>,
     /// Whether a backup is in progress.
     pub is_running: bool,
@@ -205,7 +205,7 @@ pub struct Backups {
     runtime: Handle,
 }
 
-/// Returns whether this process is currently responsible for scheduled backups, when several could be.
+/// Returns whether this process is currently responsible for scheduled backups. This matters when several processes share a store.
 pub(crate) type RunsSchedule = Arc<dyn Fn() -> bool + Send + Sync>;
 
 struct BackupMaker {
@@ -238,25 +238,25 @@ impl Backups {
     /// Must be called on a tokio runtime, which runs the backup tasks. Does not contact an object store yet.
     ///
     /// # Errors
-    /// `Config`; `Locked` if the directory is already in use for backups; `Io`.
+    /// `Config` for invalid settings, `Locked` if the directory is already in use for backups, and `Io` if it cannot be prepared.
     pub fn start(server: &Server, config: BackupConfig) -> Result<Backups> {
         Backups::exclusive(server.client(), config, Some((server.metrics().counters.clone(), server.cluster_id())))
     }
 
-    /// Like [`start`](Self::start), for the member that an in-process or remote client is connected to. It must be a quorate member: an
-    /// etcd snapshot is not accepted as a backup.
+    /// Like [`start`](Self::start), for the member that an in-process or remote client is connected to. The member must run quorate,
+    /// because an etcd snapshot is not accepted as a backup.
     ///
     /// # Errors
-    /// As [`start`](Self::start).
+    /// The same errors as [`start`](Self::start).
     pub fn of(client: Client, config: BackupConfig) -> Result<Backups> {
         Backups::exclusive(client, config, None)
     }
 
-    /// Like [`of`](Self::of), in a directory that is shared with other processes and locked per backup; it need not exist yet. Scheduled
-    /// backups run only if `runs_schedule` returns true when they are due.
+    /// Like [`of`](Self::of), but in a directory that is shared with other processes and locked per backup. The directory need not exist
+    /// yet. Scheduled backups run only if `runs_schedule` returns true when they are due.
     ///
     /// # Errors
-    /// `Config`.
+    /// `Config` for invalid settings.
     pub(crate) fn shared(client: Client, config: BackupConfig, counters: Arc<Counters>, runs_schedule: RunsSchedule) -> Result<Backups> {
         config.validate()?;
         let stop = CancellationToken::new();
@@ -327,8 +327,9 @@ impl Backups {
     /// Creates a backup, after waiting for any backup in progress. The backup continues if the future is dropped.
     ///
     /// # Errors
-    /// As a linearizable read; `Io` for the directory, of the kind [`NoSpace`](crate::ErrorKind::NoSpace) if its disk is full; `Corrupt` if the
-    /// backup does not read back as it was written; `Stopped` after [`shutdown`](Self::shutdown). A failed backup leaves no files.
+    /// The errors of a linearizable read; `Io` if the backup cannot be stored, of the kind [`NoSpace`](crate::ErrorKind::NoSpace) if the
+    /// disk is full; `Corrupt` if the backup does not read back as it was written; `Stopped` after [`shutdown`](Self::shutdown). A failed
+    /// backup leaves no files.
     pub async fn back_up(&self) -> Result<BackupInfo> {
         let maker = self.maker.clone();
         let run = async move {
@@ -344,7 +345,7 @@ impl Backups {
     /// Returns the stored backups and the current progress.
     ///
     /// # Errors
-    /// `Io` for the directory.
+    /// `Io` if the stored backups cannot be listed.
     pub async fn status(&self) -> Result<Status> {
         let maker = self.maker.clone();
         let run = async move {
@@ -367,7 +368,7 @@ impl Backups {
         self.maker.is_running.load(Ordering::Relaxed)
     }
 
-    /// The result of this process's last attempt, or the result that was stored when it started.
+    /// The result of this process's last attempt, or the result that was stored when the process started.
     pub(crate) fn last_try(&self) -> Option<LastTry> {
         lock(&self.maker.last_try).clone()
     }
@@ -377,7 +378,8 @@ impl Backups {
         self.close().await;
     }
 
-    /// Like [`shutdown`](Self::shutdown), by reference. If the future is dropped, threads blocked on disk I/O keep running.
+    /// Like [`shutdown`](Self::shutdown), but takes `self` by reference. If the future is dropped, threads blocked on disk I/O keep
+    /// running.
     pub(crate) async fn close(&self) {
         self.maker.stop.cancel();
         self.maker.tasks.close();
@@ -419,7 +421,7 @@ impl BackupMaker {
             let due = due + schedule.delay();
             *lock(&self.next) = Some(due);
             if let Err(now) = sleep_until(due).await {
-                // The clock was set back, perhaps by years. What was due before is still due.
+                // The clock was set back, perhaps by years. Schedule from the earlier time, so that no pending backup is skipped.
                 after = after.min(now);
                 continue;
             }

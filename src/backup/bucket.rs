@@ -13,22 +13,22 @@
 //!
 //! # Invariants
 //! - An object becomes visible only when its upload completes. A failed backup aborts its upload and removes its object.
-//! - A backup succeeds only after the restore code has read it back and verified it. The stores' own checksums are not enough: they vary,
-//!   some stores have none, and they do not cover what was sent.
+//! - A backup succeeds only after the restore code has read it back and verified it. The stores' own checksums are not enough: they vary by
+//!   store, are sometimes absent, and do not cover what was sent.
 //! - Memory use is bounded by one part plus one write.
 //! - All requests run on a dedicated thread, each for at most [`REQUEST_TIMEOUT`] including retries. The calling thread blocks until the
 //!   request completes or shutdown begins.
-//! - Only the code and message of an error response are logged: the rest may echo the request and its tokens. A response with neither is
-//!   logged as one short line, or not at all if it contains a word such as "token".
+//! - Only the code and message of an error response are logged, because the rest may echo the request and its tokens. A response with
+//!   neither code nor message is logged as one short line, or not at all if it contains a word such as "token".
 //! - Pending uploads are aborted before shutdown completes, if the store responds within [`ABORT_TIMEOUT_STOPPING`].
 //!
 //! # Caveats
 //! - The store is not locked. If two processes back up at the same time, both backups are created and both processes apply retention; the
-//!   newest is kept. One overwrites the other only if both start in the same millisecond at the same revision, and both check the name
-//!   before either has written.
-//! - Between upload and verification, listings show an unverified backup. A crash at that point leaves it in place; `quorate backup list`
-//!   verifies it. An earlier crash, or a shutdown while the store is unresponsive, leaves parts that no listing shows: configure the bucket
-//!   to remove incomplete uploads after a day.
+//!   newest backup is kept. One backup overwrites the other only if both start in the same millisecond at the same revision, and both check
+//!   the name before either has written.
+//! - Between upload and verification, listings show an unverified backup. A crash at that point leaves that backup in place;
+//!   `quorate backup list` verifies it. An earlier crash, or a shutdown while the store is unresponsive, leaves parts that no listing
+//!   shows: configure the bucket to remove incomplete uploads after a day.
 
 use std::io::{self, Read};
 use std::path::PathBuf;
@@ -61,23 +61,23 @@ use crate::error::{Error, Result};
 #[cfg(test)]
 mod tests;
 
-/// Bytes uploaded or read back per request; further writes block until the part is sent. Stores accept 10,000 parts: 80 GB, ten times a
-/// member's quota.
+/// Bytes uploaded or read back per request; further writes block until the part is sent. Stores accept 10,000 parts, which allows 80 GB, or
+/// ten times a member's quota.
 const PART_BYTES: usize = 8 << 20;
 
 /// Size of the first read of a backup; large enough for the header.
 const HEADER_BYTES: u64 = 64 << 10;
 
-/// Maximum number of objects under the prefix. Beyond it listing fails, because the prefix must be in use for something else.
+/// Maximum number of objects under the prefix. With more objects, listing fails, because the prefix must be in use for something else.
 const OBJECTS_MAX: usize = 100_000;
 
 /// Timeout for a request including retries, or for a listing including all pages. On expiry the backup fails.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// Extra time to wait for the request thread. Beyond it the thread is assumed to be blocked, for example on an unresponsive disk.
+/// Extra time to wait for the request thread. After that, the thread is assumed to be blocked, for example on an unresponsive disk.
 const THREAD_GRACE: Duration = Duration::from_secs(10);
 
-/// The retry policy. A request fails once it is exhausted.
+/// The retry policy. A request fails once its retries are used up.
 const RETRIES: RetryConfig = RetryConfig {
     backoff: object_store::BackoffConfig { init_backoff: Duration::from_millis(100), max_backoff: Duration::from_secs(5), base: 2.0 },
     max_retries: 3,
@@ -99,7 +99,7 @@ pub(super) struct Bucket {
 
 /// The object store, and the thread for its requests.
 struct BucketClient {
-    /// As configured, without a trailing slash.
+    /// The URL as configured, without a trailing slash.
     url: String,
     prefix: Key,
     store: Arc<dyn ObjectStore>,
@@ -130,7 +130,7 @@ fn connect(url: &str, options: &StoreOptions) -> object_store::Result<(Arc<dyn O
     let invalid = |why: String| object_store::Error::Generic { store: "URL", source: why.into() };
     let parsed = url::Url::parse(url).map_err(|err| invalid(err.to_string()))?;
     let (scheme, prefix) = ObjectStoreScheme::parse(&parsed)?;
-    // In order of precedence: environment variables, options, the URL.
+    // Settings come from the environment variables, the options and the URL, in this order of precedence.
     macro_rules! build {
         ($builder:ty) => {{
             let mut builder = <$builder>::from_env();
@@ -159,10 +159,10 @@ impl BucketClient {
         PathBuf::from(format!("{}/{name}", self.url))
     }
 
-    /// Runs a request on its thread, and waits for the result.
+    /// Runs a request on the request thread, and waits for the result.
     ///
     /// # Errors
-    /// `Io`, naming the operation and the object; `Stopped`.
+    /// `Io`, which names the operation and the object, if the request fails; `Stopped` during shutdown.
     fn request<T, F>(&self, operation: &'static str, name: &str, request: impl FnOnce(Arc<dyn ObjectStore>) -> F) -> Result<T>
     where
         T: Send + 'static,
@@ -257,14 +257,14 @@ fn io_error(err: object_store::Error) -> io::Error {
 const MESSAGE_BYTES: usize = 1000;
 const RESPONSE_BYTES: usize = 200;
 
-/// Markers that precede the store's response in an error message. The first is followed by the status.
+/// Markers that precede the store's response in an error message. The first marker is followed by the HTTP status.
 const STATUS: &str = "Server returned non-2xx status code: ";
 const RESPONSE: &str = "Server returned error response: ";
 
-/// A response that contains one of these may contain a secret.
+/// A response that contains one of these words may contain a secret.
 const SECRETS: [&str; 9] = ["token", "secret", "password", "signature", "credential", "authorization", "assertion", "bearer", "key\""];
 
-/// Strips secrets from an error message: keeps the code and message of an XML response, and one short line of any other.
+/// Strips secrets from an error message: keeps the code and message of an XML response, and one short line of any other response.
 fn redacted(text: &str) -> String {
     let (before, xml) = text.split_at(text.find('<').unwrap_or(text.len()));
     let element = |name: &str| Some(xml.split_once(&format!("<{name}>"))?.1.split_once('<')?.0);
@@ -301,7 +301,7 @@ impl BackupStore for Bucket {
                     let why = format!("there are more than {OBJECTS_MAX} objects; use a separate prefix for backups");
                     return Err(object_store::Error::Generic { store: "listing", source: why.into() });
                 }
-                // Only objects directly under the prefix.
+                // Consider only objects directly under the prefix.
                 let name = object.location.prefix_match(&prefix).and_then(|mut parts| Some((parts.next()?, parts.next().is_none())));
                 if let Some((name, true)) = name
                     && parse_name(name.as_ref()).is_some()
@@ -324,7 +324,7 @@ impl BackupStore for Bucket {
                 Err(Error::Io { source, .. }) if [io::ErrorKind::NotFound, io::ErrorKind::PermissionDenied].contains(&source.kind()) => {
                     Ok(None)
                 }
-                // The store is unavailable: skip the remaining headers.
+                // The store is unavailable, so skip the remaining headers.
                 Err(err @ (Error::Io { .. } | Error::Stopped)) => Err(err),
                 Err(_) => Ok(None),
             }
@@ -415,15 +415,15 @@ struct ObjectHeader {
 /// An object being uploaded.
 struct ObjectWriter {
     client: Arc<BucketClient>,
-    /// Counts this upload until it is completed or aborted.
+    /// Keeps this upload counted as pending until it is completed or aborted.
     _guard: TaskTrackerToken,
     begun: SystemTime,
     /// Bytes not yet sent.
     buffer: BytesMut,
     sent: u64,
-    /// Parsed from the first bytes.
+    /// The header, parsed from the first bytes written.
     header: Option<ObjectHeader>,
-    /// Only for an object of more than one part.
+    /// The multipart upload. It is used only if the object has more than one part.
     upload: Option<Upload>,
     /// Whether an unverified object may exist under the name.
     may_exist: bool,

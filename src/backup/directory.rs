@@ -8,7 +8,7 @@
 //!   last-try                                      when a backup was last attempted, and the result
 //! ```
 //!
-//! A directory is either exclusive, and locked for as long as one process uses it, or shared by several processes that lock it for each
+//! A directory is either exclusive, and locked for as long as its process uses it, or shared by several processes that lock it for each
 //! backup. A shared directory may be unavailable between backups.
 //!
 //! # Invariants
@@ -46,7 +46,8 @@ const LOCK_RETRY: Duration = Duration::from_millis(50);
 
 pub(super) struct BackupDirectory {
     path: PathBuf,
-    /// `None` for a shared directory, which is locked per backup. A writer also holds the lock until its file is finished or removed.
+    /// The directory lock. It is `None` for a shared directory, which is locked per backup. A writer also holds the lock until its file is
+    /// finished or removed.
     lock: Option<Arc<files::DirLock>>,
     /// Whether a missing directory is an error rather than empty.
     must_exist: bool,
@@ -62,12 +63,12 @@ impl BackupDirectory {
         Ok(BackupDirectory { lock: Some(Arc::new(prepare(path)?)), ..BackupDirectory::existing(path) })
     }
 
-    /// A directory that is locked per backup, and created by the first backup.
+    /// Opens a directory that is locked per backup, and created by the first backup.
     pub fn shared(path: &Path) -> BackupDirectory {
         BackupDirectory { must_exist: false, ..BackupDirectory::existing(path) }
     }
 
-    /// A directory to read from.
+    /// Opens a directory for reading only.
     pub fn existing(path: &Path) -> BackupDirectory {
         BackupDirectory { path: path.to_owned(), lock: None, must_exist: true, cluster_ids: ClusterIds::default() }
     }
@@ -91,7 +92,7 @@ impl BackupDirectory {
 fn prepare(path: &Path) -> Result<files::DirLock> {
     let lock = files::lock_dir(path)?;
     remove_unfinished(path)?;
-    // Create the file now, so that it can be overwritten once the disk is full.
+    // Create the file now, so that it can be overwritten even when the disk is full.
     if !path.join(LAST_TRY).exists()
         && let Err(error) = files::write_whole(path, LAST_TRY, &[b' '; LAST_TRY_BYTES])
     {
@@ -130,7 +131,7 @@ impl BackupStore for BackupDirectory {
             let Some(name) = name.to_str().filter(|name| parse_name(name).is_some()) else { continue };
             let bytes = match entry.metadata() {
                 Ok(metadata) => metadata.len(),
-                // Removed concurrently.
+                // The file was removed concurrently.
                 Err(err) if err.kind() == io::ErrorKind::NotFound => continue,
                 Err(err) => return Err(fault(err)),
             };

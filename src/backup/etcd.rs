@@ -57,8 +57,8 @@ const REVISION_BYTES: usize = 17;
 /// Maximum size of one user or role: twice the largest [request](crate::config::REQUEST_BYTES_MAX).
 const AUTH_BYTES_MAX: usize = 64 << 20;
 
-/// Maximum total number of users, roles and their fields, such as permissions. Two bytes in the file can take a hundred in memory. Real
-/// clusters stay far below this, because etcd scans all users' permissions on every role change.
+/// Maximum total number of users, roles and their fields, such as permissions. The limit is needed because a field of two bytes in the file
+/// can take a hundred bytes in memory. Real clusters stay far below this, because etcd scans all users' permissions on every role change.
 const AUTH_FIELDS_MAX: usize = 4 << 20;
 
 /// Maximum number of key bytes shown in an error.
@@ -72,7 +72,7 @@ pub(super) struct EtcdSnapshot {
     last: (i64, u32),
     summary: Summary,
     checksum: Checksum,
-    /// The key hash and tombstone flag of each record read so far. Uses less memory than the member's index will.
+    /// The key hash and tombstone flag of each record read so far. This list uses less memory than the member's index will.
     writes: Vec<(u64, bool)>,
 }
 
@@ -81,7 +81,7 @@ impl EtcdSnapshot {
     /// checksum.
     ///
     /// # Errors
-    /// `Corrupt` and `Io`; `Format` for a file without a checksum.
+    /// `Corrupt` if the file is damaged, `Io` if it cannot be read, and `Format` if it has no checksum.
     pub fn open(path: &Path, is_verified: bool) -> Result<EtcdSnapshot> {
         let database = path.join(DATABASE);
         let (path, is_verified) = if path.is_dir() { (&*database, false) } else { (path, is_verified) };
@@ -92,7 +92,7 @@ impl EtcdSnapshot {
         let records = file.bucket(b"key")?.ok_or_else(|| missing("key"))?;
         let newest = file.bucket(b"key")?.map(Cursor::last).transpose()?.flatten();
         let newest =
-            newest.map(|key| revision(&key).ok_or_else(|| corrupt(path, &in_entry("key", &key, "it is not a revision")))).transpose()?;
+            newest.map(|key| revision(&key).ok_or_else(|| corrupt(path, &in_entry("key", &key, "the key is not a revision")))).transpose()?;
         let compacted = compacted(&file)?;
         let mut metas = BTreeMap::new();
         if compacted > 0 {
@@ -128,7 +128,7 @@ impl EtcdSnapshot {
     /// Returns the next item: metadata first, then the history.
     ///
     /// # Errors
-    /// As [`open`](Self::open).
+    /// The same errors as [`open`](Self::open).
     pub fn next_item(&mut self) -> Result<Option<Item>> {
         if let Some((key, value)) = self.metas.next() {
             self.summary.metas += 1;
@@ -138,12 +138,13 @@ impl EtcdSnapshot {
         let (main, sub, tombstone, bytes) = loop {
             let Some((key, bytes)) = self.records.next()? else { return Ok(None) };
             let damaged = |what: &str| self.records.damaged(&in_entry("key", &key, what));
-            let (main, sub, tombstone) = revision(&key).ok_or_else(|| damaged("it is not a revision"))?;
+            let (main, sub, tombstone) = revision(&key).ok_or_else(|| damaged("the key is not a revision"))?;
             if (main, sub) <= self.last || main > self.summary.header.revision {
                 return Err(damaged(&format!("revision {main}.{sub} is not in order")));
             }
             self.last = (main, sub);
-            // `etcdutl snapshot restore --bump-revision` leaves a revision without a key. etcd hashes it, so HashKV differs from here on.
+            // `etcdutl snapshot restore --bump-revision` leaves a revision without a key. etcd includes that revision in its hash, so
+            // HashKV differs from etcd's from this point on.
             if tombstone || !bytes.is_empty() {
                 break (main, sub, tombstone, bytes);
             }
@@ -170,7 +171,7 @@ impl EtcdSnapshot {
     /// Reads the remaining items, verifies the checksum, and returns a summary.
     ///
     /// # Errors
-    /// As [`open`](Self::open).
+    /// The same errors as [`open`](Self::open).
     pub fn finish(&mut self) -> Result<Summary> {
         while self.next_item()?.is_some() {}
         Ok(Summary { sha256: self.checksum.finish(&self.path)?, ..self.summary.clone() })
@@ -180,7 +181,7 @@ impl EtcdSnapshot {
 /// Locks an etcd data directory until the returned file is dropped.
 ///
 /// # Errors
-/// `Locked` while etcd is running; `Io`.
+/// `Locked` while etcd is running; `Io` for other failures.
 pub(super) fn lock_data(dir: &Path) -> Result<File> {
     let path = dir.join(DATABASE);
     let file = File::open(&path).map_err(|err| Error::io("open", &path, err))?;
@@ -194,11 +195,11 @@ pub(super) fn lock_data(dir: &Path) -> Result<File> {
 /// Opens the WAL entries of an etcd data directory that have not been applied to its database.
 ///
 /// # Errors
-/// `Corrupt` and `Io`; `Format` if there is no log.
+/// `Corrupt` if the log is damaged, `Io` if it cannot be read, and `Format` if there is no log.
 pub(super) fn end_of_log(dir: &Path, wal_dir: Option<&Path>) -> Result<EtcdLog> {
     let (path, log) = (dir.join(DATABASE), wal_dir.map_or_else(|| dir.join(LOG), Path::to_owned));
     if !log.is_dir() {
-        let what = format!("its log, {}, is missing: if etcd ran with --wal-dir, pass that path as --etcd-wal-dir", log.display());
+        let what = format!("the etcd log {} is missing: if etcd ran with --wal-dir, pass that path as --etcd-wal-dir", log.display());
         return Err(Error::Format { path: dir.to_owned(), what });
     }
     let file = BoltFile::open(&path)?;
@@ -233,7 +234,7 @@ fn corrupt(path: &Path, what: &str) -> Error {
     Error::Corrupt { path: path.to_owned(), offset: None, what: what.to_owned() }
 }
 
-/// The SHA-256 of a file, computed incrementally as records are read so that it overlaps with writing the earlier ones.
+/// The SHA-256 of a file, computed incrementally as records are read so that hashing overlaps with writing the earlier records.
 struct Checksum {
     size: u64,
     /// The bytes not yet hashed.
@@ -302,7 +303,7 @@ fn leases(file: &Arc<BoltFile>) -> Result<Vec<(Vec<u8>, Bytes)>> {
     decode_all(file, "lease", |_, value| {
         let stored = StoredLease::decode(value).map_err(|err| err.to_string())?;
         let lease = Lease { id: stored.id, ttl: stored.ttl, remaining_ttl: stored.remaining_ttl.min(stored.ttl).max(0) };
-        // Check that the member will be able to decode it.
+        // Check that the member will be able to decode the lease.
         Lease::decode(&lease.encode())?;
         Ok((lease_name(lease.id), Bytes::copy_from_slice(&lease.encode())))
     })
@@ -352,7 +353,7 @@ mod tests {
     /// Reads a file that has these entries in one bucket, from page 2 on, and nothing else.
     fn read(bucket: &'static str, entries: &[(&str, Vec<u8>)]) -> Result<Summary, String> {
         let mut bolt = BoltWriter::new([BucketSize::of(entries.iter().map(|(key, value)| (key.as_bytes(), &value[..])))]);
-        // Empty, unless `bucket` is "key".
+        // The "key" bucket stays empty, unless `bucket` is "key".
         bolt.finish_bucket("key");
         entries.iter().for_each(|(key, value)| bolt.put(key.as_bytes(), value));
         bolt.finish_bucket(bucket);
@@ -360,7 +361,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("db");
         std::fs::write(&path, bolt.take(usize::MAX)).unwrap();
-        // Skip `finish`: its checksum is slow for large files.
+        // Skip `finish`, because computing the checksum is slow for large files.
         let read = EtcdSnapshot::open(&path, false).and_then(|mut snapshot| {
             while snapshot.next_item()?.is_some() {}
             Ok(snapshot.summary)
@@ -380,7 +381,7 @@ mod tests {
 
     #[test]
     fn users_and_roles_are_bounded() {
-        // Empty roles of a user, and empty permissions of a role. Neither entry is too large alone.
+        // The entries are a user with many empty roles and a role with many empty permissions. Neither entry is too large by itself.
         for (bucket, field) in [("authUsers", [0x1a_u8, 0]), ("authRoles", [0x12, 0])] {
             let error = read(bucket, &[("a", field.repeat(1000)), ("b", field.repeat(AUTH_FIELDS_MAX - 500))]).unwrap_err();
             assert!(error.contains(&format!("bucket {bucket:?}, key \"b\": users and roles have more than")), "{error}");
@@ -400,6 +401,6 @@ mod tests {
         let error = read("key", &[(second, vec![0xff])]).unwrap_err();
         assert!(error.contains("page 2: bucket \"key\", revision 2.0: "), "{error}");
         let error = read("key", &[("\0", Vec::new()), (second, Vec::new())]).unwrap_err();
-        assert!(error.contains("page 2: bucket \"key\", key \"\\x00\": it is not a revision"), "{error}");
+        assert!(error.contains("page 2: bucket \"key\", key \"\\x00\": the key is not a revision"), "{error}");
     }
 }

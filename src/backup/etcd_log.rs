@@ -39,7 +39,7 @@ use crate::proto::internal::{AuthChange, Command, LeaseCheckpoints};
 use crate::raft::restored::RestoredCluster;
 use crate::snapshot::ITEM_MAX;
 
-/// Maximum record size, equal to the storage's limit. etcd's default request limit is a twentieth of it.
+/// Maximum record size, equal to the storage's limit. etcd's default request limit is a twentieth of this size.
 const RECORD_BYTES_MAX: u64 = ITEM_MAX as u64;
 
 /// Disks write whole sectors, so a torn record has at least one sector of zeros.
@@ -63,7 +63,7 @@ struct Record {
 
 #[derive(Clone, PartialEq, Message)]
 struct Entry {
-    /// 0 for a command; other values are membership changes.
+    /// The entry type: 0 for a command; other values are membership changes.
     #[prost(int32, tag = "1")]
     kind: i32,
     #[prost(uint64, tag = "3")]
@@ -164,7 +164,7 @@ impl EtcdLog {
     /// Finds the entries after index `after`. `alarms` are the alarms active at that index.
     ///
     /// # Errors
-    /// `Io`; `Corrupt`.
+    /// `Io` if the log cannot be read, and `Corrupt` if it is damaged.
     pub fn open(dir: &Path, after: u64, alarms: Vec<AlarmMember>) -> Result<EtcdLog> {
         let names = std::fs::read_dir(dir).and_then(|names| names.map(|name| Ok(name?.path())).collect::<std::io::Result<Vec<_>>>());
         let mut names = names.map_err(|err| Error::io("read", dir, err))?;
@@ -181,7 +181,7 @@ impl EtcdLog {
             log.scan(file, after, &mut crc)?;
         }
         if log.last < after {
-            let what = format!("the log ends with entry {}, but the database is at entry {after}: it is not its log", log.last);
+            let what = format!("the log does not match the database: it ends at entry {}, but the database is at entry {after}", log.last);
             return Err(Error::Corrupt { path: dir.to_owned(), offset: None, what });
         }
         Ok(log)
@@ -257,7 +257,7 @@ impl EtcdLog {
         self.last = last;
         for (index, location) in entries {
             if index <= after {
-                // The database has this entry; the entries it replaced were never committed.
+                // The database already contains this entry. The entries collected so far were replaced by it, and were never committed.
                 self.entries.clear();
                 continue;
             }
@@ -278,7 +278,7 @@ impl EtcdLog {
     /// Calls `apply` for each command, in order.
     ///
     /// # Errors
-    /// `Io`; `Corrupt`; those of `apply`.
+    /// `Io` if the log cannot be read, `Corrupt` if it is damaged, and any error that `apply` returns.
     pub fn for_each(mut self, apply: &mut dyn FnMut(Command) -> Result<()>) -> Result<()> {
         for Location { file, at, bytes } in std::mem::take(&mut self.entries) {
             let Some((path, from)) = self.files.get(file) else { continue };
@@ -346,8 +346,8 @@ impl EtcdLog {
     }
 }
 
-/// Whether a command targets the v2 store, as etcd 3.5's member publications do. Its field 2 is a method; in other commands it is a
-/// message.
+/// Whether a command targets the v2 store, as etcd 3.5's member publications do. Field 2 of a v2 request is a method name; in other
+/// commands that field is a message.
 fn is_v2_request(command: &[u8]) -> bool {
     V2Request::decode(command).is_ok_and(|request| !request.method.is_empty())
 }

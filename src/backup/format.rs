@@ -23,7 +23,7 @@ pub(super) type BackupSource = Box<dyn Read + Send>;
 /// The committed revision. A later backup with a lower revision comes from a lagging member, such as a learner.
 ///
 /// # Errors
-/// As a linearizable read, which a learner does not serve.
+/// The errors of a linearizable read. A learner does not serve such reads, so the call fails there.
 pub(super) async fn committed_revision(client: &Client) -> Result<i64> {
     let request = RangeRequest { key: vec![0].into(), count_only: true, ..RangeRequest::default() };
     let header = client.range(request).await?.header;
@@ -33,7 +33,7 @@ pub(super) async fn committed_revision(client: &Client) -> Result<i64> {
 /// The cluster ID and revision from the header of a backup. Errors name `path`.
 ///
 /// # Errors
-/// As [`verify`].
+/// The same errors as [`verify`].
 pub(super) fn header(source: impl Read, path: &Path) -> Result<(u64, i64)> {
     let decoder = Decoder::new(BufReader::new(source), path)?;
     Ok((decoder.header().cluster_id, decoder.header().revision))
@@ -42,7 +42,7 @@ pub(super) fn header(source: impl Read, path: &Path) -> Result<(u64, i64)> {
 /// Reads and verifies a whole backup. Errors name `path`.
 ///
 /// # Errors
-/// `Format`, `Corrupt` and `Io`.
+/// `Format` if the format is not supported, `Corrupt` if the backup is damaged, and `Io` if it cannot be read.
 pub(super) fn verify(source: impl Read, path: &Path) -> Result<Summary> {
     reader(source, path)?.finish()
 }
@@ -50,7 +50,7 @@ pub(super) fn verify(source: impl Read, path: &Path) -> Result<Summary> {
 /// Reads the items of a backup: metadata first, then the history. Items are unverified until all have been read.
 ///
 /// # Errors
-/// As [`verify`].
+/// The same errors as [`verify`].
 pub(super) fn reader<R: Read>(source: R, path: &Path) -> Result<Decoder<BufReader<R>>> {
     Decoder::new(BufReader::with_capacity(READ_BYTES, source), path)
 }
@@ -64,7 +64,7 @@ pub(super) enum Restorable {
 
 impl Restorable {
     /// # Errors
-    /// As [`verify`].
+    /// The same errors as [`verify`].
     pub fn open(file: &Path, options: &RestoreOptions) -> Result<Restorable> {
         if file.is_dir() || bolt::is_bolt(file) {
             return EtcdSnapshot::open(file, !options.skip_hash_check).map(|snapshot| Restorable::Etcd(Box::new(snapshot)));
@@ -81,7 +81,7 @@ impl Restorable {
     }
 
     /// # Errors
-    /// As [`verify`].
+    /// The same errors as [`verify`].
     pub fn next_item(&mut self) -> Result<Option<Item>> {
         match self {
             Restorable::Backup(backup) => backup.next_item(),
@@ -92,7 +92,7 @@ impl Restorable {
     /// Reads the remaining items, and returns a summary.
     ///
     /// # Errors
-    /// As [`verify`].
+    /// The same errors as [`verify`].
     pub fn finish(&mut self) -> Result<Summary> {
         match self {
             Restorable::Backup(backup) => backup.finish(),

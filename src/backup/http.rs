@@ -1,9 +1,9 @@
 //! The HTTP client for object stores: HTTP/1.1 over TLS, with one connection per request.
 //!
-//! The `object_store` crate builds, signs and retries requests, and accepts any HTTP client. Its default would add a second HTTP
-//! implementation and a second set of root certificates. This one uses hyper and rustls with *ring*, which are already dependencies, and
-//! trusts the system CAs or those in `SSL_CERT_FILE` and `SSL_CERT_DIR`. Backup parts are large, so a new connection per request is cheap,
-//! and never stale.
+//! The `object_store` crate builds, signs and retries requests, and accepts any HTTP client. The crate's default client would add a second
+//! HTTP implementation and a second set of root certificates. This client uses hyper and rustls with *ring*, which are already
+//! dependencies, and trusts the system CAs or those in `SSL_CERT_FILE` and `SSL_CERT_DIR`. Backup parts are large, so a new connection per
+//! request is cheap, and it avoids stale connections.
 //!
 //! # Invariants
 //! - The `timeout` option limits the wait for the response headers, and then for each chunk of the body. The connection closes with the
@@ -99,7 +99,7 @@ fn timed_out(what: &str, limit: Duration) -> HttpError {
 /// Converts a hyper error. `object_store` retries connection errors.
 fn hyper_error(err: hyper::Error) -> HttpError {
     let kind = if err.is_parse() || err.is_user() { HttpErrorKind::Decode } else { HttpErrorKind::Interrupted };
-    // hyper's own message says little without its source.
+    // hyper's own message says little without the error's source.
     let cause = std::error::Error::source(&err).map_or(String::new(), |cause| format!(": {cause}"));
     error(kind, format!("{err}{cause}"))
 }

@@ -7,8 +7,8 @@
 //! ```
 //!
 //! # Invariants
-//! - The directory's data is never modified. sled writes to the files it opens, so the state is copied first.
-//! - The recovered store is always the store as of one log entry, without gaps.
+//! - The directory's data is never modified. The state is copied first, because sled writes to the files it opens.
+//! - The recovered store always reflects all log entries up to some index, without gaps.
 
 use std::fs;
 use std::io::Write;
@@ -42,11 +42,11 @@ pub struct Inspection {
     pub name: Option<String>,
     /// The member's ID.
     pub member_id: Option<u64>,
-    /// Its cluster's ID.
+    /// The ID of the member's cluster.
     pub cluster_id: Option<u64>,
     /// The first and last index of the readable log entries; `None` if there are none.
     pub log_entries: Option<(u64, u64)>,
-    /// The contents of the state alone; `None` if it is damaged or missing.
+    /// The contents of the stored state, without replaying the log; `None` if the state is damaged or missing.
     pub state: Option<Contents>,
     /// The contents after replaying the log onto the state; `None` if no consistent store can be built.
     pub recoverable: Option<Contents>,
@@ -77,7 +77,7 @@ pub struct Contents {
 }
 
 /// Reads and verifies the data directory of a stopped member or embedded node. Blocks on disk I/O, and needs space for a copy of the state,
-/// next to the file to [save](InspectOptions::save) or else in the temporary directory.
+/// which is placed next to the file to [save](InspectOptions::save), or in the temporary directory if nothing is saved.
 ///
 /// ```no_run
 /// use quorate::backup::{InspectOptions, inspect};
@@ -119,7 +119,7 @@ pub fn inspect(options: &InspectOptions) -> Result<Inspection> {
     found.state = stored.as_ref().map(|state| Contents::of(&state.machine));
     let state = stored.map_or_else(|| OfflineState::open(&scratch.path().join("empty")), Ok)?;
     let replayed = replay(&state, &log, &wal_dir, is_log_intact);
-    // A log that does not reach back to an empty state is not itself damaged.
+    // If the state is missing or damaged, the log may begin too late to be replayed onto an empty state. That is not damage to the log.
     let is_replayed = match replayed {
         Err(Error::Corrupt { .. }) if found.state.is_none() || !is_log_intact => false,
         replayed => found.unless_damaged(replayed)?.is_some(),
@@ -197,7 +197,7 @@ fn open_copy(state: &Path, copy: &Path) -> Result<OfflineState> {
 /// Applies the entries after the state. An intact log is applied in full, as with `--force-new-cluster`.
 ///
 /// # Errors
-/// `Corrupt` if the log does not continue from the state, which is then unchanged.
+/// `Corrupt` if the log does not continue from the state. The state is then left unchanged.
 fn replay(state: &OfflineState, log: &Wal, path: &Path, is_intact: bool) -> Result<()> {
     let (ends, applied) = (log.log_state(), state.machine.applied_log_id());
     let mut next = applied.map_or(0, |id| id.index + 1);
@@ -208,7 +208,7 @@ fn replay(state: &OfflineState, log: &Wal, path: &Path, is_intact: bool) -> Resu
         return Ok(());
     }
     if is_behind || ends.first > next {
-        let what = format!("the state needs entry {next} next, but the log goes from entry {} to before {}", ends.first, ends.next());
+        let what = format!("replay must start at entry {next}, but the log covers the range {}..{}", ends.first, ends.next());
         return Err(Error::Corrupt { path: path.to_owned(), offset: None, what });
     }
     let committed = ends.committed.and_then(|bytes| internal::LogId::decode(bytes).ok()).map_or(0, |id| id.index);

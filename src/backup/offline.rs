@@ -12,7 +12,7 @@ use crate::storage::Backend;
 use crate::storage::history::HistoryOptions;
 use crate::storage::sled::Sled;
 
-/// Bytes of records that are written to the storage in one batch; the last one may exceed it.
+/// Bytes of records that are written to the storage in one batch; the last record may take a batch over this size.
 pub(super) const BATCH_BYTES: usize = 2 << 20;
 
 /// History options for a single pass, where a cache would only waste memory.
@@ -27,7 +27,7 @@ impl OfflineState {
     /// Opens and verifies a state as startup does, or creates an empty one.
     ///
     /// # Errors
-    /// `Corrupt`, `Format`, `Io`.
+    /// `Corrupt` if the state is damaged, `Format` if its format is not supported, and `Io` if it cannot be accessed.
     pub fn open(path: &Path) -> Result<OfflineState> {
         let backend: Arc<dyn Backend> = Arc::new(Sled::open(path)?);
         let clock: Clock = Arc::new(|| Duration::ZERO);
@@ -39,7 +39,7 @@ impl OfflineState {
     /// Flushes applied records to storage once they fill a batch.
     ///
     /// # Errors
-    /// `Io`.
+    /// `Io` if the write fails.
     pub fn write_if_due(&self) -> Result<()> {
         let store = self.machine.store();
         if store.history().stats().tail_bytes > BATCH_BYTES as u64 { store.history().write_out().map(drop) } else { Ok(()) }

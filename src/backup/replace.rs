@@ -1,4 +1,4 @@
-//! Swaps in a restored member and keeps the previous one. See [`restore`](mod@super::restore) for the steps and invariants.
+//! Swaps in a restored member and keeps the previous member. See [`restore`](mod@super::restore) for the steps and invariants.
 
 use std::fs;
 use std::io;
@@ -21,18 +21,18 @@ pub(super) fn replace_member(data_dir: &Path, working: &Path) -> Result<Option<P
         fs::rename(&restored, &member).map_err(|err| Error::io("rename", &restored, err))?;
         files::sync_dir(data_dir)
             .map_err(|err| Error::Failed(format!("the backup is restored, but this may not survive a power cut: {err}")))?;
-        // The directory is now empty. If this fails, the next restore removes it.
+        // The directory is now empty. If removing it fails, the next restore removes it.
         let _ = fs::remove_dir_all(working);
         return Ok(None);
     }
-    // After the exchange this directory holds the previous member, which a later restore must not remove, so rename it first. It becomes
-    // `old-...` only after the exchange, because until then it holds the restored member.
+    // After the exchange, `working` will hold the previous member. Rename it first, so that a later restore does not remove it. It gets the
+    // name `old-...` only after the exchange, because until then it holds the restored member.
     let (changing, old) = free_names(data_dir);
     fs::rename(working, &changing).map_err(|err| Error::io("rename", working, err))?;
     match exchange(&changing.join(MEMBER), &member) {
         Ok(()) => {}
         Err(ExchangeError::Unchanged(err)) => {
-            // The caller removes it under its original name.
+            // Rename the directory back, because the caller removes it under its original name.
             let _ = fs::rename(&changing, working);
             return Err(Error::io("exchange the restored member with", &member, err));
         }
@@ -63,7 +63,7 @@ pub(super) fn replace_member(data_dir: &Path, working: &Path) -> Result<Option<P
 enum ExchangeError {
     /// The previous member is still in place.
     Unchanged(io::Error),
-    /// The `member` directory is missing.
+    /// The exchange stopped halfway, so the `member` directory is missing.
     Halfway { old: PathBuf, new: PathBuf, error: io::Error },
 }
 
@@ -99,7 +99,7 @@ fn exchange_in_steps(
     Err(ExchangeError::Unchanged(error))
 }
 
-/// Returns two unused, timestamped names for a member that is moved aside: one for use during the exchange, and the final one.
+/// Returns two unused, timestamped names for a member that is moved aside: one for use during the exchange, and one as the final name.
 pub(crate) fn free_names(data_dir: &Path) -> (PathBuf, PathBuf) {
     let now = DateTime::<Utc>::from(SystemTime::now()).format("%Y%m%dT%H%M%SZ").to_string();
     let names = |end: &str| (data_dir.join(format!("changing-{now}{end}")), data_dir.join(format!("old-{now}{end}")));

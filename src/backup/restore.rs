@@ -11,20 +11,20 @@
 //! are rejected. Its revision is [far above](crate::config::BUMP_REVISION) the backup's, and all earlier revisions are marked as compacted.
 //! This cancels existing watches, and ensures that no revision that clients have seen is reused for other data.
 //!
-//! To restore several members, use the same file, member list and token on each machine: the shared IDs are derived from these. A single
-//! member gets random IDs.
+//! To restore several members, use the same file, member list and token on each machine: the shared IDs are derived from these three
+//! inputs. A single member gets random IDs.
 //!
 //! # Invariants
 //! - The backup is read and verified in one pass; if it is damaged, the partial output is removed.
-//! - The previous member is untouched until the new one is complete and synced. It is then moved aside, and never removed. On file systems
-//!   with an atomic exchange (ext4, XFS, Btrfs, tmpfs), a complete member exists at all times.
+//! - The previous member is untouched until the new member is complete and synced. It is then moved aside, and never removed. On file
+//!   systems with an atomic exchange (ext4, XFS, Btrfs, tmpfs), a complete member exists at all times.
 //! - A directory that is in use by a server or another restore is rejected, and nothing in it is removed.
 //! - `old-...` holds the previous member. `changing-...` is left by a crash during the exchange, and holds either the previous or the
-//!   restored member; the cluster ID in its `member/identity` shows which. It is never removed automatically.
+//!   restored member; the cluster ID in its `member/identity` shows which of the two. This directory is never removed automatically.
 //!
 //! # Caveats
-//! - Members restored from different files cannot form a cluster: their cluster IDs differ. Restoring the same file with the same member
-//!   list over an earlier restore is rejected unless the token differs.
+//! - Members restored from different files cannot form a cluster, because their cluster IDs differ. Restoring the same file with the same
+//!   member list over an earlier restore is rejected unless the token differs.
 //! - A backup may be old, so leases restart with their full TTL once the cluster has a leader, and alarms are not restored. Restoring etcd
 //!   files without a revision bump is treated as a migration: alarms are kept, and leases keep the remaining TTL of their last checkpoint.
 //! - Only the member is replaced. To restore the other state of an embedded node too, use [`embed::restore`](crate::embed::restore()).
@@ -64,7 +64,7 @@ use crate::util::environment;
 /// The subdirectory for a member while it is being written.
 const RESTORING: &str = "restoring";
 
-/// Maximum initial revision. The remaining range cannot be exhausted in practice.
+/// Maximum initial revision. The revisions above this limit cannot be exhausted in practice.
 const REVISION_MAX: i64 = i64::MAX / 2;
 
 /// The result of a restore.
@@ -87,7 +87,7 @@ pub struct Restored {
     pub keys: u64,
     /// The number of alarms carried over.
     pub alarms: usize,
-    /// Where the previous member was moved to: an unchanged data directory. `None` if there was none.
+    /// The new location of the previous member, which is an unchanged data directory. `None` if there was no previous member.
     pub aside: Option<PathBuf>,
 }
 
@@ -97,9 +97,9 @@ pub struct Restored {
 /// `etcdctl snapshot save`; or the data directory of a stopped or crashed etcd, in which case its WAL is applied too.
 ///
 /// # Errors
-/// `Config`; `Format` or `Corrupt` if the file is not a backup or is damaged; `Locked` if the directory is in use; `Io`. These leave the
-/// directory unchanged. `Failed` means that the exchange of the members was interrupted, or may not survive a power failure; the message
-/// gives the location of the previous member.
+/// `Config` for invalid options; `Format` or `Corrupt` if the file is not a backup or is damaged; `Locked` if the directory is in use; `Io`
+/// if a file operation fails. These errors leave the directory unchanged. `Failed` means that the exchange of the members was interrupted,
+/// or may not survive a power failure; the message gives the location of the previous member.
 pub fn restore(file: impl AsRef<Path>, options: &RestoreOptions) -> Result<Restored> {
     restore_as(file.as_ref(), options, false)
 }
@@ -108,7 +108,7 @@ pub fn restore(file: impl AsRef<Path>, options: &RestoreOptions) -> Result<Resto
 /// Authentication is also disabled, because the other nodes have no credentials.
 ///
 /// # Errors
-/// As [`restore`].
+/// The same errors as [`restore`].
 pub(crate) fn restore_as(file: &Path, options: &RestoreOptions, is_embedded: bool) -> Result<Restored> {
     let config = options.bootstrap_config()?;
     // Keep etcd from running while its data is read.
@@ -124,7 +124,7 @@ pub(crate) fn restore_as(file: &Path, options: &RestoreOptions, is_embedded: boo
 
     let data_dir = &options.data_dir;
     let (member, working, is_new) = (data_dir.join(MEMBER), data_dir.join(RESTORING), !data_dir.exists());
-    // The previous member's log occupies the default location until the exchange.
+    // Treat a `wal-dir` at the default location as unset, because the previous member's log occupies that location until the exchange.
     let wal_dir = options.wal_dir.as_deref().filter(|wal| files::resolved(wal) != files::resolved(&member).join("wal"));
     if wal_dir.is_some_and(|wal| [&member, &working].iter().any(|own| files::resolved(wal).starts_with(files::resolved(own)))) {
         return Err(Error::Config(format!("wal-dir is within {}, which a restore replaces: choose another directory", member.display())));
@@ -133,7 +133,7 @@ pub(crate) fn restore_as(file: &Path, options: &RestoreOptions, is_embedded: boo
     let _restore_lock = files::lock_dir_itself(data_dir)?;
     let _previous_lock = if member.exists() { Some(files::lock_dir(&member)?) } else { None };
     if working.exists() {
-        // A restore was interrupted.
+        // An earlier restore was interrupted and left this directory behind.
         let _leftover_lock = files::lock_dir(&working.join(MEMBER))?;
         files::remove_tree(&working)?;
     }
@@ -149,7 +149,7 @@ pub(crate) fn restore_as(file: &Path, options: &RestoreOptions, is_embedded: boo
         Ok(restored)
     });
     let restored = restored.inspect_err(|_| {
-        // If this fails, the next restore removes it.
+        // If the removal fails, the next restore removes the directory.
         let _ = fs::remove_dir_all(&working);
         if is_new {
             let _ = fs::remove_dir(data_dir);
@@ -172,10 +172,10 @@ struct NewMember<'a> {
     options: &'a RestoreOptions,
     config: Config,
     source: Restorable,
-    /// The source's revision with the bump.
+    /// The source's revision plus the revision bump.
     revision: i64,
     is_embedded: bool,
-    /// Found while copying: the number of alarms, and whether authentication is enabled.
+    /// The number of alarms, and whether authentication is enabled. Both are determined while copying.
     alarms: usize,
     has_auth: bool,
 }
@@ -201,8 +201,8 @@ impl NewMember<'_> {
 
         let has_more_to_apply = self.file.is_dir() || (self.is_embedded && self.has_auth);
         let (revision, keys, alarms) = match &mut self.source {
-            // The reader has already validated each item as startup does. Reading the state back would add a fifth to the downtime of a
-            // migration.
+            // The reader has already validated each item as startup does. Reading the state back would lengthen the downtime of a migration
+            // by a fifth.
             Restorable::Etcd(snapshot) if !has_more_to_apply => (self.revision, snapshot.count_keys(), self.alarms),
             _ => {
                 let state = OfflineState::open(&dir.state())?;
@@ -216,7 +216,7 @@ impl NewMember<'_> {
             member_id: identity.member_id,
             from_cluster_id: backup.header.cluster_id,
             created: created.unwrap_or(SystemTime::UNIX_EPOCH),
-            // For an etcd data directory this includes the WAL.
+            // For an etcd data directory this revision includes the WAL.
             backup_revision: if self.file.is_dir() { revision } else { backup.header.revision },
             revision,
             keys,
@@ -299,7 +299,8 @@ impl NewMember<'_> {
         Ok((identity, RestoredCluster::of(members.collect())?))
     }
 
-    /// Applies the etcd WAL entries that its database lacks, under the original permissions; then disables authentication if required.
+    /// Applies the etcd WAL entries that etcd's database lacks, checking them against the original permissions. Then disables
+    /// authentication if required.
     fn apply_rest(&self, state: &OfflineState) -> Result<()> {
         let mut apply = |command| state.machine.replay(command, RestoredCluster::last()).and_then(|()| state.write_if_due());
         if self.file.is_dir() {
@@ -316,7 +317,8 @@ impl NewMember<'_> {
     }
 }
 
-/// The token that the new IDs are derived from. It is shared only by members restored from the same file into the same cluster.
+/// The token that the new IDs are derived from. Members get the same token only if they are restored from the same file into the same
+/// cluster.
 fn token(config: &Config, backup: &Summary) -> Result<String> {
     let digest: String = backup.sha256.iter().map(|byte| format!("{byte:02x}")).collect();
     let random = if config.initial_members()?.len() < 2 { environment::random() } else { 0 };

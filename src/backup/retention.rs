@@ -16,7 +16,8 @@ pub(super) fn of_cluster(mut backups: Vec<BackupInfo>, cluster_id: u64) -> Vec<B
 }
 
 /// Selects the backups to remove from one cluster's `backups`, given oldest first. `newest` was just verified and is always retained.
-/// Backups dated in the future, by a clock that ran ahead, count as the oldest: otherwise they would stay forever and displace the others.
+/// Backups dated in the future, by a clock that ran ahead, count as the oldest, because otherwise they would stay forever and displace
+/// valid backups.
 ///
 /// ```text
 /// keep 2, for at most a week   9 days, 3 days, 2 days, new  ->  9 days, 3 days
@@ -74,7 +75,7 @@ mod tests {
             (&[9, 3, 2, 0], "0", 1, None, &["9", "3", "2"]),
             (&[9, 8], "8", 0, Some(7), &["9"]),
             (&[8], "8", 1, Some(7), &[]),
-            // The clock was set back, so the newest is not the last by name.
+            // The clock was set back, so the newest backup is not the last by name.
             (&[3, 2, 1], "3", 1, None, &["2"]),
             (&[], "0", 1, Some(1), &[]),
         ] {

@@ -43,7 +43,7 @@ impl Schedule {
 /// Sleeps until a time of the system clock.
 ///
 /// # Errors
-/// The current time, if the clock was set back meanwhile.
+/// Returns the current time as the error if the clock was set back during the sleep.
 pub(super) async fn sleep_until(due: SystemTime) -> Result<(), SystemTime> {
     let mut before = SystemTime::now();
     loop {

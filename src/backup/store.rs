@@ -31,10 +31,11 @@ const SUFFIX: &str = ".backup";
 /// Timestamp format of backup names. It sorts chronologically.
 const TIME_FORMAT: &str = "%Y%m%dT%H%M%S%.3fZ";
 
-/// The size of `last-try`. It is padded with spaces so that it can be overwritten in place on a full disk. Long errors are truncated.
+/// The size of the `last-try` file. The file is padded with spaces so that it can be overwritten in place on a full disk. Long errors are
+/// truncated.
 pub(super) const LAST_TRY_BYTES: usize = 4096;
 
-/// Maximum length of a stored error; in JSON each byte may take six.
+/// Maximum length of a stored error message. JSON escaping may expand each byte to six bytes.
 const ERROR_BYTES: usize = 600;
 
 /// A directory or bucket with backups. All methods may block.
@@ -42,31 +43,31 @@ pub(super) trait BackupStore: Send + Sync + 'static {
     /// The complete backups, oldest first. Only their headers are read.
     ///
     /// # Errors
-    /// `Io`.
+    /// `Io` if the store cannot be listed.
     fn list(&self) -> Result<Vec<BackupInfo>>;
 
-    /// Starts writing a backup with the start time `begun`, and removes unfinished ones. Only one may be written at a time.
+    /// Starts writing a backup with the start time `begun`, and removes unfinished backups. Only one backup may be written at a time.
     ///
     /// # Errors
-    /// `Io`.
+    /// `Io` if the backup cannot be created.
     fn create(&self, begun: SystemTime) -> Result<Box<dyn BackupWriter>>;
 
     /// Opens a backup for reading.
     ///
     /// # Errors
-    /// `Io`.
+    /// `Io` if the backup cannot be opened.
     fn open(&self, name: &str) -> Result<BackupSource>;
 
     /// Removes a backup, if it exists.
     ///
     /// # Errors
-    /// `Io`.
+    /// `Io` if the backup cannot be removed.
     fn remove(&self, name: &str) -> Result<()>;
 
     /// Stores the result of the last attempt to make a backup.
     ///
     /// # Errors
-    /// `Io`.
+    /// `Io` if the result cannot be written.
     fn write_last_try(&self, last: &LastTry) -> Result<()>;
 
     /// The stored result; `None` if it is missing or unreadable.
@@ -81,21 +82,22 @@ pub(super) trait BackupStore: Send + Sync + 'static {
 /// A backup being written. Dropping it before it is finished discards it.
 pub(super) trait BackupWriter: Send {
     /// # Errors
-    /// `Io`.
+    /// `Io` if the write fails.
     fn write(&mut self, bytes: &[u8]) -> Result<()>;
 
     /// Syncs and verifies the backup, and gives it its final name. Fails if `stop` is cancelled first, or the revision is below
     /// `min_revision`.
     ///
     /// # Errors
-    /// `Io`; `Stopped`; `Failed` for the revision; `Corrupt` or `Format` if it does not read back as it was written.
+    /// `Io` if storing fails; `Stopped` if `stop` is cancelled; `Failed` if the revision is too low; `Corrupt` or `Format` if the backup
+    /// does not read back as it was written.
     fn finish(self: Box<Self>, min_revision: i64, stop: &CancellationToken) -> Result<BackupInfo>;
 }
 
 /// Opens a store for writing. A directory is locked immediately, unless `is_shared`. `stop` cancels requests to a bucket.
 ///
 /// # Errors
-/// `Config`; for a directory that is not shared also `Locked` and `Io`.
+/// `Config` for an invalid location or option. A directory that is not shared can also fail with `Locked` or `Io`.
 pub(super) fn store(config: &BackupConfig, is_shared: bool, stop: &CancellationToken) -> Result<Arc<dyn BackupStore>> {
     Ok(match BackupLocation::parse(&config.dir)? {
         BackupLocation::Directory(path) if is_shared => Arc::new(BackupDirectory::shared(&path)),
@@ -104,10 +106,10 @@ pub(super) fn store(config: &BackupConfig, is_shared: bool, stop: &CancellationT
     })
 }
 
-/// A store to read from.
+/// Opens a store for reading.
 ///
 /// # Errors
-/// `Config`.
+/// `Config` for an invalid location or option.
 pub(super) fn store_to_read(location: &Path, options: &StoreOptions) -> Result<Arc<dyn BackupStore>> {
     Ok(match BackupLocation::parse(location)? {
         BackupLocation::Directory(path) => Arc::new(BackupDirectory::existing(&path)),
@@ -115,10 +117,10 @@ pub(super) fn store_to_read(location: &Path, options: &StoreOptions) -> Result<A
     })
 }
 
-/// Opens one backup: a file, or its URL.
+/// Opens one backup, given its path or URL.
 ///
 /// # Errors
-/// `Config`; `Io`.
+/// `Config` for an invalid URL or option; `Io` if the backup cannot be opened.
 pub(super) fn open(file: &Path, options: &StoreOptions) -> Result<BackupSource> {
     match BackupLocation::parse(file)? {
         BackupLocation::Directory(path) => open_file(&path),
@@ -137,7 +139,7 @@ fn bucket(url: &str, options: &StoreOptions, stop: &CancellationToken) -> Result
     Ok(Arc::new(Bucket::open(url, options, stop)?))
 }
 
-/// Never called: without the feature such a URL is not parsed as a location.
+/// This is never called, because without the feature such a URL is not parsed as a location.
 #[cfg(not(feature = "object-store"))]
 fn bucket(url: &str, _: &StoreOptions, _: &CancellationToken) -> Result<Arc<dyn BackupStore>> {
     Err(Error::Config(format!("{url} is the URL of an object store, which this build does not support (cargo feature `object-store`)")))
@@ -151,25 +153,25 @@ pub(super) fn open_file(path: &Path) -> Result<BackupSource> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BackupInfo {
-    /// Its file name, or its object name under the bucket URL.
+    /// The backup's file name, or its object name under the bucket URL.
     pub name: String,
-    /// Its path or URL, which [`restore`](super::restore()) takes.
+    /// The backup's path or URL, which can be passed to [`restore`](super::restore()).
     pub path: PathBuf,
-    /// Its start time, to the millisecond.
+    /// The time at which the backup started, to the millisecond.
     pub created: SystemTime,
-    /// The ID of the cluster that was backed up, from the backup's header. `None` if that cannot be read: the backup is damaged or not
-    /// accessible.
+    /// The ID of the cluster that was backed up, from the backup's header. `None` if the header cannot be read because the backup is
+    /// damaged or not accessible.
     pub cluster_id: Option<u64>,
     /// The revision of the backup. Later writes are not in it.
     pub revision: i64,
-    /// Its size in bytes.
+    /// The backup's size in bytes.
     pub bytes: u64,
-    /// Whether its content is valid.
+    /// Whether the backup's content is valid.
     pub soundness: Soundness,
 }
 
 impl BackupInfo {
-    /// Builds the info from a backup's name, as verified when written. `None` if `name` is not a backup name.
+    /// Builds the info from a backup's name, and marks the backup as verified when written. `None` if `name` is not a backup name.
     pub(super) fn of_name(name: &str, path: PathBuf, cluster_id: Option<u64>, bytes: u64) -> Option<BackupInfo> {
         let (created, revision) = parse_name(name)?;
         Some(BackupInfo { name: name.to_owned(), path, created, cluster_id, revision, bytes, soundness: Soundness::WhenWritten })
@@ -180,12 +182,12 @@ impl BackupInfo {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Soundness {
-    /// Verified when it was written, and not read since. In a bucket, a backup is visible shortly before it is verified, and is removed if
-    /// verification fails.
+    /// The backup was verified when it was written, and has not been read since. In a bucket, a backup is visible shortly before it is
+    /// verified, and is removed if verification fails.
     WhenWritten,
-    /// Just read and found valid.
+    /// The backup has just been read and is valid.
     Verified,
-    /// Just read and found damaged; the string describes the defect.
+    /// The backup has just been read and is damaged. The string describes the defect.
     Damaged(String),
 }
 
@@ -208,7 +210,7 @@ impl LastTry {
         Some(LastTry { at, outcome: field("made").map(Ok).or_else(|| field("error").map(Err))? })
     }
 
-    /// The content of `last-try`, padded to its size.
+    /// Formats the content of `last-try`, padded to the file's fixed size.
     pub(super) fn to_text(&self) -> String {
         let at = self.at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
         let fields = match &self.outcome {
@@ -249,7 +251,7 @@ impl ClusterIds {
     }
 }
 
-/// The content of a `last-try` file.
+/// Reads and parses a `last-try` file.
 pub(super) fn read_last_try(source: impl Read) -> Option<LastTry> {
     let mut text = String::new();
     source.take(LAST_TRY_BYTES as u64).read_to_string(&mut text).ok()?;
@@ -262,7 +264,7 @@ pub(super) fn check_revision(revision: i64, min_revision: i64) -> Result<()> {
         return Ok(());
     }
     Err(Error::Failed(format!(
-        "the member lags behind its cluster: its backup has revision {revision}, and the cluster had {min_revision}"
+        "the member lags behind its cluster: its backup has revision {revision}, but the cluster had already committed {min_revision}"
     )))
 }
 
