@@ -18,7 +18,7 @@
 //!
 //! # Precedence
 //! As in etcd, a configuration file, named by `--config-file` or `ETCD_CONFIG_FILE`, replaces all flags and variables (flags must still be
-//! well-formed). Without one, a flag takes precedence over its variable, and a variable over the default. For a repeated flag the last
+//! well-formed). Without a file, a flag takes precedence over its variable, and a variable over the default. For a repeated flag the last
 //! value wins. An empty variable counts as unset.
 //!
 //! # Differences from etcd
@@ -27,8 +27,8 @@
 //! - An unknown key in a file causes a warning; etcd ignores it silently. A second document in a file is rejected; etcd ignores it.
 //! - Negative durations are rejected; etcd treats them as zero, or misbehaves.
 //! - `--listen-client-urls` without `--advertise-client-urls` is accepted, as etcd accepts it in a file; etcd rejects it as a flag or variable.
-//! - `--client-cert-auth` is rejected without a CA, or without an `https` URL to check certificates at; etcd uses the system's CAs, and accepts
-//!   every client. A CA for clients may be combined with both plain and `https` URLs; the log then warns of the plain ones.
+//! - `--client-cert-auth` is rejected without a CA, or without an `https` URL to check certificates at; etcd uses the system's CAs, and
+//!   accepts every client. A CA for clients may be combined with both plain and `https` URLs; the log then warns about the plain URLs.
 //! - Flags for features that are not supported are rejected; see `server_flags.rs` for the rule.
 
 mod args;
@@ -63,7 +63,7 @@ use settings::{ServerArgs, ServerSettings, apply, etcd_variables, flag_of_variab
 pub use tracing_config::TracingConfig;
 pub(crate) use yaml::plain_entries;
 
-/// Maximum size of a configuration file: 1 MiB. [`read_config_file`] and [`parse`] reject a larger one.
+/// Maximum size of a configuration file: 1 MiB. [`read_config_file`] and [`parse`] reject a larger file.
 pub const CONFIG_FILE_BYTES_MAX: usize = 1024 * 1024;
 
 /// The action requested on the command line.
@@ -85,7 +85,7 @@ pub enum Action {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Run {
-    /// Its validated configuration.
+    /// The server's validated configuration.
     pub config: Config,
     /// Where and how to log.
     pub log: LogConfig,
@@ -96,7 +96,7 @@ pub struct Run {
 /// A message about the configuration, for the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Note {
-    /// Whether its level is warning, not info.
+    /// Whether the message is logged as a warning rather than as info.
     pub is_warning: bool,
     /// The message.
     pub text: String,
@@ -184,7 +184,7 @@ pub fn parse(
     }
     let request_bytes = &mut settings.config.max_request_bytes;
     if *request_bytes > REQUEST_BYTES_MAX {
-        notes.push(Note::warning(format!("max-request-bytes is {request_bytes}; the largest request has {REQUEST_BYTES_MAX} bytes")));
+        notes.push(Note::warning(format!("max-request-bytes is {request_bytes}; requests are limited to {REQUEST_BYTES_MAX} bytes")));
         *request_bytes = REQUEST_BYTES_MAX;
     }
     settings.log.validate()?;

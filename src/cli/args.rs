@@ -8,7 +8,7 @@ use crate::error::{Error, Result};
 /// One argument.
 pub(super) enum Arg {
     Flag {
-        /// Without its dashes.
+        /// The flag's name, without the leading dashes.
         name: String,
         /// The text after the equals sign, if any.
         value: Option<String>,

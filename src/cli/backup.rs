@@ -23,7 +23,7 @@ use crate::error::{Error, Result};
 pub enum BackupCommand {
     /// Back up a running member.
     Save {
-        /// Where to store it: a directory or a URL.
+        /// Where to store the backup: a directory or a URL.
         dir: PathBuf,
         /// The client URLs of the members.
         endpoints: Vec<Url>,
@@ -34,9 +34,9 @@ pub enum BackupCommand {
     },
     /// List the backups.
     List {
-        /// Where they are stored: a directory or a URL.
+        /// Where the backups are stored: a directory or a URL.
         dir: PathBuf,
-        /// Whether to read and verify each of them.
+        /// Whether to read and verify each backup.
         verify: bool,
         /// Whether to print a JSON object, not a table.
         json: bool,
@@ -56,10 +56,10 @@ pub enum BackupCommand {
 pub struct RestoreCommand {
     /// The backup: a file or its URL.
     pub file: PathBuf,
-    /// The member to restore it to.
+    /// The member to restore the backup to.
     pub options: RestoreOptions,
-    /// Whether to restore an embedded node, configured by its environment variables. An empty `options.data_dir` then defaults to the
-    /// variables' value; see [`restore_with`](crate::embed::restore_with) for the other options that apply.
+    /// Whether to restore an embedded node, configured by its environment variables. An empty `options.data_dir` then defaults to the data
+    /// directory that those variables configure; see [`restore_with`](crate::embed::restore_with) for the other options that apply.
     pub node: bool,
 }
 

@@ -3,11 +3,11 @@
 use super::flag::{Flag, ValueKind};
 use super::{backup, inspect, log, server_flags};
 
-/// A command, or the server, whose name is empty.
+/// A command. The server itself is represented as a command with an empty name.
 pub(super) struct Command {
     /// The words after the program's name.
     pub name: &'static str,
-    /// Its arguments, as shown in the synopsis.
+    /// The command's arguments, as shown in the synopsis.
     pub arguments: &'static str,
     pub summary: &'static str,
     pub flags: Vec<FlagInfo>,
@@ -47,7 +47,7 @@ pub(super) fn all() -> Vec<Command> {
 }
 
 impl Command {
-    /// `quorate backup save DIR`
+    /// Returns the synopsis, such as `quorate backup save DIR`.
     pub fn synopsis(&self) -> String {
         ["quorate", self.name, self.arguments].into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(" ")
     }

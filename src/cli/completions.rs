@@ -1,6 +1,6 @@
 //! `quorate completions SHELL`: scripts that complete commands, flags and file names.
 //!
-//! Each script is two tables. The words typed so far select the commands that may follow, or the flags:
+//! Each script consists of two tables. The words typed so far select the commands that may follow, or the flags:
 //!
 //! ```text
 //! ""          backup restore ...          "backup save"*     --endpoints --cacert ...
@@ -15,7 +15,7 @@ use crate::error::{Error, Result};
 /// # Errors
 /// `Config` for an unknown shell.
 pub(super) fn script(shell: &str) -> Result<String> {
-    // The server is last: its pattern matches everything.
+    // The server comes last, because its pattern matches everything.
     let commands: Vec<Command> = commands::all().into_iter().rev().collect();
     match shell {
         "bash" => Ok(bash(&commands)),

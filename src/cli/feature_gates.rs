@@ -6,7 +6,7 @@
 use super::flag::{Parsed, boolean};
 use super::settings::ServerSettings;
 
-/// Each gate, and whether `AllAlpha` covers it; `AllBeta` covers the others.
+/// Each gate, and whether `AllAlpha` covers it; `AllBeta` covers the remaining gates.
 const GATES: [(&str, bool); 9] = [
     ("CompactHashCheck", true),
     ("FastLeaseKeepAlive", false),

@@ -20,7 +20,7 @@ pub(super) enum ValueKind {
     Duration,
     /// A string.
     Text,
-    /// A string that may be written as a number in a file.
+    /// A string, which a configuration file may also give as a number.
     Amount,
     /// Comma-separated strings; in a file also a list.
     List,
@@ -30,15 +30,15 @@ pub(super) enum ValueKind {
 
 /// What a flag does with its value; `T` is the settings type.
 pub(super) enum FlagEffect<T> {
-    /// It is not a setting: help, version, config-file.
+    /// The flag is an instruction rather than a setting: help, version or config-file.
     Command,
-    /// Parses and stores it.
+    /// Parses the value and stores it in the settings.
     Set(fn(&mut T, &str) -> Parsed),
-    /// Accepts it silently: for this reason it has no effect, and no feature is lost.
+    /// Accepts the value silently. The string explains why the flag has no effect and no feature is lost.
     Accepted(#[allow(dead_code, reason = "documents the table")] &'static str),
-    /// Ignores it with a warning, for this reason.
+    /// Ignores the value with a warning. The string gives the reason.
     Ignored(&'static str),
-    /// Rejects it unless it is the default, for this reason.
+    /// Rejects any value other than the default. The string gives the reason.
     Unsupported(&'static str),
 }
 
@@ -46,9 +46,9 @@ pub(super) enum FlagEffect<T> {
 pub(super) struct Flag<T> {
     pub name: &'static str,
     pub kind: ValueKind,
-    /// The default as written on the command line. If an empty value selects a default, the effective value.
+    /// The default as written on the command line. If an empty value selects a default, this is the value that takes effect.
     pub default: &'static str,
-    /// Empty for a flag that the help does not describe.
+    /// The help text. It is empty for a flag that the help does not describe.
     pub help: &'static str,
     /// The heading in the help.
     pub group: &'static str,
@@ -133,7 +133,7 @@ pub(super) fn describe<T>(flags: &[Flag<T>]) -> String {
 }
 
 impl ValueKind {
-    /// Checks that the value is well-formed, for a flag that does not use it.
+    /// Checks that the value is well-formed, for a flag that ignores its value.
     pub fn check(self, value: &str) -> Parsed {
         match self {
             ValueKind::Bool => boolean(value).map(drop),

@@ -20,7 +20,7 @@ use crate::error::{Error, Result};
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct PrintLog {
-    /// The directory of its segments.
+    /// The directory that holds the log's segments.
     pub wal_dir: PathBuf,
     /// The index of the first entry to print. Entries that were truncated are skipped.
     pub from: u64,

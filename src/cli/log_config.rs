@@ -77,7 +77,7 @@ impl Default for LogRotation {
     }
 }
 
-/// Default size at which a log file is rotated.
+/// Default size, in megabytes, at which a log file is rotated.
 const DEFAULT_MAX_MEGABYTES: u64 = 100;
 
 impl LogRotation {
@@ -88,14 +88,14 @@ impl LogRotation {
         let mut megabytes = 0;
         for (name, value) in &settings {
             let number =
-                || value.as_u64().and_then(|number| u32::try_from(number).ok()).ok_or_else(|| format!("{name} must be a number from 0"));
+                || value.as_u64().and_then(|number| u32::try_from(number).ok()).ok_or_else(|| format!("{name} must be an integer >= 0"));
             let flag = || value.as_bool().ok_or_else(|| format!("{name} must be true or false"));
             match name.to_ascii_lowercase().as_str() {
                 "maxsize" => megabytes = u64::from(number()?),
                 "maxage" => self.max_age_days = number()?,
                 "maxbackups" => self.max_backups = number()?,
                 "compress" => self.compress = flag()?,
-                // Ignored: old files are always named in UTC.
+                // This setting is ignored, because old files are always named in UTC.
                 "localtime" => drop(flag()?),
                 _ => return Err(format!("{name} is unknown; the settings are maxsize, maxage, maxbackups, localtime and compress")),
             }
@@ -105,7 +105,7 @@ impl LogRotation {
     }
 }
 
-/// The minimum level to log. etcd's `panic` and `fatal` are `Error`: the reason for an exit is always logged.
+/// The minimum level to log. etcd's `panic` and `fatal` map to `Error`, so that the reason for an exit is always logged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogLevel {
     /// Everything.
@@ -143,7 +143,7 @@ impl FromStr for LogOutput {
 
     fn from_str(text: &str) -> std::result::Result<Self, String> {
         match text {
-            // systemd forwards it to the journal.
+            // systemd forwards standard error to the journal.
             "default" | "stderr" | "systemd/journal" => Ok(LogOutput::Stderr),
             "stdout" => Ok(LogOutput::Stdout),
             "" => Err("it must be default, stderr, stdout or the path of a file".into()),

@@ -2,8 +2,8 @@
 //!
 //! An etcd flag that quorate does not support is [rejected](FlagEffect::Unsupported) if ignoring it would weaken security, lose data or
 //! build a different cluster than requested. It is [ignored](FlagEffect::Ignored), with a warning, if the operator loses an etcd feature.
-//! It is silently [accepted](FlagEffect::Accepted) if nothing is lost: it tunes a part of etcd that quorate does not have, or requests
-//! behaviour that is always on.
+//! It is silently [accepted](FlagEffect::Accepted) if nothing is lost, because the flag tunes a part of etcd that quorate does not have, or
+//! requests behaviour that is always on.
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -43,7 +43,7 @@ const MAX_VERSIONS: &[(&str, Option<TlsVersion>)] = &[("", None), ("TLS1.2", Som
 const COMPACTION_MODES: &[(&str, AutoCompactionMode)] =
     &[("periodic", AutoCompactionMode::Periodic), ("revision", AutoCompactionMode::Revision)];
 const LOG_FORMATS: &[(&str, LogFormat)] = &[("", LogFormat::Json), ("json", LogFormat::Json), ("console", LogFormat::Console)];
-/// etcd's `dpanic`, `panic` and `fatal` are `error`: the reason for an exit is always logged.
+/// etcd's `dpanic`, `panic` and `fatal` map to `error`, so that the reason for an exit is always logged.
 #[rustfmt::skip]
 const LOG_LEVELS: &[(&str, LogLevel)] = &[
     ("", LogLevel::Info), ("debug", LogLevel::Debug), ("info", LogLevel::Info), ("warn", LogLevel::Warn), ("warning", LogLevel::Warn), ("error", LogLevel::Error),
@@ -208,9 +208,9 @@ pub(super) fn find(name: &str) -> Option<(&'static Flag<ServerSettings>, bool)> 
     exact(name).map(|flag| (flag, false)).or_else(|| exact(name.strip_prefix("experimental-")?).map(|flag| (flag, true)))
 }
 
-/// The flag whose name is most similar to a misspelt one, if any is similar enough.
+/// The flag whose name is most similar to a misspelt name, if any is similar enough.
 pub(super) fn nearest(name: &str) -> Option<&'static str> {
-    // No flag's name is nearly as long, so a longer one is not worth comparing.
+    // All flag names are much shorter than this limit, so longer input is not worth comparing.
     const NAME_LENGTH_MAX: usize = 64;
     if name.len() > NAME_LENGTH_MAX {
         return None;
@@ -264,12 +264,12 @@ fn endpoints(value: &str) -> Parsed<Vec<Url>> {
     urls(&value.split(',').map(|text| with_scheme(text.trim())).collect::<Vec<_>>().join(","))
 }
 
-/// Case-insensitive, as in etcd.
+/// Parses a log level. The name is case-insensitive, as in etcd.
 fn log_level(value: &str) -> Parsed<LogLevel> {
     one_of(LOG_LEVELS)(&value.to_ascii_lowercase())
 }
 
-/// Parses an allowlist; an empty one allows everything.
+/// Parses an allowlist; an empty list allows everything.
 fn or_all(value: &str) -> Parsed<Vec<String>> {
     list(value).map(|items| if items.is_empty() { vec!["*".into()] } else { items })
 }
@@ -292,7 +292,7 @@ mod tests {
 
     use super::*;
 
-    /// Each name occurs once, and each default is that of [`Config`](crate::Config).
+    /// Each flag name occurs once, and each flag's default matches the default in [`Config`](crate::Config).
     #[test]
     fn flag_table_is_consistent() {
         let mut names = BTreeSet::new();

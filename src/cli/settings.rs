@@ -22,7 +22,7 @@ pub(super) struct ServerSettings {
 
 impl Default for ServerSettings {
     fn default() -> Self {
-        // The binary does not share its CPUs with a host program.
+        // Derive the thread count from the CPU count, because the binary does not share its CPUs with a host program.
         ServerSettings { config: Config { threads: 0, ..Config::default() }, log: LogConfig::default() }
     }
 }
@@ -30,10 +30,10 @@ impl Default for ServerSettings {
 /// A value for a flag.
 pub(super) struct Assignment {
     pub flag: &'static Flag<ServerSettings>,
-    /// As the user wrote it: `--name`, `ETCD_NAME`, or the key in the file.
+    /// The flag's name as the user wrote it: `--name`, `ETCD_NAME`, or the key in the file.
     pub source: String,
     pub value: String,
-    /// Whether it was given by the deprecated name with the prefix `experimental-`.
+    /// Whether the value was given by the deprecated name with the prefix `experimental-`.
     pub is_deprecated: bool,
 }
 
@@ -82,7 +82,7 @@ impl ServerArgs {
     }
 }
 
-/// An argument that is neither a flag nor a command.
+/// Returns the error for an argument that is neither a flag nor a command.
 fn unexpected(arg: &str) -> Error {
     match arg {
         "gateway" | "grpc-proxy" => {
@@ -106,7 +106,7 @@ pub(super) fn etcd_variables(env: impl IntoIterator<Item = (OsString, OsString)>
     Ok(variables)
 }
 
-/// The flag that a variable sets, and whether its name is a deprecated one.
+/// The flag that a variable sets, and whether the variable uses a deprecated name.
 pub(super) fn flag_of_variable(variable: &str) -> Option<(&'static Flag<ServerSettings>, bool)> {
     let name = variable.strip_prefix("ETCD_").filter(|name| !name.contains(|c: char| c.is_ascii_lowercase() || c == '-'))?;
     server_flags::find(&name.to_ascii_lowercase().replace('_', "-"))
@@ -134,7 +134,7 @@ pub(super) fn from_env(variables: BTreeMap<String, String>, flags: &[Assignment]
     assignments.into_values().collect()
 }
 
-/// Stores the values in order, and notes those that are ignored or given by a deprecated name.
+/// Stores the values in order, and adds a note for each flag that is ignored or given by a deprecated name.
 pub(super) fn apply(settings: &mut ServerSettings, notes: &mut Vec<Note>, assignments: &[Assignment]) -> Result<()> {
     for Assignment { flag, source, value, is_deprecated } in assignments {
         flag.apply(settings, source, value)?;

@@ -12,9 +12,9 @@ pub struct TracingConfig {
     pub address: String,
     /// The attribute `service.name`.
     pub service_name: String,
-    /// The attribute `service.instance.id`; empty: none.
+    /// The attribute `service.instance.id`. It is omitted if empty.
     pub instance_id: String,
-    /// Requests sampled per million, among those without a sampling decision from the caller.
+    /// The number of requests sampled per million. It applies only to requests whose caller made no sampling decision.
     pub sampling_rate: i64,
 }
 

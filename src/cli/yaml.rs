@@ -14,10 +14,10 @@ use super::settings::{Assignment, ServerSettings};
 use super::{Note, server_flags};
 use crate::error::{Error, Result};
 
-/// Maximum nesting in a file; etcd's own keys need three levels. Beyond it the file is rejected.
+/// Maximum nesting in a file; etcd's own keys need three levels. A more deeply nested file is rejected.
 const DEPTH_MAX: usize = 8;
 
-/// Maximum number of values in a file, with aliases expanded. Beyond it the file is rejected.
+/// Maximum number of values in a file, with aliases expanded. A file with more values is rejected.
 const NODES_MAX: usize = 10_000;
 
 /// The sections, mapping each key to its flag, or to "" if the key has no meaning there. A dot denotes a nested section.
@@ -146,7 +146,7 @@ fn push(
 
 /// The value as it would be written on the command line; `None` leaves the default. The error says what the value must be.
 fn flag_text(kind: ValueKind, value: Value) -> std::result::Result<Option<String>, &'static str> {
-    /// Integral floats up to this are exact.
+    /// Integral floats up to this value are exact.
     const EXACT_FLOAT_MAX: f64 = 9_007_199_254_740_992.0;
     let is_integer = |number: &Number| number.is_i64() || number.is_u64();
     let text = match (kind, value) {

@@ -1,12 +1,12 @@
 //! `quorate embed`: a standalone embedded-mode node, for trying it out from a shell; and `quorate node`, which changes which nodes are
 //! servers.
 //!
-//! It is configured by variables (see [`quorate::embed::config`]; the log by `LOG_LEVEL`, `LOG_FORMAT` and `KV_LOG_FILTER`), and does what
-//! a host program does: it starts the node, retries for as long as there is no cluster, and logs its role and the availability of the
-//! store. When the node is promoted it is restarted in the same process, as a server. If it was removed in the meantime, it is restarted
-//! once more, as a client.
+//! The node is configured by variables (see [`quorate::embed::config`]; logging is configured by `LOG_LEVEL`, `LOG_FORMAT` and
+//! `KV_LOG_FILTER`), and does what a host program does: it starts the node, retries for as long as there is no cluster, and logs its role
+//! and the availability of the store. When the node is promoted it is restarted in the same process, as a server. If it was removed in the
+//! meantime, it is restarted once more, as a client.
 //!
-//! It exits on a signal, or when its server stops on its own. Exit codes are those of the server.
+//! The process exits on a signal, or when its server stops on its own. Exit codes are those of the server.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -153,7 +153,7 @@ async fn start(config: &EmbedConfig, mut shutdown_signal: Pin<&mut impl Future<O
             let started = Node::start(config.clone()).await;
             match &started {
                 Err(Error::Founding(why)) => tracing::warn!(why, "the node belongs to no cluster yet; retrying"),
-                Err(err @ Error::Unavailable(_)) => tracing::warn!(error = %err, "the other servers are missing; retrying"),
+                Err(err @ Error::Unavailable(_)) => tracing::warn!(error = %err, "the other servers are unavailable; retrying"),
                 _ => return Some(started),
             }
             tokio::time::sleep(RETRY).await;
@@ -165,7 +165,8 @@ async fn start(config: &EmbedConfig, mut shutdown_signal: Pin<&mut impl Future<O
                 tracing::info!(signal, "received signal during startup");
                 return Ok(None);
             }
-            // After a promotion the watchdog is running. Each attempt has a time limit of its own.
+            // After a promotion the watchdog is already running, so keep feeding it. That is safe because each attempt has its own time
+            // limit.
             never = systemd::feed_watchdog(async || {}) => match never {},
             started = tried => match started {
                 Some(started) => return started.map(Some),
@@ -178,7 +179,8 @@ async fn start(config: &EmbedConfig, mut shutdown_signal: Pin<&mut impl Future<O
 /// Runs until a signal arrives.
 ///
 /// # Errors
-/// The node failed to start (missing nodes are retried instead), its server stopped on its own, or shutdown failed.
+/// Fails if the node cannot start, its server stops on its own, or shutdown fails. A start that fails because other nodes are missing is
+/// retried.
 pub async fn run(config: EmbedConfig, shutdown_signal: impl Future<Output = &'static str>) -> Result<(), Error> {
     let mut shutdown_signal = std::pin::pin!(shutdown_signal);
     // Whether the node was restarted because of its promotion.
@@ -196,7 +198,8 @@ pub async fn run(config: EmbedConfig, shutdown_signal: impl Future<Output = &'st
             biased;
             stopped = node.stopped() => {
                 let closed = node.shutdown().await;
-                // If it was removed before it voted it is a client now; otherwise its next start returns the error.
+                // A node that was removed before it became a voter restarts as a client. For any other removed node, the next start returns
+                // the error.
                 if was_promoted && matches!(stopped, Err(Error::Removed)) {
                     was_promoted = false;
                     tracing::warn!("the server was removed: restarting the node in its current role");

@@ -1,7 +1,8 @@
 //! The binary's log: `tracing` events in the format of zap, etcd's logger.
 //!
-//! `{"level":"info","ts":"2026-01-02T03:04:05.678901Z","caller":"server.rs:123","msg":"...","field":1}`, in that order, or the same parts
-//! separated by tabs. Only the binary installs this; a program that embeds the library has its own subscriber.
+//! A line has the form `{"level":"info","ts":"2026-01-02T03:04:05.678901Z","caller":"server.rs:123","msg":"...","field":1}`, with the keys
+//! in that order, or consists of the same parts separated by tabs. Only the binary installs this subscriber; a program that embeds the
+//! library has its own subscriber.
 //!
 //! # Invariants
 //! - Each line is one write per output, so lines from different threads do not interleave. All outputs are in timestamp order.
@@ -45,7 +46,8 @@ pub struct Installed {
 /// `Config` if the file of an output cannot be opened, or the filter is invalid.
 pub fn install(config: &LogConfig, now: fn() -> SystemTime) -> Result<Installed, Error> {
     let outputs = config.outputs.iter().map(|output| open(output, &config.rotation, now)).collect::<Result<Vec<_>, Error>>()?;
-    // The dependencies log much that is of little use to an operator, and openraft warns of each lost heartbeat; the node logs that once.
+    // The dependencies log much that is of little use to an operator. For example, openraft warns about every lost heartbeat, whereas the
+    // member logs the problem only once.
     let (own, dependencies, openraft) = match config.level {
         LogLevel::Debug => (LevelFilter::DEBUG, LevelFilter::INFO, LevelFilter::INFO),
         LogLevel::Info => (LevelFilter::INFO, LevelFilter::WARN, LevelFilter::ERROR),
@@ -88,7 +90,7 @@ fn open(output: &LogOutput, rotation: &LogRotation, now: fn() -> SystemTime) -> 
         LogOutput::File(path) if rotation.is_enabled => {
             Box::new(RotatingFile::open(path, rotation, now).map_err(|error| unusable(path, error))?)
         }
-        // In append mode one write is contiguous.
+        // In append mode the bytes of a single write stay contiguous in the file.
         LogOutput::File(path) => Box::new(OpenOptions::new().append(true).create(true).open(path).map_err(|error| unusable(path, error))?),
     })
 }
@@ -119,9 +121,9 @@ impl<S: Subscriber> Layer<S> for ZapLayer {
 #[derive(Default)]
 struct EventFields {
     message: String,
-    /// All others, each as `,"name":value`.
+    /// All other fields, each formatted as `,"name":value`.
     json: String,
-    /// The origin of an event of the `log` crate, which is not in its metadata.
+    /// The source location of an event from the `log` crate. Such events do not carry it in their metadata.
     log_file: Option<String>,
     log_line: Option<u64>,
 }

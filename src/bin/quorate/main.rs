@@ -216,7 +216,7 @@ async fn run_server(run: Run, mut shutdown_signal: oneshot::Receiver<&'static st
 
 /// Reports the first SIGTERM or SIGINT through the channel; the second exits the process.
 ///
-/// It has its own thread and runtime, so that the second one works even if the main thread hangs.
+/// The signal handler has its own thread and runtime, so that the second signal works even if the main thread hangs.
 fn watch_signals() -> Result<oneshot::Receiver<&'static str>, Error> {
     let (sender, received) = oneshot::channel();
     let runtime = new_runtime("the signal handler")?;
@@ -246,7 +246,7 @@ async fn next(term: &mut Signal, int: &mut Signal) -> (&'static str, i32) {
     }
 }
 
-/// A runtime for the main thread and the signal handler, which only wait; the server has its own.
+/// Creates a runtime for the main thread or the signal handler. Both only wait, because the server has its own runtime.
 fn new_runtime(what: &str) -> Result<Runtime, Error> {
     Builder::new_current_thread().enable_all().build().map_err(|error| failed(what, &error))
 }

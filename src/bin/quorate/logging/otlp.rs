@@ -26,7 +26,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 /// The span exporter. Dropping it flushes the queued spans.
 pub struct Exporter {
     provider: SdkTracerProvider,
-    /// Runs the connection.
+    /// The runtime that drives the connection to the collector.
     _runtime: Runtime,
 }
 
@@ -34,7 +34,7 @@ impl Exporter {
     /// Starts the exporter. The collector need not be up.
     ///
     /// # Errors
-    /// `Failed`.
+    /// `Failed` if the exporter cannot be set up.
     pub fn start(config: &TracingConfig) -> Result<Exporter, Error> {
         let failed = |error: &dyn std::error::Error| Error::Failed(format!("cannot export spans to {}: {error}", config.address));
         let runtime =

@@ -6,7 +6,7 @@
 //!                                .log.gz the same, compressed
 //! ```
 //!
-//! If rotation fails, the file keeps growing: exceeding the limit is better than losing log lines.
+//! If rotation fails, the file keeps growing, because exceeding the limit is better than losing log lines.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -40,7 +40,7 @@ pub struct RotatingFile {
 
 impl RotatingFile {
     /// # Errors
-    /// If the file cannot be opened for appending.
+    /// Fails if the file cannot be opened for appending.
     pub fn open(path: &Path, rotation: &LogRotation, now: fn() -> SystemTime) -> io::Result<RotatingFile> {
         let file = append_to(path)?;
         let size = file.metadata()?.len();
@@ -143,7 +143,7 @@ fn compressed(path: &Path) -> PathBuf {
 
 /// Replaces a file with its compressed version.
 fn compress(path: &Path) -> io::Result<()> {
-    // Open the source first: it may have been removed concurrently.
+    // Open the source first, because it may have been removed concurrently.
     let mut source = File::open(path)?;
     // An existing target is a partial file from an earlier run.
     let target = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(compressed(path))?;
