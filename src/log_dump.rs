@@ -1,16 +1,16 @@
 //! Prints a member's Raft log: the requests in the order in which all members apply them.
 //!
-//! It shows operators and tests what happened in which order, independently of what clients observed. The segments are read by the same
-//! code that opens a log, but nothing is written, locked or repaired, so the member may be running.
+//! The output shows operators and tests what happened in which order, independently of what clients observed. The segments are read by the
+//! same code that opens a log, but nothing is written, locked or repaired, so the member may be running.
 //!
 //! ```text
 //! $ quorate log --data-dir b.quorate --from 4
-//! # entries 1 to 8 are there, carried out for certain are those up to 7
+//! # entries 1 to 8; known to be committed up to index 7
 //! 4 2 leader
 //! 5 2 put "volumes/a" = "3 replicas", lease 7a
 //! 6 2 txn if mod("volumes/a") = 5 then put "volumes/a" = "2 replicas"; delete "volumes/b" else get "volumes/a"
 //! 7 2 membership voters [1f 2e 3d], members 1f "a", 2e "b", 3d "c"
-//! # what follows may yet be replaced
+//! # the entries below are not known to be committed and may be replaced
 //! 8 2 lease-revoke 7a
 //! ```
 //!
@@ -19,12 +19,13 @@
 //!
 //! # Invariants
 //! - Every entry of the log from the requested index on is printed once, in order, without a gap.
-//! - Memory is bounded by two segments, eight bytes for each entry of the log, and [`READ_BYTES`] or one entry.
-//! - Secrets can only be in the printed keys and values: the content of an unknown command is not printed.
+//! - Memory use is bounded by the sum of two segments, eight bytes for each entry of the log, and the larger of [`READ_BYTES`] and one
+//!   entry.
+//! - Secrets can appear only in the printed keys and values, because the content of an unknown command is not printed.
 //!
 //! # Caveat
-//! A log that is being written may look damaged for a moment: a frame may be written between two reads, or a segment removed
-//! before it was opened. So it is read up to [`TRIES`] times before damage is reported.
+//! A log that is being written may look damaged for a moment: a frame may be written between two reads, or a segment removed before it was
+//! opened. The log is therefore read up to [`TRIES`] times before damage is reported.
 
 use std::fmt::Write as _;
 use std::io::Write;
@@ -84,11 +85,11 @@ fn attempt(wal_dir: &Path, next: &mut u64, is_begun: &mut bool, json: bool, out:
     let mut line = String::new();
     if !json && !*is_begun {
         let range = if state.first < state.next() {
-            format!("entries {} to {} are there", state.first, state.next() - 1)
+            format!("entries {} to {}", state.first, state.next() - 1)
         } else {
-            "there are no entries".into()
+            "no entries".into()
         };
-        line = format!("# {range}, carried out for certain are those up to {committed}\n");
+        line = format!("# {range}; known to be committed up to index {committed}\n");
     }
     *is_begun = true;
     loop {
@@ -100,7 +101,7 @@ fn attempt(wal_dir: &Path, next: &mut u64, is_begun: &mut bool, json: bool, out:
             let entry = decode(&entry)?;
             let index = entry.log_id.index;
             if !json && index == committed + 1 {
-                line += "# what follows may yet be replaced\n";
+                line += "# the entries below are not known to be committed and may be replaced\n";
             }
             write_entry(&entry, index <= committed, json, &mut line);
             printed(out.write_all(line.as_bytes()))?;
@@ -207,7 +208,7 @@ fn describe(command: &Command) -> (String, Value) {
     })
 }
 
-/// Omits password hashes.
+/// Describes a change to users or roles, without password hashes.
 fn auth_change(change: &Change) -> Description {
     let user = |name: &str| (format!("{name:?}"), json!({ "user": name }));
     let user_role = |user: &str, role: &str| (format!("{user:?} {role:?}"), json!({ "user": user, "role": role }));
@@ -324,7 +325,7 @@ mod tests {
     use std::collections::{BTreeMap, BTreeSet};
     use std::sync::Arc;
 
-    /// A log with one of everything; entry 4 is not committed.
+    /// Writes a log with one request of each kind. Entry 4 is not committed.
     fn log(dir: &Path) -> Wal {
         let put = PutRequest { key: "a\"\u{e4}".into(), value: vec![0, 255].into(), lease: 0x7a, ..Default::default() };
         let guard = Compare { key: "a".into(), target: 2, target_union: Some(TargetUnion::ModRevision(5)), ..Default::default() };
@@ -385,7 +386,7 @@ mod tests {
     fn prints_live_log_without_modifying_it() {
         let dir = tempfile::tempdir().unwrap();
         let wal = log(dir.path());
-        let expected = "# entries 1 to 4 are there, carried out for certain are those up to 3\n\
+        let expected = "# entries 1 to 4; known to be committed up to index 3\n\
             1 2 membership voters [1], members 1 \"a\"\n\
             2 2 leader\n\
             3 2 put \"a\\\"\\xc3\\xa4\" = \"\\x00\\xff\", lease 7a\n\
@@ -400,7 +401,7 @@ mod tests {
             3 2 alarm Activate Nospace of member 1f\n\
             3 2 cluster-version \"3.6.0\"\n\
             3 2 member-attributes 1f \"a\" [\"http://a:1\"]\n\
-            # what follows may yet be replaced\n\
+            # the entries below are not known to be committed and may be replaced\n\
             4 2 a command that is not known here\n";
         assert_eq!(printed(dir.path(), 0, false), expected);
         drop(wal);
