@@ -3,9 +3,9 @@
 //! [`Error`] is what the host program and the operator see: a failed start, a damaged file, a stopped member. It names the operation and
 //! its target. How to *react* depends on its [kind](Error::kind), which is the same for in-process and remote [clients](crate::Client).
 //!
-//! [`ApplyError`] is the *deterministic* outcome of a request: every member that applies the same log entry to the same
-//! state gets the same one. Its codes and texts are etcd's, because etcd's client libraries match on the text. Anything
-//! else that goes wrong while applying is not a response but a fault, and stops the member.
+//! [`ApplyError`] is the *deterministic* outcome of a request: every member that applies the same log entry to the same state gets the same
+//! error. Its codes and texts are etcd's, because etcd's client libraries match on the text. Anything else that goes wrong while applying
+//! is not a response but a fault, and stops the member.
 //!
 //! ```
 //! use quorate::ApplyError;
@@ -65,7 +65,7 @@ pub enum Error {
     Founding(String),
 
     /// The shutdown timed out before the named components stopped. Everything else was closed cleanly.
-    #[error("the shutdown timed out and has cut off {0}")]
+    #[error("the shutdown timed out while waiting for {0}")]
     CutOff(String),
 
     /// A change to a cluster's servers was rejected, and nothing was changed. `reason` is a stable name (see
@@ -85,11 +85,11 @@ pub enum Error {
     #[error("the outcome is unknown: {0}")]
     OutcomeUnknown(String),
 
-    /// The server refused with an error that is not one of [`ApplyError`]. `code` is gRPC's, as its number.
+    /// The server refused with an error that is not one of [`ApplyError`]. `code` is the numeric gRPC status code.
     #[error("refused (gRPC code {code}): {message}")]
     Refused { code: i32, message: String },
 
-    /// The session's lease has expired, or may have: another session may hold what this one held.
+    /// The session's lease has expired, or may have expired. Another session may now hold whatever this session held.
     #[error("the session's lease is lost")]
     SessionLost,
 }
@@ -139,12 +139,12 @@ pub enum ErrorKind {
     SessionLost,
     /// Data is damaged, or members disagree.
     Corrupt,
-    /// Everything else: a configuration, the operating system, a member that has failed.
+    /// Any other error, such as an invalid configuration, an operating system error or a failed member.
     Other,
 }
 
 impl ErrorKind {
-    /// Whether it is certain that nothing was done: the same request can be sent again, even a write.
+    /// Whether it is certain that nothing was done, so that the same request can be sent again, even a write.
     pub fn nothing_was_done(self) -> bool {
         matches!(self, ErrorKind::Unavailable | ErrorKind::NoLeader | ErrorKind::Overloaded)
     }
@@ -197,7 +197,7 @@ impl Error {
         }
     }
 
-    /// Whether the cause is a full disk (ENOSPC or EDQUOT), which a member survives, unlike any other write error.
+    /// Whether the cause is a full disk (ENOSPC or EDQUOT). This is the only write error that a member survives.
     pub(crate) fn is_disk_full(&self) -> bool {
         matches!(self, Error::Io { source, .. }
             if matches!(source.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded))
@@ -243,8 +243,8 @@ macro_rules! apply_errors {
     };
 }
 
-// In the order of etcd's table, except for the last group. Call terminations (`request canceled`, and the timeouts that only etcd
-// distinguishes) are omitted: they are not responses to the request, and the client classifies them by code.
+// The errors are in the order of etcd's table, except for the last group. Call terminations (`request canceled`, and the timeouts that only
+// etcd distinguishes) are omitted, because they are not responses to the request, and the client classifies them by code.
 apply_errors! {
     /// A request without a key.
     EmptyKey = INVALID_ARGUMENT, "etcdserver: key is not provided";
@@ -334,7 +334,7 @@ apply_errors! {
     InvalidAuthMgmt = INVALID_ARGUMENT, "etcdserver: invalid auth management";
     /// Users or roles have changed since the token was issued.
     AuthOldRevision = INVALID_ARGUMENT, "etcdserver: revision of auth store is old";
-    /// A password was given for a user that has none. This is the only error of etcd's auth store that is missing from etcd's table.
+    /// A password was given for a user that has no password. This is the only error of etcd's auth store that is missing from etcd's table.
     NoPasswordUser = UNKNOWN, "auth: authentication failed, password was given for no password user";
 
     /// The cluster has no leader.
@@ -355,7 +355,7 @@ apply_errors! {
     TimeoutLeaderTransfer = UNKNOWN, "etcdserver: request timed out, leader transfer took too long";
     /// The change would leave too few members that are up now.
     UnhealthyCluster = UNAVAILABLE, "etcdserver: unhealthy cluster";
-    /// A member's data differs from the others'.
+    /// A member's data differs from that of the other members.
     Corrupt = DATA_LOSS, "etcdserver: corrupt cluster";
     /// A learner serves only requests that need no quorum.
     NotSupportedForLearner = FAILED_PRECONDITION, "etcdserver: rpc not supported for learner";
@@ -476,7 +476,7 @@ mod tests {
         "etcdserver: request timed out, waiting for the applied index took too long",
     ];
 
-    /// `server/etcdserver/api/v3rpc/util.go` maps these to the client-side form of the error, which has no code on the wire.
+    /// `server/etcdserver/api/v3rpc/util.go` maps these errors to the client-side form of the error, which has no code on the wire.
     const WITHOUT_CODE: [ApplyError; 2] = [ApplyError::NotEnoughStarted, ApplyError::TooManyRequests];
 
     #[test]

@@ -16,7 +16,7 @@ use crate::storage::dir;
 use crate::storage::keys::Key;
 use crate::storage::sled::log_check;
 
-/// Fuzzes the parsers that are too small for their own target. The first byte selects one.
+/// Fuzzes the parsers that are too small for their own target. The first byte selects the parser.
 pub fn small_parsers(input: &[u8]) {
     const PARSERS: [fn(&[u8]); 8] = [dir::fuzz, node_dir::fuzz, EmbedConfig::fuzz, log_check::fuzz, payload, key_value, lease, storage_key];
     if let Some((choice, input)) = input.split_first() {
@@ -32,7 +32,7 @@ fn payload(input: &[u8]) {
     }
 }
 
-/// Our key-value parser agrees with prost's.
+/// The crate's key-value parser agrees with prost's.
 fn key_value(input: &[u8]) {
     let bytes = Bytes::copy_from_slice(input);
     let _ = leading_key(&bytes);
@@ -42,13 +42,13 @@ fn key_value(input: &[u8]) {
     assert_eq!(ours, theirs.as_ref().map(|kv| (&kv.key[..], &kv.value[..], [kv.create_revision, kv.mod_revision, kv.version, kv.lease])));
 }
 
-/// A lease with a valid checksum has one encoding.
+/// A lease with a valid checksum has exactly one encoding.
 fn lease(input: &[u8]) {
     let bytes = [input, &crc32c::crc32c(input).to_le_bytes()].concat();
     assert!(Lease::decode(&bytes).ok().is_none_or(|lease| lease.encode()[..] == bytes));
 }
 
-/// A storage key has one encoding.
+/// A storage key has exactly one encoding.
 fn storage_key(input: &[u8]) {
     assert!(Key::decode(input).is_none_or(|key| key.encode() == input));
 }

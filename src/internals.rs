@@ -1,10 +1,10 @@
 //! Access to private items for the micro-benchmarks, behind the feature `internals`. Not part of the API, and not used by the server.
 //!
-//! Benchmarks are a separate crate and can only use public items, but they measure private ones. Each type here wraps one private item and
-//! forwards to the same functions that a member calls. `benches/micro.rs` describes the measurements and their baselines.
+//! Benchmarks are a separate crate and can only use public items, but they need to measure private items. Each type here wraps one private
+//! item and forwards to the same functions that a member calls. `benches/micro.rs` describes the measurements and their baselines.
 //!
 //! # Caveats
-//! - There is no background thread: the caller runs that work through [`Member::tidy`].
+//! - There is no background thread, so the caller runs background work through [`Member::tidy`].
 //! - The storage is in memory. In a member the measured calls do not wait for the disk either.
 
 use std::sync::Arc;
@@ -45,7 +45,7 @@ const SLOW: Duration = Duration::MAX;
 /// The ID in response headers. Only its encoded length matters.
 const SOME_ID: u64 = 0x1234_5678_9abc_def0;
 
-/// The index alone.
+/// The key index, without the rest of the store.
 #[derive(Default)]
 pub struct Index {
     tree: Tree<KeyIndex>,
@@ -81,7 +81,7 @@ impl Index {
 /// The applied state of a member: store, leases and watch hub, without log and network.
 pub struct Member {
     state: Applier,
-    /// Log entries applied.
+    /// The number of log entries applied so far.
     index: u64,
 }
 
@@ -114,10 +114,10 @@ impl Member {
     /// Applies an entry, as openraft does when no caller waits for the responses.
     ///
     /// # Errors
-    /// A fault of the store.
+    /// Fails if the store has a fault.
     pub fn apply(&mut self, entry: Entry) -> Result<()> {
         let entries = futures_util::stream::iter([Ok((entry.0, None))]);
-        // It awaits the next entry and nothing else.
+        // `apply` awaits only the next entry, which is ready, so the future completes immediately.
         let applied = self.state.apply(entries).now_or_never().ok_or(Error::Timeout)?;
         applied.map_err(Error::failed)
     }
@@ -125,7 +125,7 @@ impl Member {
     /// Runs a Txn on the store, without updating leases and watches.
     ///
     /// # Errors
-    /// The request is rejected, or the store fails.
+    /// Fails if the request is rejected or the store has a fault.
     pub fn txn(&mut self, request: &TxnRequest) -> Result<TxnResponse> {
         let store = self.store();
         let mut writer = store.begin();
@@ -137,7 +137,7 @@ impl Member {
     /// Serves a Range, as the member and the KV service do together.
     ///
     /// # Errors
-    /// The request is rejected, or the store fails.
+    /// Fails if the request is rejected or the store has a fault.
     pub fn range(&self, request: &RangeRequest) -> Result<RangeResponse> {
         let store = self.store();
         if let Some((result, revision)) = RangeResult::of_one(&store, request) {
@@ -241,7 +241,7 @@ impl Watchers {
 /// Encodes a unary response, with the gRPC length prefix.
 ///
 /// # Errors
-/// If the message is too large for gRPC.
+/// Fails if the message is too large for gRPC.
 pub fn frame(message: &impl Message) -> Result<Bytes> {
     api::frame(message).map_err(|status| Error::Failed(status.message().to_owned()))
 }

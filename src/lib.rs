@@ -40,7 +40,7 @@
 //! - No request makes a member panic. The library never exits the process, installs no logger and no signal handler, and leaves no task
 //!   behind after [`Server::shutdown`]; the storage engine, sled, keeps some idle threads for the whole process. Log lines go to [`tracing`].
 //! - The host must be built with `panic = "unwind"`, the default. sled may panic on a damaged store, and quorate turns that into an error.
-// The docs of public modules link to private ones, which `cargo doc --document-private-items` shows.
+// The docs of public modules link to private modules, which `cargo doc --document-private-items` shows.
 #![allow(rustdoc::private_intra_doc_links)]
 #![forbid(unsafe_code)]
 
@@ -78,7 +78,7 @@ mod util;
 pub mod snapshot;
 #[doc(hidden)]
 pub mod storage;
-// For the micro-benchmarks, likewise.
+// For the micro-benchmarks, which are also a separate crate. Not part of the API.
 #[cfg(feature = "internals")]
 #[doc(hidden)]
 pub mod internals;

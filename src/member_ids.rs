@@ -1,11 +1,11 @@
-//! Ids of members and clusters, derived as in etcd, so that tools that compute them agree.
+//! Ids of members and clusters, derived as in etcd, so that tools that compute these ids get the same values.
 //!
 //! ```text
 //! member   the first 8 bytes of SHA-1(its peer URLs, sorted | the cluster's token | if it was added later, the seconds since 1970)
 //! cluster  the first 8 bytes of SHA-1(the ids of its initial members, sorted, 8 bytes each)
 //! ```
 //!
-//! A member that is added later has an empty token: its id depends on the time instead.
+//! A member that is added later has an empty token. Its id depends on the time at which it was added instead.
 
 use sha1::{Digest, Sha1};
 
@@ -23,10 +23,10 @@ pub(crate) fn cluster_id(mut members: Vec<u64>) -> u64 {
     first_u64(&Sha1::digest(members))
 }
 
-/// An id from a digest.
+/// Derives an id from a digest.
 pub(crate) fn first_u64(digest: &[u8]) -> u64 {
     let first = digest.iter().take(8).fold(0, |id, byte| id << 8 | u64::from(*byte));
-    // 0 stands for no member.
+    // Avoid 0, which means "no member".
     first.max(1)
 }
 

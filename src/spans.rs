@@ -24,7 +24,7 @@ pub(crate) fn are_enabled() -> bool {
     tracing::span_enabled!(target: TARGET, Level::DEBUG)
 }
 
-/// The span for a call to a known method. Peer calls get none, because most are heartbeats.
+/// The span for a call to a known method. Peer calls get no span, because most of them are heartbeats.
 #[cfg_attr(not(feature = "opentelemetry"), expect(unused_variables, reason = "nothing reads the caller's trace"))]
 pub(crate) fn of_grpc_call(path: &str, headers: &HeaderMap) -> Option<Span> {
     let name = path.strip_prefix('/').filter(|name| !name.starts_with("quorate."))?;
@@ -45,7 +45,7 @@ pub(crate) fn record_status(code: Code) {
     }
     let span = Span::current();
     span.record("rpc.grpc.status_code", code as i64);
-    // By OpenTelemetry's conventions the other codes are the caller's errors.
+    // By OpenTelemetry's conventions, only these codes are server errors. All other codes are the caller's fault.
     if matches!(code, Code::Unknown | Code::DeadlineExceeded | Code::Unimplemented | Code::Internal | Code::Unavailable | Code::DataLoss) {
         span.record("otel.status_code", "error");
     }
@@ -81,7 +81,7 @@ mod propagation {
     }
 
     pub(super) fn set_parent(span: &tracing::Span, headers: &HeaderMap) {
-        // It fails if the subscriber has no layer for OpenTelemetry.
+        // Setting the parent fails if the subscriber has no layer for OpenTelemetry.
         let _ = span.set_parent(TraceContextPropagator::new().extract_with_context(&Context::new(), &Headers(headers)));
     }
 }
