@@ -1,9 +1,9 @@
 //! The cost of a member that lags far behind: `cargo bench --bench catchup`.
 //!
-//! One of three members is stopped, and a million keys are written to the others. Then it is started again, while writers continue at both
-//! others, each with one put at a time. Its log is too old, so it receives a snapshot. The report has the time until it has caught up, the peak
-//! resident memory of sender and receiver (the kernel's high-water mark, reset when the receiver starts), and the longest time without an
-//! acknowledged write, next to that of an equally long time before.
+//! One of three members is stopped, and a million keys are written to the other two. Then the stopped member is started again, while
+//! writers continue at the other two, each with one put at a time. Its log is too old, so it receives a snapshot. The report has the time
+//! until it has caught up, the peak resident memory of sender and receiver (the kernel's high-water mark, reset when the receiver starts),
+//! and the longest time without an acknowledged write, compared with the same figure for an equally long period before the restart.
 //!
 //! ```text
 //! cargo bench --bench catchup -- --run                          a million keys of 100 bytes
@@ -62,7 +62,7 @@ struct Args {
 }
 
 impl Args {
-    /// None when there is nothing to do: `cargo bench` without arguments runs every bench target, this one too.
+    /// Returns `None` if there is nothing to do. This happens because a plain `cargo bench` runs every bench target without arguments.
     fn parse(args: impl Iterator<Item = String>) -> Result<Option<Args>> {
         let mut quorate = option_env!("CARGO_BIN_EXE_quorate").map(PathBuf::from);
         let (mut keys, mut value, mut run) = (1_000_000, 100, false);
@@ -150,7 +150,7 @@ fn pid(member: &Member) -> Result<u32> {
     Ok(member.process.as_ref().ok_or("the member is not running")?.0.id())
 }
 
-/// The time of the last acknowledged write, the longest time between two, and their number.
+/// The time of the last acknowledged write, the longest time between two acknowledged writes, and the number of such writes.
 struct Acknowledged {
     last: Instant,
     pause: Duration,

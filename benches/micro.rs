@@ -1,7 +1,7 @@
 //! The cost of a member's parts: `cargo bench --bench micro --features internals`.
 //!
-//! The comparison with etcd, `benches/versus`, measures the whole server; this one shows where the time goes, and which change has made a part
-//! slower. Nothing here waits for a network, and only `log` for a disk.
+//! The comparison with etcd, `benches/versus`, measures the whole server; this benchmark shows where the time goes, and which change has
+//! made a part slower. Nothing here waits for a network, and only the group `log` waits for a disk.
 //!
 //! ```text
 //! cargo bench --bench micro --features internals                   everything, some two minutes
@@ -26,9 +26,9 @@
 //! # What the figures leave out
 //! - Stores are in the state of a member that compacts often: each write changes an existing key, and from time to time everything is compacted
 //!   and written out, *while the clock is stopped*. That work belongs to the background thread, and would need its own benchmark.
-//! - Keys are visited in a scattered order, so that the processor's caches and branch prediction are no better than in production. They are
-//!   still good, because nothing else runs in between.
-//! - The disk of `log` is that of `TMPDIR`. On a disk in memory the figure means nothing.
+//! - Keys are visited in a scattered order, so that the processor's caches and branch prediction are no better than in production. Both
+//!   still perform well, because nothing else runs in between.
+//! - The group `log` uses the disk that holds `TMPDIR`. On a RAM disk its result is meaningless.
 #![forbid(unsafe_code)]
 
 use std::cell::{Cell, RefCell};
@@ -56,13 +56,13 @@ const KEYS: usize = 100_000;
 const SOME_KEYS: usize = 1000;
 /// The step from one visited key to the next. It is coprime to [`KEYS`], so every key is visited once before any is repeated.
 const STRIDE: usize = 61_803;
-/// Bytes of a value; with its key, a record has about 300.
+/// Bytes of a value; with its key, a record has about 300 bytes.
 const VALUE_BYTES: usize = 256;
-/// Puts or log entries at a time.
+/// The number of puts or log entries in one batch.
 const BATCH: usize = 64;
 /// Bytes of a log entry.
 const ENTRY_BYTES: usize = 300;
-/// Writes after which a store is compacted: some seconds' worth.
+/// The number of writes after which a store is compacted. It corresponds to a few seconds of load.
 const TIDY_WRITES: usize = 65_536;
 /// Batches after which the log is purged, so that it does not fill the disk.
 const PURGE_BATCHES: u64 = 256;

@@ -34,7 +34,7 @@ const FROM: usize = 1000;
 const KEYS: usize = 100;
 const WATCHERS: usize = 100;
 
-/// How long puts are timed without watchers, and at most with them.
+/// The duration of the puts without watchers, and their maximum duration with watchers.
 const REST: Duration = Duration::from_secs(2);
 const LIMIT: Duration = Duration::from_secs(20);
 
@@ -59,7 +59,7 @@ fn main() -> ExitCode {
     })
 }
 
-/// The cells of a row, from a new member.
+/// Runs one round on a new member, and returns the cells of its table row.
 async fn round(binary: &str) -> Result<String> {
     let cluster = Cluster::start_of(1, Path::new(binary), Path::new(env!("CARGO_TARGET_TMPDIR")), Vec::new()).await?;
     let member = &cluster.members[0];
@@ -68,7 +68,7 @@ async fn round(binary: &str) -> Result<String> {
     let began = Instant::now();
     let alone = time_puts(&channel, || began.elapsed() < REST).await?;
     let (began, url) = (Instant::now(), member.url.clone());
-    // On a runtime of their own, so that the puts do not wait for them in this process.
+    // The watchers run on their own runtime, so that they do not delay the puts within this process.
     let all = tokio::task::spawn_blocking(move || -> Result<String> {
         let all = async { tokio::time::timeout(LIMIT, try_join_all((0..WATCHERS).map(|_| replay(url.clone())))).await };
         match tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(all) {
@@ -85,7 +85,7 @@ async fn put(channel: &Channel, number: usize) -> Result<()> {
     Ok(())
 }
 
-/// Puts one after the other. Returns the median latency and the 99th percentile.
+/// Sends puts sequentially. Returns the median latency and the 99th percentile.
 async fn time_puts(channel: &Channel, keep_going: impl Fn() -> bool) -> Result<String> {
     let mut times = Vec::new();
     while times.is_empty() || keep_going() {

@@ -34,7 +34,7 @@ usage: cargo bench --bench sizes -- --etcd PATH [options]
   --seconds N       timeout of each measurement [600]
 ";
 
-/// Name, usual and large number of items.
+/// Each row's name, its usual number of items, and its large number of items.
 const ROWS: [(&str, usize, usize); 7] = [
     ("keys", 100_000, 10_000_000),
     ("history", 100_000, 1_000_000),
@@ -83,7 +83,7 @@ fn main() -> ExitCode {
     })
 }
 
-/// A measurement in the table, or the beginning of its error.
+/// Formats a table cell: the measurement, or the beginning of the error message.
 fn cell(measured: &Result<(f64, Usage)>) -> String {
     match measured {
         Ok((time, used)) => format!("{time:.1} s, {:.0} MB", used.peak_mb),

@@ -1,7 +1,7 @@
 //! Snapshot and restore compared with etcd, and migration between the two: `cargo bench --bench snapshot -- --etcd DIR`.
 //!
 //! An etcd and a quorate get the same keys. Each round runs every direction in turn: `etcdctl snapshot save`, a restore, and the start of
-//! the restored member until it acknowledges a write. Their sum is the time for which a migrating platform is read-only.
+//! the restored member until it acknowledges a write. The sum of these three steps is the time for which a migrating platform is read-only.
 #![forbid(unsafe_code)]
 
 use std::collections::BTreeMap;
@@ -53,7 +53,7 @@ enum Program {
     Node,
 }
 
-/// Source and destination of each migration. The ratios compare the second with the first.
+/// Source and destination of each migration. The ratios compare the second migration with the first.
 const MOVES: [(Program, Program); 4] = [
     (Program::Etcd, Program::Etcd),
     (Program::Quorate, Program::Quorate),
@@ -81,7 +81,7 @@ async fn compare(args: &Args) -> Result<()> {
         sources.push((member, process));
     }
     tokio::time::sleep(SETTLE).await;
-    // By row, and by move: the figure of each round.
+    // The result of each round, indexed by row and by migration.
     let mut table: BTreeMap<(usize, &str), [Vec<f64>; 4]> = BTreeMap::new();
     for _ in 0..args.rounds {
         for (column, (from, to)) in MOVES.into_iter().enumerate() {

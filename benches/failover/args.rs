@@ -21,7 +21,7 @@ usage: cargo bench --bench failover -- --etcd PATH [options]
 rows:";
 
 pub struct Args {
-    /// quorate, then etcd.
+    /// The paths of the quorate and etcd binaries, in that order.
     pub binaries: [PathBuf; 2],
     pub rows: Vec<&'static Row>,
     pub rounds: usize,

@@ -19,7 +19,7 @@ const SORTED_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Clone, Copy)]
 pub enum Fault {
-    /// Shows the noise of the measurement.
+    /// No fault. This row shows the noise of the measurement.
     None,
     Kill,
     Terminate,
@@ -28,11 +28,11 @@ pub enum Fault {
     SlowLink,
     KillWithSlowSyncs,
     KillWithDns(Dns),
-    /// Of four followers one is dead, and two are cut from the leader.
+    /// One of four followers is dead, and two more are cut off from the leader.
     LeaderReachesOne,
     CutFromLeader,
     BlockedPeerPort,
-    /// The measurement starts when the links return: before that there is no majority.
+    /// The measurement starts when the links are restored, because until then there is no majority.
     QuorumReturns,
     Rollback,
     Stall(Disk),
@@ -52,7 +52,7 @@ impl Fault {
 
     /// The minimum time to observe the cluster after [`Fault::inject`] has returned.
     pub fn observation(self) -> Duration {
-        // These take effect during the injection. The others may show only after a timeout in the members.
+        // Faults that run alone take effect during the injection. Other faults may show only after a timeout in the members.
         Duration::from_secs(if self.runs_alone() { 1 } else { 6 })
     }
 
@@ -89,7 +89,8 @@ impl Fault {
                 sleep(Duration::from_secs(8)).await;
             }
             Fault::Rollback => {
-                // The target is chosen later. The writes that check readiness make the copies outdated.
+                // The target is chosen later, so save a copy of every member's directory. The writes of the readiness check then make the
+                // copies outdated.
                 cluster.all().into_iter().for_each(|member| cluster[member].save_directory());
                 cluster.wait_until_ready().await;
             }
@@ -101,7 +102,7 @@ impl Fault {
         }
     }
 
-    /// Injects the fault at `target`, which faults of all members ignore. Large writes are abandoned after `limit`.
+    /// Injects the fault at `target`. Faults that affect all members ignore `target`. Large writes are abandoned after `limit`.
     pub async fn inject(self, cluster: &mut Cluster, target: usize, limit: Duration) {
         let others = cluster.all_except(target);
         match self {

@@ -10,7 +10,7 @@ use tokio::time::sleep;
 use crate::args::Args;
 use crate::rows::{Row, Target};
 
-/// The pause after the start, until connections stand and heartbeats are regular.
+/// The pause after the start, until connections are established and heartbeats are regular.
 const SETTLE: Duration = Duration::from_millis(500);
 
 /// A measurement ends only if the last write is this recent.
@@ -18,7 +18,7 @@ const RECENT: Duration = Duration::from_millis(200);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The longest time without an acknowledged write. Ordered by length.
+/// The longest time without an acknowledged write. Outages are ordered by length.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Outage {
     Ended(Duration),
@@ -26,7 +26,7 @@ pub enum Outage {
     Beyond(Duration),
 }
 
-/// In milliseconds.
+/// Formats the outage in milliseconds.
 impl fmt::Display for Outage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -36,9 +36,9 @@ impl fmt::Display for Outage {
     }
 }
 
-/// Panics if the cluster fails to start or to prepare.
+/// Measures the outage for one row and binary. Panics if the cluster fails to start or to prepare.
 pub fn outage(args: &Args, row: &Row, binary: &Path) -> Outage {
-    // The probe runs on the worker, so a blocking injection on this thread does not delay it.
+    // The probe runs on the runtime's worker thread, so a blocking injection on this thread does not delay it.
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("a runtime starts");
     runtime.block_on(measure(args, row, binary))
 }

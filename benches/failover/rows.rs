@@ -19,7 +19,7 @@ pub struct Row {
 pub enum Target {
     Leader,
     Follower,
-    /// The fault hits all members alike, and the probe writes to all.
+    /// The fault hits all members alike, and the probe writes to all of them.
     All,
 }
 

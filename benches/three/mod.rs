@@ -18,7 +18,7 @@ use tonic::transport::{Channel, Endpoint};
 
 pub const MEMBERS: usize = 3;
 
-/// Time limit of every wait; beyond it the run is aborted.
+/// Time limit of every wait; when it expires, the run is aborted.
 pub const LIMIT: Duration = Duration::from_secs(60);
 
 /// Time limit of one request in a wait that retries.
@@ -167,7 +167,8 @@ impl Cluster {
     pub async fn version(&self) -> Result<String> {
         let output = Command::new(&self.members[0].binary).arg("--version").output()?;
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
-        // Quorate prints its own version in the second line, and the etcd version that it is compatible with in the first; etcd prints one line.
+        // Quorate prints its own version in the second line, and the etcd version that it is compatible with in the first line; etcd prints
+        // one line.
         let line = text.lines().find(|line| line.starts_with("quorate")).or(text.lines().next()).unwrap_or_default();
         Ok(line.rsplit(' ').next().unwrap_or_default().to_owned())
     }

@@ -6,7 +6,7 @@ use std::io::Result;
 #[derive(Clone, Copy, Debug)]
 pub struct Usage {
     pub cpu_s: f64,
-    /// 0 for a process that has exited, as is the peak.
+    /// Resident memory in MB. Both this value and the peak are 0 for a process that has exited.
     pub resident_mb: f64,
     pub peak_mb: f64,
     /// Bytes written to disk, in MB.

@@ -79,7 +79,7 @@ pub struct Growth {
 }
 
 impl Args {
-    /// `None` when there is nothing to do: `cargo bench` without arguments runs every bench target, this one too.
+    /// Returns `None` if there is nothing to do. This happens because a plain `cargo bench` runs every bench target without arguments.
     ///
     /// # Errors
     /// A message that names the invalid argument.
@@ -187,7 +187,8 @@ impl Args {
         self.rows.is_empty() || self.rows.iter().any(|wanted| matches(wanted, name))
     }
 
-    /// The selected rows, or else the usual ones of a section. Those that write come last, so that the others have the reported number of keys.
+    /// Returns the selected rows, or a section's default rows if none were selected. Rows that write come last, so that the read-only rows
+    /// see the reported number of keys.
     pub fn rows_or(&self, usual: &[&str]) -> Vec<&'static Row> {
         let is_wanted = |row: &&Row| if self.rows.is_empty() { usual.contains(&row.name) } else { self.wants(row.name) };
         let mut rows: Vec<&Row> = ROWS.iter().filter(is_wanted).collect();

@@ -1,7 +1,7 @@
 //! Quorate called in-process, compared with the same server over gRPC.
 //!
-//! The server runs within the harness. Its client calls it directly, from its own thread and runtime as any host would; for comparison the usual
-//! generator calls the same server through a socket. Both do the same, on the same data, in turn.
+//! The server runs within the harness. Its client calls it directly, from its own thread and runtime as any host would; for comparison the
+//! usual generator calls the same server through a socket. The two take turns, and send the same requests against the same data.
 //!
 //! Caveat: here server and generator are one process, so their CPU time cannot be separated and is not reported.
 
@@ -27,7 +27,7 @@ pub struct Embedded {
 }
 
 impl Embedded {
-    /// Starts a new server with its data below `parent`. The first side uses the socket, the second calls it directly.
+    /// Starts a new server with its data below `parent`. The first side uses the socket, the second side calls the server directly.
     pub fn start(parent: &Path) -> Result<(Self, [Cluster; 2])> {
         let dir = DataDir::new(parent)?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;

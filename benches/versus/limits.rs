@@ -28,7 +28,7 @@ use crate::wire::{Result, frame};
 pub const SERVE_NOTHING: &str = "serve-nothing";
 /// Bytes of one append: a put of 256 bytes with its metadata in a log.
 const APPEND_BYTES: usize = 320;
-/// Length of the file; at its end the next append starts again at the beginning.
+/// Length of the file; when the end is reached, appending starts again at the beginning.
 const FILE_BYTES: usize = 64 << 20;
 /// Bytes of a response to send at once: one HTTP/2 frame of default size.
 const CHUNK_BYTES: usize = 16 << 10;
@@ -131,7 +131,7 @@ mod tests {
     use crate::load::{self, Settings};
     use crate::rows::{NULL_ROWS, ROWS};
 
-    /// The whole generator without an installed server: every response is received, checked and counted.
+    /// Tests the whole generator without an installed server: every response is received, checked and counted.
     #[test]
     fn generator_works_against_the_null_server() {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();

@@ -9,8 +9,8 @@
 //!               ^ first reading of CPU and bytes                                   ^ second
 //! ```
 //!
-//! The load is closed: a slow server gets fewer requests, and its quantiles are those of its own rate. [`paced`](crate::pause) does not wait for
-//! responses, and is used to measure stalls.
+//! The load is closed-loop: a slow server gets fewer requests, and its quantiles apply to the request rate that it sustains.
+//! [`paced`](crate::pause) does not wait for responses, and is used to measure stalls.
 //!
 //! The clients of one thread share a few connections and one current-thread runtime. Every response is checked; an unexpected one counts as an
 //! error, and a row with errors has no result.
@@ -35,10 +35,10 @@ use crate::streams::{Fan, FanWriter, GrantRevoke, KeepAlive, Mixed, Watches};
 use crate::threads::ThreadTime;
 use crate::wire::{Channel, Result, block_on};
 
-/// Time limit for setting up all clients, and for the last responses. Beyond it the round has failed.
+/// Time limit for setting up all clients, and for the last responses. When it expires, the round fails.
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// The pause between the last response and the reading of CPU time and bytes. A server's work right after a response belongs to the round; work
-/// that it defers for longer falls into its next round, because it is stopped while the other one is measured.
+/// The pause between the last response and the reading of CPU time and bytes. A server's work right after a response belongs to the round;
+/// work that it defers for longer falls into its next round, because the server is suspended while the other server is measured.
 const SETTLE: Duration = Duration::from_millis(250);
 /// Time limit for loading data before a measurement.
 const BULK_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -74,13 +74,13 @@ pub struct Round {
     pub max_us: f64,
     pub errors: u64,
     pub first_error: Option<String>,
-    /// Operations between the two readings of CPU time and bytes; slightly more than the measured ones.
+    /// Operations between the two readings of CPU time and bytes; slightly more than the operations in the measured time.
     pub weighed_operations: u64,
     pub server: Option<Usage>,
     /// The server's threads, the busiest first.
     pub threads: Vec<ThreadTime>,
     pub generator_cpu_us: f64,
-    /// CPU time of all processes except server and generator, as a share of the machine: the disturbance during the round.
+    /// CPU time of all processes except server and generator, as a share of the machine. It indicates the disturbance during the round.
     pub others: Option<f64>,
 }
 
@@ -148,7 +148,8 @@ impl Shared {
                 tally.histogram.record(latency);
             }
             Phase::Last | Phase::Over => {
-                // It started within the measured time: it does not count for the throughput, but its latency does.
+                // The operation started within the measured time but ended after it. Its latency is recorded, but it does not count towards
+                // throughput.
                 tally.late += operations;
                 tally.histogram.record(latency);
             }
@@ -162,7 +163,7 @@ pub trait Client: Send + 'static {
         async { Ok(()) }
     }
 
-    /// One operation as the row counts them, or several at once, with one latency.
+    /// Performs one operation as the row defines it, or several operations that share one latency. Returns the number of operations.
     fn step(&mut self) -> impl Future<Output = Result<u64>> + Send;
 }
 
@@ -189,7 +190,7 @@ async fn drive(mut client: impl Client, shared: Arc<Shared>) {
         }
     }
     let _ = shared.signals.send(Signal::Finished);
-    // Streams stay open until CPU time and bytes are read, because closing a thousand is work for the server.
+    // Streams stay open until CPU time and bytes are read, because closing a thousand streams is work for the server.
     let _ = phase.wait_for(|phase| *phase == Phase::Over).await;
 }
 
@@ -200,7 +201,8 @@ pub fn run(cluster: &Cluster, row: &Row, settings: &Settings) -> Result<Round> {
     let threads = match row.work {
         // All writers of a fan wait for the same watchers, so they share a thread.
         Work::Fan { .. } => 1,
-        // A read in the process runs on its caller's thread. Over gRPC, generator and server have a core each.
+        // An in-process read runs on its caller's thread. Use twice the threads, because over gRPC the generator and the server have a core
+        // each.
         Work::Get { .. } if cluster.direct.is_some() => (2 * settings.threads).min(row.clients),
         _ => settings.threads.clamp(1, row.clients),
     };
@@ -329,7 +331,7 @@ impl Job {
         let done = block_on(async {
             let mut tasks = JoinSet::new();
             self.spawn(&mut tasks, &shared).await?;
-            // A failed round drops the phase; then there is no need to wait for responses.
+            // A failed round drops the phase's sender, in which case there is no need to wait for responses.
             let mut phase = shared.phase.clone();
             let all = async { while tasks.join_next().await.is_some() {} };
             tokio::select! {

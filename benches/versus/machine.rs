@@ -56,19 +56,20 @@ pub fn mount_of(dir: &Path) -> Option<Mount> {
     Some(Mount { kind: kind.into(), device: name, cache: cache.map(|text| text.trim().into()) })
 }
 
-/// Bytes written since the machine started by the device that holds a directory, after a sync. It includes all processes, so it equals the
-/// servers' writes only on an otherwise idle machine. `None` where the device is unknown.
+/// Returns the bytes written since boot to the device that holds a directory, measured after a sync. The count includes all processes, so
+/// it equals the servers' writes only on an otherwise idle machine. Returns `None` if the device is unknown.
 pub fn device_written(dir: &Path) -> Option<f64> {
     let device = mount_of(dir)?.device;
     rustix::fs::sync();
     let stats = fs::read_to_string("/proc/diskstats").ok()?;
-    // Number, number, name, then the reads: completed, merged, sectors, time; then the same for writes. A sector always has 512 bytes here.
+    // The fields are the major and minor number, the name, four for reads (completed, merged, sectors, time), and the same four for writes.
+    // A sector always has 512 bytes here.
     let fields = stats.lines().map(|line| line.split_whitespace().collect::<Vec<_>>()).find(|fields| fields.get(2) == Some(&&*device))?;
     Some(fields.get(9)?.parse::<f64>().ok()? * 512.0)
 }
 
-/// A program's version: the first line of its output, or a later one that has the program's own name, because a program compatible with etcd
-/// prints etcd's version first.
+/// A program's version: the first line of its output, or a later line that has the program's own name, because a program compatible with
+/// etcd prints etcd's version first.
 pub fn version(binary: &Path) -> Result<String> {
     let output = Command::new(binary).arg("--version").output().map_err(|error| format!("{}: {error}", binary.display()))?;
     let text = String::from_utf8_lossy(&output.stdout);

@@ -1,8 +1,8 @@
 //! Quorate and etcd, side by side: `cargo bench --bench versus -- --etcd PATH`.
 //!
-//! Both start as new members on loopback with their data on the same disk, get the same keys, and are driven by the same generator in turn: A,
-//! B, A, B. Each row of the comparison has the required (`must`) and the desired (`aim`) ratio of B to A, and the table shows whether it is
-//! reached. In addition it has the limits: the fastest possible transport and disk.
+//! Both start as new members on loopback with their data on the same disk, get the same keys, and are driven by the same generator in turn:
+//! A, B, A, B. Each row of the comparison has the required (`must`) and the desired (`aim`) ratio of B to A, and the table shows whether it
+//! is reached. The report also shows the limits that the transport and the disk impose on any server.
 //!
 //! ```text
 //! cargo bench --bench versus -- --etcd etcd                                 everything, about half an hour
@@ -29,17 +29,18 @@
 //!
 //! # Fairness, and its limits
 //!
-//! - Rounds alternate and ratios are calculated within a round, so a disturbance that lasts for minutes affects both.
-//! - Rows that write get fresh members; rows that only read follow each other on the same ones.
+//! - Rounds alternate and ratios are calculated within a round, so a disturbance that lasts for minutes affects both servers.
+//! - Rows that write get fresh members; rows that only read follow each other on the same members.
 //! - A faster server stores more revisions in the same time, so its later rounds run on more data. That is to its disadvantage.
-//! - Server and generator share the machine; the table has the generator's CPU time per operation. The other server is stopped meanwhile
-//!   (SIGSTOP), if the harness has started it and it is a single member, so that its deferred work falls into its own rounds.
-//! - Flags are the same on both sides and the defaults otherwise.
+//! - Server and generator share the machine; the table has the generator's CPU time per operation. While one server is measured, the other
+//!   is suspended (SIGSTOP), so that its deferred work falls into its own rounds. This applies only to a single member that the harness has
+//!   started.
+//! - Both sides get the same flags. All other settings keep their defaults.
 //!
 //! # Its own tests
 //!
-//! A bench target without Cargo's test harness cannot run tests, so `tests/versus.rs` includes the same files and runs theirs. Here, where Cargo
-//! sets `cfg(test)` nevertheless, the test modules are without their tests; hence their `allow(unused)`.
+//! A bench target without Cargo's test harness cannot run tests, so `tests/versus.rs` includes the same files and runs their tests. Cargo
+//! still sets `cfg(test)` for this target, so the test modules are compiled without their test functions and need `allow(unused)`.
 #![forbid(unsafe_code)]
 
 mod args;
@@ -83,17 +84,18 @@ use crate::rows::{
 use crate::scaling::Scaling;
 use crate::wire::{Channel, Result, block_on};
 
-/// The pause before memory is measured after it was filled, so that temporary data of the load can be freed. Go's garbage collector runs at
-/// least every two minutes, and returns pages after that.
+/// The pause between filling the store and measuring memory, so that temporary data of the load can be freed. Go's garbage collector runs
+/// at least every two minutes, and returns pages after that.
 const MEMORY_SETTLE: Duration = Duration::from_secs(150);
 
-/// The pause after loading the keys, before bytes are counted: quorate has synced its state, etcd has committed.
+/// The pause after loading the keys, before bytes are counted. By then quorate has synced its state and etcd has committed.
 const REST: Duration = Duration::from_secs(7);
 
-/// The pause after loading the keys, before the cost per number of keys is measured: the other side is stopped from the first round on.
+/// The pause after loading the keys, before the cost per number of keys is measured. It is needed because, from the first round on, each
+/// side is suspended while the other is measured.
 const GROWTH_SETTLE: Duration = Duration::from_secs(20);
 
-/// The pause after half of the keys were deleted and compacted, before disk usage is measured: space is freed in the background.
+/// The pause after half of the keys were deleted and compacted, before disk usage is measured, because space is freed in the background.
 const DISK_SETTLE: Duration = Duration::from_secs(15);
 
 /// Time limit of one call, for example a compaction of half of all keys.
@@ -215,7 +217,8 @@ impl Run {
         self.log(&format!("{row} {}/{of} {name}: {speed}/s, p50 {p50}, p99 {p99}{cpu} (generator {generator}/op){error}", round + 1));
     }
 
-    /// Both sides, with this many keys in this many versions: new members, or the given ones without the harness's earlier keys.
+    /// Returns both sides, loaded with `versions` versions of `keys` keys. The members are either new, or external members from which the
+    /// harness's earlier keys are deleted.
     fn fresh(&self, keys: u64, versions: u64) -> Result<[Cluster; 2]> {
         Ok([self.fresh_side(0, keys, versions)?, self.fresh_side(1, keys, versions)?])
     }
@@ -292,7 +295,7 @@ impl Run {
         Ok(Measured { row: *row, sides })
     }
 
-    /// The rounds of each cluster.
+    /// Measures a row on the clusters in turn, and returns the rounds of each cluster.
     fn in_turn(&self, clusters: &[Cluster], row: &Row) -> Result<Vec<Vec<Round>>> {
         let mut measured = vec![Vec::new(); clusters.len()];
         for round in 0..self.args.rounds {
@@ -318,7 +321,7 @@ impl Run {
     }
 
     fn users(&mut self) -> Result<()> {
-        // Not on a running server: both sides would be the same one, and it would keep the users.
+        // Skip this section for an external server, because both sides would be the same server and it would keep the added users.
         if !self.args.sides[1].endpoints.is_empty() {
             return Ok(());
         }
@@ -425,7 +428,7 @@ impl Run {
             self.settings.keys = keys;
             self.log(&format!("growth: {} keys in {versions} versions", whole(keys)));
             let clusters = self.fresh(keys, versions)?;
-            // Deferred work of the load is not part of a row's cost with this many keys.
+            // Wait for the work that loading deferred, so that it is not counted as the row's cost.
             std::thread::sleep(if self.args.is_quick { Duration::ZERO } else { GROWTH_SETTLE });
             let rows = self.args.rows_or(GROWTH_ROWS).into_iter().map(|row| self.measure(&clusters, row)).collect::<Result<Vec<_>>>()?;
             self.report.sizes.push(Size { keys, versions, rows });
@@ -480,14 +483,14 @@ impl Run {
     }
 }
 
-/// Progress within a step, only for a terminal; it would fill a file.
+/// Shows progress within a step. It prints only to a terminal, because the updates would flood a file.
 fn tick(text: &str) {
     if std::io::stderr().is_terminal() {
         eprint!("\r\x1b[K        {text} ");
     }
 }
 
-/// One call without a measurement, to the first endpoint.
+/// Makes one unmeasured call to the first endpoint.
 fn call<A: prost::Message + Default>(cluster: &Cluster, method: &str, request: &impl prost::Message) -> Result<A> {
     let endpoint = cluster.endpoints.first().ok_or("no endpoints")?;
     block_on(async {

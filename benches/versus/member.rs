@@ -6,9 +6,9 @@
 //!
 //! All started processes are killed with the harness: on drop, and on SIGINT and SIGTERM (see [`exit_on_signals`]).
 //!
-//! Caveats: a server's written bytes are those of its disk after a sync, so on a machine with other activity they are too high. (The kernel's
-//! count for a process, `write_bytes`, is used only for external servers: it adds a whole folio of the page cache, up to a megabyte, when one
-//! byte of it becomes dirty.) Both times have a resolution of 10 ms.
+//! Caveats: a server's written bytes are those of its disk after a sync, so on a machine with other activity they are too high. (The
+//! kernel's count for a process, `write_bytes`, is used only for external servers: it adds a whole folio of the page cache, up to a
+//! megabyte, when one byte of that folio becomes dirty.) Both times have a resolution of 10 ms.
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -30,11 +30,12 @@ use crate::requests::{RANGE, STATUS, Stamp};
 use crate::threads::ThreadTimes;
 use crate::wire::{Channel, Result, block_on};
 
-/// Time limit for a member's first response; beyond it the start has failed. It is generous, because restarts may replay much data.
+/// Time limit for a member's first response; when it expires, the start fails. The limit is generous, because restarts may replay much
+/// data.
 const START_LIMIT: Duration = Duration::from_secs(300);
-/// Time limit for a member to stop; beyond it it is killed.
+/// Time limit for a member to stop; when it expires, the member is killed.
 const STOP_LIMIT: Duration = Duration::from_secs(60);
-/// Interval of attempts to reach a starting server: the resolution of the start time.
+/// Interval of attempts to reach a starting server. It determines the resolution of the measured start time.
 const POLL: Duration = Duration::from_millis(1);
 /// The kernel reports CPU time to programs in hundredths of a second, on every relevant architecture.
 const TICK_US: f64 = 10_000.0;
@@ -173,7 +174,7 @@ impl Drop for Guard {
     }
 }
 
-/// A stopped member (SIGSTOP): its deferred work happens, and counts, in its own rounds.
+/// A guard for a member that is suspended with SIGSTOP, so that its deferred work happens, and is counted, in its own rounds.
 pub struct Paused(u32);
 
 impl Drop for Paused {
@@ -250,8 +251,8 @@ impl Cluster {
         Ok(began.elapsed())
     }
 
-    /// Stops a single member with SIGSTOP, if the harness has started it, until the returned guard is dropped. Several members would elect a
-    /// leader when they resume, so they keep running.
+    /// Stops a single member with SIGSTOP, if the harness has started it, until the returned guard is dropped. A cluster of several members
+    /// keeps running, because it would hold an election when resumed.
     pub fn pause(&self) -> Option<Paused> {
         let [member] = self.members.as_slice() else { return None };
         let pid = member.process.as_ref()?.pid();
@@ -350,7 +351,7 @@ async fn read_once(endpoint: &str) -> Result<()> {
 
 impl Member {
     fn has_exited(&self) -> bool {
-        // A zombie still has its directory in /proc; its state shows that.
+        // A zombie process still has a directory in /proc, so check the process state too.
         let stat = self.process.as_ref().and_then(|process| fs::read_to_string(format!("/proc/{}/stat", process.pid())).ok());
         stat.is_none_or(|stat| stat.rsplit_once(") ").is_none_or(|(_, rest)| rest.starts_with('Z')))
     }
@@ -377,7 +378,8 @@ pub fn usage_of(pid: &str) -> Option<Usage> {
 
 /// The CPU time in the file `stat` of a process.
 fn cpu_time_us(stat: &str) -> Option<f64> {
-    // The name, in brackets, may contain anything; the fields after it are numbers. User and system time are the 14th and 15th of all.
+    // The name, in brackets, may contain anything; the fields after it are numbers. User and system time are the 14th and 15th fields of
+    // the line.
     let mut times = stat.rsplit_once(") ")?.1.split(' ').skip(11).map(str::parse::<f64>);
     Some((times.next()?.ok()? + times.next()?.ok()?) * TICK_US)
 }
@@ -386,7 +388,7 @@ fn cpu_time_us(stat: &str) -> Option<f64> {
 pub fn machine_cpu_us() -> Option<f64> {
     let stat = fs::read_to_string("/proc/stat").ok()?;
     let ticks: Vec<f64> = stat.lines().next()?.split_whitespace().skip(1).filter_map(|field| field.parse().ok()).collect();
-    // user nice system idle iowait irq softirq steal; the following ones are contained in user and nice.
+    // The fields are user, nice, system, idle, iowait, irq, softirq and steal. Later fields are already included in user and nice.
     let [user, nice, system, _, _, irq, softirq, steal, ..] = ticks[..] else { return None };
     Some((user + nice + system + irq + softirq + steal) * TICK_US)
 }

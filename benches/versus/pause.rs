@@ -1,17 +1,19 @@
 //! Pauses: the effect of a compaction, a defragmentation, a snapshot and many logins on a client's puts.
 //!
-//! A closed load hides a stall: while the server stalls no requests are sent, and one slow response per client disappears among thousands of
-//! fast ones. So the load here is open: [`PACE_PER_S`] puts are due per second, whatever the server does, and the latency of one that is sent
-//! late because all clients are waiting counts from when it was due. The rate is far below what either server can handle, and the same for both.
+//! A closed-loop load hides a stall: while the server stalls no requests are sent, and one slow response per client disappears among
+//! thousands of fast responses. So the load here is open-loop: [`PACE_PER_S`] puts are due per second, whatever the server does, and the
+//! latency of a put that is sent late because all clients are waiting counts from when it was due. The rate is far below what either server
+//! can handle, and the same for both servers.
 //!
 //! ```text
 //! quiet:  rest |-lead-|====== WINDOW ======|-tail-|
 //! event:  rest |-lead-|== from its start to its end, or WINDOW if that is longer ==|-tail-|
 //! ```
 //!
-//! A round writes a million revisions over the keys, then measures at rest, during `Compact` of all of them (physical: until they are removed
-//! from the disk), during `Defragment`, while a snapshot is streamed and discarded, and with authentication, while [`USERS`](crate::users::USERS)
-//! users log in again and again. The result is the p99 during the event divided by the p99 at rest, of the same server in the same round.
+//! A round writes a million revisions over the keys, then measures at rest, during `Compact` of all those revisions (physical: until they
+//! are removed from the disk), during `Defragment`, while a snapshot is streamed and discarded, and with authentication, while
+//! [`USERS`](crate::users::USERS) users log in again and again. The result is the p99 during the event divided by the p99 at rest, of the
+//! same server in the same round.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -34,11 +36,11 @@ use crate::wire::{Channel, Result, block_on, frame};
 
 /// Puts due per second.
 pub const PACE_PER_S: u64 = 2000;
-/// The largest number of concurrent puts. Beyond it they wait, which counts as latency.
+/// The largest number of concurrent puts. Further puts wait, and the wait counts as latency.
 const PACE_CLIENTS: u64 = 512;
 /// Concurrent puts while revisions are written.
 const FILL_CLIENTS: u64 = 512;
-/// The load before and after every window.
+/// How long the load runs before and after each measured window.
 const MARGIN: Duration = Duration::from_millis(1000);
 /// The pause after the revisions were written, and after every event, until the server has finished its deferred work. Without it "at rest"
 /// would include that work.
@@ -85,7 +87,7 @@ impl Event {
     }
 }
 
-/// One put: when it was due, since the load began, and its latency from then on.
+/// One put: its due time, relative to the start of the load, and its latency, measured from the due time.
 #[derive(Clone, Copy, Debug)]
 struct Sample {
     due: Duration,
@@ -270,7 +272,7 @@ async fn pace(endpoints: Vec<String>, settings: Settings, began: Instant, stop: 
                 let mut due = offset + Duration::from_secs(number) / u32::try_from(PACE_PER_S).unwrap_or(u32::MAX);
                 if began.elapsed() < due {
                     tokio::time::sleep_until((began + due).into()).await;
-                    // The timer's own delay, up to a millisecond, does not count for the server.
+                    // The timer's own delay, up to a millisecond, is not charged to the server.
                     due = began.elapsed();
                 }
                 let frame = stamp.fill(&mut buffer, rng.below(keys), 0, number);

@@ -13,12 +13,12 @@ const PANEL_HEIGHT: f64 = 250.0;
 /// The margins of a panel: left, right, top, bottom.
 const MARGIN: [f64; 4] = [64.0, 14.0, 34.0, 40.0];
 const HEAD: f64 = 52.0;
-/// The colours of A and B; they differ in brightness too.
+/// The colours of A and B; they differ in brightness as well as hue.
 const COLOURS: [&str; 2] = ["#c4691c", "#1f5fa8"];
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Scale {
-    /// From zero.
+    /// A linear scale that starts at zero.
     Linear,
     Log,
 }
@@ -179,7 +179,7 @@ impl Panel {
             let _ = writeln!(svg, "<path d=\"M{left} {at:.1}H{x_end}\" stroke=\"#ddd\"/>");
             text(svg, (left - 6.0, at + 4.0), "end", "", &(self.y.show)(tick));
         }
-        // A few numbers of clients or keys are labelled individually; time has a scale.
+        // Label each number of clients or keys individually, because there are only a few. A time axis gets regular ticks.
         let mut ticks: Vec<f64> = if self.x.scale == Scale::Log { points().map(|point| point.0).collect() } else { xs.ticks() };
         ticks.sort_by(f64::total_cmp);
         ticks.dedup();
@@ -207,7 +207,7 @@ impl Panel {
                 }
                 let _ =
                     writeln!(svg, "<path d=\"{path}\" fill=\"none\" stroke=\"{colour}\" stroke-width=\"1.8\" stroke-linejoin=\"round\"/>");
-                // Dots where each point is a separate measurement.
+                // Draw dots if each point is a separate measurement.
                 for point in line.iter().filter(|_| line.len() <= 12) {
                     let _ = writeln!(svg, "<circle cx=\"{:.1}\" cy=\"{:.1}\" r=\"2.6\" fill=\"{colour}\"/>", x(point.0), y(point.1));
                 }

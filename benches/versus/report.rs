@@ -26,8 +26,8 @@ impl Measured {
         self.sides.get(side).into_iter().flatten().filter_map(|round| value(round, metric)).collect()
     }
 
-    /// Both sides' values, with the same round at the same index: a round that one side could not measure is left out on both, unless that side
-    /// has none at all.
+    /// Returns both sides' values, with the same round at the same index. A round that one side could not measure is omitted for both
+    /// sides, unless that side has no measurements at all.
     fn pairs(&self, metric: Metric) -> [Vec<f64>; 2] {
         let [a, b] = self.sides.each_ref().map(|rounds| rounds.iter().map(|round| value(round, metric)).collect::<Vec<_>>());
         if a.iter().all(Option::is_none) || b.iter().all(Option::is_none) {
@@ -43,8 +43,8 @@ impl Measured {
         )
     }
 
-    /// The bytes written per operation over all rounds: a server writes some data only occasionally, such as a new log file, which a median
-    /// would leave out.
+    /// The bytes written per operation over all rounds. A median would miss data that a server writes only occasionally, such as a new log
+    /// file.
     fn written(&self) -> Option<[f64; 2]> {
         let mean = |rounds: &[Round]| {
             let bytes: f64 = rounds.iter().map(|round| round.server.map(|server| server.written_bytes)).sum::<Option<f64>>()?;
@@ -62,7 +62,7 @@ impl Measured {
         self.sides.iter().flatten().map(|round| round.errors).sum()
     }
 
-    /// A finding for every bound; for a row without bounds, its throughput.
+    /// Returns one finding for each bound. A row without bounds gets a single finding for its throughput.
     pub fn findings(&self) -> Vec<Finding> {
         let finding = |metric, bound| Finding {
             title: self.row.title.to_string(),
@@ -130,8 +130,8 @@ impl Verdict {
 }
 
 impl Finding {
-    /// The ratio of B to A, with that of all rounds together in the middle where it is used; or the value of B alone, for a comparison of a
-    /// server with itself.
+    /// Returns the spread of the ratio of B to A. If `overall` is set, the ratio over all rounds replaces the median. For a metric that
+    /// compares a server with itself, returns the spread of B's values alone.
     pub fn ratio(&self) -> Option<Spread> {
         let [a, b] = &self.sides;
         if self.metric == Metric::Pause {
@@ -199,9 +199,9 @@ pub struct Report {
     pub embedded: Vec<Measured>,
     /// The second server without and with authentication.
     pub users: Vec<Measured>,
-    /// Memory and start time, which are not loads.
+    /// Findings for memory and start time, which are not measured in load rounds.
     pub findings: Vec<Finding>,
-    /// For each round and side.
+    /// The phases of the pause measurements, for each round and side.
     pub pauses: Vec<[Vec<Phase>; 2]>,
     pub syncs: Option<Syncs>,
     pub transport: Vec<(Row, Round)>,
@@ -310,7 +310,7 @@ impl Report {
         self.errors(text, &self.rows);
     }
 
-    /// Only for the second server: Go moves a program's work between threads.
+    /// Reports CPU time per thread. Only the second server is covered, because Go moves etcd's work between threads.
     fn threads(&self, text: &mut String) {
         let weighed: Vec<&Measured> = self.rows.iter().filter(|row| row.sides[1].iter().any(|round| !round.threads.is_empty())).collect();
         let Some(name) = self.names.get(1).filter(|_| !weighed.is_empty()) else { return };
@@ -568,7 +568,7 @@ pub fn count(value: f64) -> String {
     }
 }
 
-/// A configured number: 100k, not 100.0k.
+/// Formats a configured number without decimals: 100k, not 100.0k.
 pub fn whole(number: u64) -> String {
     count(number as f64).replace(".00M", "M").replace(".0M", "M").replace(".0k", "k")
 }
@@ -614,7 +614,7 @@ mod tests {
         let findings = measured.findings();
         assert_eq!(findings[0].ratio(), Some(Spread { median: 2.5, min: 2.5, max: 2.9 }));
         let verdicts: Vec<_> = findings.iter().map(Finding::verdict).collect();
-        // Throughput 2.5 of 2.2 and 3; CPU 0.4 of 0.45 and 0.25; p99 0.5 of 0.6 and 0.3; bytes 0.4 of 1 and 0.5.
+        // The ratios, with (must, aim): throughput 2.5 (2.2, 3); CPU 0.4 (0.45, 0.25); p99 0.5 (0.6, 0.3); bytes 0.4 (1, 0.5).
         assert_eq!(verdicts, [Verdict::Pass, Verdict::Pass, Verdict::Pass, Verdict::Aim]);
         assert_eq!(put_64(&[10_000], &[15_000]).findings()[0].verdict(), Verdict::Miss);
         assert_eq!(put_64(&[], &[15_000]).findings()[0].verdict(), Verdict::Unknown);

@@ -1,16 +1,16 @@
 //! The requests, which are encoded once, and the expected responses.
 //!
-//! A request is a [`Stamp`]: its whole frame, encoded in advance, with placeholders for numbers. Sending one means copying a few hundred bytes
-//! and writing eight digits, which is cheaper than encoding and uses less of the processor's caches than a large supply of complete requests;
-//! and every key of the store can be used, however many there are.
+//! A request is a [`Stamp`]: its whole frame, encoded in advance, with placeholders for numbers. Sending one means copying a few hundred
+//! bytes and writing eight digits, which is cheaper than encoding and uses less of the processor's caches than a large supply of complete
+//! requests; and every key of the store can be used, however many keys there are.
 //!
 //! ```text
 //! stamp of a put:  "\0\0\0\x01\x1e \x0a\x18/versus/things/[first] \x12\x80\x02[fresh]qwlkjh..."
 //! filled with 42:  "\0\0\0\x01\x1e \x0a\x18/versus/things/00000042 \x12\x80\x0200000001qwlkjh..."
 //! ```
 //!
-//! Keys are `/versus/things/00000000` and so on without gaps, so that the response to a range of n keys has exactly n of them. Every response is
-//! checked: its fields are counted, and nothing of it is copied.
+//! Keys are `/versus/things/00000000` and so on without gaps, so that the response to a range of n keys has exactly n keys. Every response
+//! is checked: its fields are counted, and nothing of it is copied.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -69,7 +69,8 @@ pub fn number_of(key: &[u8]) -> Option<usize> {
     std::str::from_utf8(digits).ok()?.parse().ok()
 }
 
-/// A value that does not compress: letters from a fixed seed, which starts with the placeholder for a unique number if it is long enough.
+/// A value that does not compress: letters from a fixed seed. If the value is long enough, it starts with the placeholder for a unique
+/// number.
 pub fn value(bytes: usize) -> String {
     let mut rng = Rng::new(7);
     let mut value = if bytes >= DIGITS { FRESH.to_string() } else { String::new() };
@@ -193,7 +194,7 @@ pub fn load_txn(numbers: std::ops::Range<u64>, value: &Bytes) -> Bytes {
 pub enum Check {
     /// A header, which has a revision.
     Put,
-    /// Exactly this many keys, and the same number as the count.
+    /// Exactly this many keys, with a `count` field of the same value.
     Range(u64),
     /// The comparison succeeded, and there are two results.
     Txn,

@@ -1,7 +1,7 @@
 //! The rows: the kind of work, the number of clients, and the required ratio to etcd.
 //!
-//! A row has a name to select it, a [`Work`] and its [`Bound`]s. A bound applies to one [`Metric`]: `must` is required, `aim` desired. Most are
-//! ratios of the second server to the first; those on a pause compare a server with itself at rest.
+//! A row has a name to select it, a [`Work`] and its [`Bound`]s. A bound applies to one [`Metric`]: `must` is required, `aim` desired. Most
+//! bounds are ratios of the second server to the first. Bounds on a pause compare a server with itself at rest.
 
 /// The work of a row's clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -10,7 +10,7 @@ pub enum Work {
     Put,
     /// Get a random key.
     Get { serializable: bool },
-    /// Get 1000 consecutive keys, linearizably, from a random one on.
+    /// Get 1000 consecutive keys, linearizably, starting at a random key.
     Range,
     /// In one transaction: compare a random key's version, put it, get it.
     Txn,
@@ -18,14 +18,14 @@ pub enum Work {
     Fan { watchers: usize },
     /// Renew a lease on a separate stream.
     KeepAlive,
-    /// Grant a lease, revoke it. One operation is both.
+    /// Grant a lease and revoke it. The pair counts as one operation.
     GrantRevoke,
-    /// 40 % get, 40 % list of 10 keys, 15 % update in a transaction guarded by the last known revision, 5 % start of a watch and end of the
-    /// oldest; there are always [`MIXED_WATCHES`] watches, which together cover every key once.
+    /// 40 % get, 40 % list of 10 keys, 15 % update in a transaction guarded by the last known revision, 5 % starting a watch and cancelling
+    /// the oldest watch. There are always [`MIXED_WATCHES`] watches, which together cover every key once.
     Mixed,
     /// A put to the server without a store: the cost of the transport.
     Null,
-    /// The same with a response as large as that of [`Work::Range`].
+    /// Like [`Work::Null`], but with a response as large as that of [`Work::Range`].
     NullRange,
 }
 
@@ -39,7 +39,7 @@ pub const FAN_STREAMS: usize = 10;
 pub const MIXED_WATCHES: usize = 100;
 /// Streams shared by these watches.
 pub const MIXED_STREAMS: usize = 10;
-/// Keys that one client of the mixed row updates; no other client does.
+/// Keys that one client of the mixed row updates; no other client updates them.
 pub const MIXED_OWN_KEYS: u64 = 16;
 /// Keys in a list of the mixed row.
 pub const MIXED_LIST_KEYS: u64 = 10;
@@ -170,7 +170,7 @@ pub const ROWS: &[Row] = &[
     row("mixed-64", "mixed, as a Kubernetes control plane, 64 clients", Work::Mixed, 64, &[faster(2.0, 3.0)]),
 ];
 
-/// The transport alone, with the server without a store.
+/// The rows that measure the transport alone, using the server that has no store.
 pub const NULL_ROWS: &[Row] = &[
     row("null-1", "put, 1 client", Work::Null, 1, &[]),
     row("null-64", "put, 64 clients", Work::Null, 64, &[]),
@@ -187,7 +187,7 @@ pub const EMBEDDED_ROWS: &[Row] = &[
     row("embedded-put-1", "put in the process, 1 task", Work::Put, 1, &[]),
 ];
 
-/// With authentication, compared with a member of the same program without.
+/// The rows that compare a member with authentication to a member of the same program without authentication.
 pub const USER_ROWS: &[Row] = &[
     row("users-put", "put as a user, 64 clients", Work::Put, 64, &[faster(0.9, 1.0)]),
     row("users-get", "linearizable get as a user, 64 clients", LINEARIZABLE, 64, &[faster(0.9, 1.0)]),
@@ -196,9 +196,9 @@ pub const USER_ROWS: &[Row] = &[
 /// Memory with a million keys, and the time to start with them.
 pub const MEMORY: Bound = Bound { metric: Metric::Memory, must: 0.7, aim: 0.5 };
 pub const START: Bound = Bound { metric: Metric::StartTime, must: 0.6, aim: 0.3 };
-/// p99 of puts during an event, relative to rest.
+/// p99 of puts during an event, relative to p99 at rest.
 pub const PAUSE: Bound = Bound { metric: Metric::Pause, must: 2.0, aim: 1.2 };
-/// The same while many users log in.
+/// p99 of puts while many users log in, relative to p99 at rest.
 pub const LOGINS: Bound = Bound { metric: Metric::Pause, must: 1.5, aim: 1.2 };
 
 /// The sections that are not ordinary rows, by the names that select them.
@@ -209,7 +209,7 @@ pub const PAUSES: [&str; 4] = ["pause-compaction", "pause-defragmentation", "pau
 /// The rows that are measured by default while the data grows.
 pub const GROWTH_ROWS: &[&str] = &["put-64", "get-64", "sget-64", "range-16", "txn-64", "mixed-64"];
 
-/// The same for different numbers of threads.
+/// The rows that are measured by default with different numbers of server threads.
 pub const SCALING_ROWS: &[&str] = &["get-64", "get-1000", "sget-64", "sget-1000", "put-64", "put-1000"];
 
 #[cfg(test)]

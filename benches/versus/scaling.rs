@@ -1,7 +1,7 @@
 //! The second server with different numbers of threads (`--server-threads`): how the work is distributed, and the throughput that enough
 //! cores could reach.
 //!
-//! All of them, and the first server, take turns within each round.
+//! All thread counts, and the first server, take turns within each round.
 
 use std::fmt::Write;
 
@@ -13,8 +13,9 @@ use crate::stats::median;
 /// The Raft thread of a single member that the harness has started.
 const RAFT_THREAD: &str = "quorate-m0";
 
-/// The bounds with several threads: the busiest thread's share of a read, times the number of threads; the Raft thread's microseconds per
-/// write; and the total CPU time, relative to the first line's.
+/// The upper bounds for a server with several threads. `SHARE_MAX` bounds the busiest thread's share of a read, times the number of
+/// threads. `RAFT_US_MAX` bounds the Raft thread's microseconds per write. `CPU_MAX` bounds the total CPU time, relative to the first
+/// thread count measured.
 const SHARE_MAX: f64 = 1.25;
 const RAFT_US_MAX: f64 = 8.0;
 const CPU_MAX: f64 = 1.15;

@@ -60,7 +60,8 @@ impl Histogram {
     }
 }
 
-/// Values below 128 have a bucket each; above, the bucket consists of the value's doubling and its seven bits after the first.
+/// Values below 128 have a bucket each. For larger values, the position of the highest set bit and the seven bits after it select the
+/// bucket.
 fn bucket(ns: u64) -> usize {
     let shift = (u64::BITS - ns.leading_zeros()).saturating_sub(BITS + 1);
     ((shift as usize) << BITS) + (ns >> shift) as usize
@@ -82,7 +83,7 @@ pub struct Spread {
 }
 
 impl Spread {
-    /// `None` without values, and when one of them is not a number.
+    /// Returns `None` if there are no values, or if any value is NaN.
     pub fn of(values: &[f64]) -> Option<Self> {
         let mut sorted = values.to_vec();
         sorted.sort_by(f64::total_cmp);

@@ -1,9 +1,9 @@
 //! The clients that hold streams or leases, or mix several operations.
 //!
 //! - [`KeepAlive`], [`GrantRevoke`]: leases.
-//! - [`Fan`] and [`FanWriter`]: a few writers, many watchers. A writer's put is complete when *every* watcher has received its event, so the
-//!   load is closed, no lost event goes unnoticed, and every counted event was delivered: with 16 writers and 100 watchers, 1600 events are in
-//!   progress.
+//! - [`Fan`] and [`FanWriter`]: a few writers, many watchers. A writer's put is complete when *every* watcher has received its event, so
+//!   the load is closed-loop, no lost event goes unnoticed, and every counted event was delivered: with 16 writers and 100 watchers, 1600
+//!   events are in progress.
 //! - [`Mixed`] and [`Watches`]: the load of a Kubernetes control plane.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -34,8 +34,8 @@ use crate::wire::{Channel, Field, Incoming, Result, fields, frame};
 
 /// Seconds that a lease lasts: longer than any round.
 const LEASE_TTL_S: i64 = 3600;
-/// The lease of the first client; the next client has the next id. Leases are kept from round to round, because revoking a thousand of them
-/// takes etcd longer than a round; on members that keep running they expire.
+/// The lease of the first client; the next client has the next id. Leases are kept from round to round, because revoking a thousand leases
+/// takes etcd longer than a round. On members that keep running, the leases eventually expire.
 const FIRST_LEASE: i64 = 0x7665_7273_7573_0000;
 
 /// Renews one lease on its own stream.
@@ -210,7 +210,7 @@ impl FanWriter {
 impl Client for FanWriter {
     async fn step(&mut self) -> Result<u64> {
         let slot = self.fan.slots.get(self.slot).ok_or("no such slot")?;
-        // All events of the last put have arrived, so later ones belong to this one.
+        // All events of the previous put have arrived, so any further events belong to this put.
         slot.arrived.store(0, Ordering::Relaxed);
         let answer = self.channel.unary(&self.put, self.frame.clone()).await?;
         Check::Put.check(&answer)?;
@@ -230,9 +230,9 @@ pub struct Watches {
 #[derive(Default)]
 struct WatchesState {
     last: i64,
-    /// The clients that wait for the creation of their watch, by watch. Never more than there are clients.
+    /// The clients that wait for the creation of their watch, keyed by watch ID. There is at most one entry per client.
     starting: BTreeMap<i64, oneshot::Sender<()>>,
-    /// Oldest first.
+    /// The IDs of the open watches, oldest first.
     live: VecDeque<i64>,
 }
 
@@ -263,7 +263,7 @@ impl Watches {
         Ok(watches)
     }
 
-    /// Events are read and not checked: the load is sending and receiving them.
+    /// Handles a watch response. Events are not checked, because they serve only to generate load.
     fn handle_response(&self, answer: &[u8]) -> Result<()> {
         let (mut id, mut created, mut cancelled) = (0, false, false);
         for field in fields(answer) {

@@ -1,8 +1,8 @@
 //! The CPU time of a server's threads, and the throughput that it could reach with more cores.
 //!
 //! A server is limited by its busiest thread: with threads that take 8 and 2 us per operation, no number of cores gives more than 125,000
-//! per second. So a machine with two cores shows the ceiling of one with sixteen, but not the cost of contention for shared caches and
-//! memory.
+//! operations per second. So a two-core machine can show the throughput ceiling of a sixteen-core machine, but not the cost of contention
+//! for shared caches and memory.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -27,7 +27,7 @@ impl ThreadTimes {
         let times = threads.filter_map(|thread| {
             let path = thread.path();
             let name = fs::read_to_string(path.join("comm")).ok()?.trim().to_string();
-            // Not `stat`, whose ticks of 10 ms are too coarse for one of many threads.
+            // Read `schedstat` rather than `stat`, whose 10 ms ticks are too coarse for individual threads.
             let nanoseconds: f64 = fs::read_to_string(path.join("schedstat")).ok()?.split(' ').next()?.parse().ok()?;
             Some((path.display().to_string(), (name, nanoseconds / 1e3)))
         });

@@ -1,8 +1,8 @@
 //! gRPC on a bare HTTP/2 connection, to have as little overhead as possible between the load and the socket.
 //!
-//! A [`Channel`] is one connection, cheap to clone, with any number of concurrent calls. Each request is sent at once: one frame, five bytes and
-//! a message, made by [`frame`]. A response is returned as the message's bytes, and [`fields`] reads them without decoding the message, which is
-//! cheap enough to check every response of a load.
+//! A [`Channel`] is one connection, cheap to clone, with any number of concurrent calls. Each request is sent at once: one frame,
+//! consisting of a five-byte prefix and a message, built by [`frame`]. A response is returned as the message's bytes, and [`fields`] reads
+//! them without decoding the message, which is cheap enough to check every response of a load.
 //!
 //! ```text
 //! let mut channel = Channel::connect("http://127.0.0.1:2379").await?;
@@ -28,16 +28,17 @@ use tokio::net::TcpStream;
 /// All errors: sockets, HTTP/2, a status other than OK, a wrong response. The harness treats them alike.
 pub type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
 
-/// Flow-control window of one stream. Beyond it the server waits, so it must be larger than the largest response.
+/// Flow-control window of one stream. The server waits when the window is full, so the window must be larger than the largest response.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
-/// Flow-control window of the whole connection; beyond it the server waits.
+/// Flow-control window of the whole connection. The server waits when the window is full.
 const CONNECTION_WINDOW_BYTES: u32 = 64 << 20;
-/// One flag byte and four of length before every message.
+/// Size of the prefix of every message: one flag byte and a four-byte length.
 const FRAME_HEAD_BYTES: usize = 5;
-/// The longest valid message. Beyond it the response counts as invalid data.
+/// The longest valid message. A longer message counts as invalid data.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
-/// The header in which etcd's clients send the token. HTTP/2 sends it in full once per connection, but `authorization` with each request.
+/// The header in which etcd's clients send the token. HTTP/2 sends this header in full only once per connection, whereas `authorization` is
+/// sent in full with each request.
 const TOKEN: HeaderName = HeaderName::from_static("token");
 
 /// One HTTP/2 connection.
@@ -66,7 +67,7 @@ impl Channel {
             .handshake(tcp)
             .await?;
         tokio::spawn(async move {
-            // An error of the connection also ends its streams, which report it.
+            // A connection error can be ignored here, because it also fails the connection's streams, which report it.
             let _ = connection.await;
         });
         Ok(Self { send, authority: authority.into(), token })
@@ -179,7 +180,7 @@ fn checked(response: Response<RecvStream>) -> Result<Response<RecvStream>> {
     if response.status() != http::StatusCode::OK {
         return Err(format!("HTTP status {}", response.status()).into());
     }
-    // A refused call has its status here and no body. A successful stream has none yet.
+    // A refused call has its status in the headers, and no body. A successful stream has no status yet.
     if response.headers().contains_key("grpc-status") {
         check_status(Some(response.headers()))?;
     }

@@ -1,7 +1,7 @@
 //! Fuzzes the WAL decoder: it must not panic or allocate excessively, and an accepted log must be consistent.
 //!
-//! The first byte chooses whether the segment is the oldest of its log. For half of the inputs the checksums of headers are corrected, because a
-//! fuzzer rarely guesses them.
+//! The first byte chooses whether the segment is the oldest of its log. For half of the inputs the checksums of headers are corrected,
+//! because a fuzzer rarely guesses a valid checksum.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -35,7 +35,7 @@ fn fix_checksums(bytes: &mut [u8]) {
         if head[0] == b'q' {
             head[8..16].copy_from_slice(&salt);
             let len = u32::from_le_bytes(head[4..8].try_into().expect("four bytes")) as usize;
-            // Records: corrects the checksums as far as their lengths are valid.
+            // Correct the records' checksums, up to the first record with an invalid length.
             let (mut digest, mut records, mut next) = (seed, 0u32, 0);
             while next + 9 <= len.min(body.len()) {
                 let data = u32::from_le_bytes(body[next + 4..next + 8].try_into().expect("four bytes")) as usize;

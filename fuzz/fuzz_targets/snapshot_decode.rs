@@ -1,9 +1,9 @@
 //! For any input, the snapshot decoder returns items or an error, without a panic or excessive memory use, and the encoder accepts all
 //! decoded items.
 //!
-//! Checksums would make the decoder reject nearly every input early, so each input is tried twice: unchanged, and split into frames with correct
-//! lengths, sequence numbers and checksums. For the second, each frame is read from the input as kind, two bytes of length, payload. The framing
-//! is reimplemented from the table in the module docs of `snapshot.rs`.
+//! Checksums would make the decoder reject nearly every input early, so each input is tried twice: unchanged, and split into frames with
+//! correct lengths, sequence numbers and checksums. For the second attempt, each frame is read from the input as kind, two bytes of length,
+//! payload. The framing is reimplemented from the table in the module docs of `snapshot.rs`.
 
 #![no_main]
 
