@@ -1,7 +1,7 @@
 //! The network interface: etcd's services on top of the member, plain HTTP, and the underlying connections.
 //!
-//! Each service module only handles protocol concerns (headers, streams, limits), calls the [member](crate::member), and returns the result in
-//! etcd's format. The member defines the *semantics* of a request.
+//! Each service module only handles protocol concerns (headers, streams, limits), calls the [member](crate::member), and returns the result
+//! in etcd's format. The member defines the *semantics* of a request.
 //!
 //! | modules | job |
 //! |---|---|
@@ -60,7 +60,7 @@ pub(crate) struct Api {
     pub snapshots: Arc<tokio::sync::Semaphore>,
 }
 
-/// Member settings that the services use in addition to the member's state.
+/// The member's settings that the services need in addition to its state.
 #[derive(Debug)]
 pub(crate) struct Info {
     pub client_urls: Vec<String>,

@@ -51,7 +51,7 @@ pub(super) fn add_methods(router: Router, api: &Arc<Api>) -> Router {
 }
 
 impl Api {
-    /// Requires no permission, but as in etcd an invalid token is rejected.
+    /// AuthStatus requires no permission, but as in etcd an invalid token is rejected.
     async fn auth_status(&self, caller: Caller) -> Result<AuthStatusResponse> {
         caller.check_token()?;
         let (enabled, auth_revision) = self.member.users.get(|auth| Ok((auth.is_enabled(), auth.revision()))).await?;

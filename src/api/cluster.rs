@@ -21,7 +21,7 @@ impl Api {
         let members = membership.nodes().map(|(&id, member)| {
             let published = known.attributes(id);
             let client_urls = match published {
-                // Prefer this member's current URLs: they may change across restarts.
+                // Prefer this member's current URLs, because they may change across restarts.
                 _ if id == self.member.identity.member_id => &self.info.client_urls,
                 Some(published) => &published.client_urls,
                 None => &member.client_urls,
@@ -38,7 +38,7 @@ impl Api {
     }
 }
 
-// Headers of this service have no revision.
+// The response headers of this service carry no revision.
 impl Api {
     pub(super) async fn member_add(&self, request: MemberAddRequest) -> Result<MemberAddResponse> {
         let id = self.member.membership.add(&request.peer_urls, request.is_learner).await?;
@@ -50,7 +50,7 @@ impl Api {
     pub(super) async fn member_remove(&self, request: MemberRemoveRequest) -> Result<MemberRemoveResponse> {
         self.member.membership.remove(request.id).await?;
         let mut members = self.members();
-        // This member may not have applied the change yet, if it is the one that was removed.
+        // If this member was itself removed, it may not have applied the change yet.
         members.retain(|member| member.id != request.id);
         Ok(MemberRemoveResponse { header: Some(self.member.header(0)), members })
     }

@@ -1,11 +1,11 @@
 //! Maintenance.Downgrade: prepares the cluster for members of the previous release.
 //!
 //! In etcd, members of two releases can run together while a downgrade is enabled. This is cluster-wide state, so it is stored in the log,
-//! as a cluster version lower than the members' version. Status reports it. It has no other effect here: no data changes, because no
-//! quorate release corresponds to etcd 3.6.
+//! as a cluster version lower than the members' version. The Status call reports the downgrade. Enabling it changes nothing else here: no
+//! data changes, because no quorate release corresponds to etcd 3.6.
 //!
 //! ```text
-//! validate 3.6    3.7, if it could be enabled
+//! validate 3.6    returns 3.7 if the downgrade could be enabled
 //! enable 3.6      ClusterVersion 3.6.0 in the log     Status: downgradeInfo { enabled, 3.6.0 }
 //! cancel          ClusterVersion "" in the log        Status: downgradeInfo {}
 //! ```

@@ -24,14 +24,15 @@
 //! Responses match etcd 3.7 byte for byte, except that there is never a space after a comma (some etcd builds print one).
 //!
 //! # Invariants
-//! - A request value is limited to the base64 size of the largest message, and is counted while it is received ([`requests`]).
+//! - A request value is limited to the base64 size of the largest message, and counts against the memory limits while it is received
+//!   ([`requests`]).
 //! - A large response is not serialized until the connection has room for it. Large requests and responses are converted one at a time on a
 //!   blocking thread, so they do not delay other work.
 //! - A call is cancelled when its client disconnects.
 //!
 //! # Caveats
 //! - A response of more than [`RESPONSE_MAX`](call::RESPONSE_MAX) bytes is rejected: request less with `limit`, or use gRPC.
-//! - A call costs more than over gRPC: its messages are converted and pass through a second connection.
+//! - A gateway call costs more than a gRPC call, because its messages are converted and pass through a second connection.
 //! - The error message for a value of the wrong type differs from etcd's.
 
 use std::borrow::Cow;
@@ -162,7 +163,8 @@ impl Gateway {
         Ok(response)
     }
 
-    /// Streams the call's messages as they arrive. The response head waits for the first one, because the status may be an error.
+    /// Streams the call's messages as they arrive. The response head waits for the first message, because an early error sets the HTTP
+    /// status.
     async fn stream(&self, route: &Route, mut call: Call) -> Response<ResponseBody> {
         let permits = self.permits.clone();
         let first = match next_line(&permits, route, &mut call).await {
@@ -215,7 +217,7 @@ async fn convert<T: Send + 'static>(permits: &Arc<Semaphore>, len: usize, work: 
     done.await.map_err(|err| Status::internal(format!("failed to convert a message: {err}")))
 }
 
-/// Encodes a request. Its JSON is counted until the conversion is done.
+/// Encodes a request. Its JSON counts against the memory limits until the conversion is done.
 async fn encode(permits: &Arc<Semaphore>, route: &Route, json: Bytes, usage: &Arc<ConnectionUsage>) -> Result<Bytes, Status> {
     let mut waiting = usage.partial();
     waiting.grow(json.len())?;

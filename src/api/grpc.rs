@@ -20,8 +20,8 @@
 //! - Every started call is counted as handled exactly once; a dropped call counts as `Canceled`.
 //!
 //! # Caveats
-//! - Requests may be compressed with gzip. Responses never are: the thread that serves clients also runs Raft.
-//! - A message that follows the first of a unary request is ignored, as in Go.
+//! - Requests may be compressed with gzip. Responses are never compressed, because the thread that serves clients also runs Raft.
+//! - If a unary request has more than one message, the extra messages are ignored, as in Go.
 //! - `prost` stops at 100 levels of nesting; a Txn nested that deeply fails with `too many operations`.
 
 use std::collections::BTreeMap;
@@ -113,20 +113,20 @@ impl CallInfo {
     }
 }
 
-/// A caller with credentials, and the state needed to recheck them. Every such request allocates one, so keep it small.
+/// A caller with credentials, and the state needed to recheck them. Every request with credentials allocates this struct, so keep it small.
 struct Admitted {
     caller: Caller,
     guard: Guard,
     path: Option<PathAndQuery>,
 }
 
-/// A client's credentials: a token, and the name in its connection's certificate. Streams keep them, because the access they grant may
-/// change while the stream is open.
+/// A client's credentials: a token, and the name in its connection's certificate. A stream keeps its credentials, because the access they
+/// grant may change while the stream is open.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Credentials {
     pub token: Option<HeaderValue>,
     pub certificate: Option<Arc<str>>,
-    /// Whether they were invalid when the stream opened. If so, they need not be rechecked for each message.
+    /// Whether the credentials were invalid when the stream opened. If so, they need not be rechecked for each message.
     pub is_refused: bool,
 }
 
@@ -165,7 +165,7 @@ type StreamEnd = Arc<dyn Fn(&HeaderMap) -> BoxFuture<'static, Error> + Send + Sy
 
 enum Handler {
     Direct(Box<dyn Fn(ServerCall) -> CallFuture + Send + Sync>),
-    /// One of the tonic services.
+    /// A method that a tonic service handles.
     Service(Arc<MethodMetrics>),
 }
 
@@ -203,8 +203,8 @@ impl Router {
         })
     }
 
-    /// Adds a server-streaming method. Set `stall` for finite streams, which pin a revision against compaction: a client that reads nothing
-    /// for that long is dropped. Other streams (`None`) may idle for days at little cost.
+    /// Adds a server-streaming method. Set `stall` for finite streams, because they pin a revision against compaction. A client that reads
+    /// nothing for that long is dropped. Other streams (`None`) may idle for days at little cost.
     pub fn server_stream<S, F, Req, Fut, Resp, E>(
         self,
         service: &'static str,
@@ -253,7 +253,8 @@ impl Router {
         })
     }
 
-    /// Adds a bidirectional stream of one of the [`services`](Self::services), which finds the [`Credentials`] in the request's extensions.
+    /// Adds a bidirectional streaming method that one of the tonic [`services`](Self::services) handles. The service finds the
+    /// [`Credentials`] in the request's extensions.
     pub fn service_stream(mut self, service: &'static str, method: &'static str) -> Self {
         let metrics = self.metrics.method(service, method, MethodKind::BidiStream);
         self.methods.insert(format!("/{service}/{method}"), Handler::Service(metrics));
@@ -301,7 +302,7 @@ impl Router {
                 let router = self.clone();
                 Box::pin(async move {
                     match admission.await {
-                        // The deadline has passed: a write must no longer be proposed.
+                        // The deadline has already passed, so the handler must not run and propose a write.
                         Ok(_) if deadline.is_some_and(|deadline| deadline <= Instant::now()) => {
                             refuse(respond, StatusCode::OK, &deadline_exceeded())
                         }

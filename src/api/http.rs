@@ -75,7 +75,7 @@ pub(crate) trait Checks: Send + Sync + 'static {
         false
     }
 
-    /// Reads one key, serializable or linearizable. The latter may take as long as any request.
+    /// Reads one key, serializable or linearizable. A linearizable read may take as long as any request.
     fn read(&self, serializable: bool) -> BoxFuture<'_, Result<(), Error>>;
 }
 
@@ -125,7 +125,8 @@ impl Check {
     }
 }
 
-/// The subset of Go's `/debug/vars` that is known and safe to publish: the command line may belong to a host application.
+/// Returns the subset of Go's `/debug/vars` that is known and safe to publish. The command line is omitted because it may belong to a host
+/// application.
 fn variables() -> Response<Bytes> {
     let files = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
     respond(StatusCode::OK, JSON, serde_json::json!({ "file_descriptor_limit": files }).to_string())
@@ -193,12 +194,13 @@ impl Http {
         let origin = self.access.origin(request.headers());
         let gateway = self.gateway.as_ref().filter(|_| request.method() != Method::OPTIONS);
         let mut response = match gateway.and_then(|gateway| Some((gateway, Gateway::path(request.uri().path())?.into_owned()))) {
-            // The gateway's calls are made without the certificate. A client that relies on it gets an error, rather than counting as anonymous.
+            // The gateway does not pass the client's certificate on to its calls. A client that relies on its certificate therefore gets an
+            // error, rather than being treated as anonymous.
             Some(_) if usage.certificate().is_some_and(|name| !name.is_empty()) && self.checks.knows_users_by_certificate() => {
                 let text = "CommonName of client sending a request against gateway will be ignored and not used as expected\n";
                 plain_text(StatusCode::BAD_REQUEST, text).map(ResponseBody::whole)
             }
-            // A browser lets any page open a WebSocket, and read from it.
+            // Check the origin here, because browsers let any page open a WebSocket and read from it.
             Some(_) if origin.is_none() && request.headers().contains_key(ORIGIN) && request.headers().contains_key(UPGRADE) => {
                 plain_text(StatusCode::FORBIDDEN, "web pages of this origin are not allowed: see --cors\n").map(ResponseBody::whole)
             }
@@ -218,7 +220,7 @@ impl Http {
                 }
             }
         };
-        // As in etcd, not for a WebSocket, to which CORS does not apply.
+        // As in etcd, a WebSocket upgrade gets no CORS headers, because CORS does not apply to WebSockets.
         if let Some(origin) = origin.filter(|_| response.status() != StatusCode::SWITCHING_PROTOCOLS) {
             response.headers_mut().insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
             response.headers_mut().extend(CORS);
@@ -278,13 +280,14 @@ impl Http {
         respond(StatusCode::OK, JSON, body)
     }
 
-    /// The older health check: alarms, then this member's own problem, then the leader, then a read.
+    /// Serves the older health check, `/health`. It checks for alarms, then for a local problem, then for a leader, and finally performs a
+    /// read.
     async fn health(&self, query: &str) -> Response<Bytes> {
         let excluded: BTreeSet<String> = values(query, "exclude").collect();
         let serializable = values(query, "serializable").next().is_some_and(|value| value == "true");
         let alarms = self.checks.alarms();
         let alarm = alarms.iter().map(|alarm| alarm_name(*alarm)).find(|name| !excluded.contains(name));
-        // Liveness probes set `serializable`, and a restart would not fix these problems.
+        // Ignore local problems if `serializable` is set, because liveness probes set it and a restart would not fix these problems.
         let is_counted = |problem: &Problem| !serializable && (*problem != Problem::DiskFull || !excluded.contains("NOSPACE"));
         let reason = match alarm {
             Some(name) => Some(format!("ALARM {name}")),
@@ -305,7 +308,8 @@ impl Http {
         }
     }
 
-    /// The newer health checks: runs a whole list or a single check, depending on the path. `exclude` applies only to a whole list.
+    /// Serves the newer health checks, `/livez` and `/readyz`. The path selects all of `checks` or a single check. `exclude` applies only
+    /// when all checks are selected.
     async fn check(&self, path: &str, checks: &[Check], query: &str) -> Response<Bytes> {
         let list = if path.starts_with("/livez") { "livez" } else { "readyz" };
         let excluded: BTreeSet<String> = values(query, "exclude").filter(|_| path.strip_prefix('/') == Some(list)).collect();

@@ -55,8 +55,8 @@ pub(crate) async fn collect(member: &Member, answer: RangeAnswer) -> Result<Rang
     if answer.result.held { answer.collect() } else { member.blocking(move || answer.collect()).await? }
 }
 
-/// Rechecks a read's credentials after it failed with `refused`: the users may have changed while it waited, or were not yet known here. As
-/// in etcd, the credentials may still be valid.
+/// Rechecks a read's credentials after the read failed with `refused`. The users may have changed while the read waited, or this member may
+/// not have known them yet. As in etcd, the credentials may still be valid.
 ///
 /// # Errors
 /// `refused`, if the recheck yields the same caller.
@@ -131,7 +131,7 @@ fn chunks<T: Send + 'static>(
     let RangeAnswer { result: RangeResult { hits, more, count, .. }, pin, keys_only, header, held } = answer;
     let begin = (member, Some((hits.into_iter(), (pin, held))), keys);
     futures_util::stream::try_unfold(begin, move |(member, left, keys)| async move {
-        // None: the last chunk was read.
+        // `left` is `None` once the last chunk has been read.
         let Some((mut hits, kept)) = left else { return Ok(None) };
         let on_disk = hits.as_slice().first().is_some_and(|hit| hit.kv.is_none());
         let read = move || {

@@ -1,4 +1,4 @@
-//! The Lease methods whose responses need more than the member returns.
+//! The Lease methods that add to the member's result to build their response.
 
 use crate::error::{ApplyError, Error, Result};
 use crate::proto::etcdserverpb::{
@@ -9,10 +9,11 @@ use crate::util::sync::lock;
 use super::Api;
 
 impl Api {
-    /// Renews a lease: one message of a LeaseKeepAlive.
+    /// Renews a lease. Handles one message of a LeaseKeepAlive stream.
     pub async fn keep_alive(&self, request: LeaseKeepAliveRequest) -> Result<LeaseKeepAliveResponse> {
         let id = request.id;
-        // The revision from before the renewal: a client that sees the lease alive in the response may rely on it from then on.
+        // Take the revision before the renewal, so that a client that sees the lease alive in the response can rely on the lease from that
+        // revision on.
         let header = Some(self.member.header_now());
         let ttl = self.member.leases.renew(id).await.map_err(|err| self.leaderless(err))?;
         Ok(LeaseKeepAliveResponse { header, id, ttl })
@@ -26,7 +27,7 @@ impl Api {
         let remaining = remaining.await.map_err(|err| self.leaderless(err))?;
         let found = lock(&self.member.machine.lessor).time_to_live(request.id, self.member.machine.now(), request.keys);
         let header = Some(self.member.header_now());
-        // If only one of the two knows the lease, it was granted or revoked in between.
+        // If only one of the two lookups above found the lease, it was granted or revoked between them.
         Ok(match found.filter(|_| remaining >= 0) {
             Some(found) => LeaseTimeToLiveResponse { header, id: request.id, ttl: remaining, granted_ttl: found.granted, keys: found.keys },
             None => LeaseTimeToLiveResponse { header, id: request.id, ttl: -1, granted_ttl: 0, keys: Vec::new() },

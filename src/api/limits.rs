@@ -25,8 +25,8 @@ const CONNECTIONS_MAX: usize = 50_000;
 /// File descriptors reserved for uses other than connections.
 const FILES_RESERVED: usize = 256;
 
-/// Metrics and health ports get the connection limit divided by this. They are open to anyone, and must not use up the file descriptors
-/// that peers and clients need.
+/// Metrics and health ports get the connection limit divided by this number. These ports are open to anyone, so they must not use up the
+/// file descriptors that peers and clients need.
 const MONITORING_SHARE: usize = 8;
 
 /// Maximum streams across all connections. Further requests are refused with REFUSED_STREAM, which is safe to retry.
@@ -36,18 +36,18 @@ const SERVER_STREAMS_MAX: usize = 262_144;
 /// large responses are not encoded.
 pub(super) const HELD_BYTES_MAX: usize = 8 << 20;
 
-/// The same limit across all connections. Beyond it, a connection proceeds only while none of its own responses is waiting, so each still
-/// gets its responses one at a time, regardless of the others.
+/// Maximum bytes of waiting responses across all connections. Beyond it, a connection proceeds only while it has no waiting response. Each
+/// connection therefore still gets its responses one at a time, whatever other connections do.
 const SERVER_HELD_BYTES_MAX: usize = 512 << 20;
 
 /// Bytes of incomplete requests, per connection. Beyond it a request is refused with ResourceExhausted.
 pub(super) const PARTIAL_BYTES_MAX: usize = 64 << 20;
 
-/// The same limit across all connections.
+/// Maximum bytes of incomplete requests across all connections.
 const SERVER_PARTIAL_BYTES_MAX: usize = 512 << 20;
 
 /// Maximum memory for large headers, per connection and across all connections. A connection that uses at most [`HEADER_BYTES_FREE`] is
-/// exempt, regardless of the others.
+/// exempt, whatever other connections use.
 pub(super) const HEADER_BYTES_MAX: usize = 256 << 20;
 const SERVER_HEADER_BYTES_MAX: usize = 512 << 20;
 const HEADER_BYTES_FREE: usize = 4 << 20;
@@ -64,7 +64,7 @@ pub(crate) struct ServeOptions {
     pub keepalive: Option<(Duration, Option<Duration>)>,
 }
 
-/// Options and counters shared by a group of listeners. A server has one each for clients, peers and metrics.
+/// Options and counters shared by a group of listeners. A server has separate `Limits` for clients, peers and metrics.
 pub(crate) struct Limits {
     pub(super) options: ServeOptions,
     pub(super) connections_max: usize,
@@ -151,19 +151,19 @@ impl ConnectionUsage {
         self.certificate.get()
     }
 
-    /// Whether further requests are accepted: not from a peer that does not read its responses.
+    /// Whether further requests are accepted. Returns `false` while the peer is not reading its responses.
     pub fn may_accept(&self) -> bool {
         self.blocked.load(Ordering::Relaxed) == 0 && self.has_room()
     }
 
-    /// Whether another response may be held. The first of a connection always may.
+    /// Whether another response may be held. A connection that holds no response may always hold one.
     pub fn has_room(&self) -> bool {
         let held = self.held.load(Ordering::Relaxed);
         held == 0 || (held < HELD_BYTES_MAX && self.limits.held.load(Ordering::Relaxed) < self.limits.held_max)
     }
 
-    /// Waits until there is room. The caller must hold its response, or finish, within the same poll, because the next waiter has already
-    /// been woken.
+    /// Waits until another response may be held. The caller must call [`hold`](Self::hold), or finish, within the same poll, because the
+    /// next waiter has already been woken.
     pub async fn room(&self) {
         while !self.has_room() {
             self.released.notified().await;

@@ -1,8 +1,8 @@
 //! The Maintenance service: Status, Hash, HashKV and Snapshot. The other methods go directly to the member.
 //!
 //! Snapshot streams the member's state at one log position: in [etcd's format](crate::raft::transfer::etcd) to etcd's clients, and in the
-//! [backup format](crate::snapshot) to this crate's. It is produced in steps, each after the client has consumed the previous one. A
-//! blocking thread is occupied only during a step, never while waiting for the client, so that backups do not delay reads.
+//! [backup format](crate::snapshot) to this crate's clients. The snapshot is produced in steps, each after the client has consumed the
+//! previous one. A blocking thread is occupied only during a step, never while waiting for the client, so that backups do not delay reads.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ use super::grpc::Responses;
 /// The header with which this crate's clients request the native backup format.
 pub(crate) const BACKUP: &str = "quorate-backup";
 
-/// Maximum concurrent snapshots across all connections. Further requests are refused with `too many requests`: each snapshot pins a
+/// Maximum concurrent snapshots across all connections. Further requests are refused with `too many requests`, because each snapshot pins a
 /// revision against compaction, and holds up to one step's bytes plus one record.
 pub(crate) const SNAPSHOTS_MAX: usize = 8;
 
@@ -85,12 +85,12 @@ impl Api {
 
     pub(super) async fn snapshot(&self, headers: &HeaderMap) -> Result<Responses<SnapshotResponse>> {
         let permit = self.snapshots.clone().try_acquire_owned().map_err(|_| ApplyError::TooManyRequests)?;
-        // Embedded nodes, including those of the first release, send the cluster header instead.
+        // Embedded nodes, including those of the first release, send the cluster header instead of the backup header.
         let is_backup = headers.contains_key(BACKUP) || headers.contains_key(CLUSTER);
         let mut backup = match is_backup {
             true => Backup::start(self.member.clone(), false).await?,
             false => {
-                // The previous etcd release accepts only its own storage version; this is the purpose of enabling a downgrade.
+                // The previous etcd release accepts only snapshots with its own storage version. Enabling a downgrade selects that version.
                 let downgrade = self.downgrade_info();
                 let version = if downgrade.enabled { downgrade.target_version } else { STORAGE_VERSION.into() };
                 Backup::start_for_etcd(self.member.clone(), self.members(), version).await?
@@ -100,7 +100,7 @@ impl Api {
         let blobs = futures_util::stream::try_unfold((first, left, backup, permit), |(blob, left, mut backup, permit)| async move {
             let Some(blob) = blob else { return Ok(None) };
             let next = backup.next().await?;
-            // For a backup the size is an estimate. Report 0 only at the end, because some clients stop there.
+            // For a backup the size is an estimate. Report 0 remaining bytes only at the end, because some clients stop reading at 0.
             let left = if next.is_some() { left.saturating_sub(blob.len() as u64).max(1) } else { 0 };
             let response = SnapshotResponse { blob, version: STORAGE_VERSION.into(), remaining_bytes: left, ..SnapshotResponse::default() };
             Ok(Some((response, (next, left, backup, permit))))
@@ -192,7 +192,7 @@ impl Backup {
             if let Some(chunk) = self.ready.pop_front() {
                 return Ok(Some(chunk));
             }
-            let Some(mut writer) = self.writer.take() else { return Err(Error::Failed("the backup was cancelled halfway".into())) };
+            let Some(mut writer) = self.writer.take() else { return Err(Error::Failed("the backup cannot continue because a previous step was cancelled".into())) };
             if writer.is_finished() {
                 self.writer = Some(writer);
                 return Ok(None);

@@ -53,7 +53,7 @@ macro_rules! peer_methods {
     };
 }
 
-/// The router of the peer port of a node that is not a member, or not yet.
+/// The peer port's router for a node that is not a member, or has not become a member yet.
 pub(crate) fn bootstrap_router(handler: &BootstrapHandler, slow: Duration, metrics: &Arc<Metrics>) -> Router {
     add_bootstrap(Router::new(BOOTSTRAP_BYTES_MAX, slow, metrics.clone()), handler)
 }
@@ -101,10 +101,10 @@ fn received(member: &Member, headers: &HeaderMap, request: &impl Message) -> Opt
     Some(peer)
 }
 
-/// Serves a member's streams. The member owns the transport, and so this handler.
+/// Serves a member's streams. The member owns the transport, which in turn owns this handler.
 pub(crate) struct StreamHandler {
     member: Weak<Member>,
-    /// Rate limiters for refusals by this member and of this member, which recur on every dial.
+    /// Log rate limiters for calls that this member refuses, and for its own calls that peers refuse. Both recur on every dial.
     refusing: LogLimiter,
     refused: LogLimiter,
 }

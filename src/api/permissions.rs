@@ -3,7 +3,7 @@
 //! | request | needs |
 //! |---|---|
 //! | reads, puts, deletions, Txns, watches | key permissions; checked by [member](crate::member) and [applier](crate::raft::apply) |
-//! | leases | any user; with `keys`, and to renew or revoke one, the permission for its keys |
+//! | leases | any user; with `keys`, and to renew or revoke a lease, permission for the lease's keys |
 //! | Authenticate, health checks | nothing |
 //! | AuthStatus | nothing, but an invalid token is rejected |
 //! | Status, MemberList, listing alarms | any user |
@@ -27,7 +27,7 @@ use super::{Api, status};
 /// The login method. It ignores credentials, because a client may still send its old token.
 const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
 
-/// Identifies the caller. An invalid token is rejected only by methods that need one.
+/// Identifies the caller. An invalid token is rejected only by methods that require a token.
 pub(super) fn admit(member: &Arc<Member>, path: &str, headers: &HeaderMap, certificate: Option<&Arc<str>>) -> Result<Admission, Status> {
     let is_enabled = member.machine.is_auth_enabled();
     if (!is_enabled && member.leadership.is_sole_voter()) || path == AUTHENTICATE || path.starts_with("/grpc.") {
@@ -59,7 +59,8 @@ pub(super) async fn identify(member: &Arc<Member>, credentials: Credentials) -> 
     match identified {
         Ok(caller) => Ok(caller),
         Err(Unidentified::InvalidToken) => Ok(Caller::invalid()),
-        // Verify on a blocking thread: this one serves all clients, and a client that sends forged tokens could keep it busy.
+        // Verify on a blocking thread, because the current thread serves all clients, and a client that sends forged tokens could keep it
+        // busy.
         Err(Unidentified::NotVerified) => {
             let verifying = member.clone();
             Ok(member.blocking(move || credentials.identify(&verifying, true)).await?.unwrap_or_else(|_| Caller::invalid()))
@@ -72,8 +73,8 @@ pub(super) async fn identify(member: &Arc<Member>, credentials: Credentials) -> 
 }
 
 impl Credentials {
-    /// The log index of the token's login, if this member may still have to apply it. A lagging member may not know yet that authentication
-    /// is enabled, either.
+    /// The log index of the token's login, if this member may still have to apply that entry. A lagging member may not even know yet that
+    /// authentication is enabled.
     fn unapplied_login(&self, member: &Member) -> Option<u64> {
         let is_up_to_date = member.leadership.is_sole_voter() || member.leadership.is_learner();
         self.token.as_ref().filter(|_| !is_up_to_date).and_then(|token| member.users.unapplied_login(token.as_bytes()))
@@ -111,7 +112,7 @@ impl Api {
         if request.keys { auth.check_lease_read(caller, request.id, &lock(&self.member.machine.lessor)) } else { Ok(()) }
     }
 
-    /// A caller that lists the leases must be permitted to read the keys of all of them.
+    /// Checks that the caller may read the keys of every lease, which listing the leases requires.
     pub fn check_leases(&self, caller: &Caller, leases: &[i64]) -> Result<(), ApplyError> {
         let auth = self.member.auth();
         auth.check_known(caller)?;

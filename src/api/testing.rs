@@ -333,7 +333,7 @@ pub mod raw {
         [PREFACE, &frame(SETTINGS, 0, 0, &payload)].concat()
     }
 
-    /// The header block of a gRPC request: two names from HPACK's static table, two literals with names from it.
+    /// The header block of a gRPC request: two fields from HPACK's static table, and two literal values whose names come from that table.
     pub fn headers(path: &str) -> Vec<u8> {
         let kind = "application/grpc";
         [&[0x83, 0x86, 0x04, path.len() as u8][..], path.as_bytes(), &[0x0f, 0x10, kind.len() as u8], kind.as_bytes()].concat()

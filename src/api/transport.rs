@@ -17,7 +17,7 @@
 //! # Invariants
 //! - *Owned*: every task belongs to a [`Serving`]. [`Serving::stop`] returns once all have exited; dropping it aborts them.
 //! - *Bounded*: connections, streams, bytes of incomplete requests and bytes of unread responses each have a named limit. A peer that
-//!   reaches one has to wait, is refused or is disconnected; other peers are unaffected.
+//!   reaches a limit has to wait, is refused or is disconnected; other peers are unaffected.
 //! - *Live*: a peer that reads nothing is cut off after [`WRITE_STALL`] (the whole connection) or
 //!   [`STREAM_STALL`](super::grpc::STREAM_STALL) (a response for which it opens no window). A new connection that sends nothing is closed
 //!   after [`PREFACE_TIMEOUT`], and an unanswered ping closes the connection after the ping timeout.
@@ -29,17 +29,17 @@
 //! [`STREAMS_MAX`](http2)). A WebSocket of the [gateway](super::gateway) adds one message and its read buffer.
 //!
 //! Across all connections that share one [`Limits`]: [`SERVER_PARTIAL_BYTES_MAX`](super::limits) of incomplete requests,
-//! [`SERVER_HELD_BYTES_MAX`](super::limits) of responses (plus one per connection that holds no other),
+//! [`SERVER_HELD_BYTES_MAX`](super::limits) of responses (plus one per connection that holds no other response),
 //! [`SERVER_HEADER_BYTES_MAX`](super::limits) of large headers (plus [`HEADER_BYTES_FREE`](super::limits) per connection), and
-//! [`SERVER_STREAMS_MAX`](super::limits) streams. A server has three: one each for clients, peers and `listen-metrics-urls`.
+//! [`SERVER_STREAMS_MAX`](super::limits) streams. A server has three `Limits`, one each for clients, peers and `listen-metrics-urls`.
 //!
-//! A response is counted from when it is encoded until the peer has opened its window for all of it. Room is checked twice: before a
+//! A response is counted from when it is encoded until the peer has opened its window for all of it. The limit is checked twice: before a
 //! request is handled and, if the handler had to wait, before a large response is encoded. A connection only has to wait while it has a
 //! response of its own in flight, and proceeds once that is sent or abandoned. No connection waits for another connection's peer.
 //!
 //! # Caveats
 //! - Results that a handler has not encoded yet are not counted: a request that waited for the log or for a thread returns its pairs as
-//!   slices of data that the store holds or has read. The member bounds those of long reads.
+//!   slices of data that the store holds or has read. The member limits the results of long reads.
 //! - Responses of up to 64 KiB that fit the window go to h2 at once and are not counted; [`WRITE_STALL`] disconnects peers that do not read
 //!   them.
 //! - Idle streams stay open, because an idle Watch is normal. Dead peers are detected by pings, or by TCP keepalive on HTTP/1.
@@ -87,7 +87,7 @@ pub(crate) use threads::ConnectionThreads;
 /// How long a new connection may take to send the bytes that identify its protocol.
 const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The first byte of a TLS handshake. No HTTP request starts with it.
+/// The first byte of a TLS handshake. No HTTP request starts with this byte.
 const TLS_HANDSHAKE: u8 = 22;
 
 /// Timeout for an HTTP/1 request head and for an idle HTTP/1 connection, as in etcd.
@@ -110,7 +110,7 @@ const BACKLOG: u32 = 1024;
 const ACCEPT_PAUSE: Duration = Duration::from_millis(5);
 const ACCEPT_PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// The services of a listener: both on a client port, only HTTP on a metrics port.
+/// The services of a listener: gRPC and plain HTTP on a client port, only plain HTTP on a metrics port.
 #[derive(Clone, Default)]
 pub(crate) struct App {
     pub grpc: Option<Arc<Router>>,
@@ -129,7 +129,7 @@ pub(crate) enum Listener {
 pub(crate) enum Security {
     Plain,
     Tls(Acceptor),
-    /// The client chooses: an `http` and an `https` URL have the same address.
+    /// The client chooses whether to use TLS. Used when an `http` and an `https` URL have the same address.
     Either(Acceptor),
 }
 
@@ -154,7 +154,7 @@ pub(crate) struct SocketPath(PathBuf);
 
 impl Drop for SocketPath {
     fn drop(&mut self) {
-        // It may have been removed already.
+        // The file may have been removed already.
         let _ = std::fs::remove_file(&self.0);
     }
 }
@@ -218,7 +218,7 @@ impl Listener {
         Ok(Listener::Unix(listener, Security::Plain, SocketPath(path.to_owned())))
     }
 
-    /// The address it listens on, unless it is a Unix socket.
+    /// The address that the listener is bound to; `None` for a Unix socket.
     pub fn local_addr(&self) -> Option<SocketAddr> {
         match self {
             Listener::Tcp(listener, _) => listener.local_addr().ok(),
@@ -346,7 +346,7 @@ async fn accept(listener: Listener, limits: Arc<Limits>, app: App, connections: 
             // The peer disconnected before its connection was accepted.
             Err(err) if matches!(err.kind(), io::ErrorKind::ConnectionAborted | io::ErrorKind::Interrupted) => continue,
             Err(err) => {
-                // Out of file descriptors or memory. This may be temporary, but until then every call fails at once, so back off.
+                // The process is out of file descriptors or memory. Every `accept` fails immediately until that changes, so back off.
                 tracing::warn!(error = %err, "failed to accept a connection");
                 stop.run_until_cancelled(tokio::time::sleep(pause)).await;
                 pause = (pause * 2).min(ACCEPT_PAUSE_MAX);
@@ -402,7 +402,7 @@ async fn connection(stream: SocketStream, security: Security, usage: Arc<Connect
 pub(super) async fn serve_pipe(pipe: DuplexStream, limits: Arc<Limits>, router: Arc<Router>) {
     let usage = ConnectionUsage::new(limits);
     let io = ConnectionIo::new(SocketStream::Pipe(pipe), usage.clone());
-    // Its calls finish with the gateway requests that made them, so it needs no stop signal of its own.
+    // The connection needs no stop signal, because its calls finish with the gateway requests that made them.
     http2::serve(io, usage, App { grpc: Some(router), http: None }, CancellationToken::new()).await;
 }
 

@@ -42,7 +42,8 @@ const COMPRESSED_REQUEST_MAX: usize = 64 << 10;
 /// Maximum jitter added to the progress interval, in percent, so that many streams do not all send their progress responses at once.
 const PROGRESS_JITTER_PERCENT: u32 = 10;
 
-/// As in etcd, a client that requires a leader gets an error after this many consecutive checks, an election timeout apart, find no leader.
+/// A client that requires a leader gets an error after this many consecutive checks find no leader, as in etcd. The checks are an election
+/// timeout apart.
 const LEADERLESS_CHECKS: u32 = 3;
 
 /// Whether the client wants an error when this member knows no leader.
@@ -187,9 +188,9 @@ fn ticks(period: Duration) -> Interval {
 pub(crate) struct WatchStream {
     session: Session,
     member: Arc<Member>,
-    /// Checked with each watch that is created.
+    /// The client's credentials, which are checked each time a watch is created.
     credentials: Credentials,
-    /// None once the client has closed its side.
+    /// The request stream; `None` once the client has closed its side.
     requests: Option<Streaming<WatchRequest>>,
     every: Duration,
     progress: Option<Interval>,
@@ -211,7 +212,7 @@ impl WatchStream {
             }
             Some(RequestUnion::CancelRequest(cancel)) => self.session.cancel(cancel.watch_id),
             Some(RequestUnion::ProgressRequest(_)) => self.session.progress(),
-            // An empty or unknown request: etcd ignores it, too.
+            // Ignore an empty or unknown request, as etcd does.
             None => {}
         }
     }
@@ -260,12 +261,12 @@ impl Stream for WatchStream {
             match requests.poll_next_unpin(cx) {
                 Poll::Ready(Some(Ok(request))) => this.take(request),
                 Poll::Ready(Some(Err(err))) => return Poll::Ready(Some(Err(err))),
-                // The client may still be reading: its watches continue, as in etcd.
+                // The client has closed its side but may still be reading, so its watches continue, as in etcd.
                 Poll::Ready(None) => this.requests = None,
                 Poll::Pending => break,
             }
         }
-        // Skip this while responses are pending, or progress notifications would pile up for a slow reader.
+        // Skip the progress tick while responses are pending, or progress notifications would pile up for a slow reader.
         if this.session.backlog() == 0
             && let Some(progress) = &mut this.progress
             && progress.poll_tick(cx).is_ready()

@@ -70,7 +70,7 @@ struct Replies {
     partial: PartialBytes,
 }
 
-/// A response message. It stays counted until dropped, because it may have to wait to be serialized.
+/// A response message. It counts against the memory limits until it is dropped, because it may have to wait to be serialized.
 pub(super) struct Reply {
     pub message: Bytes,
     _counted: PartialBytes,
@@ -80,7 +80,7 @@ impl Call {
     /// Calls a method. `send` sends the request, and runs concurrently with the call.
     ///
     /// # Errors
-    /// ResourceExhausted, if the server has too many connections: a call counts as one.
+    /// ResourceExhausted, if the server has too many connections. Each call counts as a connection.
     pub async fn start<F>(
         router: Arc<Router>,
         usage: &Arc<ConnectionUsage>,

@@ -9,7 +9,7 @@ use super::values::Values;
 
 static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| routes().expect("the routes are built in").values().cloned().collect());
 
-/// Checks that a body yields the same values however it is chunked, that valid JSON yields exactly one, and that each value is either
+/// Checks that a body yields the same values however it is chunked, that valid JSON yields exactly one value, and that each value is either
 /// converted or rejected.
 pub fn json_gateway(input: &[u8]) {
     let [route, chunk, body @ ..] = input else { return };

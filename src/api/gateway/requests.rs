@@ -12,7 +12,7 @@ use super::super::limits::{ConnectionUsage, PartialBytes};
 use super::RequestBody;
 use super::values::Values;
 
-/// How long a value may take from its first byte to its last.
+/// Timeout for receiving a JSON value, from its first byte to its last.
 const VALUE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Yields the values of a body as they arrive.

@@ -105,7 +105,7 @@ async fn headers_become_metadata() {
     let server = start(Access::default()).await;
     let headers = "Authorization: secret\r\nGrpc-Metadata-Hasleader: true\r\n";
     let (_, _, body) = send(&server, "POST", "/v3/kv/put", headers, r#"{"key":"dG9rZW4="}"#).await;
-    // `Some("secret") true`
+    // The value is the base64 of `Some("secret") true`.
     assert_eq!(body, r#"{"prev_kv":{"value":"U29tZSgic2VjcmV0IikgdHJ1ZQ=="}}"#);
     let (code, _, body) = send(&server, "POST", "/v3/kv/put", "Grpc-Timeout: 20m\r\n", r#"{"key":"aGFuZw=="}"#).await;
     assert_eq!((code, body.as_str()), (504, r#"{"code":4,"message":"context deadline exceeded"}"#));
@@ -139,7 +139,7 @@ async fn bidirectional_stream() {
     stream.write_all(b"POST /v3/lease/keepalive HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n").await.unwrap();
     let mut received = String::new();
     for id in 1..4 {
-        // In two chunks.
+        // Send the request in two chunks.
         stream.write_all(format!("4\r\n{{\"ID\r\n4\r\n\":{id}}}\r\n").as_bytes()).await.unwrap();
         while !received.ends_with(&format!("{{\"result\":{{\"ID\":\"{id}\",\"TTL\":\"{id}\"}}}}\n\r\n")) {
             let mut chunk = vec![0; 1000];
@@ -190,7 +190,7 @@ async fn serves_http2() {
 #[tokio::test]
 async fn large_messages() {
     let server = start(Access::default()).await;
-    // `mib`: a value of 1 MiB for each.
+    // With the key `mib`, each returned pair has a value of 1 MiB.
     let (code, body) = call(&server, "/v3/kv/range", r#"{"key":"bWli","limit":3}"#).await;
     assert_eq!((code, body.matches(r#"{"key":"bWli","value":"dnZ2"#).count()), (200, 3));
     let json: serde_json::Value = serde_json::from_str(&body).unwrap();

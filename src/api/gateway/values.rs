@@ -20,7 +20,7 @@ const DEPTH_MAX: usize = 10_000;
 #[derive(Debug, Default)]
 pub(super) struct Values {
     buf: BytesMut,
-    /// How many of these bytes the scanner has seen.
+    /// The number of buffered bytes that the scanner has already seen.
     seen: usize,
     scanner: Scanner,
 }

@@ -10,7 +10,7 @@
 //! subprotocol `Bearer, TOKEN` or a cookie named `token`.
 //!
 //! # Invariants
-//! - The session runs in its connection's task. It stops when the connection closes, the call finishes, or the client closes it.
+//! - The session runs in its connection's task. It stops when the connection closes, the call finishes, or the client closes the WebSocket.
 
 use std::sync::Arc;
 
@@ -41,7 +41,7 @@ use crate::api::http::upgrade::{Session, switching_to};
 /// Maximum size of a client message, which is buffered before it can be counted. Larger requests must use plain HTTP.
 const MESSAGE_BYTES_MAX: usize = 64 << 10;
 
-/// The read buffer, which even an idle session holds.
+/// Size of the read buffer, which even an idle session holds.
 const READ_BUFFER_BYTES: usize = 4 << 10;
 
 /// The GUID appended to the client's key before hashing, to prove that the server speaks WebSocket.
@@ -107,7 +107,7 @@ type Socket = WebSocketStream<TokioIo<hyper::upgrade::Upgraded>>;
 
 async fn run(gateway: &Gateway, path: &str, call: http::request::Builder, usage: &Arc<ConnectionUsage>, socket: Socket) {
     let (mut sink, mut messages) = socket.split();
-    // Capacity 1: the next message is read once the call has consumed this one.
+    // The capacity is 1, so the next message is read only after the call has consumed the previous message.
     let (requests, values) = mpsc::channel::<Bytes>(1);
     let read = async {
         while let Some(Ok(message)) = messages.next().await {
@@ -128,7 +128,7 @@ async fn run(gateway: &Gateway, path: &str, call: http::request::Builder, usage:
             values.flat_map(|value| stream::iter([value, Bytes::from_static(b"\n")])).map(|bytes| Ok(http_body::Frame::data(bytes)));
         let Ok(call) = call.body(StreamBody::new(frames).boxed_unsync()) else { return };
         let sent = match gateway.answer(path, call, usage).await.into_body() {
-            // Counted until it is sent.
+            // `_held` counts the body against the memory limits until it is sent.
             ResponseBody::Whole { bytes, held: _held } => send_line(&mut sink, bytes).await,
             ResponseBody::Stream(mut lines) => loop {
                 let Some(line) = lines.next().await else { break Ok(()) };

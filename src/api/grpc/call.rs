@@ -19,7 +19,7 @@ use super::{Admitted, CallInfo};
 use crate::error::Error;
 use crate::metrics::InFlight;
 
-/// How long a request's message may take from its headers to its last byte.
+/// Timeout for receiving a request message, from the request's headers to the last byte.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A response is abandoned if the peer opens no window for it for this long, even if the peer reads other streams.
@@ -53,9 +53,9 @@ pub(super) struct ServerCall {
     pub respond: SendResponse<Bytes>,
     pub body: RecvStream,
     pub headers: HeaderMap,
-    /// `None` for an anonymous caller. Boxed, because it is part of each call's future.
+    /// The caller and its credentials; `None` for an anonymous caller. Boxed to keep each call's future small.
     pub admitted: Option<Box<Admitted>>,
-    /// Whether the message did not arrive together with the headers.
+    /// Whether the message arrived later than the headers.
     pub is_late: bool,
     pub deadline: Option<Instant>,
     /// The largest message that is accepted, in bytes.

@@ -20,8 +20,8 @@ use crate::error::ApplyError;
 /// A message's prefix: one byte of flags, four of length.
 pub(in crate::api) const PREFIX: usize = 5;
 
-/// Maximum output that is decompressed on the connection's thread, which takes about 0.2 ms. Larger messages go to a blocking thread: two
-/// kilobytes can expand to two megabytes.
+/// Maximum output that is decompressed on the connection's thread, which takes about 0.2 ms. Larger messages go to a blocking thread,
+/// because two kilobytes can expand to two megabytes.
 const INLINE_BYTES: usize = 64 << 10;
 
 const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
@@ -31,7 +31,7 @@ const GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 /// Encodes a message with its prefix, in one buffer of exactly that size.
 ///
 /// # Errors
-/// When it is larger than gRPC can send.
+/// If the message exceeds gRPC's maximum size.
 pub(crate) fn frame(message: &impl prost::Message) -> Result<Bytes, Status> {
     let len = message.encoded_len();
     let mut buf = BytesMut::with_capacity(PREFIX + len);
@@ -49,7 +49,7 @@ pub(super) fn prefix(len: usize) -> Result<[u8; PREFIX], Status> {
 /// Decompresses a message. Produces at most `limit` bytes, plus one to detect an oversized message.
 ///
 /// # Errors
-/// ResourceExhausted if the message exceeds `limit` or too many are waiting for decompression; Internal if it is corrupt.
+/// ResourceExhausted if the message exceeds `limit` or too many messages are waiting for decompression; Internal if the message is corrupt.
 pub(super) async fn gunzip(compressed: Bytes, limit: usize, usage: &Arc<ConnectionUsage>) -> Result<Bytes, Status> {
     let mut message = Vec::new();
     if !Gunzip::new(compressed.clone()).read(&mut message, INLINE_BYTES.min(limit + 1))? {

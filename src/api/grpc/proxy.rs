@@ -84,7 +84,7 @@ async fn send_body(send: &mut SendStream<Bytes>, body: Body, in_flight: &InFligh
     loop {
         let next = pin!(poll_fn(|cx| body.as_mut().poll_frame(cx)));
         let Some(frame) = unless_reset(next, |cx| send.poll_reset(cx)).await?.transpose()? else {
-            // No trailers: the service aborted.
+            // The body ended without trailers, which means that the service aborted.
             send.send_reset(Reason::INTERNAL_ERROR);
             return Err(Failure::Reset);
         };

@@ -10,8 +10,8 @@
 //! ```
 //!
 //! # Invariants
-//! - The next response is produced, or the next request handled, only after the previous response has been handed to h2. A client that
-//!   reads no responses is therefore not read from either.
+//! - The next response is produced, or the next request handled, only after the previous response has been handed to h2. If a client stops
+//!   reading responses, the server therefore stops reading its requests.
 //! - An incomplete message is counted ([`PartialBytes`](super::super::limits::PartialBytes)) and subject to a timeout.
 
 use std::future::Future;

@@ -114,7 +114,7 @@ async fn generated_clients() {
     let answer = kv.put(request).await.unwrap().into_inner();
     assert_eq!(answer.prev_kv.unwrap().decode().unwrap().value, "Some(\"Bearer abc\") true");
 
-    // Many frames, the largest message, and one byte more.
+    // The cases are a message of many frames, the largest allowed message, and a message one byte over the limit.
     let overhead = put("k", vec![0; LIMIT / 2]).encoded_len() - LIMIT / 2;
     let value = Bytes::from(vec![b'x'; LIMIT - overhead]);
     let answer = kv.put(put("k", value.clone())).await.unwrap().into_inner();
@@ -159,7 +159,7 @@ async fn generated_clients() {
     assert_eq!((server.limits.connections(), server.limits.streams()), (0, 0));
 }
 
-/// Series cost memory here and in the scraper, so client input must not create any.
+/// Metric series cost memory in the server and in the scraper, so client input must not create new series.
 #[tokio::test]
 async fn requests_create_no_metric_series() {
     let server = TestServer::start().await;

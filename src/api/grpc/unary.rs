@@ -74,7 +74,7 @@ impl<M: prost::Message + 'static> IntoEncoded for MaybeStreamed<M> {
     fn held_len(&self) -> usize {
         match self {
             MaybeStreamed::Message(message) => message.held_len(),
-            // Its chunks are counted as they are produced.
+            // The chunks of a streamed response are counted as they are produced.
             MaybeStreamed::Streamed(_) => 0,
         }
     }
@@ -87,7 +87,8 @@ pub(super) struct SlowRequests {
 }
 
 impl SlowRequests {
-    /// Called when the handler is done: how long the client takes to read the response does not count.
+    /// Logs the request if it was slow. Called when the handler returns, so the time that the client takes to read the response is
+    /// excluded.
     fn check<T>(&self, in_flight: &InFlight, outcome: &Result<T, Failure>) {
         let took = in_flight.elapsed();
         if took > self.threshold
@@ -98,7 +99,7 @@ impl SlowRequests {
                 Err(Failure::Status(status)) => status.code(),
                 Err(Failure::Reset) => Code::Cancelled,
             };
-            // Do not log the request: keys may be confidential.
+            // Do not log the request, because keys may be confidential.
             tracing::warn!(method = in_flight.method(), ?took, ?outcome, unreported, "request stats: slow request");
         }
     }
@@ -117,13 +118,13 @@ where
     Fut: Future<Output = Result<Resp, E>> + Send + 'static,
     E: Into<Failure> + Send,
 {
-    // Keep this future small: up to 1 kB it fits the allocator's fast bins. Rare paths are therefore boxed separately, and nothing is moved
-    // into it twice.
+    // Keep this future small, because the allocator's fast bins serve only sizes up to 1 kB. Rare paths are therefore boxed separately, and
+    // no value is moved into the future twice.
     Box::pin(async move {
         let outcome = call.handle(&in_flight, handler).await;
         slow.check(&in_flight, &outcome);
         let encoded = match outcome {
-            // The response is large, and other responses may have used up the room since the request was accepted.
+            // The response is large, and other responses may have used up the memory budget since the request was accepted.
             Ok(response) if !call.open.usage.has_room() && response.held_len() > DIRECT_MAX => {
                 let usage = call.open.usage.clone();
                 let room = Box::pin(async { call.until_reset(pin!(usage.room())).await }).await;
@@ -184,7 +185,7 @@ async fn respond_slowly(call: ServerCall, mut send: SendStream<Bytes>, encoded: 
 async fn send_streamed(send: &mut SendStream<Bytes>, streamed: Streamed, usage: &Arc<ConnectionUsage>) -> Result<(), Failure> {
     let Streamed { len, mut chunks } = streamed;
     send_all(send, Bytes::copy_from_slice(&prefix(len)?), Some(STREAM_STALL)).await?;
-    // The first chunk waits for room like any response; each later chunk replaces the previous one.
+    // The first chunk waits for memory budget like any response. Each later chunk reuses the budget of the previous chunk.
     if !usage.has_room() {
         unless_reset(pin!(usage.room()), |cx| send.poll_reset(cx)).await?;
     }

@@ -12,7 +12,7 @@ use http_body_util::combinators::UnsyncBoxBody;
 
 use crate::api::limits::HeldBytes;
 
-/// Chunk size of a response body. The body stays counted while its chunks are sent.
+/// Chunk size of a response body. The body counts against the memory limits while its chunks are sent.
 pub(in crate::api) const PIECE: usize = 64 << 10;
 
 /// The body of a request, from either version of HTTP.
@@ -20,7 +20,8 @@ pub(in crate::api) type RequestBody = UnsyncBoxBody<Bytes, Box<dyn std::error::E
 
 /// The body of a response.
 pub(in crate::api) enum ResponseBody {
-    /// If `held` is set, the body is counted here and yielded in chunks; otherwise the sender counts it.
+    /// A complete body. If `held` is set, it accounts for the body's memory and the body is yielded in chunks. Otherwise the sender does
+    /// the accounting.
     Whole { bytes: Bytes, held: Option<HeldBytes> },
     #[cfg_attr(not(feature = "gateway"), expect(dead_code, reason = "for the gateway"))]
     Stream(BoxStream<'static, Bytes>),

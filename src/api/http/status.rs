@@ -1,7 +1,8 @@
 //! Serves the [status page](crate::status) at `/status`, and its data at `/status.json`.
 //!
-//! On a client port, it has the same access rule as the Status call: any user, once authentication is enabled. Browsers have no token, so
-//! HTTP basic authentication is also accepted. The password is checked against this member's local state, which needs no quorum.
+//! On a client port, the page has the same access rule as the Status call: once authentication is enabled, the client must log in as some
+//! user. Browsers have no token, so HTTP basic authentication is also accepted. The password is checked against this member's local state,
+//! which needs no quorum.
 
 use std::sync::Arc;
 
@@ -56,7 +57,7 @@ impl StatusPage {
                 response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static(r#"Basic realm="quorate", charset="UTF-8""#));
                 response
             }
-            Err(error) => plain_text(StatusCode::SERVICE_UNAVAILABLE, format!("the login cannot be checked now: {error}\n")),
+            Err(error) => plain_text(StatusCode::SERVICE_UNAVAILABLE, format!("failed to check the login: {error}\n")),
         };
         response.headers_mut().extend([NOSNIFF, (CONTENT_SECURITY_POLICY, POLICY), (CACHE_CONTROL, HeaderValue::from_static("no-store"))]);
         response.map(|body| if request.method == Method::HEAD { Bytes::new() } else { body })

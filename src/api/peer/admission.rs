@@ -7,9 +7,9 @@
 //! # Lost data directories
 //! A member that restarts with a different data directory has lost its votes and acknowledged entries, so its vote could elect a leader
 //! that lacks acknowledged writes. Each caller therefore sends the [incarnation](crate::storage::dir) of its directory, and is refused if
-//! that differs from the published one. It also sends the incarnation that it expects of the callee, so that a member that lost its data
-//! refuses calls itself. An older copy of the same directory is handled by `member::lost_entries`. A loss goes undetected if it happens
-//! before all other members have applied the entry with the incarnation, which is among a cluster's first entries.
+//! the incarnation differs from the one that it published. The caller also sends the incarnation that it expects of the callee, so that a
+//! member that lost its data refuses calls itself. An older copy of the same directory is handled by `member::lost_entries`. A loss goes
+//! undetected if it happens before all other members have applied the entry with the incarnation, which is among a cluster's first entries.
 
 use http::HeaderMap;
 use tonic::Status;
@@ -106,7 +106,7 @@ mod tests {
         let refusal = incarnations(Some("99"), Some("76")).unwrap_err();
         assert!(refusal.contains("member a (\"ours\") has come back"), "{refusal}");
         assert!(incarnations(Some("x"), None).is_err());
-        // A node that is about to join.
+        // A node that is about to join sends no ids.
         assert!(check_headers(&ours, MEMBERS, &HeaderMap::new(), &removed).is_ok());
         assert!(
             check_headers(&ours, "/quorate.peer.Peer/Append", &HeaderMap::new(), &removed)

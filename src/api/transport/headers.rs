@@ -27,7 +27,7 @@ use super::super::limits::HeaderBytes;
 use super::http2::HEADER_LIST_MAX;
 use super::socket::PREFACE;
 
-/// Blocks up to this size are not counted. Each stream may use this much in addition to its other state.
+/// Header blocks up to this size are not counted. Each stream may use this much memory in addition to its other state.
 const BLOCK_FREE: usize = 1 << 10;
 
 /// Worst-case decoded size of one byte of a block: one entry in a field list.
@@ -49,7 +49,7 @@ pub(super) struct HeaderMeter {
     /// Bytes remaining in the frame, and whether they belong to a header block.
     left: usize,
     is_block: bool,
-    /// The size of the latest block, and whether more frames of it will follow.
+    /// The size of the latest header block, and whether more of its frames will follow.
     block: usize,
     is_open: bool,
     /// Estimated memory of the earlier blocks.

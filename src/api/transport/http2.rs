@@ -2,7 +2,7 @@
 //!
 //! Each request is a [`CallFuture`] that lives in the connection's task. Responses that become ready together are therefore sent in one
 //! write, and dropping the task drops all calls. A request that can complete immediately (a read, a refusal) is answered in the same poll
-//! that read it from the socket. The others wait concurrently in the connection's [`FuturesUnordered`].
+//! that read it from the socket. Other requests wait concurrently in the connection's [`FuturesUnordered`].
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -42,11 +42,12 @@ pub(super) const HEADER_LIST_MAX: u32 = 16 << 20;
 const HEADERS_FREE: usize = 32 << 10;
 const FIELD_BYTES: usize = 72;
 
-/// Maximum streams that a peer may open and reset before the server has seen them. One more closes the connection with ENHANCE_YOUR_CALM.
-/// This stops a "rapid reset" flood at once, but tolerates a client whose deadlines all expire together.
+/// Maximum streams that a peer may open and reset before the server has seen them. Exceeding the limit closes the connection with
+/// ENHANCE_YOUR_CALM. This stops a "rapid reset" flood at once, but tolerates a client whose deadlines all expire together.
 const PENDING_RESETS_MAX: usize = 256;
 
-/// Maximum streams that the server resets because of peer errors, over the connection's lifetime. One more closes the connection, as above.
+/// Maximum streams that the server resets because of peer errors, over the connection's lifetime. Exceeding the limit closes the connection
+/// with ENHANCE_YOUR_CALM.
 const ERROR_RESETS_MAX: usize = 1024;
 
 /// Maximum locally reset streams to remember for [`RESET_MEMORY`], so that frames still in flight for them are not an error. Beyond it, the
@@ -100,7 +101,8 @@ struct Http2Connection {
     has_large_headers: bool,
     has_accepted_all: bool,
     is_tls: bool,
-    /// Whether the peer is in this process. Such a peer cannot vanish, and its own client connection has timeouts.
+    /// Whether the peer is in this process. Such a peer cannot vanish silently, and the external connection that it serves has its own
+    /// timeouts.
     is_pipe: bool,
     pings: Option<PingPong>,
     /// The deadline for the pong to the outstanding ping.
@@ -111,7 +113,7 @@ struct Http2Connection {
     timer: Pin<Box<Sleep>>,
     stop: Pin<Box<WaitForCancellationFutureOwned>>,
     stopping: bool,
-    /// When the connection became idle, and whether the last request arrived within [`LINGER`] of that.
+    /// When the connection became idle, and whether the last request arrived within [`LINGER`] of becoming idle.
     idle_since: Instant,
     is_eager: bool,
 }
@@ -232,7 +234,7 @@ async fn plain(http: Arc<Http>, request: Request<RecvStream>, mut respond: SendR
 impl Http2Connection {
     /// Makes as much progress as possible, and flushes the output. Ready when the connection has closed.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Ended> {
-        // First flush what a full socket left buffered: no request is accepted until then.
+        // First flush the bytes that a full socket left buffered, because no request is accepted until they are sent.
         self.flush(cx)?;
         let ended = self.take_turns(cx);
         self.flush(cx)?;
@@ -282,7 +284,7 @@ impl Http2Connection {
                 self.is_eager = self.idle_since.elapsed() < LINGER;
             }
             let mut progress = false;
-            // Recheck for each request: there may be room for only one response.
+            // Recheck for each request, because the memory budget may allow only one more response.
             while self.usage.may_accept()
                 && let Some(request) = self.incoming.pop_front()
             {
@@ -296,7 +298,7 @@ impl Http2Connection {
             while let Poll::Ready(Some(())) = self.calls.poll_next_unpin(cx) {
                 progress = true;
             }
-            // Room has become available for waiting requests, and nothing else may wake the task for them.
+            // Memory budget has become available for waiting requests. Continue now, because there may be no other wake-up for them.
             progress |= (!may_accept || !self.incoming.is_empty()) && self.usage.may_accept();
             if let Some(ended) = ended {
                 return Poll::Ready(ended);
@@ -402,7 +404,7 @@ impl Http2Connection {
             let stall_due = self.usage.blocked_since().map(|since| since + WRITE_STALL);
             let due = [self.pong_due, self.ping_due, stall_due].into_iter().flatten().min();
             match due {
-                // A postponed deadline is picked up when the timer fires for the old one.
+                // If the deadline was postponed, the timer is reset only when it fires for the old deadline.
                 Some(due) if due < self.timer.deadline() || self.timer.is_elapsed() => self.timer.as_mut().reset(due),
                 Some(_) => {}
                 None if self.timer.is_elapsed() => return Poll::Pending,

@@ -111,8 +111,8 @@ impl WriteBuffer {
             ready!(sent)?;
         }
         while let Some(left) = self.gathered.get(self.sent..).filter(|left| !left.is_empty()) {
-            // `try_write` first: `poll_write` may also be pending because the task has used up its budget, and that does not count as
-            // blocked.
+            // Call `try_write` first, because `poll_write` may also be pending when the task has used up its budget, which does not mean
+            // that the socket is full.
             let write = match &mut self.half {
                 WriteHalf::Tcp(half) => half.try_write(left),
                 WriteHalf::Unix(half) => half.try_write(left),
@@ -176,7 +176,7 @@ pub(super) struct ConnectionIo {
     sniffed: Bytes,
     half: ReadHalf,
     out: Arc<Mutex<WriteBuffer>>,
-    /// Whether the connection's task flushes, rather than h2.
+    /// Whether writes are flushed by the connection's task rather than by h2.
     is_gathering: bool,
     meter: Option<SharedMeter>,
 }

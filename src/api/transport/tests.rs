@@ -27,7 +27,7 @@ fn range(kib: i64) -> Bytes {
     message(&RangeRequest { key: "k".into(), limit: kib, ..Default::default() })
 }
 
-/// Checks that the server still serves.
+/// Checks that the server still handles requests.
 async fn serves(server: &TestServer) {
     let client = server.connect().await;
     let answer = post(&client, request(PUT), vec![put("k")]).await.unwrap();
@@ -234,7 +234,7 @@ async fn held_responses_are_bounded() {
     }
 }
 
-/// As above, with streamed responses and a window that fits only their prefixes.
+/// Like `held_responses_are_bounded`, with streamed responses and a window that fits only their prefixes.
 #[tokio::test]
 async fn held_streamed_responses_are_bounded() {
     let server = TestServer::start().await;
@@ -393,7 +393,7 @@ async fn pings_detect_a_dead_peer() {
     while pings(&received).is_empty() {
         stream.read_buf(&mut received).await.unwrap();
     }
-    // The first ping is answered, the one a minute later is not.
+    // Answer the first ping, but not the ping that follows a minute later.
     stream.write_all(&frame(PING, 1, 0, &pings(&received)[0].1)).await.unwrap();
     let began = Instant::now();
     // Wait for the reply to our own ping before pausing the clock: it proves that the server has seen our pong.

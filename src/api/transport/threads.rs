@@ -4,13 +4,13 @@
 //! the store's lock with the member's own thread, which runs Raft, applies the log, and receives writes in batches.
 //!
 //! ```text
-//! one thread:   listener --accept--> the member's own
-//! several:      listener --accept--> the member's own, if it has no connection; else the additional thread with the fewest
+//! one thread:   listener --accept--> the member's own thread
+//! several:      listener --accept--> the member's own thread if it has no connection, else the thread with the fewest connections
 //! ```
 //!
 //! # Invariants
-//! - If there are other threads, the member's own serves at most one connection. A single client then never waits for another thread to
-//!   wake up, and with many clients the thread that handles all writes has little else to do.
+//! - If there are other threads, the member's own thread serves at most one connection. A single client then never waits for another thread
+//!   to wake up, and with many clients the thread that handles all writes has little else to do.
 //! - Dropping [`ConnectionThreads`] joins its threads. Connections that are still open are aborted.
 
 use std::sync::Arc;
@@ -32,7 +32,7 @@ pub(crate) struct ConnectionThreads {
     others: Vec<ConnectionThread>,
 }
 
-/// Counts a thread's connections: each holds one reference, in addition to the thread's own.
+/// Counts a thread's connections. Each connection holds one reference, and the thread holds one more.
 type ConnectionCount = Arc<()>;
 
 struct ConnectionThread {
