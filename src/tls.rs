@@ -14,11 +14,11 @@
 //! unaffected.
 //!
 //! # Invariants
-//! - If a CA is configured, a client completes the handshake only with a certificate that the CA issued or that is itself in the CA file.
-//!   Session resumption is disabled: each connection presents its certificate, and is refused if it has since expired or its CA was
-//!   removed.
-//! - A handshake takes at most [`HANDSHAKE_TIMEOUT`](accept::HANDSHAKE_TIMEOUT). When too many are in progress, the oldest are aborted, not
-//!   the new ones.
+//! - If a CA is configured, a client completes the handshake only with a certificate that the CA issued, or a certificate that is itself in
+//!   the CA file. Session resumption is disabled: each connection presents its certificate, and is refused if it has since expired or its
+//!   CA was removed.
+//! - A handshake takes at most [`HANDSHAKE_TIMEOUT`](accept::HANDSHAKE_TIMEOUT). When too many handshakes are in progress, the oldest are
+//!   aborted rather than the newest.
 //! - Startup errors name the setting, its file and the problem. Keys never appear in logs or errors.
 //! - Without TLS no connection touches this module.
 //!
@@ -32,8 +32,8 @@
 //! # Caveats
 //! - rustls is stricter than Go: it does not accept a certificate without subject alternative names for any host.
 //! - Revocation lists are matched by serial number only ([`revocation`]), and apply only to client certificates.
-//! - A peer certificate with wildcard names is accepted from any address. Checking it would need a reverse DNS lookup, and the owner of the
-//!   address controls the result.
+//! - A peer certificate with wildcard names is accepted from any address. Checking the address would need a reverse DNS lookup, and the
+//!   owner of the address controls the result.
 
 mod accept;
 mod certificate;
@@ -74,8 +74,8 @@ pub(crate) fn connector_without_verification(names: FileNames, files: &TlsFiles)
     Connector::open(Settings::of_client(names, files, true)?)
 }
 
-/// Creates the peer acceptor and connector for a node without a server. They use the peer settings of `config`, as its server will. `names`
-/// are the names of its file settings, for errors.
+/// Creates the peer acceptor and connector for a node without a server. Both use the peer settings of `config`, as the node's server will
+/// later. `names` are the names of the file settings, for error messages.
 ///
 /// # Errors
 /// `Config`, if a file is missing, unreadable or invalid.
@@ -87,11 +87,11 @@ pub(crate) fn peers(names: FileNames, config: &Config) -> Result<(Acceptor, Conn
 
 /// A member's acceptors and connector. Each is `None` if unused.
 pub(crate) struct Tls {
-    /// For client listeners with `https` URLs.
+    /// The acceptor for client listeners with `https` URLs.
     pub client: Option<Acceptor>,
-    /// For peer listeners with `https` URLs.
+    /// The acceptor for peer listeners with `https` URLs.
     pub peer: Option<Acceptor>,
-    /// For connections to members with `https` URLs.
+    /// The connector for members with `https` URLs.
     pub connector: Option<Connector>,
 }
 
@@ -130,8 +130,8 @@ impl Tls {
         Ok(tls)
     }
 
-    /// Sets up the planes that use [generated](generated) certificates. These are stored in the data directory, which this member must
-    /// already own exclusively.
+    /// Sets up the planes that use [generated](generated) certificates. The certificates are stored in the data directory, which this
+    /// member must already own exclusively.
     ///
     /// # Errors
     /// `Io`, `Config`.

@@ -33,8 +33,9 @@ use crate::util::sync::lock;
 /// How long a handshake may take, checks included. Beyond it the connection is closed.
 pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Maximum concurrent handshakes per plane. Beyond it, the oldest is aborted: a handshake takes milliseconds, so old ones belong to peers
-/// that do not intend to finish. A peer that starts many and finishes none therefore cannot lock others out.
+/// Maximum concurrent handshakes per plane. Beyond it, the oldest handshake is aborted. A handshake normally takes milliseconds, so old
+/// handshakes belong to peers that do not intend to finish. A peer that starts many handshakes without finishing them therefore cannot lock
+/// other peers out.
 const HANDSHAKES_MAX: usize = 512;
 
 /// The error when a client disconnects during the handshake, as port scanners and load balancers do. Logged only at debug level.
@@ -77,7 +78,7 @@ impl Drop for Handshake<'_> {
     }
 }
 
-/// Begins a handshake. The receiver resolves when it is aborted for a newer one.
+/// Registers a new handshake. The receiver resolves if the handshake is aborted to make room for a newer handshake.
 fn begin(all: &Mutex<Handshakes>) -> (Handshake<'_>, oneshot::Receiver<()>) {
     let (keep, aborted) = oneshot::channel();
     let mut now = lock(all);
@@ -109,7 +110,7 @@ impl Acceptor {
         Some(certificate::common_name(presented).unwrap_or_default().into())
     }
 
-    /// Performs the handshake. Logs a failure and returns `None`.
+    /// Performs the handshake. On failure, logs the error and returns `None`.
     pub async fn accept(&self, stream: Either<TcpStream, UnixStream>) -> Option<ServerStream> {
         let remote = if let Either::Left(tcp) = &stream { tcp.peer_addr().ok() } else { None };
         let (_handshake, aborted) = begin(&self.0.handshakes);
@@ -208,7 +209,8 @@ impl AsyncWrite for CountingSocket {
     }
 
     fn poll_write_vectored(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bufs: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
-        // `try_write` first: `poll_write` may also be pending because the task has used up its budget, and that does not count as blocked.
+        // Call `try_write` first, because `poll_write` may also be pending when the task has used up its budget, which does not mean that
+        // the socket is full.
         let tried = match &self.stream {
             Either::Left(tcp) => tcp.try_write_vectored(bufs),
             Either::Right(unix) => unix.try_write_vectored(bufs),

@@ -16,7 +16,7 @@ pub(super) const SERVER_AUTH: ObjectIdentifier = ObjectIdentifier::new_unwrap("1
 pub(super) const CLIENT_AUTH: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.6.1.5.5.7.3.2");
 const ANY_PURPOSE: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.29.37.0");
 
-/// The subject's common name; the last one, as in Go, if there are several.
+/// The subject's common name. If there are several common names, returns the last, as Go does.
 pub(super) fn common_name(der: &[u8]) -> Option<String> {
     let certificate = Certificate::from_der(der).ok()?;
     let attributes = certificate.tbs_certificate.subject.0.iter().flat_map(|part| part.0.iter());
@@ -67,7 +67,7 @@ pub(super) fn validity(der: &[u8]) -> Option<(SystemTime, SystemTime)> {
     Some((validity.not_before.to_system_time(), validity.not_after.to_system_time()))
 }
 
-/// Whether a certificate may sign others. Certificates before version 3 have no basic constraints, and count as CAs.
+/// Whether a certificate may sign other certificates. Certificates before version 3 have no basic constraints, and count as CAs.
 pub(super) fn is_ca(der: &[u8]) -> bool {
     let Ok(certificate) = Certificate::from_der(der) else { return false };
     match certificate.tbs_certificate.get::<BasicConstraints>() {

@@ -3,8 +3,8 @@
 //! ```text
 //! handshake at 10.0 s   the files have not changed          the cached value is used
 //! 10.5 s                server.crt is replaced
-//! 10.7 s  handshake     checked less than a second ago      the old one is used
-//! 11.1 s  handshake     it has changed: reload              the new one is used; if it is invalid, the old one, and an error is logged
+//! 10.7 s  handshake     checked less than a second ago      the old value is used
+//! 11.1 s  handshake     it has changed: reload              the new value is used (if invalid: the old value, with an error log)
 //! ```
 //!
 //! # Invariants
@@ -28,11 +28,11 @@ use crate::util::sync::lock;
 /// Minimum time between checks. A replaced certificate is in use by the first handshake after this interval.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a handshake waits for a check. After that it uses the previous value; the check continues, and no other starts until it
+/// How long a handshake waits for a check before it uses the previous value. The check continues, and no new check starts until it
 /// finishes.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Changes when a file changes; `None` for a missing file.
+/// A fingerprint that changes when a file changes; `None` for a missing file.
 type Stamp = Option<(SystemTime, u64, u64)>;
 
 /// Builds the value from the files.
@@ -60,7 +60,7 @@ impl<T: Send + Sync + 'static> Watched<T> {
     /// Builds the initial value.
     ///
     /// # Errors
-    /// Those of `make`.
+    /// Any error that `make` returns.
     pub fn open(files: Vec<PathBuf>, make: impl Fn() -> Result<T> + Send + Sync + 'static) -> Result<Arc<Self>> {
         // Take the stamps before reading, so that the next check detects changes in between.
         let stamps = stamps(&files);
@@ -165,7 +165,7 @@ mod tests {
         {
             if let Some(text) = text {
                 std::fs::write(&path, text).unwrap();
-                // Not checked again so soon.
+                // The files are not checked again within the interval.
                 assert_eq!(*made.lock().unwrap(), read - 1);
             }
             tokio::time::advance(CHECK_INTERVAL).await;
@@ -176,7 +176,8 @@ mod tests {
         assert_eq!(*watched.current().await, 4444);
     }
 
-    /// With a stalled disk, the first handshake waits until the timeout and later ones do not wait. The result is used once it arrives.
+    /// With a stalled disk, the first handshake waits until the timeout and later handshakes do not wait. The result is used once it
+    /// arrives.
     #[tokio::test]
     async fn slow_check_does_not_block_clients() {
         let dir = tempfile::tempdir().unwrap();

@@ -39,7 +39,7 @@ pub(super) struct KeyPairFiles {
     pub key: PathBuf,
 }
 
-/// Returns the key pair in `dir`. If there is none that is valid at `now`, generates one for the hosts of `urls`.
+/// Returns the key pair in `dir`. If `dir` has no key pair that is valid at `now`, generates a new pair for the hosts of `urls`.
 ///
 /// # Errors
 /// `Io`; `Config` for a host that cannot be in a certificate.
@@ -106,7 +106,7 @@ mod tests {
 
         let second = at(start + YEAR * 2);
         assert!(second.0 != first.0 && second.1 != first.1, "an expired certificate was reused");
-        // An interrupted start: there is a new key, and no certificate.
+        // Simulate an interrupted start, which leaves a new key but no certificate.
         std::fs::remove_file(dir.join(CERT)).unwrap();
         assert_ne!(at(start + YEAR * 2), second);
     }

@@ -2,7 +2,7 @@
 
 use rustls::{AlertDescription, CertificateError, Error};
 
-/// The reason for a log line or an error; `None` where rustls' own message is as good.
+/// Returns Go's message for an error; `None` if rustls' own message is just as clear.
 pub(super) fn reason(err: &Error) -> Option<String> {
     match err {
         Error::AlertReceived(alert) => Some(format!("remote error: tls: {}", alert_text(*alert))),

@@ -3,7 +3,7 @@
 //! A certificate is refused if its serial number, or that of an intermediate certificate presented with it, is on a list. The list's
 //! issuer, signature and expiry are not checked: the file is trusted because the operator configured it.
 //!
-//! A file is one list in DER, or any number of them in PEM.
+//! A file holds either one list in DER format, or any number of lists in PEM format.
 
 use std::collections::BTreeSet;
 use std::error::Error;

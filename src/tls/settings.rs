@@ -27,18 +27,18 @@ pub(super) const FILE_BYTES_MAX: u64 = 1 << 20;
 /// Maximum size of a revocation list file, about 400,000 certificates; larger files are refused.
 const CRL_BYTES_MAX: u64 = 16 << 20;
 
-/// The protocols that listeners accept. Connections to members offer the first.
+/// The protocols that listeners accept. Connections to members offer only `h2`.
 const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
 
-/// One plane's settings. Clones are cheap enough.
+/// The TLS settings of one plane. Cloning is fairly cheap.
 #[derive(Clone)]
 pub(super) struct Settings {
-    /// The prefix of its settings' names.
+    /// The prefix of this plane's setting names.
     prefix: &'static str,
     /// Overrides the names of the file settings.
     names: Option<FileNames>,
     files: TransportSecurity,
-    /// Whether servers generate their certificates, which cannot be verified.
+    /// Whether to accept any server certificate. Needed when servers generate their own certificates, which cannot be verified.
     trusts_any_server: bool,
     allowed: AllowedNames,
     versions: Vec<&'static SupportedProtocolVersion>,
@@ -81,7 +81,7 @@ impl Settings {
     /// verification.
     ///
     /// # Errors
-    /// `Config`, when one file is set without another that it needs.
+    /// `Config`, if a required file is not set, such as the key for a certificate.
     pub fn of_client(names: FileNames, files: &TlsFiles, trusts_any_server: bool) -> Result<Settings> {
         let FileNames { ca, cert, key } = names;
         for (name, needed, why) in [
@@ -107,7 +107,7 @@ impl Settings {
         Settings { names: Some(names), ..self }
     }
 
-    /// Uses a generated key pair, and trusts any server, because other members generate theirs too.
+    /// Uses a generated key pair, and trusts any server, because other members generate their certificates too.
     pub fn generated(self, pair: KeyPairFiles) -> Settings {
         let files = TransportSecurity { cert_file: Some(pair.cert), key_file: Some(pair.key), ..self.files };
         Settings { files, trusts_any_server: true, ..self }
@@ -150,7 +150,7 @@ impl Settings {
         let built = builder.with_single_cert(chain, key);
         let mut config = built.map_err(|err| self.mismatch("cert-file", "key-file", self.files.cert_file.as_deref(), &err))?;
         config.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).to_vec();
-        // No resumption: a certificate that was valid an hour ago may no longer be.
+        // Disable session resumption, because a certificate that was valid an hour ago may no longer be valid.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
         Ok(config)
@@ -263,8 +263,8 @@ impl Settings {
         for (at, certificate) in trusted.iter().enumerate() {
             let wrong = |err| self.invalid_file("trusted-ca-file", path, format!("certificate {} in it cannot be used: {err}", at + 1));
             roots.add(certificate.clone()).map_err(wrong)?;
-            // rustls lets every trusted certificate sign others. Clearing the anchor's key prevents that, while the owner can still present
-            // the certificate.
+            // rustls lets every trusted certificate sign other certificates. Clearing the key in a non-CA trust anchor prevents that, while
+            // the certificate's owner can still present it.
             if !certificate::is_ca(certificate)
                 && let Some(anchor) = roots.roots.last_mut()
             {

@@ -18,7 +18,7 @@ mod certificates;
 
 const NAMES: FileNames = FileNames { ca: "ca", cert: "cert", key: "key" };
 
-/// Returns both sides' results of a handshake. The client's result includes its first read, because TLS 1.3 reports a rejection no sooner.
+/// Returns both sides' results of a handshake. The client's result includes its first read, because TLS 1.3 reports a rejection only then.
 async fn shake(acceptor: &Acceptor, connector: &Connector) -> (Option<ServerStream>, io::Result<ClientStream<tokio::net::TcpStream>>) {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let addr = listener.local_addr().unwrap();
@@ -106,7 +106,7 @@ fn trusted_certificate_is_checked_for_validity_and_purpose() {
     assert!(!at(2_000_000_000, certificate::SERVER_AUTH));
 }
 
-/// A client whose own certificate is trusted must not be able to issue others.
+/// A client whose own certificate is trusted must not be able to issue other certificates.
 #[tokio::test]
 async fn only_a_ca_signs_certificates() {
     let (dir, ca) = (tempfile::tempdir().unwrap(), Ca::new("a CA"));
@@ -157,7 +157,7 @@ fn revocation_lists_in_all_forms() {
     }
 }
 
-/// Members with generated certificates accept each other, and clients that have a copy can verify them.
+/// Members with generated certificates accept each other, and clients that have a copy of a certificate can verify its member.
 #[tokio::test]
 async fn generated_certificates() {
     let dir = tempfile::tempdir().unwrap();

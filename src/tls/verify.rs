@@ -41,13 +41,13 @@ impl AllowedNames {
     }
 }
 
-/// The certificates in the CA file. One of them may be a server's or a client's own: `openssl req -x509` creates self-signed certificates
-/// that are marked as a CA. Go accepts these as end-entity certificates, but rustls does not.
+/// The certificates in the CA file. The file may contain a server's or a client's own certificate, because `openssl req -x509` creates
+/// self-signed certificates that are marked as a CA. Go accepts these as end-entity certificates, but rustls does not.
 #[derive(Clone, Debug)]
 pub(super) struct TrustedCertificates(pub Vec<CertificateDer<'static>>);
 
 impl TrustedCertificates {
-    /// Whether a certificate is one of them, and valid now for this purpose.
+    /// Whether a certificate is itself in the CA file, and is valid at `now` for `purpose`.
     pub fn accept(&self, certificate: &CertificateDer<'_>, purpose: ObjectIdentifier, now: UnixTime) -> bool {
         let is_valid = |(from, until)| (from..=until).contains(&(SystemTime::UNIX_EPOCH + Duration::from_secs(now.as_secs())));
         self.0.contains(certificate)
