@@ -17,10 +17,10 @@
 //!
 //! # Invariants
 //! - A write is checked when it is applied, against the users and roles at that log position. A permission change therefore cannot race
-//!   with it, and all members reach the same result.
-//! - Each change has a revision. A caller carries the revision at which its credentials were checked. Once there is a newer one, the caller
-//!   must present its credentials again before it can read or write keys. Operations that require the role `root` are checked by user name
-//!   only, as in etcd.
+//!   with the write, and all members reach the same result.
+//! - Each change has a revision. A caller carries the revision at which its credentials were checked. Once there is a newer revision, the
+//!   caller must present its credentials again before it can read or write keys. Operations that require the role `root` are checked by
+//!   user name only, as in etcd.
 //! - The log contains neither passwords nor tokens, only a password's bcrypt hash and a token's SHA-256.
 
 use std::fmt;
@@ -50,7 +50,7 @@ pub(crate) enum TokenProvider {
     Nothing,
 }
 
-// Omits the keys.
+// The output omits the keys.
 impl fmt::Debug for TokenProvider {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
@@ -81,13 +81,13 @@ const INVALID: u64 = u64::MAX;
 /// The identity on whose behalf a request is made. The default is a client without credentials, which has no permissions once
 /// authentication is enabled.
 impl Caller {
-    /// The host program and the member itself. It has all permissions.
+    /// The caller that represents the host program or the member itself. It has all permissions.
     pub fn host() -> Caller {
         Caller { is_host: true, ..Caller::default() }
     }
 
-    /// A client whose token is invalid. As in etcd, this is reported only where credentials matter, and after any other error in the
-    /// request.
+    /// A client whose token is invalid. As in etcd, the invalid token is reported only where credentials matter, and after any other error
+    /// in the request.
     pub fn invalid() -> Caller {
         Caller { revision: INVALID, ..Caller::default() }
     }

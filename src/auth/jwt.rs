@@ -9,14 +9,14 @@
 //! and, for ES512, `p521` ([`key`]), so JWT requires the feature `tls`.
 //!
 //! # Invariants
-//! - Only the configured method is accepted: neither `none`, nor an HMAC whose secret would be the public key.
+//! - Only the configured signing method is accepted. This excludes `none`, and an HMAC that uses the public key as its secret.
 //! - Only the method name is read from a token before its signature has been verified.
 //! - Tokens never appear in errors or logs.
 //!
 //! # Caveats
 //! - A token without `exp`, which another program may issue, never expires, as in etcd.
-//! - A verified token is cached until it expires, because every request carries one: a lookup takes microseconds, and a signature check up
-//!   to milliseconds.
+//! - A verified token is cached until it expires, because every request carries a token. A cache lookup takes microseconds, whereas a
+//!   signature check can take milliseconds.
 
 use std::fmt::{Debug, Formatter};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -47,7 +47,7 @@ const NO_EXPIRY_CACHE_TTL: Duration = Duration::from_secs(3600);
 /// Capacity of each cache, for verified and for rejected tokens. Beyond it, some tokens are verified again.
 const CACHE_MAX: usize = 4096;
 
-/// How long a rejected token is cached. A token that becomes valid in the meantime (`nbf`) is still rejected until then.
+/// How long a rejected token is cached. A token that becomes valid in the meantime (`nbf`) is still rejected until the entry expires.
 const REFUSED_CACHE_TTL: Duration = Duration::from_secs(10);
 
 /// The keys and options of `--auth-token jwt,…`.
@@ -87,7 +87,7 @@ impl JwtTokens {
     /// Issues a token for a user.
     ///
     /// # Errors
-    /// `Refused`, with etcd's message, if only a public key is configured, which can only verify tokens issued elsewhere.
+    /// `Refused`, with etcd's message, if only a public key is configured. A public key can verify tokens but cannot sign them.
     pub fn sign(&self, user: &str, revision: u64, now: SystemTime) -> Result<String> {
         let expires = now.duration_since(UNIX_EPOCH).unwrap_or_default().saturating_add(self.ttl).as_secs();
         let header = json!({ "alg": self.key.method(), "typ": "JWT" });
@@ -176,7 +176,7 @@ pub(super) fn decoded(part: &str) -> Option<Value> {
     serde_json::from_slice(&URL_SAFE_NO_PAD.decode(part).ok()?).ok()
 }
 
-/// Reads a number and drops its fraction: some programs write integers as floats.
+/// Reads a number and drops its fraction, because some programs write integers as floats.
 fn truncate_to_u64(value: &Value) -> Option<u64> {
     /// Every integer up to this value is exactly representable as an `f64`.
     const EXACT_MAX: f64 = (1_u64 << 53) as f64;

@@ -112,7 +112,7 @@ mod tests {
         assert_eq!(keys, set(&[("a", "e"), ("f", ""), ("x", "\0")]));
         assert!(keys.covers(b"a", b"e") && !keys.covers(b"a", b"f") && keys.covers(b"f", b"") && !keys.covers(b"f\0", b""));
         assert!(keys.covers(b"x", b"\0") && !keys.covers(b"f", b"\0") && keys.covers(b"z", b"zz") && !keys.covers(b"", b"b"));
-        // These select nothing.
+        // These ranges select no keys.
         assert!(keys.covers(b"y", b"b") && keys.covers(b"a", b"a") && !keys.covers(b"m", b"b"));
         assert!(KeySpan::new(&Bytes::new(), &Bytes::from_static(b"a")).is_empty());
         assert!(KeySpan::new(&Bytes::from_static(b"b"), &Bytes::from_static(b"a")).is_empty());

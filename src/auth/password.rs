@@ -11,8 +11,8 @@
 //!
 //! # Invariants
 //! - While callers are waiting, hashing is [throttled](crate::util::throttle).
-//! - Concurrent hashes are limited to the number of processors minus one, which is left for other work.
-//! - Each hash has its own salt. Changing a password therefore produces a new hash, which cached results for the old one do not match.
+//! - At most one hash per processor runs at a time, except that one processor is left for other work.
+//! - Each hash has its own salt. Changing a password therefore produces a new hash, which cached results for the old hash do not match.
 //! - Passwords never appear in errors or logs, and stay in memory only for the duration of their request.
 //!
 //! # Caveats
@@ -40,19 +40,19 @@ pub(super) use recent::{Digest, Recent};
 /// The longest password, as in Go's bcrypt.
 const PASSWORD_BYTES_MAX: usize = 72;
 
-/// Maximum callers waiting for a thread. Further callers are refused: at the default cost, a full queue takes one thread more than a
-/// minute, and clients time out before that.
+/// Maximum callers waiting for a thread. Further callers are refused, because at the default cost one thread needs more than a minute for a
+/// full queue, and clients time out before that.
 const WAITING_MAX: usize = 512;
 
 /// Lifetime and capacity of the cache of verified passwords.
 const CACHE_TTL: Duration = Duration::from_secs(60);
 const CACHE_MAX: usize = 4096;
 
-/// Niceness of hashing threads: next to a busy thread, hashing gets a quarter of a processor. With less, a login on a busy machine exceeds
-/// etcdctl's 2 s timeout.
+/// Niceness of hashing threads. At this value, hashing gets a quarter of a processor that it shares with a busy thread. With a smaller
+/// share, a login on a busy machine exceeds etcdctl's 2 s timeout.
 const NICENESS: i32 = 5;
 
-/// Niceness while other logins are queued, when logins are slow anyway.
+/// Niceness of hashing threads while other logins are queued. Logins are slow in that case anyway.
 const CROWDED_NICENESS: i32 = 15;
 
 /// Hashes a password. This is slow: see [`PasswordPool::hash`].
@@ -71,13 +71,14 @@ pub(crate) fn hash(password: &[u8], cost: u32) -> Result<Vec<u8>> {
     hash.map(String::into_bytes).ok_or_else(|| Error::Failed("failed to hash a password: the thread panicked".into()))
 }
 
-/// Whether a password matches a hash. This is slow, and takes the same time either way: see [`PasswordPool::verify`].
+/// Whether a password matches a hash. This is slow, and takes the same time whether or not the password matches: see
+/// [`PasswordPool::verify`].
 pub(crate) fn verify(password: &[u8], hash: &[u8]) -> bool {
     at_low_priority(|| bcrypt::verify(first(password, PASSWORD_BYTES_MAX), hash)) == Some(true)
 }
 
-/// Runs `work` on a new low-priority thread; returns `None` if it panics. The current thread belongs to a pool, and could not raise its
-/// priority again for later work.
+/// Runs `work` on a new low-priority thread; returns `None` if it panics. A new thread is needed because the current thread belongs to a
+/// pool, and could not raise its priority again for later work.
 fn at_low_priority<T: Send>(work: impl Fn() -> T + Sync) -> Option<T> {
     let throttle = is_throttled();
     std::thread::scope(|scope| {
@@ -159,7 +160,7 @@ impl PasswordPool {
         let (password, hash, verified) = (password.to_vec(), hash.to_vec(), self.verified.clone());
         let work = move || {
             let is_right = verify(&password, &hash);
-            // Cache the result before releasing the thread: the next caller may be waiting with the same password.
+            // Cache the result before releasing the thread, because the next caller may be waiting with the same password.
             if is_right {
                 let now = Instant::now();
                 verified.insert(digest, (), now + CACHE_TTL, now);

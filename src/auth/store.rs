@@ -30,25 +30,26 @@ use crate::proto::internal::auth_change::Change;
 /// The name of the user, and of the role, with all permissions.
 pub(crate) const ROOT: &str = "root";
 
-/// Names of the metadata entries stored alongside the history. The first is the prefix of all others. Frozen.
+/// Names of the metadata entries stored alongside the history. `META_AUTH` is the prefix of the other names. These names must never change.
 pub(crate) const META_AUTH: &[u8] = b"auth/";
 pub(crate) const META_ENABLED: &[u8] = b"auth/enabled";
 const META_REVISION: &[u8] = b"auth/revision";
 const META_USER: &[u8] = b"auth/user/";
 const META_ROLE: &[u8] = b"auth/role/";
-/// Prefix of the continuation parts of an oversized value. It is followed by the four-byte part number and the name of the first part.
-/// Continuation parts sort before the first part.
+/// Prefix of the continuation parts of an oversized value. The prefix is followed by the four-byte part number and the name of the first
+/// part. Continuation parts sort before the first part.
 const META_PART: &[u8] = b"auth/part/";
 
-/// Size of a part. Together with its name, it must fit within the storage's limit for one value.
+/// Size of one part of an oversized value. A part and its name must fit within the storage's limit for one value.
 const PART_BYTES: usize = 4096;
 
 /// Maximum length of a user or role name, which becomes part of a storage name.
 const NAME_BYTES_MAX: usize = 960;
 
-/// Stored from the first change on, to fence off the first release. That release ignores the names above, so it would serve all data to any
-/// client and apply commands that other members reject. It parses this name as a removed member with an invalid id, and so rejects any
-/// snapshot that contains it. It rejects a data directory with users before it reads the state: see [`dir`](crate::storage::dir). Frozen.
+/// A marker entry, stored from the first auth change on, that keeps the first release of quorate from loading this state. That release
+/// ignores the names above, so it would serve all data to any client and apply commands that other members reject. It parses this name as a
+/// removed member with an invalid id, and so rejects any snapshot that contains the marker. A data directory with users is rejected even
+/// before the state is read: see [`dir`](crate::storage::dir). This name must never change.
 pub(crate) const META_FENCE: &[u8] = b"member/removed/: users need a newer release";
 
 /// The revision before the first change, as in etcd.
@@ -100,7 +101,7 @@ impl AuthStore {
     pub fn load(&mut self, name: &[u8], value: &Bytes) -> Result<bool, String> {
         let text = |name: &[u8]| String::from_utf8(name.to_vec()).map_err(|err| err.to_string());
         if name == META_FENCE {
-            // Implied by the revision.
+            // There is nothing to load, because the revision already implies the marker.
         } else if name == META_ENABLED {
             self.is_enabled = true;
         } else if name == META_REVISION {
@@ -232,7 +233,7 @@ impl AuthStore {
         self.users.get(name).map(|user| user.roles.clone()).ok_or(ApplyError::UserNotFound)
     }
 
-    /// The permissions of a role. Those of `root` are not stored: it has all permissions.
+    /// The permissions of a role. The role `root` has all permissions, so they are not stored.
     ///
     /// # Errors
     /// `RoleNotFound`.
@@ -262,7 +263,7 @@ impl AuthStore {
         self.keys = self.users.iter().map(|(name, user)| (name.clone(), self.keys_of(user))).collect();
     }
 
-    /// Recomputes the keys of one user. With thousands of users, recomputing all would block the serving thread for too long.
+    /// Recomputes the keys of one user. With thousands of users, recomputing every user's keys would block the serving thread for too long.
     fn derive_keys_of(&mut self, name: &str) {
         match self.users.get(name).map(|user| self.keys_of(user)) {
             Some(keys) => drop(self.keys.insert(name.to_owned(), keys)),
@@ -470,7 +471,8 @@ impl AuthStore {
     }
 }
 
-/// etcd has no limit, but here a longer name could not be stored, and would stop every member that applied it.
+/// Checks a user or role name. etcd has no length limit, but here an overlong name could not be stored, and would stop every member that
+/// applied the change.
 fn check_name(name: &str) -> Result<(), ApplyError> {
     if name.len() > NAME_BYTES_MAX { Err(ApplyError::RequestTooLarge) } else { Ok(()) }
 }
@@ -559,7 +561,7 @@ impl AuthStore {
             return Ok(());
         }
         caller.check_token()?;
-        // Also covers a token signed by another program with revision 0: auth revisions start at 1.
+        // This also covers a token that another program signed with revision 0, since auth revisions start at 1.
         if caller.revision == 0 {
             return Err(ApplyError::UserEmpty);
         }
@@ -603,8 +605,8 @@ impl AuthStore {
         }
     }
 
-    /// Checks that the caller may put a key. With a lease, it must also be allowed to write the lease's keys: a user who may not revoke a
-    /// lease may not attach keys to it.
+    /// Checks that the caller may put a key. If the put names a lease, the caller must also be allowed to write the lease's keys, because a
+    /// user who may not revoke a lease may not attach keys to it.
     ///
     /// # Errors
     /// As [`check_range`](Self::check_range).

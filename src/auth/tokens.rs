@@ -6,8 +6,8 @@
 //! ```
 //!
 //! Each member fills its own table from the log, and expires the tokens that were not used on that member. After a restart, a member knows
-//! only the logins that it replays from the log, and treats them as new; a member restored from a snapshot knows none. The client then gets
-//! `invalid auth token` and logs in again, which etcd's clients do automatically.
+//! only the logins that it replays from the log, and treats them as new; a member restored from a snapshot knows no tokens. The client then
+//! gets `invalid auth token` and logs in again, which etcd's clients do automatically.
 //!
 //! # Invariants
 //! - A token cannot be recovered from the log, a snapshot or a member's memory.
@@ -21,7 +21,7 @@ use sha2::{Digest, Sha256};
 
 use crate::util::sync::lock;
 
-/// Letters of a token: 91 random bits.
+/// The number of letters in a token, which gives 91 random bits.
 const LETTERS: usize = 16;
 
 /// Maximum length of a token: letters, a dot and a number. Longer ones are rejected without hashing, which would delay other requests.
@@ -58,7 +58,7 @@ struct KnownTokens {
     /// The hashes of used tokens, keyed by a fingerprint that is much cheaper to compute per request. May include tokens that are no longer
     /// valid.
     fingerprints: BTreeMap<[u64; 2], TokenHash>,
-    /// The table size that triggers the next sweep: twice the size after the last one.
+    /// The table size that triggers the next sweep: twice the size after the previous sweep.
     sweep_at: usize,
 }
 

@@ -27,7 +27,7 @@ use x509_cert::spki::SubjectPublicKeyInfoOwned;
 use crate::error::{Error, Result};
 use crate::tls::read_up_to;
 
-/// Maximum size of a key file: many times that of an RSA key.
+/// Maximum size of a key file. It is many times the size of an RSA key.
 pub(super) const KEY_BYTES_MAX: u64 = 64 << 10;
 
 /// Sizes of public RSA keys, in bits. Private keys are limited to 4096, the most that *ring* supports.
@@ -201,7 +201,7 @@ impl Scheme {
         format!("{kind} in PEM: {part}")
     }
 
-    /// The public key in a file: for RSA its PKCS #1 form, for a curve the point.
+    /// Extracts the public key from a file: the PKCS #1 form for RSA, or the point for an elliptic curve.
     fn public(self, file: &[u8]) -> Option<Vec<u8>> {
         // The PEM parser recognizes only the PKIX label for public keys.
         let der = first_section(String::from_utf8_lossy(file).replace("RSA PUBLIC KEY", "PUBLIC KEY").as_bytes())?;
@@ -223,7 +223,7 @@ impl Scheme {
         fits.then_some(key)
     }
 
-    /// The private key in a file. Some programs omit its public part; `public` is used in that case.
+    /// The private key in a file. Some programs omit the key's public part; `public` is used in that case.
     fn signer(self, file: &[u8], public: Option<&[u8]>) -> Option<Signer> {
         let der = first_section(file)?;
         let key = unwrapped(&der).unwrap_or_else(|| der.clone());
@@ -256,7 +256,7 @@ fn invalid(option: &str, value: impl Display, expected: impl Display) -> Error {
     Error::Config(format!("{option} of auth-token is {value}; {expected}"))
 }
 
-/// The HMAC secret. A PEM key is rejected: anyone with the public key, which is not secret, could forge tokens.
+/// The HMAC secret. A PEM key is rejected because anyone with the public key, which is not secret, could forge tokens.
 fn secret(method: &str, file: Option<KeyFile<'_>>) -> Result<Vec<u8>> {
     let Some(file) = file else {
         return Err(invalid("priv-key", "missing", format_args!("{method} needs it")));

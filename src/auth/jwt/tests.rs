@@ -87,7 +87,7 @@ fn etcd_key_formats_are_accepted() {
             }
         }
     }
-    // Java omits the public part.
+    // Java omits the public part from private key files.
     assert!(open("ES256,priv-key=p256-bare.key").is_err());
     assert!(open("ES256,priv-key=p256-bare.key,pub-key=p256.pub").unwrap().sign("anna", 1, at(0)).is_ok());
 }

@@ -1,4 +1,5 @@
-//! A bcrypt implementation that can yield the processor between rounds. Existing crates cannot, and occupy it for a tenth of a second.
+//! A bcrypt implementation that can yield the processor between rounds. Existing crates cannot yield, and occupy a processor for a tenth of
+//! a second.
 //!
 //! ```text
 //! $2a$10$N9qo8uLOickgx2ZMRZoMyeIjZAgcfl7p92ldGxad68LJZdL17lhWy
@@ -18,10 +19,10 @@ const PLAIN: &[u8; 24] = b"OrpheanBeholderScryDoubt";
 
 const SALT_BYTES: usize = 16;
 
-/// The last of the 24 encrypted bytes is dropped.
+/// Length of the digest. bcrypt drops the last of the 24 encrypted bytes.
 const DIGEST_BYTES: usize = 23;
 
-/// The last character has unused trailing bits.
+/// bcrypt's base64 encoding. The last character has unused trailing bits.
 const BASE64: GeneralPurpose = GeneralPurpose::new(
     &BCRYPT,
     GeneralPurposeConfig::new()

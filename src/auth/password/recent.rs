@@ -6,8 +6,8 @@
 //! ```
 //!
 //! # Invariants
-//! - The checked input is not stored, only its HMAC under a random per-process key. It therefore cannot be guessed from a copy of the
-//!   entries, and lookup timing reveals nothing about them.
+//! - The cache stores only an HMAC of the checked input, under a random per-process key. The input therefore cannot be guessed from a copy
+//!   of the entries, and lookup timing reveals nothing about the entries.
 //! - There are never more entries than the given limit.
 
 use std::collections::BTreeMap;
