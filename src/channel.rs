@@ -2,14 +2,16 @@
 //!
 //! ```text
 //! http://   TCP ──────────────────> HTTP/2 preface ──> the server's first byte ──> a channel
-//! https://  TCP ──> TLS handshake ─┘                  └─> none, or not HTTP/2 ──> an error that says why
+//! https://  TCP ──> TLS handshake ─┘                  └─> no byte, or not HTTP/2 ──> an error with the cause
 //! ```
 //!
-//! An open port proves little. A server that expects TLS closes a plaintext connection silently or with an alert, and a server that rejects
-//! the client's certificate reports it only after the client has finished its handshake. [`ChannelConnector::connect`] therefore waits for
-//! the server's first byte: such failures surface before a request is sent, so the caller knows that no request was executed.
+//! A successful TCP connection does not prove that the server is usable. A server that expects TLS closes a plaintext connection silently
+//! or with an alert, and a server that rejects the client's certificate reports it only after the client has finished its handshake.
+//! [`ChannelConnector::connect`] therefore waits for the server's first byte: such failures surface before a request is sent, so the caller
+//! knows that no request was executed.
 //!
-//! Callers build on this: the client adds a login and a cluster id, and members add their ids and a [`peer`] channel that reconnects.
+//! Callers extend these channels: the client adds a login and a cluster id, and members add their ids and a [`peer`] channel that
+//! reconnects.
 
 use std::error::Error;
 use std::io;
@@ -46,9 +48,9 @@ pub(crate) mod transport;
 /// server waits, so each unread stream holds at most this much memory.
 const STREAM_WINDOW: u32 = 1 << 20;
 
-/// Flow control window for a whole connection: a thousand stream windows, so that an unread watcher does not slow down the others. With
-/// more than a thousand unread watchers, all would wait. hyper's adaptive windows do not help, because they give both windows the same
-/// size.
+/// Flow control window for a whole connection. It equals a thousand stream windows, so that an unread watcher does not slow down other
+/// streams. With more than a thousand unread watchers, all streams would wait. hyper's adaptive windows do not help, because they give the
+/// stream and connection windows the same size.
 const CONNECTION_WINDOW: u32 = 1 << 30;
 
 /// Creates channels with the same settings to any number of members. Clones share the certificates.
@@ -60,9 +62,9 @@ const CONNECTION_WINDOW: u32 = 1 << 30;
 /// ```
 #[derive(Clone)]
 pub(crate) struct ChannelConnector {
-    /// For `https` URLs.
+    /// The TLS connector for `https` URLs.
     pub tls: Option<Connector>,
-    /// The address to connect from; the system chooses one if there is none.
+    /// The local address to connect from. If `None`, the system chooses the address.
     pub local_address: Option<IpAddr>,
     /// Timeout for the TCP connection alone, which shows whether anything is listening.
     pub tcp_timeout: Duration,
@@ -99,7 +101,7 @@ impl ChannelConnector {
     /// A description of the missing setting.
     pub fn check(&self, url: &Url) -> Result<(), String> {
         if url.is_tls() && self.tls.is_none() {
-            return Err(format!("it needs TLS, and there is no CA to verify its certificate with: set {}", self.ca_setting));
+            return Err(format!("it needs TLS, but no CA is configured to verify the server's certificate: set {}", self.ca_setting));
         }
         Ok(())
     }
@@ -229,7 +231,7 @@ impl Service<Uri> for StreamConnector {
     }
 }
 
-/// Formats an error with its chain of causes: tonic's and hyper's own messages say little more than "transport error".
+/// Formats an error with its chain of causes, because tonic's and hyper's own messages say little more than "transport error".
 pub(crate) fn error_chain(err: &dyn Error) -> String {
     let mut text = err.to_string();
     let mut source = err.source();

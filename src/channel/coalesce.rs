@@ -10,8 +10,8 @@
 //! ```
 //!
 //! # Invariants
-//! - Bytes are sent in the order in which they were written, and none are held past the second flush, which the first one triggers
-//!   immediately.
+//! - Bytes are sent in the order in which they were written. No byte is held past the second flush, and the first flush schedules the
+//!   second immediately.
 //! - Shutdown sends all held bytes. If the connection is dropped without a shutdown they are lost, as bytes in a socket buffer may be.
 
 use std::io::{self, IoSlice};
@@ -144,7 +144,7 @@ mod tests {
         .await
         .unwrap();
         assert_eq!(*lock(&recorded.writes), [b"part 1;part 2;".to_vec()]);
-        // And again.
+        // A second round of writes is coalesced too.
         stream.write_all(b"more").await.unwrap();
         stream.flush().await.unwrap();
         stream.flush().await.unwrap();

@@ -34,10 +34,10 @@ impl GreetingCheck {
         GreetingCheck { stream, tls_hint, greeted: Some(greeted) }
     }
 
-    /// Diagnoses the first read; `None` if it is fine.
+    /// Describes the problem that the first read reveals; `None` if there is no problem.
     fn problem(&self, read: &io::Result<()>, first: Option<u8>) -> Option<String> {
         let hint = match self.tls_hint {
-            None => "it may require a client certificate, or reject this one".to_owned(),
+            None => "it may require a client certificate, or may have rejected the one presented".to_owned(),
             Some(hint) => format!("if it expects TLS: {hint}"),
         };
         match (read, first) {

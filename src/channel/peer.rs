@@ -16,8 +16,10 @@
 //! ```
 //!
 //! # Invariants
-//! - A connection attempt outlives the call that started it: it may take longer than a heartbeat's timeout, and the next call resumes it.
-//! - A timed-out call closes the channel only after [`SILENCE`] without any response: one slow call does not imply a broken connection.
+//! - A connection attempt outlives the call that started it, because connecting may take longer than a heartbeat's timeout. The next call
+//!   resumes the attempt.
+//! - A timed-out call closes the channel only after [`SILENCE`] without any response, because one slow call does not imply a broken
+//!   connection.
 
 use std::future::Future;
 use std::time::Duration;
@@ -93,7 +95,7 @@ impl PeerChannel {
         match &response {
             Ok(_) => self.heard = Instant::now(),
             Err(status) if status.code() == Code::DeadlineExceeded && self.heard.elapsed() < SILENCE => {}
-            // Also close after a refusal: another member may have taken over the address.
+            // Also close after a refusal, because another member may have taken over the address.
             Err(_) => self.state = ConnectionState::Closed,
         }
         response.map(Response::into_inner)

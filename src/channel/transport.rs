@@ -94,7 +94,7 @@ mod simulated {
         connecting.ok_or_else(|| Status::unavailable("the simulation has ended"))?.await
     }
 
-    /// `None` outside of a simulation.
+    /// Resolves a name on the simulated network; `None` outside of a simulation.
     pub(crate) fn simulated_lookup(name: &str) -> Option<BoxFuture<'static, io::Result<Vec<IpAddr>>>> {
         NETWORK.with_borrow(|network| Some(network.as_ref()?.lookup(process(), name)))
     }
