@@ -1,7 +1,7 @@
 //! The transport between members: long-lived streams that carry calls in both directions.
 //!
 //! Each pair of members keeps one stream for each [`Lane`], so votes and heartbeats never queue behind entries or snapshots. Either side
-//! dials a missing stream and both use it, so a member that can only dial out still works.
+//! dials a missing stream and both sides use it, so a member that can only dial out still works.
 //!
 //! ```text
 //! a ── control ── b    votes, heartbeats, read confirmations, renewals, pings
@@ -12,7 +12,7 @@
 //! | module | job |
 //! |---|---|
 //! | [`method`] | the methods, and their lanes |
-//! | [`frame`], [`stream`] | the bytes of a stream; its calls, pings and end |
+//! | [`frame`], [`stream`] | the wire format of a stream; a stream's calls, pings and shutdown |
 //! | [`link`] | the streams to one member, and the task that dials them |
 //! | [`handshake`], [`address`], [`resolver`] | opening a stream; a member's URLs; cached name lookups |
 //! | [`unary`] | one gRPC call per message, for releases without streams |
@@ -56,13 +56,14 @@ mod stream;
 mod tests;
 pub(crate) mod unary;
 
-/// The largest message between members: entries as they go into the log's frames, and their envelope.
+/// Size limit of a message between members. It covers entries as encoded in the log's frames, plus their envelope.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
-/// The shortest interval between pings; it is half an election timeout if that is longer.
+/// Lower bound of the ping interval. The interval is half an election timeout or this value, whichever is longer.
 const PING_INTERVAL_MIN: Duration = Duration::from_millis(500);
 
-/// Links of callers that are not in this member's membership, as new members are for a moment. Further callers are refused.
+/// Maximum links to callers that this member's membership does not list, which is briefly the case for new members. Further callers are
+/// refused.
 const UNLISTED_LINKS_MAX: usize = 64;
 
 /// The failure of a call.
@@ -89,14 +90,14 @@ pub(crate) trait Handler: Send + Sync + 'static {
     /// The incarnation that another member has published.
     fn incarnation(&self, id: u64) -> Option<u64>;
 
-    /// Serves a call. The futures of one stream are first polled in the order of their calls.
+    /// Serves a call. The futures for one stream are first polled in the order in which the calls arrived.
     fn serve(&self, method: Method, request: Bytes) -> BoxFuture<'static, Result<Bytes, Status>>;
 
-    /// Reports that another member has refused this one.
+    /// Reports that member `by` has refused a call from this member.
     fn refused(&self, by: u64, reason: &str);
 }
 
-/// This member's end of all links.
+/// The local state that all of this member's links share.
 struct Local {
     identity: Identity,
     session: u64,
@@ -109,11 +110,11 @@ struct Local {
     has_streams: bool,
     handler: OnceLock<Box<dyn Handler>>,
     started: CancellationToken,
-    /// The condition in this member's pings. Each change also makes the streams check their admission.
+    /// The condition that this member reports in its pings. Each change also makes every stream recheck that its peer is admitted.
     condition: watch::Sender<Condition>,
-    /// Changes when a member is connected or lost.
+    /// Notified when a member becomes connected or is lost.
     changes: watch::Sender<()>,
-    /// Cancelled to close the streams gracefully, and to drop them, respectively.
+    /// Cancelling `draining` closes the streams gracefully. Cancelling `stop` drops them.
     draining: CancellationToken,
     stop: CancellationToken,
     runtime: Handle,
@@ -145,7 +146,7 @@ pub(crate) struct Transport {
 }
 
 impl Transport {
-    /// A transport that dials once it is [started](Self::start). Call it on the member's runtime.
+    /// Creates a transport, which dials only after it is [started](Self::start). Call this on the member's runtime.
     pub fn new(identity: Identity, counters: Arc<Counters>, connector: ChannelConnector, election_timeout: Duration) -> Arc<Transport> {
         Transport::build(identity, counters, connector, PING_INTERVAL_MIN.max(election_timeout / 2), true)
     }
@@ -162,7 +163,7 @@ impl Transport {
         ping_interval: Duration,
         has_streams: bool,
     ) -> Arc<Transport> {
-        // An election timeout that is set for distant members gives their connections more time too.
+        // A long election timeout suggests that the members are far apart, so allow more time for connecting too.
         connector.tcp_timeout = connector.tcp_timeout.max(2 * ping_interval);
         connector.connect_timeout = connector.connect_timeout.max(4 * ping_interval);
         let local = Local {
@@ -185,7 +186,7 @@ impl Transport {
         Arc::new(Transport { local: Arc::new(local), links: Mutex::default() })
     }
 
-    /// Begins to dial and to serve.
+    /// Starts dialing other members and serving their calls.
     pub fn start(&self, handler: impl Handler) {
         if self.local.handler.set(Box::new(handler)).is_ok() {
             self.local.started.cancel();
@@ -204,7 +205,7 @@ impl Transport {
         &self.local.connector
     }
 
-    /// The instant from which pings are timed. Timers that count from it share their wake-ups.
+    /// The instant from which pings are timed. Other timers that start from this instant share their wake-ups with the pings.
     pub fn epoch(&self) -> Instant {
         self.local.epoch
     }
@@ -214,14 +215,15 @@ impl Transport {
         lock(&self.links).get(&id).cloned()
     }
 
-    /// The link to a member. The URLs count only while the [membership](Self::follow) does not list it.
+    /// Returns the link to a member, creating it if needed. `urls` are used only while the [membership](Self::follow) does not list the
+    /// member.
     pub fn link(&self, id: u64, urls: &[String]) -> Arc<Link> {
         let link = lock(&self.links).entry(id).or_insert_with(|| Link::start(id, self.local.clone())).clone();
         link.suggest_urls(urls);
         link
     }
 
-    /// Keeps links to these members, at these URLs. Streams that work are kept.
+    /// Updates the links to match these members and their URLs. Working streams stay open.
     pub fn follow(&self, members: &BTreeMap<u64, Vec<String>>) {
         let others = || members.iter().filter(|(id, _)| **id != self.local.identity.member_id);
         self.local.counters.peers.follow(others().map(|(id, _)| *id));
@@ -233,7 +235,7 @@ impl Transport {
         links.retain(|_, link| !link.close_if_unused());
     }
 
-    /// Serves a connection that another member has dialed and upgraded, until it ends.
+    /// Serves a connection that another member has dialed and upgraded, until the connection closes.
     pub async fn accept(&self, socket: Box<dyn ByteStream>) {
         let serve = async {
             let admit = |hello: &Hello| {
@@ -255,23 +257,23 @@ impl Transport {
         let mut links = lock(&self.links);
         links.retain(|_, link| !link.close_if_unused());
         if !links.contains_key(&id) && links.values().filter(|link| !link.is_listed()).count() >= UNLISTED_LINKS_MAX {
-            return Err(Status::resource_exhausted("too many callers that are not members"));
+            return Err(Status::resource_exhausted("too many connections from callers that are not members"));
         }
         drop(links);
         Ok(self.link(id, &[]))
     }
 
-    /// Sets the condition that the other members are sent.
+    /// Sets the condition that this member reports to the other members.
     pub fn announce(&self, condition: Condition) {
         self.local.condition.send_if_modified(|before| std::mem::replace(before, condition) != *before);
     }
 
-    /// Has every stream check now whether its member is still admitted.
+    /// Makes every stream check immediately whether its peer is still admitted.
     pub fn check_admissions(&self) {
         self.local.condition.send_modify(|_| ());
     }
 
-    /// Changes whenever a member is connected or lost.
+    /// Returns a receiver that is notified whenever a member becomes connected or is lost.
     pub fn changes(&self) -> watch::Receiver<()> {
         self.local.changes.subscribe()
     }

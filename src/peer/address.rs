@@ -1,15 +1,16 @@
 //! The URLs at which a member is dialed.
 //!
-//! They come from the newest membership, and each failure moves on to the next one. A member that has moved while there was no leader to
-//! record that is also tried at a hint. A wrong hint only costs a connection now and then, since the handshake checks the member's id.
+//! The URLs come from the newest membership, and each failed dial moves on to the next URL. A member may have moved while there was no
+//! leader to record its new URL, so a hinted URL is tried as well. A wrong hint only wastes an occasional connection, because the handshake
+//! checks the member's id.
 
 #[derive(Default)]
 pub(super) struct Addresses {
     urls: Vec<String>,
-    /// Whether the URLs are those of the newest membership.
+    /// Whether the URLs come from the newest membership.
     is_listed: bool,
     hint: Option<String>,
-    /// The position of the next URL; the hint comes first.
+    /// The index of the next URL to try. The hint, if any, has index 0.
     turn: usize,
 }
 
@@ -18,7 +19,8 @@ impl Addresses {
         self.is_listed
     }
 
-    /// Follows the membership; `None` if it does not list the member. New URLs there supersede the hint.
+    /// Sets the URLs from the membership; `urls` is `None` if the membership does not list the member. A change of the listed URLs clears
+    /// the hint.
     pub fn set_listed(&mut self, urls: Option<&Vec<String>>) {
         self.is_listed = urls.is_some();
         if urls != Some(&self.urls) {
@@ -36,7 +38,7 @@ impl Addresses {
         }
     }
 
-    /// Sets the hint, and has it tried next. Returns whether it is new.
+    /// Sets the hinted URL. Returns whether the hint is new, in which case it is tried next.
     pub fn hint(&mut self, url: &str) -> bool {
         let hint = (self.is_listed && !self.urls.iter().any(|known| known == url)).then(|| url.to_owned());
         let is_new = hint.is_some() && hint != self.hint;
@@ -83,7 +85,7 @@ mod tests {
         assert_eq!(next_three(&mut addresses), ["b", "x", "b"]);
         addresses.set_listed(Some(&vec!["y".into()]));
         assert_eq!(next_three(&mut addresses), ["y"; 3]);
-        // A member that is back at its listed URL has no hint any more.
+        // The hint is cleared when the member is back at its listed URL.
         assert_eq!([addresses.hint("x"), addresses.hint("y")], [true, false]);
         assert_eq!(next_three(&mut addresses), ["y"; 3]);
     }

@@ -11,9 +11,9 @@
 //! | 3 reply | the method's response | with the id of the call |
 //! | 4 failure | `Failure` | with the id of the call |
 //! | 5 ping | `Ping` | |
-//! | 6 goodbye | `Failure` | the sender makes no further calls; in place of a hello, it refuses the stream |
+//! | 6 goodbye | `Failure` | the sender makes no further calls; sent instead of a hello, a goodbye refuses the stream |
 //!
-//! The kinds are frozen. A receiver skips kinds that it does not know, and fails calls of methods that it does not know.
+//! The kind numbers must never change. A receiver skips frames of unknown kinds, and fails calls to unknown methods.
 
 use std::io;
 
@@ -25,7 +25,8 @@ use crate::proto::stream::Failure;
 
 const HEADER_BYTES: usize = 14;
 
-/// Free space that a read is offered. Shorter messages are copied out of the buffer, so that a key that is kept does not pin all of it.
+/// Buffer space reserved for a read. Messages shorter than this are copied out of the buffer, so that a retained key does not pin the whole
+/// buffer.
 const READ_BYTES: usize = 32 << 10;
 
 pub(crate) mod kind {
@@ -82,14 +83,14 @@ pub(crate) struct Decoder {
 impl Decoder {
     /// The buffer to read into.
     pub fn buffer(&mut self) -> &mut BytesMut {
-        // While a large frame arrives, its remainder is reserved already.
+        // While a large frame is arriving, `next` has already reserved space for the rest of the frame.
         if self.buffer.is_empty() || self.buffer.len() == self.buffer.capacity() {
             self.buffer.reserve(READ_BYTES);
         }
         &mut self.buffer
     }
 
-    /// Whether bytes are left that are not a whole frame yet, once [`next`](Self::next) has returned `None`.
+    /// Whether the buffer holds an incomplete frame. Meaningful only after [`next`](Self::next) has returned `None`.
     pub fn is_mid_frame(&self) -> bool {
         !self.buffer.is_empty()
     }
@@ -97,7 +98,7 @@ impl Decoder {
     /// The next whole frame.
     ///
     /// # Errors
-    /// Its message is longer than `limit`.
+    /// If the frame's message is longer than `limit`.
     pub fn next(&mut self, limit: usize) -> io::Result<Option<(Header, Bytes)>> {
         let Some(mut head) = self.buffer.get(..HEADER_BYTES) else { return Ok(None) };
         let len = head.get_u32() as usize;
@@ -114,7 +115,7 @@ impl Decoder {
         if len < READ_BYTES {
             return Ok(Some((header, Bytes::copy_from_slice(&message))));
         }
-        // The large allocation goes with its message.
+        // Switch to a new buffer, so that the large allocation is freed when the message is dropped.
         self.buffer = BytesMut::from(&self.buffer[..]);
         Ok(Some((header, message.freeze())))
     }
@@ -128,7 +129,7 @@ pub(super) fn status(failure: Failure) -> Status {
     Status::new(failure.code.into(), failure.message)
 }
 
-/// Decodes a message that manages the stream.
+/// Decodes a control message of the stream, such as a hello or a ping.
 pub(super) fn decode<M: Message + Default>(message: Bytes) -> io::Result<M> {
     M::decode(message).map_err(|err| io::Error::new(io::ErrorKind::InvalidData, err))
 }

@@ -28,22 +28,22 @@ use crate::proto::stream::{Hello, Lane};
 pub(crate) const UPGRADE_PATH: &str = "/quorate/stream";
 pub(crate) const UPGRADE_PROTOCOL: &str = "quorate-stream/1";
 
-/// The largest first frame: its sender is not admitted yet. A larger one ends the connection.
+/// Size limit of the first frame. It is small because the sender has not been admitted yet. A larger frame closes the connection.
 const HELLO_BYTES_MAX: usize = 16 << 10;
 
 /// A connection after the handshake.
 pub(super) struct Opened {
     pub socket: Box<dyn ByteStream>,
-    /// With the bytes that followed the hello.
+    /// Holds any bytes that were read past the hello.
     pub decoder: Decoder,
-    /// The other side's.
+    /// The peer's hello.
     pub hello: Hello,
 }
 
 pub(super) enum DialError {
-    /// There is no connection, or the member has refused the stream.
+    /// The connection failed, or the member refused the stream.
     Failed(Status),
-    /// Something accepts connections there, but does not speak this protocol.
+    /// The address accepts connections, but the server does not support the stream protocol.
     NoUpgrade,
 }
 
@@ -57,7 +57,7 @@ pub(super) async fn dial(local: &Local, resolver: &Resolver, url: &str, to: u64,
         send(&mut socket, kind::HELLO, &local.hello(to, lane)).await.map_err(|err| failed(&err))?;
         let hello = receive_hello(&mut socket, &mut decoder).await.map_err(|err| failed(&err))?.map_err(DialError::Failed)?;
         if (hello.from, hello.lane()) != (to, lane) {
-            return Err(failed(&format_args!("member {:x} has answered in place of {to:x}", hello.from)));
+            return Err(failed(&format_args!("expected member {to:x}, but member {:x} responded", hello.from)));
         }
         Ok(Opened { socket, decoder, hello })
     };
@@ -86,19 +86,19 @@ async fn upgrade(socket: Box<dyn ByteStream>, url: &Url) -> Result<Box<dyn ByteS
     let mut upgrading = pin!(async move {
         let response = sender.send_request(request).await?;
         if response.status() != StatusCode::SWITCHING_PROTOCOLS {
-            return Err(format!("the answer is {}", response.status()).into());
+            return Err(format!("unexpected HTTP status {}", response.status()).into());
         }
         Ok(Box::new(TokioIo::new(hyper::upgrade::on(response).await?)) as Box<dyn ByteStream>)
     });
     tokio::select! {
         biased;
         upgraded = &mut upgrading => upgraded,
-        // It ends when it hands over the socket, or fails the request.
+        // The connection future completes when it has handed over the socket or has failed the request.
         _ = connection.with_upgrades() => upgrading.await,
     }
 }
 
-/// Answers the hello of a member that has dialed. `admit` decides whether it gets a stream.
+/// Responds to the hello of a member that dialed this member. `admit` decides whether the stream is accepted.
 pub(super) async fn accept<T>(
     mut socket: Box<dyn ByteStream>,
     local: &Local,

@@ -1,9 +1,10 @@
-//! The link to one member: its streams, and the task that dials the missing ones.
+//! The link to one member: its streams, and the task that dials the missing streams.
 //!
-//! A lane has at most one stream of each origin, and calls use the newer one. If the member accepts connections but no streams, the link
-//! falls back to [unary] calls, and tries again for streams now and then.
+//! A lane has at most two streams, one dialed by each side, and calls use the newer stream. If the member accepts connections but not
+//! streams, the link falls back to [unary] calls, and periodically retries opening streams.
 //!
-//! A member is *lost* when its control lane has closed and the next dial has failed. When a process dies, that takes two round trips.
+//! A member is *lost* when its control lane has closed and the next dial has failed. When a process dies, the loss is detected within two
+//! round trips.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -29,10 +30,11 @@ use crate::util::sync::lock;
 
 const LANES: [Lane; 3] = [Lane::Control, Lane::Log, Lane::Bulk];
 
-/// The shortest time between two dials, however many calls wait for one.
+/// Minimum time between two dials, regardless of how many calls are waiting for a connection.
 const DIAL_PAUSE: Duration = Duration::from_millis(20);
 
-/// How often a member that takes unary calls is asked for streams again. An upgraded member does not wait for that: it dials itself.
+/// How often to retry opening streams to a member that accepts only unary calls. A member that is upgraded to a release with streams dials
+/// by itself, so it does not wait for the retry.
 const UPGRADE_RETRY: Duration = Duration::from_secs(5);
 
 /// The streams to one member, redialed in the background when they are missing.
@@ -41,28 +43,28 @@ pub(crate) struct Link {
     pub(super) local: Arc<Local>,
     resolver: Resolver,
     state: Mutex<State>,
-    /// Changes with the routes, and after each dial.
+    /// Notified when the routes change, and after each dial.
     changed: watch::Sender<()>,
-    /// Has the member dialed without the usual pause.
+    /// Wakes the dialing task, so that it dials without waiting for the next scheduled attempt.
     demand: Notify,
-    /// Ends the task that dials.
+    /// Cancelled to stop the dialing task.
     unused: CancellationToken,
 }
 
 #[derive(Default)]
 struct State {
     addresses: Addresses,
-    /// The streams that take calls, oldest first.
+    /// The streams that accept new calls, oldest first.
     streams: Vec<Arc<Stream>>,
-    /// A channel for each lane, while the member takes unary calls only.
+    /// One channel per lane. Set only while the member is reached through unary calls.
     unary: Option<[PeerChannel; 3]>,
     /// The number of dials that have failed, and the last error.
     failures: u64,
     error: Option<Status>,
     failed: Option<Instant>,
-    /// When the member last dialed this one.
+    /// When the remote member last dialed this member.
     accepted: Option<Instant>,
-    /// The control lane has closed since the last dial.
+    /// Whether the control lane has closed since the last dial.
     is_suspect: bool,
     lost: Option<Instant>,
     condition: Option<Condition>,
@@ -82,7 +84,7 @@ impl State {
     }
 }
 
-/// A connected way to a member, for the methods of one lane.
+/// An established stream or unary channel to a member, for the methods of one lane.
 pub(crate) struct Route {
     link: Arc<Link>,
     carrier: Carrier,
@@ -135,12 +137,13 @@ impl Link {
         lock(&self.state).addresses.suggest(urls);
     }
 
-    /// Adds a URL at which the member may be found: see [`Addresses`]. Returns whether it is new.
+    /// Adds a URL at which the member may be reachable; see [`Addresses`]. Returns whether the URL is new.
     pub fn hint(&self, url: &str) -> bool {
         self.change_addresses(|addresses| addresses.hint(url))
     }
 
-    /// Names are looked up at once, even if the member has dialed: the name server may be down when they are needed.
+    /// Applies a change to the addresses, and starts resolving their host names. Names are resolved immediately, even if the remote member
+    /// has dialed in, because the name server may be down when the addresses are needed.
     fn change_addresses<T>(&self, change: impl FnOnce(&mut Addresses) -> T) -> T {
         let mut state = lock(&self.state);
         let changed = change(&mut state.addresses);
@@ -149,7 +152,7 @@ impl Link {
         changed
     }
 
-    /// Ends the link if the membership does not list it, and only the transport and its own task hold it.
+    /// Closes the link if the membership does not list the member, and only the transport and the dialing task still hold the link.
     pub(super) fn close_if_unused(self: &Arc<Self>) -> bool {
         let is_unused = Arc::strong_count(self) <= 2 && !self.is_listed();
         if is_unused {
@@ -160,18 +163,18 @@ impl Link {
 
     // ---- The member's state
 
-    /// Whether the member is connected, as far as pings show; or answered its last unary probe.
+    /// Whether the member has a control stream that pings have not shown to be dead, or responded to the last unary probe.
     pub fn is_connected(&self) -> bool {
         lock(&self.state).is_connected()
     }
 
-    /// When the last dial failed, unless the member has been connected since.
+    /// When the last dial failed; `None` if the member has been connected since.
     pub fn unreachable(&self) -> Option<Instant> {
         let state = lock(&self.state);
         state.failed.filter(|_| !state.is_connected())
     }
 
-    /// Whether the round trips of pings have taken `limit`, and no large transfer explains that.
+    /// Whether recent ping round trips took at least `limit`, and no large transfer explains the delay.
     pub fn is_slower_than(&self, limit: Duration) -> bool {
         let state = lock(&self.state);
         let Some(round_trip) = state.stream(Lane::Control).map(|stream| stream.round_trip()) else { return false };
@@ -179,12 +182,12 @@ impl Link {
         round_trip >= limit && !state.streams.iter().filter_map(|stream| stream.transferred()).any(is_recent)
     }
 
-    /// When the member was lost, unless it has been connected since.
+    /// When the member was lost; `None` if it has been connected since.
     pub fn lost(&self) -> Option<Instant> {
         lock(&self.state).lost
     }
 
-    /// The member's last report; `None` without a control stream.
+    /// The condition that the member last reported; `None` if there is no control stream.
     pub fn condition(&self) -> Option<Condition> {
         lock(&self.state).condition.clone()
     }
@@ -194,9 +197,9 @@ impl Link {
         state.condition = state.stream(Lane::Control).is_some().then_some(condition);
     }
 
-    /// When a large append last made progress, to the member or from it. On a slow link heartbeats may be late meanwhile.
+    /// When a large append to or from the member last made progress. On a slow link, such a transfer may delay heartbeats.
     pub fn entries_transferred(&self) -> Option<Instant> {
-        // After both sides have dialed, each may use another stream.
+        // Check all log streams, because each side may use a different stream if both sides have dialed.
         lock(&self.state).streams.iter().filter(|stream| stream.lane() == Lane::Log).filter_map(|stream| stream.transferred()).max()
     }
 
@@ -208,10 +211,10 @@ impl Link {
 
     // ---- Calls
 
-    /// A route for a lane. If there is none, the member is dialed now.
+    /// Returns a route for a lane. If the lane has no route, dials the member immediately.
     ///
     /// # Errors
-    /// The error of that dial.
+    /// The dial's error, if dialing fails.
     pub async fn connect(self: &Arc<Self>, lane: Lane) -> Result<Route, Status> {
         let mut waiting: Option<(watch::Receiver<()>, u64)> = None;
         loop {
@@ -242,7 +245,7 @@ impl Link {
         connected.map(|()| Route { link: self.clone(), carrier: Carrier::Unary(channel) })
     }
 
-    /// Keeps a unary channel for the next call. One that has failed is followed by a new dial, at the next URL.
+    /// Stores a unary channel for the next call. If the channel has failed, triggers a new dial at the next URL.
     fn keep_channel(&self, lane: Lane, channel: &PeerChannel) {
         let mut state = lock(&self.state);
         if let Some(channels) = &mut state.unary {
@@ -254,7 +257,7 @@ impl Link {
         }
     }
 
-    /// Waits until the member is connected on a lane, for at most a ping interval. It causes no dial.
+    /// Waits until the member is connected on a lane, for at most a ping interval. Does not trigger a dial.
     pub async fn wait_until_connected(&self, lane: Lane) {
         let mut changed = self.changed.subscribe();
         let is_connected = || {
@@ -265,7 +268,7 @@ impl Link {
         let _ = timeout(self.local.ping_interval, connected).await;
     }
 
-    /// Returns when the stream that carries a lane's calls now, or next, is out of use.
+    /// Waits until the lane's current stream is replaced or closed. If the lane has no stream, waits for that to happen to its next stream.
     pub async fn until_rerouted(&self, lane: Lane) {
         let (mut changed, mut first) = (self.route_changes(), None);
         loop {
@@ -284,7 +287,7 @@ impl Link {
         self.changed.subscribe()
     }
 
-    /// Connects and calls the member. The limit applies to each of the two.
+    /// Connects to the member and calls it. `limit` applies separately to connecting and to the call.
     pub async fn call<R: Request>(self: &Arc<Self>, method: Method, request: R, limit: Duration) -> Result<R::Response, CallError> {
         let connected = timeout(limit, self.connect(method.lane())).await;
         match connected.unwrap_or_else(|_| Err(Status::unavailable(format!("no connection within {limit:?}")))) {
@@ -298,7 +301,7 @@ impl Link {
 
     // ---- Streams
 
-    /// Makes a new stream available for calls. The returned future runs it.
+    /// Makes a new stream available for calls. The returned future runs the stream.
     pub(super) fn attach(self: &Arc<Self>, opened: Opened, is_outbound: bool) -> impl Future<Output = ()> + use<> {
         let stream = Stream::new(opened.hello, is_outbound);
         let mut state = lock(&self.state);
@@ -334,22 +337,23 @@ impl Link {
         lock(&self.state).missing_lanes()
     }
 
-    /// An idle stream does not notice that its path has failed, or that the member has closed it. The control lane shows both.
+    /// Replaces the streams of these lanes that have received nothing recently. An idle stream cannot detect that its network path has
+    /// failed or that the member has closed it, so both are detected through the control lane.
     pub(super) fn replace_quiet_streams(&self, lanes: impl IntoIterator<Item = Lane>) {
         let of_lane = |lane| lock(&self.state).streams.iter().filter(|stream| stream.lane() == lane).cloned().collect::<Vec<_>>();
         lanes.into_iter().flat_map(of_lane).filter(|stream| stream.is_quiet() && !stream.is_new()).for_each(|stream| self.replace(&stream));
     }
 
-    /// Whether bytes arrive on a stream that was dialed by the other side than this one was.
+    /// Whether any stream that was dialed in the opposite direction to `stream` has received bytes recently.
     pub(super) fn hears_other_origin(&self, stream: &Stream) -> bool {
         let streams = lock(&self.state).streams.clone();
         streams.iter().any(|other| other.is_outbound != stream.is_outbound && !other.is_quiet())
     }
 
-    /// Gives up a stream that seems to have failed, so that its lane is dialed again.
+    /// Abandons a stream that seems to have failed, so that its lane is dialed again.
     pub(super) fn replace(&self, stream: &Stream) {
         self.retire(stream, Status::unavailable("the stream is closing"));
-        // Appends can be repeated on a new stream; forwarded writes wait for their outcome.
+        // Appends can be retried on a new stream. A bulk stream stays open, because forwarded writes are waiting for their outcome.
         if stream.lane() != Lane::Bulk {
             stream.close();
         }
@@ -427,14 +431,14 @@ impl Link {
         }
     }
 
-    /// Dials the missing lanes: one first, so that a member that is down costs one connection.
+    /// Dials the missing lanes. One lane is dialed before the rest, so that a member that is down costs only one connection attempt.
     async fn dial(self: &Arc<Self>) -> Result<(), Status> {
         let Some(&first) = lock(&self.state).missing_lanes().first() else { return Ok(()) };
         let url = self.url()?;
         let open = async |lane| {
             let opened = handshake::dial(&self.local, &self.resolver, &url, self.id, lane).await?;
             self.local.handler().and_then(|handler| handler.admit(&opened.hello)).map_err(|refusal| {
-                // This member refuses the other one, not the reverse.
+                // Report `Unavailable`, because the local member refused the remote member, not the reverse.
                 DialError::Failed(Status::unavailable(refusal.message()))
             })?;
             self.local.spawn(self.attach(opened, true));
@@ -452,14 +456,15 @@ impl Link {
         }
     }
 
-    /// Calls a member that has dialed all lanes itself, so that a wrong URL, certificate or firewall rule does not stay hidden.
+    /// Checks that a member is reachable from here when that member has dialed all lanes itself. Otherwise a wrong URL, certificate or
+    /// firewall rule would go unnoticed.
     async fn check_outbound(self: Arc<Self>) {
         let Ok(url) = self.url() else { return };
         if let Some(Err(status)) = self.unused.run_until_cancelled(self.probe(url)).await
             && self.is_connected()
         {
             let peer = format!("{:x}", self.id);
-            tracing::warn!(%peer, error = status.message(), "failed to dial a member; using the connections that it has made");
+            tracing::warn!(%peer, error = status.message(), "failed to dial a member; using its inbound connections instead");
         }
     }
 
@@ -472,7 +477,7 @@ impl Link {
         Ok(channel)
     }
 
-    /// Falls back to unary calls if the member answers one.
+    /// Probes the member with a unary call, and falls back to unary calls if the probe succeeds.
     async fn probe_unary(&self, url: String) -> Result<(), Status> {
         let channel = self.probe(url).await?;
         let mut state = lock(&self.state);

@@ -13,7 +13,7 @@ pub(crate) trait Request: Message + Sized + 'static {
 
 macro_rules! methods {
     ($($tag:literal $name:ident on $lane:ident as $rpc:ident $(: $request:ident -> $response:ident)?,)*) => {
-        /// A method, with its tag in a frame. The tags are frozen.
+        /// A peer method, with the tag that identifies it in a frame. The tags must never change.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub(crate) enum Method {
             $($name = $tag,)*
@@ -27,7 +27,7 @@ macro_rules! methods {
                 }
             }
 
-            /// The method of a unary call.
+            /// Returns the method that has this gRPC path.
             #[cfg(feature = "simulation")]
             pub fn from_path(path: &str) -> Option<Method> {
                 [$(Method::$name),*].into_iter().find(|method| method.path() == path)
@@ -39,7 +39,7 @@ macro_rules! methods {
                 }
             }
 
-            /// The path of its unary call.
+            /// The method's gRPC path, for unary calls.
             pub(super) fn path(self) -> &'static str {
                 match self {
                     $(Method::$name => concat!("/quorate.peer.Peer/", stringify!($rpc)),)*

@@ -1,7 +1,7 @@
 //! Name lookups for one member, done in the background.
 //!
-//! A dial uses the last good addresses of a name at once, and starts a lookup for the next dial. So a name server that is slow or down
-//! delays only the first connection to a member.
+//! A dial immediately uses the addresses from the last successful lookup, and starts a new lookup for the next dial. A name server that is
+//! slow or down therefore delays only the first connection to a member.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -19,12 +19,12 @@ use tonic::codegen::Service;
 use super::Local;
 use crate::util::sync::lock;
 
-/// The time after a lookup during which its result is reused, even a failure.
+/// How long the result of a lookup is reused, even if the lookup failed.
 const LOOKUP_PAUSE: Duration = Duration::from_millis(250);
 
 type Lookup = Shared<BoxFuture<'static, Result<Vec<IpAddr>, String>>>;
 
-/// Clones share the addresses.
+/// A caching DNS resolver. Clones share the cache.
 #[derive(Clone)]
 pub(super) struct Resolver {
     local: Arc<Local>,
@@ -35,7 +35,7 @@ struct Host {
     /// The result of the last lookup that succeeded.
     addresses: Vec<IpAddr>,
     newest: Lookup,
-    /// When the newest lookup ended; `None` while it runs.
+    /// When the latest lookup finished; `None` while it is running.
     ended: Option<Instant>,
 }
 
@@ -44,7 +44,7 @@ impl Resolver {
         Resolver { local, hosts: Arc::default() }
     }
 
-    /// Forgets all names but these, and looks up those that are new.
+    /// Drops all cached names except `names`, and starts lookups for names that are not cached yet.
     pub fn follow(&self, names: &[&str]) {
         let mut hosts = lock(&self.hosts);
         hosts.retain(|name, _| names.contains(&name.as_str()));
@@ -53,7 +53,7 @@ impl Resolver {
         }
     }
 
-    /// The addresses of a name. It waits only if no lookup of the name has ever succeeded.
+    /// Returns the addresses of a name. Waits only if no lookup of the name has ever succeeded.
     pub async fn resolve(&self, name: &str) -> io::Result<Vec<IpAddr>> {
         let lookup = {
             let mut hosts = lock(&self.hosts);
@@ -97,7 +97,7 @@ async fn lookup(name: &str) -> io::Result<Vec<IpAddr>> {
     Ok(tokio::net::lookup_host((name, 0)).await?.map(|address| address.ip()).collect())
 }
 
-/// For hyper's connector, which sets the port and tries the addresses.
+/// Lets hyper's connector use this resolver. The connector sets the port and tries the addresses.
 impl Service<Name> for Resolver {
     type Response = std::vec::IntoIter<SocketAddr>;
     type Error = io::Error;

@@ -3,15 +3,16 @@
 //! A [`Stream`] is the handle through which calls are made; [`run`] is the task that reads, serves and writes.
 //!
 //! # Liveness
-//! The control lane always pings. The other lanes ping only while they serve a call or receive a large frame. A side that expects bytes
-//! and gets none for some ping intervals closes the stream. Intervals are counted, not timed, so a paused process blames no other.
+//! The control lane always pings. The other lanes ping only while they serve a call or receive a large frame. A side that expects bytes and
+//! receives nothing for several ping intervals closes the stream. Silence is measured in timer ticks rather than elapsed time, so a process
+//! that was paused does not conclude that its peers were silent.
 //!
-//! A firewall may block the streams that one side has dialed, and pass those of the other. So a silent stream is replaced sooner while one of
-//! the other origin works.
+//! A firewall may block the streams that one side dialed, but pass the streams that the other side dialed. A silent stream is therefore
+//! replaced sooner if a stream dialed in the opposite direction is working.
 //!
 //! # Graceful close
-//! Each side sends a goodbye, after which it makes no calls and refuses those that still arrive. The stream closes when both goodbyes were
-//! sent and every call is answered.
+//! Each side sends a goodbye, after which it makes no new calls and refuses incoming calls. The stream closes once both goodbyes have been
+//! sent and every call has been answered.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -36,36 +37,38 @@ use super::{CallError, Link, MESSAGE_BYTES_MAX, Method, stopping};
 use crate::proto::stream::{Failure, Hello, Lane, Ping};
 use crate::util::sync::lock;
 
-/// Ping intervals of silence after which the control lane is closed. That member's other lanes are then replaced if equally quiet.
+/// Ping intervals of silence after which the control lane is closed. The member's other lanes are then replaced if they are quiet too.
 const SILENCE_INTERVALS: u32 = 4;
 
-/// The same for a log lane that waits for a reply. It shares its path with much data, so it loses more packets.
+/// Ping intervals of silence after which a log lane that awaits a reply is closed. The limit is higher because this lane carries much more
+/// data, and so loses more packets.
 const LOG_SILENCE_INTERVALS: u32 = 8;
 
-/// The same for a bulk lane. Closing it leaves the outcome of writes open, so it waits as long as a client's request does.
+/// Ping intervals of silence after which a bulk lane is closed. Closing the lane leaves the outcome of forwarded writes unknown, so the
+/// limit is as long as a client's request timeout.
 const BULK_SILENCE_INTERVALS: u32 = 14;
 
-/// Ping intervals without a byte that a stream which pings does not reach.
+/// Ping intervals without a received byte after which a stream counts as quiet. A working stream that pings never reaches this limit.
 const QUIET_INTERVALS: u32 = 2;
 
-/// Pings whose round trips are remembered, so that a lost packet does not make a link look slow.
+/// The number of ping round trips that are remembered, so that one lost packet does not make a link look slow.
 const ROUND_TRIP_SAMPLES: usize = 4;
 
-/// Calls that one stream serves at a time. Further ones are refused.
+/// Maximum calls that one stream serves concurrently. Further calls are refused.
 const SERVED_MAX: usize = 4096;
 
-/// Bytes that wait for the socket. Beyond it calls fail instead of being queued.
+/// Maximum bytes queued for the socket. Beyond it, calls fail instead of being queued.
 const OUTPUT_BYTES_MAX: usize = 4 * MESSAGE_BYTES_MAX;
 
-/// An output buffer that has grown beyond this is freed once it is written.
+/// An output buffer that has grown beyond this size is freed once its content has been written.
 const KEPT_BUFFER_BYTES: usize = 256 << 10;
 
 type Reply = Result<Bytes, CallError>;
 
 pub(crate) struct Stream {
-    /// The other side's hello.
+    /// The peer's hello.
     pub(super) hello: Hello,
-    /// Whether this member dialed it.
+    /// Whether this member dialed the stream.
     pub(super) is_outbound: bool,
     state: Mutex<State>,
     closed: CancellationToken,
@@ -80,20 +83,21 @@ struct State {
     pending: BTreeMap<u32, oneshot::Sender<Reply>>,
     /// The number of the other member's calls in flight.
     served: usize,
-    /// The reason of this side's goodbye, once it is sent.
+    /// The reason given in this side's goodbye; `None` until the goodbye is sent.
     goodbye: Option<Status>,
     has_peer_goodbye: bool,
     is_closed: bool,
-    /// Ping intervals since the last byte; and how many of them this side has spent expecting one.
+    /// `quiet` counts the ping intervals since the last received byte. `waited` counts how many of those intervals this side spent
+    /// expecting data.
     quiet: u32,
     waited: u32,
     /// Ping intervals since the stream was opened.
     age: u32,
-    /// A large frame has made progress in this interval.
+    /// Whether a large incoming frame has made progress in the current ping interval.
     is_receiving: bool,
     /// When a large frame last made progress, in either direction.
     transferred: Option<Instant>,
-    /// The other side's clock in its last ping, and the arrival of that.
+    /// The clock value in the peer's last ping, and the time at which that ping arrived.
     last_ping: Option<(u64, Instant)>,
     round_trips: [Duration; ROUND_TRIP_SAMPLES],
 }
@@ -133,7 +137,8 @@ pub(super) struct PendingCall {
 }
 
 impl PendingCall {
-    /// Waits for the reply. The limit counts from the last progress of a large frame, which may be this call's or one ahead of it.
+    /// Waits for the reply. The timeout restarts whenever a large frame makes progress, because that frame may belong to this call or be
+    /// queued ahead of it.
     pub async fn reply(mut self) -> Reply {
         let mut since = self.sent;
         loop {
@@ -194,12 +199,12 @@ impl Stream {
         lock(&self.state).round_trips.into_iter().min().unwrap_or_default()
     }
 
-    /// Whether nothing has arrived lately.
+    /// Whether nothing has been received for at least [`QUIET_INTERVALS`] ping intervals.
     pub(super) fn is_quiet(&self) -> bool {
         lock(&self.state).quiet >= QUIET_INTERVALS
     }
 
-    /// Whether it is so new that the other side's reports may predate it.
+    /// Whether the stream is so new that the peer's reports may predate it.
     pub(super) fn is_new(&self) -> bool {
         lock(&self.state).age < SILENCE_INTERVALS
     }
@@ -222,7 +227,7 @@ impl Stream {
     }
 }
 
-/// Runs a stream until it ends. `TimedOut` means that the other side fell silent.
+/// Runs a stream until it closes. A `TimedOut` error means that the peer stopped sending.
 pub(super) async fn run(link: &Link, stream: &Stream, Opened { socket, decoder, .. }: Opened) -> io::Result<()> {
     let (reader, writer) = tokio::io::split(socket);
     let driver = Driver { link, stream };
@@ -241,7 +246,7 @@ struct Driver<'a> {
 }
 
 impl Driver<'_> {
-    /// Reads frames, and serves the calls among them.
+    /// Reads frames, and serves the incoming calls.
     async fn read(&self, mut reader: impl AsyncRead + Unpin, mut decoder: Decoder) -> io::Result<()> {
         let mut calls = FuturesUnordered::new();
         loop {
@@ -251,7 +256,7 @@ impl Driver<'_> {
                     continue;
                 }
                 let mut call = Box::pin(self.serve(header, message));
-                // Polled now, and whatever the task's budget, so that appends reach Raft in the order in which they were sent.
+                // Poll the call now, regardless of the task's budget, so that appends reach Raft in the order in which they were sent.
                 if tokio::task::unconstrained(&mut call).now_or_never().is_none() {
                     calls.push(call);
                 }
@@ -298,7 +303,7 @@ impl Driver<'_> {
             _ => return Ok(()),
         };
         if let Some(caller) = lock(&self.stream.state).finish_call(header.id) {
-            // The caller may have given up just now.
+            // The caller may have just been cancelled.
             let _ = caller.send(reply);
         }
         Ok(())
@@ -371,7 +376,7 @@ impl Driver<'_> {
         }
     }
 
-    /// Writes queued frames; all that have gathered leave in one write.
+    /// Writes queued frames. All frames that have accumulated are sent in one write.
     async fn write(&self, mut writer: impl AsyncWrite + Unpin) -> io::Result<()> {
         let mut buffer = BytesMut::new();
         loop {
@@ -386,7 +391,8 @@ impl Driver<'_> {
             })
             .await;
             if buffer.is_empty() {
-                // The reader ends the stream. Closing a socket with unread bytes would reset it, and could discard the last replies.
+                // Only shut down the write side, and let the reader close the stream. Closing a socket with unread bytes would reset the
+                // connection, which could discard the last replies.
                 writer.shutdown().await?;
                 return std::future::pending().await;
             }
@@ -399,7 +405,7 @@ impl Driver<'_> {
         }
     }
 
-    /// Sends pings, and ends the stream when the other side is silent, is no longer admitted, or this member stops.
+    /// Sends pings, and closes the stream when the peer is silent or no longer admitted, or when this member stops.
     async fn monitor(&self) -> io::Result<()> {
         let local = &self.link.local;
         let mut conditions = local.condition.subscribe();
@@ -415,7 +421,7 @@ impl Driver<'_> {
                     self.link.retire(self.stream, stopping());
                 }
                 _ = conditions.changed() => {}
-                // The other side may be the only one that can dial a missing lane.
+                // Report missing lanes immediately, because the peer may be the only side that can dial them.
                 _ = routes.changed(), if is_control => {}
                 _ = intervals.tick() => self.count_silence()?,
             }
@@ -443,7 +449,7 @@ impl Driver<'_> {
             Lane::Bulk => BULK_SILENCE_INTERVALS,
         };
         if state.waited > limit {
-            return Err(io::Error::new(io::ErrorKind::TimedOut, "the member is silent"));
+            return Err(io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for data from the member"));
         }
         let is_overdue = state.waited > QUIET_INTERVALS && state.goodbye.is_none();
         drop(state);

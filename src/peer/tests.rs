@@ -1,4 +1,4 @@
-//! Two transports over in-memory pipes, in paused time.
+//! Tests of two transports that are connected by in-memory pipes, with a paused clock.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -79,7 +79,7 @@ fn slow_pipe(is_cut: &Arc<AtomicBool>) -> [DuplexStream; 2] {
     [a, b]
 }
 
-/// Two members with a stream in each lane, all dialed by the first.
+/// Two members with one stream per lane. Member 0 has dialed all the streams.
 fn pair() -> Pair {
     let (members, is_cut) = ([Member::default(), Member::default()], Arc::default());
     let transports = [transport(0, &members[0]), transport(1, &members[1])];
@@ -148,7 +148,7 @@ async fn idle_streams_stay_open_and_silent_ones_close() {
 #[tokio::test(start_paused = true)]
 async fn idle_stream_that_only_this_side_has_is_closed() {
     let pair = pair();
-    // The other side has closed its log lane, and the news of that was lost.
+    // The peer has closed its log lane, but the close never reached this side.
     let (socket, _silent) = duplex(1000);
     let hello = pair.transports[1].local.hello(0, Lane::Log);
     pair.transports[0].local.spawn(pair.links[0].attach(Opened { socket: Box::new(socket), decoder: Decoder::default(), hello }, true));
@@ -161,7 +161,7 @@ async fn idle_stream_that_only_this_side_has_is_closed() {
 #[tokio::test(start_paused = true)]
 async fn blocked_lane_is_replaced_soon_while_the_other_origin_works() {
     let pair = pair();
-    // Only the control lane has a stream that member 1 has dialed, and those of member 0 are blocked.
+    // Only the control lane has a stream that member 1 dialed. The streams that member 0 dialed are blocked.
     pair.open(Lane::Control, 1, &Arc::default());
     sleep(LIMIT).await;
     pair.is_cut.store(true, Ordering::Relaxed);
@@ -198,7 +198,7 @@ async fn drain_leaves_no_outcome_open() {
     let pair = pair();
     let (served, own) = (start(&pair.links[0], 1, 1000).await, start(&pair.links[1], 2, 1500).await);
     sleep(Duration::from_millis(10)).await;
-    // It arrives after the goodbye was sent.
+    // This call arrives after the goodbye was sent.
     let crossing = start(&pair.links[0], 5000, 0).await;
     let ((), served, own, crossing) = tokio::join!(pair.transports[1].drain(), served, own, crossing);
     assert_eq!((served.unwrap(), own.unwrap()), (1, 2));

@@ -1,7 +1,7 @@
 //! Calls as unary gRPC requests, as in `proto/quorate/peer.proto`.
 //!
-//! They reach members of releases without streams, and members behind a proxy that passes only gRPC. A process that is not a running
-//! member yet uses them too. The ids of a [`Hello`] go in headers.
+//! Unary calls are used for members whose release has no streams, and for members behind a proxy that passes only gRPC. A process that is
+//! not a running member yet uses unary calls too. The ids of a [`Hello`] are sent as headers.
 
 use std::time::Duration;
 
@@ -23,14 +23,15 @@ pub(crate) const CLUSTER: &str = "quorate-cluster";
 pub(crate) const FROM: &str = "quorate-from";
 pub(crate) const TO: &str = "quorate-to";
 
-/// The incarnations, where they are known.
+/// The headers with the incarnations of the caller and the called member. Each is sent only if it is known.
 pub(crate) const FROM_INCARNATION: &str = "quorate-from-incarnation";
 pub(crate) const TO_INCARNATION: &str = "quorate-to-incarnation";
 
-/// A unary call shows no progress, so its limit grows by the time that its request takes on a link this slow.
+/// The slowest link speed to allow for. A unary call reports no progress, so its timeout is extended by the time needed to send the request
+/// at this speed.
 const SLOW_BYTES_PER_SECOND: f64 = (64 << 10) as f64;
 
-/// How long a process that is not a member yet waits for a member to list the others.
+/// How long a process that is not a member yet waits for the member list.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(3);
 
 fn to_headers(hello: &Hello) -> HeaderMap {
@@ -40,7 +41,7 @@ fn to_headers(hello: &Hello) -> HeaderMap {
     ids.filter_map(|(name, id)| Some((http::HeaderName::from_static(name), format!("{id:016x}").parse().ok()?))).collect()
 }
 
-/// The ids in the headers of a call; `None` if it has none, as a call of a process that is about to join.
+/// Parses the ids in a call's headers. Returns `None` if there are no ids, as in a call from a process that is about to join.
 ///
 /// # Errors
 /// `FailedPrecondition`, with the name of a header that is missing or malformed.
@@ -91,15 +92,15 @@ pub(super) async fn call<R: Request>(
     })
 }
 
-/// Asks the member at a peer URL for its cluster and the members, as a process that does not belong to it yet.
+/// Fetches the cluster id and the member list from the member at a peer URL. Used by a process that does not belong to the cluster yet.
 ///
 /// # Errors
-/// There is no member, or it does not answer. The text names the URL.
+/// If no member is listening at the URL, or the member does not respond. The message includes the URL.
 pub(crate) async fn members_at(url: &str, connector: &ChannelConnector) -> Result<MembersResponse, Status> {
     ask_for_members(url, connector, true).await
 }
 
-/// As [`members_at`], as far as that member knows without its leader.
+/// Like [`members_at`], but the member responds from its local state, without consulting the leader.
 pub(crate) async fn known_members_at(url: &str, connector: &ChannelConnector) -> Result<MembersResponse, Status> {
     ask_for_members(url, connector, false).await
 }
