@@ -115,7 +115,7 @@ impl WriteBatch {
         puts + self.deletes.iter().map(Vec::len).sum::<usize>()
     }
 
-    /// Checks the sizes of keys and values; every backend calls it before it applies a batch. Debug builds also check that no key occurs
+    /// Checks the sizes of keys and values; every backend calls this before applying a batch. Debug builds also check that no key occurs
     /// twice.
     pub(crate) fn check(&self) -> Result<()> {
         if cfg!(debug_assertions) {
@@ -149,7 +149,7 @@ pub trait Backend: Send + Sync + 'static {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>>;
 
     /// Visits the keys of `[start, end)` in ascending order of their bytes until `visit` returns false or an error,
-    /// which is returned; an empty `end` means to the last key. `visit` may call the backend: no lock is held during the call.
+    /// which is returned; an empty `end` scans to the last key. `visit` may call the backend: no lock is held during the call.
     ///
     /// # Errors
     /// As [`get`](Backend::get), and whatever `visit` returns.
@@ -169,7 +169,7 @@ pub trait Backend: Send + Sync + 'static {
     /// retry would succeed without writing them.
     fn sync(&self) -> Result<()>;
 
-    /// The file that holds the live state, for error messages; empty if there is none.
+    /// The file that holds the live state, for error messages; empty if the backend has no such file.
     fn path(&self) -> PathBuf {
         PathBuf::new()
     }
@@ -195,8 +195,8 @@ pub trait Backend: Send + Sync + 'static {
     /// Closes the files: every later call fails with `Stopped`. Readers may still hold a reference to the backend.
     fn close(&self) {}
 
-    /// Creates an empty store next to this one, to be filled by the caller and then [activated](Backend::activate) in its place. Until
-    /// then a restart removes it, and this store is not affected.
+    /// Creates an empty store next to this one, to be filled by the caller and then [activated](Backend::activate) in its place. Until it
+    /// is activated, the new store is removed by a restart, and this store is not affected.
     ///
     /// # Errors
     /// `Io` when the files cannot be created; `Failed` when this kind of store cannot be replaced.
@@ -216,11 +216,11 @@ pub trait Backend: Send + Sync + 'static {
     /// Starts copying all live data into new files to reclaim the space of deleted values. Does nothing if a rewrite is in progress.
     ///
     /// # Errors
-    /// `Io` when the new files cannot be created; the old ones are not affected.
+    /// `Io` when the new files cannot be created; the old files are not affected.
     fn start_rewrite(&self) -> Result<()>;
 
-    /// Copies about `max_bytes` more. Once the copy is complete, the new files replace the old ones, and the final steps remove those.
-    /// Returns false when no work is left. Reads and applies may run between and during the steps.
+    /// Copies about `max_bytes` more. Once the copy is complete, the new files replace the old ones, and the final steps remove the old
+    /// files. Returns false when no work is left. Reads and applies may run between and during the steps.
     ///
     /// # Errors
     /// `Io` or `Corrupt`; the rewrite is then aborted and its files are removed, and the old files are not affected.

@@ -32,7 +32,7 @@
 //! # The incarnation
 //! A random number, generated when the directory is created. Members exchange their incarnations and store those of their peers. A member
 //! that returns with the same id but a new directory has lost its votes and acknowledged entries; its peers detect this by the changed
-//! incarnation. A directory from a release without incarnations is assigned one when it is opened.
+//! incarnation. A directory from a release without incarnations is assigned an incarnation when it is opened.
 //!
 //! `peers` has a line for each other member, with its id and peer URLs, and a checksum line as above. A member with a damaged state reads
 //! it to fetch a snapshot from its peers, so a damaged `peers` file is treated like a missing one.
@@ -62,8 +62,8 @@ const REBUILDING: &str = "rebuilding";
 /// Prefix of the names of damaged states that were set aside; a number follows.
 const DAMAGED: &str = "state.damaged-";
 
-/// Maximum number of damaged states to keep. Beyond it the oldest is removed: further copies add little information, and each takes as much
-/// disk space as the state.
+/// Maximum number of damaged states to keep. Beyond this limit the oldest is removed, because further copies add little information, and
+/// each takes as much disk space as the state.
 const DAMAGED_MAX: usize = 3;
 
 /// Prefix of the names of partially received snapshots.
@@ -127,7 +127,7 @@ impl DataDir {
         Ok(DataDir { member, wal, identity, _lock: lock })
     }
 
-    /// The member's identity; none in a new directory.
+    /// The member's identity, or `None` in a new directory.
     pub fn identity(&self) -> Option<&Identity> {
         self.identity.as_ref()
     }
@@ -148,7 +148,7 @@ impl DataDir {
         Ok(())
     }
 
-    /// Whether the member was forced into a new single-member cluster, and every start since has requested that too.
+    /// Whether the member was forced into a new single-member cluster, and every start since has also requested a forced new cluster.
     pub fn was_forced(&self) -> bool {
         self.member.join(FORCED).exists()
     }
@@ -185,7 +185,7 @@ impl DataDir {
         self.identity.as_ref().map_or(Ok(()), |identity| log_dir::claim(&self.member, &self.wal, identity.as_log_owner()))
     }
 
-    /// The last known ids and peer URLs of the other members; none when they are unknown.
+    /// The last known ids and peer URLs of the other members, or `None` if they are unknown.
     pub fn peers(&self) -> Option<Vec<(u64, Vec<String>)>> {
         let path = self.member.join(PEERS);
         let read = read_existing(&path).inspect_err(|error| {
@@ -267,7 +267,7 @@ impl DataDir {
     }
 }
 
-/// Reads the identity in a `member` directory, without locking it; none when there is no such file.
+/// Reads the identity in a `member` directory, without locking it. Returns `None` if there is no such file.
 ///
 /// # Errors
 /// `Corrupt`, `Format`, `Io`.
@@ -284,7 +284,7 @@ pub(crate) fn identity_in(member: &Path) -> Result<Option<Identity>> {
 pub(crate) fn upgrade(member: &Path) -> Result<()> {
     match identity_in(member)? {
         Some(identity) => write_whole(member, IDENTITY, encode_identity(&identity).as_bytes()),
-        // A simulated member has none.
+        // A simulated member has no identity file.
         None => Ok(()),
     }
 }
@@ -341,7 +341,7 @@ pub(crate) fn lost_entries(member: &Path) -> Result<Option<(u64, u64)>> {
     id.map(Some).ok_or_else(|| damaged(&path, 0, "expected a term and an index"))
 }
 
-/// Stores the term and index of an acknowledged entry that the log lacks, or removes them.
+/// Stores the term and index of an acknowledged entry that the log lacks, or removes the file if `id` is `None`.
 ///
 /// # Errors
 /// `Io`.
@@ -408,7 +408,7 @@ fn decode_identity(path: &Path, bytes: &[u8]) -> Result<Identity> {
     })
 }
 
-/// Any text with a valid checksum is either rejected or round-trips.
+/// Checks that any text with a valid checksum is either rejected or round-trips.
 #[cfg(fuzzing)]
 pub(crate) fn fuzz(input: &[u8]) {
     let (path, text) = (Path::new(IDENTITY), with_checksum(String::from_utf8_lossy(input).into_owned()));

@@ -31,16 +31,17 @@ pub(crate) fn lock_dir(dir: &Path) -> Result<DirLock> {
     lock_file_in(dir, dir)
 }
 
-/// As [`lock_dir`], but without a file in the directory, so that its content can be renamed or removed while the lock is held.
+/// Like [`lock_dir`], but locks the directory itself instead of a file in it, so that the content can be renamed or removed while the lock
+/// is held.
 ///
 /// # Errors
-/// `Locked`, `Io`; the latter also on a file system that cannot lock directories, such as NFS.
+/// `Locked`, `Io`. A file system that cannot lock directories, such as NFS, also causes `Io`.
 pub(crate) fn lock_dir_itself(dir: &Path) -> Result<DirLock> {
     make_dir(dir)?;
     lock(File::open(dir).map_err(|err| Error::io("lock", dir, err))?, dir, dir)
 }
 
-/// As [`lock_dir`], but creates nothing, and so works on a read-only disk. None if the directory has never been locked.
+/// As [`lock_dir`], but creates nothing, and so works on a read-only disk. Returns `None` if the directory has never been locked.
 ///
 /// # Errors
 /// `Locked`, `Io`.
@@ -97,7 +98,7 @@ pub(crate) fn resolved(path: &Path) -> PathBuf {
     path.ancestors().find_map(|known| Some(known.canonicalize().ok()?.join(path.strip_prefix(known).ok()?))).unwrap_or(path)
 }
 
-/// The content of a file; none when there is no such file.
+/// Reads a file. Returns `None` if there is no such file.
 pub(crate) fn read_existing(path: &Path) -> io::Result<Option<Vec<u8>>> {
     match fs::read(path) {
         Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -129,7 +130,7 @@ pub(crate) fn copy_dir(from: &Path, to: &Path) -> Result<()> {
         if entry.file_type().map_err(|err| Error::io("read the type of", &from, err))?.is_dir() {
             copy_dir(&from, &to)?;
         } else {
-            // Shares the blocks where the file system can.
+            // `fs::copy` shares the data blocks if the file system supports that.
             let copied = fs::copy(&from, &to).and_then(|_| fs::File::open(&to)?.sync_all());
             copied.map_err(|err| Error::io("copy", &from, err))?;
         }

@@ -14,27 +14,27 @@
 //!   the state after a whole number of log entries.
 //! - The batch is **published first and applied second**: it is added to the unsynced batches, its blocks are added to the map, its records
 //!   leave the tail, and only then is it applied to the backend. Memory is therefore always ahead of the backend by the unsynced batches.
-//!   If the backend fails, or has lost its last batches after a `reopen`, they are reapplied in order, starting after the sequence number
-//!   in its manifest. Readers are not affected.
+//!   If the backend fails, or has lost its last batches after a `reopen`, the unsynced batches are reapplied in order, starting after the
+//!   sequence number in its manifest. Readers are not affected.
 //! - A record that a compaction removes is dead ([`mark_dead`](History::mark_dead)). If it is in the tail, it is never written; if it is in
 //!   a block, the block's bitmap is updated. This needs no log entry: records marked between two entries are written with the next batch,
 //!   which then repeats the argument of the last `commit`, so that a compaction completes on an idle store. A crash may undo the marks; the
-//!   caller repeats them after a restart. A block without live records is deleted immediately. A block that is less than half live is
-//!   rewritten, together with small neighbours, by [`collect`](History::collect).
+//!   caller marks the records again after a restart. A block without live records is deleted immediately. A block that is less than half
+//!   live is rewritten, together with small neighbours, by [`collect`](History::collect).
 //!
 //! # Block fill and write amplification
 //! A batch of a few records creates a small block; the last block is not rewritten for each batch. The trailing small blocks are repacked
-//! only when they fill a block together with the new records. Since the old records alone do not fill one, the remainder consists of new
-//! records only. So **each record is written once or twice**: almost always once at 40,000 puts/s (thousands of records per batch), and
+//! only when they fill a block together with the new records. Since the old records alone do not fill a block, the remainder consists of
+//! new records only. So **each record is written once or twice**: almost always once at 40,000 puts/s (thousands of records per batch), and
 //! twice when records arrive a few at a time. There are never more than 31 trailing small blocks. Rewriting the last block in place would
 //! write each record up to 31 times when records arrive one at a time.
 //!
 //! # Measurements
-//! 1M records of 300 bytes; CPU time of the calling thread on a busy 2-core machine (`tests/measure.rs`). Pairs are in memory and on sled.
-//! Append and commit: 0.04 us. `write_out`: 0.5 and 1.3 us per record, at 4000 records per call. A cached `get`: 0.1 us if its block is in
-//! the CPU cache, otherwise about 1 us. A cache miss: 4 and 75 us (sled reads a whole page for it, so neighbours are prefetched when they
-//! are likely to be needed: in sequential reads, or while the cache has room). `open`: 0.3 and 0.6 s. Write amplification at 1, 16, 100 and
-//! 4000 records per `write_out`: 2.5, 2.1, 1.25, 1.07.
+//! 1M records of 300 bytes; CPU time of the calling thread on a busy 2-core machine (`tests/measure.rs`). Where two figures are given, the
+//! first is for the in-memory backend and the second for sled. Append and commit: 0.04 us. `write_out`: 0.5 and 1.3 us per record, at 4000
+//! records per call. A cached `get`: 0.1 us if its block is in the CPU cache, otherwise about 1 us. A cache miss: 4 and 75 us (sled reads a
+//! whole page for it, so neighbours are prefetched when they are likely to be needed: in sequential reads, or while the cache has room).
+//! `open`: 0.3 and 0.6 s. Write amplification at 1, 16, 100 and 4000 records per `write_out`: 2.5, 2.1, 1.25, 1.07.
 //!
 //! # Example
 //! ```text
@@ -48,13 +48,13 @@
 //! ```
 //!
 //! # Invariants
-//! - Blocks do not overlap and lie below the tail; within each, revisions ascend. `history/check.rs` checks
-//!   the whole list.
+//! - Blocks do not overlap and precede the tail. Revisions ascend within each block. `history/check.rs` has the full list of
+//!   invariants, and checks them.
 //! - Readers check the tail first and then the map; a record is in the map before it leaves the tail.
-//! - Counts and digest of the manifest match the backend that it is read from.
+//! - The counts and digest in the manifest match the content of the backend that stores the manifest.
 //!
 //! # Caveats
-//! - An empty backend is indistinguishable from a new one: only the log can reveal that data is missing.
+//! - An empty backend is indistinguishable from a newly created backend: only the log can reveal that data is missing.
 //! - A dead record leaves [`HistoryStats::live_bytes`] at once if it is still in the tail, otherwise with the next `write_out`.
 //! - A record's bytes share the memory of its block: callers that keep a few bytes for long should copy them.
 
@@ -91,30 +91,30 @@ mod write;
 /// bytes), and its share of the block's key, header, checksum and bitmap of dead records.
 pub const RECORD_OVERHEAD: u64 = 32;
 
-/// Largest record, in bytes. Requests are limited far below it; appending a larger one is a bug, and panics.
+/// Maximum size of a record, in bytes. The request size limit is far lower, so appending a larger record is a bug, and panics.
 pub const RECORD_BYTES_MAX: usize = 256 * 1024 * 1024;
 
 /// Maximum combined size of the name and value in [`History::put_meta`], and maximum size of `applied` in [`History::commit`], in bytes:
 /// each is stored in a single backend value. Callers must split larger values; exceeding the limit panics.
 pub const META_BYTES_MAX: usize = super::VALUE_BYTES_MAX / 2;
 
-/// Largest name of [`History::put_meta`], in bytes; a larger one is a bug, and panics.
+/// Maximum size of a name in [`History::put_meta`], in bytes. Passing a longer name is a bug, and panics.
 pub const META_NAME_BYTES_MAX: usize = super::KEY_BYTES_MAX - 1;
 
-/// Size of the tail, without marks of dead records, above which [`History::is_behind`] returns true. Nothing is refused beyond it:
-/// proposers slow down.
+/// Size of the tail, excluding dead-record marks, above which [`History::is_behind`] returns true. The history refuses nothing above this
+/// size; instead, proposers slow down.
 pub const TAIL_BYTES_HIGH: usize = 32 * 1024 * 1024;
 
-/// Internal limits. Only tests use smaller values, so that they can reach them.
+/// Internal limits. Only tests use smaller values, so that the limits are easy to reach.
 #[derive(Clone, Copy)]
 struct HistoryLimits {
-    /// Size at which a change set of the tail is sealed, so that the next entry begins a new one. A larger entry is a change set of its
-    /// own.
+    /// Size at which a change set of the tail is sealed, so that the next entry begins a new change set. A larger entry forms a change set
+    /// of its own.
     change_set_bytes: usize,
     /// Maximum size of a batch; the rest of the tail goes into further batches. A larger change set gets a batch of its own. The limit is
     /// small because the backend reserves a multiple of the batch size before applying it, and a nearly full disk must have that much left.
     batch_bytes: usize,
-    /// Maximum size of the unsynced batches, which are kept in memory for reapplying. Beyond it the next batch waits for a sync.
+    /// Maximum size of the unsynced batches, which are kept in memory for reapplying. Above this size, the next batch waits for a sync.
     unsynced_bytes: usize,
     /// See [`TAIL_BYTES_HIGH`].
     behind_bytes: usize,
@@ -201,11 +201,11 @@ pub struct History {
     backend: Arc<dyn Backend>,
     limits: HistoryLimits,
     log_barrier: Option<LogBarrier>,
-    /// Held by one writer at a time, also while it waits for the backend.
+    /// Held by one writer at a time, including while the writer waits for the backend.
     writer: Mutex<WriterState>,
-    // No two of these locks are ever held together, and none during a call to the backend.
+    // No two of the following locks are ever held together, and none of them is held during a call to the backend.
     tail: Mutex<Tail>,
-    /// Records of earlier revisions have left the tail, so readers can skip the tail for them.
+    /// Records with a lower revision than this have left the tail, so readers need not search the tail for them.
     left_tail: AtomicI64,
     map: RwLock<BlockMap>,
     large: Mutex<LargeRecords>,
@@ -221,7 +221,7 @@ struct WriterState {
     sequence: u64,
     totals: Totals,
     applied: Option<Bytes>,
-    /// The checksum of each stored meta value, to remove it from the digest.
+    /// The checksum of each stored meta value, needed to remove the value from the digest.
     metas: BTreeMap<Box<[u8]>, u32>,
     /// The blocks that are less than half live.
     sparse: BTreeSet<Revision>,
@@ -231,17 +231,17 @@ struct WriterState {
 /// A batch that is published, and perhaps applied, but not yet synced.
 struct PendingBatch {
     sequence: u64,
-    /// Its puts are sorted by key.
+    /// The puts of this batch are sorted by key.
     batch: WriteBatch,
     bytes: usize,
 }
 
-/// The batches since the last sync, oldest first. Bounded by [`HistoryLimits::unsynced_bytes`] and one batch.
+/// The batches since the last sync, oldest first. Their size exceeds [`HistoryLimits::unsynced_bytes`] by at most one batch.
 #[derive(Default)]
 struct UnsyncedBatches {
     batches: VecDeque<Arc<PendingBatch>>,
     bytes: usize,
-    /// The newest batch that is synced.
+    /// The sequence number of the newest synced batch.
     synced: u64,
 }
 
@@ -260,7 +260,7 @@ impl UnsyncedBatches {
         self.batches.push_back(pending);
     }
 
-    /// Removes and returns the batches up to that number, which are synced.
+    /// Records that all batches up to `sequence` are synced, and removes and returns those batches.
     fn set_synced(&mut self, sequence: u64) -> Vec<Arc<PendingBatch>> {
         self.synced = sequence;
         let done: Vec<_> = self.batches.drain(..self.batches.partition_point(|pending| pending.sequence <= sequence)).collect();
@@ -315,7 +315,7 @@ impl History {
     /// next [`commit`](Self::commit).
     ///
     /// # Panics
-    /// When the revision is not above every earlier one, or the record exceeds [`RECORD_BYTES_MAX`]: both are bugs in the caller.
+    /// When the revision is not above every earlier revision, or the record exceeds [`RECORD_BYTES_MAX`]: both are bugs in the caller.
     pub fn append(&self, rev: Revision, record: Record) {
         let bytes = record.bytes.len();
         assert!(bytes <= RECORD_BYTES_MAX, "record {rev:?} has {bytes} bytes, at most {RECORD_BYTES_MAX} are allowed");
@@ -338,10 +338,10 @@ impl History {
     /// Marks records dead: no caller will read them again, but `get` may still find them for a while. Unknown and dead revisions are
     /// skipped, so that a call may be repeated.
     ///
-    /// Marks within a log entry are stored with it. Marks between two entries are stored with the next batch, or the one after
-    /// it; a crash before that undoes them, the last ones first: the stored marks are always a prefix of those made.
+    /// Marks made within a log entry are stored with that entry. Marks made between two entries are stored with one of the next two
+    /// batches. A crash before then undoes them, newest first, so the stored marks are always a prefix of the marks that were made.
     ///
-    /// The tail's lock is held during the call: mark thousands at a time, not millions.
+    /// The tail's lock is held during the call, so callers should mark thousands of records at a time, not millions.
     pub fn mark_dead(&self, revs: &[Revision]) {
         let (mut records, mut bytes) = (0, 0);
         lock(&self.tail).mark_dead(revs, |record| {
@@ -365,7 +365,7 @@ impl History {
         &self.backend
     }
 
-    /// See [`HistoryStats::live_bytes`]. Cheap: called for each request that needs space.
+    /// See [`HistoryStats::live_bytes`]. This call is cheap, because it runs for each request that needs space.
     pub fn live_bytes(&self) -> u64 {
         self.live_bytes.load(Ordering::Relaxed)
     }
@@ -386,8 +386,8 @@ impl History {
         lock(&self.tail).bytes_without_dead_records() > self.limits.behind_bytes
     }
 
-    /// Whether the tail holds twice that limit. A follower then stops accepting entries, since its disk does not slow down the leader's
-    /// proposers.
+    /// Whether the tail holds more than twice [`TAIL_BYTES_HIGH`]. A follower then stops accepting entries, since its disk does not slow
+    /// down the leader's proposers.
     pub fn is_far_behind(&self) -> bool {
         lock(&self.tail).bytes_without_dead_records() > 2 * self.limits.behind_bytes
     }

@@ -5,9 +5,9 @@
 //!
 //! | tag | key | body |
 //! |---|---|---|
-//! | 0x01 | [`Key::Block`] | revision main u64, sub u32: of the block's first record |
-//! | 0x02 | [`Key::DeadRecords`] | the same as its block's |
-//! | 0x03 | [`Key::Chunk`] | revision main u64, sub u32: of the record; chunk number u32 |
+//! | 0x01 | [`Key::Block`] | revision main u64, sub u32 (of the block's first record) |
+//! | 0x02 | [`Key::DeadRecords`] | the same body as the block's key |
+//! | 0x03 | [`Key::Chunk`] | revision main u64, sub u32 (of the record), chunk number u32 |
 //! | 0x04 | [`Key::Meta`] | the name, any bytes |
 //! | 0x05 | [`Key::Manifest`] | nothing |
 //!
@@ -18,7 +18,7 @@ use super::Revision;
 /// A stored key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Key<'a> {
-    /// A block of records, named by the revision of its first one. Value: the block.
+    /// A block of records, keyed by the revision of its first record. Value: the block.
     Block(Revision),
     /// The dead records of a block. Value: a bitmap. Without such a key no record is dead.
     DeadRecords(Revision),
@@ -30,7 +30,7 @@ pub enum Key<'a> {
     Manifest,
 }
 
-/// First byte of each kind of key. Frozen.
+/// First byte of each kind of key. These values must never change.
 pub mod tag {
     /// [`Key::Block`](super::Key::Block).
     pub const BLOCK: u8 = 0x01;

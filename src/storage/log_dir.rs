@@ -1,7 +1,7 @@
 //! Locates a member's Raft log and verifies its ownership.
 //!
 //! A log outside the data directory can become separated from its state: a flag changes, a disk is not mounted, or only the data directory
-//! is wiped. The two therefore refer to each other:
+//! is wiped. The data directory and the log directory therefore refer to each other:
 //!
 //! ```text
 //! <data-dir>/member/wal-dir    /fast/wal                             where the log was at the last start
@@ -24,7 +24,7 @@ use super::files::{if_existing, read_existing, sync_dir, write_whole};
 use super::wal::{OWNER_NAME, is_segment_name};
 use crate::error::{Error, Result};
 
-/// The default log directory, and the file that points to a different one. Both are in the `member` directory.
+/// The default log directory, and the file that points to a different log directory. Both are in the `member` directory.
 const INSIDE: &str = "wal";
 const POINTER: &str = "wal-dir";
 
@@ -39,7 +39,7 @@ pub(crate) fn last_used(member: &Path) -> Result<PathBuf> {
     Ok(pointer(member)?.unwrap_or_else(|| member.join(INSIDE)))
 }
 
-/// The directory of the log: `configured`, or the default. `owner` is none for a new member.
+/// The directory of the log: `configured`, or the default. `owner` is `None` for a new member.
 ///
 /// # Errors
 /// `Config` if the member's log is elsewhere, or the directory holds another member's log; `Io`.
@@ -96,7 +96,7 @@ pub(crate) fn check_owner(wal: &Path, owner: Option<LogOwner>) -> Result<()> {
     Err(Error::Config(what))
 }
 
-/// Records that an existing log is this member's. Nothing is written unless it has moved.
+/// Records that an existing log is this member's. Nothing is written unless the log has moved.
 ///
 /// # Errors
 /// `Io`.

@@ -1,18 +1,18 @@
 //! An in-memory backend for tests and simulations, with injectable power cuts, full disks and I/O errors.
 //!
-//! Readers see the *live* content; the *durable* content is the state at the last sync. The batches applied since then are kept in order,
-//! and a crash preserves a prefix of them, like a disk that received only some of the writes:
+//! Readers see the *live* content; the *durable* content is the state at the last sync. The batches applied since that sync are kept in
+//! order, and a crash preserves a prefix of them, like a disk that received only some of the writes:
 //!
 //! ```text
 //! apply A, sync, apply B, apply C, crash(1)   ->   A and B are there, C is not
 //! ```
 //!
-//! Otherwise it implements the strictest reading of the trait: after a failed write, all writes fail until [`reopen`](Backend::reopen), and
-//! with [`Fault::reads_fail`] so do all reads.
+//! In other respects this backend implements the strictest reading of the trait: after a failed write, all writes fail until
+//! [`reopen`](Backend::reopen), and with [`Fault::reads_fail`] so do all reads.
 //!
 //! # Caveats
 //! - `disk_bytes` is a model: live bytes, and garbage that only a rewrite removes.
-//! - A batch is cloned into the list of unsynced ones; its values are shared, not copied.
+//! - A batch is cloned into the list of unsynced batches; its values are shared, not copied.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -38,7 +38,7 @@ pub type Content = BTreeMap<Vec<u8>, Bytes>;
 /// An error to inject, and its consequences.
 #[derive(Clone, Copy, Debug)]
 pub struct Fault {
-    /// The error that the caller gets: `StorageFull` for a full disk, anything else for a broken one.
+    /// The error that the caller gets: `StorageFull` for a full disk, anything else for a broken disk.
     pub kind: io::ErrorKind,
     /// For a failing `apply`: whether `reopen` finds the batch applied anyway.
     pub batch_stays: bool,
@@ -65,7 +65,7 @@ pub struct Calls {
     pub scans: usize,
     pub applies: usize,
     pub syncs: usize,
-    /// Includes refused rewrites.
+    /// The number of rewrites, including refused attempts.
     pub rewrites: usize,
 }
 
@@ -73,7 +73,7 @@ pub struct Calls {
 #[derive(Default)]
 pub struct Mem {
     inner: Arc<Mutex<MemState>>,
-    /// The current store among this one and its [replacements](Backend::create_replacement): none before one was activated.
+    /// The state of the most recently activated [replacement](Backend::create_replacement), or `None` if no replacement was activated.
     current: Arc<Mutex<Option<Arc<Mutex<MemState>>>>>,
 }
 
@@ -133,7 +133,7 @@ impl Mem {
         content
     }
 
-    /// How many batches a crash could lose: `crash(0)` loses them all, `crash(unsynced())` none.
+    /// How many batches a crash could lose: `crash(0)` loses all of them, and `crash(unsynced())` loses none.
     pub fn unsynced(&self) -> usize {
         let inner = self.lock();
         inner.unsynced.len() + usize::from(inner.failed_batch.is_some())
@@ -183,7 +183,7 @@ impl Mem {
         self.lock().yields = true;
     }
 
-    /// Limits the bytes of keys, values and garbage: a put beyond it fails as on a full disk. `None`: no limit.
+    /// Limits the total bytes of keys, values and garbage. A put beyond the limit fails as on a full disk. `None` removes the limit.
     pub fn set_capacity(&self, bytes: Option<u64>) {
         self.lock().capacity = bytes;
     }
@@ -203,7 +203,7 @@ impl Mem {
         self.lock().live.clone()
     }
 
-    /// Replaces, or with `None` removes, the value of a key, live and durable, as a damaged disk would.
+    /// Replaces the value of a key in both the live and the durable content, as a damaged disk would. `None` removes the key.
     pub fn tamper(&self, key: &[u8], value: Option<Bytes>) {
         let mut inner = self.lock();
         let MemState { live, durable, .. } = &mut *inner;

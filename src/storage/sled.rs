@@ -13,10 +13,10 @@
 //!
 //! # Replacements
 //! A member that receives a snapshot builds the new state in a store of its own, a [replacement](Backend::create_replacement) in the same
-//! directory. It becomes current when `CURRENT` names it ([`activate`](Backend::activate)): a crash before that leaves the old state, a
-//! crash after it the new one. A store that is not current removes its files when it is closed or dropped, so readers of the old store can
-//! finish. Generations are numbered for the directory, not for the store, and only the current store may write `CURRENT`: so a rewrite of
-//! the old store and the building of its replacement do not conflict.
+//! directory. The replacement becomes current when `CURRENT` names it ([`activate`](Backend::activate)): a crash before that leaves the old
+//! state, a crash after it leaves the new state. A store that is not current removes its files when it is closed or dropped, so readers of
+//! the old store can finish. Generations are numbered per directory, not per store, and only the current store may write `CURRENT`.
+//! Therefore a rewrite of the old store and the building of its replacement do not conflict.
 //!
 //! # Locks
 //! Writers hold the `changing` lock from the first check of a batch until its sync, or for one step of a rewrite. The lock order is
@@ -34,10 +34,10 @@
 //! rewrite of 2 s. Memory stayed at 70 to 100 MB; without trimming it grew to the size of the data.
 //!
 //! # Caveats
-//! - A `CURRENT` that names generation 0 means that the creation of the first one was interrupted. A missing `CURRENT` while a generation
-//!   exists is corruption.
-//! - A rewrite pays off from about 2.5 times the live bytes: a freshly rewritten database takes 1.8 times, plus 12 MB of reserve. Under
-//!   steady overwrites its size levels off at 3 times.
+//! - A `CURRENT` that names generation 0 means that the creation of the first generation was interrupted. A missing `CURRENT` while a
+//!   generation exists is corruption.
+//! - A rewrite pays off once the files take about 2.5 times the live bytes, because a freshly rewritten database takes 1.8 times the live
+//!   bytes, plus 12 MB of reserve. Under steady overwrites the size levels off at 3 times the live bytes.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -81,7 +81,7 @@ const CHUNK_BYTES: usize = 512 * 1024;
 pub struct Sled {
     dir: PathBuf,
     fsync: bool,
-    /// The number of its first generation: distinguishes it from the other stores of the directory.
+    /// The number of this store's first generation, which distinguishes the store from the other stores in the directory.
     id: u64,
     shared: Arc<SharedDirectory>,
     /// Held while the store is modified, copied or closed; serializes batches and rewrite steps.
@@ -89,15 +89,15 @@ pub struct Sled {
     /// Read-locked for get, scan, flush, fsync, and all of a rewrite except its end. Write-locked for changes of content or generation,
     /// only for as long as readers must wait.
     state: RwLock<SledState>,
-    /// The files from before the start, until the content was [accepted](Backend::accept).
+    /// A copy of the files as they were before opening, kept until the content is [accepted](Backend::accept).
     copy: Mutex<Option<RetainedCopy>>,
 }
 
 /// The state that the stores of one directory share.
 struct SharedDirectory {
     next_generation: AtomicU64,
-    /// The id of the store whose generation `CURRENT` names. None after a failed write of `CURRENT` with an unknown outcome: then
-    /// nothing is written or removed any more. Held while `CURRENT` is written.
+    /// The id of the store whose generation `CURRENT` names. It is `None` after a write of `CURRENT` has failed with an unknown outcome,
+    /// and from then on nothing is written or removed. The lock is held while `CURRENT` is written.
     current: Mutex<Option<u64>>,
 }
 
@@ -108,10 +108,10 @@ impl SharedDirectory {
 }
 
 struct SledState {
-    /// Holds the cause while a `reopen` is in progress, or after it has failed.
+    /// The live generation. Holds the original error instead while a `reopen` is in progress, or after a `reopen` has failed.
     live: Result<Generation>,
     rewrite: Option<Rewrite>,
-    /// The generation that a rewrite has replaced: removing it is the rewrite's last part.
+    /// The generation that a rewrite has replaced. Removing it is the last phase of the rewrite.
     retired: Option<Retired>,
     /// The error that aborted the last rewrite, until `rewrite_step` returns it.
     aborted: Option<Error>,
@@ -126,8 +126,8 @@ impl SledState {
 }
 
 impl Sled {
-    /// Opens the store in `dir`, or creates an empty one there. The caller holds a lock on the data directory: leftovers of an
-    /// earlier process are removed.
+    /// Opens the store in `dir`, or creates an empty one there. The caller must hold the lock on the data directory, because leftovers of
+    /// an earlier process are removed.
     ///
     /// # Errors
     /// `Corrupt` names the file when `CURRENT`, or the generation it names, is missing or damaged; the files are left unchanged. `Format`
@@ -150,7 +150,7 @@ impl Sled {
                     let what = format!("the file is missing, but {} exists", found.display());
                     return Err(Error::Corrupt { path: dir.join(CURRENT), offset: None, what });
                 }
-                // Generation 0 is the empty one, without a directory: from here on a missing CURRENT means damage.
+                // Generation 0 stands for an empty store and has no directory. From here on a missing CURRENT means damage.
                 write_current(dir, 0)?;
                 0
             }
@@ -264,7 +264,7 @@ impl Backend for Sled {
         };
         let old = std::mem::replace(&mut state.live, Err(cause));
         drop(state);
-        // Meanwhile readers get the error and need not wait.
+        // While the generation is reopened, readers get the error instead of waiting.
         drop(old);
         let number = read_current(&self.dir)?.unwrap_or(0);
         if *lock(&self.shared.current) != Some(self.id) {
@@ -285,7 +285,7 @@ impl Backend for Sled {
         self.abort_rewrite(None);
         let old = std::mem::replace(&mut self.write().live, Err(Error::Stopped));
         let is_current = lock(&self.shared.current).is_none_or(|current| current == self.id);
-        // Outside the lock, because sled flushes its remaining data on drop.
+        // Drop the generation outside the lock, because sled flushes its remaining data on drop.
         match old {
             Ok(old) if !is_current => old.retire().remove(),
             old => drop(old),

@@ -4,7 +4,7 @@ use crate::testing::run_scripts;
 use proptest::prelude::*;
 use std::cell::RefCell;
 
-/// Runs the scripts in a folder. `open` creates a backend, or restarts the given one. Commands:
+/// Runs the scripts in a folder. `open` creates a backend, or restarts the backend that is passed in. Commands:
 ///
 /// ```text
 /// apply a=1 b=22 -c       one batch: two puts and a delete

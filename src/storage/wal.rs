@@ -11,26 +11,26 @@
 //! ```
 //!
 //! A segment is 64 MiB. The first segment of a new log is smaller, to keep startup fast, and so are segments on a disk without space for
-//! two full ones.
+//! two full segments.
 //!
 //! After a short idle period, a *mark* is written after the last frame, without a sync of its own: it states that the frame is
-//! durable, and holds the newest committed log id. The next frame overwrites it. It distinguishes a damaged last frame, which was
-//! acknowledged, from a torn write. Frames and records are described in `wal/frame.rs`.
+//! durable, and holds the newest committed log id. The next frame overwrites the mark. The mark distinguishes a damaged last frame, which
+//! was acknowledged, from a torn write. Frames and records are described in `wal/frame.rs`.
 //!
 //! There are two threads: `quorate-log` writes, syncs and runs the callbacks; `quorate-log-space` prepares the next segment (space reserved
-//! and zeros written, so that a sync need not update the file system's metadata) and recycles or removes purged ones. Appending waits
+//! and zeros written, so that a sync need not update the file system's metadata) and recycles or removes purged segments. Appending waits
 //! neither for the disk nor for the threads.
 //!
 //! # Invariants
 //! - A callback gets `Ok` only after the sync of the frame that holds its records, and of all earlier frames.
-//! - The records on disk are always a prefix of the accepted ones, in call order. The only exception is a purge, which frees space and may
-//!   therefore overtake entries that are waiting for space.
+//! - The records on disk are always a prefix of the accepted records, in call order. The only exception is a purge, which frees space and
+//!   may therefore overtake entries that are waiting for space.
 //! - The first frame of a segment begins with a *checkpoint*: vote, committed, purged, first and last log id. So a segment whose entries
 //!   are all purged is removed as a whole, oldest first, each removal durable before the next.
 //! - A segment gets its name only once it is complete and durable; the name is the sequence number, and sequences have no gap.
-//! - The *salt* of a segment is a random number, new for each use of the file, in each frame's header and in each record's checksum. So
-//!   neither the former content of a recycled file, nor a value chosen by a client, nor the rest of a torn write can be mistaken for a
-//!   frame.
+//! - The *salt* of a segment is a random number, new for each use of the file, and included in each frame's header and in each record's
+//!   checksum. So neither the former content of a recycled file, nor a value chosen by a client, nor the rest of a torn write can be
+//!   mistaken for a frame.
 //! - After a failed write or sync, all further writes are refused; a failed sync is never retried. The next open rewrites the last frame,
 //!   because after a failed sync the kernel may treat data as clean that never reached the disk.
 //! - A full disk is not fatal. It is first detected while the *next* segment is prepared ([`Wal::space_low`]), at least three quarters of a
@@ -56,8 +56,8 @@
 //!
 //! # Caveats
 //! - A double fault can lose an acknowledged frame: a crash before its mark was durable (under steady load the next frame serves as the
-//!   mark) *and* damage to just that frame make it look like a torn write. It is removed, unless the caller detects that ([`Wal::read`]).
-//!   One fault alone never loses an acknowledged entry.
+//!   mark) *and* damage to just that frame make it look like a torn write. The frame is then removed, unless the caller detects the loss
+//!   ([`Wal::read`]). One fault alone never loses an acknowledged entry.
 //! - The disk must write sectors of 512 bytes atomically, and keep them once a sync has returned.
 //! - Missing files at the end of the log are not detected. The log has no lock of its own; the caller's lock excludes other servers.
 //! - [`Wal::entries`] reads older entries from files, and may block on disk I/O.
@@ -99,42 +99,45 @@ pub(crate) const OWNER_NAME: &str = "owner";
 
 /// The maximum size of a frame. Further records go into the next frame; a larger record gets a frame of its own.
 pub const MAX_FRAME_BYTES: usize = 4 << 20;
-/// The largest payload of an entry, in bytes. A larger one is refused.
+/// The largest payload of an entry, in bytes. A larger entry is refused.
 pub const MAX_ENTRY_BYTES: usize = 32 << 20;
-/// The largest vote or committed id, in bytes. A larger one is refused.
+/// The largest vote or committed id, in bytes. A larger value is refused.
 pub const MAX_OPAQUE_BYTES: usize = 512;
-/// The maximum size of the queued, not yet durable requests, in bytes on disk. Appends beyond it are refused with
-/// [`ApplyError::TooManyRequests`], unless the queue is empty. The caller stays well below by limiting its proposals: Raft cannot handle a
-/// refused append.
+/// The maximum size of the queued, not yet durable requests, in bytes on disk. Appends beyond this limit are refused with
+/// [`ApplyError::TooManyRequests`], unless the queue is empty. The caller stays well below the limit by limiting its proposals, because
+/// Raft cannot handle a refused append.
 pub const MAX_QUEUED_BYTES: u64 = 64 << 20;
-/// The default bound of the cache of the newest entries, in bytes. Beyond it the oldest durable ones are read back from disk.
+/// The default bound of the cache of the newest entries, in bytes. Above this size, the oldest durable entries are evicted and must be read
+/// back from disk.
 pub const CACHE_BYTES: usize = 16 << 20;
 /// The default size of a segment, in bytes.
 pub const SEGMENT_BYTES: u64 = 64 << 20;
-/// The largest first segment of a new log. It is filled with zeros before the log opens, so it is small; later ones are
+/// The maximum size of a new log's first segment. It is small because it is filled with zeros before the log opens; later segments are
 /// filled in the background.
 const FIRST_SEGMENT_BYTES: u64 = 4 << 20;
 /// The allowed sizes of a segment; offsets in it must fit 32 bits with room for one oversized entry.
 const SEGMENT_BYTES_RANGE: std::ops::RangeInclusive<u64> = (4 << 10)..=(1 << 30);
-/// Purged segments that are kept for reuse; further ones are removed.
+/// The maximum number of purged segments that are kept for reuse. Further purged segments are removed.
 const MAX_SPARES: usize = 2;
-/// Bytes at the end of each segment that are reserved for votes, truncations and purges; an eighth in small segments.
+/// Bytes at the end of each segment that are reserved for votes, truncations and purges. Small segments reserve an eighth of their size
+/// instead.
 const CONTROL_BYTES: u64 = 16 << 10;
 /// Bytes at the end of each segment that are reserved for a mark.
 const MARK_BYTES: u64 = (frame::FRAME_HEADER_LEN + frame::RECORD_HEADER_LEN + MAX_OPAQUE_BYTES).next_multiple_of(frame::ALIGN) as u64;
 /// The maximum overhead of a frame with a single record, in bytes.
 const FRAME_OVERHEAD: u64 = (frame::FRAME_HEADER_LEN + frame::ALIGN) as u64;
 
-/// Upper bounds, in seconds, of the buckets of [`WalMetrics::fsync_buckets`]; the last bucket has none.
+/// Upper bounds, in seconds, of the buckets of [`WalMetrics::fsync_buckets`]; the last bucket has no upper bound.
 pub const FSYNC_BUCKETS_SECONDS: [f64; 14] =
     [0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.256, 0.512, 1.024, 2.048, 4.096, 8.192];
 
-/// Identifies an entry: the term and node of the leader that created it, and its index in the log. Indexes start with the first append.
+/// Identifies an entry: the term and node of the leader that created it, and its index in the log. The first append determines the first
+/// index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default)]
 pub struct LogId {
     pub term: u64,
     pub node: u64,
-    /// Below `u64::MAX`, so that there is always a next one.
+    /// Always below `u64::MAX`, so that a next index exists.
     pub index: u64,
 }
 
@@ -150,28 +153,28 @@ pub struct LogEntry {
 pub struct LogState {
     /// The last saved vote.
     pub vote: Option<Bytes>,
-    /// The last saved committed id. After a crash it may be an older one.
+    /// The last saved committed id. After a crash it may be an older id.
     pub committed: Option<Bytes>,
     /// The last purged entry.
     pub purged: Option<LogId>,
     /// The first index that the log holds, or would hold next if it is empty.
     pub first: u64,
-    /// The last entry, or `purged` if there is none after it.
+    /// The last entry, or `purged` if no entry follows the purged entry.
     pub last: Option<LogId>,
 }
 
 impl LogState {
-    /// The index after the last.
+    /// The index after the last entry.
     pub fn next(&self) -> u64 {
         self.last.map_or(0, |last| last.index + 1)
     }
 
-    /// Whether it holds no entry.
+    /// Whether the log holds no entries.
     pub fn is_empty(&self) -> bool {
         self.first >= self.next()
     }
 
-    /// Adds an entry, or describes why it does not follow. A new log may start at any index.
+    /// Adds an entry, or describes why it cannot follow the last entry. A new log may start at any index.
     fn push(&mut self, id: LogId) -> std::result::Result<(), String> {
         follows(self.last, id)?;
         if self.last.is_none() {
@@ -181,7 +184,7 @@ impl LogState {
         Ok(())
     }
 
-    /// Applies a record, or describes why it does not follow.
+    /// Applies a record, or describes why it is invalid in the current state.
     fn apply(&mut self, record: &LogRecord<'_>) -> std::result::Result<(), String> {
         let owned = |bytes: &[u8]| Some(Bytes::copy_from_slice(bytes));
         match *record {
@@ -232,7 +235,7 @@ pub struct WalOptions {
     pub segment_bytes: u64,
     /// The size of the cache of the newest entries, in bytes.
     pub cache_bytes: usize,
-    /// A monotonic clock to measure syncs; without it they are only counted.
+    /// A monotonic clock for timing syncs. Without a clock, syncs are counted but not timed.
     pub clock: Option<Arc<dyn Fn() -> Duration + Send + Sync>>,
     /// Whether writes are synced. If not, "durable" requests survive a process crash, but not a power cut.
     pub fsync: bool,
@@ -263,7 +266,8 @@ pub struct Recovered {
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct WalMetrics {
     pub fsyncs: u64,
-    /// The number of syncs by duration: bucket n holds those up to the n-th of [`FSYNC_BUCKETS_SECONDS`], the last bucket all longer ones.
+    /// The number of syncs by duration. Bucket n counts the syncs that took up to the n-th bound in [`FSYNC_BUCKETS_SECONDS`], and the last
+    /// bucket counts all longer syncs.
     pub fsync_buckets: [u64; FSYNC_BUCKETS_SECONDS.len() + 1],
     pub fsync_seconds: f64,
     pub entries: u64,
@@ -278,7 +282,7 @@ pub struct WalMetrics {
 /// An on-disk Raft log. Methods return quickly and may be called from any thread.
 ///
 /// A call that returns an error has changed nothing, and its `done` is never called. A call that returns `Ok` is visible to
-/// readers, and its `done` is called exactly once: with `Ok` when it is durable, or with the error that failed the log first.
+/// readers, and its `done` is called exactly once: with `Ok` when the request is durable, or with the error that failed the log first.
 pub struct Wal {
     shared: Arc<WalShared>,
     /// The repairs to perform before the first write; `None` once the log is accepted.
@@ -382,10 +386,11 @@ impl Wal {
         Ok(())
     }
 
-    /// Appends entries; they can be read as soon as this returns. Without entries, `done` waits for the calls before it.
+    /// Appends entries; they can be read as soon as this returns. If `entries` is empty, `done` is called once all earlier requests are
+    /// durable.
     ///
     /// # Errors
-    /// The log's fatal error; [`Error::Stopped`] after `close`; [`Error::Failed`] for entries that do not follow the last one;
+    /// The log's fatal error; [`Error::Stopped`] after `close`; [`Error::Failed`] for entries that do not follow the last entry;
     /// [`ApplyError::RequestTooLarge`] beyond [`MAX_ENTRY_BYTES`], [`ApplyError::TooManyRequests`] beyond [`MAX_QUEUED_BYTES`], and an
     /// [`Error::Io`] with `is_disk_full()` if both the disk and the current segment are full.
     pub fn append(&self, entries: Vec<LogEntry>, done: WriteCallback) -> Result<()> {
@@ -444,7 +449,7 @@ impl Wal {
     }
 
     /// Saves the committed id, at most [`MAX_OPAQUE_BYTES`]: it is written with the next frame, or in a mark within a tenth of a second,
-    /// and costs no sync. A crash may restore an older id, but never one ahead of the durable entries.
+    /// and costs no sync. A crash may restore an older id, but never an id ahead of the durable entries.
     ///
     /// # Errors
     /// The log's fatal error, [`Error::Stopped`] after `close`, [`ApplyError::RequestTooLarge`].
@@ -455,7 +460,7 @@ impl Wal {
         state.log.committed = Some(committed);
         state.committed_version += 1;
         state.committed_ticket = state.ticket;
-        // A nap times out on its own; waking the thread on every call would be too expensive.
+        // A napping writer wakes up by itself. Waking the thread on every call would be too expensive.
         if state.sleep == WriterSleep::Deep {
             self.shared.wake(state);
         }
@@ -490,14 +495,14 @@ impl Wal {
         Ok(())
     }
 
-    /// Removes all entries up to and including `upto`, which may lie beyond the last: the log then continues after it. The space is freed
-    /// segment by segment.
+    /// Removes all entries up to and including `upto`, which may lie beyond the last entry. The log then continues after `upto`. The space
+    /// is freed segment by segment.
     ///
     /// # Errors
     /// As [`Wal::append`], except for the queue's limit.
     pub fn purge(&self, upto: LogId, done: WriteCallback) -> Result<()> {
         if upto.index == u64::MAX {
-            return Err(Error::Failed("purge the log: the index 2^64-1 is reserved".into()));
+            return Err(Error::Failed("failed to purge the log: the index 2^64-1 is reserved".into()));
         }
         let mut state = self.shared.lock();
         let known = state.log.purged.is_some_and(|purged| purged.index >= upto.index);
@@ -518,7 +523,7 @@ impl Wal {
         state.admit(request.cost(), request.floor(self.shared.options.control_bytes()), false)
     }
 
-    /// The entries of `range` that the log holds, in order, without a gap. It stops after `max_bytes` of payload, but never before the
+    /// The entries of `range` that the log holds, in order, without a gap. Reading stops after `max_bytes` of payload, but never before the
     /// first entry.
     ///
     /// # Errors
@@ -537,7 +542,7 @@ impl Wal {
         self.shared.lock().log.vote.clone()
     }
 
-    /// The id of the entry at `index`, or of the last purged one. Never reads the disk.
+    /// The id of the entry at `index`, which may also be the last purged entry. Never reads the disk.
     pub fn log_id(&self, index: u64) -> Option<LogId> {
         let state = self.shared.lock();
         if (state.log.first..state.log.next()).contains(&index) {
@@ -552,8 +557,8 @@ impl Wal {
         self.shared.lock().failed.clone()
     }
 
-    /// Whether there was no space for the next segment. There is still room in the current one; callers should refuse requests that need
-    /// space.
+    /// Whether there was no space for the next segment. There is still room in the current segment; callers should refuse requests that
+    /// need space.
     pub fn space_low(&self) -> bool {
         self.shared.lock().low.is_some()
     }
@@ -597,7 +602,8 @@ impl Wal {
         state.closing = true;
         self.shared.wake(state);
         let threads = std::mem::take(&mut *lock(&self.threads));
-        // A callback may hold the last handle. The writer thread can join neither itself nor the other one, which waits for it.
+        // A callback may hold the last handle. The writer thread can join neither itself nor the space thread, which waits for the writer
+        // thread.
         let within = threads.iter().any(|thread| thread.thread().id() == std::thread::current().id());
         for thread in threads {
             if !within && thread.join().is_err() {

@@ -13,9 +13,10 @@
 //! the records' bytes, one after the other
 //! checksum u32
 //! ```
-//! `end` is the offset of the end of the record's bytes from the beginning of the first record's; they start at the `end` before it. Bit
-//! 31 is set for a tombstone, bit 30 if the bytes are not the record's but a [`LargeRecord`]. `crc` covers revision, tombstone
-//! flag and the record's own bytes (all of them, also of a large record), and stays with the record when it moves to another block.
+//! `end` is the offset of the end of the record's bytes from the beginning of the first record's; the bytes start at the previous record's
+//! `end`. Bit 31 is set for a tombstone, bit 30 if the stored bytes are a [`LargeRecord`] reference instead of the record. `crc` covers
+//! revision, tombstone flag and the record's own bytes (for a large record, the bytes of all its chunks), and stays with the record when it
+//! moves to another block.
 //!
 //! So 2/0 = `ab` and 3/0 = a tombstone `c` are stored under `01 0000000000000002 00000000` as
 //! ```text
@@ -28,7 +29,7 @@
 //!
 //! # Caveats
 //! - A record is a slice of its block, and keeps the whole block (16 KiB) in memory while it is in use.
-//! - The checksum is verified when a block comes from the backend, not at each access to a cached one.
+//! - The checksum is verified when a block comes from the backend, not at each access to a cached block.
 
 use bytes::Bytes;
 
@@ -50,7 +51,7 @@ pub(super) type DeadBits = u64;
 
 const _: () = assert!(BLOCK_RECORDS <= BLOCK_RECORDS_READ);
 
-/// The format of all values here. A reader refuses a higher one.
+/// The format version of all values in this module. A reader refuses a newer version.
 const FORMAT: u8 = 1;
 const HEAD: usize = 4;
 /// Bytes that a record takes in a block's table.
@@ -72,23 +73,24 @@ const TOMBSTONE: u32 = 1 << 31;
 const LARGE: u32 = 1 << 30;
 const END: u32 = LARGE - 1;
 
-/// Appends the checksum to a value. Returns both.
+/// Appends the checksum to a value. Returns the extended value and the checksum.
 pub(super) fn add_checksum(key: &[u8], mut body: Vec<u8>) -> (Bytes, u32) {
     let crc = crc32c::crc32c_append(crc32c::crc32c(key), &body);
     body.extend_from_slice(&crc.to_be_bytes());
     (Bytes::from(body), crc)
 }
 
-/// The value without its checksum, and the checksum; `None` when it does not match the key and the bytes.
+/// Splits a value into its body and its checksum. Returns `None` if the checksum does not match the key and the body.
 pub(super) fn verify_checksum<'a>(key: &[u8], value: &'a [u8]) -> Option<(&'a [u8], u32)> {
     let (body, crc) = value.split_last_chunk::<CHECKSUM_BYTES>()?;
     let crc = u32::from_be_bytes(*crc);
     (crc32c::crc32c_append(crc32c::crc32c(key), body) == crc).then_some((body, crc))
 }
 
-/// The contribution of one stored value to the digest of all values. Frozen: it is recomputed at every start.
+/// The contribution of one stored value to the digest of all values. This function must never change, because every start recomputes the
+/// digest and compares it with the stored digest.
 ///
-/// A sum of hashes, so that it can be updated incrementally, in any order.
+/// The digest is a sum of hashes, so that it can be updated incrementally, in any order.
 pub(super) fn digest_of(key: &[u8], crc: u32) -> u64 {
     let mut hash = mix(0x7175_6f72_6174_6531 ^ key.len() as u64);
     for part in key.chunks(8) {
@@ -121,12 +123,12 @@ pub(super) fn record_crc(rev: Revision, tombstone: bool, bytes: &[u8]) -> u32 {
 pub(super) struct LargeRecord {
     /// Bytes of the record.
     pub length: u32,
-    /// The contribution of its chunks to the digest of all values.
+    /// The contribution of the record's chunks to the digest of all values.
     pub digest: u64,
 }
 
 impl LargeRecord {
-    /// The number of its chunks.
+    /// The number of chunks that hold the record.
     pub fn chunks(&self) -> u32 {
         self.length.div_ceil(CHUNK_BYTES as u32)
     }
@@ -150,14 +152,14 @@ impl LargeRecord {
 pub(super) struct BlockItem {
     pub rev: Revision,
     pub tombstone: bool,
-    /// The bytes in the block: the record's, or the encoded [`LargeRecord`].
+    /// The bytes in the block: either the record's own bytes or the encoded [`LargeRecord`].
     pub stored: Bytes,
     pub large: Option<LargeRecord>,
     pub crc: u32,
 }
 
 impl BlockItem {
-    /// An item for a new record, and the chunks (key and value) of one that is too large for a block.
+    /// Creates an item for a new record. If the record is too large for a block, also returns the keys and values of its chunks.
     pub fn new(rev: Revision, record: &Record) -> (BlockItem, Vec<(Vec<u8>, Bytes)>) {
         let crc = record_crc(rev, record.tombstone, &record.bytes);
         let tombstone = record.tombstone;
@@ -233,7 +235,7 @@ pub(super) enum StoredRecord {
 }
 
 impl Block {
-    /// A block of 1 to [`BLOCK_RECORDS`] items, stored under the first one's revision. Returns its checksum too.
+    /// Builds a block of 1 to [`BLOCK_RECORDS`] items, keyed by the first item's revision. Returns the block and its checksum.
     pub fn build(items: &[BlockItem]) -> (Block, u32) {
         let first = items.first().map(|item| item.rev).unwrap_or_default();
         assert!(!items.is_empty() && items.len() <= BLOCK_RECORDS_READ, "a block of {} records", items.len());
@@ -291,7 +293,7 @@ impl Block {
         usize::from(u16::from_be_bytes(self.array(2)))
     }
 
-    /// Bytes as stored.
+    /// The stored size of the block, in bytes.
     pub fn len(&self) -> usize {
         self.bytes.len()
     }
@@ -301,7 +303,7 @@ impl Block {
         &self.bytes
     }
 
-    /// The table, in order.
+    /// The entries of the block's table, in order.
     pub fn entries(&self) -> impl Iterator<Item = BlockEntry> + '_ {
         (0..self.count()).map(|index| self.entry(index))
     }
@@ -309,7 +311,7 @@ impl Block {
     /// The index of a revision in the table.
     pub fn find(&self, rev: Revision) -> Option<usize> {
         let (mut low, mut high) = (0, self.count());
-        // Usually each revision has one record and none was removed: then the index is known, and one comparison is enough.
+        // Usually each revision has one record and no record was removed. The index can then be computed, and one comparison is enough.
         let guess = usize::try_from(rev.main.saturating_sub(self.rev(0).main)).unwrap_or(high);
         if guess < high && self.rev(guess) == rev {
             return Some(guess);
@@ -379,7 +381,7 @@ impl Block {
     }
 }
 
-/// The key and value of the bitmap of a block's dead records: `format u8 | bits u64`. Returns its checksum too.
+/// The key and value of the bitmap of a block's dead records: `format u8 | bits u64`. Returns the value's checksum too.
 pub(super) fn encode_dead(first: Revision, dead: DeadBits) -> (Vec<u8>, Bytes, u32) {
     let key = Key::DeadRecords(first).encode();
     let mut body = Vec::with_capacity(9 + CHECKSUM_BYTES);
@@ -398,7 +400,7 @@ pub(super) fn dead_digest(first: Revision, dead: DeadBits) -> u64 {
     digest_of(&key, crc)
 }
 
-/// Decodes a bitmap of dead records, without its checksum.
+/// Decodes a bitmap of dead records from a value whose checksum was already stripped.
 pub(super) fn decode_dead(body: &[u8]) -> Option<DeadBits> {
     let (&format, bits) = body.split_first()?;
     (format == FORMAT).then_some(DeadBits::from_be_bytes(bits.try_into().ok()?))
@@ -443,7 +445,7 @@ impl Totals {
     }
 }
 
-/// Describes everything else that is stored; written with every batch:
+/// A summary of all other stored values, written with every batch:
 /// `format u8 | sequence u64 | blocks, records, dead, chunks, metas, live bytes, digest u64 | applied, to the end`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Manifest {
@@ -503,7 +505,7 @@ mod tests {
         assert_eq!(again.find(Revision { main: 3, sub: 1 }), None);
     }
 
-    /// The digest and the checksums are stored in existing databases.
+    /// The digest and the checksums must not change, because they are stored in existing databases.
     #[test]
     fn digest_and_checksum_are_frozen() {
         assert_eq!(record_crc(Revision { main: 7, sub: 1 }, false, b"value"), 0xefd5_c8ee);

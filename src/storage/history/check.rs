@@ -11,14 +11,14 @@ use crate::storage::keys::Key;
 use crate::util::sync::{lock, read};
 
 impl History {
-    /// Panics with the values when an invariant does not hold. Reads every block. No other
+    /// Panics, showing the offending values, if an invariant does not hold. Reads every block. No other
     /// thread may append, mark or commit meanwhile.
     ///
-    /// - Within a block and from block to block and on into the tail, revisions ascend.
+    /// - Revisions ascend within each block, from each block to the next, and from the last block into the tail.
     /// - Each slot of the map describes its block; counts, live bytes and digest of the manifest are the sums over the slots.
     /// - `live_records` and `live_bytes` are the sums over blocks and tail.
-    /// - The blocks that await `collect` are the sparse ones; every block has a live record.
-    /// - The unsynced batches are those from the last synced one to the newest, without a gap.
+    /// - The blocks that await `collect` are exactly the sparse blocks; every block has a live record.
+    /// - The unsynced batches have consecutive numbers, from the batch after the last synced batch to the newest batch.
     pub fn check_invariants(&self) {
         let writer = lock(&self.writer);
         let slots: Vec<(Revision, BlockMeta)> = {

@@ -4,7 +4,8 @@ use super::block::{Block, Manifest, add_checksum, decode_dead};
 use crate::storage::Revision;
 use crate::storage::keys::Key;
 
-/// Any input with a valid checksum is either decoded or rejected, and every record of an accepted block can be found and read.
+/// Checks that any input with a valid checksum is either decoded or rejected, and that every record of an accepted block can be found and
+/// read.
 pub fn block_decode(body: &[u8]) {
     let _ = (Key::decode(body), decode_dead(body), Manifest::decode(&add_checksum(&Key::Manifest.encode(), body.to_vec()).0));
     let first = Revision { main: 2, sub: 0 };

@@ -1,4 +1,4 @@
-//! The cache of large records, which are not in the cached blocks: each 16 KiB chunk costs a backend read.
+//! The cache of large records. The cached blocks do not contain these records, and each 16 KiB chunk costs a backend read.
 //!
 //! Records are immutable, so entries never need invalidation. Eviction is second chance: the oldest entry is evicted unless it was read
 //! since it was queued.
@@ -13,7 +13,7 @@ use crate::storage::Revision;
 #[derive(Default)]
 pub(super) struct LargeRecords {
     records: BTreeMap<Revision, CachedRecord>,
-    /// In insertion order.
+    /// The cached revisions, in insertion order.
     ring: VecDeque<Revision>,
     bytes: usize,
     capacity: usize,

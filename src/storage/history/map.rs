@@ -1,14 +1,14 @@
 //! The index of all blocks, and the cache of blocks.
 //!
-//! One ordered map serves both: a lookup finds the block's slot, and in the slot the block itself if it is
-//! cached, under one short read lock. Eviction is second chance: cached blocks queue in a ring; one that was used since
-//! it was last at the front moves to the back again, any other is evicted. A use is one relaxed store, no list moves.
+//! One ordered map serves both purposes: under one short read lock, a lookup finds the block's slot, which holds the block itself if it is
+//! cached. Eviction is second chance. Cached blocks queue in a ring, and the block at the front is evicted unless it was used since it was
+//! last at the front, in which case it moves to the back. Recording a use costs one relaxed store and does not reorder the ring.
 //!
 //! # Invariants
 //! - Blocks do not overlap: every record of a block lies below the next block's first revision.
 //! - `cached_bytes` is the sum over the cached blocks, and at most `capacity`, or the size of one block if that is larger.
 //! - Each cached block is in the ring once. The ring may also hold removed blocks; they are skipped, and
-//!   removed when they make up more than half of it.
+//!   removed when they make up more than half of the ring.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeBounds;
@@ -26,7 +26,7 @@ const CACHED_OVERHEAD: usize = 128;
 pub(super) struct BlockMeta {
     /// Unique within the process: distinguishes blocks that have had the same key.
     pub id: u64,
-    /// Bytes of the live records, also those in chunks, and [`RECORD_OVERHEAD`] for each.
+    /// Size of the live records, including their chunks, plus [`RECORD_OVERHEAD`] per record.
     pub live_bytes: u64,
     /// A set bit for each dead record.
     pub dead: DeadBits,
@@ -52,7 +52,7 @@ impl BlockMeta {
         self.dead & (1 << index) != 0
     }
 
-    /// Marks a record dead; returns false if it was already.
+    /// Marks a record dead; returns false if it was already dead.
     pub fn mark_dead(&mut self, index: usize, item: &BlockItem) -> bool {
         if self.is_dead(index) {
             return false;
@@ -142,7 +142,7 @@ impl BlockMap {
         self.blocks.get(&first)
     }
 
-    /// The first block below `to` that may hold a revision from `from` on, other than the block `visited`.
+    /// The first block that begins below `to` and may hold a revision of `from` or higher. The block `visited` is skipped.
     pub fn next(&self, from: Revision, to: Revision, visited: Option<(Revision, u64)>) -> Option<(Revision, &BlockSlot)> {
         let around = self.find(from).filter(|(first, slot)| visited != Some((*first, slot.meta.id)));
         around.or_else(|| {
@@ -206,7 +206,7 @@ impl BlockMap {
         }
     }
 
-    /// Checks the invariants in the module docs, except the first, which needs the blocks.
+    /// Checks the invariants in the module docs, except the first, which would require reading the blocks.
     #[cfg(any(test, fuzzing))]
     pub fn check(&self) {
         let cached: Vec<_> = self.range(..).filter_map(|(first, slot)| slot.cached.as_ref().map(|block| (first, slot, block))).collect();

@@ -1,4 +1,4 @@
-//! Loads a stored history at startup: verifies every value, and that none is missing.
+//! Loads a stored history at startup: verifies every value, and checks that no value is missing.
 //!
 //! Values are streamed one at a time. Only the block descriptions, the blocks that fit in the cache, the meta values and, while the blocks
 //! are read, the dead-record bitmaps stay in memory. The load order is: manifest, bitmaps, meta values, then blocks together with the
@@ -71,7 +71,7 @@ struct Loader<'a> {
     backend: &'a dyn Backend,
     map: BlockMap,
     found: Totals,
-    /// Chunks below this key were read.
+    /// All chunks below this key have been read.
     chunk_from: Vec<u8>,
     last: Option<Revision>,
     next_id: u64,
@@ -180,7 +180,7 @@ impl Loader<'_> {
         Ok(())
     }
 
-    /// The bytes of a large record. There must be no other chunk before its own.
+    /// Reads a large record from its chunks. Fails if an unreferenced chunk precedes them.
     fn chunks(&mut self, rev: Revision, large: LargeRecord) -> Result<Bytes> {
         self.no_chunks_below(Some(rev))?;
         let backend = self.backend;
@@ -202,7 +202,7 @@ impl Loader<'_> {
         let digest = self.found.digest.wrapping_sub(digest_before);
         if bytes.len() != large.length as usize || digest != large.digest {
             return Err(self.corrupt(format!(
-                "large record {rev:?} should have {} chunks and {} bytes, but has {number} and {}",
+                "large record {rev:?} should have {} chunks and {} bytes, but has {number} chunks and {} bytes",
                 large.chunks(),
                 large.length,
                 bytes.len()
@@ -211,7 +211,7 @@ impl Loader<'_> {
         Ok(Bytes::from(bytes))
     }
 
-    /// Checks that there is no chunk between the last large record and the next one, or after the last one.
+    /// Checks that no chunk lies between the previously read large record and `rev`, or after that record if `rev` is `None`.
     fn no_chunks_below(&mut self, rev: Option<Revision>) -> Result<()> {
         let start = &self.chunk_from;
         let end = rev.map_or(keys::range(tag::CHUNK).1.to_vec(), |rev| Key::Chunk(rev, 0).encode());

@@ -1,4 +1,4 @@
-//! Reading: single records, scans, and a [`Reader`] for many records that are likely neighbours.
+//! The read path: single records, scans, and a [`Reader`] for many records that are likely to be neighbours.
 //!
 //! A reader checks the tail first, then the block map, and only then the backend. Blocks that are likely to be needed next are prefetched,
 //! since the backend reads a page with several blocks anyway.
@@ -23,14 +23,14 @@ use crate::util::sync::{lock, read, write};
 /// further run doubles.
 const RUN_BLOCKS: usize = 32;
 
-/// Blocks to read on a cache miss while the cache is not full. A backend page holds 3 blocks, or about 12 small ones.
+/// Blocks to read on a cache miss while the cache is not full. A backend page holds 3 blocks, or about 12 small blocks.
 const NEAR_BLOCKS: usize = 8;
 
 /// Records that a scan copies out of the tail under one lock. A longer scan takes the lock again.
 const SCAN_TAIL_RECORDS: usize = 64;
 
 impl History {
-    /// The record of a revision; `None` when there is none. A dead record may or may not be found.
+    /// The record of a revision, or `None` if there is no such record. A dead record may or may not be found.
     ///
     /// # Errors
     /// [`Corrupt`](crate::Error::Corrupt) when the stored data is damaged; errors of the backend.
@@ -38,7 +38,7 @@ impl History {
         self.get_with(rev, true)
     }
 
-    /// As [`get`](Self::get). A scan, which reads each record once, does not `cache` large ones.
+    /// Like [`get`](Self::get), but caches a large record only if `cache` is set. Scans pass false, because they read each record once.
     fn get_with(&self, rev: Revision, cache: bool) -> Result<Option<Record>> {
         if let Some(record) = self.in_tail(rev) {
             return Ok(Some(record));
@@ -50,7 +50,7 @@ impl History {
                 Some(found) => found,
                 None => match self.fetch_with_next(first, &meta)? {
                     Some(block) => live(&block, &meta, rev),
-                    // Replaced meanwhile: the record is in another block by now.
+                    // The block was replaced meanwhile, so the record is now in another block.
                     None => continue,
                 },
             };
@@ -88,21 +88,21 @@ impl History {
         })
     }
 
-    /// As [`scan`](Self::scan), but the chunks of a large record are read only if the visitor requests them: each 16 KiB costs a read, and
-    /// the beginning may be enough to skip the record.
+    /// As [`scan`](Self::scan), but the chunks of a large record are read only if the visitor requests them. Each 16 KiB costs a read, and
+    /// the beginning of a record may be enough to decide to skip it.
     ///
     /// # Errors
     /// As [`get`](Self::get).
     pub fn scan_lazy(&self, from: Revision, to: Revision, visit: &mut dyn FnMut(Revision, &LazyRecord<'_>) -> Result<bool>) -> Result<()> {
         let mut cursor = from;
-        // The block that was visited last, to be skipped unless another one has taken its place.
+        // The block that was visited last. It is skipped unless another block has replaced it.
         let mut visited = None;
         let (mut ahead, mut run) = (VecDeque::new(), 1);
         while cursor < to {
             let next = |(first, slot): (Revision, &BlockSlot)| (first, slot.meta, slot.block().cloned());
             let block = read(&self.map).next(cursor, to, visited).map(next);
             if let Some((first, meta, cached)) = block {
-                // A scan does not fill the cache: it reads each block once, and would evict blocks that others read often.
+                // A scan does not fill the cache, because it reads each block only once and would evict frequently read blocks.
                 let block = match cached {
                     Some(block) => block,
                     None => match self.next_of_run(&mut ahead, &mut run, first, &meta)? {
@@ -158,7 +158,7 @@ impl History {
         self.in_memory(rev, stored)
     }
 
-    /// A record of a cached block, unless it is a large one that is not cached itself.
+    /// Resolves a record of a cached block without I/O. Returns `None` for a large record that is not in the cache of large records.
     fn in_memory(&self, rev: Revision, stored: StoredRecord) -> Option<Record> {
         match stored {
             StoredRecord::Whole(record) => Some(record),
@@ -166,12 +166,12 @@ impl History {
         }
     }
 
-    /// A reader for a few or many records.
+    /// Returns a reader for looking up several records.
     pub fn reader(&self) -> Reader<'_> {
         Reader { history: self, block: None, next: None }
     }
 
-    /// Reads a block that is not cached; `None` when it was replaced meanwhile.
+    /// Reads a block that is not cached. Returns `None` if the block was replaced meanwhile.
     pub(super) fn fetch(&self, first: Revision, meta: &BlockMeta, cache: bool) -> Result<Option<Block>> {
         loop {
             let synced = lock(&self.unsynced).synced;
@@ -179,7 +179,7 @@ impl History {
             let found = self.stored(&Key::Block(first).encode(), |value| match Block::read(first, value) {
                 Ok((block, crc)) if crc == meta.crc => Some(block),
                 Ok(_) => {
-                    problem = "an older version";
+                    problem = "the stored block is an older version";
                     None
                 }
                 Err(what) => {
@@ -217,7 +217,8 @@ impl History {
         self.fetch(first, meta, true)
     }
 
-    /// The next block of a scan: from the run that was read last, or the first of a new run, which is twice as long.
+    /// Returns the next block of a scan. It comes from the current read-ahead run if possible, and otherwise from a new run of twice the
+    /// length.
     fn next_of_run(
         &self,
         ahead: &mut VecDeque<ReadAheadBlock>,
@@ -236,7 +237,7 @@ impl History {
         *run = (*run * 2).min(RUN_BLOCKS);
         match ahead.pop_front() {
             Some(next) if next.first == first && next.id == meta.id => Ok(Some(next.block)),
-            // It is not on the backend yet, or it is damaged: a single read distinguishes the two cases.
+            // The block is either not on the backend yet or damaged. Reading it individually distinguishes the two cases.
             _ => self.fetch(first, meta, false),
         }
     }
@@ -247,8 +248,8 @@ impl History {
         run.into_iter().for_each(|ahead| map.cache(ahead.first, ahead.id, ahead.block));
     }
 
-    /// Reads a run of at most `blocks` uncached blocks from `first` on with one scan: the backend reads several at once anyway.
-    /// Missing and damaged blocks are left out.
+    /// Reads a run of at most `blocks` uncached blocks from `first` on with one scan, because the backend reads several blocks at once
+    /// anyway. Missing and damaged blocks are left out.
     fn fetch_run(&self, first: Revision, blocks: usize) -> Result<Vec<ReadAheadBlock>> {
         let wanted: Vec<(Revision, BlockMeta)> = {
             let map = read(&self.map);
@@ -272,7 +273,7 @@ impl History {
         Ok(found)
     }
 
-    /// Reads a large record from its chunks; `None` when it is dead or in another block by now.
+    /// Reads a large record from its chunks. Returns `None` if the record has meanwhile been marked dead or moved to another block.
     fn fetch_large(&self, rev: Revision, large: LargeRecord, position: BlockPosition) -> Result<Option<Bytes>> {
         'again: loop {
             let synced = lock(&self.unsynced).synced;
@@ -294,7 +295,7 @@ impl History {
         }
     }
 
-    /// One chunk of a large record; `None` when there is no intact one.
+    /// Reads one chunk of a large record. Returns `None` if the chunk is missing or damaged.
     fn fetch_chunk(&self, rev: Revision, number: u32) -> Result<Option<Bytes>> {
         let key = Key::Chunk(rev, number).encode();
         self.stored(&key, |value| {
@@ -303,7 +304,7 @@ impl History {
         })
     }
 
-    /// The value of a key that passes the check: on the backend, or in the unsynced batches.
+    /// Looks up a key on the backend and then in the unsynced batches, and returns the first value that passes `check`.
     fn stored<T>(&self, key: &[u8], mut check: impl FnMut(Bytes) -> Option<T>) -> Result<Option<T>> {
         let on_backend = self.backend.get(key);
         if let Ok(Some(value)) = &on_backend
@@ -319,7 +320,7 @@ impl History {
     }
 }
 
-/// Reads live records, and reads ahead when they are neighbours. It holds one block.
+/// Reads live records, and reads ahead when they are neighbours. The reader holds one block.
 pub struct Reader<'a> {
     history: &'a History,
     /// First and last revision of the block that was read last, and the block. It may have been replaced since, but its records never
@@ -348,7 +349,7 @@ impl Reader<'_> {
         Some(record)
     }
 
-    /// Whether a record is known, without a read, to be a large one.
+    /// Whether the record is known to be large. Checks only cached blocks, so it does no I/O.
     pub fn is_large(&self, rev: Revision) -> bool {
         let map = read(&self.history.map);
         let stored = map.find(rev).and_then(|(_, slot)| {
@@ -391,7 +392,7 @@ impl Reader<'_> {
 /// A block that was read ahead.
 struct ReadAheadBlock {
     first: Revision,
-    /// From its [`BlockMeta`]: if the map has another id, the block was replaced.
+    /// The id from the block's [`BlockMeta`]. If the map now has a different id, the block was replaced.
     id: u64,
     block: Block,
 }
@@ -405,7 +406,8 @@ pub struct LazyRecord<'a> {
 }
 
 impl LazyRecord<'_> {
-    /// The beginning of the record: all of a small one, at most 16 KiB of a large one, which is one read. `None` if it is dead by now.
+    /// Returns the beginning of the record: a small record in full, or at most 16 KiB (one read) of a large record. Returns `None` if the
+    /// record has meanwhile been marked dead.
     ///
     /// # Errors
     /// As [`History::get`].

@@ -5,8 +5,9 @@
 //! changes of the entry that is being applied, which no batch may contain yet. A batch takes whole change sets from the front, so that the
 //! stored state always ends at the end of a log entry.
 //!
-//! A record that is marked dead between two entries belongs to none: the mark joins the committed part at once, so that it is written
-//! even if no entry follows. A mark within an entry is committed with that entry, which may be the one that allows it.
+//! A dead-record mark made between two entries belongs to neither entry. It joins the committed part at once, so that it is written even if
+//! no entry follows. A mark made within an entry is committed with that entry, because that entry may be what allows the record to be
+//! removed.
 //!
 //! ```text
 //! sealed: [ entries 1..9 ] [ entries 10..14 ]     active: [ entries 15, 16 | of entry 17, so far ]
@@ -46,9 +47,9 @@ pub(super) struct DeadRecord {
 pub(super) struct ChangeSet {
     pub records: Vec<(Revision, Record)>,
     pub dead: Vec<DeadRecord>,
-    /// By name; `None` removes it. Only the last of several changes of a name is kept.
+    /// Changes of meta values, by name; `None` removes the value. If a name changes several times, only the last change is kept.
     pub metas: BTreeMap<Vec<u8>, Option<Bytes>>,
-    /// The argument of the last commit; none when there are only dead records.
+    /// The argument of the last commit, or `None` if the change set holds only dead records.
     pub applied: Option<Bytes>,
     /// The highest revision so far, even if its record is in an earlier change set.
     pub last: Revision,
@@ -60,10 +61,10 @@ pub(super) struct ChangeSet {
 pub(super) struct Tail {
     sealed: VecDeque<Arc<ChangeSet>>,
     active: ChangeSet,
-    /// How many of `active`'s records and dead records belong to no open entry.
+    /// The numbers of records and dead records in `active` that are committed, as opposed to belonging to the entry being applied.
     committed_records: usize,
     committed_dead: usize,
-    /// Whether `active` holds a commit at all; an entry may change nothing.
+    /// Whether `active` holds any commit. The counts above do not show this, because an entry may change nothing.
     committed: bool,
     /// The changes of the entry that is being applied; its commit moves them to `active.metas`.
     open_metas: BTreeMap<Vec<u8>, Option<Bytes>>,
@@ -164,7 +165,7 @@ impl Tail {
         }
     }
 
-    /// Seals the active change set, and returns how many there are to write.
+    /// Seals the active change set, and returns the number of sealed change sets.
     pub fn seal(&mut self) -> usize {
         if self.committed || self.committed_dead > 0 {
             let records = self.active.records.split_off(self.committed_records);
@@ -176,7 +177,7 @@ impl Tail {
         self.sealed.len()
     }
 
-    /// The first sealed change sets: at most `count`, up to about `max_bytes`, and at least one if there is one.
+    /// Returns the oldest sealed change sets: at most `count`, up to about `max_bytes` in total, and at least one unless none is sealed.
     pub fn first_sealed(&self, count: usize, max_bytes: usize) -> Vec<Arc<ChangeSet>> {
         let mut bytes = 0;
         let within = |set: &&Arc<ChangeSet>| {
@@ -224,7 +225,7 @@ impl Tail {
         if self.dead.is_empty() { Vec::new() } else { self.dead.range(from..=to).copied().collect() }
     }
 
-    /// Checks the invariants; returns the number and bytes of the live records, and all dead ones.
+    /// Checks the invariants; returns the number and bytes of the live records, and the list of dead records.
     #[cfg(any(test, fuzzing))]
     pub fn check(&self) -> (u64, u64, Vec<DeadRecord>) {
         let sets = || self.sealed.iter().map(|set| &**set).chain([&self.active]);

@@ -120,7 +120,7 @@ struct State {
 
 struct Model {
     now: State,
-    /// The states after 0, 1, 2, ... commits; `applied` is the number.
+    /// The states after 0, 1, 2, ... commits; `applied` holds the index into this list.
     commits: Vec<State>,
     /// The number of commits that survive a power cut.
     synced: usize,

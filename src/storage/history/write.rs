@@ -1,9 +1,9 @@
-//! From the tail to the backend: building, publishing and applying a batch; re-applying batches that the backend has lost; rewriting blocks
-//! that are mostly dead.
+//! The write path from the tail to the backend. It builds, publishes and applies batches, reapplies batches that the backend has lost, and
+//! rewrites blocks that are mostly dead.
 //!
 //! A [`BatchDraft`] collects the changes of a batch, block by block. Nothing else changes meanwhile, so that an error
 //! (such as an unreadable block) has no effect. Then [`History::publish`] turns the differences between the old and new block descriptions
-//! into puts, deletes and new totals: it is the only place where a stored value enters or leaves the digest.
+//! into puts, deletes and new totals. That function is the only place where a stored value enters or leaves the digest.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,13 +28,13 @@ const PUBLISH_BLOCKS: usize = 256;
 
 /// The change that a batch makes to a block.
 enum BlockChange {
-    /// All its records are dead.
+    /// The block is deleted, because all its records are dead.
     Removed,
-    /// Its live records move to new blocks.
+    /// The block's live records move to new blocks.
     Replaced,
-    /// Some of its records were marked dead.
+    /// Some of the block's records were marked dead.
     Marked(BlockMeta),
-    /// It is new, and goes to the cache if `cache` is set.
+    /// The block is new, and goes to the cache if `cache` is set.
     New { meta: BlockMeta, block: Block, cache: bool },
 }
 
@@ -73,18 +73,18 @@ impl BatchDraft {
 }
 
 impl History {
-    /// Writes everything committed so far, and the dead records that need no commit, in one atomic batch, or in several if one would be
-    /// too large. Returns whether there was anything to write. To be called for every few MiB, or each second.
+    /// Writes everything committed so far, and the dead records that need no commit, in one atomic batch, or in several if one batch would
+    /// be too large. Returns whether there was anything to write. Call this every few MiB, or each second.
     ///
     /// # Errors
-    /// Errors of the backend. Nothing is lost: the next call of this, of [`sync`](Self::sync) or of [`collect`](Self::collect) first
+    /// Errors of the backend. Nothing is lost: the next call of this method, of [`sync`](Self::sync) or of [`collect`](Self::collect) first
     /// applies the failed batch again. `Corrupt` when the backend has lost a synced batch.
     pub fn write_out(&self) -> Result<bool> {
         self.write_all(&mut lock(&self.writer))
     }
 
     /// Writes everything committed so far and blocks until it is durable. Returns the argument of the newest durable commit, or `None` if
-    /// there has never been one.
+    /// nothing was ever committed.
     ///
     /// # Errors
     /// As [`write_out`](Self::write_out).
@@ -95,8 +95,8 @@ impl History {
         Ok(writer.applied.clone())
     }
 
-    /// Rewrites blocks that are less than half live, with their small neighbours, reading about `max_bytes` of blocks and at
-    /// least one. Returns whether there is more to do. Cheap when there is nothing to do.
+    /// Rewrites blocks that are less than half live, together with their small neighbours. Reads about `max_bytes` of blocks, and at least
+    /// one block. Returns whether there is more to do. The call is cheap when there is nothing to do.
     ///
     /// # Errors
     /// As [`write_out`](Self::write_out).
@@ -152,7 +152,7 @@ impl History {
             drop(done);
             self.apply(&pending)?;
             sets.into_iter().for_each(|set| {
-                // The last reference frees the memory of thousands of records.
+                // Dropping the last reference frees the memory of thousands of records.
                 let records = Arc::into_inner(set).map_or(Vec::new(), |set| set.records);
                 records.into_iter().for_each(|record| {
                     drop(record);
@@ -163,7 +163,7 @@ impl History {
         Ok(written)
     }
 
-    /// Collects the changes of some change sets.
+    /// Builds the draft of a batch from the given change sets.
     fn draft_changes(&self, writer: &WriterState, sets: &[Arc<ChangeSet>]) -> Result<BatchDraft> {
         let mut draft = BatchDraft::new(writer);
         let mut dead: BTreeMap<Revision, bool> = BTreeMap::new();
@@ -227,7 +227,7 @@ impl History {
         }
     }
 
-    /// Packs new records into blocks. The small blocks at the end are repacked with them if that fills a block.
+    /// Packs new records into blocks. The small blocks at the end are repacked with the new records if together they fill a block.
     fn add_records(&self, draft: &mut BatchDraft, items: Vec<BlockItem>) -> Result<()> {
         let Some(next) = items.first() else { return Ok(()) };
         let fits = |records: usize, cost: usize| records < BLOCK_RECORDS && cost <= ITEMS_BYTES;
@@ -256,7 +256,7 @@ impl History {
         Ok(())
     }
 
-    /// Packs the live records of neighbouring blocks, followed by new ones, into new blocks.
+    /// Packs the live records of neighbouring blocks, followed by the `new` records, into new blocks.
     fn repack(&self, draft: &mut BatchDraft, run: &[(Revision, BlockMeta)], new: Vec<BlockItem>) -> Result<()> {
         let mut cache = !new.is_empty();
         let mut items = Vec::new();
@@ -278,8 +278,8 @@ impl History {
         Ok(())
     }
 
-    /// A sparse block with the sparse and small blocks around it, about `max_bytes` together. `None` when the block alone is
-    /// larger, unless the draft is empty.
+    /// Returns a sparse block together with the sparse and small blocks around it, up to about `max_bytes` in total. Returns `None` if that
+    /// block alone exceeds `max_bytes` and the draft is not empty.
     fn neighbours_of(&self, draft: &BatchDraft, first: Revision, max_bytes: usize) -> Option<Vec<(Revision, BlockMeta)>> {
         let map = read(&self.map);
         let meta = map.get(first)?.meta;
@@ -364,7 +364,8 @@ impl History {
 
         let pending = Arc::new(PendingBatch { sequence: writer.sequence, bytes: batch.bytes(), batch });
         lock(&self.unsynced).push(pending.clone());
-        // A reader checks only the nearest block below a revision: new blocks and those that they replace must change under one lock.
+        // A reader checks only the nearest block below a revision, so new blocks and the blocks that they replace must change under one
+        // lock.
         let (moving, staying): (Vec<_>, Vec<_>) =
             blocks.into_iter().partition(|(_, change)| matches!(change, BlockChange::New { .. } | BlockChange::Replaced));
         for changes in staying.chunks(PUBLISH_BLOCKS) {
@@ -407,14 +408,14 @@ impl History {
             (unsynced.synced, unsynced.batches.iter().filter(|pending| pending.sequence > stored).cloned().collect())
         };
         if stored > writer.sequence || stored < synced {
-            let what = format!("its last batch is {stored}, but batch {synced} was synced and batch {} written", writer.sequence);
+            let what = format!("the last stored batch is {stored}, but {synced} was synced and {} was written", writer.sequence);
             return Err(self.damaged(what));
         }
         tracing::warn!(stored, newest = writer.sequence, "the state database has lost its last batches, reapplying them");
         missing.iter().try_for_each(|pending| self.apply(pending))
     }
 
-    /// Syncs if too many batches are not synced.
+    /// Syncs the backend if the unsynced batches exceed their size limit.
     fn sync_if_needed(&self, writer: &WriterState) -> Result<()> {
         if lock(&self.unsynced).bytes > self.limits.unsynced_bytes { self.sync_backend(writer) } else { Ok(()) }
     }

@@ -23,15 +23,15 @@ const RECENT_KEYS: usize = 1024;
 ///
 /// Each shard of sled's cache evicts pages once 64 accesses have queued up in it. So whenever a share of the window has been touched, the
 /// next page of a dedicated tree is read that many times. After a whole window every shard has been processed, and the one page that it
-/// keeps is a tiny page instead of a large one.
+/// keeps is a tiny page instead of a large page.
 pub(super) struct CacheTrimmer {
     tree: Tree,
     /// Estimated bytes of pages touched so far.
     touched: AtomicU64,
     /// The key to touch next.
     next: AtomicUsize,
-    /// Hashes of keys touched in this window, by their low bits: reading a key again touches nothing new. A key that was
-    /// pushed out by another counts twice, which costs time and not memory.
+    /// Hashes of the keys touched in this window, indexed by their low bits. Reading such a key again touches no new page. A key whose hash
+    /// was displaced by another key is counted twice, which costs time but no memory.
     recent: Vec<AtomicU64>,
 }
 
@@ -45,7 +45,7 @@ impl CacheTrimmer {
         (n as u32).to_be_bytes()
     }
 
-    /// Fills the tree, in a database that is otherwise empty: its pages then have consecutive numbers.
+    /// Fills the tree, in a database that is otherwise empty, so that the tree's pages get consecutive numbers.
     pub(super) fn fill(&self) -> ::sled::Result<()> {
         (0..KEYS).try_for_each(|n| self.tree.insert(Self::key(n), IVec::default()).map(drop))
     }

@@ -26,13 +26,13 @@ fn encode(number: u64) -> String {
     format!("{head} crc32c={:08x}\n", crc32c::crc32c(head.as_bytes()))
 }
 
-/// The number of the current generation; none when there is no `CURRENT`.
+/// The number of the current generation, or `None` if there is no `CURRENT`.
 pub(super) fn read_current(dir: &Path) -> Result<Option<u64>> {
     let path = dir.join(CURRENT);
     let Some(bytes) = read_existing(&path).map_err(|err| Error::io("read", &path, err))? else { return Ok(None) };
     let corrupt = |what: &str| Error::Corrupt { path: path.clone(), offset: None, what: what.to_owned() };
     let text = std::str::from_utf8(&bytes).map_err(|_| corrupt("invalid UTF-8"))?;
-    let (head, crc) = text.trim_end().rsplit_once(" crc32c=").ok_or_else(|| corrupt("it has no checksum"))?;
+    let (head, crc) = text.trim_end().rsplit_once(" crc32c=").ok_or_else(|| corrupt("the checksum is missing"))?;
     if crc != format!("{:08x}", crc32c::crc32c(head.as_bytes())) {
         return Err(corrupt("the checksum does not match"));
     }
@@ -43,7 +43,7 @@ pub(super) fn read_current(dir: &Path) -> Result<Option<u64>> {
     }
 }
 
-/// Replaces `CURRENT` atomically: after a power cut it is the old one or the new one.
+/// Replaces `CURRENT` atomically: after a power cut the file has either its old or its new content.
 pub(super) fn write_current(dir: &Path, number: u64) -> Result<()> {
     write_whole(dir, CURRENT, encode(number).as_bytes())
 }

@@ -2,37 +2,37 @@
 //!
 //! - **`flush()` is not an fsync**: it writes and waits with `sync_file_range`, which covers neither the device cache nor the new extents
 //!   of a grown file. [`Generation::sync`] follows it with fdatasync on `db`, through a descriptor of our own.
-//! - **It recycles segments that it believes durable.** After a page moves to another segment, its old location may be overwritten while
+//! - **sled recycles segments that it believes durable.** After a page moves to another segment, its old location may be overwritten while
 //!   the new one is still in a cache, and a power cut then loses data from an *earlier* sync. Within a batch, sled recycles nothing that
-//!   predates the batch. The owner therefore syncs after every batch, and again right before the next one, because reads also merge and
+//!   predates the batch. The owner therefore syncs after every batch, and again right before the next batch, because reads also merge and
 //!   write pages. sled's own flusher thread, which moves pages at any time, is disabled. Likewise, `db` is synced before it is opened,
 //!   since recovery clears the segments that it finds unused.
-//! - **A full disk wedges it** until reopened, with half a batch in memory. Space is therefore reserved (fallocate past the end of `db`)
+//! - **A full disk wedges sled** until reopened, with half a batch in memory. Space is therefore reserved (fallocate past the end of `db`)
 //!   before sled gets a batch: a batch that does not fit is refused without any change. Part of the reserve is kept for very small batches,
 //!   so that deletes still work on a full disk and free space inside the file. If sled runs out of space anyway, the handle can no longer
 //!   be used for reads or writes.
-//! - **It leaves a half-written summary of its pages** (`snap.*.generating`) when it is killed, or runs out of space, while it
-//!   opens, and then treats it as corrupt. Such files are removed before every open.
-//! - **Its cache has no effective bound.** Each of 256 queues must collect 64 page accesses before anything is evicted:
+//! - **sled leaves a half-written summary of its pages** (`snap.*.generating`) when it is killed, or runs out of space, while it
+//!   opens, and then treats the summary as corrupt. Such files are removed before every open.
+//! - **sled's cache has no effective bound.** Each of 256 queues must collect 64 page accesses before anything is evicted:
 //!   with pages of 100 KiB that is 1.6 GB, whatever `cache_capacity` says. A second tree of tiny pages, one or more for
 //!   each queue, is touched in step with what is read and written ([`CacheTrimmer`]), which holds sled to about 30 MB more than
 //!   the trimmer's window.
-//! - **It panics on damage.** Every call runs under `catch_unwind` and a panic becomes [`Error::Corrupt`]. The panic's own
-//!   line still appears on stderr: silencing it would need a process-wide panic hook, which is the host program's to set.
+//! - **sled panics on damage.** Every call runs under `catch_unwind` and a panic becomes [`Error::Corrupt`]. The panic's own
+//!   line still appears on stderr: silencing it would need a process-wide panic hook, which only the host program may set.
 //!   This needs `panic = "unwind"`; with `panic = "abort"` a damaged store aborts the process. If an I/O thread of sled's
 //!   panics, `flush` waits forever, hence [`FLUSH_TIMEOUT`].
 //! - **A batch that fails half-way for any reason but a failed write is committed by sled as if it were complete.**
 //!   The generation is then marked with a file `DAMAGED`, and never opened again.
-//! - **It rewrites a page on every tenth change, and writes both halves on a split**: in key order, each value of 16 KiB was written 3.5 to
-//!   4 times, and the first deletion on a page rewrote the other eight values. So for large values that sort after all existing keys,
-//!   [placeholders](Generation::insert_placeholders) are inserted first: one under each key and [`FILLERS`] after it, at about 60 bytes.
-//!   The pages then split while they are empty, and absorb three values and their deletions before the tenth change; of 256 values, all but
-//!   the few that share a page with earlier ones are written once. The fillers also prevent merges and keep pages small, so that a read
-//!   fetches 48 KiB instead of 150. A rewrite reclaims the space of deleted values. A placeholder is an empty value and is invisible to
-//!   readers; a crash may leave some, and a rewrite copies none.
-//! - **Its blob files are unsafe.** sled stores pages larger than a quarter of a segment in blob files, but does not sync them and does not
-//!   survive a full disk while writing them. Segments are therefore large enough for the largest page: 19 values of
-//!   [`VALUE_BYTES_MAX`](crate::storage::VALUE_BYTES_MAX) stay below a quarter.
+//! - **sled rewrites a page on every tenth change, and writes both halves on a split**: in key order, each value of 16 KiB was written 3.5
+//!   to 4 times, and the first deletion on a page rewrote the other eight values. So for large values that sort after all existing keys,
+//!   [placeholders](Generation::insert_placeholders) are inserted first: one placeholder under each key and [`FILLERS`] more after it, at
+//!   about 60 bytes. The pages then split while they are empty, and absorb three values and their deletions before the tenth change; of 256
+//!   values, all but the few that share a page with earlier values are written once. The fillers also prevent merges and keep pages small,
+//!   so that a read fetches 48 KiB instead of 150. A rewrite reclaims the space of deleted values. A placeholder is an empty value and is
+//!   invisible to readers; a crash may leave placeholders behind, and a rewrite does not copy them.
+//! - **sled's blob files are unsafe.** sled stores pages larger than a quarter of a segment in blob files, but does not sync them and does
+//!   not survive a full disk while writing them. Segments are therefore large enough for the largest page: 19 values of
+//!   [`VALUE_BYTES_MAX`](crate::storage::VALUE_BYTES_MAX) stay below a quarter of a segment.
 //!
 //! # Caveats
 //! - Once used, sled keeps at least 7 idle threads (`sled-io-N`) per *process*, which cannot be stopped. The file and its lock are released
@@ -67,39 +67,40 @@ use crate::storage::KEY_BYTES_MAX;
 use crate::storage::files::{free_bytes, make_dir, remove_tree, sync_dir};
 use crate::util::throttle::yield_if_throttled;
 
-/// Size of sled's log segments. A page beyond a quarter of it goes to a blob file; see the module docs.
+/// Size of sled's log segments. A page larger than a quarter of a segment goes to a blob file; see the module docs.
 pub(super) const SEGMENT_BYTES: usize = 2 * 1024 * 1024;
 
-/// The cache size that sled is given. Its smallest unit, one page in each of 256 shards, exceeds this; the effective bound is the
-/// [trimmer's](CacheTrimmer).
+/// The cache size that sled is configured with. sled's smallest possible cache, one page in each of 256 shards, is already larger, so the
+/// effective bound comes from the [trimmer](CacheTrimmer).
 const CACHE_CAPACITY: u64 = 1024 * 1024;
 
-/// How many values share a page on average; turns the size of a value into an estimate of its page's. Three where placeholders were
-/// inserted, 12 elsewhere.
+/// The average number of values per page, used to estimate a page's size from a value's size. A page holds three values where placeholders
+/// were inserted, and 12 elsewhere.
 const PAGE_VALUES: usize = 6;
 
 /// Disk space kept allocated past the end of `db` for batches below [`SMALL_BATCH_BYTES`] and for the next open. A larger batch that would
-/// need it fails with a disk-full error.
+/// need this reserve fails with a disk-full error.
 const RESERVE_BYTES: u64 = 8 * 1024 * 1024;
 
-/// Up to this size a batch may use the reserve: deletes and counters, which a member on a full disk must write to recover.
+/// A batch up to this size may use the reserve. Such batches hold the deletes and counters, which a member on a full disk must write to
+/// recover.
 const SMALL_BATCH_BYTES: usize = 64 * 1024;
 
 /// The estimated bytes that sled writes for each byte of a batch: each value once, and its page when it is next merged
-/// or split. 2.5 to 5 were measured.
+/// or split. Factors of 2.5 to 5 were measured.
 const WRITE_FACTOR: u64 = 5;
 
-/// The minimum size of a value that gets a placeholder, and the minimum number of such values in a batch. With fewer, most of them share
-/// pages with earlier values, and the placeholders cost a sync.
+/// The minimum size of a value that gets a placeholder, and the minimum number of such values in a batch. With fewer values, most of them
+/// share pages with earlier values, and the placeholders cost a sync.
 pub(super) const PLACEHOLDER_VALUE_BYTES: usize = 1024;
 pub(super) const PLACEHOLDERS_MIN: usize = 6;
 
 /// Maximum number of values that get placeholders before the next sync. Together with one old page that is split and merged, they fill half
-/// a segment, and sled does not reuse the replaced space within two segments. Further values get none.
+/// a segment, and sled does not reuse the replaced space within two segments. Further values get no placeholders.
 pub(super) const PLACEHOLDERS_MAX: usize = 512;
 
-/// Extra placeholders after each value's own, under its key plus one byte. Of the nine keys that a split leaves on a page, three then hold
-/// values.
+/// The number of extra placeholders after each value's placeholder. Their keys are the value's key plus one byte. Of the nine keys that a
+/// split leaves on a page, three then hold values.
 pub(super) const FILLERS: u8 = 2;
 
 /// The bytes that a placeholder counts for in a [chunk](Generation::chunk): skipping a few hundred takes as long as reading one page.
@@ -110,8 +111,8 @@ const PLACEHOLDER_COST: usize = 128;
 const LOCK_TRIES: usize = 300;
 const LOCK_PAUSE: Duration = Duration::from_millis(10);
 
-/// The timeout of a flush. After it, sled's I/O thread is considered dead, and the handle is leaked with its memory and lock so that the
-/// calling thread does not hang. A disk of 1 MB/s writes the largest batch in a tenth of this time.
+/// The timeout of a flush. When it expires, sled's I/O thread is considered dead, and the handle is leaked with its memory and lock so that
+/// the calling thread does not hang. A disk of 1 MB/s writes the largest batch in a tenth of this time.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Marks a generation that holds half a batch.
@@ -124,8 +125,8 @@ pub(super) struct Generation {
     pub(super) path: PathBuf,
     /// `None` only while being dropped.
     handle: Option<Handle>,
-    /// Our own descriptor of `db`: to fsync, to reserve, to measure. The kernel reports a failed write once to each
-    /// descriptor that was open at the time, so this one is opened first and kept.
+    /// A separate descriptor of `db`, used to fsync the file, reserve space and read the size. The kernel reports a failed write once to
+    /// each descriptor that was open at the time, so this descriptor is opened before sled's and kept open.
     file: File,
     /// The error after which nothing may be read or changed through this handle. Set once.
     failed: OnceLock<Error>,
@@ -134,7 +135,7 @@ pub(super) struct Generation {
     synced: AtomicU64,
     /// Whether [`sync`](Self::sync) waits for the disk.
     fsync: bool,
-    /// Everything in the directory but `db`, in bytes, as it was when opened.
+    /// The size of all files in the directory except `db`, in bytes, measured when the generation was opened.
     other_bytes: u64,
 }
 
@@ -149,16 +150,16 @@ pub(super) struct Handle {
 /// A part of a range.
 #[derive(Default)]
 pub(super) struct Chunk {
-    /// Without placeholders.
+    /// The keys and values, excluding placeholders.
     pub(super) entries: Vec<(IVec, IVec)>,
     /// Bytes of the entries, and [`PLACEHOLDER_COST`] for each placeholder.
     pub(super) bytes: usize,
-    /// Where the next chunk begins; none at the range's end.
+    /// The start key of the next chunk, or `None` at the end of the range.
     pub(super) next: Option<Vec<u8>>,
 }
 
 impl Chunk {
-    /// The first key after the chunk; none when the range was empty.
+    /// The first key after the chunk, or `None` if the range was empty.
     pub(super) fn end(&self) -> Option<Vec<u8>> {
         self.next.clone().or_else(|| self.entries.last().map(|(last, _)| after(last)))
     }
@@ -204,7 +205,7 @@ impl Generation {
         }
     }
 
-    /// Opens a generation as it is.
+    /// Opens a generation without checking its log or retaining a copy.
     pub(super) fn open(dir: &Path, number: u64, fsync: bool) -> Result<Generation> {
         let path = dir.join(generation_name(number));
         let mark = path.join(DAMAGED);
@@ -215,7 +216,7 @@ impl Generation {
                 what: format!("a batch was partially applied: {what}; restore the member from its peers or a backup"),
             });
         }
-        // sled creates missing files, and would create an empty database in place of a lost one.
+        // sled creates missing files, and would create an empty database in place of a lost database.
         for file in [path.join("db"), path.join("conf")] {
             let there = fs::metadata(&file).is_ok_and(|meta| meta.len() > 0);
             if !there {
@@ -254,7 +255,7 @@ impl Generation {
                     }
                     thread::sleep(LOCK_PAUSE);
                 }
-                // sled writes when it opens: a summary of its pages, and zeros. The reserve is for that too.
+                // sled writes a summary of its pages and some zeros when it opens. The reserved space is meant for these writes too.
                 Err(error) if error.is_disk_full() && !reserve_released => {
                     tracing::warn!(path = %path.display(), "the disk is full: opening the state with the space that was reserved for it");
                     reserve_released = true;
@@ -290,7 +291,7 @@ impl Generation {
         self.failed.get().map_or(Ok(()), |error| Err(error.clone()))
     }
 
-    /// Stores the first error of a change: nothing is read or changed through this handle after it.
+    /// Records the first failed write. From then on, nothing is read or changed through this handle.
     pub(super) fn fail(&self, error: Error) -> Error {
         tracing::warn!(path = %self.path.display(), %error, "failed to write the state; refusing writes until it is reopened");
         self.failed.get_or_init(|| error).clone()
@@ -300,12 +301,12 @@ impl Generation {
         let handle = self.handle()?;
         let value = guarded(&self.path, "read", || handle.tree.get(key))?.filter(|value| !value.is_empty());
         self.trim(key, value.as_ref().map_or(256, |value| value.len()) * PAGE_VALUES);
-        // Copied: sled's own buffer would hold the page's memory for as long as the caller's cache holds the value.
+        // Copy the value, because sled's own buffer would hold the page's memory for as long as the caller's cache holds the value.
         Ok(value.map(|value| Bytes::copy_from_slice(&value)))
     }
 
-    /// The first entries of `[start, end)`, at most `max_entries` and `max_bytes` or one more. Placeholders count as [`PLACEHOLDER_COST`]
-    /// bytes: after many deletions there may be long stretches of nothing else.
+    /// Returns the first entries of `[start, end)`, limited by `max_entries` and `max_bytes`; the last entry may exceed the limit.
+    /// Placeholders count as [`PLACEHOLDER_COST`] bytes, because many deletions can leave long stretches that hold only placeholders.
     pub(super) fn chunk(&self, start: &[u8], end: &[u8], max_entries: usize, max_bytes: usize) -> Result<Chunk> {
         let mut chunk = Chunk::default();
         if !end.is_empty() && start >= end {
@@ -345,8 +346,8 @@ impl Generation {
         let handle = self.handle()?;
         self.applied.fetch_add(1, Ordering::SeqCst);
         let made = guarded(&self.path, "allocate pages in", || {
-            // Keys after all existing ones touch a single old page and no existing key. Between old keys, each would split a different page
-            // and cause it to be rewritten.
+            // Keys after all existing keys touch a single old page and no existing key. Between old keys, each new key would split a
+            // different page and cause it to be rewritten.
             let before = handle.tree.range(..=filler(last, FILLERS)).keys().next_back().transpose()?;
             let from = before.map_or(0, |before| large.partition_point(|key| *key <= before.as_ref()));
             let new = large.get(from..).filter(|new| new.len() >= PLACEHOLDERS_MIN).unwrap_or_default();
@@ -370,7 +371,7 @@ impl Generation {
         let handle = self.handle()?;
         self.applied.fetch_add(1, Ordering::SeqCst);
         if let Err(error) = guarded(&self.path, "apply to", || handle.tree.apply_batch(batch)) {
-            // After a failed write sled stops writing, and recovery drops the incomplete batch. After any other error it keeps writing.
+            // After a failed write sled stops writing, and recovery drops the incomplete batch. After any other error sled keeps writing.
             if guarded(&self.path, "apply to", || handle.db.context.global_error()).is_ok() {
                 let _ = fs::write(self.path.join(DAMAGED), error.to_string());
                 let _ = sync_file(&self.path.join(DAMAGED)).and_then(|()| sync_dir(&self.path));
@@ -381,7 +382,7 @@ impl Generation {
         Ok(())
     }
 
-    /// Waits until sled has written everything to the file; it may still be in the kernel's cache.
+    /// Waits until sled has written everything to the file. The data may still be only in the kernel's cache.
     pub(super) fn flush(&self) -> Result<()> {
         self.check()?;
         self.drain().map_err(|error| self.fail(error))
@@ -420,7 +421,7 @@ impl Generation {
         self.sync()
     }
 
-    /// Returns when every batch handed to sled before the call is on disk. Does nothing if they already are.
+    /// Returns when every batch handed to sled before the call is on disk. Does nothing if those batches are already synced.
     pub(super) fn sync(&self) -> Result<()> {
         self.check()?;
         let applied = self.applied.load(Ordering::SeqCst);
@@ -429,7 +430,7 @@ impl Generation {
         }
         self.flush()?;
         if self.fsync {
-            // After a failure the kernel considers the lost pages clean: a second attempt would prove nothing, so there is none.
+            // After a failure the kernel considers the lost pages clean. A retry would prove nothing, so the sync is not retried.
             self.file.sync_data().map_err(|e| self.fail(Error::io("sync", self.path.join("db"), e)))?;
         }
         self.synced.fetch_max(applied, Ordering::SeqCst);
@@ -444,7 +445,7 @@ impl Generation {
         let allocated = meta.blocks() * 512;
         let least = bytes as u64 * WRITE_FACTOR + SEGMENT_BYTES as u64;
         let wanted = least + RESERVE_BYTES;
-        // Checked first: a file system may allocate the last of its space to a request that it then refuses.
+        // Check the free space first, because a file system may allocate the last of its space to a request that it then refuses.
         let result = if (size + wanted).saturating_sub(allocated) > free_bytes(&db) {
             Err(Errno::NOSPC)
         } else {
@@ -453,13 +454,13 @@ impl Generation {
         match result {
             // If the file system cannot reserve space, sled hits the full disk itself.
             Ok(()) | Err(Errno::OPNOTSUPP | Errno::NOSYS) => Ok(()),
-            // The earlier reserve is enough. Holes in the file make it look smaller than it is, never larger.
+            // The earlier reserve is enough. Holes in the file make the reserve look smaller than it is, never larger.
             Err(Errno::NOSPC | Errno::DQUOT) if bytes <= SMALL_BATCH_BYTES && allocated.saturating_sub(size) >= least => Ok(()),
             Err(errno) => Err(Error::io("reserve space in", &db, errno.into())),
         }
     }
 
-    /// Lets sled evict pages in proportion to the bytes touched. Failures do not matter: those pages hold no data.
+    /// Lets sled evict pages in proportion to the bytes touched. Failures are ignored, because the trimmer's pages hold no data.
     fn trim(&self, key: &[u8], bytes: usize) {
         if let Some(handle) = &self.handle {
             let _ = guarded(&self.path, "read", || handle.trimmer.touched(key, bytes as u64));
@@ -480,7 +481,7 @@ impl Generation {
 
 impl Drop for Generation {
     fn drop(&mut self) {
-        // Dropping makes sled write everything and wait for it: first check that it still responds.
+        // Dropping the database makes sled write everything and wait for the writes, so first check that sled still responds.
         let _ = self.drain();
         let Some(handle) = self.handle.take() else { return };
         if handle.stalled.get().is_some() {
@@ -494,12 +495,12 @@ impl Drop for Generation {
     }
 }
 
-/// Removes an unfinished summary of sled's pages (its "snapshot"), which sled would treat as corrupt. The summary before it, or the
+/// Removes an unfinished summary of sled's pages (its "snapshot"), which sled would treat as corrupt. The previous summary, or the
 /// log alone, holds the same information.
 fn remove_unfinished(path: &Path) {
     for entry in fs::read_dir(path).into_iter().flatten().flatten() {
         if entry.file_name().to_string_lossy().ends_with(".generating") {
-            // If it cannot be removed, sled's error names it.
+            // If the file cannot be removed, the error that sled returns on opening names the file.
             let _ = fs::remove_file(entry.path());
         }
     }
@@ -512,7 +513,7 @@ fn extend_reserve(file: &File) {
     let _ = (1..=RESERVE_BYTES / SEGMENT_BYTES as u64).rev().map(|segments| segments * SEGMENT_BYTES as u64).find(fits);
 }
 
-/// The changes in sled's form.
+/// Converts puts and deletes into a sled batch.
 pub(super) fn sled_batch<'a>(
     puts: impl IntoIterator<Item = &'a (Vec<u8>, Bytes)>,
     deletes: impl IntoIterator<Item = &'a Vec<u8>>,
@@ -523,7 +524,7 @@ pub(super) fn sled_batch<'a>(
     out
 }
 
-/// The key of a placeholder that follows the one under `key`.
+/// The key of the `n`th filler, which follows the placeholder under `key`.
 fn filler(key: &[u8], n: u8) -> Vec<u8> {
     [key, &[n]].concat()
 }

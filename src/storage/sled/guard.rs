@@ -41,7 +41,7 @@ fn translate(path: &Path, operation: &'static str, error: ::sled::Error) -> Erro
     }
 }
 
-/// Whether another handle holds the database's lock. sled has no error kind for it, only the text.
+/// Whether another handle holds the database's lock. sled has no error kind for this case, so the message is matched.
 pub(super) fn is_lock_held(error: &io::Error) -> bool {
     error.to_string().starts_with("could not acquire lock")
 }

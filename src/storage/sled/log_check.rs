@@ -27,7 +27,8 @@ use std::path::Path;
 
 use crate::error::{Error, Result};
 
-/// The size of a segment header, and the maximum size of a message header. No message starts closer than that to the segment's end.
+/// The size of a segment header, and the maximum size of a message header. No message starts within `MESSAGE_HEADER_MAX` bytes of the
+/// segment's end.
 const SEGMENT_HEADER: usize = 20;
 const MESSAGE_HEADER_MAX: usize = 32;
 
@@ -42,14 +43,14 @@ pub(super) struct LogFindings {
     pub suspect: Option<(u64, &'static str)>,
     /// The log ends in bytes that are either a segment's former content or a damaged message.
     pub ambiguous_end: bool,
-    /// The offset of these bytes, if they start with a message header of this segment: the message is damaged or torn.
+    /// The offset of the ambiguous bytes, if they start with a message header of this segment. In that case the message is damaged or torn.
     pub damaged_end: Option<u64>,
 }
 
 /// Checks the log in `path`, whose segments have `segment` bytes.
 ///
 /// # Errors
-/// `Io` when it cannot be read.
+/// `Io` if the file cannot be read.
 pub(super) fn check_log(path: &Path, segment: usize) -> Result<LogFindings> {
     let fault = |err| Error::io("read", path, err);
     let file = File::open(path).map_err(fault)?;
@@ -57,7 +58,7 @@ pub(super) fn check_log(path: &Path, segment: usize) -> Result<LogFindings> {
     let mut findings = LogFindings::default();
     let mut buffer = vec![0; segment];
     let mut newest: Option<(i64, u64)> = None;
-    // Where the messages of a segment end early; in the newest one that is the log's end.
+    // The places where a segment's messages end early. In the newest segment, that place is the end of the log.
     let mut ends: Vec<(i64, u64, usize)> = Vec::new();
     for at in (0..len).step_by(segment.max(1)) {
         let bytes = read_segment(&file, at, &mut buffer).map_err(fault)?;
@@ -111,7 +112,7 @@ fn number(position: i64, segment: usize) -> u64 {
     position.unsigned_abs() / (segment.max(1) as u64)
 }
 
-/// The log position of a segment, from its header; none when the header is damaged.
+/// The log position of a segment, from its header, or `None` if the header is damaged.
 fn segment_position(head: &[u8]) -> Option<i64> {
     let (crc, rest) = head.split_first_chunk::<4>()?;
     if crc32fast::hash(rest) != !u32::from_le_bytes(*crc) {
@@ -166,7 +167,7 @@ fn unverified_message(bytes: &[u8], at: usize, number: u64) -> Option<(u8, usize
     Some((kind, at + head_len + body.len(), hasher.finalize() == !u32::from_le_bytes(*crc)))
 }
 
-/// Decodes an integer as sled writes it; returns it with the rest.
+/// Decodes an integer as sled writes it. Returns the integer and the remaining bytes.
 fn integer(bytes: &[u8]) -> Option<(u64, &[u8])> {
     let (&first, rest) = bytes.split_first()?;
     let more = match first {
@@ -187,8 +188,8 @@ fn integer(bytes: &[u8]) -> Option<(u64, &[u8])> {
     Some((value, rest))
 }
 
-/// Any input can be checked, and all reported offsets lie within it. Checksums that begin with an even byte are corrected: a fuzzer rarely
-/// guesses them.
+/// Checks that any input can be processed, and that all reported offsets lie within the input. Checksums that begin with an even byte are
+/// corrected first, because a fuzzer rarely guesses a valid checksum.
 #[cfg(fuzzing)]
 pub(crate) fn fuzz(input: &[u8]) {
     const SEGMENT: usize = 128;

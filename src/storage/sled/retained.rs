@@ -36,7 +36,7 @@ impl RetainedCopy {
     /// `Io`.
     pub fn make_if_suspect(path: &Path, segment: usize) -> Result<Option<RetainedCopy>> {
         let db = path.join("db");
-        // Opening the database reports a missing file.
+        // A missing file is reported later, when the database is opened.
         let Ok(meta) = fs::metadata(&db) else { return Ok(None) };
         let LogFindings { suspect, ambiguous_end, .. } = check_log(&db, segment)?;
         if let Some((offset, what)) = suspect {
@@ -47,7 +47,7 @@ impl RetainedCopy {
         }
         match RetainedCopy::make(path) {
             Err(error) if error.is_disk_full() && suspect.is_none() => {
-                tracing::warn!(path = %db.display(), "no space for a copy of the state's log, opening it without one");
+                tracing::warn!(path = %db.display(), "no space for a copy of the state's log, opening the state without a copy");
                 Ok(None)
             }
             made => made.map(Some),
@@ -91,7 +91,7 @@ impl RetainedCopy {
     /// `Io` when the next start may still restore the copy.
     pub fn release(self) -> Result<()> {
         let (kept, unfinished) = (beside(&self.path, ".keep"), beside(&self.path, ".keep.tmp"));
-        // Renamed first: a partly removed copy must not be restored.
+        // Rename the copy first, because a partly removed copy must not be restored.
         rename(&kept, &unfinished)?;
         sync_beside(&self.path)?;
         if let Err(error) = remove_tree(&unfinished) {
@@ -100,7 +100,7 @@ impl RetainedCopy {
         Ok(())
     }
 
-    /// Puts the copy in its directory's place.
+    /// Replaces the generation's directory with the copy.
     ///
     /// # Errors
     /// `Io`; the next start tries again.

@@ -19,7 +19,7 @@ use crate::storage::files::{free_bytes, remove_tree};
 const QUICK_BYTES: u64 = 16 * 1024 * 1024;
 const QUICK_PAUSE: Duration = Duration::from_millis(3);
 
-/// Free space that is enough for two segments of the log and the reserve for a batch.
+/// Below this much free space, the disk counts as nearly full. It is enough for two log segments and the reserve for a batch.
 const FREE_BYTES_LOW: u64 = 256 * 1024 * 1024;
 
 /// The directory of a closed generation.
@@ -32,7 +32,7 @@ impl Retired {
         Retired { path }
     }
 
-    /// The bytes that are left.
+    /// The remaining size of the `db` file, in bytes.
     pub(super) fn disk_bytes(&self) -> u64 {
         self.path.join("db").metadata().map_or(0, |meta| meta.len())
     }
@@ -42,13 +42,13 @@ impl Retired {
         free_bytes(&self.path) < FREE_BYTES_LOW
     }
 
-    /// Frees `bytes`. Returns false if no more than that is left, or on failure; [`remove`](Self::remove) handles the rest.
+    /// Frees `bytes`. Returns false if at most `bytes` are left, or on failure; [`remove`](Self::remove) handles the rest.
     pub(super) fn shrink(&self, bytes: u64) -> bool {
         let len = self.disk_bytes().saturating_sub(bytes);
         len > 0 && File::options().write(true).open(self.path.join("db")).and_then(|file| file.set_len(len)).is_ok()
     }
 
-    /// Removes all that is left.
+    /// Removes the rest of the directory.
     pub(super) fn remove(self) {
         while self.shrink(QUICK_BYTES) {
             std::thread::sleep(QUICK_PAUSE);

@@ -10,8 +10,8 @@
 //! ```
 //!
 //! At the end the copy is synced, `CURRENT` is replaced (written to a temporary file, synced, renamed, directory synced), readers are moved
-//! over, and the old directory is [removed](super::retired), in steps too. An error in the copy aborts the rewrite and removes the copy; a
-//! rewrite never touches the live generation, whatever happens to it. A damaged page also aborts it.
+//! over, and the old directory is [removed](super::retired), also in steps. An error in the copy aborts the rewrite and removes the copy; a
+//! rewrite never touches the live generation, even if the rewrite fails. A damaged page also aborts the rewrite.
 
 use super::current::{read_current, write_current};
 use super::generation::{Generation, sled_batch};
@@ -29,11 +29,11 @@ const AHEAD_BYTES: usize = 2 * 1024 * 1024;
 const FREE_FACTOR: u64 = 8;
 const FREE_BYTES_MIN: u64 = 256 * 1024;
 
-/// A rewrite in progress: `to` holds every live key below `cursor` and none from there on.
+/// A rewrite in progress: `to` holds every live key below `cursor` and no other key.
 pub(super) struct Rewrite {
     to: Generation,
     cursor: Vec<u8>,
-    /// The copy has placeholders for the keys below it.
+    /// The copy has placeholders for the keys below this key.
     placeholders_end: Vec<u8>,
 }
 
@@ -92,7 +92,7 @@ impl Sled {
         result
     }
 
-    /// Frees a part of the replaced generation, if there is one. Returns whether any is left.
+    /// Frees a part of the replaced generation, if there is one. Returns whether any of that generation is left.
     fn shrink_retired(&self, max_bytes: usize) -> bool {
         let bytes = (max_bytes as u64).saturating_mul(FREE_FACTOR).max(FREE_BYTES_MIN);
         let Some(more) = self.read().retired.as_ref().map(|retired| !retired.is_needed() && retired.shrink(bytes)) else { return false };
@@ -210,7 +210,7 @@ impl Sled {
         Ok(())
     }
 
-    /// Applies a batch to the copy of a rewrite in progress, which is aborted if that fails.
+    /// Applies a batch to the copy if a rewrite is in progress. Aborts the rewrite if applying fails.
     pub(super) fn apply_to_copy(&self, batch: &WriteBatch, bytes: usize) {
         let failed = self.read().rewrite.as_ref().and_then(|rewrite| rewrite.apply(batch, bytes).err());
         if failed.is_some() {

@@ -16,7 +16,7 @@ mod measure;
 
 type Map = BTreeMap<Vec<u8>, Bytes>;
 
-/// In memory if possible: these tests do not depend on a real disk.
+/// Creates the directory in memory if possible, because these tests do not depend on a real disk.
 fn tempdir() -> tempfile::TempDir {
     tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap()
 }
@@ -104,7 +104,7 @@ fn layout_and_permissions_match_docs() {
 
 #[test]
 fn replaced_files_are_removed_in_steps_between_batches() {
-    // Not in memory, where the file system may count as nearly full.
+    // Use a real disk, because an in-memory file system may count as nearly full.
     let dir = tempfile::tempdir().unwrap();
     let old = dir.path().join("gen-0000001");
     let switched = || {
@@ -169,7 +169,7 @@ fn crashed(dir: &Path) -> tempfile::TempDir {
     to
 }
 
-/// A crash before the activation of a replacement leaves the old state, a crash after it the new one.
+/// A crash before the activation of a replacement leaves the old state, a crash after it leaves the new state.
 #[test]
 fn replacement_is_current_after_activation() {
     let dir = tempdir();
@@ -186,7 +186,7 @@ fn replacement_is_current_after_activation() {
     holds(&before);
     new.apply(&puts(50..200, 2, 1000)).unwrap();
     holds(&before);
-    // The old one continues, and may even be rewritten.
+    // The old store keeps working, and may even be rewritten.
     rewrite(&old);
     holds(&before);
     new.apply(&puts(200..300, 2, 1000)).unwrap();
@@ -194,7 +194,7 @@ fn replacement_is_current_after_activation() {
     holds(&before);
     new.activate().unwrap();
     holds(&after);
-    // Readers of the old one can finish; a rewrite of it fails.
+    // Readers of the old store can finish, but rewriting that store fails.
     assert_eq!(dump(&old).unwrap(), before);
     old.start_rewrite().unwrap();
     let failed = std::iter::from_fn(|| Some(old.rewrite_step(1 << 20))).find(|step| !matches!(step, Ok(true))).unwrap();
@@ -223,7 +223,7 @@ fn dropped_replacement_leaves_no_files() {
     assert_eq!(dump(&Sled::open(dir.path()).unwrap()).unwrap(), replay([&puts(0..10, 1, 100)]));
 }
 
-/// A process that dies while it creates the very first generation leaves a `CURRENT` that names none.
+/// A process that dies while it creates the very first generation leaves a `CURRENT` that names no generation.
 #[test]
 fn interrupted_creation_is_retried() {
     let dir = tempdir();
@@ -319,7 +319,7 @@ fn placeholders_are_invisible() {
     backend.apply(&first).unwrap();
     let fillers = usize::from(FILLERS);
     assert_eq!(empty(&backend), 20 * fillers);
-    // Only after the last key: existing values stay, and nothing is put between them.
+    // Placeholders are inserted only after the last key: existing values stay, and nothing is put between them.
     let held = 20 * fillers + 41 * (1 + fillers);
     assert_eq!(hold(&backend, &second), held);
     assert_eq!(dump(&backend).unwrap(), replay([&first]));
@@ -343,7 +343,7 @@ fn placeholders_are_invisible() {
         }
         backend.apply(&second).unwrap();
         assert_eq!(dump(&backend).unwrap(), replay([&first, &second]));
-        // Few or small values are not worth it.
+        // A batch with few or small values gets no placeholders.
         let before = empty(&backend);
         assert_eq!(hold(&backend, &puts(100..100 + PLACEHOLDERS_MIN as u64 - 1, 1, 4096)), before);
         assert_eq!(hold(&backend, &puts(100..200, 1, PLACEHOLDER_VALUE_BYTES - 1)), before);
@@ -354,7 +354,7 @@ fn placeholders_are_invisible() {
     assert!(matches!(backend.apply(&puts(0..1, 1, 0)), Err(Error::Failed(_))));
 }
 
-/// Values stored in key order are written little more than once, and so are those that a rewrite copies.
+/// Values stored in key order are written little more than once, and so are the values that a rewrite copies.
 #[test]
 fn values_in_order_are_written_about_once() {
     let dir = tempdir();
@@ -370,7 +370,7 @@ fn values_in_order_are_written_about_once() {
     while backend.rewrite_step(256 * 1024).unwrap() {}
     let copied = size(2) - before;
     assert!(written < bytes * 12 / 10 && copied < bytes * 12 / 10, "{written} and {copied} bytes for {bytes}");
-    // Nor does their deletion write the remaining values.
+    // Deleting values does not rewrite the remaining values either.
     for n in 0..16 {
         backend.apply(&deletes((n * 128..(n + 1) * 128).filter(|n| n % 4 > 0))).unwrap();
     }
@@ -402,7 +402,7 @@ fn long_run_of_deletions_is_crossed_in_steps() {
 
     backend.start_rewrite().unwrap();
     assert!(backend.rewrite_step(STEP).unwrap() && backend.rewrite_step(STEP).unwrap());
-    // On both sides of the cursor, and where both stores have only fillers.
+    // Change keys on both sides of the cursor, and in a range where both stores have only fillers.
     batches.push(puts([1, 2, 3, 500, 797, 1000], 2, PLACEHOLDER_VALUE_BYTES));
     batches.push(deletes([0, 2]));
     batches.iter().skip(5).for_each(|batch| backend.apply(batch).unwrap());

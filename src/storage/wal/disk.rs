@@ -1,7 +1,7 @@
 //! The file operations that the log needs, as a trait.
 //!
-//! There are two implementations: [`Directory`], the real one, and `sim::SimDisk` for tests and simulations, which tracks what is durable
-//! and can cut the power, fill up, or fail. Names are plain file names in the log's directory.
+//! There are two implementations: [`Directory`], which uses the file system, and `sim::SimDisk` for tests and simulations, which tracks
+//! what is durable and can cut the power, fill up, or fail. Names are plain file names in the log's directory.
 //!
 //! Callers rely on this: `sync` of a file covers every byte and the length written before it; `sync` of the directory covers every
 //! create, rename and remove before it; after a failed `sync` it is unknown what is durable, and it must never be retried.
@@ -25,7 +25,7 @@ use crate::util::sync::lock;
 /// The unit of direct writes: the largest block size of common disks, and the size of a page.
 const BLOCK: usize = 4096;
 
-/// The largest direct write, because it is copied into aligned blocks. Larger writes gain nothing from it.
+/// The largest direct write. It is limited because the data is copied into aligned blocks, and larger writes gain nothing from direct I/O.
 const DIRECT_BYTES_MAX: usize = 1 << 20;
 
 /// A directory of files.
@@ -54,10 +54,10 @@ pub(super) trait DiskFile: Send + Sync {
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<()>;
     /// Makes the file `len` bytes long and allocates its space, if the file system supports that; otherwise writes allocate it.
     fn reserve(&self, len: u64) -> io::Result<()>;
-    /// Makes everything written durable, with the length.
+    /// Makes everything written durable, including the file's length.
     fn sync(&self) -> io::Result<()>;
-    /// Writes the whole buffer within the file's length, and returns when it is durable, or fails as `write_at` and `sync` do. It
-    /// overwrites the rest of the last block: for sequential writes only.
+    /// Writes the whole buffer, which must lie within the file's length, and returns when the data is durable. Fails like `write_at` and
+    /// `sync`. Use it only for sequential writes, because it overwrites the rest of the last block.
     fn append_at(&self, buf: &[u8], offset: u64) -> io::Result<()> {
         self.write_at(buf, offset)?;
         self.sync()
@@ -91,7 +91,7 @@ impl Disk for Directory {
         let mut names = Vec::new();
         for entry in fs::read_dir(&self.path)? {
             let entry = entry?;
-            // The log's own names are UTF-8.
+            // Skip names that are not UTF-8, because the log never creates such names.
             if entry.file_type()?.is_file()
                 && let Ok(name) = entry.file_name().into_string()
             {
@@ -131,7 +131,7 @@ impl Disk for Directory {
 struct RealFile {
     file: File,
     fsync: bool,
-    /// None if the file system does not support it.
+    /// The handle for direct writes, or `None` if direct I/O is unsupported or not used for this file.
     direct: Mutex<Option<DirectFile>>,
 }
 
@@ -140,9 +140,10 @@ struct DirectFile {
     file: File,
     /// The known length of the file.
     len: u64,
-    /// Memory for the blocks to write, with one more for alignment to [`BLOCK`]. At most [`DIRECT_BYTES_MAX`] and three blocks.
+    /// Memory for the blocks to write, plus one extra block for alignment to [`BLOCK`]. Its size is at most [`DIRECT_BYTES_MAX`] plus three
+    /// blocks.
     buffer: Vec<u8>,
-    /// The end of the last write, and the bytes before it in its block.
+    /// The end offset of the last write, and the bytes from the start of that block up to that offset.
     end: u64,
     tail: Vec<u8>,
 }
@@ -169,7 +170,7 @@ impl DirectFile {
         Ok(bytes <= DIRECT_BYTES_MAX && to <= self.len)
     }
 
-    /// Writes `buf` durably. Returns `false` if the file system does not support it: then it was not written, or only in part.
+    /// Writes `buf` durably. Returns `false` if the file system does not support direct writes, in which case `buf` may be partly written.
     fn append_at(&mut self, cached: &File, buf: &[u8], offset: u64) -> io::Result<bool> {
         let end = offset + buf.len() as u64;
         let (from, to) = (offset - offset % BLOCK as u64, end.next_multiple_of(BLOCK as u64));
@@ -249,7 +250,7 @@ impl DiskFile for RealFile {
         self.file.set_len(len)
     }
 
-    // fdatasync: the data and the length, but no time stamps.
+    // fdatasync makes the data and the length durable, but not the timestamps.
     fn sync(&self) -> io::Result<()> {
         if self.fsync { self.file.sync_data() } else { Ok(()) }
     }

@@ -11,11 +11,11 @@
 //! ```
 //!
 //! A frame's *digest* is a checksum over the checksums of its records: every payload byte is summed once, and a single record can still
-//! be verified when it is read back. A *mark* is a frame with another magic that repeats the sequence of the frame before
-//! it and states that this frame is durable. The next frame overwrites it.
+//! be verified when it is read back. A *mark* is a frame with a different magic number. It repeats the sequence number of the preceding
+//! frame and states that the preceding frame is durable. The next frame overwrites the mark.
 //!
 //! The *salt* is a random number, new for each use of a file. It invalidates the former content of a recycled file, and because
-//! no client can know it, no stored value can be mistaken for a frame.
+//! no client can know the salt, no stored value can be mistaken for a frame.
 
 use super::{LogId, LogState};
 use bytes::Buf;
@@ -100,9 +100,9 @@ impl SegmentHeader {
 pub enum SegmentError {
     /// The bytes at `offset` are damaged.
     Damaged { offset: u64, what: String },
-    /// Written by another release.
+    /// The segment was written by another release.
     Version { version: u32 },
-    /// The first frame is intact, but frames are missing between the segment before and this one.
+    /// The first frame is intact, but frames are missing between the previous segment and this segment.
     Gap { expected: u64, found: u64 },
 }
 
@@ -115,11 +115,11 @@ pub enum LogRecord<'a> {
     Truncate { last: Option<LogId> },
     /// Entries up to and including `upto` are no longer needed.
     Purge { upto: LogId },
-    /// The vote, opaque.
+    /// The vote, as opaque bytes.
     Vote(&'a [u8]),
-    /// The committed log id, opaque.
+    /// The committed log id, as opaque bytes.
     Committed(&'a [u8]),
-    /// The state before this segment; the first record of its first frame.
+    /// The state before this segment. It is the first record of the segment's first frame.
     Checkpoint { first: u64, vote: Option<&'a [u8]>, committed: Option<&'a [u8]>, purged: Option<LogId>, last: Option<LogId> },
 }
 
@@ -130,7 +130,7 @@ impl<'a> LogRecord<'a> {
         LogRecord::Checkpoint { first: *first, vote: vote.as_deref(), committed: committed.as_deref(), purged: *purged, last: *last }
     }
 
-    /// The bytes of the record in a frame.
+    /// The encoded size of the record in a frame, in bytes.
     pub(super) fn encoded_len(&self) -> usize {
         let mut len = RECORD_HEADER_LEN;
         self.encode(&mut |bytes| len += bytes.len());
@@ -178,7 +178,7 @@ fn put_log_id(put: &mut impl FnMut(&[u8]), id: LogId) {
 }
 
 fn put_opaque(put: &mut impl FnMut(&[u8]), bytes: &[u8]) {
-    // Bounded by MAX_OPAQUE_BYTES.
+    // The length is bounded by MAX_OPAQUE_BYTES, so it fits a u32.
     put(&(bytes.len() as u32).to_le_bytes());
     put(bytes);
 }
@@ -254,7 +254,7 @@ struct FrameHeader {
 
 fn frame_header(bytes: &[u8], salt: u64) -> Option<FrameHeader> {
     let magic = u32_at(bytes, 0)?;
-    // The cheap comparisons first: the search for later frames calls this for every eighth byte.
+    // Do the cheap comparisons first, because the search for later frames calls this function for every eighth byte.
     if (magic != FRAME_MAGIC && magic != MARK_MAGIC) || u64_at(bytes, 8)? != salt {
         return None;
     }
@@ -270,7 +270,7 @@ fn frame_header(bytes: &[u8], salt: u64) -> Option<FrameHeader> {
     })
 }
 
-/// The intact frame at `offset`: its header, its body, and where the next one starts.
+/// The intact frame at `offset`: its header, its body, and where the next frame starts.
 fn frame_at(bytes: &[u8], offset: usize, salt: u64) -> Option<(FrameHeader, &[u8], usize)> {
     let header = frame_header(bytes.get(offset..)?, salt)?;
     let start = offset.checked_add(FRAME_HEADER_LEN)?;
@@ -291,7 +291,7 @@ fn frame_at(bytes: &[u8], offset: usize, salt: u64) -> Option<(FrameHeader, &[u8
 /// A record with its location.
 #[derive(Debug, Clone, Copy)]
 pub struct ScannedRecord<'a> {
-    /// The sequence number of its frame; a mark has that of the frame before it.
+    /// The sequence number of the record's frame. A mark has the sequence number of the preceding frame.
     pub frame: u64,
     /// The record's offset and length in the segment.
     pub offset: u64,
@@ -318,7 +318,7 @@ pub struct SegmentScan {
     pub sequence: u64,
     pub salt: u64,
     pub capacity: u64,
-    /// The number of frames, and the offset and sequence number of the last one, which are meaningless without frames.
+    /// The number of frames, and the offset and sequence number of the last frame. The latter two are meaningless if there are no frames.
     pub frames: u64,
     pub last_offset: u64,
     pub last_frame: u64,
@@ -415,8 +415,9 @@ pub fn decode_segment<'a>(
     Ok(scan)
 }
 
-/// Finds a header in `rest` that can only have been written after frame `next` was durable. Only headers are checked, which keeps this
-/// linear. At offset 0 frame `next` itself may be found, torn, but not its mark.
+/// Finds a header in `rest` that can only have been written after frame `next` was durable. Only headers are checked, which keeps the
+/// search linear. A header of frame `next` itself at offset 0 does not count, because it may be a torn write; the mark of frame `next` does
+/// count.
 fn later_frame(rest: &[u8], salt: u64, next: u64) -> Option<(usize, FrameHeader)> {
     (0..rest.len()).step_by(ALIGN).find_map(|at| {
         let header = frame_header(rest.get(at..)?, salt)?;

@@ -1,7 +1,7 @@
 //! The log's data in memory: the location of each entry on disk, its term, and the newest entries themselves.
 //!
 //! Each of the three structures covers a contiguous range of indexes that grows at the end, and is shortened at the end by a truncation and
-//! at the front by a purge. [`LocationIndex`] covers the durable entries, [`TermIndex`] and [`EntryCache`] all that were appended.
+//! at the front by a purge. [`LocationIndex`] covers the durable entries, [`TermIndex`] and [`EntryCache`] cover all appended entries.
 
 use super::{LogEntry, LogId};
 use std::collections::VecDeque;
@@ -13,7 +13,7 @@ pub(super) struct RecordLocation {
     pub len: u32,
 }
 
-/// Frees memory after a large purge, but not after every small one.
+/// Frees memory after a large purge, but not after every small purge.
 fn shrink<T>(queue: &mut VecDeque<T>) {
     if queue.capacity() > 1024 && queue.len() < queue.capacity() / 4 {
         queue.shrink_to(queue.len() * 2);
@@ -26,7 +26,8 @@ pub(super) struct LocationIndex {
     /// The index of `locations[0]`, or of the next entry.
     first: u64,
     locations: VecDeque<RecordLocation>,
-    /// (first index, segment): from this index on, up to the next run's, entries are in this segment. The first run covers `first`.
+    /// Pairs of (first index, segment). The entries from that index up to the next run's first index are in that segment. The first run
+    /// covers `first`.
     runs: VecDeque<(u64, u64)>,
 }
 
@@ -35,7 +36,7 @@ impl LocationIndex {
         self.first
     }
 
-    /// The index after the last.
+    /// The index after the last entry.
     pub(super) fn next(&self) -> u64 {
         self.first + self.locations.len() as u64
     }
@@ -126,7 +127,7 @@ impl TermIndex {
 /// Memory of a cached entry besides its payload.
 const CACHED_OVERHEAD: usize = 80;
 
-/// The newest entries. Those that are not durable yet exist only here, so only durable ones are evicted.
+/// A cache of the newest entries. Entries that are not durable yet exist only here, so only durable entries are evicted.
 #[derive(Debug, Default)]
 pub(super) struct EntryCache {
     first: u64,
@@ -144,7 +145,7 @@ impl EntryCache {
         self.bytes
     }
 
-    /// Adds the entry after the last; it is durable when the request `ticket` is.
+    /// Appends an entry. The entry becomes durable together with the request numbered `ticket`.
     pub(super) fn push(&mut self, entry: LogEntry, ticket: u64) {
         if self.items.is_empty() {
             self.first = entry.id.index;

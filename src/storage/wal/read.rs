@@ -64,7 +64,7 @@ pub(super) fn entries(shared: &WalShared, start: u64, end: u64, max_bytes: usize
                 if bytes >= max_bytes && index > range.start {
                     break;
                 }
-                // The cache holds the newest entries, so the others come before them.
+                // The cache holds the newest entries, so the entries that are read from disk come before them.
                 if let Some(entry) = state.cache.get(index) {
                     bytes += entry.payload.len();
                     cached.push(entry.clone());

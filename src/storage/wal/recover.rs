@@ -36,13 +36,13 @@ impl Replay {
     fn apply(&mut self, segment: u64, scanned: ScannedRecord<'_>) -> std::result::Result<(), String> {
         let is_first = self.segment != Some(segment);
         if is_first != matches!(scanned.record, LogRecord::Checkpoint { .. }) {
-            return Err("a segment must begin with a checkpoint, and have no other".into());
+            return Err("a segment must begin with a checkpoint, and must not contain a second checkpoint".into());
         }
         if let LogRecord::Truncate { last } = scanned.record
             && last.is_some_and(|last| last.index >= self.log.next())
             && last != self.log.last
         {
-            return Err("a truncation to a missing entry".into());
+            return Err("a truncation refers to an entry that is not in the log".into());
         }
         let before = is_first.then(|| self.log.clone());
         self.log.apply(&scanned.record)?;
@@ -56,12 +56,12 @@ impl Replay {
                     // Entries before the oldest segment are gone. If they were not purged, `complete` finds them missing.
                     self.locations.purge(next);
                 } else if *log != (LogState { committed: log.committed.clone(), ..before.unwrap_or_default() }) {
-                    // The committed id may be a newer one, because not all of them are in frames.
+                    // The checkpoint's committed id may be newer, because not every committed id is written to a frame.
                     return Err("the segment's checkpoint does not match the segments before it".into());
                 }
             }
             LogRecord::Entry { id, payload } => {
-                let offset = u32::try_from(scanned.offset).map_err(|_| "an entry beyond 4 GiB")?;
+                let offset = u32::try_from(scanned.offset).map_err(|_| "an entry's offset exceeds 4 GiB")?;
                 self.locations.push(id.index, segment, RecordLocation { offset, len: scanned.len });
                 self.terms.push(id);
                 self.cache.push(LogEntry { id, payload: Bytes::copy_from_slice(payload) }, 0);
@@ -105,13 +105,13 @@ pub(super) struct LoadedLog {
 /// The repairs that a directory needs before the log can be written to.
 #[derive(Default)]
 pub(super) struct Repair {
-    /// The end of the log; none for a directory without a log.
+    /// The end of the log, or `None` for a directory without a log.
     end: Option<LogEnd>,
     /// Where a torn write begins, if the log ends in one.
     pub torn: Option<(PathBuf, u64)>,
     /// Prepared segments that were not used yet.
     unused: Vec<Segment>,
-    /// Files to be reused, and unfinished ones.
+    /// The names of spare files to reuse, and of files whose preparation was interrupted.
     spares: Vec<String>,
     unfinished: Vec<String>,
 }
@@ -120,7 +120,7 @@ pub(super) struct Repair {
 struct LogEnd {
     segment: Segment,
     scan: SegmentScan,
-    /// The file's content from the last frame on: to that frame's end, or to the last byte of a torn write.
+    /// The file's content from the start of the last frame to the end of that frame, or to the last byte of a torn write.
     rest: Vec<u8>,
 }
 
@@ -184,7 +184,7 @@ pub(super) fn load(disk: &dyn Disk, cache_bytes: usize, writable: bool, loaded: 
         };
         let header = SegmentHeader::decode(&bytes).map_err(to_error)?;
         if header.sequence != sequence {
-            return Err(corrupt(0, format!("its header says that it is segment {:016x}", header.sequence)));
+            return Err(corrupt(0, format!("the header belongs to segment {:016x}", header.sequence)));
         }
         let expected = repair.end.as_ref().map(|end| end.scan.last_frame.saturating_add(1));
         let segment = Segment { sequence, salt: header.salt, capacity: header.capacity, file };
@@ -202,7 +202,7 @@ pub(super) fn load(disk: &dyn Disk, cache_bytes: usize, writable: bool, loaded: 
             continue;
         }
         if let Some(unused) = repair.unused.first() {
-            let (path, what) = (disk.path(&unused.name()), "no frames, but later segments have some".into());
+            let (path, what) = (disk.path(&unused.name()), "the segment has no frames, but a later segment does".into());
             return Err(Error::Corrupt { path, offset: Some(SEGMENT_HEADER_LEN as u64), what });
         }
         segments.insert(sequence, segment.clone());
@@ -223,7 +223,7 @@ impl LoadedLog {
         }
     }
 
-    /// The state of a log that is to be written to, once it was repaired.
+    /// Splits the loaded log into its state and the repairs that must run before the log is written to.
     pub(super) fn into_state(self) -> (WalState, Repair) {
         let LoadedLog { replay: Replay { log, locations, terms, cache, .. }, segments, repair } = self;
         let committed_version = u64::from(log.committed.is_some());
@@ -245,7 +245,7 @@ impl WalShared {
 }
 
 impl Repair {
-    /// Where the readable part of the log ends: the file and the offset of what follows. None for a directory without a log.
+    /// Where the readable part of the log ends: the file and the offset of what follows. Returns `None` for a directory without a log.
     pub(super) fn end(&self, disk: &dyn Disk) -> Option<(PathBuf, u64)> {
         let end = self.end.as_ref().map(|end| (disk.path(&end.segment.name()), end.scan.end));
         self.torn.clone().or(end)
@@ -282,8 +282,8 @@ impl Repair {
             }
             None => create(disk, options)?,
         };
-        // Also covers what a killed process renamed but did not sync: a spare must not be written to while a crash could restore its old
-        // name.
+        // This sync also covers renames that a killed process did not sync. A spare must not be written to while a crash could restore its
+        // old name.
         disk.sync().map_err(|e| Error::io("sync the directory", disk.path(""), e))?;
         Ok((position, spares))
     }
@@ -299,8 +299,8 @@ impl LogEnd {
         LogEnd { segment, scan, rest: bytes }
     }
 
-    /// Zeroes everything after the last frame. The salt already prevents it from being read as a frame; zeroing also keeps the next open
-    /// from finding it again.
+    /// Zeroes everything after the last frame. The salt already prevents those bytes from being read as a frame; zeroing also keeps the
+    /// next open from finding them again.
     fn clear_tail(&self, disk: &dyn Disk) -> Result<()> {
         let path = disk.path(&self.segment.name());
         let (mut at, used) = (self.scan.end, self.scan.last_offset + self.rest.len() as u64);
@@ -332,7 +332,7 @@ impl LogEnd {
             mark.push(&LogRecord::Committed(committed));
         }
         let mark = mark.finish_mark(scan.last_frame);
-        // It always fits, unless an even larger one was written by another release.
+        // The mark always fits in the reserved space, unless another release wrote an even larger committed id.
         if scan.end + mark.len() as u64 <= segment.capacity {
             segment.file.write_at(mark, scan.end).map_err(fail("write to"))?;
         }

@@ -1,5 +1,5 @@
-//! A simulated disk in memory, with power cuts and errors: it keeps every version of each sector of 512 bytes since the last sync, and a
-//! power cut leaves an arbitrary one of them. Creates, renames and removes survive a power cut in order, up to an arbitrary one.
+//! A simulated in-memory disk with power cuts and errors. It keeps every version of each 512-byte sector since the last sync, and a power
+//! cut leaves an arbitrary version. Of the unsynced creates, renames and removes, an arbitrary prefix survives a power cut.
 
 use super::disk::{Disk, DiskFile};
 use std::collections::BTreeMap;
@@ -172,7 +172,7 @@ impl SimDisk {
         lock(&self.shared)
     }
 
-    /// Cuts the power after `changes` more changes; 0: with the next one.
+    /// Cuts the power after `changes` more changes. With 0, the next change cuts the power.
     pub fn cut_in(&self, changes: u64) {
         self.inner().cut_in = Some(changes);
     }
@@ -244,7 +244,7 @@ impl SimDisk {
         self.shared.1.notify_all();
     }
 
-    /// Waits until a call is held.
+    /// Waits until a call is blocked by `hold_syncs` or `hold_creates`.
     pub fn wait_for_held(&self) {
         let mut inner = self.inner();
         while inner.waiting == 0 {

@@ -1,8 +1,8 @@
-//! The space thread: prepares the next segment, and recycles or removes the purged ones.
+//! The space thread: prepares the next segment, and recycles or removes purged segments.
 //!
-//! All of this is slow, and nothing waits for it unless a segment fills up before the next one is ready. A crash after any step leaves a
-//! directory that opens: a file gets its segment's name only when it is complete and durable, and a purged segment's new name is durable
-//! before its bytes change.
+//! All of this is slow, and nothing waits for this thread unless a segment fills up before the next one is ready. A crash after any step
+//! leaves a valid directory, because a file gets its segment's name only when it is complete and durable, and a purged segment's new name
+//! is durable before its bytes change.
 
 use super::MAX_SPARES;
 use super::disk::{Disk, DiskFile};
@@ -25,8 +25,8 @@ const ZERO_CHUNK: u64 = 1 << 20;
 /// changes. With large folios, each small frame would later cost a megabyte of I/O.
 const ZERO_WRITE: usize = 4 << 10;
 
-/// If the disk has no room for two full segments, smaller ones are created, down to the usual size divided by this. The remaining space is
-/// left for the state, which must be written before the log can be purged.
+/// If the disk has no room for two full segments, smaller segments are created, down to the usual size divided by this number. The
+/// remaining space is left for the state, which must be written before the log can be purged.
 const MIN_SEGMENT_DIVISOR: u64 = 8;
 
 /// Segments below this size are cheap to zero, so their preparation never waits for a spare.
@@ -59,7 +59,7 @@ pub(super) fn new_salt(sequence: u64) -> u64 {
 enum SpaceTask {
     /// Recycle or remove the oldest purged segment.
     Discard { segment: Segment, keep: bool },
-    /// Prepare the next segment, from a spare if there is one. If there is too little space, it may be smaller, down to `least`.
+    /// Prepare the next segment, from a spare if there is one. If there is too little space, the segment may be smaller, down to `least`.
     Prepare { sequence: u64, capacity: u64, least: u64, spare: Option<String> },
 }
 
@@ -107,7 +107,7 @@ pub(super) fn step(shared: &WalShared) -> bool {
     !paused.discard && !paused.prepare
 }
 
-/// Kinds of tasks that have failed: they pause until the retry, or until the other kind has freed space.
+/// The kinds of tasks that have failed. Each kind pauses until the retry delay expires; preparing also resumes when a discard frees space.
 #[derive(Default)]
 struct Paused {
     discard: bool,
@@ -132,9 +132,9 @@ fn next_task(state: &mut WalState, paused: &Paused, usual: u64) -> Option<SpaceT
     Some(SpaceTask::Prepare { sequence, capacity, least: state.wanted.max(usual / MIN_SEGMENT_DIVISOR).max(OVERSIZE_STEP), spare })
 }
 
-/// Whether to delay preparing the next segment until an older one is purged and can be reused without zeroing. The delay covers at most the
-/// first quarter of the current segment: if the disk then turns out to be full, the rest still holds everything that a member has in
-/// flight.
+/// Whether to delay preparing the next segment until an older segment is purged and can be reused without zeroing. The delay covers at most
+/// the first quarter of the current segment: if the disk then turns out to be full, the rest of the segment still holds everything that a
+/// member has in flight.
 pub(super) fn expects_spare(state: &WalState, usual: u64) -> bool {
     let has_older = || state.segments.values().rev().skip(1).any(|segment| segment.capacity == usual);
     usual >= SPARE_WORTH_WAITING
@@ -186,7 +186,7 @@ fn run_task(shared: &WalShared, task: SpaceTask, paused: &mut Paused) {
 
 /// The reason that a task failed.
 enum SpaceFailure {
-    /// Too little space, or too few file descriptors: it may succeed later.
+    /// There is too little space, or there are too few file descriptors. The task may succeed later.
     Temporary(Error),
     /// The disk cannot be trusted any more.
     Final(Error),
@@ -207,7 +207,7 @@ fn failure(disk: &dyn Disk, operation: &'static str, name: &str) -> impl FnOnce(
     }
 }
 
-/// Renames or removes a purged segment durably, so that a newer one never disappears before it.
+/// Renames or removes a purged segment durably, so that a newer segment never disappears before it.
 fn discard(disk: &dyn Disk, segment: &Segment, keep: bool) -> SpaceResult<()> {
     let name = segment.name();
     let renamed = if keep { disk.rename(&name, &spare_name(segment.salt)) } else { disk.remove(&name) };
@@ -252,7 +252,7 @@ fn prepare(shared: &WalShared, sequence: u64, capacity: u64, spare: Option<&str>
     let header = SegmentHeader { sequence, salt: new_salt(sequence), capacity };
     let made = (|| {
         let file = if spare.is_some() {
-            // Its old content stays; the new salt makes it unreadable.
+            // The spare's old content stays, but the new salt makes that content unreadable.
             disk.open(from, true).map_err(failure(disk, "open", from))?
         } else {
             let file = disk.create(from).map_err(failure(disk, "create", from))?;
@@ -271,7 +271,7 @@ fn prepare(shared: &WalShared, sequence: u64, capacity: u64, spare: Option<&str>
         Ok(file)
     })();
     let file = made.inspect_err(|_| {
-        // Free its space, which may be needed elsewhere.
+        // Free the file's space, which may be needed elsewhere.
         let _ = disk.remove(from);
     })?;
     let name = segment_name(sequence);
@@ -286,7 +286,7 @@ fn write_zeros(file: &dyn DiskFile, from: u64, to: u64) -> io::Result<()> {
     (from..to).step_by(ZERO_WRITE).try_for_each(|at| file.write_at(&zeros[..(to - at).min(ZERO_WRITE as u64) as usize], at))
 }
 
-/// Creates the first file of a new log, still without its name: a header followed by `frame`.
+/// Creates the first file of a new log, under a temporary name: a header followed by `frame`.
 pub(super) fn create_first(disk: &dyn Disk, header: SegmentHeader, frame: &[u8]) -> Result<Arc<dyn DiskFile>> {
     let fail = |operation| move |e| Error::io(operation, disk.path(NEW_NAME), e);
     let file = disk.create(NEW_NAME).map_err(fail("create"))?;

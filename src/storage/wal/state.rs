@@ -21,7 +21,7 @@ pub(super) enum WriteRequest {
 }
 
 impl WriteRequest {
-    /// The record that it writes.
+    /// The record that this request writes, or `None` for a barrier.
     pub(super) fn record(&self) -> Option<LogRecord<'_>> {
         Some(match self {
             WriteRequest::Entry(entry) => LogRecord::Entry { id: entry.id, payload: &entry.payload },
@@ -32,12 +32,12 @@ impl WriteRequest {
         })
     }
 
-    /// Its maximum size on disk, in bytes.
+    /// The request's maximum size on disk, in bytes.
     pub(super) fn cost(&self) -> u64 {
         self.record().map_or(0, |record| record.encoded_len() as u64 + FRAME_OVERHEAD)
     }
 
-    /// The bytes that it must leave free at the end of a segment. Purges may use all of them, because they free space.
+    /// The bytes that the request must leave free at the end of a segment. Purges may use the whole reserve, because they free space.
     pub(super) fn floor(&self, control_bytes: u64) -> u64 {
         match self {
             WriteRequest::Entry(_) => control_bytes,
@@ -87,10 +87,10 @@ pub(super) struct WritePosition {
 /// Whether the writer thread has to be woken.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum WriterSleep {
-    /// It checks the queue by itself.
+    /// The writer is running, and will check the queue without being woken.
     #[default]
     Awake,
-    /// It sleeps, but soon writes a new committed id by itself.
+    /// The writer sleeps with a short timeout, after which it writes any new committed id without being woken.
     Nap,
     Deep,
 }
@@ -104,7 +104,7 @@ pub(super) struct WalState {
     pub(super) cache: EntryCache,
     /// Incremented whenever `log.committed` is set, so that the writer detects a new value.
     pub(super) committed_version: u64,
-    /// The last ticket issued before `log.committed` was saved. The committed id is not written before all requests up to this one.
+    /// The last ticket issued before `log.committed` was saved. The committed id is not written before all requests up to this ticket.
     pub(super) committed_ticket: u64,
 
     pub(super) queue: VecDeque<QueuedWrite>,
@@ -115,7 +115,7 @@ pub(super) struct WalState {
     pub(super) ticket: u64,
     pub(super) sleep: WriterSleep,
 
-    /// The location of each durable entry, and the segments that hold them. The last segment is the one that is written.
+    /// The location of each durable entry, and the segments that hold them. The last segment is the segment being written.
     pub(super) locations: LocationIndex,
     pub(super) segments: BTreeMap<u64, Segment>,
     /// Bytes left in the last segment, without those reserved for a mark.
@@ -132,7 +132,7 @@ pub(super) struct WalState {
     /// Files to be reused, with their lengths.
     pub(super) spares: Vec<(String, u64)>,
 
-    /// As of the last published frame.
+    /// The metrics as of the last published frame.
     pub(super) metrics: WalMetrics,
 
     /// Whether the log was repaired after reading, and accepts writes.
@@ -151,7 +151,7 @@ pub(super) struct WalShared {
     pub(super) work: Condvar,
     /// Wakes the thread that prepares segments.
     pub(super) space: Condvar,
-    /// Notifies the simulation of work, which it does step by step instead of the threads.
+    /// Notifies the simulation that there is work. The simulation does that work step by step, in place of the threads.
     #[cfg(feature = "simulation")]
     pub(super) stepper: Option<tokio::sync::Notify>,
 }
@@ -195,7 +195,7 @@ impl WalShared {
     }
 }
 
-/// Fails the log if the thread that holds it panics, so that no caller waits for it forever.
+/// Fails the log if the thread that holds this guard panics, so that no caller waits for the thread forever.
 pub(super) struct FailOnPanic<'a>(pub(super) &'a WalShared);
 
 impl Drop for FailOnPanic<'_> {
@@ -225,7 +225,8 @@ impl WalState {
         if bounded && self.queued_bytes > 0 && self.queued_bytes + bytes > MAX_QUEUED_BYTES {
             return Err(ApplyError::TooManyRequests.into());
         }
-        // Queued entries may be waiting for space. Purges overtake them, and the other requests without a floor need none.
+        // Queued entries may be waiting for space. Purges overtake those entries, and barriers, the only other requests without a floor,
+        // need no space.
         let ahead = if floor == 0 { 0 } else { self.queued_bytes };
         match &self.low {
             Some(low) if ahead + bytes + floor > self.room => Err(low.clone()),
@@ -239,8 +240,9 @@ impl WalState {
         segments.chain(self.spares.iter().map(|spare| spare.1)).sum()
     }
 
-    /// The committed id with its version, if every entry up to it is written once only the requests `left` remain. An entry may be
-    /// committed before it is on this disk: after a crash, a committed id written too early would name a missing entry.
+    /// Returns the committed id and its version if the id may be written now, and `(None, 0)` otherwise. It may be written once every
+    /// request that preceded it is written; `left` holds the taken requests that remain unwritten. An entry may be committed before it is
+    /// on this disk, so after a crash a committed id that was written too early would name a missing entry.
     pub(super) fn writable_committed<'a>(&'a self, left: impl IntoIterator<Item = &'a QueuedWrite>) -> (Option<Bytes>, u64) {
         let behind = left.into_iter().chain(self.queue.front()).any(|queued| queued.ticket <= self.committed_ticket);
         if behind { (None, 0) } else { (self.log.committed.clone(), self.committed_version) }

@@ -1,8 +1,8 @@
-//! The log without threads, for simulations: a [`Stepper`] does their work step by step on a [simulated disk](super::sim).
+//! The log without threads, for simulations: a [`Stepper`] does the threads' work step by step on a [simulated disk](super::sim).
 //!
 //! It runs the same code as the threads, but waits differently: it takes the requests of a frame from the queue,
 //! lets the simulated time of a disk write pass, and only then writes and syncs the frame. If the power fails in between, the frame
-//! is lost, or its first sectors are there, or all of it: see [`Stepper::lose_power`].
+//! may be lost, partly written or complete; see [`Stepper::lose_power`].
 
 use super::sim::SimDisk;
 use super::state::WalShared;
@@ -78,7 +78,7 @@ impl Stepper {
     /// The log's fatal error.
     pub fn drain(&self) -> Result<()> {
         let mut writer = lock(&self.writer);
-        // One step may only reorder the requests.
+        // A step may only reorder the requests and publish nothing, so stop after two such steps in a row.
         let mut idle_steps = 0;
         while idle_steps < 2
             && let Some(WriterTask::Flush) = writer.take_task(false)?

@@ -1,4 +1,4 @@
-//! Tests on the simulated disk and the real one; random ones are in `tests/chaos.rs`.
+//! Tests on the simulated disk and on a real disk. Randomized tests are in `tests/chaos.rs`.
 
 use super::sim::{Rng, SimDisk};
 use super::*;
@@ -63,7 +63,7 @@ fn durable(call: impl FnOnce(WriteCallback) -> Result<()>) -> Result<()> {
     receiver.recv_timeout(Duration::from_secs(60)).expect("a callback within a minute")
 }
 
-/// Waits until the segment after this one is prepared, so that its syncs and writes are not counted.
+/// Waits until the next segment is prepared, so that its syncs and writes are not counted.
 fn wait_for_next_segment(wal: &Wal) {
     while wal.shared.lock().next.is_none() {
         std::thread::yield_now();
@@ -229,7 +229,7 @@ fn purge_overtakes_entries_waiting_for_space() {
         wal.append(vec![entry(1, index, vec![1; 500])], answers.done(index)).expect("the full disk is not detected yet");
         index += 1;
     }
-    // They need more than the second segment, and only the purge, requested last, frees the space of the first one.
+    // The queued entries need more than the second segment, and only the purge, requested last, frees the space of the first segment.
     wal.purge(id(1, first - 2), answers.done(9999)).unwrap();
     disk.hold_creates(false);
     let mut tags = Vec::new();
@@ -257,7 +257,7 @@ fn close_fails_requests_waiting_for_space() {
     disk.hold_creates(false);
     let (wal, _) = open(&disk, options(4096)).unwrap();
     let answers = Answers::new();
-    // Accepted or refused, depending on whether the failure is known yet.
+    // Each append is either accepted or refused, depending on whether the failure is known yet.
     let mut accepted = 0;
     let mut refused = 0;
     for index in 0..50 {
@@ -333,7 +333,7 @@ fn next_segment_waits_for_spare_during_first_quarter() {
         let disk = SimDisk::new(7);
         let (wal, _) = open(&disk, options(space::SPARE_WORTH_WAITING)).unwrap();
         let answers = Answers::new();
-        // Three entries fit into the small first segment, seven into the second; the last one begins the third.
+        // Three entries fit into the small first segment, seven into the second; the last entry begins the third segment.
         append(&wal, &answers, 0..11, ENTRY);
         {
             let state = wal.shared.lock();
@@ -398,7 +398,7 @@ fn invalid_calls_fail_without_effect() {
     assert!(matches!(wal.save_vote(large.clone(), answers.done(0)), Err(Error::Apply(ApplyError::RequestTooLarge))));
     assert!(matches!(wal.save_committed(large), Err(Error::Apply(ApplyError::RequestTooLarge))));
     assert_eq!(wal.log_state(), before);
-    // Harmless: an older purge, and a truncation after the end.
+    // An older purge and a truncation after the end are both harmless.
     wal.purge(id(1, 2), answers.done(60)).unwrap();
     answers.wait(60);
     wal.truncate_after(Some(100), answers.done(61)).unwrap();
@@ -482,7 +482,7 @@ fn committed_id_is_never_ahead_of_entries() {
     disk.hold_syncs(true);
     wal.append(vec![entry(1, 1, "first")], answers.done(1)).unwrap();
     disk.wait_for_held();
-    // Taken together, and each too large to share a frame.
+    // The writer takes these entries together, and each is too large to share a frame.
     for index in 2..6 {
         wal.append(vec![entry(1, index, vec![7; 3 << 20])], answers.done(index)).unwrap();
     }

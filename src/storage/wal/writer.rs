@@ -13,9 +13,9 @@ use std::collections::VecDeque;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
-/// The idle time after which the mark is written, and how long a committed id may wait for a frame to carry it. Longer than a round of
-/// replication, so that no marks are written under load: the kernel would have to write a mark from the page cache to the disk before the
-/// next frame.
+/// The idle time after which the mark is written, and how long a committed id may wait for a frame to carry it. The delay is longer than a
+/// round of replication, so that no marks are written under load. Otherwise the kernel would have to write a mark from the page cache to
+/// the disk before the next frame.
 pub(super) const MARK_DELAY: Duration = Duration::from_millis(if cfg!(test) { 2 } else { 100 });
 
 /// A queue that has grown beyond this many items is freed once it is empty.
@@ -53,7 +53,7 @@ pub(super) struct LogWriter {
     /// Whether a mark follows the last frame, and whether it is durable.
     marked: bool,
     mark_synced: bool,
-    /// The versions of the committed id in the last frame that had one, and in the last mark.
+    /// The versions of the committed id in the last frame that carried a committed id, and in the last mark.
     frame_committed: u64,
     marked_committed: u64,
 }
@@ -119,12 +119,12 @@ impl LogWriter {
         Ok(state.closing.then_some(WriterTask::Close))
     }
 
-    /// The version of the committed id in the mark after the last frame; none if there is no such mark yet.
+    /// The version of the committed id in the mark after the last frame, or `None` if there is no such mark yet.
     fn marked(&self) -> Option<u64> {
         self.marked.then_some(self.marked_committed)
     }
 
-    /// The next task, whose requests are taken from the queue.
+    /// Returns the next task, and takes its requests from the queue.
     ///
     /// # Errors
     /// The log's fatal error.
@@ -189,7 +189,7 @@ impl LogWriter {
         let first =
             self.taken.iter().find_map(|queued| Some((queued.request.record()?.encoded_len() as u64, queued.request.floor(control))));
         let Some((len, floor)) = first else {
-            // Only barriers, and everything before them is durable.
+            // Only barriers were taken, and everything before them is already durable.
             self.publish(self.taken.len());
             return Ok(());
         };
@@ -226,7 +226,8 @@ impl LogWriter {
                 any = true;
                 let (offset, len) = self.buf.push(&record);
                 if let LogRecord::Entry { .. } = record {
-                    // Both fit: a segment is at most 1 GiB, or made for one entry, and entries are bounded.
+                    // The offset and the length both fit a u32, because a segment is at most 1 GiB or sized for one entry, and entries are
+                    // bounded.
                     self.locations.push(RecordLocation { offset: (self.position.offset + offset as u64) as u32, len: len as u32 });
                 }
                 self.position.written.apply(&record).map_err(Error::Failed)?;
@@ -243,8 +244,8 @@ impl LogWriter {
             && version != self.frame_committed
         {
             let end = self.position.offset + (self.buf.len() + LogRecord::Committed(&committed).encoded_len() + ALIGN) as u64;
-            // Without room here it goes into the mark and the next checkpoint. When space is low, the room is reserved for accepted
-            // requests.
+            // If the frame has no room for the committed id, the id goes into the mark and the next checkpoint. When space is low, the room
+            // is reserved for accepted requests.
             if end <= self.limit(control) && !low {
                 self.buf.push(&LogRecord::Committed(&committed));
                 self.frame_committed = version;
@@ -265,7 +266,7 @@ impl LogWriter {
         Ok(())
     }
 
-    /// The largest offset in the current segment at which a frame may end that leaves `floor` free.
+    /// The largest offset in the current segment at which a frame may end while leaving `floor` bytes free.
     fn limit(&self, floor: u64) -> u64 {
         self.position.segment.capacity.saturating_sub(MARK_BYTES + floor)
     }
@@ -279,7 +280,7 @@ impl LogWriter {
             cost += queued.request.cost();
             match &queued.request {
                 WriteRequest::Entry(entry) => {
-                    // Only the tickets of entries count: a purge may have overtaken some.
+                    // Only the tickets of entries count, because a purge may have overtaken entries with lower tickets.
                     durable = Some(queued.ticket);
                     locations.next().into_iter().for_each(|location| state.locations.push(entry.id.index, current, location));
                 }
@@ -318,8 +319,8 @@ impl LogWriter {
         }
     }
 
-    /// Continues in the next segment, which must have at least `need` bytes, and waits until it is ready. Returns `false` if instead a
-    /// purge was moved to the front, which fits into the current segment.
+    /// Switches to the next segment, which must have at least `need` bytes, and waits until that segment is ready. Returns `false` without
+    /// switching if a purge, which fits into the current segment, was moved to the front of the queue instead.
     fn rotate(&mut self, need: u64) -> Result<bool, WriterStop> {
         let mut state = self.shared.lock();
         loop {
@@ -352,7 +353,7 @@ impl LogWriter {
             if self.shared.is_stepped() {
                 drop(state);
                 if !space::step(&self.shared) {
-                    // A step cannot block, so the next one tries again.
+                    // A step cannot block, so the next step tries again.
                     return Ok(false);
                 }
                 state = self.shared.lock();
@@ -414,7 +415,7 @@ impl LogWriter {
     }
 }
 
-/// Writes or syncs a segment durably, counting and measuring.
+/// Runs a durable write or sync of a segment, and records its count and duration in the metrics.
 fn measured(
     shared: &WalShared,
     metrics: &mut WalMetrics,
@@ -435,7 +436,8 @@ fn measured(
 
 /// Moves purges to the front if they affect none of the requests that they overtake. Returns `false` if that changes nothing.
 ///
-/// Such a purge may be written before those entries: whichever of them survive a crash, the result is a state that the log has had.
+/// Such a purge may be written before the entries that it overtakes, because whichever of them survive a crash, the result is a state that
+/// the log has had.
 fn promote_purges(taken: &mut VecDeque<QueuedWrite>) -> bool {
     let lowest = taken.iter().filter_map(|queued| match &queued.request {
         WriteRequest::Entry(entry) => Some(entry.id.index),

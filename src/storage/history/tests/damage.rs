@@ -60,7 +60,7 @@ fn value_of(key: &Key<'_>) -> Bytes {
     }
 }
 
-/// Each value is intact, but one of them is an older version.
+/// Each value is intact, but one value is an older version.
 #[test]
 fn rejects_stale_value() {
     let backend = sample();

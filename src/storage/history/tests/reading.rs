@@ -86,7 +86,7 @@ fn visitor_can_stop_scan() {
 #[test]
 fn neighbouring_blocks_are_prefetched() {
     const BLOCKS: usize = 100;
-    // Since the last call.
+    // `reads` returns the number of backend reads since its last call.
     let counted = std::cell::Cell::new(0);
     let total = |backend: &Mem| backend.calls().gets + backend.calls().scans;
     let reads = |backend: &Mem| total(backend) - counted.replace(total(backend));
@@ -106,7 +106,7 @@ fn neighbouring_blocks_are_prefetched() {
     };
     let all = || (1..=(BLOCKS * BLOCK_RECORDS) as i64).map(rev);
 
-    // 1, 2, 4, 8, 16, 32, 32 blocks, and what is left.
+    // The runs have 1, 2, 4, 8, 16, 32 and 32 blocks, and a last run reads the rest.
     let (backend, history) = fill(0);
     history.scan(Revision::default(), END, &mut |_, _| Ok(true)).unwrap();
     assert_eq!(reads(&backend), 8);

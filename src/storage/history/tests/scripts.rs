@@ -53,7 +53,7 @@ fn command(history: &mut History, backend: &Arc<Mem>, words: &[&str]) -> String 
     out
 }
 
-/// What a batch has changed on the backend, except the manifest, which every batch writes.
+/// Describes a batch's changes to the backend, except for the manifest, which every batch writes.
 fn difference(before: &Content, after: &Content, out: &mut String) {
     let keys: BTreeSet<&Vec<u8>> = before.keys().chain(after.keys()).collect();
     for key in keys {

@@ -33,7 +33,7 @@ fn failed_batch_is_reapplied() {
     }
 }
 
-/// Only lost batches are applied again: after a power cut at any time the backend ends with a whole batch.
+/// Only lost batches are applied again, so that after a power cut at any time the backend holds only whole batches.
 #[test]
 fn lost_batches_are_reapplied_in_order() {
     let backend = memory(Content::new());
@@ -54,7 +54,7 @@ fn lost_batches_are_reapplied_in_order() {
     }
 }
 
-/// Uncommitted changes stay in memory when committed ones are written.
+/// Uncommitted changes stay in memory when committed changes are written.
 #[test]
 fn nothing_is_written_beyond_the_last_commit() {
     let backend = memory(Content::new());
@@ -76,7 +76,7 @@ fn nothing_is_written_beyond_the_last_commit() {
     assert_eq!(all(&history, rev(0), END).len(), 1);
 }
 
-/// A tail that has grown large is written in batches of bounded size, each of whole entries.
+/// A tail that has grown large is written in batches of bounded size, each of which holds only whole entries.
 #[test]
 fn long_tail_is_written_in_bounded_batches() {
     let backend = memory(Content::new());
@@ -128,7 +128,7 @@ fn dead_records_are_written_without_an_entry() {
     assert_eq!((saved.applied.unwrap(), records.len()), (Bytes::from_static(b"all"), 1));
 }
 
-/// The entry that is being applied may be the one that allows records to be removed: both are stored together.
+/// The entry that is being applied may be the one that allows records to be removed, so the entry and the marks are stored together.
 #[test]
 fn dead_records_within_an_entry_are_committed_with_it() {
     let backend = memory(Content::new());

@@ -78,7 +78,7 @@ fn full_disk_is_detected_before_any_change() {
     assert_eq!(dump(&Sled::open(&dir).unwrap()).unwrap(), replay(&applied));
 }
 
-/// The same when the reserve is not enough and sled itself runs out of space in the middle of a batch.
+/// The store also recovers when the reserve is not enough and sled itself runs out of space in the middle of a batch.
 #[test]
 fn reopen_recovers_after_sled_runs_out_of_space() {
     for batch_values in [1, 7, 60] {
@@ -198,7 +198,7 @@ fn rejected_state_is_left_unchanged() {
         let mut bad = good.clone();
         bad[at] ^= 1;
         fs::write(&db, &bad).unwrap();
-        // The content is not accepted: in a member its digest would be wrong.
+        // Do not accept the content, because a member would find its digest wrong.
         let found = Sled::open(dir.path()).and_then(|backend| dump(&backend));
         wrong += usize::from(!found.is_ok_and(|found| found == expected));
         assert!(fs::read(&db).unwrap() == bad, "{at}");
@@ -232,7 +232,7 @@ fn partially_applied_batch_is_never_accepted() {
             Sled::open(dir.path()).ok().filter(|backend| dump(backend).is_err())
         })
         .unwrap();
-    // Otherwise closing it would restore the old files.
+    // Otherwise closing the backend would restore the old files.
     backend.accept().unwrap();
     let change = WriteBatch { puts: expected.keys().map(|key| (key.clone(), Bytes::from_static(b"new"))).collect(), deletes: Vec::new() };
     assert_corrupt(&backend.apply(&change).unwrap_err(), "gen-0000001");
@@ -243,7 +243,7 @@ fn partially_applied_batch_is_never_accepted() {
     assert_corrupt(&open_error(dir.path()), "gen-0000001/DAMAGED");
 }
 
-/// Not a test by itself: the process that the next test kills.
+/// The child process that the next test kills. It is not a test by itself.
 #[test]
 #[ignore = "run by another test"]
 fn victim() {

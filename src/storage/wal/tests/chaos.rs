@@ -134,7 +134,7 @@ impl Harness {
         self.wal.as_ref().expect("open between operations")
     }
 
-    /// A callback for all steps up to now and `more`.
+    /// A callback that acknowledges all steps so far and the next `more` steps.
     fn done(&self, more: usize) -> WriteCallback {
         let (acked, count) = (self.acked.clone(), self.steps.len() + more);
         Box::new(move |result| {
@@ -248,7 +248,7 @@ impl Harness {
                     }
                     Err(error) => assert!(self.disk.is_off(), "{error}"),
                 },
-                // The power failed while it was opened.
+                // The power failed while the log was being opened.
                 Err(Error::Io { .. }) if !was_off || self.disk.is_off() => {}
                 Err(error) => panic!("refused to open after a crash: {error}"),
             }

@@ -2,8 +2,8 @@
 
 use super::*;
 
-/// Prints appends per second at several batch sizes, and for comparison those of one thread that writes the same bytes to a file
-/// filled with zeros and calls fdatasync. The two alternate, so that background load affects both.
+/// Prints appends per second at several batch sizes, and for comparison the rate of one thread that writes the same bytes to a file
+/// filled with zeros and calls fdatasync. The two measurements alternate, so that background load affects both.
 /// `WAL_BENCH_DIR=dir cargo test --release --lib -- --ignored --nocapture prints_figures`
 #[test]
 #[ignore = "slow measurement; meaningful only in release builds"]
@@ -13,7 +13,7 @@ fn prints_figures() {
     let dir = std::env::var("WAL_BENCH_DIR").map_or_else(|_| tempfile::tempdir(), tempfile::tempdir_in).unwrap();
     let payload = Bytes::from(vec![0xab; 300]);
     let settle = |wal: &Wal| {
-        // Past the small first segment, with the next one ready, as in a server that has been up for a while.
+        // Get past the small first segment and have the next segment ready, as in a server that has been up for a while.
         let (sender, receiver) = channel();
         for index in 0..5 {
             let sender = sender.clone();

@@ -7,8 +7,8 @@
 //! purge N term=T                purge the entries up to N
 //! vote TEXT, committed TEXT     save them
 //! entries A..B                  print the entries in this range
-//! state                         its state, as callers see it
-//! close, kill, cut              stop it: cleanly, by SIGKILL, or by a power cut that loses all unsynced data
+//! state                         print the log's state, as callers see it
+//! close, kill, cut              stop the log: cleanly, by SIGKILL, or by a power cut that loses all unsynced data
 //! layout                        the decoded content of the segment files
 //! files                         the names and sizes of all files
 //! flip FILE OFFSET              change the byte there
@@ -39,7 +39,7 @@ fn show_state(state: &LogState) -> String {
     format!("first={} last={} purged={} vote={vote} committed={committed}\n", state.first, show_id(state.last), show_id(state.purged))
 }
 
-/// `key=number` among the arguments.
+/// Returns the number from a `key=number` argument.
 fn option(args: &[&str], key: &str) -> Option<u64> {
     let prefix = format!("{key}=");
     args.iter().find_map(|arg| arg.strip_prefix(&prefix)).map(|value| value.parse().expect("a number"))
