@@ -1,37 +1,37 @@
 //! The background writer: one thread that writes applied state to the storage and frees space there.
 //!
-//! No client waits for it. Applied state is in memory, and in the Raft log on disk; this thread writes it to the storage every
-//! [`WRITE_INTERVAL`] or [`WRITE_BYTES`], syncs it every [`SYNC_INTERVAL`] or [`SYNC_BYTES`] so that the log can be purged up to there,
-//! runs compactions, and rewrites the storage when it wastes space. Each step is bounded, so that the thread can switch tasks or stop
-//! within milliseconds. While clients write, it is [throttled](crate::util::throttle): it takes smaller steps and runs a third of the time,
-//! unless it would fall behind.
+//! Clients never wait for this thread. Applied state is in memory, and in the Raft log on disk; this thread writes it to the storage every
+//! [`WRITE_INTERVAL`] or [`WRITE_BYTES`], syncs the storage every [`SYNC_INTERVAL`] or [`SYNC_BYTES`] so that the log can be purged up to
+//! the synced entry, runs compactions, and rewrites the storage when too much space is wasted. Each step is bounded, so that the thread can
+//! switch tasks or stop within milliseconds. While clients write, the thread is [throttled](crate::util::throttle): it takes smaller steps
+//! and runs a third of the time, unless it would fall behind.
 //!
 //! ```text
 //! apply -> tail (memory) --write_out--> storage --sync--> durable up to entry 900 -> the log before 900 can be purged
 //! ```
 //!
-//! It works on the member's [current](Current) store. After a snapshot has replaced that store, the next turn switches to the new one and
-//! drops all unwritten changes of the old one.
+//! The thread works on the member's [current](Current) store. After a snapshot has replaced that store, the next turn switches to the new
+//! one and drops all unwritten changes of the old one.
 //!
 //! # Compaction
 //! A compaction is done in rounds of at most about [`COMPACT_TIME`]. The records that a round has marked dead are written before the next
-//! one, so that neither memory nor batches grow. It needs no further log entry, so the space of an idle store is freed too. A compaction is
-//! [complete](BackgroundWriter::compacted) when the storage has all its dead records.
+//! round, so that neither memory nor batches grow. A compaction needs no further log entry, so the space of an idle store is freed too. A
+//! compaction is [complete](BackgroundWriter::compacted) when the storage has all its dead records.
 //!
 //! # When the disk is full
 //! Writes fail, and the changes stay in memory. The member sees this through [`BackgroundWriter::is_full`], and then refuses requests that
 //! need space while still serving those that free it. Every [`FULL_RETRY`] the storage is reopened and the write is retried. Any other
 //! failure is fatal: the member stops.
 //!
-//! Compaction continues meanwhile in memory, up to [`DEAD_RECORDS_HIGH`]: records marked dead in the tail need never be written. The
-//! failed batch stays as it is, at most a few MiB: its number and digest are published, and a part of it may be in the storage.
-//! So a compaction that finds dead records completes only when that batch and their marks fit.
+//! Compaction continues meanwhile in memory, up to [`DEAD_RECORDS_HIGH`], because records marked dead in the tail need never be written.
+//! The failed batch (at most a few MiB) cannot be changed, because its number and digest are published and a part of it may be in the
+//! storage. So a compaction that finds dead records completes only when that batch and the new marks fit on the disk.
 //!
 //! # When a rewrite fails
 //! The live files are not affected, so a failed rewrite neither causes requests to be refused nor stops the member, whether it ran out of
 //! space (a rewrite needs room for a second copy) or of file descriptors. The caller of `defragment` gets the error, and no automatic
 //! rewrite starts for [`REWRITE_PAUSE`]. Only corruption found while copying is fatal, as it always is. If the live files themselves have
-//! failed, the next write reports it.
+//! failed, the next write reports the failure.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
@@ -55,9 +55,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The poll interval while idle: long enough to let the CPU sleep, and short enough to bound how long the next writes wait in memory.
 const IDLE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How long applied state stays in memory before it is written, and the size above which it is written at the next poll. Larger writes
-/// share fewer pages with old data, so less is written twice. Together with placeholders for the next keys, this cut the bytes written per
-/// put at 64 clients from 2.8 kB to 1.0 kB.
+/// Applied state is written after this time, or at the next poll once it exceeds this size. Larger writes share fewer pages with old data,
+/// so less data is written twice. Together with sled's placeholders for upcoming keys, this batching cut the bytes written per put at 64
+/// clients from 2.8 kB to 1.0 kB.
 const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 const WRITE_BYTES: u64 = 2 * 1024 * 1024;
 
@@ -69,9 +69,10 @@ const SYNC_BYTES: u64 = 8 << 20;
 /// How long to wait before the next attempt to write to a full disk.
 const FULL_RETRY: Duration = Duration::from_millis(500);
 
-/// The maximum number of compaction steps between two writes, and the time after which no further step starts: a step is bounded in keys
-/// and bytes, but the disk may be slow to read them. 16 steps mark at most 16,384 records dead. While clients write, the round stops after
-/// the first step that marks any: sled applies a batch under one lock, at half a millisecond per thousand dead records.
+/// The maximum number of compaction steps between two writes, and the time after which no further step starts. The time limit is needed
+/// because a step is bounded in keys and bytes, but the disk may be slow to read them. 16 steps mark at most 16,384 records dead. While
+/// clients write, a round stops after the first step that marks a record, because sled applies a batch under one lock and takes half a
+/// millisecond per thousand dead records.
 const COMPACT_STEPS: usize = 16;
 const COMPACT_TIME: Duration = Duration::from_millis(10);
 
@@ -82,7 +83,7 @@ const STEP_PAUSE: Duration = Duration::from_micros(100);
 /// Work is [throttled](crate::util::throttle) in favour of clients that write, unless more than this many bytes wait to be written.
 const THROTTLE_BYTES_MAX: u64 = 4 * WRITE_BYTES;
 
-/// Dead records that may wait in memory while the disk is full, about 64 MiB; beyond it compaction pauses too.
+/// Maximum number of dead records (about 64 MiB) that wait in memory while the disk is full. At this limit, compaction pauses too.
 const DEAD_RECORDS_HIGH: usize = 1 << 20;
 
 /// How long automatic rewrites are suspended after a rewrite fails or fills the disk.
@@ -92,13 +93,13 @@ const REWRITE_PAUSE: Duration = Duration::from_secs(10 * 60);
 const STEP_BYTES: usize = 256 << 10;
 const THROTTLED_STEP_BYTES: usize = 64 << 10;
 
-/// The storage is rewritten into fresh files when its size on disk exceeds 2.5 times its live bytes plus this, and it has grown well beyond
-/// its size after the last rewrite.
+/// The storage is rewritten into fresh files when its size on disk exceeds 2.5 times its live bytes plus this margin, and is also well
+/// above its size after the last rewrite.
 const REWRITE_BYTES_MIN: u64 = 64 << 20;
 
 /// Callbacks through which the writer notifies the member.
 pub(crate) trait WriterEvents: Send + 'static {
-    /// The state is on disk up to the entry that these bytes were committed with.
+    /// Reports that the state is on disk up to the log entry that was committed with `applied`.
     fn durable(&self, applied: Bytes);
     /// A compaction is complete.
     fn compacted(&self);
@@ -119,12 +120,12 @@ struct Control {
     woken: Condvar,
     full: AtomicBool,
     rewriting: AtomicBool,
-    /// Incremented before and after each turn, so it is odd during one.
+    /// Incremented before and after each turn, so it is odd during a turn.
     turns: AtomicU64,
     /// Skip the final write when stopping.
     skip_last_write: AtomicBool,
     compacted: watch::Sender<i64>,
-    /// As `woken`, for a simulation's task.
+    /// The equivalent of `woken` when the writer runs as a simulated task.
     #[cfg(feature = "simulation")]
     notified: tokio::sync::Notify,
 }
@@ -196,7 +197,7 @@ impl BackgroundWriter {
         self.shared.full.load(Ordering::Relaxed)
     }
 
-    /// The number of the turn that the thread is in; `None` between turns. Turns are bounded, so a long one indicates a stalled disk.
+    /// The number of the turn that the thread is in; `None` between turns. Turns are bounded, so a long turn indicates a stalled disk.
     pub fn works_at(&self) -> Option<u64> {
         Some(self.shared.turns.load(Ordering::Relaxed)).filter(|turns| turns % 2 == 1)
     }
@@ -251,7 +252,7 @@ impl BackgroundWriter {
         self.shared.notify();
         let thread = lock(&self.thread).take();
         if let Some(thread) = thread {
-            // The panic hook has reported a panic of the thread.
+            // The panic hook has already reported any panic of the thread.
             let _ = thread.join();
         }
     }
@@ -265,7 +266,7 @@ impl Drop for BackgroundWriter {
 
 struct Worker {
     current: Arc<Current>,
-    /// The store it works on, and its backend.
+    /// The store that the worker currently writes, and that store's backend.
     store: Arc<Store>,
     backend: Arc<dyn Backend>,
     events: Box<dyn WriterEvents>,
@@ -314,7 +315,7 @@ impl Worker {
         }
     }
 
-    /// As [`run`](Self::run), in a simulation: other tasks run between two turns.
+    /// The equivalent of [`run`](Self::run) for simulations. Other tasks run between turns.
     #[cfg(feature = "simulation")]
     async fn run_as_task(mut self) {
         let shared = self.shared.clone();
@@ -330,7 +331,7 @@ impl Worker {
         }
     }
 
-    /// Does the work that is due. Returns the pause before the next turn; none after the last.
+    /// Does the work that is due. Returns the pause before the next turn, or `None` after the last turn.
     fn turn(&mut self, full: bool, requests: Requests) -> Option<Duration> {
         let Requests { stop, wake, defragment } = requests;
         if stop && self.shared.skip_last_write.load(Ordering::Relaxed) {
@@ -348,7 +349,7 @@ impl Worker {
         if full && !stop && !rewrite_requested && (self.clock)().saturating_sub(self.written) < FULL_RETRY {
             return Some(if busy { Duration::ZERO } else { FULL_RETRY });
         }
-        // Dead records are written at once, because the next round of compaction waits for that. Other changes wait as usual.
+        // Dead records are written at once, because the next round of compaction waits for that write. Other changes wait as usual.
         let history = self.store.history();
         let is_old = (self.clock)().saturating_sub(self.written) >= WRITE_INTERVAL;
         let due = must_sync || full || wake || is_old || history.pending_dead_records() > 0 || history.stats().tail_bytes >= WRITE_BYTES;
@@ -393,7 +394,7 @@ impl Worker {
         has_compacted && !self.dirty && !self.unwritten && self.waiting.is_empty() && self.store.history().stats().tail_bytes == 0
     }
 
-    /// Whether clients write, and the thread keeps up with them.
+    /// Whether to throttle: true if clients are writing and the thread is keeping up with them.
     fn must_throttle(&mut self) -> bool {
         self.activity.is_recent((self.clock)(), self.store.revision()) && self.store.history().stats().tail_bytes < THROTTLE_BYTES_MAX
     }
@@ -403,7 +404,7 @@ impl Worker {
         if self.current.is(&self.store) {
             return;
         }
-        tracing::debug!("the background writer switches to another store");
+        tracing::debug!("the background writer is switching to the new store");
         self.end_rewrite(&Err(Error::Failed("a snapshot from the leader has replaced the storage".into())));
         self.store = self.current.get();
         self.backend = self.store.history().backend().clone();
@@ -434,11 +435,11 @@ impl Worker {
     /// Writes the applied changes, and syncs if `sync` is set. After a full disk, the storage is reopened first.
     fn write(&mut self, sync: bool) -> Result<()> {
         if self.shared.full.load(Ordering::Relaxed) {
-            // The failed handle refuses further writes; a new one may find space.
+            // The failed handle refuses further writes; a reopened handle may find space.
             self.backend.reopen()?;
         }
         let began = (self.clock)();
-        // Only once: later changes wait for the next turn, because small batches are expensive, in syncs and in bytes.
+        // Write only once per turn. Later changes wait for the next turn, because small batches are expensive, in syncs and in bytes.
         let has_written = self.store.history().write_out()?;
         self.dirty |= has_written;
         let syncs = sync && self.dirty;
@@ -494,7 +495,7 @@ impl Worker {
         }
     }
 
-    /// A round of compaction, in memory. Returns whether there is more to do at once.
+    /// Runs a round of compaction, in memory. Returns whether there is more to do at once.
     fn compact(&mut self) -> Result<bool> {
         if self.store.history().pending_dead_records() >= DEAD_RECORDS_HIGH {
             return Ok(false);
@@ -520,7 +521,7 @@ impl Worker {
         Ok(true)
     }
 
-    /// Collects garbage and rewrites the storage, a bounded step of each. Returns whether there is more to do at once.
+    /// Collects garbage and rewrites the storage, running one bounded step of each task. Returns whether there is more to do at once.
     fn free_space(&mut self, rewrite_requested: bool, busy: bool) -> Result<bool> {
         let more = self.store.history().collect(step_bytes())?;
         yield_if_throttled();

@@ -36,7 +36,7 @@ fn real_clock() -> Clock {
     Arc::new(move || began.elapsed())
 }
 
-/// Writes one key again and again, each time in an entry of its own.
+/// Writes one key repeatedly, each time in a separate log entry.
 fn write(store: &Store, times: usize) {
     for _ in 0..times {
         let mut writer = store.begin();
@@ -120,7 +120,7 @@ fn throttled_work_completes() {
             wait_for("the compaction", || *compacted.borrow() >= wanted);
             runtime.block_on(background.defragment()).unwrap();
         }
-        // The thread has seen the writes before it is stopped.
+        // Wait until the thread has seen the writes before stopping it.
         let (written, before) = (|| store.history().stats().written_bytes, store.history().stats().written_bytes);
         wait_for("a write", || written() > before);
         background.stop();
@@ -143,7 +143,7 @@ fn full_disk_does_not_stop_compaction() {
     let compacted = background.compacted();
     write(&store, 200);
     wait_for("the disk to be full", || background.is_full());
-    // These are in no batch yet, and need never be written.
+    // These records are in no batch yet, and need never be written.
     write(&store, 300);
     let wanted = compact(&store);
     background.wake();
