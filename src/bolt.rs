@@ -8,7 +8,8 @@
 //! leaf     flags u32 (1: a bucket) | offset u32 | key length u32 | value length u32
 //! ```
 //!
-//! All numbers are little-endian, as on every processor that etcd supports. The first two pages are metas, and the newer valid one is used.
+//! All numbers are little-endian, as on every processor that etcd supports. The first two pages are meta pages, and the newer of the valid
+//! meta pages is used.
 //!
 //! The crate `bbolt-rs` (1.3.10) refuses to open a file without a freelist, and etcd on Linux writes none. It also maps the file into
 //! memory and panics on a page of an unknown kind, and has no way to write a file as a stream.
@@ -27,7 +28,7 @@ const VERSION: u32 = 2;
 const HEADER_BYTES: usize = 16;
 const ELEMENT_BYTES: usize = 16;
 const BUCKET_BYTES: usize = 16;
-/// Bytes of a meta before its checksum.
+/// Size of a meta page's fields before the checksum, in bytes.
 const META_BYTES: usize = 56;
 
 const BRANCH: u16 = 1;

@@ -24,7 +24,7 @@ const DEPTH_MAX: usize = 16;
 /// [request](crate::config::REQUEST_BYTES_MAX) is 31 MiB.
 pub(super) const LEAF_BYTES_MAX: u64 = 256 << 20;
 
-/// The maximum size of a branch; a cursor holds one per level. bbolt's longest key is 32 KiB.
+/// The maximum size of a branch; a cursor holds one branch per level. bbolt's longest key is 32 KiB.
 pub(super) const BRANCH_BYTES_MAX: u64 = 1 << 20;
 
 /// A bbolt file that is open for reading.
@@ -68,7 +68,7 @@ pub(crate) fn is_bolt(path: &Path) -> bool {
     File::open(path).is_ok_and(|file| file.read_exact_at(&mut magic, HEADER_BYTES as u64).is_ok()) && u32::from_le_bytes(magic) == MAGIC
 }
 
-/// Page size, root page, number of pages and transaction of a valid meta.
+/// Returns the page size, root page, page count and transaction id of a meta page, or `None` if the page is invalid.
 fn meta(page: &[u8]) -> Option<(u32, u64, u64, u64)> {
     let mut fields = page.get(HEADER_BYTES..HEADER_BYTES + META_BYTES + 8)?;
     let sum = checksum(fields.get(..META_BYTES)?);
@@ -103,7 +103,7 @@ impl BoltFile {
         Ok(Arc::new(BoltFile { file, path: path.to_owned(), page_bytes, pages, root }))
     }
 
-    /// A cursor before the first key of a bucket; none if there is no such bucket.
+    /// Returns a cursor positioned before the first key of a bucket, or `None` if there is no such bucket.
     ///
     /// # Errors
     /// `Corrupt` and `Io`.
@@ -149,7 +149,7 @@ impl BoltFile {
         let pages = 1 + u64::from(overflow.get_u32_le());
         let (bytes, most) = (pages * self.page_bytes, if kind.get_u16_le() == LEAF { LEAF_BYTES_MAX } else { BRANCH_BYTES_MAX });
         if bytes > most {
-            return Err(self.damaged(id, &format!("it has {bytes} bytes; at most {most} are allowed")));
+            return Err(self.damaged(id, &format!("the page has {bytes} bytes; at most {most} are allowed")));
         }
         *left = left.checked_sub(pages).ok_or_else(|| self.damaged(id, "the tree has more pages than the file"))?;
         self.parse(id, if pages == 1 { page } else { read(pages)? })
@@ -199,7 +199,7 @@ impl Node {
 }
 
 impl Cursor {
-    /// The next key with its value; none after the last.
+    /// Returns the next key with its value, or `None` after the last key.
     ///
     /// # Errors
     /// `Corrupt` and `Io`.

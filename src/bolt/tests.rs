@@ -86,7 +86,7 @@ fn first_root(file: &[u8]) -> usize {
 /// The depth and the first key of each leaf below a page. Checks bbolt's invariants for each branch.
 fn leaves(file: &[u8], page: usize, depth: usize) -> Vec<(usize, &[u8])> {
     let at = page * PAGE_BYTES;
-    // The key's offset and length are the first fields of a branch's element, and follow the flags in a leaf's.
+    // The key's offset and length are the first fields of a branch's element, and follow the flags in a leaf's element.
     let key = move |element: usize, field: usize| {
         let from = element + number(file, element + field, 4);
         &file[from..from + number(file, element + field + 4, 4)]
@@ -104,10 +104,10 @@ fn leaves(file: &[u8], page: usize, depth: usize) -> Vec<(usize, &[u8])> {
     found
 }
 
-/// bbolt panics when it rebalances an only child, as in a compaction.
+/// bbolt panics when it rebalances a page that is its parent's only child, which can happen during a compaction.
 #[test]
 fn every_branch_has_two_children() {
-    // A page has room for 123 revisions, four of the longest names, and one of the last keys.
+    // A page has room for 123 keys of 17 bytes (revisions), four of 960 bytes (the longest names), or one of 3000 bytes.
     let sizes: [(usize, Vec<usize>); 3] =
         [(17, (122..=125).chain(245..=248).collect()), (960, (1..=66).collect()), (3000, (1..=18).collect())];
     for (key_bytes, counts) in sizes {
@@ -134,7 +134,7 @@ fn rejects_oversized_page() {
         let (root, overflow) = (first_root(&bytes), most / PAGE_BYTES as u64);
         bytes[root * PAGE_BYTES + 12..][..4].copy_from_slice(&(overflow as u32).to_le_bytes());
         let pages = (bytes.len() / PAGE_BYTES) as u64 + overflow;
-        // The newer meta.
+        // Modify the newer meta page.
         let meta = &mut bytes[PAGE_BYTES + HEADER_BYTES..];
         meta[40..48].copy_from_slice(&pages.to_le_bytes());
         let sum = checksum(&meta[..META_BYTES]);
@@ -142,6 +142,6 @@ fn rejects_oversized_page() {
         std::fs::write(&path, bytes).unwrap();
         std::fs::File::options().write(true).open(&path).unwrap().set_len(pages * PAGE_BYTES as u64).unwrap();
         let refusal = BoltFile::open(&path).unwrap().bucket(b"key").err().unwrap().to_string();
-        assert!(refusal.contains(&format!("page {root}: it has {} bytes; at most {most}", most + PAGE_BYTES as u64)), "{refusal}");
+        assert!(refusal.contains(&format!("page {root}: the page has {} bytes; at most {most}", most + PAGE_BYTES as u64)), "{refusal}");
     }
 }

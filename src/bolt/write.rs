@@ -32,13 +32,13 @@ use crate::error::{Error, Result};
 
 pub(super) const PAGE_BYTES: usize = 4096;
 
-/// A leaf is written once it reaches this size. Leaves are padded to whole pages, so smaller ones would waste more space.
+/// A leaf is written once it reaches this size. Leaves are padded to whole pages, so smaller leaves would waste more space.
 pub(super) const LEAF_BYTES: usize = 64 << 10;
 
-/// The minimum number of children of a branch: bbolt panics when it rebalances an only child.
+/// The minimum number of children of a branch. bbolt panics when it rebalances a page that is its parent's only child.
 const CHILDREN_MIN: usize = 2;
 
-/// The free pages are not listed: etcd finds them itself, as it does after each start.
+/// Marks a file without a freelist. etcd finds the free pages by scanning the file, as it does at every start.
 const NO_FREELIST: u64 = u64::MAX;
 
 /// An upper bound on the content of a bucket.
@@ -59,7 +59,7 @@ pub(crate) struct BoltWriter {
     leaf: Node,
     /// The open branch of each level of the bucket, lowest first.
     branches: Vec<Node>,
-    /// The root page of each finished bucket; 0 for an empty one.
+    /// The root page of each finished bucket; 0 for an empty bucket.
     buckets: BTreeMap<&'static str, u64>,
 }
 
@@ -74,7 +74,7 @@ struct Node {
 struct Element {
     key: usize,
     value: usize,
-    /// The child page in a branch; the flags in a leaf.
+    /// For a branch element, the child's page id. For a leaf element, the flags.
     tag: u64,
 }
 
@@ -95,7 +95,7 @@ impl BucketSize {
         let leaves = content / LEAF_BYTES as u64 + 1;
         let mut pages = (content + leaves * head).div_ceil(page) + leaves - 1;
         let child = element + self.longest_key as u64;
-        // A full branch leaves its last child to the next one. With very long keys it needs overflow pages.
+        // A full branch passes its last child on to the next branch. With very long keys, a branch needs overflow pages.
         let per_branch = ((page - head) / child).saturating_sub(1).max(CHILDREN_MIN as u64);
         let branch_pages = (head + (per_branch + 1) * child).div_ceil(page);
         let mut level = leaves;
@@ -131,7 +131,7 @@ impl Node {
 }
 
 impl BoltWriter {
-    /// Begins a file with these buckets.
+    /// Starts a file that is large enough for buckets of the given sizes.
     pub fn new(buckets: impl IntoIterator<Item = BucketSize>) -> BoltWriter {
         let pages = 2 + buckets.into_iter().map(|bucket| bucket.pages()).sum::<u64>() + 1;
         let mut out = BytesMut::new();
@@ -191,7 +191,7 @@ impl BoltWriter {
     /// # Errors
     /// `Failed` if a bucket was larger than its bound, which is a bug in the caller.
     pub fn finish_step(&mut self, bytes: usize) -> Result<bool> {
-        let too_large = || Error::Failed("failed to create a snapshot: it is larger than computed".into());
+        let too_large = || Error::Failed("failed to create a snapshot: the data is larger than computed in advance".into());
         let free = (self.pages - 1).checked_sub(self.next).ok_or_else(too_large)?;
         let now = free.min((bytes / PAGE_BYTES) as u64);
         self.out.put_bytes(0, now as usize * PAGE_BYTES);
@@ -213,7 +213,7 @@ impl BoltWriter {
         Ok(true)
     }
 
-    /// Bytes that were written and not taken yet.
+    /// The number of bytes that were written but not yet returned by [`take`](Self::take).
     pub fn written(&self) -> usize {
         self.out.len()
     }
@@ -242,7 +242,7 @@ impl BoltWriter {
         }
         let branch = &mut self.branches[level];
         if branch.elements.len() > CHILDREN_MIN && branch.bytes() + ELEMENT_BYTES + first_key.len() > PAGE_BYTES {
-            // The new page may be the last of its level, and must not be an only child.
+            // The new page may be the last of its level. Move a sibling into the next branch, so that the page is not an only child.
             let next = branch.split_off_last();
             self.finish_branch(level);
             self.branches[level] = next;
@@ -254,7 +254,7 @@ impl BoltWriter {
     fn write(&mut self, kind: u16, node: &Node) -> u64 {
         let (page, pages) = (self.next, node.bytes().div_ceil(PAGE_BYTES));
         put_header(&mut self.out, page, kind, node.elements.len(), pages);
-        // From the element to its key.
+        // The distance from the current element to its key.
         let mut offset = ELEMENT_BYTES * node.elements.len();
         for Element { key, value, tag } in &node.elements {
             if kind == LEAF {
