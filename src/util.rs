@@ -1,4 +1,4 @@
-//! Small helpers that know nothing of the store.
+//! Small helpers that do not depend on the store.
 
 pub(crate) mod environment;
 pub(crate) mod log_limiter;

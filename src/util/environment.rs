@@ -39,7 +39,7 @@ pub enum Fault {
     NoCheckQuorum,
     /// A leader whose disk is full does not step down.
     NoHandoverOnFullDisk,
-    /// Replies to heartbeats count only within a heartbeat interval, and votes only within a fraction of an election timeout.
+    /// Replies to heartbeats are dropped after a heartbeat interval, and votes after a fraction of an election timeout.
     LateRepliesDropped,
 }
 
@@ -52,8 +52,8 @@ pub(crate) fn set_connection_runtime(runtime: Option<Handle>) {
     CONNECTION_RUNTIME.set(runtime);
 }
 
-/// The runtime set by [`set_connection_runtime`] on this thread. Safe to call from a host's thread-local destructor, after ours is
-/// destroyed.
+/// The runtime set by [`set_connection_runtime`] on this thread. Safe to call from a host's thread-local destructor, after this module's
+/// thread-local is destroyed.
 pub(crate) fn connection_runtime() -> Option<Handle> {
     CONNECTION_RUNTIME.try_with(|runtime| runtime.borrow().clone()).ok().flatten()
 }
@@ -170,7 +170,7 @@ mod simulated {
         if is_simulated() { runtime.spawn(owned(async move { work() })) } else { runtime.spawn_blocking(work) }
     }
 
-    /// The number of the process that this task belongs to; 0 for none.
+    /// The number of the process that this task belongs to, or 0 outside a process.
     pub(crate) fn process() -> u64 {
         PROCESS.with_borrow(|process| process.as_ref().map_or(0, |process| process.number))
     }
@@ -211,7 +211,7 @@ mod simulated {
             Owned { process: Some(self.clone()), task: Box::pin(task) }
         }
 
-        /// Stops polling its tasks until [`resume`](Self::resume).
+        /// Stops polling the process's tasks until [`resume`](Self::resume).
         pub fn pause(&self) {
             let mut scheduling = lock(&self.scheduling);
             if let Scheduling::Running = *scheduling {
@@ -227,7 +227,7 @@ mod simulated {
             }
         }
 
-        /// Stops polling its tasks permanently.
+        /// Stops polling the process's tasks permanently.
         pub fn kill(&self) {
             *lock(&self.scheduling) = Scheduling::Killed;
         }

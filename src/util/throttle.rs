@@ -10,18 +10,19 @@
 //! ```
 //!
 //! # Invariants
-//! - No pause happens while holding a lock that a request may wait for. Only locks among storage writers may be held, and shared locks that
-//!   nothing else takes exclusively.
+//! - No pause happens while holding a lock that a request may wait for. The only locks that may be held are those used solely by storage
+//!   writers, and shared locks that nothing else takes exclusively.
 //!
 //! # Measurements
 //! Without throttling, at 2000 puts/s on two cores while a million revisions were compacted, the background writer held a core for up to
-//! 6.5 ms at a time, and the log thread waited 1.3 ms (p99) for one. Put p99 was 4.4 ms, against 0.8 ms at rest; the disk was nearly idle.
+//! 6.5 ms at a time, and the log thread waited 1.3 ms (p99) for a core. Put p99 was 4.4 ms, against 0.8 ms at rest; the disk was nearly
+//! idle.
 
 use std::cell::Cell;
 use std::cmp::Ordering;
 use std::time::{Duration, Instant};
 
-/// How long throttled work runs between pauses, plus at most the longest gap between two calls of [`yield_if_throttled`].
+/// How long throttled work runs between pauses. A burst may overrun by up to the longest gap between two calls of [`yield_if_throttled`].
 const BURST: Duration = Duration::from_micros(200);
 
 /// The length of a pause: twice a burst.
@@ -30,7 +31,7 @@ pub(crate) const PAUSE: Duration = Duration::from_micros(400);
 /// Comparisons between clock reads during a sort; a clock read costs more than a comparison.
 const COMPARISONS_PER_CHECK: u32 = 4096;
 
-/// How long the number must stay unchanged before an [`Activity`] counts as idle.
+/// How long the observed number must stay unchanged before an [`Activity`] counts as idle.
 const IDLE_AFTER: Duration = Duration::from_secs(1);
 
 thread_local! {
@@ -63,7 +64,7 @@ pub(crate) fn yield_if_throttled() {
     }
 }
 
-/// Sorts, with the pauses of [`yield_if_throttled`]: a million items take 30 ms.
+/// Sorts with the pauses of [`yield_if_throttled`], because a sort can be long: a million items take 30 ms.
 pub(crate) fn sort_yielding<T>(items: &mut [T], compare: impl Fn(&T, &T) -> Ordering) {
     let mut compared = 0_u32;
     items.sort_unstable_by(|a, b| {
@@ -83,7 +84,7 @@ pub(crate) struct Activity {
 }
 
 impl Activity {
-    /// Compares the number with the last one. Returns whether a change was seen within [`IDLE_AFTER`].
+    /// Compares `number` with its previous value. Returns whether a change was seen within [`IDLE_AFTER`].
     pub fn is_recent(&mut self, now: Duration, number: i64) -> bool {
         if self.number.replace(number).is_some_and(|before| before != number) {
             self.changed = Some(now);

@@ -25,7 +25,7 @@ const SCHEDULES: usize = 500;
 /// The PCT scheduler targets bugs that need up to this many well-timed switches.
 const BUG_DEPTH: usize = 4;
 
-/// Switches in one schedule, beyond which it counts as a deadlock.
+/// The maximum number of switches in one schedule. A longer schedule counts as a deadlock.
 const STEPS_MAX: usize = 100_000;
 
 const STACK_BYTES: usize = 1 << 20;
@@ -63,7 +63,7 @@ fn is_exploring() -> bool {
 /// During an exploration, other threads may run here.
 pub(crate) fn switch() {
     if is_exploring() {
-        // Unlike a yield, it does not lower the thread's priority.
+        // Unlike a yield, a sleep does not lower the thread's priority.
         shuttle::thread::sleep(Duration::ZERO);
     }
 }
