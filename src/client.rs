@@ -11,9 +11,9 @@
 //!
 //! # Higher-level calls
 //! - [`Client::list`] and [`Client::pages`]: many keys, all at the same revision.
-//! - [`Client::list_then_watch`]: all keys with a prefix, and then all changes; listed again if history was compacted.
+//! - [`Client::list_then_watch`]: all keys with a prefix, and then all changes. The keys are listed again if history was compacted.
 //! - [`Client::create`], [`Client::compare_and_swap`], [`Client::compare_and_delete`].
-//! - [`Client::session`]: a lease that is renewed, and a notification before it can expire; with it [locks](Session::lock) and
+//! - [`Client::session`]: a lease that is renewed, and a notification before it can expire. Sessions provide [locks](Session::lock) and
 //!   [elections](Session::election) that are compatible with those of etcdctl.
 //! - [`Client::namespaced`]: the keys with a prefix as if they were the whole key space.
 //!
@@ -35,7 +35,7 @@
 //!
 //! let session = there.session(10).await?;
 //! let lock = session.lock("maintenance").await?;
-//! assert!(lock.revision() > 2); // every later holder has a higher one: a fencing token
+//! assert!(lock.revision() > 2); // a fencing token: every later holder has a higher revision
 //! lock.unlock().await?;
 //! session.close().await?;
 //! # server.shutdown().await?;
@@ -140,8 +140,8 @@ impl std::fmt::Debug for Client {
     }
 }
 
-/// The `range_end` of a request for all keys with this prefix. For an empty prefix, or one with only bytes 255, it is `"\0"`: the end of
-/// the key space.
+/// Returns the `range_end` of a request for all keys with this prefix. If the prefix is empty or consists only of 0xff bytes, the result is
+/// `"\0"`, which means the end of the key space.
 ///
 /// ```
 /// use quorate::client::prefix_end;
@@ -186,7 +186,8 @@ impl Client {
         Client { backend: ClientBackend::InProcess(InProcess { member, api, identity }), namespace: None, write_gate: None }
     }
 
-    /// This client with the host's permissions, if it is in process. Used to clean up after a caller whose credentials have since expired.
+    /// Returns a copy of an in-process client with the host's permissions; a remote client is returned unchanged. Used to clean up after a
+    /// caller whose credentials have since expired.
     fn as_host(&self) -> Client {
         let ClientBackend::InProcess(member) = &self.backend else { return self.clone() };
         let member = InProcess { identity: Identity::Host, ..member.clone() };
@@ -212,7 +213,8 @@ impl Client {
     /// Creates a client of a remote quorate or etcd cluster. The first call connects to the first endpoint that accepts a connection, which
     /// is then used until it fails.
     ///
-    /// Call this on a tokio runtime, which runs its connections and timers. Its calls work on any executor as long as that runtime exists.
+    /// Call this on a tokio runtime, which will run the client's connections and timers. The client's calls work on any executor as long as
+    /// that runtime exists.
     ///
     /// # Errors
     /// `Config` without a runtime, for an invalid option or TLS file, and for an `https` endpoint without TLS files. Unreachable endpoints
@@ -232,7 +234,7 @@ impl Client {
         Ok(Client { backend: ClientBackend::Remote(remote), namespace: None, write_gate: None })
     }
 
-    /// This client with a gate for its writes, except for the renewal and revocation of leases.
+    /// Returns this client with a gate that can reject its writes. Lease renewals and revocations bypass the gate.
     pub(crate) fn gated(self, gate: Arc<WriteGate>) -> Client {
         Client { write_gate: Some(gate), ..self }
     }
@@ -274,7 +276,7 @@ impl Client {
         }
     }
 
-    /// The endpoint of the current connection; `None` in process, and if there is no connection.
+    /// Returns the endpoint of the current connection, or `None` if the client is in process or is not connected.
     pub fn endpoint(&self) -> Option<Url> {
         match &self.backend {
             ClientBackend::InProcess(_) => None,
@@ -315,8 +317,8 @@ impl Client {
 
     /// Reads keys. The response contains [`EncodedKv`](crate::proto::EncodedKv)s; `decode` them.
     ///
-    /// A `serializable` read returns the data of one member, also without a leader; after a failover it may be older than that of an
-    /// earlier read.
+    /// A `serializable` read returns the data of one member, even without a leader. After a failover, the data may be older than the result
+    /// of an earlier read.
     ///
     /// # Errors
     /// etcd's errors as [`Error::Apply`].
@@ -347,7 +349,8 @@ impl Client {
     /// Executes one of two lists of operations, depending on comparisons, as one atomic transaction.
     ///
     /// # Errors
-    /// As [`put`](Self::put): if the outcome is unknown, either all or none of the operations were executed; after any other error, none.
+    /// As [`put`](Self::put): if the outcome is unknown, either all or none of the operations were executed. After any other error, no
+    /// operation was executed.
     pub async fn txn(&self, request: TxnRequest) -> Result<TxnResponse> {
         // A transaction that only reads may succeed on a read-only store.
         if !crate::mvcc::txn::is_read_only(&request) {
@@ -357,7 +360,7 @@ impl Client {
         namespace.strip_txn(self.backend.txn(namespace.txn(request)?).await?)
     }
 
-    /// Removes the history before a revision: of each key, the versions that were superseded at that revision.
+    /// Removes the history before a revision, that is, every version of a key that had been superseded by that revision.
     ///
     /// # Errors
     /// As [`put`](Self::put); `Compacted` for a revision that was compacted before, `FutureRevision` for one that does not exist yet.
@@ -365,8 +368,8 @@ impl Client {
         self.compact_with(CompactionRequest { revision, physical: false }).await
     }
 
-    /// As [`compact`](Self::compact), with all options of a request: with `physical` it returns only when the history is removed from the
-    /// storage.
+    /// As [`compact`](Self::compact), with all options of a request. If `physical` is set, the call returns only when the history is
+    /// removed from the storage.
     ///
     /// # Errors
     /// As [`compact`](Self::compact); with `physical`, `Timeout` if a long read still uses the history, which is removed when the read
@@ -376,8 +379,8 @@ impl Client {
         self.backend.compact(request).await
     }
 
-    /// Watches keys from `start_revision` on, or if that is 0 from now on, which for a remote client is [a little later](Watcher::started).
-    /// The request's `watch_id` and `fragment` are ignored.
+    /// Watches keys starting at `start_revision`. If that is 0, the watch starts now; for a remote client it starts [a little
+    /// later](Watcher::started). The request's `watch_id` and `fragment` are ignored.
     ///
     /// # Errors
     /// None at present. [`Watcher::next`] reports an invalid request.
@@ -415,7 +418,7 @@ impl Client {
     /// Renews a lease, and returns its TTL in seconds. A [`Session`] does this automatically.
     ///
     /// # Errors
-    /// [`ApplyError::LeaseNotFound`] if it does not exist.
+    /// [`ApplyError::LeaseNotFound`] if the lease does not exist.
     pub async fn lease_keep_alive(&self, id: i64) -> Result<i64> {
         match self.backend.lease_renew(id).await? {
             0 => Err(ApplyError::LeaseNotFound.into()),
@@ -423,7 +426,7 @@ impl Client {
         }
     }
 
-    /// The granted and the remaining TTL of a lease in seconds, and its keys; `None` if it does not exist.
+    /// Returns the granted and the remaining TTL of a lease in seconds, and its keys; `None` if the lease does not exist.
     ///
     /// # Errors
     /// As [`get`](Self::get).
@@ -495,8 +498,8 @@ impl Client {
 
     // Cached state, available without a request. It is current for an in-process client; a remote client returns the last response.
 
-    /// The raised alarms without a request: the current ones of this member. A remote client returns the last result of
-    /// [`alarm_list`](Self::alarm_list), and none before the first.
+    /// Returns this member's current alarms without making a request. A remote client returns the last result of
+    /// [`alarm_list`](Self::alarm_list), or an empty list before the first such call.
     pub fn last_alarms(&self) -> Vec<AlarmMember> {
         match &self.backend {
             ClientBackend::InProcess(local) => local.member.machine.alarms(),
@@ -504,8 +507,8 @@ impl Client {
         }
     }
 
-    /// The members of the cluster without a request: the current ones of this member. A remote client returns the last result of
-    /// [`member_list`](Self::member_list), and none before the first.
+    /// Returns the cluster's members as this member currently knows them, without making a request. A remote client returns the last result
+    /// of [`member_list`](Self::member_list), or an empty list before the first such call.
     pub fn last_members(&self) -> Vec<Member> {
         match &self.backend {
             ClientBackend::InProcess(member) => member.api.members(),
@@ -513,8 +516,8 @@ impl Client {
         }
     }
 
-    /// The status of this member without a request. A remote client returns the last result of [`member_status`](Self::member_status), and
-    /// an empty one before the first.
+    /// Returns this member's status without making a request. A remote client returns the last result of
+    /// [`member_status`](Self::member_status), or an empty status before the first such call.
     pub fn last_status(&self) -> StatusResponse {
         match &self.backend {
             ClientBackend::InProcess(member) => member.api.status_now(),
@@ -522,8 +525,8 @@ impl Client {
         }
     }
 
-    /// The newest revision that this client knows without a request: the one that this member has applied. For a remote client it is the
-    /// newest in a response, and 0 before the first.
+    /// Returns the newest known revision without making a request. An in-process client returns the revision that its member has applied. A
+    /// remote client returns the highest revision seen in a response, or 0 before the first response.
     pub fn revision(&self) -> i64 {
         match &self.backend {
             ClientBackend::InProcess(local) => local.member.store().revision(),
@@ -532,7 +535,8 @@ impl Client {
     }
 
     /// The CRC-32C of the history up to a revision (0: the current one), as in etcd's HashKV. `hash` covers the revisions after
-    /// `compact_revision` (-1: from the first on) up to `hash_revision`. Members for which all three are equal have the same history.
+    /// `compact_revision` (-1: from the first on) up to `hash_revision`. Members for which all three fields are equal have the same
+    /// history.
     ///
     /// # Errors
     /// `Compacted` and `FutureRevision` as [`Error::Apply`].
@@ -541,7 +545,7 @@ impl Client {
     }
 
     /// Starts a backup: a consistent copy of all keys with their history, leases, alarms and members, in this crate's own checksummed
-    /// format (from an etcd cluster: in etcd's). Compaction waits for it, so read its chunks promptly, or drop it.
+    /// format (or in etcd's format if the cluster is etcd). A backup blocks compaction, so read its chunks promptly or drop it.
     ///
     /// # Errors
     /// As [`get`](Self::get).
@@ -593,12 +597,13 @@ impl std::fmt::Debug for Backup {
 }
 
 impl Backup {
-    /// The next bytes, up to 64 KiB; `None` at the end. All chunks in order are the backup.
+    /// Returns the next chunk of up to 64 KiB, or `None` at the end. The backup is the concatenation of all chunks.
     ///
     /// Not cancel-safe: if the future is dropped before it is ready, the next call fails.
     ///
     /// # Errors
-    /// `Corrupt` and `Io` for the storage; `Stopped` if the member stops; `Unavailable` if the connection breaks. Then start a new backup.
+    /// `Corrupt` and `Io` if reading the storage fails; `Stopped` if the member stops; `Unavailable` if the connection breaks. After an
+    /// error, start a new backup.
     pub async fn next(&mut self) -> Result<Option<Bytes>> {
         match &mut self.0 {
             BackupChunks::InProcess(backup) => backup.next().await,
@@ -613,8 +618,8 @@ impl Backup {
 pub struct LeaseTime {
     /// The TTL that was granted, in seconds.
     pub granted: i64,
-    /// Seconds until it expires.
+    /// Seconds until the lease expires.
     pub remaining: i64,
-    /// The keys attached to it, in order.
+    /// The keys attached to the lease, in order.
     pub keys: Vec<Bytes>,
 }

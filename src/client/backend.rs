@@ -44,10 +44,10 @@ calls! {
     compact(request: CompactionRequest) -> CompactionResponse;
     lease_grant(request: LeaseGrantRequest) -> LeaseGrantResponse;
     lease_revoke(request: LeaseRevokeRequest) -> LeaseRevokeResponse;
-    /// Renews a lease, and returns its TTL; 0 if it does not exist.
+    /// Renews a lease, and returns its TTL, or 0 if the lease does not exist.
     lease_renew(id: i64) -> i64;
     /// As `lease_renew`, for a lease that is about to expire: if the current member does not respond within `timeout`, all members are
-    /// tried. On a retry, all are tried immediately.
+    /// tried. On a retry, all members are tried immediately.
     lease_renew_urgently(id: i64, timeout: Duration, is_retry: bool) -> i64;
     lease_time_to_live(id: i64) -> Option<LeaseTime>;
     leases() -> Vec<i64>;

@@ -68,7 +68,7 @@ impl Leadership {
         &self.0.own.key
     }
 
-    /// The fencing token, as [`Lock::revision`](super::Lock::revision): every later leader has a higher one.
+    /// The fencing token, as [`Lock::revision`](super::Lock::revision): every later leader has a higher revision.
     pub fn revision(&self) -> i64 {
         self.0.own.revision
     }
@@ -101,7 +101,7 @@ impl Leadership {
 }
 
 impl Client {
-    /// The key and value of an election's leader; `None` if there is none.
+    /// Returns the key and value of an election's leader, or `None` if there is no leader.
     ///
     /// # Errors
     /// As [`get`](Self::get).
@@ -115,7 +115,7 @@ impl Client {
     }
 }
 
-/// Observes an election; from [`Client::observe`].
+/// Observes an election. Created by [`Client::observe`].
 #[derive(Debug)]
 pub struct Observer {
     client: Client,

@@ -37,7 +37,7 @@ pub(super) enum Identity {
     Host,
     /// A user, without any credentials.
     User(String),
-    /// A client of the member that has called a service built on this client.
+    /// A remote client that has called one of the member's services, which is implemented on top of this client.
     Client(Arc<Credentials>),
 }
 
@@ -52,7 +52,8 @@ impl InProcess {
 
     /// Checks that the caller may administer the cluster.
     fn check_admin(&self) -> Result<()> {
-        // Get the caller first, here and below: locking the users again while holding `auth()` deadlocks if a writer is waiting.
+        // Get the caller first, here and below: `caller()` locks the users too, and doing so while holding `auth()` deadlocks if a writer
+        // is waiting.
         let caller = self.caller();
         Ok(self.member.auth().check_admin(&caller)?)
     }
@@ -114,7 +115,7 @@ impl InProcess {
         self.member.leases.renew(id).await
     }
 
-    /// The member forwards the renewal to the leader, and retries every few milliseconds while there is none.
+    /// The member forwards the renewal to the leader, and retries every few milliseconds while there is no leader.
     pub async fn lease_renew_urgently(&self, id: i64, _: Duration, _: bool) -> Result<i64> {
         self.lease_renew(id).await
     }
@@ -188,7 +189,7 @@ impl InProcess {
 pub(super) struct InProcessWatch {
     session: Session,
     member: Arc<Member>,
-    /// Ticks when a progress notification is due, if they were requested.
+    /// Ticks when a progress notification is due, if notifications were requested.
     progress_ticks: Option<Interval>,
     /// The first revision, once the watch is created.
     start: Option<i64>,
@@ -252,7 +253,7 @@ impl InProcessWatch {
                 biased;
                 _ = health.wait_for(|health| !matches!(health, Health::Running)) => return Err(Error::Stopped),
                 answer = poll_fn(|cx| match session.poll_next(cx) {
-                    // Checked only after polling, which registers the waker that is woken when this changes.
+                    // Checked only after polling, which registers the waker that is woken when the member is quarantined.
                     Poll::Pending if member.is_quarantined() => Poll::Ready(Err(ApplyError::Corrupt.into())),
                     polled => polled,
                 }) => return answer,

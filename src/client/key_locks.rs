@@ -44,12 +44,12 @@ impl std::fmt::Debug for KeyGuard {
 }
 
 impl KeyLocks {
-    /// Locks a key; never `None`.
+    /// Locks a key. Never returns `None`.
     pub async fn lock(self: &Arc<Self>, key: &Bytes) -> Option<KeyGuard> {
         self.lock_if(key, |_| true).await
     }
 
-    /// Locks a key, unless a task waits for it, or holds it and is not about to release it.
+    /// Locks a key. Returns `None` if another task is waiting for the key, or holds it and is not about to release it.
     pub async fn try_lock(self: &Arc<Self>, key: &Bytes) -> Option<KeyGuard> {
         self.lock_if(key, |lock| lock.is_releasing && lock.waiting.is_empty()).await
     }

@@ -25,7 +25,7 @@ pub struct Listing {
     pub kvs: Vec<KeyValue>,
 }
 
-/// The pages of a range, all at the same revision; from [`Client::pages`].
+/// The pages of a range, all at the same revision. Created by [`Client::pages`].
 #[derive(Debug)]
 pub struct Pages {
     client: Client,
@@ -35,7 +35,7 @@ pub struct Pages {
 }
 
 impl Pages {
-    /// The revision of all pages; 0 before the first one, unless the request has a revision.
+    /// Returns the revision of all pages. It is 0 until the first page is read, unless the request specifies a revision.
     pub fn revision(&self) -> i64 {
         self.revision
     }
@@ -63,7 +63,7 @@ impl Pages {
     }
 }
 
-/// The next possible key.
+/// Returns the smallest key that sorts after `key`.
 fn successor(key: &[u8]) -> Bytes {
     let mut next = BytesMut::with_capacity(key.len() + 1);
     next.put_slice(key);
@@ -167,7 +167,7 @@ pub enum ListUpdate {
 }
 
 /// Keys and their changes: first a [snapshot](ListUpdate::Snapshot), then all later events. If the watch needs history that was compacted,
-/// there is another snapshot, and the watch continues from there. From [`Client::list_then_watch`].
+/// there is another snapshot, and the watch continues from there. Created by [`Client::list_then_watch`].
 ///
 /// ```
 /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -224,7 +224,7 @@ impl ListWatch {
     pub async fn next(&mut self) -> Result<ListUpdate> {
         loop {
             let Some(watcher) = &mut self.watcher else {
-                // In a watch an empty key means the first possible one.
+                // In a watch an empty key means the first possible key.
                 let key = if self.request.key.is_empty() { Bytes::from_static(&[0]) } else { self.request.key.clone() };
                 let request = RangeRequest { key, range_end: self.request.range_end.clone(), ..RangeRequest::default() };
                 let listing = self.client.list_range(request).await?;

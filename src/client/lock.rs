@@ -72,8 +72,8 @@ impl Lock {
         &self.0.own.key
     }
 
-    /// The fencing token: the create revision of the key. Every later holder has a higher one; a storage system can fence off stale holders
-    /// by rejecting tokens below the highest that it has seen.
+    /// The fencing token: the create revision of the key. Every later holder has a higher revision, so a storage system can fence off stale
+    /// holders by rejecting tokens below the highest that it has seen.
     pub fn revision(&self) -> i64 {
         self.0.own.revision
     }
@@ -91,7 +91,7 @@ impl Lock {
     /// Releases the lock.
     ///
     /// # Errors
-    /// `SessionLost` if the lock was already lost: others may have held the lock meanwhile. Otherwise as
+    /// `SessionLost` if the lock was already lost, in which case another session may have held it meanwhile. Otherwise as
     /// [`Client::txn`](super::Client::txn).
     pub async fn unlock(self) -> Result<()> {
         self.0.leave().await

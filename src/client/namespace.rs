@@ -1,7 +1,7 @@
 //! Namespaces: the keys with a prefix, as if they were the whole key space; as in etcd's namespace package.
 //!
 //! The prefix is added to the keys of requests and removed from those of responses; a range to the end of the key space stops at the end of
-//! the prefix. Leases are shared by all namespaces, but only their keys in the namespace are shown.
+//! the prefix. Leases are shared by all namespaces, but a lease lists only the attached keys that are inside the namespace.
 //!
 //! ```text
 //! namespace a/:   put k          -> put a/k
@@ -43,7 +43,7 @@ impl Namespace {
         whole.freeze()
     }
 
-    /// The store rejects an empty key, but would accept it with the prefix.
+    /// Prefixes a key. An empty key is rejected here, because the store would accept it once it has the prefix.
     fn key(&self, key: &[u8]) -> Result<Bytes> {
         if key.is_empty() { Err(ApplyError::EmptyKey.into()) } else { Ok(self.prefixed(key)) }
     }
@@ -93,7 +93,7 @@ impl Namespace {
     }
 
     pub fn watch(&self, request: WatchCreateRequest) -> WatchCreateRequest {
-        // In a watch an empty key means the first possible one.
+        // In a watch an empty key means the first possible key.
         let key = if request.key.is_empty() { Bytes::from_static(&[0]) } else { request.key };
         WatchCreateRequest { key: self.prefixed(&key), range_end: self.end(&request.range_end), ..request }
     }
@@ -138,7 +138,7 @@ impl Namespace {
                 Some(Response::ResponseRange(range)) => Some(Response::ResponseRange(self.strip_range(range)?)),
                 Some(Response::ResponsePut(put)) => Some(Response::ResponsePut(self.strip_put(put)?)),
                 Some(Response::ResponseDeleteRange(delete)) => Some(Response::ResponseDeleteRange(self.strip_delete(delete)?)),
-                // The depth is that of the request.
+                // The recursion is bounded, because the response is nested as deeply as the request.
                 Some(Response::ResponseTxn(txn)) => Some(Response::ResponseTxn(self.strip_txn(txn)?)),
                 None => None,
             };

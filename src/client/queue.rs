@@ -2,8 +2,8 @@
 //!
 //! # Layout
 //! As in etcd, the queue `n` has the keys `n/<lease in hexadecimal>`, each attached to its session's lease. A session puts its key unless
-//! it exists, and is the first once no key under `n/` has a lower create revision; until then it waits for the deletion of the key just
-//! before its own. So `etcdctl lock n`, `etcdctl elect n` and etcd's concurrency package use the same queues.
+//! the key exists. The session is first once no key under `n/` has a lower create revision. Until then it waits for the deletion of the key
+//! just before its own. So `etcdctl lock n`, `etcdctl elect n` and etcd's concurrency package use the same queues.
 //!
 //! ```text
 //! lock n with lease 7    put n/7, create revision 20: the first
@@ -11,16 +11,16 @@
 //! unlock                 delete n/7, if its create revision is still 20
 //! ```
 //!
-//! The Lock and Election services of a member [enter them](Client::lead_queue) for clients of other languages, which renew their own,
-//! [foreign](super::session) leases.
+//! A member's Lock and Election services [enter the queues](Client::lead_queue) on behalf of clients written in other languages. Those
+//! clients renew their own leases, which are called [foreign](super::session) leases here.
 //!
 //! # Invariants
 //! - Entering is a single idempotent transaction, so it may be retried if its response is lost.
-//! - After waiting, the session reads its own key again: it may have been deleted with its lease.
+//! - After waiting, the session reads its own key again, because the key may have been deleted with its lease.
 //! - To leave the queue, the key is deleted only if it still has its create revision. Until that is confirmed, or the session is lost, the
 //!   session does not enter the same queue again ([`KeyLocks`](super::key_locks) ensure that).
 //! - A separate task enters the queue, and hands over the [`QueueEntry`]. If the caller has stopped waiting, the task deletes the key. The
-//!   exception is a key with which a foreign lease was already first before the call.
+//!   key is kept only if it belongs to a foreign lease and was already first before the call.
 //!
 //! # Caveat
 //! A request whose response is lost is retried. If the first attempt is executed only after the session has left the queue again, the
@@ -47,7 +47,7 @@ use crate::proto::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, ResponseHeader, TxnRequest, WatchCreateRequest,
 };
 
-/// A session's key in a queue, with the create revision that distinguishes it from an earlier or later one.
+/// A session's key in a queue, with the create revision that distinguishes it from an earlier or later key of the same name.
 #[derive(Clone, Debug)]
 pub(crate) struct QueueKey {
     pub session: Session,
@@ -68,12 +68,12 @@ pub(super) struct SessionQueue {
 pub(super) struct QueueEntry {
     pub own: QueueKey,
     prefix: Bytes,
-    /// The value of the key; not the requested one if the key existed already.
+    /// The value of the key. If the key already existed, this may differ from the requested value.
     value: Bytes,
     /// The store revisions at which the queue was entered, and at which this entry was seen to be first.
     entered_at: i64,
     first_at: i64,
-    /// `None` if the key is not to be deleted when this is dropped.
+    /// `None` if the key is not to be deleted when the entry is dropped.
     guard: Option<KeyGuard>,
 }
 
@@ -139,7 +139,7 @@ impl SessionQueue {
         Ok(entry)
     }
 
-    /// Enters the queue; also returns whether it is the first. `None` if another task that shares the session uses the queue.
+    /// Enters the queue, and returns the entry and whether it is first. Returns `None` if another task of the session is using the queue.
     pub async fn try_enter(self) -> Result<Option<(QueueEntry, bool)>> {
         match self.session.unless_lost(self.session.key_locks().try_lock(&self.key)).await? {
             Some(guard) => self.enter_with(guard, Bytes::new()).await.map(Some),
@@ -150,13 +150,14 @@ impl SessionQueue {
     async fn enter_with(self, guard: KeyGuard, value: Bytes) -> Result<(QueueEntry, bool)> {
         let (sender, entered) = oneshot::channel();
         let session = self.session.clone();
-        // This task continues if the caller stops waiting: the transaction may have been sent, and its key has to be deleted then.
+        // This task continues if the caller stops waiting, because the transaction may already have been sent and its key must then be
+        // deleted.
         let enter = async move {
             // If there is no receiver, the entry is dropped, which deletes the key.
             let _ = sender.send(self.put_key(guard, value).await);
         };
         session.client().backend.spawn(enter).detach();
-        // Without a result the task was cancelled with its runtime.
+        // If no result arrives, the task was cancelled because its runtime shut down.
         entered.await.unwrap_or(Err(Error::Stopped))
     }
 
@@ -306,13 +307,13 @@ pub(crate) struct FirstKey {
 #[derive(Clone, Default)]
 pub(crate) struct QueueCalls(Arc<KeyLocks>);
 
-/// For the Lock and Election services of a member, which act for clients that renew their leases themselves.
+/// Calls for the Lock and Election services of a member, which act for clients that renew their leases themselves.
 impl Client {
     /// Enters a queue with a foreign lease, and waits until its key is first. The key then remains until it is deleted or the lease
     /// expires. Sets the key's value unless `value` is `None`. Dropping the future leaves the queue in the background.
     ///
     /// # Errors
-    /// `SessionLost` if the key was deleted while it waited; else as [`txn`](Self::txn).
+    /// `SessionLost` if the key was deleted during the wait; otherwise as [`txn`](Self::txn).
     pub(crate) async fn lead_queue(&self, calls: &QueueCalls, name: &[u8], lease: i64, value: Option<Bytes>) -> Result<FirstKey> {
         let session = Session::of_foreign_lease(self.clone(), lease, calls.0.clone());
         let mut entry = SessionQueue::new(&session, name).lead(value).await?;
@@ -337,7 +338,7 @@ impl Client {
     /// in-flight calls.
     ///
     /// # Errors
-    /// `Stopped`; those of the call.
+    /// `Stopped` if the member shuts down; otherwise the call's error.
     pub(crate) async fn while_serving<T>(&self, call: impl Future<Output = Result<T>>) -> Result<T> {
         let ClientBackend::InProcess(member) = &self.backend else { return call.await };
         tokio::select! {
@@ -356,7 +357,7 @@ impl Client {
     }
 }
 
-/// Waits until a key is deleted, from a revision on.
+/// Waits until a key is deleted at or after revision `from`.
 async fn wait_deleted(client: &Client, key: Bytes, from: i64) -> Result<()> {
     let mut watcher = client.watch(WatchCreateRequest { key, start_revision: from, ..WatchCreateRequest::default() })?;
     while let Some(message) = watcher.next().await? {

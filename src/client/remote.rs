@@ -13,13 +13,13 @@
 //!   it has no leader or is a learner (see `failure.rs`). So the client never executes a write twice.
 //! - A read is retried until it succeeds or times out. A single member gets at most half of the request timeout.
 //! - Calls that need a leader carry `hasleader: true`: a member without a leader rejects them at once, and the next one is tried.
-//! - The URL of an endpoint determines whether TLS is used (`dial.rs`). Calls of a user carry a token (`auth.rs`).
-//! - All calls of a client share one connection. If it fails, all of them move to the next one. Only urgent lease renewals use several
-//!   connections at the same time (`renew.rs`).
+//! - The URL of an endpoint determines whether TLS is used (`src/channel.rs`). If a user is configured, calls carry a token (`auth.rs`).
+//! - All calls of a client share one connection. If the connection fails, all calls move to the next endpoint. Only urgent lease renewals
+//!   use several connections at the same time (`renew.rs`).
 //!
 //! # Caveats
 //! - Host names are resolved by the system, within the connect timeout.
-//! - Keepalive pings respect the limits of etcd servers: only while a call is in progress, and at most every five seconds.
+//! - Keepalive pings respect the limits of etcd servers: they are sent only while a call is in progress, and at most every five seconds.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
@@ -85,7 +85,7 @@ pub(super) struct RemoteBackend {
 struct SharedRemote {
     options: RemoteOptions,
     connections: Connections,
-    /// The newest revision in a response.
+    /// The highest revision seen in any response.
     revision: AtomicI64,
     last_known: Mutex<LastKnown>,
     /// Updates the endpoints from the member list, if that is enabled.
@@ -103,18 +103,18 @@ pub(super) struct LastKnown {
 /// How to make a call and when to repeat it.
 #[derive(Clone, Copy)]
 struct CallKind {
-    /// It changes nothing, or executing it twice has the same effect.
+    /// The call changes nothing, or executing it twice has the same effect as executing it once.
     is_idempotent: bool,
-    /// It has no timeout.
+    /// The call has no timeout.
     is_unlimited: bool,
-    /// A member without a leader rejects it.
+    /// A member without a leader rejects the call.
     needs_leader: bool,
 }
 
 impl CallKind {
     const WRITE: CallKind = CallKind { is_idempotent: false, is_unlimited: false, needs_leader: true };
     const READ: CallKind = CallKind { is_idempotent: true, ..CallKind::WRITE };
-    /// A read from one member, without the others.
+    /// A read that one member serves without contacting other members.
     const LOCAL_READ: CallKind = CallKind { needs_leader: false, ..CallKind::READ };
 
     fn unlimited(self) -> CallKind {
@@ -137,7 +137,7 @@ impl Backoff {
     }
 }
 
-/// A request that a member without a leader rejects.
+/// Builds a request that a member will reject if it has no leader.
 fn with_leader<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.metadata_mut().insert("hasleader", AsciiMetadataValue::from_static("true"));
@@ -179,7 +179,7 @@ impl RemoteBackend {
         self.shared.revision.fetch_max(revision_of(header), Ordering::Relaxed);
     }
 
-    /// Makes a call, and repeats it by the rules of this module.
+    /// Makes a call, and retries it according to the rules in the module docs.
     async fn call<Q, T, F>(&self, kind: CallKind, message: Q, send: impl Fn(MemberConnection, Request<Q>) -> F) -> Result<T>
     where
         Q: Clone,
@@ -221,7 +221,8 @@ impl RemoteBackend {
         }
     }
 
-    /// Sends a request to one member, and again if it needs another token. After an inner error the next member may be tried.
+    /// Sends a request to one member, and resends it with a new token if the token is rejected. If the inner result is an error, the caller
+    /// may try the next member.
     async fn attempt<Q, T, F>(
         &self,
         kind: CallKind,
@@ -268,18 +269,18 @@ impl RemoteBackend {
         if may_retry { Ok(Err(err)) } else { Err(err) }
     }
 
-    /// Ensures that the connection has a token, if it needs one. After an inner error the next member may be tried, because the call was
-    /// not sent.
+    /// Ensures that the connection has a token, if it needs one. If the inner result is an error, the caller may try the next member,
+    /// because the call was not sent.
     ///
     /// # Errors
-    /// The cluster rejects the user; `Stopped`.
+    /// The cluster's error if it rejects the user, or `Stopped`.
     async fn authenticate(&self, connection: &MemberConnection, left: Duration) -> Result<Result<TokenVersion>> {
         match self.timers.timeout(Some(left), connection.channel.authenticate()).await {
             Ok(Ok(version)) => Ok(Ok(version)),
             Ok(Err(status)) => match classify(&status) {
                 CallFailure::Final(err) | CallFailure::Unauthorized(err) => Err(err),
                 CallFailure::NotExecuted(err) | CallFailure::Unknown(err) if err.kind().nothing_was_done() => Ok(Err(err)),
-                // The outcome of the authentication is unknown, but that of the call is not.
+                // The outcome of the authentication is unknown, but the call itself was certainly not sent.
                 failure => Ok(Err(Error::Unavailable(format!("failed to authenticate: {}", failure.into_error())))),
             },
             Err(Error::Timeout) => Ok(Err(Error::Unavailable(format!("{}: authentication timed out", connection.url)))),
@@ -323,7 +324,7 @@ impl RemoteBackend {
                 let token_version = connection.channel.authenticate().await?;
                 let response = keep_alive(connection.clone(), id).await;
                 if let Err(CallFailure::Unauthorized(err)) = response.as_ref().map_err(classify) {
-                    // The next attempt gets another token.
+                    // The next attempt gets a new token.
                     connection.channel.invalidate_token(token_version, &err);
                 }
                 response
@@ -428,7 +429,7 @@ calls! {
     hash_kv(HashKvRequest) -> HashKvResponse: maintenance, |_| CallKind::LOCAL_READ.unlimited();
 }
 
-// A response is as large as the caller's request makes it, so its size is not limited.
+// The size of responses is not limited, because it depends on what the caller requested.
 
 fn kv(connection: MemberConnection) -> KvClient<AuthChannel> {
     KvClient::new(connection.channel).max_decoding_message_size(usize::MAX)
@@ -442,7 +443,7 @@ fn maintenance(connection: MemberConnection) -> MaintenanceClient<AuthChannel> {
     MaintenanceClient::new(connection.channel).max_decoding_message_size(usize::MAX)
 }
 
-/// Renews a lease by a stream with one request.
+/// Renews a lease over a keepalive stream that carries a single request.
 async fn keep_alive(connection: MemberConnection, id: i64) -> Result<Response<LeaseKeepAliveResponse>, Status> {
     let request = with_leader(stream::iter([LeaseKeepAliveRequest { id }]));
     let mut responses = leases(connection).lease_keep_alive(request).await?.into_inner();
@@ -450,7 +451,7 @@ async fn keep_alive(connection: MemberConnection, id: i64) -> Result<Response<Le
     Ok(Response::new(response))
 }
 
-/// A backup from another process.
+/// A backup that is streamed from a remote member.
 pub(super) struct RemoteBackup(Streaming<SnapshotResponse>);
 
 impl RemoteBackup {

@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use crate::error::{Error, Result};
 use crate::util::sync::{read, write};
 
-/// A task that is aborted when this is dropped.
+/// A task that is aborted when this handle is dropped.
 pub(super) struct Task(Option<JoinHandle<()>>);
 
 impl Task {
@@ -84,7 +84,7 @@ impl Timers {
         let mut timer = pin!(timer);
         let over = poll_fn(|cx| {
             let _polling = read(&self.shutdown.polling);
-            // If it was announced since the last check, the other branch below is woken.
+            // If shutdown was announced since the last check, the other branch below is woken.
             if self.shutdown.announced.is_cancelled() { Poll::Pending } else { timer.as_mut().poll(cx) }
         });
         tokio::select! {
@@ -94,10 +94,10 @@ impl Timers {
         }
     }
 
-    /// The output of a future, if it is ready within the limit; `None` for no limit.
+    /// Awaits a future for at most `limit`, or indefinitely if `limit` is `None`.
     ///
     /// # Errors
-    /// `Timeout`; `Stopped` as [`sleep`](Self::sleep).
+    /// `Timeout` if the limit elapses; `Stopped` as for [`sleep`](Self::sleep).
     pub async fn timeout<T>(&self, limit: Option<Duration>, future: impl Future<Output = T>) -> Result<T> {
         let timeout = async {
             match limit {

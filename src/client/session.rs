@@ -1,16 +1,16 @@
 //! Sessions: a lease that is renewed, and a notification before it can expire.
 //!
 //! # Notification
-//! Locks and leaderships are lost when their lease expires, and others may then acquire them. No member lets the lease expire before its
-//! TTL has passed since the last successful renewal was *sent*. The session is `lost` a *margin* before that: a quarter of the TTL, clamped
-//! to between half a second and five seconds. The margin gives the caller time to stop work that relies on the lease. All times use the
-//! monotonic clock.
+//! Locks and leaderships are lost when their lease expires, and other sessions may then acquire them. No member lets the lease expire
+//! before its TTL has passed since the last successful renewal was *sent*. The session is `lost` a *margin* before that: a quarter of the
+//! TTL, clamped to between half a second and five seconds. The margin gives the caller time to stop work that relies on the lease. All
+//! times use the monotonic clock.
 //!
 //! # Elections
 //! The next renewal is sent a third of the TTL after the last one, and repeated until it succeeds, at all members at once if necessary (see
 //! [`renew`](super::remote)). So a session survives an election or any other failure if a member responds again at least 100 ms plus a
-//! round trip before the margin begins. With a TTL of 15 s, that is any failure of up to 6 s, and of up to 11 s if it begins with a
-//! renewal. A longer TTL survives longer ones.
+//! round trip before the margin begins. With a TTL of 15 s, that is any failure of up to 6 s, and of up to 11 s if the failure begins right
+//! at a renewal. A longer TTL survives longer failures.
 //!
 //! # Foreign leases
 //! A member's Lock and Election services act for clients that renew their leases themselves. A [session of such a
@@ -49,7 +49,7 @@ fn margin(ttl: Duration) -> Duration {
 }
 
 /// A lease that is kept alive while a clone of the session, or a [`Lock`](super::Lock) or [`Leadership`](super::Leadership) that uses it,
-/// exists. After that it expires; [`close`](Self::close) revokes it immediately. Created by [`Client::session`].
+/// exists. After that the lease expires; [`close`](Self::close) revokes it immediately. Created by [`Client::session`].
 #[derive(Clone)]
 pub struct Session(Arc<SharedSession>);
 
@@ -58,7 +58,7 @@ struct SharedSession {
     lease: i64,
     validity: Arc<LeaseValidity>,
     key_locks: Arc<KeyLocks>,
-    /// Renews the lease until this is dropped; `None` for a foreign lease.
+    /// Renews the lease until the session is dropped; `None` for a foreign lease.
     renewer: Option<Task>,
 }
 
@@ -93,7 +93,7 @@ impl Client {
     /// Grants a lease of `ttl` seconds and renews it. Servers have a minimum TTL (2 s by default), which replaces a shorter one.
     ///
     /// # Errors
-    /// As [`put`](Self::put). If the outcome is unknown, there may be a lease, which expires unused.
+    /// As [`put`](Self::put). If the outcome is unknown, a lease may have been granted; it then expires unused.
     pub async fn session(&self, ttl: i64) -> Result<Session> {
         let sent = Instant::now();
         let granted = self.lease_grant(0, ttl).await?;
@@ -103,7 +103,7 @@ impl Client {
     /// Creates a session that keeps an existing lease alive.
     ///
     /// # Errors
-    /// `LeaseNotFound` if it does not exist.
+    /// `LeaseNotFound` if the lease does not exist.
     pub async fn session_of(&self, lease: i64) -> Result<Session> {
         let sent = Instant::now();
         let ttl = self.lease_keep_alive(lease).await?;
@@ -126,7 +126,7 @@ impl Session {
     }
 
     /// A session for a lease that its owner renews. A missing lease is detected only when a key is attached to it. Several sessions may use
-    /// the same lease; those that enter queues share `key_locks`.
+    /// the same lease; sessions that enter queues share `key_locks`.
     pub(super) fn of_foreign_lease(client: Client, lease: i64, key_locks: Arc<KeyLocks>) -> Session {
         let validity = LeaseValidity { began: Instant::now(), until_ms: AtomicU64::new(u64::MAX), lost: CancellationToken::new() };
         Session(Arc::new(SharedSession { client, lease, validity: Arc::new(validity), key_locks, renewer: None }))
@@ -153,7 +153,7 @@ impl Session {
         self.0.validity.is_lost()
     }
 
-    /// Revokes the lease, which deletes its keys and releases its locks and leaderships. All clones are lost.
+    /// Revokes the lease, which deletes its keys and releases its locks and leaderships. All clones of the session count as lost.
     ///
     /// # Errors
     /// As [`Client::lease_revoke`]; the lease then expires.
@@ -187,7 +187,8 @@ impl Session {
         }
     }
 
-    /// Retries an idempotent request until it gets a definitive response or the session is lost. With a foreign lease it is sent only once.
+    /// Retries an idempotent request until it gets a definitive response or the session is lost. With a foreign lease the request is sent
+    /// only once.
     ///
     /// # Errors
     /// The request's error; `SessionLost`.
@@ -212,7 +213,8 @@ impl Session {
     }
 }
 
-/// The maximum TTL, some 285 years, as in etcd. A longer one from a server is reduced to it, so that no time overflows.
+/// The maximum TTL, some 285 years, as in etcd. A longer TTL from a server is clamped to this value, so that time arithmetic cannot
+/// overflow.
 const TTL_MAX_SECS: u64 = 9_000_000_000;
 
 fn seconds(ttl: i64) -> Duration {
@@ -277,8 +279,8 @@ mod tests {
     use crate::client::remote::renew::{RETRY, renew_urgently};
     use crate::client::runtime::{RuntimeShutdown, Timers};
 
-    /// One member hangs, one is down, and one answers as soon as the cluster has recovered. If that is before the last possible moment, the
-    /// session survives; if it never recovers, the session is lost at that moment.
+    /// One member hangs, one is down, and one answers as soon as the cluster has recovered. If the cluster recovers before the last
+    /// possible moment, the session survives; if the cluster never recovers, the session is lost at that moment.
     #[tokio::test(start_paused = true)]
     async fn session_survives_election() {
         const ROUND_TRIP: Duration = Duration::from_millis(10);

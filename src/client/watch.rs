@@ -56,7 +56,8 @@ pub(super) fn decode(kv: &EncodedKv) -> Result<KeyValue> {
     kv.decode().map_err(|err| Error::Failed(format!("failed to decode a key-value pair: {err}")))
 }
 
-/// The error for a watch that the server cancelled for a reason other than compaction. `immediately`: the request itself was rejected.
+/// The error for a watch that the server cancelled for a reason other than compaction. `immediately` means that the request itself was
+/// rejected.
 pub(super) fn cancelled(immediately: bool, reason: String) -> Error {
     // etcd's message may be wrapped in a gRPC error.
     match ApplyError::of_text(reason.rsplit_once(" desc = ").map_or(&*reason, |(_, text)| text)) {
@@ -132,8 +133,8 @@ impl Watcher {
         })
     }
 
-    /// Requests a [`WatchMessage::Progress`] once all earlier events are delivered. As in etcd, there may be none while the watch catches
-    /// up; then request it again.
+    /// Requests a [`WatchMessage::Progress`] once all earlier events are delivered. As in etcd, the notification may not arrive while the
+    /// watch is catching up; in that case request it again.
     pub fn request_progress(&mut self) {
         match &mut self.source {
             WatchSource::InProcess(watch) => watch.request_progress(),

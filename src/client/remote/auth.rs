@@ -4,12 +4,12 @@
 //! first call              ── Authenticate {name, password} -> token      shared by all calls to all members
 //! each call and watch     ── header token: ...
 //! the token is rejected   ── discard it, Authenticate again, repeat the call
-//! auth is not enabled     ── continue without a token; once it is enabled, calls are rejected as with an old one
+//! auth is not enabled     ── continue without a token; once it is enabled, calls are rejected as if their token had expired
 //! ```
 //!
 //! # Invariants
 //! - A call that was rejected because of its token was not executed, so even a write may be repeated.
-//! - Concurrent calls that need a token request only one. Each call remembers the [`TokenVersion`] that it was made with, so that a late
+//! - Concurrent calls share a single token request. Each call remembers the [`TokenVersion`] that it was made with, so that a late
 //!   rejection does not discard a newer token.
 //! - The password and the token never appear in logs or errors.
 
@@ -28,11 +28,11 @@ use crate::proto::etcdserverpb::AuthenticateRequest;
 use crate::proto::etcdserverpb::auth_client::AuthClient;
 use crate::util::sync::lock;
 
-/// Maximum retries of a call or watch with a new token. After that it fails: users and roles are changing too fast, or the server does not
-/// accept its own tokens.
+/// Maximum retries of a call or watch with a new token. After that the call fails, because either users and roles are changing too fast, or
+/// the server does not accept its own tokens.
 pub(super) const TOKEN_RETRIES_MAX: u32 = 3;
 
-/// A user, if there is one, and its token. Clones share the token.
+/// The configured user, if any, and the user's token. Clones share the token.
 #[derive(Clone)]
 pub(crate) struct Credentials(Option<Arc<User>>);
 
@@ -66,7 +66,7 @@ pub(crate) struct TokenVersion(u64);
 pub(crate) enum ConnectionFault {
     /// The connection works: the member responded.
     None,
-    /// The token was rejected, and is discarded. The call may succeed with another.
+    /// The token was rejected, and is discarded. The call may succeed with a new token.
     Token,
     /// The connection is broken, for this reason.
     Broken(String),
@@ -81,7 +81,7 @@ impl Credentials {
         Credentials((!name.is_empty()).then(user))
     }
 
-    /// The header value for a call, if it needs one.
+    /// Returns the value of the token header, or `None` if there is no token to send.
     pub fn token(&self) -> Option<HeaderValue> {
         match lock(&self.0.as_ref()?.token).token.clone()? {
             UserToken::Header(value) => Some(value),
@@ -99,16 +99,16 @@ impl User {
 }
 
 impl AuthChannel {
-    /// Discards a rejected token, and returns whether the call may succeed with another.
+    /// Discards a rejected token, and returns whether the call may succeed with a new token.
     pub fn invalidate_token(&self, version: TokenVersion, rejection: &Error) -> bool {
         let Some(user) = &self.credentials.0 else { return false };
         let mut current = lock(&user.token);
         if current.version != version.0 {
-            // There is a newer one already.
+            // Another call has already fetched a newer token.
             return true;
         }
-        // With a token the user is known, and lacks the permission. Without one the member may have used the name in the client
-        // certificate.
+        // If a token was sent, the user is known and lacks the permission, so a new token will not help. If no token was sent, the member
+        // may have taken the user name from the client certificate.
         if matches!(rejection, Error::Apply(ApplyError::PermissionDenied)) && !matches!(current.token, Some(UserToken::NotNeeded)) {
             return false;
         }
@@ -124,10 +124,10 @@ impl AuthChannel {
         }
     }
 
-    /// Requests a token, if one is needed and there is none.
+    /// Requests a token if the client needs one and does not have one yet.
     ///
     /// # Errors
-    /// Those of the request.
+    /// The error of the `Authenticate` request.
     pub async fn authenticate(&self) -> Result<TokenVersion, Status> {
         let Some(user) = &self.credentials.0 else { return Ok(TokenVersion(0)) };
         if let Some(version) = user.version() {

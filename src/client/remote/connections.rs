@@ -16,15 +16,15 @@ use crate::util::sync::lock;
 pub(super) struct MemberConnection {
     pub url: Url,
     pub channel: AuthChannel,
-    /// Distinguishes it from earlier connections to the same endpoint.
+    /// Distinguishes this connection from earlier connections to the same endpoint.
     id: u64,
 }
 
 pub(super) struct Connections {
-    /// The endpoints from the user.
+    /// The endpoints that the caller configured.
     configured: Receiver<Vec<Url>>,
     state: Mutex<ConnectionState>,
-    /// Locked while a connection is made, so that concurrent calls share one.
+    /// Locked while a connection is made, so that concurrent calls share a single connection.
     connecting: tokio::sync::Mutex<()>,
     connector: AuthConnector,
     connect_timeout: Duration,
@@ -37,7 +37,7 @@ struct ConnectionState {
     current: Option<MemberConnection>,
     /// Extra connections for sending a request to all members at once; at most one per endpoint.
     additional: Vec<MemberConnection>,
-    /// The endpoint that failed last. The following one is tried next.
+    /// The endpoint that failed last. The endpoint after it in the list is tried next.
     failed: Option<Url>,
     last_id: u64,
 }
@@ -108,7 +108,7 @@ impl Connections {
         }
     }
 
-    /// An additional connection to an endpoint, which is established by its first call.
+    /// Returns an additional connection to an endpoint. The connection is established lazily, by its first call.
     ///
     /// # Errors
     /// `Unavailable` if the endpoint cannot be used with the options.
@@ -126,7 +126,7 @@ impl Connections {
         Ok(connection)
     }
 
-    /// Closes the additional connections. `connection`, which has just worked, becomes the current one if there is none.
+    /// Closes the additional connections. `connection`, which has just worked, becomes the current connection unless there already is one.
     pub fn keep(&self, connection: MemberConnection) {
         let mut state = lock(&self.state);
         state.additional.clear();
@@ -137,10 +137,10 @@ impl Connections {
         lock(&self.state).additional.clear();
     }
 
-    /// The current connection, or a new one to the next endpoint that accepts it.
+    /// Returns the current connection, or connects to the next endpoint that accepts a connection.
     ///
     /// # Errors
-    /// `Unavailable` if none does, with the error of each.
+    /// `Unavailable` if no endpoint accepts a connection. The message includes each endpoint's error.
     pub async fn get(&self, timers: &Timers) -> Result<MemberConnection> {
         if let Some(connection) = self.current() {
             return Ok(connection);
@@ -177,7 +177,7 @@ impl Connections {
     }
 
     async fn connect(&self, url: &Url, timers: &Timers) -> Result<AuthChannel, String> {
-        // On the client's runtime, because the connection has a task that outlives this call.
+        // Connect on the client's runtime, because the connection has a task that outlives this call.
         let connecting = timers.runtime().spawn(self.connector.connect(url));
         match timers.timeout(Some(self.connect_timeout), connecting).await {
             Ok(connected) => connected.map_err(|err| err.to_string())?,

@@ -8,13 +8,13 @@ use crate::error::{ApplyError, Error};
 
 #[derive(Debug)]
 pub(super) enum CallFailure {
-    /// The cluster's definitive response; another member would give the same.
+    /// The cluster's definitive response; another member would respond the same way.
     Final(Error),
-    /// Rejected because of the token or the user, and not executed. It may succeed with another token.
+    /// The request was not executed because its token or user was rejected. It may succeed with a new token.
     Unauthorized(Error),
-    /// Certainly not executed; another member may execute it.
+    /// The request was certainly not executed. Another member may execute it.
     NotExecuted(Error),
-    /// It may have been executed, or may be executed later.
+    /// The request may have been executed, or may be executed later.
     Unknown(Error),
 }
 
@@ -36,19 +36,19 @@ pub(super) fn classify(status: &Status) -> CallFailure {
     }
     let text = status.message();
     match ApplyError::of_text(text) {
-        // The member rejects these before it processes the request.
+        // The member returns these errors before it processes the request.
         Some(err @ (ApplyError::NoLeader | ApplyError::NotSupportedForLearner)) => return CallFailure::NotExecuted(err.into()),
         Some(err @ (ApplyError::InvalidAuthToken | ApplyError::AuthOldRevision | ApplyError::UserEmpty | ApplyError::PermissionDenied)) => {
             return CallFailure::Unauthorized(err.into());
         }
         Some(ApplyError::Timeout) => return CallFailure::Unknown(Error::Timeout),
-        // It may have stopped after it had written the request to the log.
+        // The member may have stopped after writing the request to the log.
         Some(ApplyError::Stopped) => return CallFailure::Unknown(Error::OutcomeUnknown(text.into())),
         Some(err @ (ApplyError::TimeoutLeaderFail | ApplyError::LeaderChanged)) => return CallFailure::Unknown(err.into()),
         Some(err) => return CallFailure::Final(err.into()),
         None => {}
     }
-    // This member belongs to another cluster and rejects every request; the next one may belong to the right one.
+    // This member belongs to another cluster and rejects every request; the next member may belong to the expected cluster.
     if status.code() == Code::FailedPrecondition && text.starts_with(OTHER_CLUSTER) {
         return CallFailure::NotExecuted(Error::Unavailable(text.into()));
     }
@@ -56,7 +56,7 @@ pub(super) fn classify(status: &Status) -> CallFailure {
     if text.starts_with("etcdserver: request timed out") {
         return CallFailure::Unknown(Error::Timeout);
     }
-    // The limit of gRPC messages, which is above that of requests.
+    // The request exceeded the gRPC message size limit, which is higher than the request size limit.
     if status.code() == Code::ResourceExhausted && text.contains("message larger than max") {
         return CallFailure::Final(ApplyError::RequestTooLarge.into());
     }
@@ -68,19 +68,19 @@ pub(super) fn classify(status: &Status) -> CallFailure {
     }
 }
 
-/// Whether no server can have executed the request.
+/// Returns true if the error proves that no server executed the request.
 fn never_sent(mut source: &(dyn std::error::Error + 'static)) -> bool {
     loop {
         // There was no connection.
         if source.is::<ConnectError>() {
             return true;
         }
-        // It was still queued here when the connection closed.
+        // The request was still queued locally when the connection closed.
         if source.downcast_ref::<hyper::Error>().is_some_and(hyper::Error::is_canceled) {
             return true;
         }
-        // The server says that it has not processed it: it exceeded the number of streams, or came after a GOAWAY. Streams that were
-        // accepted before the GOAWAY are not reset by it.
+        // The server reports that it did not process the request, because the request exceeded the stream limit or arrived after a GOAWAY.
+        // A GOAWAY does not reset streams that were accepted before it.
         if let Some(err) = source.downcast_ref::<h2::Error>()
             && err.is_remote()
             && (err.reason() == Some(Reason::REFUSED_STREAM) || (err.is_go_away() && err.reason() == Some(Reason::NO_ERROR)))

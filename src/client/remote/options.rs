@@ -17,7 +17,7 @@ use crate::error::{Error, Result};
 /// let fixed = Endpoints::from(vec!["http://127.0.0.1:2379".parse()?]);
 /// let (known, changing) = tokio::sync::watch::channel(vec!["http://127.0.0.1:2379".parse()?]);
 /// let followed = Endpoints::from(changing);
-/// known.send_replace(vec!["http://127.0.0.1:2381".parse()?]); // its clients stop using removed members
+/// known.send_replace(vec!["http://127.0.0.1:2381".parse()?]); // clients stop using removed members
 /// # Ok(())
 /// # }
 /// ```
@@ -95,13 +95,13 @@ pub struct RemoteOptions {
     pub follow_members: bool,
     /// The files for `https` endpoints. `http` endpoints never use TLS.
     pub tls: TlsFiles,
-    /// The user to authenticate as, if the cluster has users. Empty: no authentication.
+    /// The user to authenticate as, if the cluster has users. If empty, the client does not authenticate.
     pub username: String,
     /// The user's password. It is sent in plain text, so use `https` endpoints unless the network is trusted.
     pub password: Secret,
     /// Whether servers whose certificates cannot be verified are accepted.
     pub(crate) skip_verify: bool,
-    /// The ID of the cluster, if it is known: members of another one reject the calls.
+    /// The ID of the expected cluster, if known. Members of any other cluster reject the calls.
     pub(crate) cluster: Option<u64>,
 }
 

@@ -9,9 +9,9 @@
 //!
 //! # Purpose
 //! After a leader fails, there is no way to know which member will respond first, or how long the others will hang. Trying them in turn
-//! would cost one timeout per unresponsive member. Tried concurrently, none delays another: the lease is renewed at most [`RETRY`] after
-//! any member is able to renew it. Renewing a lease twice is harmless. So a session survives an election if the cluster recovers at least
-//! [`RETRY`] plus a round trip before the session is lost.
+//! would cost one timeout per unresponsive member. When they are tried concurrently, no member delays another, and the lease is renewed at
+//! most [`RETRY`] after any member is able to renew it. Renewing a lease twice is harmless. So a session survives an election if the
+//! cluster recovers at least [`RETRY`] plus a round trip before the session is lost.
 
 use std::time::Duration;
 
@@ -73,13 +73,13 @@ mod tests {
     /// How a member behaves until the cluster has recovered.
     #[derive(Clone, Copy, Debug, PartialEq)]
     enum Member {
-        /// It never answers.
+        /// The member never answers.
         Hangs,
-        /// It rejects requests because it has no leader.
+        /// The member rejects requests because it has no leader.
         Rejects,
-        /// It answers once there is a leader.
+        /// The member answers once there is a leader.
         Waits,
-        /// It never accepts a connection.
+        /// The member never accepts a connection.
         Down,
     }
 

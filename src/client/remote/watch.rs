@@ -5,9 +5,9 @@
 //! neither loses nor repeats events.
 //!
 //! # Invariants
-//! - No event below `next` is delivered, and none from there on is skipped.
-//! - `next` advances with the last delivered event or progress notification. It does not follow the header of a message with events: that
-//!   has the current revision even if the member is still catching up.
+//! - No event with a revision below `next` is delivered, and no event at or above `next` is skipped.
+//! - `next` advances with the last delivered event or progress notification. It does not follow the header of a message with events,
+//!   because that header carries the current revision even if the member is still catching up.
 
 use std::time::Duration;
 
@@ -32,8 +32,8 @@ use crate::proto::mvccpb::event::EventType;
 /// Maximum messages buffered for the caller. When full, the stream is not read, and the member buffers events as for any slow client.
 const MESSAGES_MAX: usize = 16;
 
-/// Maximum size of the events of one revision, with the previous values. They are delivered in one message, so all of them are in memory:
-/// this is enough for the deletion of everything. If it is exceeded, the watch fails with `ResponseTooLarge`.
+/// Maximum size of the events of one revision, with the previous values. They are delivered in one message, so all of them are in memory.
+/// The limit is large enough for a request that deletes every key. If the limit is exceeded, the watch fails with `ResponseTooLarge`.
 const REVISION_BYTES_MAX: usize = 1 << 30;
 
 /// Timeout for a member to create a watch. After that the next member is tried.
@@ -43,7 +43,7 @@ pub(in crate::client) struct RemoteWatch {
     messages: mpsc::Receiver<Result<WatchMessage>>,
     /// Whether the final message has been received.
     has_ended: bool,
-    /// Requests for progress notifications. One in the channel stands for any number of them.
+    /// Requests for progress notifications. A single queued request stands for any number of requests.
     progress_requests: mpsc::Sender<()>,
     started: watch::Receiver<Option<i64>>,
     #[allow(dead_code, reason = "the task is aborted when this is dropped")]
@@ -92,14 +92,15 @@ impl RemoteWatch {
 struct WatchTask {
     remote: RemoteBackend,
     request: WatchCreateRequest,
-    /// The first revision that was not delivered; 0: the one after the creation of the watch.
+    /// The first revision that has not been delivered. 0 means the first revision after the watch is created.
     next: i64,
     messages: mpsc::Sender<Result<WatchMessage>>,
     progress_requests: mpsc::Receiver<()>,
     started: watch::Sender<Option<i64>>,
     /// Whether a progress notification was requested and has not arrived.
     wants_progress: bool,
-    /// Events of a revision of which more may follow: those of the last revision in an incomplete message. Up to [`REVISION_BYTES_MAX`].
+    /// The events of the last revision of an incomplete message, held back because more events of that revision may follow. Limited to
+    /// [`REVISION_BYTES_MAX`].
     pending: Vec<WatchEvent>,
     pending_bytes: usize,
     /// The token that the watch was created with.
@@ -125,7 +126,7 @@ enum StreamEnd {
 }
 
 impl WatchTask {
-    /// The task, which has to be spawned, and its watch.
+    /// Returns the task, which the caller must spawn, and the watch that it feeds.
     fn new(remote: RemoteBackend, request: WatchCreateRequest) -> (WatchTask, RemoteWatch) {
         let (messages, message_receiver) = mpsc::channel(MESSAGES_MAX);
         let (progress_sender, progress_requests) = mpsc::channel(1);
@@ -238,7 +239,7 @@ impl WatchTask {
         Ok(client.watch(with_leader(requests)).await?.into_inner())
     }
 
-    /// Ends the watch if the error is definitive; otherwise the connection has failed.
+    /// Ends the watch if the error is definitive; otherwise reports why the stream must be recreated.
     async fn stream_error(&self, status: &Status) -> StreamEnd {
         match classify(status) {
             CallFailure::Final(err) => self.finish(Err(err)).await,
