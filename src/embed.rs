@@ -1,8 +1,9 @@
 //! Embedded mode: gives a platform a metadata store, by running the same few lines of code in each of its nodes.
 //!
-//! No node is special. All are given one list of addresses, `JOIN`; the first one or three of the listed nodes that are up bootstrap the
-//! cluster and hold the data, all others are their clients. A host gets a [client](Node::client), its [role](Node::role), and one signal
-//! for whether metadata can be written, [`availability`](Node::availability).
+//! No node is special. All nodes are given the same list of addresses, `JOIN`. The first one or three of the listed nodes that are up
+//! bootstrap the cluster and hold the data; all other nodes are their clients. The host (the program that embeds the node) gets a
+//! [client](Node::client), its [role](Node::role), and one signal for whether metadata can be written,
+//! [`availability`](Node::availability).
 //!
 //! ```
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -17,7 +18,7 @@
 //! # let data_dir = ("KV_DATA_DIR".to_owned(), dir.path().join("data").to_string_lossy().into_owned());
 //! # let config = EmbedConfig::from_vars(vars.map(|(name, value)| (name.to_owned(), value)).into_iter().chain([data_dir]))?;
 //! let node = Node::start(config).await?;
-//! assert_eq!(node.role(), Role::Server); // it is the only one in its list
+//! assert_eq!(node.role(), Role::Server); // it is the only node in JOIN
 //! let mut availability = node.availability();
 //! availability.wait_for(|now| now.access == Access::ReadWrite).await?;
 //! node.client().put("volumes/a", "3 replicas").await?; // the same on every node
@@ -38,31 +39,34 @@
 //!
 //! # Invariants
 //! - A node's role and cluster are on disk before it acts in that role, and do not change while it runs; [`bootstrap`] decides them. A
-//!   client may be promoted to a [server](membership), and is one from its next start on; nothing else ever changes.
+//!   client may be promoted to a [server](membership), and runs as a server from its next start on; role and cluster never change in any
+//!   other way.
 //! - A restart with data needs no network. A server that was removed remembers that, and refuses to start.
 //! - [`Node::start`] waits for other nodes no longer than the configured time, and can be retried; after an error nothing is left running
 //!   or open. The time for the node's own work, such as reading its data, is not limited. Everything runs on the node's own threads: the
-//!   host's runtime is neither used nor blocked, and the process is never terminated. Nor does a name lookup block anything; its thread may
-//!   exit shortly after the node has stopped.
+//!   host's runtime is neither used nor blocked, and the process is never terminated. DNS lookups do not block anything either, but a
+//!   lookup's thread may exit shortly after the node has stopped.
 //!
 //! # Operation
-//! The leader makes backups on a schedule, and any node on request; see [`Node::back_up`]. A backup becomes a new cluster with
-//! [`restore()`]. The state of a node is in [`Node::health_json`] and at `KV_HEALTH_PORT`; the latency of the servers in [`Node::peers`].
+//! The leader makes backups on a schedule, and any node on request; see [`Node::back_up`]. [`restore()`] creates a new cluster from a
+//! backup. A node reports its state in [`Node::health_json`] and at `KV_HEALTH_PORT`, and the latency of the servers in [`Node::peers`].
 //! History is compacted and space reclaimed automatically.
 //!
 //! # Addresses
-//! A node without a configured address detects it once, when it starts (`advertise`). A server that is back at another address changes it
-//! in the membership, which takes a quorum. When all have moved, they find each other at the entries of `JOIN` first (`probe`). Clients
-//! follow the servers by asking any of them; if none is where it was, they ask at the addresses in `JOIN`, too.
+//! A node without a configured address detects its address once, at startup (`advertise`). A server that restarts at a different address
+//! updates its address in the membership, which requires a quorum. If all servers have moved, they first find each other through the
+//! entries of `JOIN` (`probe`). Clients track the servers by asking any server. If no server is at its old address, clients also ask the
+//! addresses in `JOIN`.
 //!
 //! # TLS
-//! Nodes with certificates require one on every port; without certificates, plain text has to be allowed, except on loopback (`security`).
-//! An external etcd has certificates and users of its own.
+//! Nodes with certificates require a client certificate on every port. Without certificates, plain text must be allowed explicitly, except
+//! on loopback (`security`). An external etcd has certificates and users of its own.
 //!
 //! # Caveats
 //! - A cluster cannot switch between TLS and plain text after bootstrap.
-//! - With certificates, a request for `/health` or `/metrics` at a server's port needs one, too.
-//! - A server that has moved is found by nodes that have one of the new addresses in their `JOIN`, or know a node that has.
+//! - With certificates, a request for `/health` or `/metrics` at a server's port also needs a client certificate.
+//! - A node finds servers that have moved only if its `JOIN` contains one of their new addresses, or if it knows another node whose `JOIN`
+//!   does.
 
 mod advertise;
 pub mod availability;

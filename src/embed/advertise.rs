@@ -1,18 +1,18 @@
 //! Detects a node's address if none is configured.
 //!
-//! It is the source address that the system would use towards another node, so nothing is sent to detect it; but names have to be resolved
-//! first. That is done once, when the node starts, and without blocking its thread. The result is used until the node stops.
+//! The node's address is the source address that the system would use to reach another node. Detecting it sends no packets, but host names
+//! must be resolved first. Detection runs once, at startup, without blocking the node's thread. The result is used until the node stops.
 //!
 //! ```text
 //! ADVERTISE_IP, or towards an address in JOIN     no name is resolved
 //! else towards a name in JOIN                     the first that is not this machine itself, tried until the start timeout
-//! else, with data on disk                         the address that the node had
+//! else, with data on disk                         the node's previous address
 //! else, when all names are of this machine        loopback, for nodes on one machine
 //! else, with data on disk                         the address towards the internet
 //! ```
 //!
 //! # Invariants
-//! - A node with data does not wait for names: it tries each once.
+//! - A node that already has data does not wait for DNS resolution: it tries each name only once.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -33,7 +33,7 @@ const RETRY: Duration = Duration::from_secs(1);
 /// Detects the node's address, if none is set, and stores it in `advertise_ip`. Gives up when `late` is cancelled.
 ///
 /// # Errors
-/// `Founding` when the address was not detected in time; `Config` when it does not fit JOIN or the certificates.
+/// `Founding` if the address was not detected in time; `Config` if the address conflicts with `JOIN` or the certificates.
 pub(super) async fn detect(config: &mut EmbedConfig, state: &NodeState, node: NodeId, late: &CancellationToken) -> Result<()> {
     let ip = match config.advertised_ip() {
         Ok(ip) => ip,
@@ -53,7 +53,7 @@ pub(super) async fn detect(config: &mut EmbedConfig, state: &NodeState, node: No
     Ok(())
 }
 
-/// The source address towards the first usable name. `before` is the node's previous address.
+/// Returns the source address for reaching the first usable name. `before` is the node's previous address.
 async fn resolve(names: &[String], before: Option<IpAddr>, has_data: bool) -> IpAddr {
     let mut is_logged = false;
     loop {
@@ -121,7 +121,7 @@ mod tests {
         let own = node_info(1);
         let decision = Decision { cluster: 1, founders: vec![own.clone()] };
         let state = NodeState::Bound { role: Role::Server, known: ClusterView { decision, servers: vec![own], as_of: 0 } };
-        // With the detected address it would use plain text over a network.
+        // With the detected address the node would use plain text over a network.
         let plaintext_refused = detect(&mut config, &state, NodeId(1), &CancellationToken::new()).await;
         assert!(matches!(&plaintext_refused, Err(Error::Config(why)) if why.contains("KV_PLAINTEXT=true")), "{plaintext_refused:?}");
         config.plaintext = true;

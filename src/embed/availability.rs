@@ -12,8 +12,8 @@
 //!      +--------- no good one for 5 s, or a definite refusal (no space, no login, removed) ---+
 //! ```
 //!
-//! - A change of leader takes less than [`PATIENCE`], so it is `Degraded` and never `ReadOnly`.
-//! - A flapping network leaves the state as it is: an occasional good probe keeps it from `ReadOnly`, an occasional bad one from
+//! - A change of leader takes less than [`PATIENCE`], so it causes `Degraded` but never `ReadOnly`.
+//! - A flapping network leaves the state unchanged: an occasional good probe prevents `ReadOnly`, and an occasional bad probe prevents
 //!   `ReadWrite`.
 //! - Latency below the probe's timeout changes nothing; slow servers are logged.
 
@@ -138,7 +138,7 @@ impl Availability {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Probe {
     Good,
-    /// It failed; the next may succeed.
+    /// The probe failed, but the next probe may succeed.
     Bad(String),
     /// Writes are definitely refused, until an operator intervenes.
     Refused(String),
@@ -152,7 +152,7 @@ pub(crate) struct Tracker {
     good: u32,
     /// The time of the last good probe; initially, the start of tracking.
     last_good: Duration,
-    /// The same for a probe with a definite answer, good or not.
+    /// The time of the last probe with a definite answer, whether success or refusal.
     last_certain: Duration,
 }
 
@@ -243,7 +243,7 @@ mod tests {
         let seen = run(&mut tracker, &mut now, [Probe::Good, Probe::Good, bad(), Probe::Good, Probe::Good, Probe::Good]);
         assert_eq!(seen[..5], [Access::ReadOnly; 5]);
         assert_eq!(seen[5], Access::ReadWrite);
-        // Also while a probe hangs.
+        // The state also changes while a probe hangs.
         tracker.probed(Duration::from_millis(now + 500), bad());
         tracker.passed(Duration::from_millis(now + 4_999));
         assert_eq!(tracker.access, Access::Degraded);
@@ -256,7 +256,7 @@ mod tests {
         let (mut tracker, mut now) = (Tracker::new(Duration::ZERO), 0);
         run(&mut tracker, &mut now, [Probe::Good, bad()]);
         let flapping = (0..1_000).map(|at| if at % 4 == 0 { bad() } else { Probe::Good });
-        // Three good ones between two bad ones are a recovery; two are not.
+        // Three good probes between two bad probes count as a recovery; two do not.
         let seen = run(&mut tracker, &mut now, flapping);
         let changes = seen.windows(2).filter(|two| two[0] != two[1]).count();
         assert!(!seen.contains(&Access::ReadOnly) && changes > 0);
@@ -279,7 +279,7 @@ mod tests {
         // The first good answer is enough, long before the store counts as recovered.
         run(&mut tracker, &mut now, [Probe::Good]);
         assert!(tracker.access == Access::ReadOnly && !is_lost(&tracker, now));
-        // A store without space accepts deletes, also when a probe or two get lost.
+        // A store without space accepts deletes, even if a probe or two get lost.
         run(&mut tracker, &mut now, [Probe::Refused("no space".into()), bad()]);
         assert!(tracker.access == Access::ReadOnly && !is_lost(&tracker, now));
         // A store that has never responded.

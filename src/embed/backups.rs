@@ -4,17 +4,17 @@
 //! checks whether it is the leader, and the leader makes a backup of its own state. Clients back up only on request.
 //!
 //! ```text
-//! the store is shared: a network file system, or     each backup is made once, whichever server leads; all nodes see all of them
+//! the store is shared: a network file system, or     each backup is made once, whichever server leads; all nodes see all backups
 //! the URL of an object store
-//! each node has a directory of its own there         those that were made while it led; the last leader has the newest
+//! each node has a directory of its own there         it holds the backups made while that node led; the last leader has the newest
 //! ```
 //!
 //! [`crate::backup`] creates, retains and deletes backups; this module decides which node does that, and when.
 //!
 //! # Invariants
-//! - An unreachable, full or slow store causes only a failed backup and a log line: it is not accessed at startup, it occupies at most
-//!   [`THREADS`] threads of the node's pool, and shutdown waits for it no longer than [`CANCEL_TIMEOUT`].
-//! - `newestAt` and the age are those of the node's own cluster: backups of a former one in the same store do not count.
+//! - An unreachable, full or slow store causes only a failed backup and a log line. The store is not accessed at startup, occupies at most
+//!   [`THREADS`] threads of the node's pool, and delays shutdown by no more than [`CANCEL_TIMEOUT`].
+//! - `newestAt` and the age cover only the node's own cluster; backups of a former cluster in the same store do not count.
 //! - A node reports a backup as missed only if it should be in the node's own store: see [`Expected`].
 //!
 //! # Caveats
@@ -42,7 +42,7 @@ const LIST_INTERVAL_REMOTE: Duration = Duration::from_secs(300);
 /// Shutdown stops waiting for a cancelled backup after this, assuming that the disk is unresponsive.
 pub(super) const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Threads of the node's pool for the store: one for a backup, one for a listing, and one for the follow-up work of either.
+/// Threads of the node's pool for the store: one runs a backup, one lists the store, and one does the follow-up work of either.
 pub(super) const THREADS: usize = 3;
 
 /// How long after the scheduled time plus jitter an attempt still counts as a scheduled one.
@@ -51,11 +51,11 @@ const START_TOLERANCE: Duration = Duration::from_secs(10);
 /// Which scheduled backups should be in a node's store. No setting says whether a directory is shared.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Expected {
-    /// None: they are made by another node, which may have a directory of its own.
+    /// No backups are expected, because another node makes them and may write to its own directory.
     Nothing,
-    /// Those of this node: it led at the last scheduled time, or is the only server.
+    /// This node's own backups are expected, because it led at the last scheduled time or is the only server.
     Own,
-    /// The store is known to be shared.
+    /// All backups are expected, because the store is known to be shared.
     All,
 }
 
@@ -84,8 +84,8 @@ impl Expectation {
         *expected = new;
     }
 
-    /// Handles a backup that another process started in this store. Only a scheduled backup shows that the store is shared: a manual one
-    /// may go anywhere.
+    /// Handles a backup that another process started in this store. Only a scheduled backup shows that the store is shared, because a
+    /// manual backup may be written anywhere.
     fn see_foreign_attempt(&self, begun: SystemTime, now: SystemTime) {
         let Some(schedule) = self.schedule.as_ref().filter(|_| begun <= now) else { return };
         // An older attempt may be this node's own, from before a restart.
@@ -182,7 +182,7 @@ impl NodeBackups {
         self.backups.close().await;
     }
 
-    /// The state as JSON, without access to the store. Times are milliseconds since 1970.
+    /// Returns the state as JSON, without accessing the store. Times are milliseconds since 1970.
     pub fn to_json(&self) -> serde_json::Value {
         let counted = &self.counters.backups;
         let newest = counted.newest();
@@ -327,7 +327,7 @@ mod tests {
         assert!(backups.to_json()["lastTry"]["error"].as_str().is_some_and(|why| why.contains("away")), "{}", backups.to_json());
         std::fs::remove_file(&away).unwrap();
 
-        // Two are due, and left to the leader.
+        // Two backups fall due, and this node leaves them to the leader.
         let next = async || backups.status().await.unwrap().next;
         for _ in 0..2 {
             let due = next().await;
@@ -345,7 +345,7 @@ mod tests {
         assert_eq!(client.status().await.unwrap().next, None);
         client.back_up().await.unwrap();
         assert!(client.to_json()["newestAt"].is_u64());
-        // A node of another cluster sees them all, and counts none of them.
+        // A node of another cluster sees all the backups, but counts none of them.
         let foreign = NodeBackups::start(server.client(), &wanted, Arc::default(), Some(server.cluster_id() ^ 1), None).unwrap();
         assert_eq!(foreign.status().await.unwrap().backups, client.status().await.unwrap().backups);
         assert!(client.to_json()["newestAt"].is_u64() && foreign.to_json()["newestAt"].is_null());

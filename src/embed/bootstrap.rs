@@ -1,12 +1,12 @@
 //! Bootstrap: how nodes that know nothing but one list of addresses become one cluster.
 //!
-//! Every node is started with the same `JOIN` list. The first ones that are up become its servers (one or three), all others its clients.
-//! No node is special, none is chosen in advance, and they may start in any order, be partitioned, and crash.
+//! Every node is started with the same `JOIN` list. The first one or three nodes that are up become the cluster's servers, and all other
+//! nodes become its clients. No node is special, none is chosen in advance, and they may start in any order, be partitioned, and crash.
 //!
 //! | file | |
 //! |---|---|
 //! | [`paxos`] | the consensus: a state machine without clock, disk and network, which the tests exercise |
-//! | `driver` | runs it: the timer, the messages, the disk, and log lines that name the missing nodes (`report`) |
+//! | `driver` | runs the consensus: the timer, the messages, the disk, and log lines that name the missing nodes (`report`) |
 //! | `node_dir`, `saver` | the node's directory, its state in `kv-state.json`, and the thread that writes it |
 //! | `client`, `wire`, `token` | requests to other nodes, their messages, and the seal by which nodes with a shared token authenticate each other |
 //! | `admin`, `announcements` | other requests to a server: membership changes, and the addresses of other nodes |
@@ -20,35 +20,38 @@
 //! | must be up to bootstrap | 1 | 2 | 3 | 3 | 4 | 4 | 5 |
 //! | may lose their disk | 0 | 1 | 2 | 1 | 2 | 1 | 2 |
 //!
-//! Why it holds: a decision was accepted by a quorum, and a node that proposes another has to hear from a quorum first that no decision was
-//! made. The two quorums share at least `2q - n` nodes; without those that have lost their disk, one is left that remembers. It has either
-//! accepted the first decision, and reports it, or has promised not to. Plain majorities share one node, and one wiped disk bootstraps a
-//! second cluster: the model in `tests/founding.rs` finds that execution.
+//! Why this holds, for `n` entries and a quorum of `q`: a decision must have been accepted by a quorum, and a node may propose a different
+//! decision only after a quorum has reported that no decision was made. The two quorums share at least `2q - n` nodes. Even after the
+//! allowed disk losses, one of the shared nodes still has its state. That node has either accepted the first decision and reports it, or
+//! has promised not to accept it. Plain majorities may share only one node, so a single wiped disk could bootstrap a second cluster; the
+//! model in `tests/founding.rs` finds that execution.
 //!
 //! *Bootstrap terminates* within a few seconds once enough of the listed nodes can reach each other. And *every node of a cluster responds
-//! with that cluster*: one running node is enough for any other to join, whatever its list. If nodes of two clusters respond, neither is
-//! joined, and both are reported with their entries, even after a restart while one of them is unreachable. A node that has joined cannot
-//! forget its cluster; the table applies only until then.
+//! with that cluster*: one running node is enough for any other node to join, whatever that node's list. If nodes of two clusters respond,
+//! the new node joins neither cluster and reports both with their entries, even after a restart while one of the clusters is unreachable. A
+//! node that has joined cannot forget its cluster; the table applies only until then.
 //!
-//! A node's role never changes while it runs, and is stored with the cluster. A client may be [promoted](paxos::PromotionGrant): then it is
-//! a server from its next start on. Promotion bootstraps nothing and joins nothing: a node without a cluster cannot be promoted. A
-//! directory without a state file is a new node, also at an old address: it never takes the place of the node that was there.
+//! A node's role never changes while it runs, and is stored with the cluster. A client may be [promoted](paxos::PromotionGrant), which
+//! makes it a server from its next start on. Promotion neither bootstraps nor joins a cluster, so a node without a cluster cannot be
+//! promoted. A directory without a state file is a new node, even at an old address; it never takes the place of the node that was there.
 //!
 //! # Limitations
 //! - Two lists may make two clusters. Nodes with different lists take no part in each other's bootstrap (the log says so), but each list
 //!   has its own quorum. Give all nodes one list.
-//! - A list of one entry relies on that node's disk: when it is lost, the node bootstraps another cluster. The first one is lost with it,
-//!   unless it has grown; then give the node a list with the others before its directory is removed.
-//! - If more disks are wiped than the table allows, before their nodes have learned of the cluster again, there may be a second one.
-//!   Copying a node's directory to another counts as a wipe; while both are up this is noticed, and neither proposes.
+//! - A list with one entry relies on that node's disk: if the disk is lost, the node bootstraps another cluster. The first cluster is lost
+//!   with the disk, unless it has grown to more servers. In that case, give the node a list that includes the other servers before removing
+//!   its directory.
+//! - If more disks are wiped than the table allows, before their nodes have learned of the cluster again, there may be a second cluster.
+//!   Copying a node's directory to another node counts as a wipe. While both nodes are up, the copy is detected and neither node proposes.
 //! - Bootstrap with three entries needs all three up. That is the price of tolerating a wiped disk.
-//! - A founder that loses its disk before it has started its server is dead from the start; the other two continue. A cluster of one server
-//!   is lost then: it never comes up.
-//! - Nodes trust each other: a malicious one can do anything. TLS, or the shared token, keeps others out.
+//! - A founder (an initial server) that loses its disk before starting its server counts as dead from the start, and the other two
+//!   continue. If it was the only server, the cluster never comes up.
+//! - Nodes trust each other: a malicious node can do anything. TLS, or the shared token, keeps outsiders out.
 //!
 //! # When JOIN changes
-//! A bound node ignores it. An unbound one uses the new list, and keeps its promises, which only makes it more conservative, unless it has
-//! accepted a decision under the old list. That may have been decided, so it keeps the old list until it is bound, and logs that.
+//! A bound node (a node that belongs to a cluster) ignores the change. An unbound node uses the new list and keeps its promises, which only
+//! makes it more conservative. The exception is a node that has accepted a decision under the old list. That decision may have been chosen,
+//! so the node keeps the old list until it is bound, and logs that it does so.
 
 pub(crate) mod admin;
 pub(crate) mod announcements;

@@ -30,7 +30,7 @@
 //! | `KV_WAL_DIR` | none | a directory on another disk for a server's log |
 //! | `KV_TOKEN`, `KV_TOKEN_FILE` | | a secret that all nodes share, or its file; it authenticates the messages of bootstrap. Surrounding whitespace is ignored |
 //! | `KV_TLS_CA`, `KV_TLS_CERT`, `KV_TLS_KEY` | | PEM files: the CA that the nodes and their clients trust, this node's certificate, and its key. Read again when they change |
-//! | `KV_PEER_TLS_CA`, `KV_PEER_TLS_CERT`, `KV_PEER_TLS_KEY` | the same | separate files for the peer port; the CA may be set alone |
+//! | `KV_PEER_TLS_CA`, `KV_PEER_TLS_CERT`, `KV_PEER_TLS_KEY` | the `KV_TLS_*` files | separate files for the peer port; the CA may be set alone |
 //! | `KV_PLAINTEXT` | `false` | `true` allows traffic in plain text. Required without certificates, except on loopback |
 //! | `KV_START_TIMEOUT` | `1m` | how long a start may take; it can be retried |
 //! | `KV_QUOTA_BYTES` | 2 GiB | bytes of live data until writes are refused; -1: no quota |
@@ -40,13 +40,13 @@
 //! | `KV_BACKUP_SCHEDULE` | | when the leader makes backups: a cron expression in UTC, such as `0 */12 * * *` |
 //! | `KV_BACKUP_KEEP`, `KV_BACKUP_JITTER` | 5, `5s` | how many backups are kept (0: all), and the largest random delay of a scheduled one |
 //! | `KV_PROMOTE_TIMEOUT` | `5m` | how long a node that was promoted to server may make no progress before it is a client again. Formerly `KV_ENLIST_TIMEOUT` |
-//! | `KV_REPLACE_AFTER` | never | how long a server may be silent before a client replaces it automatically: seconds, or a time such as `3m`, which is a good value; 30 s or more. The same on all nodes |
+//! | `KV_REPLACE_AFTER` | never | how long a server may be silent before a client replaces it automatically: seconds, or a time such as `3m`, which is a good value; 30 s or more. Set the same value on all nodes |
 //! | `ETCD_NAMESPACE` | | a prefix for every key, in the nodes themselves and in an external etcd |
 //! | `TLS_ETCD_CA`, `TLS_ETCD_CLIENT_CERT`, `TLS_ETCD_CLIENT_KEY` | | with `etcd` and `https://` in `KV_ADDR`: the CA of etcd's certificate, and this client's certificate and key. Also as `ETCD_TLS_CLIENT_CA` and so on |
 //! | `ETCD_USERNAME`, `ETCD_PASSWORD` | | with `etcd`: the user to log in as |
 //!
 //! # Invariants
-//! - Every error names the setting, its value, and what it must be. The value of a secret is in no error, nor in `Debug`.
+//! - Every error names the setting, its value, and what it must be. The value of a secret never appears in errors or in `Debug` output.
 //! - A validated configuration has a `JOIN` list of distinct `host:port`, which are loopback addresses if and only if this node's address
 //!   is.
 //! - A node with a known address has certificates, or `KV_PLAINTEXT`, or is on loopback; `security.rs` has the rules for certificates. A
@@ -84,8 +84,7 @@ const REVISIONS_KEPT: &str = "1000";
 /// The default of [`EmbedConfig::promote_timeout`].
 const PROMOTE_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// The shortest [`EmbedConfig::replace_after`] that a file or the environment may set: a server, and its machine, must have time to
-/// restart.
+/// The shortest [`EmbedConfig::replace_after`] that a file or the environment may set. A server and its machine must have time to restart.
 pub const REPLACE_AFTER_MIN: Duration = Duration::from_secs(30);
 
 /// Where the data is stored.
@@ -122,7 +121,7 @@ pub struct EmbedConfig {
     pub join: Vec<String>,
     /// How many servers the cluster is to have.
     pub servers: Servers,
-    /// The address of this node. `None`: the one from which it reaches the others, which it detects when it starts.
+    /// The address of this node. If `None`, the node detects at startup the source address from which it reaches the other nodes.
     pub advertise_ip: Option<IpAddr>,
     /// The port for clients of this node's server.
     pub client_port: u16,
@@ -130,10 +129,10 @@ pub struct EmbedConfig {
     pub peer_port: u16,
     /// This node's name.
     pub hostname: String,
-    /// The directory for the node's state, and a server's data. A missing one is created with mode 0700.
+    /// The directory for the node's state, and a server's data. A missing directory is created with mode 0700.
     pub data_dir: PathBuf,
     /// A directory for a server's log, preferably on a disk of its own. The log is in a subdirectory named by the node's id, so that a
-    /// wiped node never reuses its old log. `None`: in the data directory.
+    /// wiped node never reuses its old log. If `None`, the log is stored in the data directory.
     pub wal_dir: Option<PathBuf>,
     /// The secret that all nodes share.
     pub token: Token,
@@ -145,27 +144,28 @@ pub struct EmbedConfig {
     /// The former name of [`promote_timeout`](Self::promote_timeout). It applies only while `promote_timeout` has its default value.
     #[deprecated(note = "use promote_timeout")]
     pub enlist_timeout: Duration,
-    /// How long a server may be silent before a client replaces it automatically; see [`membership`](super::membership). `None`: servers
-    /// are replaced only by operators. The leader's value applies, and a client without a value is found by its `JOIN` entry only: set it
-    /// on all nodes. Three minutes is a good value. Less than [`REPLACE_AFTER_MIN`] is for tests: a server that restarts would be replaced.
+    /// How long a server may be silent before a client replaces it automatically; see [`membership`](super::membership). If `None`, servers
+    /// are replaced only by operators. The leader's value applies. Set it on all nodes, because a client without a value is considered only
+    /// if it is listed in `JOIN`. Three minutes is a good value. Less than [`REPLACE_AFTER_MIN`] is only for tests, because a server that
+    /// restarts would be replaced.
     pub replace_after: Option<Duration>,
-    /// The certificates of the nodes and their clients. None: plain text.
+    /// The certificates of the nodes and their clients. If no files are set, the nodes use plain text.
     pub tls: TlsFiles,
-    /// The certificates for the peer port, where they differ.
+    /// The certificates for the peer port, if they differ from `tls`.
     pub peer_tls: TlsFiles,
     /// Allows traffic in plain text: required without certificates, except on loopback.
     pub plaintext: bool,
     /// The certificates for an external etcd at `https` URLs.
     pub etcd_tls: TlsFiles,
-    /// The user at an external etcd. Empty: no login.
+    /// The user at an external etcd. If empty, the node does not log in.
     pub username: String,
     /// The password of that user.
     pub password: Secret,
     /// A prefix for every key of [`Node::client`](super::Node::client), with either backend.
     pub namespace: String,
-    /// The port for health and metrics. `None`: disabled.
+    /// The port for health and metrics. `None` disables the port.
     pub health_port: Option<u16>,
-    /// Where backups are stored, and when the leader makes them. Should be the same on all nodes. `None`: no backups.
+    /// Where backups are stored, and when the leader makes them. Should be the same on all nodes. `None` disables backups.
     pub backup: Option<BackupConfig>,
     /// Limits and timeouts of this node's server, if it runs one. Names, addresses, directories (also `wal_dir`), members and the files of
     /// certificates are set by the node. The default differs from [`Config::default`] in that history is compacted: a thousand revisions
@@ -224,7 +224,7 @@ impl EmbedConfig {
             return invalid("KV_PROMOTE_TIMEOUT is 0s; a node needs some time to restart and to fetch the data, such as 5m");
         }
         if self.replace_after.is_some_and(|after| after.is_zero()) {
-            return invalid("KV_REPLACE_AFTER is 0s; a server needs some time to restart, such as 3m; leave it out for never");
+            return invalid("KV_REPLACE_AFTER is 0s; a server needs some time to restart, such as 3m; unset it to disable replacement");
         }
         if self.start_timeout.is_zero() {
             return invalid("KV_START_TIMEOUT is 0s; a start needs some time, such as 1m");
@@ -300,7 +300,7 @@ impl EmbedConfig {
         }
         match self.known_ip() {
             Some(own) => self.check_ip(own),
-            // Checked when the node has detected it.
+            // The address is checked later, when the node has detected it.
             None => Ok(()),
         }
     }
@@ -330,7 +330,7 @@ impl EmbedConfig {
         Ok(())
     }
 
-    /// The settings of this node's server, without those that the node sets.
+    /// The settings of this node's server, without the settings that the node sets.
     pub(super) fn member(&self) -> Config {
         let neutral = Config::default();
         let (client_transport_security, peer_transport_security) = tls::planes(self);
@@ -352,12 +352,12 @@ impl EmbedConfig {
         }
     }
 
-    /// The directory of the log of the node with this id, if that is outside the data directory.
+    /// Returns the log directory of the node with this id, if the log is stored outside the data directory.
     pub(super) fn log_dir(&self, node: impl std::fmt::Display) -> Option<PathBuf> {
         self.wal_dir.as_ref().map(|dir| dir.join(node.to_string()))
     }
 
-    /// [`promote_timeout`](Self::promote_timeout), or what a program has set by its former name.
+    /// Returns [`promote_timeout`](Self::promote_timeout), or the value that a program has set under the field's former name.
     #[allow(deprecated, reason = "supports the old field")]
     pub(super) fn promotion_limit(&self) -> Duration {
         if self.promote_timeout == PROMOTE_TIMEOUT { self.enlist_timeout } else { self.promote_timeout }
@@ -377,8 +377,8 @@ impl EmbedConfig {
         }
     }
 
-    /// The address of this node: as set, or the one from which it would send to the first address in the JOIN list. Nothing is sent, and no
-    /// name is resolved; a node whose JOIN list has only names detects its address when it starts.
+    /// Returns this node's configured address, or else the source address from which the node would send to the first address in the JOIN
+    /// list. Nothing is sent, and no name is resolved; a node whose JOIN list has only names detects its address when it starts.
     ///
     /// # Errors
     /// [`Error::Config`] when the address is not known.
@@ -404,7 +404,7 @@ impl EmbedConfig {
         self.url(self.peer_port)
     }
 
-    /// The URL at which clients reach this node's server, if it is one.
+    /// The URL at which clients reach this node's server, if the node is a server.
     ///
     /// # Errors
     /// As [`advertised_ip`](Self::advertised_ip).

@@ -2,19 +2,21 @@
 //!
 //! | path | |
 //! |---|---|
-//! | `/livez` | whether the node answers; of a server, whether it can read its own data. It does not depend on a quorum |
-//! | `/readyz` | whether the store can be used from here: of a server as in etcd, of a client whether a write would have succeeded a moment ago |
-//! | `/health` | the same, in the form of etcd's older check |
+//! | `/livez` | whether the node answers; on a server, whether it can read its own data. It does not depend on a quorum |
+//! | `/readyz` | whether the store can be used from here. A server checks as etcd does; a client reports whether a write would have succeeded a moment ago |
+//! | `/health` | the same check as `/readyz`, in the format of etcd's older check |
 //! | `/v1/health` | everything, as JSON: [`Node::health_json`](super::Node::health_json). Always 200 |
 //! | `/status`, `/status.json` | the [status page](crate::status) |
 //! | `/metrics`, `/version` | the server's metrics, or those of a client |
 //!
-//! A server answers there with the same code as on its client port. The port is open as soon as the node has its directory and knows its
-//! own address, while it still waits for other nodes: it is alive and not ready then, and `/readyz` and `bootstrap` in `/v1/health` say
-//! which nodes are missing, and why. It is closed while the node stops, and between a failed start and the next one.
+//! On a server, the health port is served by the same code as the client port. The port opens as soon as the node has its directory and
+//! knows its own address, even while the node is still waiting for other nodes. During that wait the node is alive but not ready, and
+//! `/readyz` and `bootstrap` in `/v1/health` say which nodes are missing and why. The port is closed while the node stops, and between a
+//! failed start and the next attempt.
 //!
 //! # Caveats
-//! - It is plain HTTP without a login, also where all else uses TLS: it shows addresses, and no keys. By default there is no such port.
+//! - The port serves plain HTTP without authentication, even if everything else uses TLS. It exposes addresses, but no keys. It is disabled
+//!   by default.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
@@ -134,7 +136,7 @@ impl Report {
         health
     }
 
-    /// Which nodes are missing, and why, while this one belongs to no cluster.
+    /// Describes which nodes are missing, and why, while this node belongs to no cluster.
     fn waiting_for(&self) -> Option<String> {
         let progress = lock(&self.facts).progress.clone()?;
         match &*progress.borrow() {

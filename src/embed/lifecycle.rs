@@ -6,8 +6,9 @@
 //!
 //! # Invariants
 //! - Everything that was opened is closed, even if startup fails halfway: first the backups and the server, concurrently so that neither
-//!   uses up the other's time; then the ports; then the bootstrap driver. The directory is unlocked last.
-//! - The peer port is never shared: while the node runs no server it serves only bootstrap, and is closed before the server opens it.
+//!   delays the other; then the ports; then the bootstrap driver. The directory is unlocked last.
+//! - The peer port is never shared. While the node runs no server, the port serves only bootstrap, and that listener is closed before the
+//!   server opens the port.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex};
@@ -47,7 +48,7 @@ use crate::util::sync::lock;
 /// How long connections to the bootstrap port may take to finish when the server takes the port over.
 const DRAIN: Duration = Duration::from_millis(200);
 
-/// Timeout for the leadership transfer at shutdown. After that the others hold an election, which takes a little longer.
+/// Timeout for the leadership transfer at shutdown. After that the other servers hold an election, which takes a little longer.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The state that the node's thread shares with its host.
@@ -192,7 +193,7 @@ impl ShutdownLimit {
     }
 }
 
-/// A client of the other servers that follows their endpoints. It runs on the node's runtime, and stops with it.
+/// A client of the other servers that follows their endpoints. The client runs on the node's runtime, and stops when the runtime does.
 fn remote_client(mut endpoints: watch::Receiver<Vec<String>>, options: RemoteOptions, end: RuntimeShutdown) -> Result<Client> {
     let urls_of = |urls: &[String]| urls.iter().filter_map(|url| url.parse().ok()).collect::<Vec<Url>>();
     let (sender, urls) = watch::channel(urls_of(&endpoints.borrow_and_update()));
@@ -207,7 +208,7 @@ fn remote_client(mut endpoints: watch::Receiver<Vec<String>>, options: RemoteOpt
 
 /// The parts of a node.
 struct NodeParts {
-    /// The cluster as it was when the node started; none with an external etcd.
+    /// The cluster as it was when the node started, or `None` with an external etcd.
     known: Option<ClusterView>,
     driver: Option<Driver>,
     server: Option<Server>,
@@ -267,7 +268,7 @@ impl NodeParts {
         }
         security.check(&state)?;
         if matches!(state, NodeState::Bound { role: Role::Client, .. }) {
-            // It may have been promoted, and removed before it voted.
+            // The node may have been promoted, and removed before it voted.
             dir.remove_server_data(config.log_dir(dir.node()).as_deref())?;
         }
         advertise::detect(config, &state, dir.node(), late).await?;
@@ -286,7 +287,7 @@ impl NodeParts {
         Ok(NodeParts { driver: Some(driver), dir: Some(dir), ..NodeParts::new(security, health) })
     }
 
-    /// Waits until the node belongs to a cluster, and starts its server if it is one.
+    /// Waits until the node belongs to a cluster, and starts its server if its role is server.
     async fn join(&mut self, config: &EmbedConfig, late: &CancellationToken) -> Result<()> {
         let (Some(driver), Some(dir)) = (&self.driver, &self.dir) else { return Ok(()) };
         let peer_url = config.peer_url()?;
@@ -424,7 +425,7 @@ impl NodeParts {
 
     /// Closes everything in order, even if a step fails.
     async fn close(self, limit: &mut ShutdownLimit) -> Result<()> {
-        // Runs concurrently with the server's shutdown, so that an unresponsive backup store does not delay it.
+        // Runs concurrently with the server's shutdown, so that an unresponsive backup store does not delay the server.
         let (left, backups) = (limit.left(backups::CANCEL_TIMEOUT), self.backups);
         let close_backups = async move {
             let Some(backups) = backups else { return true };
@@ -457,7 +458,7 @@ impl NodeParts {
     }
 }
 
-/// Transfers the leadership to another voter, if this server has it, so that the others need no election.
+/// Transfers the leadership to another voter, if this server is the leader, so that no election is needed.
 async fn transfer_leadership(server: &Server, limit: &mut ShutdownLimit) {
     let local = server.member();
     if !local.leadership.is_leader() {
@@ -512,7 +513,7 @@ async fn serve_bootstrap(url: &Url, driver: &Driver, security: &Security) -> Res
     Ok(Serving::start(listener, Limits::new(options), App { grpc: Some(Arc::new(router)), http: None }))
 }
 
-/// The client URLs of the servers. The nodes of a cluster all use TLS, or none does; a URL that differs is left out.
+/// Returns the client URLs of the servers. Either all nodes of a cluster use TLS or none does, so a URL with the other scheme is left out.
 fn client_urls(known: &ClusterView, security: &Security) -> Vec<String> {
     let urls = known.servers.iter().map(|server| server.client_url.clone());
     urls.filter(|url| is_tls(url) == security.is_tls()).collect()

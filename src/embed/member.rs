@@ -1,9 +1,9 @@
 //! The server of a node: its configuration and ids, derived from the bootstrap decision.
 //!
 //! Member and cluster ids are derived from the peer URLs and the cluster's token, by the scheme of the first release ([`IdScheme::Sha256`]
-//! explains why); and the token is the id of the decision, which no other bootstrap has. So the ids are as unique as the decision, every
-//! founder computes those of all, and a node whose disk is new cannot get the old one's id at the same address: its node id is not a
-//! founder's, so it becomes a client. A server that was promoted later has a random id; the membership maps it to its node.
+//! explains why). The token is the id of the bootstrap decision, which is unique. So the derived ids are unique too, and every founder can
+//! compute the ids of all founders. A wiped node cannot obtain its predecessor's member id at the same address: its node id is not a
+//! founder's, so it becomes a client. A server that was promoted later has a random member id, which the membership maps to its node id.
 
 use std::collections::BTreeMap;
 
@@ -34,7 +34,7 @@ pub(super) fn token(decision: &Decision) -> String {
     format!("{:032x}", decision.cluster)
 }
 
-/// The cluster id of the servers, which is in the header of every response; none if a founder's URL cannot be parsed.
+/// The cluster id of the servers, which is in the header of every response, or `None` if a founder's URL cannot be parsed.
 pub(super) fn raft_cluster_id(decision: &Decision) -> Option<u64> {
     let founders = decision.founders.iter().map(|founder| founder_id(decision, founder)).collect::<Option<Vec<u64>>>();
     founders.map(|founders| IdScheme::Sha256.cluster_id(founders))
@@ -70,7 +70,7 @@ pub(super) fn promotion(config: &EmbedConfig, grant: &PromotionGrant, known: &Cl
 /// The configuration of the node's server.
 ///
 /// # Errors
-/// `Format`, with a remedy, when the server's data does not belong to the node's cluster; `Config` for an address.
+/// `Format`, with a remedy, when the server's data does not belong to the node's cluster; `Config` for an invalid or unknown address.
 pub(super) fn server_config(
     config: &EmbedConfig,
     dir: &NodeDir,
@@ -86,8 +86,8 @@ pub(super) fn server_config(
     match (identity_in(&dir.server().join("member")), raft_cluster_id(&known.decision)) {
         (Ok(Some(found)), Some(cluster)) if found.cluster_id != cluster => {
             return wrong(format!(
-                "its data belongs to cluster {:x}, but the node to {cluster:x}: one of them was restored or copied without the other; \
-                 restore the node as a whole",
+                "its data belongs to cluster {:x}, but the node belongs to {cluster:x}: one of them was restored or copied without the \
+                 other; restore the node as a whole",
                 found.cluster_id
             ));
         }
@@ -111,13 +111,13 @@ pub(super) fn server_config(
     let initial_cluster;
     if let Some((own, name)) = names.iter().find(|(founder, _)| founder.node == me.node) {
         member.name.clone_from(name);
-        // The address from the decision: a node that has moved since changes its address in the membership once it runs.
+        // Use the address from the decision. A node that has moved since changes its address in the membership once it runs.
         member.initial_advertise_peer_urls = vec![own.peer_url.parse()?];
         initial_cluster = names.iter().map(|(founder, name)| format!("{name}={}", founder.peer_url)).collect::<Vec<_>>();
         member.initial_cluster_state = ClusterState::New;
     } else {
-        // It was promoted, and bootstraps nothing. It has its id from the promotion or its data, and uses the others' addresses only if
-        // that is damaged.
+        // The node was promoted, so it does not bootstrap. It takes its id from the promotion or from its data, and uses the other servers'
+        // addresses only if its data is damaged.
         member.name = if others.iter().any(|other| other.name == me.name) { with_id(me) } else { me.name.clone() };
         let others = others.iter().map(|server| format!("{}={}", server.node, server.peer_url));
         initial_cluster = others.chain([format!("{}={peer_url}", member.name)]).collect();

@@ -20,16 +20,16 @@
 //! ```
 //!
 //! A node's role does not change while it runs, so *the host restarts a promoted node*: [`Node::promoted`](super::Node::promoted) signals
-//! when, as do the health and a warning in the log. A node that does not start as a server, or makes no progress, within
-//! [`EmbedConfig::promote_timeout`](super::EmbedConfig::promote_timeout) is removed again, with those promoted together with it; it finds
-//! that out when it starts, and is a client then.
+//! when, as do the health report and a warning in the log. A node that does not start as a server, or makes no progress, within
+//! [`EmbedConfig::promote_timeout`](super::EmbedConfig::promote_timeout) is removed again, along with any nodes promoted in the same
+//! change. It discovers the removal when it next starts, and then runs as a client.
 //!
 //! # Automatic replacement
 //! With [`EmbedConfig::replace_after`](super::EmbedConfig::replace_after) the leader makes such a change itself, once one of three servers
-//! has been silent for that long: it is replaced by a client that answers, and is eligible. For the host this is like any other promotion:
-//! the client's [`Node::promoted`](super::Node::promoted) turns true, *and the host restarts that node*. Otherwise the node is removed
-//! again after `promote_timeout`, and others are tried before it. `replacement.rs` has the rules; by default servers are replaced only by
-//! operators.
+//! has been silent for that long. The silent server is replaced by an eligible client that responds. For the host this is like any other
+//! promotion: the client's [`Node::promoted`](super::Node::promoted) turns true, *and the host restarts that node*. Otherwise the node is
+//! removed again after `promote_timeout`, and other clients are tried before it. `replacement.rs` has the rules; by default servers are
+//! replaced only by operators.
 //!
 //! # Which nodes are eligible
 //! Eligibility is checked before anything is changed. A refusal is an [`Error::Ineligible`] with one of these reasons:
@@ -37,31 +37,31 @@
 //! | reason | |
 //! |---|---|
 //! | `Unreachable` | a node that is to be promoted does not answer the server that checks |
-//! | `NoCluster`, `OtherCluster` | it belongs to no cluster yet, or to another one |
-//! | `NotAClient` | it is a server, or was one and was removed |
-//! | `SameNode`, `AlreadyMember`, `AddressTaken` | two addresses are one node; it was promoted already; its address is another server's |
-//! | `NotAServer`, `Ambiguous` | no server has this name; or several have it: use the address, or the id |
+//! | `NoCluster`, `OtherCluster` | the node belongs to no cluster yet, or to another cluster |
+//! | `NotAClient` | the node is a server, or is a removed server |
+//! | `SameNode`, `AlreadyMember`, `AddressTaken` | two addresses lead to one node; the node was already promoted; another server has the node's address |
+//! | `NotAServer`, `Ambiguous` | no server has this name; or several servers have it, so use the address, or the id |
 //! | `StillAlive` | a server that is to be replaced is alive; [`replace_alive`](super::Node::replace_alive) replaces it anyway |
-//! | `ServerCount` | there would be neither one server nor three |
-//! | `QuorumAtRisk` | the servers that stay and are alive would be no quorum |
+//! | `ServerCount` | the change would result in a number of servers other than one or three |
+//! | `QuorumAtRisk` | the remaining live servers would not form a quorum |
 //! | `Busy` | another change is not done yet |
 //! | `NotEmbedded` | the store is an external etcd |
 //! | `Failed` | the change failed; the message has the cause |
 //!
 //! # Invariants
-//! - There are never two voting servers on the way from one to three, nor four on the way from a dead server to its replacement.
+//! - Growing from one server to three never passes through two voters, and replacing a dead server never passes through four.
 //! - Promotion bootstraps nothing: see [`bootstrap`](super::bootstrap).
-//! - A server that was replaced or removed finds that out when it is back, and refuses to start; its host may remove its data directory,
-//!   and start it as a client.
+//! - A server that was replaced or removed discovers its removal when it comes back, and refuses to start; its host may remove its data
+//!   directory, and start it as a client.
 //!
 //! # Caveats
-//! - Removing one server of three leaves two, and neither of them may fail; the log warns of it. Replacing it is better.
+//! - Removing one server of three leaves two, and neither of them may fail; the log warns of it. Replacing the server is better.
 //! - Once a client is promoted in its place, a server is replaced even if it comes back; [`remove`](super::Node::remove) on that client
 //!   cancels the replacement, until the client votes.
-//! - The first start of a promoted node as a server needs the other servers, and waits for them; later starts need none. Until it votes its
-//!   own client cannot read: restart all promoted nodes soon, and together.
-//! - A JOIN list of one entry relies on that node's disk, also when there are three servers by now: with its directory removed it
-//!   bootstraps another cluster. Give all nodes a `JOIN` with the others before that.
+//! - The first start of a promoted node as a server needs the other servers, and waits for them; later starts do not. The node's own client
+//!   cannot read until the node votes, so restart all promoted nodes soon, and together.
+//! - A JOIN list with one entry relies on that node's disk, even after the cluster has grown to three servers: if the node's directory is
+//!   removed, the node bootstraps another cluster. Before removing it, give all nodes a `JOIN` that includes the other servers.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -120,8 +120,8 @@ async fn forward(driver: &Driver, change: MembershipChange) -> Result<()> {
     send_to_server(|url| driver.client(url), servers.collect(), Some(known.decision.cluster), &change).await
 }
 
-/// Changes the servers without running a node, as `quorate node` does. The nodes in the `JOIN` of the configuration know where the servers
-/// are.
+/// Changes the servers without running a node, as `quorate node` does. The servers are located by asking the nodes in the configuration's
+/// `JOIN`.
 ///
 /// # Errors
 /// As [`Node::grow`](super::Node::grow).

@@ -29,7 +29,7 @@ const BLOCKING_THREADS: usize = 4;
 pub struct Node {
     running: RunningNode,
     stop: CancellationToken,
-    /// When shutdown stops waiting for others.
+    /// When shutdown stops waiting for other nodes, open connections and backups.
     deadline: Arc<Mutex<Option<Instant>>>,
     thread: Mutex<Option<JoinHandle<()>>>,
     done: Mutex<Option<oneshot::Receiver<Result<()>>>>,
@@ -44,13 +44,14 @@ impl std::fmt::Debug for Node {
 impl Node {
     /// Starts a node, and returns when its role is known and, if it is a server, the server is serving.
     ///
-    /// It waits for other nodes no longer than [`EmbedConfig::start_timeout`]: for an existing cluster, or for enough nodes to bootstrap
-    /// one; and, as a server that has lost its state, for the others'. Then it gives up, and drops what it had received of that state.
+    /// The call waits for other nodes no longer than [`EmbedConfig::start_timeout`]. It may wait for an existing cluster, for enough nodes
+    /// to bootstrap a cluster, or, on a server that has lost its state, for another server to send its state. After the timeout it gives up
+    /// and discards any partially received state.
     ///
     /// # Errors
-    /// `Config`; `Founding` when there is no cluster in time, with the missing nodes, and `Unavailable` when no other server has sent its
-    /// state: try again; `Removed` for a server that was removed from its cluster; `Locked`, `Format` or `Corrupt` for the data directory;
-    /// `Io`. After an error nothing is left running or open.
+    /// `Config`; `Founding`, which names the missing nodes, if no cluster was found in time; `Unavailable` if no other server has sent its
+    /// state (both can be retried); `Removed` for a server that was removed from its cluster; `Locked`, `Format` or `Corrupt` for the data
+    /// directory; `Io`. After an error nothing is left running or open.
     pub async fn start(config: EmbedConfig) -> Result<Node> {
         Node::start_boxed(config).await
     }
@@ -78,7 +79,7 @@ impl Node {
                 Ok(runtime) => {
                     let ended = runtime.block_on(lifecycle::run(config, theirs, &shared, &mut started));
                     // Shut down before sending the result, so that the receiver waits only for the thread to exit. Name lookups and
-                    // accesses to an unresponsive backup store are not awaited: they hold no resources.
+                    // accesses to an unresponsive backup store are not awaited, because they hold no resources.
                     runtime.shutdown_background();
                     ended
                 }
@@ -102,23 +103,23 @@ impl Node {
         Ok(Node { running, stop, deadline, thread: Mutex::new(Some(thread)), done: Mutex::new(Some(done)) })
     }
 
-    /// The role of this node, which does not change while it runs. A server keeps it for the life of its data directory; a client may be
-    /// [`promoted`](Self::promoted).
+    /// The role of this node, which does not change while it runs. A server keeps its role for the life of its data directory; a client may
+    /// be [`promoted`](Self::promoted).
     pub fn role(&self) -> Role {
         self.running.role
     }
 
-    /// The id of the cluster that the nodes have agreed on; none with an external etcd.
+    /// The id of the cluster that the nodes have agreed on, or `None` with an external etcd.
     pub fn cluster_id(&self) -> Option<String> {
         self.running.cluster.map(|cluster| format!("{cluster:032x}"))
     }
 
-    /// The client of the store, wherever that is: the server in this process, the current servers, or an external etcd.
+    /// The client of the store. It calls the server in this process, the current servers, or an external etcd.
     pub fn client(&self) -> &Client {
         &self.running.client
     }
 
-    /// The client of the server in this process, if there is one: no socket, no encoding.
+    /// The client of the server in this process, if there is one. Its calls involve no socket and no encoding.
     pub fn local(&self) -> Option<&Client> {
         self.running.local.as_ref()
     }
@@ -142,13 +143,14 @@ impl Node {
     /// | `bootstrap` | before there is a cluster: which nodes are missing, and why; formerly `founding` |
     /// | `servers` | as [`peers`](Self::peers) |
     /// | `foreign_clusters` | nodes of another cluster at the addresses of this one, with `address` and `cluster`; formerly `strangers` |
-    /// | `backups` | `newestAt` in milliseconds since 1970 and `ageSeconds`, of this cluster's newest; `made` and `failed` by this process, and the `lastTry` |
-    /// | `replacement` | null, unless [`EmbedConfig::replace_after`] is set: `afterSeconds`; how many replacements this node has `begun` as leader, and how many of them have `failed`; and as `wanted` null, or the `server` to be replaced now that no client can replace, with the reasons in `refused` |
+    /// | `backups` | `newestAt` in milliseconds since 1970 and `ageSeconds`, of this cluster's newest backup; `made` and `failed` by this process, and the `lastTry` |
+    /// | `replacement` | null, unless [`EmbedConfig::replace_after`] is set: `afterSeconds`; how many replacements this node has `begun` as leader, and how many of them have `failed`; and `wanted`, which is null unless no client can replace a dead `server`, with the reasons in `refused` |
     pub fn health_json(&self) -> serde_json::Value {
         self.running.report.to_json()
     }
 
-    /// The latency of each server but the one in this process. They are measured every other second; empty before the first answer.
+    /// Returns the latency of each server except the server in this process. Latencies are measured every two seconds, and the list is
+    /// empty until the first measurement.
     pub fn peers(&self) -> Vec<Peer> {
         self.running.report.servers()
     }
@@ -162,17 +164,17 @@ impl Node {
     /// backup continues if the future is dropped.
     ///
     /// # Errors
-    /// As [`Backups::back_up`](crate::backup::Backups::back_up); `Config` when no directory is set; `Locked` while another node makes one
-    /// there.
+    /// As [`Backups::back_up`](crate::backup::Backups::back_up); `Config` when no directory is set; `Locked` while another node is writing
+    /// a backup to that directory.
     pub async fn back_up(&self) -> Result<BackupInfo> {
         self.node_backups()?.back_up().await
     }
 
     /// The backups in [`EmbedConfig::backup`]'s directory, of all nodes, and any backup in progress. On a server `next` is when the leader
-    /// makes the next one, by this server's own clock and jitter; on a client it is none.
+    /// makes the next backup, by this server's own clock and jitter; on a client it is `None`.
     ///
     /// # Errors
-    /// `Io` for the directory; `Config` when none is set.
+    /// `Io` if the directory cannot be read; `Config` if no directory is set.
     pub async fn backups(&self) -> Result<backup::Status> {
         self.node_backups()?.status().await
     }
@@ -182,8 +184,8 @@ impl Node {
         self.running.backups.as_ref().ok_or_else(unset)
     }
 
-    /// Whether this client was promoted to a server. It is one from its next start on: the host [shuts it down](Self::shutdown), and starts
-    /// it again.
+    /// Whether this client was promoted to a server. The node runs as a server from its next start on, so the host must [shut it
+    /// down](Self::shutdown) and start it again.
     pub fn promoted(&self) -> watch::Receiver<bool> {
         self.running.promoted.clone()
     }
@@ -194,14 +196,15 @@ impl Node {
         self.promoted()
     }
 
-    /// Promotes clients to servers, so that there are three: see [`membership`](super::membership). They are named by address,
+    /// Promotes clients to servers, so that there are three: see [`membership`](super::membership). The clients are named by address,
     /// `host[:port]`.
     ///
     /// Returns when the change is in the servers' log. The nodes are servers once they have restarted, and vote when all of them have the
     /// data.
     ///
     /// # Errors
-    /// `Ineligible`, and nothing was changed; `Unavailable`, when no server could be reached; those of a write.
+    /// `Ineligible` if the change was refused, in which case nothing was changed; `Unavailable` if no server could be reached; otherwise
+    /// the errors of a write.
     pub async fn grow(&self, nodes: &[&str]) -> Result<()> {
         self.change_servers(MembershipChange::Grow { nodes: nodes.iter().map(|node| (*node).to_owned()).collect() }).await
     }
@@ -263,7 +266,7 @@ impl Node {
         }
     }
 
-    /// Stops the node: transfers the leadership, if it has it, and releases ports, files, locks and threads.
+    /// Stops the node: transfers the leadership, if its server is the leader, and releases ports, files, locks and threads.
     ///
     /// # Errors
     /// Any error during shutdown, or the error that had already stopped the server. All resources are released regardless.
@@ -272,8 +275,8 @@ impl Node {
     }
 
     /// As [`shutdown`](Self::shutdown), with a timeout. After the timeout the node stops waiting for anything that depends on others: the
-    /// leadership transfer, open connections, a backup. It also skips writing out the state, which the log has; the next start then takes
-    /// longer. In-flight disk operations are always awaited, so nothing is left running.
+    /// leadership transfer, open connections, a backup. It also skips writing out the state, which can be recovered from the log; the next
+    /// start then takes longer. In-flight disk operations are always awaited, so nothing is left running.
     ///
     /// # Errors
     /// As [`shutdown`](Self::shutdown); [`CutOff`](Error::CutOff) names what was cut off.

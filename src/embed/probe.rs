@@ -7,7 +7,7 @@
 //! | client port of the servers | `store`: a linearizable read twice a second, a serializable one every other second | [availability](super::availability), latencies |
 //! | peer port of all nodes | `nodes`: `Present`, every ten seconds, and more often while something is wrong | who the servers are, foreign clusters, where servers have moved, who can replace a dead one |
 //!
-//! Each is one task with one connection to each address.
+//! Each prober is one task, with one connection to each address.
 
 mod connection;
 pub(super) mod foreign;

@@ -1,32 +1,36 @@
 //! Automatic replacement of a dead server, after [`EmbedConfig::replace_after`]; it is off by default.
 //!
-//! The leader measures how long each other server has been silent. When that is long enough it asks the nodes that it knows, those in its
-//! `JOIN` first, and promotes the first eligible client, as [`Node::replace`](super::Node::replace) does:
+//! The leader measures how long each other server has been silent. Once a server has been silent for `replace_after`, the leader queries
+//! the nodes that it knows, starting with the entries of its `JOIN`, and promotes the first eligible client, as
+//! [`Node::replace`](super::Node::replace) does:
 //!
 //! ```text
 //! n3 is silent              n1, the leader, waits
 //! ... for replace_after     asked: 10.0.0.4, no node answers; 10.0.0.5, a client of this cluster: it is promoted in the place of n3
-//! n5 is restarted           n5 has the log: n3 is removed by the change by which n5 votes
+//! n5 is restarted           n5 catches up; one change makes n5 a voter and removes n3
 //! or n5 never starts        it is removed after promote_timeout; n3 is a server as before, and others are tried before n5
 //! ```
 //!
-//! A client that is not in the servers' `JOIN` announces itself to each of them from time to time, if it has a `replace_after`, too. A
-//! server that has restarted knows only the entries of its `JOIN` until then.
+//! A client that is not in the servers' `JOIN` announces itself to each server periodically, if the client also has `replace_after` set. A
+//! server that has restarted knows only the entries of its `JOIN` until the next announcement.
 //!
 //! # Invariants
-//! - [`decide`] starts a replacement only in a cluster of three servers, two of which are alive at that moment, one of them the leader; not
-//!   while the membership changes; and no sooner than `replace_after` after the previous one.
-//! - Silence is counted by one leader in one term, without a break: while it has no contact with a quorum, or was suspended itself, it
-//!   counts nothing, and starts over afterwards, because it may itself be the partitioned server.
+//! - [`decide`] starts a replacement only if the cluster has three servers, of which the leader and one other server are alive at that
+//!   moment; no membership change is in progress; and at least `replace_after` has passed since the previous replacement.
+//! - Silence is measured by one leader, in one term, without interruption. If the leader loses contact with a quorum or is suspended, it
+//!   stops counting and starts over afterwards, because it may itself be the partitioned server.
 //! - No server is removed before its replacement votes. The rules for every change of the membership apply: see
 //!   [`membership`](super::membership).
 //! - A client that was promoted, by whatever request, and has not started as a server, is not tried for twice `replace_after`, doubling
-//!   with each failure up to an hour. After that it is tried if there is no client that has failed less often: its host may have been down.
+//!   with each failure up to an hour. After that it is tried if there is no client that has failed less often, because its host may only
+//!   have been down.
 //!
 //! # Caveats
-//! - Failures are known to the server that has seen them, until it stops: another leader may try the same client once more.
-//! - A server that comes back after a client was promoted in its place is still replaced if that client starts. Until then it votes.
-//! - Clients are ordered by their addresses as text. That is the same for every server, and has no other meaning.
+//! - Only the server that saw a promotion fail remembers the failure, and only until it stops. So another leader may try the same client
+//!   again.
+//! - A server that comes back after a client was promoted in its place is still replaced if that client starts. Until then the old server
+//!   keeps voting.
+//! - Clients are ordered by their addresses as text. This order is the same on every server, and has no other meaning.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -63,10 +67,10 @@ mod tests;
 /// How often the leader checks which servers are alive.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How often it tries to replace a server, while no client can.
+/// How often the leader retries a replacement while no client is eligible.
 const TRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How often it logs that no client can replace a dead server.
+/// How often the leader logs that no client can replace a dead server.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The state of automatic replacement, for the health page and the metrics.
@@ -144,7 +148,7 @@ pub(super) async fn run(server: &Server, driver: &Driver, config: &EmbedConfig, 
                 // Another server leads.
                 Ok(false) => {}
                 Err(Error::Ineligible { reason, what }) => {
-                    // These problems are specific to the client and persist, unlike transient ones.
+                    // These problems are specific to the client and will persist, so they count as a failure of that client.
                     if [reason::ALREADY_MEMBER, reason::ADDRESS_TAKEN].contains(&&*reason) {
                         failures.note(now, after, who.node);
                     }

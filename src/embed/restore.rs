@@ -1,8 +1,8 @@
 //! Restores a backup offline into a node's directory, as the only server of a new cluster.
 //!
-//! A node's directory has the node's state (`kv-state.json`) and, of a server, its data (`server/`). A restore creates both anew: the
-//! result of a bootstrap with one founder, this node, and a member of that cluster with the backup's data. So the node needs no other one
-//! when it starts: it is bound, as after any other bootstrap.
+//! A node's directory has the node's state (`kv-state.json`) and, on a server, its data (`server/`). A restore creates both anew: the
+//! result of a bootstrap with one founder, this node, and a member of that cluster with the backup's data. So the node can start without
+//! any other node, because it is already bound, as after any other bootstrap.
 //!
 //! ```text
 //! the cluster is lost; all nodes are stopped
@@ -11,24 +11,24 @@
 //! it starts, and serves as the only server; then the others start, find it by JOIN, and are its clients
 //! ```
 //!
-//! The order matters: without their directories the others remember nothing, and where JOIN has four entries or more they are enough to
+//! The order matters: without their directories the other nodes remember nothing, and if JOIN has four or more entries, they are enough to
 //! bootstrap another cluster while the restored node is not up yet.
 //!
-//! The new cluster has another id, as does this node, so nodes that remember the old one are not part of it: their requests name the
-//! cluster that they are for, and are refused. Such a node reports a foreign cluster, and is read-only until its directory is removed; and
-//! its server, if it has one, is refused at the peer port. However, a quorum of old servers keeps running as the old cluster. The revision
-//! is far above the backup's, as [`crate::backup::restore()`] explains.
+//! The new cluster and this node both have new ids, so nodes that remember the old cluster are not part of the new cluster. Their requests
+//! name the cluster that they are for, and are refused. Such a node reports a foreign cluster, and is read-only until its directory is
+//! removed; and its server, if it has one, is refused at the peer port. However, a quorum of old servers keeps running as the old cluster.
+//! The new revision is far above the backup's, as [`crate::backup::restore()`] explains.
 //!
 //! # Invariants
 //! - A restore fails while a node runs in the directory, and vice versa.
 //! - Until everything new is on disk, the old content is untouched. Then it is moved aside, the state file first; and the new state file
-//!   comes into place last. When that is interrupted the directory has no state file, and no node starts there: the restore has to be
-//!   repeated. Old content is never deleted.
+//!   comes into place last. If the moves are interrupted, the directory has no state file, so no node starts there and the restore has to
+//!   be repeated. Old content is never deleted.
 //! - Data and state of two different clusters are never served: a node checks that they belong together when it starts.
 //!
 //! # Caveats
 //! - The restored cluster has one server, whatever `KV_SERVERS` says.
-//! - Clients of etcd's protocol other than nodes do not say which cluster they mean, and may not notice.
+//! - etcd clients other than nodes do not send the id of the cluster that they expect, so they may not notice the restore.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -44,7 +44,7 @@ use crate::storage::files::{if_existing, lock_dir, sync_dir};
 /// The staging directory for the new content.
 const RESTORING: &str = "restoring";
 
-/// The content of a node's directory, in the order in which it is moved aside; the new one is moved into place in reverse.
+/// The content of a node's directory, in the order in which it is moved aside; the new content is moved into place in reverse order.
 const PARTS: [&str; 2] = [node_dir::FILE, node_dir::SERVER];
 
 /// The result of a restore.
@@ -53,7 +53,7 @@ const PARTS: [&str; 2] = [node_dir::FILE, node_dir::SERVER];
 pub struct RestoredNode {
     /// The new cluster's [`Node::cluster_id`](super::Node::cluster_id).
     pub cluster: String,
-    /// Its only server, and the backup's properties; `aside` has the directory's former content.
+    /// The new cluster's only server, and the backup's properties; `aside` has the directory's former content.
     pub server: Restored,
 }
 
@@ -69,7 +69,7 @@ pub fn restore(file: impl AsRef<Path>, config: &EmbedConfig, bump_revision: u64)
     restore_with(file, config, &RestoreOptions { bump_revision, ..RestoreOptions::new("") })
 }
 
-/// As [`restore()`], with the options `bump_revision`, `skip_hash_check` and `etcd_wal_dir`. The others follow from the node's
+/// As [`restore()`], with the options `bump_revision`, `skip_hash_check` and `etcd_wal_dir`. The other options follow from the node's
 /// configuration.
 ///
 /// # Errors
@@ -84,7 +84,7 @@ pub fn restore_with(file: impl AsRef<Path>, config: &EmbedConfig, options: &Rest
     let data_dir = &config.data_dir;
     let is_new = !data_dir.exists();
     let _hold = lock_dir(data_dir)?;
-    // The server in it may run without a node.
+    // Lock the server's directory too, because the server may be running without a node.
     let member = data_dir.join(node_dir::SERVER).join("member");
     let _old = if member.exists() { Some(lock_dir(&member)?) } else { None };
     let working = data_dir.join(RESTORING);
@@ -116,12 +116,12 @@ pub fn restore_with(file: impl AsRef<Path>, config: &EmbedConfig, options: &Rest
         }
     })?;
     server.aside = aside;
-    // Empty by now.
+    // The staging directory is empty by now.
     let _ = fs::remove_dir_all(&working);
     Ok(RestoredNode { cluster: token(&decision), server })
 }
 
-/// Replaces the old content by the new one. Returns where the old one is now.
+/// Replaces the old content with the new content. Returns the directory that now holds the old content.
 fn swap_in(data_dir: &Path, working: &Path) -> Result<Option<PathBuf>> {
     let there: Vec<&str> = PARTS.into_iter().filter(|part| data_dir.join(part).exists()).collect();
     let aside = if there.is_empty() { None } else { Some(free_names(data_dir).1) };
@@ -132,7 +132,7 @@ fn swap_in(data_dir: &Path, working: &Path) -> Result<Option<PathBuf>> {
     let into = PARTS.into_iter().rev().map(|part| (working.join(part), data_dir.join(part)));
     let mut done: Vec<(PathBuf, PathBuf)> = Vec::new();
     for (from, to) in away.chain(into) {
-        // Each step is on disk before the next, so that a power cut leaves the directory as after one of them.
+        // Each step is on disk before the next, so that a power cut leaves the directory in the state after a complete step.
         let moved = fs::rename(&from, &to).map_err(|err| Error::io("rename", &from, err));
         let moved = moved
             .inspect(|()| done.push((from, to)))
@@ -140,7 +140,7 @@ fn swap_in(data_dir: &Path, working: &Path) -> Result<Option<PathBuf>> {
         if let Err(err) = moved {
             roll_back(&done, data_dir, &err)?;
             if let Some(aside) = &aside {
-                // Empty again.
+                // The rollback has emptied this directory.
                 let _ = fs::remove_dir(aside);
             }
             return Err(err);

@@ -1,8 +1,8 @@
-//! TLS between the nodes, and towards an external etcd: certificates on both sides, or plain text, which has to be allowed.
+//! TLS between the nodes, and towards an external etcd. Either both sides have certificates, or plain text must be allowed explicitly.
 //!
 //! ```text
 //! KV_TLS_CA, KV_TLS_CERT, KV_TLS_KEY     every port of the node is https; clients must present a certificate, and so must the node itself
-//! KV_PEER_TLS_CA, ..._CERT, ..._KEY      others for the peer port, which bootstraps the cluster and carries its data; default: the same
+//! KV_PEER_TLS_CA, ..._CERT, ..._KEY      separate files for the peer port (bootstrap and replication); default: the files above
 //! KV_PLAINTEXT=true                      no certificates, on a trusted network
 //! none of them                           loopback only
 //!
@@ -11,11 +11,11 @@
 //!
 //! A certificate names the addresses at which its node is called: `ADVERTISE_IP`, by which the nodes know each other, and the names and
 //! addresses of the node in `JOIN`, each as a subject alternative name. On the peer port a client's certificate has to match its address,
-//! too, unless it is for a wildcard name or has no name. It is used by servers and clients, so it allows both.
+//! too, unless it is for a wildcard name or has no name. A node acts as TLS server and client, so its certificate must allow both usages.
 //!
 //! # Invariants
-//! - A node with certificates talks to no other node in plain text, nor the other way round. A cluster cannot switch between TLS and plain
-//!   text after bootstrap.
+//! - A node with certificates never talks to another node in plain text, and a node without certificates never uses TLS. A cluster cannot
+//!   switch between TLS and plain text after bootstrap.
 //! - The files are read when the node starts, before anything else, and again when they change. Errors name the variable.
 
 use std::path::PathBuf;
@@ -44,16 +44,16 @@ pub(super) struct Security {
     pub peers: ChannelConnector,
     /// Accepts connections on the node's own peer port, while it runs no server.
     pub acceptor: Option<Acceptor>,
-    /// The options for clients of the store, and the connector for single servers.
+    /// The options for clients of the store, and the connector for connections to individual servers.
     pub options: RemoteOptions,
     pub store: AuthConnector,
 }
 
 impl Security {
-    /// Reads the files.
+    /// Reads the certificate files.
     ///
     /// # Errors
-    /// `Config`, with the variable, for a file that is missing, unreadable or invalid.
+    /// `Config`, naming the variable, for a file that is missing, unreadable or invalid.
     pub fn open(config: &EmbedConfig) -> Result<Security> {
         let mut options = RemoteOptions::default();
         let names = match config.backend {
@@ -71,7 +71,7 @@ impl Security {
                 ETCD
             }
         };
-        // The client opens the files again; here errors have the variables' names.
+        // The client opens the files again later. Opening them here produces errors that name the variables.
         let connector = if options.tls.is_empty() { None } else { Some(tls::connector(names, &options.tls)?) };
         let store = AuthConnector::with(connector, &options);
         let (acceptor, connector) = match config.backend {
@@ -105,7 +105,7 @@ impl Security {
     /// Checks that the node's cluster was bootstrapped with TLS if this node uses it, and without if it does not.
     ///
     /// # Errors
-    /// `Config`, when no server that the node knows matches.
+    /// `Config` if none of the servers that the node knows has a URL with the matching scheme.
     pub fn check(&self, state: &NodeState) -> Result<()> {
         let servers = match state {
             NodeState::Bound { known, .. } | NodeState::Enlisted { known, .. } => &known.servers,

@@ -18,8 +18,8 @@ use super::paxos::{MembershipChange, Refusal};
 use crate::member::membership::promotion::reason;
 use crate::util::sync::lock;
 
-/// Maximum requests queued while one is executing. More are rejected: an operator should see the outcome of one change before making the
-/// next.
+/// Maximum requests queued while one is executing. Further requests are rejected, because an operator should see the outcome of one change
+/// before making the next.
 const REQUESTS_MAX: usize = 1;
 
 /// A change, and the channel for its outcome.
@@ -27,7 +27,7 @@ pub(crate) type AdminRequest = (MembershipChange, oneshot::Sender<Result<(), Ref
 
 /// The queue of membership changes requested by other nodes, guarded by single-use tickets.
 pub(crate) struct AdminRequests {
-    /// The ticket for the next request, and the channel to this node's server, if it runs one.
+    /// The ticket for the next request, and the channel to this node's server, if the node runs a server.
     state: Mutex<(u128, Option<mpsc::Sender<AdminRequest>>)>,
 }
 

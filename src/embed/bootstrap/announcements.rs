@@ -44,7 +44,7 @@ impl Announcements {
         .collect()
     }
 
-    /// All nodes of a cluster that are remembered.
+    /// Returns all remembered nodes of a cluster.
     pub fn of(&self, cluster: u128) -> Vec<NodeInfo> {
         lock(&self.0).values().filter(|one| one.cluster == cluster).map(|one| one.who.clone()).collect()
     }
@@ -63,7 +63,7 @@ mod tests {
         announcements.note(7, who(0));
         announcements.note(8, who(most));
         announcements.note(7, who(most + 1));
-        // The oldest announcements, of 1 and 2, are forgotten.
+        // The oldest announcements, from nodes 1 and 2, are forgotten.
         let known: Vec<u128> = announcements.of(7).iter().map(|who| who.node.0).collect();
         assert!(known.iter().copied().eq([0].into_iter().chain(3..most).chain([most + 1])), "{known:?}");
         assert_eq!((announcements.of(8), announcements.take_new(7).len()), (vec![who(most)], known.len()));

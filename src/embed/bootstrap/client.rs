@@ -17,7 +17,7 @@ pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a request over an open connection. After that the request counts as lost and is resent.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Maximum message size. Larger messages are rejected: a decision takes a few hundred bytes.
+/// Maximum message size. Larger messages are rejected; a decision takes only a few hundred bytes.
 const MESSAGE_BYTES_MAX: usize = 256 << 10;
 
 /// The URL of a node's port, `host:port`.
@@ -26,7 +26,7 @@ pub(crate) fn node_url(address: &str, is_tls: bool) -> String {
     format!("{scheme}://{address}")
 }
 
-/// Whether a URL uses TLS. The nodes of a cluster all use TLS, or none does.
+/// Whether a URL uses TLS. Either all nodes of a cluster use TLS or none of them does.
 pub(crate) fn is_tls(url: &str) -> bool {
     url.starts_with("https://")
 }
@@ -36,7 +36,7 @@ pub(crate) fn is_tls(url: &str) -> bool {
 pub(crate) struct NodeClient {
     url: String,
     token: Token,
-    /// Whether this node uses TLS with all others.
+    /// Whether this node uses TLS with all other nodes.
     is_tls: bool,
     channel: PeerChannel,
 }
@@ -53,7 +53,7 @@ impl NodeClient {
     /// Sends a request, addressed to a specific node if `to` is set, and waits for the response.
     ///
     /// # Errors
-    /// There is no response, or it cannot be trusted.
+    /// Fails if the node does not respond, or if its response cannot be trusted.
     pub async fn request(&mut self, to: Option<NodeId>, request: &NodeRequest) -> Result<NodeResponse, Status> {
         self.request_within(REQUEST_TIMEOUT, to, request).await
     }
@@ -65,7 +65,7 @@ impl NodeClient {
     pub async fn request_within(&mut self, limit: Duration, to: Option<NodeId>, request: &NodeRequest) -> Result<NodeResponse, Status> {
         if is_tls(&self.url) != self.is_tls {
             let ours = if self.is_tls { "TLS" } else { "plain text" };
-            return Err(Status::unavailable(format!("its URL is {}, and this node uses {ours} with all others", self.url)));
+            return Err(Status::unavailable(format!("the peer's URL is {}, but this node uses {ours} with all peers", self.url)));
         }
         self.channel.connect(|| Ok(self.url.clone())).await?;
         let envelope = wire::request(&self.token, to, request);

@@ -1,8 +1,8 @@
 //! Runs a node's [`PaxosNode`]: its timer, its messages and its disk, and the log lines that name the missing nodes.
 //!
 //! One task owns the `PaxosNode` and carries out its effects in order: it saves the state, waits for the disk, and only then sends or
-//! responds. When the disk fails the driver exits with the error: the state in memory may be ahead of the disk, so the node must not keep
-//! using it.
+//! responds. When the disk fails the driver exits with the error, because the state in memory may be ahead of the disk and must no longer
+//! be used.
 //!
 //! The driver keeps running once the node is bound, to respond to nodes that are searching for the cluster.
 
@@ -42,14 +42,14 @@ const INPUTS_MAX: usize = 64;
 /// Maximum requests in flight to one entry of the list. Further requests are dropped, and resent later.
 const REQUESTS_MAX: usize = 4;
 
-/// How often the missing nodes are logged: while nothing changes, and after a change.
+/// How often the missing nodes are logged: `REPORT` applies while nothing changes, and `REPORT_CHANGED` after a change.
 const REPORT: Duration = Duration::from_secs(10);
 const REPORT_CHANGED: Duration = Duration::from_secs(1);
 
 /// The progress of a node's bootstrap.
 #[derive(Clone, Debug)]
 pub(crate) enum BootstrapProgress {
-    /// It belongs to no cluster yet. The text names the nodes it waits for.
+    /// The node belongs to no cluster yet. The text names the nodes that it is waiting for.
     Waiting(String),
     Bound(Role, ClusterView),
     Removed,
@@ -58,7 +58,7 @@ pub(crate) enum BootstrapProgress {
 }
 
 impl BootstrapProgress {
-    /// The progress of a node with this state, once it belongs to a cluster. `serves`: it was promoted before it started.
+    /// Returns the progress for this state, or `None` if the node is unbound. `serves` means that the node was promoted before it started.
     fn of(state: &NodeState, serves: bool) -> Option<BootstrapProgress> {
         Some(match state {
             NodeState::Unbound(_) => return None,
@@ -76,14 +76,14 @@ enum Input {
     Removed(oneshot::Sender<()>),
 }
 
-/// A running driver. Its task exits when this is [stopped](Self::stop) or dropped.
+/// A running driver. Its task exits when the driver is [stopped](Self::stop) or dropped.
 pub(crate) struct Driver {
     inputs: mpsc::Sender<Input>,
     progress: watch::Receiver<BootstrapProgress>,
     promoted: watch::Receiver<bool>,
     /// The promotion with which the node has started.
     pub promotion: Option<PromotionGrant>,
-    /// This node, as it presents itself.
+    /// This node's identity and addresses, as sent to other nodes.
     pub me: NodeInfo,
     token: Token,
     connector: ChannelConnector,
@@ -204,7 +204,7 @@ impl Driver {
         let _ = self.inputs.send(Input::Votes).await;
     }
 
-    /// Reports that this node was removed from the cluster's servers; returns when that is on disk.
+    /// Reports that this node was removed from the cluster's servers; returns once the removal is on disk.
     pub async fn removed(&self) {
         let (done, wait) = oneshot::channel();
         if self.inputs.send(Input::Removed(done)).await.is_ok() {
@@ -377,7 +377,7 @@ impl Core {
         Ok(())
     }
 
-    /// Publishes a state that was saved to the rest of the node.
+    /// Publishes a saved state to the rest of the node.
     fn publish(&self, state: &NodeState) {
         if let Some(progress) = BootstrapProgress::of(state, self.paxos.serves()) {
             self.progress.send_replace(progress);
@@ -391,7 +391,7 @@ impl Core {
         }
     }
 
-    /// Logs which nodes are missing, and publishes it as the progress.
+    /// Logs which nodes are missing, and publishes the same text as the progress.
     fn report(&mut self) {
         if !matches!(self.paxos.state(), NodeState::Unbound(_)) {
             return;

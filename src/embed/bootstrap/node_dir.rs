@@ -11,15 +11,15 @@
 //!
 //! A promoted node has `"format": 2`, and `"enlisted": { "member": "...", "of": "...", "since": 9, "cluster": ... }` in place of `bound`.
 //! Everything that the first release understands is still written in format 1. A node that has encountered two clusters has `"met"` in its
-//! `unbound`: the entries of JOIN, each with its cluster. The first release ignores that.
+//! `unbound` object, which maps entries of JOIN to their clusters. The first release ignores that field.
 //!
 //! The checksum covers the file without the checksum's own line. The file stays human-readable, and a change to any byte is detected.
 //!
 //! # Invariants
-//! - The file is replaced atomically: written to a temporary file, synced, renamed, and the directory synced. After a crash it is the old
-//!   one or the new one.
+//! - The file is replaced atomically: written to a temporary file, synced, renamed, and the directory synced. After a crash the file holds
+//!   either the old state or the new state.
 //! - Each change that a message relies on is on disk before the message is sent; see [`paxos`](super::paxos).
-//! - A damaged file, or one of a newer format, is refused and left as it is; so is a server's data without the file.
+//! - A file that is damaged or has a newer format is rejected and left unchanged. So is a directory that has server data but no state file.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -36,7 +36,7 @@ use crate::storage::files::{DirLock, lock_dir, read_existing, remove_tree, sync_
 /// The file with the node's state.
 pub(crate) const FILE: &str = "kv-state.json";
 
-/// Version of the format. A release reads its own and older ones, and writes the oldest that can represent the state.
+/// Version of the format. A release reads its own version and older versions, and writes the oldest version that can represent the state.
 const FORMAT: u64 = 2;
 
 /// The directory of a server's data, below the node's directory.
@@ -54,7 +54,7 @@ impl NodeDir {
     /// Locks a directory and reads the node's state. A missing directory is created, with a new node id, which is on disk on return.
     ///
     /// # Errors
-    /// `Locked`; `Corrupt` and `Format` for the file; `Io`.
+    /// `Locked` if the directory is in use; `Corrupt` or `Format` if the state file is invalid; `Io`.
     pub fn open(path: &Path) -> Result<(NodeDir, NodeState)> {
         let hold = lock_dir(path)?;
         let file = path.join(FILE);
@@ -87,10 +87,10 @@ impl NodeDir {
     }
 
     /// Removes the server data of a node that was promoted, and then removed before it voted. A founder's data is never removed. `log` is
-    /// the directory of its log, if that is elsewhere.
+    /// the directory of the server's log, if the log is stored elsewhere.
     ///
     /// # Errors
-    /// `Io`, and those of reading the server's identity.
+    /// `Io`, or any error from reading the server's identity.
     pub fn remove_server_data(&self, log: Option<&Path>) -> Result<()> {
         let server = self.server();
         if identity_in(&server.join("member"))?.is_some_and(|identity| !identity.joined) {
@@ -109,7 +109,7 @@ impl NodeDir {
     /// Replaces the state on disk.
     ///
     /// # Errors
-    /// `Io`. Then the disk has the old state or the new one; read it again to find out which.
+    /// `Io`. After an error the disk holds either the old state or the new state; read the file again to find out which.
     pub fn save(&self, state: &NodeState) -> Result<()> {
         write(&self.path, self.node, state)
     }
@@ -132,7 +132,7 @@ fn encode(node: NodeId, state: &NodeState) -> String {
     seal(whole)
 }
 
-/// The file's text, with the checksum over the text without it.
+/// Returns the file's text, including a checksum that is computed over the text without the checksum field.
 fn seal(mut whole: Map<String, Value>) -> String {
     let crc = crc32c::crc32c(text(&whole).as_bytes());
     whole.insert("crc32c".into(), format!("{crc:08x}").into());
@@ -146,13 +146,13 @@ fn text(whole: &Map<String, Value>) -> String {
 
 fn decode(path: &Path, bytes: &[u8]) -> Result<(NodeId, NodeState)> {
     let damaged = |what: &str| Error::Corrupt { path: path.to_owned(), offset: None, what: what.to_owned() };
-    let whole: Value = serde_json::from_slice(bytes).map_err(|err| damaged(&format!("it is not JSON: {err}")))?;
-    let Value::Object(mut whole) = whole else { return Err(damaged("it is not an object")) };
+    let whole: Value = serde_json::from_slice(bytes).map_err(|err| damaged(&format!("the file is not JSON: {err}")))?;
+    let Value::Object(mut whole) = whole else { return Err(damaged("the file is not a JSON object")) };
     whole.remove("crc32c");
     if seal(whole.clone()).as_bytes() != bytes {
-        return Err(damaged("the checksum does not match, or it was edited"));
+        return Err(damaged("the checksum does not match: the file is damaged or was edited"));
     }
-    // The version is checked before the rest, which another version may have changed.
+    // The version is checked before the other fields, because another version may have changed their layout.
     let format = whole.get("format").and_then(Value::as_u64).ok_or_else(|| damaged("the format version is missing"))?;
     if format > FORMAT {
         let what = format!("format version {format} is newer than this release's, {FORMAT}");
@@ -183,7 +183,7 @@ fn state_to_json(state: &NodeState) -> Value {
                     "founders": nodes_to_json(&decision.founders),
                 })),
             });
-            // Omitted if empty, which it nearly always is.
+            // The field is omitted if it is empty, which is nearly always the case.
             if let Some(unbound) = unbound.as_object_mut().filter(|_| !met.is_empty()) {
                 unbound.insert("met".into(), met.iter().map(|(entry, cluster)| (entry.clone(), hex(*cluster))).collect());
             }
@@ -191,7 +191,7 @@ fn state_to_json(state: &NodeState) -> Value {
         }
         NodeState::Bound { role, known } => json!({ "bound": known_to_json(known, [("role", role.to_string().into())]) }),
         NodeState::Enlisted { known, grant } => {
-            // As text, because many JSON readers lose precision in large numbers.
+            // The ids are stored as text, because many JSON readers lose precision in large numbers.
             let id = |id: u64| format!("{id:016x}").into();
             let grant = [("member", id(grant.member)), ("of", id(grant.cluster)), ("since", grant.since.into())];
             json!({ "enlisted": known_to_json(known, grant) })
@@ -331,7 +331,7 @@ mod tests {
         let state = NodeState::Bound { role: Role::Client, known };
         let text = seal(old);
         assert!(matches!(decode(Path::new(FILE), text.as_bytes()), Ok((NodeId(9), read)) if read == state));
-        // It is still written in the same form.
+        // The state is still written in the same form.
         assert_eq!(encode(NodeId(9), &state), text);
     }
 

@@ -1,7 +1,7 @@
 //! The bootstrap consensus: single-decree Paxos over the entries of the JOIN list. Pure logic, without a clock, a socket or a disk.
 //!
-//! [`PaxosNode`] is one node's part in it: proposer, acceptor and learner in one. Its driver passes it events ([`handle_request`],
-//! [`handle_response`], [`tick`]), and it returns [`Effect`]s, which the driver carries out in order. The contract:
+//! [`PaxosNode`] is one node's part in the consensus: proposer, acceptor and learner in one. Its driver passes it events
+//! ([`handle_request`], [`handle_response`], [`tick`]), and it returns [`Effect`]s, which the driver carries out in order. The contract:
 //!
 //! - An effect begins when the one before it is done. [`Effect::Save`] is done when the state is on disk: the effects after it rely on
 //!   that.
@@ -13,8 +13,8 @@
 //!
 //! # One decision
 //! The value decided is a [`Decision`]. The acceptors are the nodes that answer at the addresses of the JOIN list; any of them may propose.
-//! A node that belongs to a cluster answers every request with that cluster, and takes no part in bootstrapping another: joining takes
-//! precedence.
+//! A node that belongs to a cluster answers every request with that cluster, and takes no part in bootstrapping another cluster, because
+//! joining takes precedence.
 //!
 //! ```text
 //! a: Prepare(ballot)          ->  b, c: Promise, with what each has accepted before
@@ -78,8 +78,8 @@ pub struct PaxosNode {
     state: NodeState,
     /// The entry of the list that leads to this node: the one from which its own response came.
     own: Option<usize>,
-    /// Its own response came from two entries: either both addresses lead here, or there is a copy of its directory. It must not propose
-    /// then.
+    /// Set if this node's own response came from two entries, which means that both addresses lead here or that its directory was copied.
+    /// The node must not propose in that case.
     own_twice: bool,
     entries: BTreeMap<usize, EntryAnswer>,
     clusters: KnownClusters,
@@ -92,12 +92,12 @@ pub struct PaxosNode {
     ready_since: Option<u64>,
     /// The tick before which this node does not propose.
     quiet_until: u64,
-    /// It was promoted before this start, and runs as a server.
+    /// Whether the node was promoted before this start, and runs as a server.
     serves: bool,
 }
 
 impl PaxosNode {
-    /// A node with the state that its disk holds. A new directory is [`NodeState::Unbound`] with neither promise nor decision.
+    /// Creates a node from the state on its disk. A new directory is [`NodeState::Unbound`] with neither promise nor decision.
     ///
     /// An acceptor that has accepted a decision under another list keeps that list until it is bound, because the decision may have been
     /// made. [`list`](Self::list) returns the list in effect.
@@ -169,7 +169,7 @@ impl PaxosNode {
         (0..self.list.entries.len()).map(status).collect()
     }
 
-    /// How many nodes must be ready before one proposes.
+    /// How many nodes must be ready before any node proposes.
     pub fn needed(&self) -> usize {
         self.list.quorum.max(self.list.servers)
     }
@@ -235,7 +235,7 @@ impl PaxosNode {
             NodeResponse::Refused { ballot, promised, .. } => self.refused(ballot, promised),
             NodeResponse::Promise { who, ballot, accepted } => return self.promised(at, who, ballot, accepted),
             NodeResponse::Accepted { who, ballot } => return self.accepted(at, who, ballot),
-            // Bootstrap sends no request that has these responses.
+            // Bootstrap never sends the requests that produce these responses.
             NodeResponse::Present { .. } | NodeResponse::Enlisted { .. } | NodeResponse::Ordered { .. } => {}
         }
         Vec::new()

@@ -47,7 +47,7 @@ pub(super) fn waiting_for(paxos: &PaxosNode, errors: &[Option<&str>]) -> String 
     text
 }
 
-/// The message when nodes of several clusters answer at the entries of the list: none of them is joined.
+/// Returns the message for a conflict, in which nodes of several clusters answer at the entries of the list and no cluster is joined.
 pub(super) fn conflict(paxos: &PaxosNode) -> Option<String> {
     let clusters = paxos.clusters();
     if clusters.len() < 2 {

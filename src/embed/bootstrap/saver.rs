@@ -1,4 +1,5 @@
-//! Writes a node's state to its directory, on a thread of its own: the runtime's blocking threads may all wait for DNS.
+//! Writes a node's state to its directory. It uses a dedicated thread, because all of the runtime's blocking threads may be waiting for
+//! DNS.
 
 use std::sync::Arc;
 use std::sync::mpsc as blocking;
@@ -16,13 +17,13 @@ const SAVES_MAX: usize = 1;
 /// A state, and the channel for the result.
 type Save = (NodeState, oneshot::Sender<Result<()>>);
 
-/// Sends states to the thread, which exits when this is dropped.
+/// Sends states to the thread, which exits when the `Saver` is dropped.
 pub(super) struct Saver(blocking::SyncSender<Save>);
 
 /// The writer thread. It holds the directory until it exits.
 pub(super) struct SaverThread {
     thread: JoinHandle<()>,
-    /// Receives nothing: it closes when the thread has dropped the directory.
+    /// No value is ever sent. The channel closes when the thread has dropped the directory.
     ended: oneshot::Receiver<()>,
 }
 
@@ -49,7 +50,7 @@ impl Saver {
     pub async fn save(&self, state: NodeState) -> Result<()> {
         let gone = || Error::Failed("the thread that writes the node's state has exited".into());
         let (done, saved) = oneshot::channel();
-        // This does not block: the previous save has completed.
+        // This does not block, because the previous save has completed.
         self.0.send((state, done)).map_err(|_| gone())?;
         saved.await.unwrap_or_else(|_| Err(gone()))
     }

@@ -1,4 +1,4 @@
-//! The token that all nodes of a platform share, and the seal that proves it on a message.
+//! The token that all nodes of a platform share, and the seal (an HMAC) that proves that a message's sender knows the token.
 //!
 //! ```text
 //! seal = HMAC-SHA256(token, version | kind | len(to) to | len(nonce) nonce | len(body) body)      kind: request or response

@@ -1,12 +1,12 @@
 //! The requests and responses of nodes as protobuf messages, and their authentication.
 //!
-//! Each goes in an envelope. With a shared token the envelope is [sealed](super::token): a node with a token accepts only messages sealed
-//! with it, and a response only if it belongs to the request that was just sent, by its nonce. A node without a token accepts every
-//! message.
+//! Each message travels in an envelope. If there is a shared token, the envelope is [sealed](super::token). A node with a token accepts
+//! only messages sealed with that token, and accepts a response only if its nonce matches the request that was just sent. A node without a
+//! token accepts every message.
 //!
-//! A message for a specific node names it, so that a recorded message is useless against a node whose disk is new: that has another id.
+//! A message for a specific node carries that node's id. A wiped node has a new id, so a recorded message cannot be replayed against it.
 //! Only `Hello` and `Present` are for any node. A request that must not take effect twice carries a single-use value: a change of the
-//! membership has a ticket, a promotion an index of the Raft log.
+//! membership has a ticket, and a promotion has an index of the Raft log.
 
 use bytes::Bytes;
 use prost::Message;
@@ -25,17 +25,18 @@ use crate::proto::founding::reply::Reply as ProtoResponse;
 /// Version of the messages.
 const VERSION: u32 = 1;
 
-/// Maximum servers in a message: a cluster has three, and a few more during a membership change. A message with more is rejected.
+/// Maximum servers in a message. A cluster has three servers, and a few more during a membership change. A message that exceeds the limit
+/// is rejected.
 const SERVERS_MAX: usize = 32;
 
-/// Maximum bytes in a URL, or in a server's name. A message with a longer one is refused.
+/// Maximum bytes in a URL, or in a server's name. A message with a longer string is refused.
 const TEXT_MAX: usize = 1024;
 
-/// Maximum bytes in a node's name. A longer one is refused, in the configuration and in a message.
+/// Maximum bytes in a node's name. A longer name is refused, in the configuration and in a message.
 const NAME_MAX: usize = 200;
 
-/// Whether a node may have this name. The founders are passed to the server as `name=url,name=url`, whose parts are trimmed: with a name
-/// that does not survive this, no founder could start its server.
+/// Whether a node may have this name. The founders are passed to the server as `name=url,name=url`, whose parts are trimmed. If parsing
+/// that string altered a name, no founder could start its server.
 pub(crate) fn is_name(name: &str) -> bool {
     let fits = |c: char| !c.is_control() && c != ',' && c != '=';
     (1..=NAME_MAX).contains(&name.len()) && name.trim() == name && name.chars().all(fits)
@@ -88,7 +89,7 @@ pub(crate) fn open_request(token: &Token, own: NodeId, envelope: &proto::Envelop
     let request = proto::Question::decode(envelope.body.clone()).map_err(|err| Status::invalid_argument(err.to_string()))?.question;
     let is_for_all = matches!(request, Some(ProtoRequest::Hello(_) | ProtoRequest::Present(_)));
     if !is_for_all && from_id(&envelope.to) != Some(own.0) {
-        return Err(Status::failed_precondition(format!("this is node {own}, and the message is for another")));
+        return Err(Status::failed_precondition(format!("this is node {own}, and the message is for another node")));
     }
     let read = || {
         Some(match request? {
@@ -223,7 +224,8 @@ fn ballot_to(ballot: &Ballot) -> proto::Ballot {
     proto::Ballot { round: ballot.round, by: id(ballot.by.0) }
 }
 
-/// A round near the end of the number range is refused: it would leave no room for higher ballots, and no node reaches it by counting.
+/// A round near the end of the number range is refused, because it would leave no room for higher ballots, and no node reaches it by
+/// counting.
 fn ballot_from(ballot: proto::Ballot) -> Option<Ballot> {
     (ballot.round < u64::MAX / 2).then_some(Ballot { round: ballot.round, by: NodeId(from_id(&ballot.by)?) })
 }
@@ -233,12 +235,12 @@ fn node_to(candidate: &NodeInfo) -> proto::Candidate {
     proto::Candidate { node: id(node.0), name, peer_url, client_url }
 }
 
-/// A founder, or a node that may become one.
+/// Decodes a founder, or a node that may become a founder.
 fn founder_from(candidate: proto::Candidate) -> Option<NodeInfo> {
     server_from(candidate).filter(|candidate| is_name(&candidate.name))
 }
 
-/// A server from the membership, with any name: it may have been added other than by bootstrap.
+/// Decodes a server from the membership. Any name is accepted, because the server may have been added by other means than bootstrap.
 fn server_from(candidate: proto::Candidate) -> Option<NodeInfo> {
     let proto::Candidate { node, name, peer_url, client_url } = candidate;
     let fits = [&name, &peer_url, &client_url].iter().all(|text| text.len() <= TEXT_MAX);
@@ -400,7 +402,7 @@ mod tests {
             *part = bytes.into();
             assert!(refused(&bad).contains("seal"), "part {change}");
         }
-        // The response to another request; and a request that is sent back as a response.
+        // Both a response to another request and a request that is sent back as a response are rejected.
         let answer = &responses()[3];
         let other = response(&token, &request(&token, None, &NodeRequest::Hello), answer);
         assert!(open_response(&token, &good, &other).is_err() && open_response(&token, &good, &good).is_err());

@@ -1,4 +1,4 @@
-//! Reads an [`EmbedConfig`] from variables and files: one table of settings for both.
+//! Reads an [`EmbedConfig`] from variables and files. Both sources use the same table of settings.
 
 use std::path::Path;
 use std::time::Duration;
@@ -225,7 +225,7 @@ fn etcd_url(text: &str) -> Read<Url> {
     parse_url(&format!("{scheme}://{host}:{port}"))
 }
 
-/// Refuses two sources for the token: one of them would be ignored.
+/// Refuses two sources for the token, because one of them would be ignored.
 fn check_tokens<'a>(given: impl Iterator<Item = &'a str>) -> Result<()> {
     let sources: std::collections::BTreeSet<&str> = given.filter(|name| ["KV_TOKEN", "KV_TOKEN_FILE"].contains(name)).collect();
     if sources.len() > 1 {
@@ -253,7 +253,8 @@ fn token(bytes: &[u8]) -> Read<Token> {
 
 #[cfg(fuzzing)]
 impl EmbedConfig {
-    /// Reads the input as variables, one on each line, whose first byte chooses the setting; and as a file. Skips the `_FILE` settings.
+    /// Parses the input twice: as one variable per line, where the line's first byte selects the setting, and as a configuration file.
+    /// Skips the `_FILE` settings.
     pub(crate) fn fuzz(input: &[u8]) {
         let variable = |line: &[u8]| {
             let (choice, value) = line.split_first()?;

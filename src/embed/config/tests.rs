@@ -114,7 +114,7 @@ fn errors_name_the_invalid_tls_setting() {
         let got = refused(vars);
         assert!(got.contains(want), "{vars:?}: {got}, wanted {want}");
     }
-    // The peer port uses the node's own certificates where it has none of its own.
+    // The peer port falls back to the node's certificate files for each file that is not set separately.
     let all = [join, here, ca, cert, key, ("KV_PEER_TLS_CA", "peers-ca")];
     let mut config = from(&all).unwrap();
     assert_eq!(config.peer_url().unwrap().to_string(), "https://10.0.0.1:5707");
@@ -145,10 +145,10 @@ fn valid_settings_are_parsed() {
     assert_eq!((config.founders(), config.peer_url().unwrap().to_string()), (3, "http://10.0.0.1:7".into()));
     assert_eq!(from(&[("JOIN", "10.0.0.1,b"), ("ADVERTISE_IP", "10.0.0.1")]).unwrap().founders(), 1);
     assert_eq!(from(&[("JOIN", "a,b,c"), ("ADVERTISE_IP", "10.0.0.1"), ("KV_SERVERS", "1")]).unwrap().founders(), 1);
-    // Nodes on one machine; and a detected address.
+    // Several nodes may share one machine, and the address may be detected.
     from(&[("JOIN", "127.0.0.1,127.0.0.2,127.0.0.1:8"), ("ADVERTISE_IP", "127.0.0.2")]).unwrap();
     assert_eq!(from(&[("JOIN", "127.0.0.1")]).unwrap().advertised_ip().unwrap(), IpAddr::from([127, 0, 0, 1]));
-    // Names are not resolved here, not even one that exists: the node does that.
+    // Names are not resolved here, even if they exist. The node resolves them when it starts.
     let named = from(&[("JOIN", "localhost.,node-b")]).unwrap();
     assert!(named.advertise_ip.is_none() && matches!(named.advertised_ip(), Err(Error::Config(_))));
     let addr = "a, http://b:1,http://[::1],fd00::2,http://c/";
@@ -166,7 +166,7 @@ fn valid_settings_are_parsed() {
     let backup = config.backup.unwrap();
     assert_eq!((backup.dir.to_str(), backup.schedule.as_deref(), backup.keep), (Some("/b"), Some("0 */12 * * *"), 14));
     assert_eq!((backup.jitter, config.health_port), (Duration::from_secs(60), Some(5708)));
-    // Automatic replacement is off by default; seconds, or a time.
+    // Automatic replacement is off by default. The value is a number of seconds or a duration.
     let after = |text| from(&[("JOIN", "10.0.0.1"), ("ADVERTISE_IP", "10.0.0.1"), ("KV_REPLACE_AFTER", text)]).unwrap().replace_after;
     for (text, seconds) in
         [("", None), ("0", None), ("0s", None), ("30", Some(30)), ("180", Some(180)), ("3m", Some(180)), ("1h", Some(3600))]
@@ -242,7 +242,7 @@ fn file_matches_variables() {
     }
 }
 
-/// By variable and by field, as a program written for the first release sets it.
+/// The former name works both as a variable and as a field, as used by programs written for the first release.
 #[test]
 #[allow(deprecated, reason = "tests the deprecated field")]
 fn former_name_of_promote_timeout_applies() {

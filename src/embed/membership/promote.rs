@@ -1,4 +1,4 @@
-//! Informs nodes of their promotion, until each has it on disk.
+//! Informs nodes of their promotion, until each node has saved its promotion.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -113,7 +113,7 @@ async fn promote_nodes(server: &Server, driver: &Driver, port: u16, nodes: &[Str
         new.push(who);
     }
     server.member().membership.add_servers(promotion(new, replaces, even_alive)).await?;
-    // The leader informs those that do not answer now.
+    // The leader will later inform any node that does not answer now.
     promote::inform(server, driver, &mut Default::default()).await;
     Ok(())
 }
@@ -131,7 +131,7 @@ async fn find_client(driver: &Driver, port: u16, node: &str) -> Result<NodeInfo>
     eligible(driver, &address, answer.map_err(|status| status.message().to_owned()))
 }
 
-/// The node that has given this answer to `Present`, if it can be promoted.
+/// Returns the node that sent this response to `Present`, if the node can be promoted.
 pub(in crate::embed) fn eligible(driver: &Driver, address: &str, answer: PeerAnswer) -> Result<NodeInfo> {
     let ours = driver.known().ok_or(Error::Stopped)?.decision.cluster;
     let refuse = |reason, what: std::fmt::Arguments<'_>| Err(ineligible(reason, format!("the node at {address} {what}")));

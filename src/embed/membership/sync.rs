@@ -18,7 +18,7 @@ pub(in crate::embed) async fn run(server: &Server, driver: &Driver, mut known: C
     let mut votes = driver.promotion.is_none();
     loop {
         ticks.tick().await;
-        // Read first, so that the view is not marked as newer than the members are.
+        // Read the applied index first, so that the view's index is never newer than its member list.
         let applied = server.applied();
         let members = client.last_members();
         let listed = server.member().membership.members().1;

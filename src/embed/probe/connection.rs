@@ -1,4 +1,4 @@
-//! The connection of the prober to one server's client port: with TLS and a login where the node's own client has them.
+//! The prober's connection to one server's client port. It uses TLS and logs in whenever the node's own client does.
 //!
 //! Connecting and logging in run in the background, because on a busy machine they take longer than the probe timeout:
 //!
@@ -36,7 +36,7 @@ use crate::util::sync::lock;
 /// Timeout for connecting and logging in. After that the next probe starts a new attempt.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The delay before retrying a refused login: checking a password costs etcd about 100 ms.
+/// The delay before retrying a refused login. It is long because checking a password costs etcd about 100 ms.
 const LOGIN_PAUSE: Duration = Duration::from_secs(5);
 
 /// How long a server took to answer a linearizable read, and its alarms if they were asked for.
@@ -49,7 +49,7 @@ pub(super) enum ProbeFailure {
     Transient(String),
     /// Also transient: the token has expired, and a new login is in flight.
     Token(String),
-    /// The user is refused, until an operator changes that.
+    /// The user is refused, until an operator intervenes.
     Refused(String),
 }
 
@@ -66,7 +66,7 @@ pub(super) fn read_request(serializable: bool) -> RangeRequest {
     RangeRequest { key: Bytes::from_static(b"health"), limit: 1, serializable, ..RangeRequest::default() }
 }
 
-/// A channel that is logged in, or why there is none.
+/// An authenticated channel, or the reason that it could not be opened.
 type OpenedChannel = Result<(AuthChannel, TokenVersion), ProbeFailure>;
 
 /// When opening a connection began, and its outcome, which all probes share.
@@ -76,7 +76,7 @@ type Opening = (Instant, Shared<BoxFuture<'static, OpenedChannel>>);
 pub(super) struct StoreConnection {
     pub endpoint: String,
     connector: AuthConnector,
-    /// None: it is closed.
+    /// `None` while the connection is closed.
     opening: Mutex<Option<Opening>>,
     revision: AtomicU64,
 }
@@ -118,7 +118,8 @@ impl StoreConnection {
         self.read(true, until).await.map(|(took, _)| took).map_err(ProbeFailure::why)
     }
 
-    /// Tries a linearizable read, and a serializable one concurrently. Returns the outcome of the first, and whether the second succeeded.
+    /// Tries a linearizable read, and a serializable one concurrently. Returns the outcome of the linearizable read, and whether the
+    /// serializable read succeeded.
     pub async fn probe(&self, with_alarms: bool, until: Instant) -> (Result<ReadAnswer, ProbeFailure>, bool) {
         let linearizable = async {
             let (took, channel) = self.read(false, until).await?;
@@ -156,13 +157,13 @@ impl StoreConnection {
         match channel.classify(ticket, &status) {
             ConnectionFault::Token => {
                 *lock(&self.opening) = Some(self.open(Some(channel)));
-                Err(ProbeFailure::Token(format!("its token is refused: {}", status.message())))
+                Err(ProbeFailure::Token(format!("the server rejected the token: {}", status.message())))
             }
             ConnectionFault::Broken(why) => {
                 *lock(&self.opening) = None;
                 Err(ProbeFailure::Transient(why))
             }
-            // The server is up, and applies its permissions: healthy, as for etcd's own health check.
+            // The server is up and enforcing its permissions. That counts as healthy, as in etcd's own health check.
             ConnectionFault::None if matches!(status.code(), Code::PermissionDenied | Code::Unauthenticated) => Ok((took, None)),
             ConnectionFault::None => Err(ProbeFailure::Transient(status.message().to_owned())),
         }

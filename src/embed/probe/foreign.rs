@@ -1,8 +1,8 @@
-//! Nodes of another cluster at the addresses where this node expects its own.
+//! Detects nodes of another cluster at addresses where this node expects nodes of its own cluster.
 //!
-//! Two clusters with one JOIN list are a mistake that an operator has to resolve: one was restored while the other still runs, or the lists
-//! differed once. A node cannot determine which of the two is intended. So each node, whatever its role, only warns in the log, and lists
-//! the others in its [health](crate::embed::Node::health_json) for as long as they answer:
+//! Two clusters with one JOIN list are a mistake that an operator has to resolve. Either one cluster was restored while the other still
+//! runs, or the lists differed once. A node cannot determine which of the two is intended. So each node, whatever its role, only warns in
+//! the log, and lists the foreign nodes in its [health](crate::embed::Node::health_json) for as long as they answer:
 //!
 //! ```text
 //! "foreign_clusters": [{ "address": "http://10.0.0.2:5707", "cluster": "30c2..." }]
@@ -19,7 +19,7 @@ const WARN_INTERVAL: Duration = Duration::from_secs(600);
 /// A node of another cluster.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::embed) struct ForeignCluster {
-    /// The peer URL at which it answers.
+    /// The peer URL at which the node answers.
     pub address: String,
     pub cluster: u128,
 }

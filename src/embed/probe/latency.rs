@@ -9,7 +9,7 @@
 //!
 //! # Invariants
 //! - Latency changes nothing: a slow server is logged, and no [availability](crate::embed::availability) depends on it.
-//! - The first response of a server that was down is not sampled: it uses a new connection, so it is not representative.
+//! - The first response of a server that was down is not sampled, because it uses a new connection and is not representative.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, SystemTime};
@@ -33,13 +33,13 @@ const WARN_INTERVAL: Duration = Duration::from_secs(60);
 pub struct Peer {
     /// The server's client URL.
     pub endpoint: String,
-    /// Whether it has answered the last probe.
+    /// Whether the server answered the last probe.
     pub is_alive: bool,
     /// The error of the last probe; empty if it succeeded.
     pub message: String,
     /// When `is_alive` last changed.
     pub since: SystemTime,
-    /// How long its last answer took.
+    /// How long the server's last answer took.
     pub latency: Option<Duration>,
     /// The 99th percentile of recent latencies; `None` until there are twenty samples.
     pub p99: Option<Duration>,
@@ -60,7 +60,7 @@ impl Peer {
         }
     }
 
-    /// The server as JSON: milliseconds, and milliseconds since 1970.
+    /// Returns the server's state as JSON. Latencies are in milliseconds, and times in milliseconds since 1970.
     pub(in crate::embed) fn to_json(&self) -> serde_json::Value {
         let ms = |took: Duration| took.as_secs_f64() * 1000.0;
         serde_json::json!({
@@ -176,7 +176,7 @@ mod tests {
         let json = gone.to_json();
         assert_eq!((json["status"].as_str(), json["message"].as_str()), (Some("unavailable"), Some("it is down")));
         assert_eq!((json["changedAt"].as_u64(), json["latencyMs"].as_f64(), json["latencyP99Ms"].is_null()), (Some(3000), Some(1.0), true));
-        // The first answer of a server that is back is over a new connection: no sample.
+        // The first answer after a server recovers uses a new connection, so it is not sampled.
         let (back, sample) = Peer::next(Some(&gone), url(), Ok(ms(9)), at(4));
         assert_eq!((back.is_alive, back.since, sample), (true, at(4), None));
     }

@@ -7,12 +7,12 @@
 //! | clients | who the servers are | the newest view of the cluster that any of its nodes has |
 //! | all | [foreign clusters](super::foreign) | logged, and shown in the health |
 //! | servers | [where other servers have moved](super::rediscovery) | while there is no leader |
-//! | the leader | [who can replace a dead server](crate::embed::replacement) | if that is automatic |
+//! | the leader | [who can replace a dead server](crate::embed::replacement) | if automatic replacement is enabled |
 //!
 //! # Schedule
 //! The addresses are the entries of JOIN, the servers, and every address that a node of the cluster has reported. Each is polled every ten
-//! seconds. A client follows one server, which it polls more often, for as long as that one answers. While no server answers a client, or a
-//! server knows no leader, all addresses are polled every second:
+//! seconds. A client follows one server, which it polls more often, for as long as that server answers. While no server answers a client,
+//! or a server knows no leader, all addresses are polled every second:
 //!
 //! ```text
 //! servers s1 s2 s3, JOIN s1 s2 s3 d e      asked: s1 every 2 s, the others every 10 s
@@ -60,7 +60,7 @@ const CANDIDATE_INTERVAL: Duration = Duration::from_secs(5);
 const ANSWER_AGE_MAX: Duration = Duration::from_secs(15);
 
 /// A client that may replace a server announces itself at least three times within [`EmbedConfig::replace_after`], so that a restarted
-/// leader has heard of it in time, even if a message is lost; but not more often than this.
+/// leader has heard of it in time, even if a message is lost; but never more often than this interval.
 const ANNOUNCE_INTERVAL_MIN: Duration = Duration::from_secs(2);
 
 /// Maximum addresses polled; any more are ignored. This allows for a full JOIN list, as many announced clients, and a few servers.
@@ -73,11 +73,11 @@ pub(in crate::embed) type PeerAnswer = Result<NodeResponse, String>;
 struct ProbeSchedule {
     /// The server that this node follows, if it is a client.
     followed: Option<String>,
-    /// Whether this node knows no leader; a client never does.
+    /// Whether this node knows no leader. Always true for a client.
     is_leaderless: bool,
     /// The nodes that may replace a dead server; without a leader, the nodes that have announced themselves.
     candidates: BTreeSet<String>,
-    /// For all other addresses.
+    /// The poll interval for all other addresses.
     interval: Duration,
 }
 
@@ -92,7 +92,7 @@ impl ProbeSchedule {
     }
 }
 
-/// The last answer of each address, a peer URL.
+/// The last answer from each address, keyed by peer URL.
 #[derive(Default)]
 struct PeerTable(BTreeMap<String, PeerEntry>);
 
@@ -102,11 +102,11 @@ struct PeerEntry {
     asked: Option<Instant>,
     is_pending: bool,
     answer: Option<(Instant, PeerAnswer)>,
-    /// Since when it has answered every request.
+    /// The time since which the address has answered every request.
     alive_since: Option<Instant>,
 }
 
-/// A node that belongs to a cluster, as it has presented itself.
+/// A node that belongs to a cluster, as described by its response to `Present`.
 struct Presented<'a> {
     address: &'a str,
     who: &'a NodeInfo,
@@ -136,7 +136,7 @@ impl PeerTable {
         foreign.map(|(address, cluster)| ForeignCluster { address: address.to_owned(), cluster }).collect()
     }
 
-    /// The newest view of the cluster, if another node has a newer one than `known`.
+    /// The newest view of the cluster, if another node has a view newer than `known`.
     fn newer_view(&self, known: &ClusterView, own: NodeId) -> Option<ClusterView> {
         let views = self.of_cluster(known.decision.cluster, own).map(|one| one.known);
         views.max_by_key(|view| view.as_of).filter(|view| view.as_of > known.as_of).cloned()
@@ -343,18 +343,18 @@ mod tests {
         assert_eq!(client.followed(), Some(at(1)));
         let asked = client.run(20, servers(&[]));
         assert_eq!([&at(1), &at(2), &at(5)].map(|url| asked[url]), [10, 2, 2]);
-        // It falls silent; the next one answers, and stays the followed one.
+        // The followed server falls silent. The next server answers, and the client keeps following it.
         client.run(3, servers(&[1]));
         assert_eq!(client.followed(), Some(at(2)));
         client.run(30, servers(&[]));
         assert_eq!(client.followed(), Some(at(2)));
-        // It is no longer a server.
+        // The followed node is no longer a server.
         client.known = view(7, &[1, 3], 1);
         assert!(client.followed().is_some_and(|url| url != at(2)));
     }
 
-    /// The servers are down. Another client answers, a node of another cluster does, and the node itself by its name: none is followed, and
-    /// all addresses are asked all the time, so that the servers are found when they are back.
+    /// The servers are down. The only answers come from another client, a node of another cluster, and the node itself under its host name.
+    /// The client follows none of these and keeps polling all addresses, so that it finds the servers when they come back.
     #[test]
     fn client_follows_only_servers() {
         let ours = view(7, &[1, 2, 3], 0);
@@ -374,7 +374,7 @@ mod tests {
         assert_eq!(foreign, [ForeignCluster { address: at(2), cluster: 8 }]);
     }
 
-    /// A server that is searching for the others also polls where a node of its cluster has seen them.
+    /// A server that is searching for the other servers also polls where a node of its cluster has seen them.
     #[test]
     fn reported_addresses_are_polled() {
         let mut client = Client::new(view(7, &[1, 2, 3], 0));

@@ -1,4 +1,4 @@
-//! How servers find each other again after they have moved while there was no leader, such as all at once.
+//! How servers find each other again after they have moved while there was no leader, for example because all of them moved at once.
 //!
 //! A server that moves alone changes its address in the membership ([`sync`](crate::embed::membership::sync)), which takes a quorum.
 //! Without a leader that is impossible. Then each server announces its new address to every node that it finds, and learns the addresses of
@@ -11,10 +11,12 @@
 //! ```
 //!
 //! # Invariants
-//! - A reported address is only a hint, and is not stored: it is tried in addition to the address in the membership, until that changes.
+//! - A reported address is only a hint, and is not stored: it is tried in addition to the address in the membership, until the membership's
+//!   address changes.
 //! - Hints are accepted only from nodes of the same cluster, in messages that are sealed with the shared token if there is one; and a node
 //!   found at an address has to be the expected member, as on every connection between members.
-//! - Servers announce themselves only while they know no leader. But all servers listen: a leader hears from a partitioned server.
+//! - Servers announce themselves only while they know no leader. But all servers listen, so that a leader can hear from a partitioned
+//!   server.
 //!
 //! # Caveat
 //! Two servers that have swapped their addresses cannot change the membership, because each finds its own address taken.
@@ -27,7 +29,7 @@ use crate::server::Server;
 
 /// Passes the addresses at which nodes were found to the server, for those nodes that are members.
 pub(super) fn hint(server: &Server, driver: &Driver, known: &ClusterView, mut found: Vec<NodeInfo>) {
-    // The nodes of a cluster all use TLS, or none does.
+    // Either all nodes of a cluster use TLS or none does.
     found.retain(|who| is_tls(&who.peer_url) == driver.is_tls() && who.node != driver.me.node);
     if found.is_empty() {
         return;

@@ -35,7 +35,7 @@ const UPDATE_INTERVAL: Duration = Duration::from_millis(100);
 /// How long to wait for the server that answered the last probe before also trying the others.
 const FIRST_TIMEOUT: Duration = Duration::from_millis(400);
 
-/// How long all of them have from then on. Both together are within [`PROBE_TIMEOUT`].
+/// How long all servers have to answer after [`FIRST_TIMEOUT`]. The sum of the two timeouts is within [`PROBE_TIMEOUT`].
 const OTHERS_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// An alarm request makes an external etcd write to its log, so alarms are checked only once per this many probes.
@@ -68,7 +68,7 @@ impl AvailabilityPublisher {
 
 /// The outcome of one probe.
 struct ProbeOutcome {
-    /// The fastest server that has answered the linearizable read, or why none has.
+    /// The fastest server that has answered the linearizable read, or the reason that no server answered.
     found: Result<(String, ReadAnswer), Probe>,
     /// Whether a server has answered a read, at least a serializable one.
     can_read: bool,
@@ -78,7 +78,7 @@ struct ProbeOutcome {
 pub(in crate::embed) struct StoreProber {
     /// The server in this process, if there is one.
     local: Option<Client>,
-    /// Its endpoint.
+    /// The endpoint of the server in this process.
     own: Option<String>,
     endpoints: watch::Receiver<Vec<String>>,
     connector: AuthConnector,
@@ -87,7 +87,7 @@ pub(in crate::embed) struct StoreProber {
     probes: u32,
     /// The endpoint that has answered the last probe.
     last: Option<String>,
-    /// Why the alarms that were seen last refuse writes, if they do.
+    /// The refusal caused by the most recently seen alarms, if they block writes.
     alarms: Option<Probe>,
 }
 
@@ -164,7 +164,7 @@ impl StoreProber {
         }
     }
 
-    /// Connections to all servers, in the order of their endpoints. Those to former servers are closed.
+    /// Connections to all servers, in the order of their endpoints. Connections to former servers are closed.
     fn connect(&mut self) -> Vec<Arc<StoreConnection>> {
         let before = std::mem::take(&mut self.connections);
         let connection = |endpoint: &String| {
@@ -202,7 +202,7 @@ impl StoreProber {
     }
 }
 
-/// Why these alarms refuse writes, if they do.
+/// Returns the refusal that these alarms cause, if they block writes.
 fn refusal(alarms: &[AlarmMember]) -> Option<Probe> {
     let raised = |alarm: AlarmType| alarms.iter().any(|raised| raised.alarm == alarm as i32);
     if raised(AlarmType::Corrupt) {
@@ -254,7 +254,7 @@ async fn probe_servers(servers: Vec<Arc<StoreConnection>>, with_alarms: bool) ->
 
 /// The outcome when no server has answered.
 fn explain(failures: Vec<(String, ProbeFailure)>) -> Probe {
-    // All servers have the same users.
+    // All servers have the same users, so one refused login applies to all servers.
     let is_refused = failures.iter().any(|(_, failure)| matches!(failure, ProbeFailure::Refused(_)));
     let why = failures.into_iter().map(|(endpoint, failure)| format!("{endpoint}: {}", failure.why())).collect::<Vec<_>>().join("; ");
     if is_refused { Probe::Refused(why) } else { Probe::Bad(why) }

@@ -12,7 +12,8 @@ use crate::member::membership::VoterContact;
 /// The cluster size at which servers are replaced: a single server cannot replace itself, and other sizes are left to operators.
 const SERVERS: usize = 3;
 
-/// A longer gap between two checks restarts the count: this process was stalled, and may have missed messages from the others.
+/// A longer gap between two checks restarts the count, because this process was stalled, and may have missed messages from the other
+/// servers.
 const GAP_MAX: Duration = Duration::from_secs(5);
 
 /// Maximum backoff for a client whose promotion has failed. `replace_after` must also elapse.
@@ -26,13 +27,13 @@ pub(super) const FAILED_MAX: usize = 64;
 pub(super) struct ReplacementFacts<'a> {
     /// [`EmbedConfig::replace_after`](crate::embed::EmbedConfig::replace_after).
     pub after: Duration,
-    /// For how long this server has led, in contact with a quorum, without a break; none if it does not now.
+    /// For how long this server has led, in contact with a quorum, without a break. `None` if it is not currently leading with a quorum.
     pub counted: Option<Duration>,
     pub is_changing: bool,
     /// How long ago this server started a replacement, or may have.
     pub last: Option<Duration>,
     pub voters: &'a BTreeMap<u64, Contact>,
-    /// The clients that could replace a server, in order. None: they were not asked yet.
+    /// The clients that could replace a server, in order. `None` if they have not been queried yet.
     pub clients: Option<&'a [ClientAnswer]>,
 }
 
@@ -150,14 +151,14 @@ impl LeadershipTimer {
 /// The clients whose promotion has failed.
 #[derive(Default)]
 pub(super) struct FailedPromotions {
-    /// Those that are promoted now, and do not vote yet.
+    /// The clients that are currently promoted but do not vote yet.
     waiting: BTreeSet<NodeId>,
-    /// How often each has failed in a row, and until when it is not tried again.
+    /// How often each client has failed in a row, and until when it is not tried again.
     pub(super) failed: BTreeMap<NodeId, (u32, Instant)>,
 }
 
 impl FailedPromotions {
-    /// Takes the promoted nodes, and whether each votes: a waiting node that has disappeared has failed.
+    /// Updates the records from the promoted nodes, each mapped to whether it votes. A waiting node that has disappeared counts as failed.
     pub fn update(&mut self, now: Instant, after: Duration, promoted: &BTreeMap<NodeId, bool>) {
         self.failed.retain(|node, _| promoted.get(node) != Some(&true));
         let removed: Vec<NodeId> = self.waiting.iter().copied().filter(|node| !promoted.contains_key(node)).collect();
@@ -187,7 +188,8 @@ pub(super) fn back_off(times: u32, after: Duration) -> Duration {
     after.saturating_mul(1 << times.min(16)).min(BACK_OFF_MAX)
 }
 
-/// The client that this server has promoted last, or may have, until it votes or is removed; and whether it has appeared in the membership.
+/// The client that this server last promoted (or may have promoted), and whether the client has appeared in the membership. Cleared when
+/// the client votes or is removed.
 #[derive(Default)]
 pub(super) struct LastPromotion(pub Option<(NodeId, bool)>);
 
@@ -199,7 +201,7 @@ pub(super) enum PromotionEvent {
 }
 
 impl LastPromotion {
-    /// Takes the promoted nodes, and whether each votes.
+    /// Updates the state from the promoted nodes, each mapped to whether it votes, and returns the resulting event.
     pub fn update(&mut self, promoted: &BTreeMap<NodeId, bool>) -> Option<PromotionEvent> {
         let (node, is_seen) = self.0?;
         let votes = promoted.get(&node);
@@ -215,7 +217,8 @@ impl LastPromotion {
 }
 
 /// The addresses of nodes that may be clients, each `host:port`: the entries of JOIN, then the nodes that have announced themselves. This
-/// node and the members are left out, except for the address of the server that is replaced: a node with a new disk may be there by now.
+/// node and the members are left out, except for the address of the server that is replaced, because a node with a new disk may be there by
+/// now.
 pub(super) fn candidate_addresses(
     join: &[String],
     announced: &[NodeInfo],

@@ -38,18 +38,18 @@ fn replaces_server_only_when_certainly_dead() {
     let ask = ReplacementDecision::Ask(3);
     let idle = ReplacementDecision::Idle;
     for (others, counted, is_changing, last, wanted) in [
-        // All are alive, or one is not silent for long enough yet.
+        // All servers are alive, or one has not been silent for long enough yet.
         (&[heard(0), heard(0)][..], long, false, None, idle(AllAlive)),
         (&[heard(0), heard(179)], long, false, None, idle(AllAlive)),
         (&[heard(0), heard(180)], long, false, None, ask.clone()),
         (&[heard(0), dead], long, false, None, ask.clone()),
         (&[dead, heard(0)], long, false, None, ReplacementDecision::Ask(2)),
-        // Only the leader's own time counts; a server that it never heard from is silent since then.
+        // Silence counts only from the start of the leadership. A server that the leader never heard from has been silent since then.
         (&[heard(0), dead], Some(seconds(179)), false, None, idle(AllAlive)),
         (&[heard(0), dead], Some(AFTER), false, None, ask.clone()),
         (&[heard(0), NEVER], Some(seconds(179)), false, None, idle(AllAlive)),
         (&[heard(0), NEVER], Some(AFTER), false, None, ask.clone()),
-        // It does not lead, or has no quorum itself.
+        // This server does not lead, or has no quorum itself.
         (&[heard(0), dead], None, false, None, idle(NotLeading)),
         (&[dead, dead], long, false, None, idle(NoQuorum)),
         (&[heard(2), dead], long, false, None, idle(NoQuorum)),
@@ -68,7 +68,7 @@ fn replaces_server_only_when_certainly_dead() {
         let voters = voters(others);
         let facts = ReplacementFacts { after: AFTER, counted, is_changing, last, voters: &voters, clients: None };
         assert_eq!(decide(facts, |_| FailureRecord::default()), wanted, "{others:?} {counted:?} {is_changing} {last:?}");
-        // An eligible client changes nothing about that.
+        // An eligible client does not override these conditions.
         let all = [client(4)];
         let with = decide(ReplacementFacts { clients: Some(&all), ..facts }, |_| FailureRecord::default());
         match wanted {
@@ -86,13 +86,13 @@ fn first_eligible_client_replaces_server() {
     let paused_4 =
         "the node at 10.0.0.4:5707 was promoted and has not started as a server, or could not be promoted: not tried for another 61s";
     let paused_5 = paused_4.replace(".4:", ".5:");
-    // How often each has failed, and for how many seconds it is not tried again.
+    // `failed` lists how often each client has failed, and for how many seconds it is not tried again.
     for (clients, failed, wanted) in [
         (&[client(4), client(5)][..], &[][..], promote(0)),
         (&[none(4, "silent"), client(5)], &[], promote(1)),
         (&[client(4), client(5)], &[(4, 1, 60)], promote(1)),
         (&[client(4), none(5, "silent"), client(6)], &[(4, 1, 60)], promote(2)),
-        // A client is tried again after all that have failed less often.
+        // A client is tried again only after all clients that have failed less often.
         (&[client(4), client(5)], &[(4, 1, 0)], promote(1)),
         (&[client(4), client(5), client(6)], &[(4, 2, 0), (5, 1, 0), (6, 1, 0)], promote(1)),
         (&[client(4), client(5), client(6)], &[(4, 2, 0), (5, 1, 60), (6, 3, 0)], promote(0)),
@@ -130,11 +130,11 @@ fn leadership_timer_restarts_after_interruption() {
         (1000, contact(1, well), Some(500)),
         (4000, contact(1, &[heard(0), heard(0)]), Some(3500)),
         (6000, contact(1, well), Some(5500)),
-        // It loses the quorum and has it again: the time before does not count.
+        // The leader loses and regains the quorum. The earlier time does not count.
         (6500, contact(1, alone), None),
         (7000, contact(1, well), Some(0)),
         (7500, contact(1, well), Some(500)),
-        // It lost and regained leadership, which only the term shows.
+        // The server lost and regained leadership, which only the term shows.
         (8000, contact(3, well), Some(0)),
         (9000, contact(3, well), Some(1000)),
         (9500, None, None),
@@ -164,12 +164,12 @@ fn failed_client_backs_off_exponentially() {
     assert_eq!(update(300, &[]), (1, 360));
     assert_eq!(update(659, &[(5, false)]), (1, 1));
     assert_eq!(update(660, &[(5, true)]), (1, 0));
-    // Each time twice as long, up to an hour.
+    // The backoff doubles each time, up to an hour.
     for (at, times, left) in [(1000, 2, 720), (2000, 3, 1440), (4000, 4, 2880), (8000, 5, 3600), (12_000, 6, 3600)] {
         assert_eq!(update(at, &[(4, false), (5, true)]).0, times - 1);
         assert_eq!(update(at, &[(5, true)]), (times, left), "{at}");
     }
-    // It finally starts: its failures are forgotten, even if it is removed later.
+    // The client finally starts. Its failures are forgotten, even if it is removed later.
     update(16_000, &[(4, false)]);
     assert_eq!(update(16_001, &[(4, true)]), (0, 0));
     assert_eq!(update(16_002, &[]), (0, 0));
@@ -196,17 +196,17 @@ fn promotion_counts_once_in_membership() {
     };
     let steps: [(bool, &[(u128, bool)], Option<PromotionEvent>); 13] = [
         (false, &[(4, false)], None),
-        // It never starts.
+        // The client never starts.
         (true, &[(4, false)], Some(Begun)),
         (false, &[(4, false), (5, true)], None),
         (false, &[(5, true)], Some(Failed)),
         (false, &[], None),
-        // It starts, and votes. What happens to it later does not count.
+        // The client starts and votes. What happens to it later does not count.
         (true, &[(4, false)], Some(Begun)),
         (false, &[(4, true)], None),
         (false, &[(4, false)], None),
         (false, &[], None),
-        // The outcome was unknown, and the membership shows it late, when it votes already.
+        // The outcome was unknown, and the membership shows the promotion late, when the client already votes.
         (true, &[], None),
         (false, &[], None),
         (false, &[(4, true)], Some(Begun)),

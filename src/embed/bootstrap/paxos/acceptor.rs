@@ -35,7 +35,7 @@ impl PaxosNode {
                 }
                 NodeRequest::Prepare { ballot, .. } => self.prepare(*ballot),
                 NodeRequest::Accept { ballot, decision, .. } => self.accept(*ballot, decision),
-                // A decision that this node has accepted binds it, even if it knows of other clusters.
+                // If this node has accepted the announced decision, it joins that cluster even if it knows of other clusters.
                 NodeRequest::Decided { decision }
                     if !unbound.has_accepted(decision) && self.clusters().keys().any(|heard| *heard != decision.cluster) =>
                 {

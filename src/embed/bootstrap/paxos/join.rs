@@ -1,4 +1,4 @@
-//! Joining: which cluster a node without one joins, when nodes of clusters answer at the entries of the JOIN list.
+//! Joining: how an unbound node chooses a cluster when the nodes at the entries of the JOIN list already belong to clusters.
 //!
 //! ```text
 //! a: "I belong to 7f.."                             recorded, but not joined yet: the others get JOIN_TICKS to respond
@@ -9,18 +9,18 @@
 //! # Invariants
 //! - Joining takes precedence over bootstrapping: a node that knows of a cluster does not propose, promise or accept. To proposers this is
 //!   indistinguishable from lost messages, so it does not affect safety.
-//! - The node never chooses between two clusters, even if one of them stops responding: the choice would be arbitrary. The last response of
-//!   an entry counts: a node that was wiped, or that has joined the other cluster, resolves the conflict. So does removing its entry from
-//!   JOIN.
-//! - A conflict between clusters is persisted, so that the next start does not choose arbitrarily either. A single cluster is not: it
-//!   either responds again or is of no use.
+//! - The node never chooses between two clusters, even if one of them stops responding, because the choice would be arbitrary. Only the
+//!   last response of each entry counts, so the conflict is resolved when the conflicting node is wiped or joins the other cluster, or when
+//!   its entry is removed from JOIN.
+//! - A conflict between clusters is persisted, so that the next start does not choose arbitrarily either. A single discovered cluster is
+//!   not persisted, because it either responds again or is of no use.
 //! - A node that has accepted a decision, and learns that it was chosen, joins that cluster immediately.
 
 use std::collections::BTreeMap;
 
 use super::{ClusterView, Effect, FRESH_TICKS, NodeState, PaxosNode};
 
-/// Ticks that the other entries get to answer, once one has reported that it belongs to a cluster: more than a request may take over an
+/// Ticks that the other entries get to answer after one entry has reported a cluster. This is longer than the timeout of a request over an
 /// open connection. A node that cannot be connected to in that time is not waited for.
 pub const JOIN_TICKS: u64 = 2 * FRESH_TICKS;
 
@@ -28,7 +28,7 @@ pub const JOIN_TICKS: u64 = 2 * FRESH_TICKS;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct KnownClusters {
     by_entry: BTreeMap<usize, ClusterView>,
-    /// The conflicting clusters that were stored before this start, by entries that have not answered since.
+    /// The conflicting clusters that were stored before this start, keyed by entry. An entry is removed once it answers again.
     stored: BTreeMap<usize, u128>,
     /// When the first cluster was discovered.
     since: u64,
@@ -83,7 +83,7 @@ impl PaxosNode {
         }
     }
 
-    /// Saves conflicting clusters, or that the conflict was resolved, if the disk does not have that yet.
+    /// Saves the conflicting clusters, or the resolution of the conflict, unless the disk is already up to date.
     pub(super) fn save_clusters(&mut self) -> Option<Effect> {
         if self.clusters().len() < 2 {
             self.clusters.stored.clear();
@@ -99,7 +99,7 @@ impl PaxosNode {
         Some(Effect::Save(self.state.clone()))
     }
 
-    /// Whether an entry of the list leads to this node; none while that is not known.
+    /// Whether an entry of the list leads to this node, or `None` while that is not known.
     pub fn is_listed(&self) -> Option<bool> {
         if self.own.is_some() { Some(true) } else { (self.now > FRESH_TICKS).then_some(false) }
     }
@@ -125,8 +125,8 @@ impl PaxosNode {
         self.now.saturating_sub(since) > JOIN_TICKS || self.others().all(has_answered)
     }
 
-    /// Joins the discovered cluster, if there is only one. [`tick`](Self::tick) calls this when the others have answered, or have timed
-    /// out.
+    /// Joins the discovered cluster, if there is only one. [`tick`](Self::tick) calls this when the other entries have answered, or have
+    /// timed out.
     pub fn join_only_cluster(&mut self) -> Vec<Effect> {
         if self.clusters().len() > 1 {
             return Vec::new();
@@ -204,14 +204,14 @@ mod tests {
         node.handle_response(0, of(0, 7, 4));
         node.handle_response(1, of(1, 8, 9));
         node.handle_response(2, of(2, 7, 4));
-        // One of them falls silent.
+        // One of the clusters falls silent.
         for _ in 0..JOIN_TICKS * 10 {
             node.handle_response(0, of(0, 7, 4));
             let asks_hello_alone = |effect: &Effect| matches!(effect, Effect::Ask { ask: NodeRequest::Hello, .. });
             assert!(node.tick().iter().all(asks_hello_alone));
         }
         assert_eq!((cluster(&node), node.clusters()), (None, BTreeMap::from([(7, vec![0, 2]), (8, vec![1])])));
-        // Nor does it help to bootstrap a third one.
+        // The node does not help to bootstrap a third cluster either.
         let ballot = Ballot { round: 9, by: NodeId(1) };
         let decision = Decision { cluster: 9, founders: vec![node_info(1)] };
         let before = node.clone();
@@ -223,13 +223,13 @@ mod tests {
             assert!(matches!(node.handle_request(&ask)[..], [Effect::Answer(NodeResponse::Unbound { .. })]), "{ask:?}");
             assert!(node == before);
         }
-        // The disk of its node is wiped, which resolves the conflict.
+        // The disk of the second cluster's node is wiped, which resolves the conflict.
         node.handle_response(1, unbound(11));
         node.tick();
         assert_eq!(cluster(&node), Some((Role::Client, 7, 4)));
     }
 
-    /// A restarted node does not choose one either, while the other is silent.
+    /// A restarted node does not choose a cluster either, even while the other cluster is silent.
     #[test]
     fn conflicting_clusters_are_remembered() {
         let mut node = wiped();
@@ -260,7 +260,7 @@ mod tests {
         node.tick();
         assert_eq!(cluster(&node), Some((Role::Client, 7, 4)));
 
-        // Or its entry is removed from JOIN, which also reorders the others.
+        // Alternatively, the silent node's entry is removed from JOIN, which also reorders the other entries.
         let shorter = JoinList::new(["n3", "n2", "n0"].map(|name| format!("{name}:5707")).to_vec(), 1);
         let mut node = begun(met.clone(), shorter.clone());
         assert!(node.clusters().is_empty());
@@ -290,7 +290,7 @@ mod tests {
         let effects = node.handle_response(1, NodeResponse::Bound { who: NodeId(1), known });
         assert!(matches!(effects[..], [Effect::Save(_), Effect::Bound]), "{effects:?}");
         assert_eq!(cluster(&node), Some((Role::Server, 7, 0)));
-        // The same when the proposer announces the decision; another decision is ignored.
+        // The node also joins when the proposer announces the decision. A different decision is ignored.
         let mut node = wiped();
         let decision = Decision { cluster: 7, founders: vec![node_info(3)] };
         node.handle_request(&NodeRequest::Accept { list: list().id, ballot, decision: decision.clone() });

@@ -7,7 +7,7 @@ use super::{Ballot, ClusterView, Decision, MembershipChange, NodeId, NodeInfo, N
 pub enum NodeRequest {
     /// Asks for the node's state.
     Hello,
-    /// Paxos, phase 1. `list` is the proposer's; a node with another list takes no part.
+    /// Paxos, phase 1. `list` is the id of the proposer's JOIN list; a node with a different list takes no part.
     Prepare { list: u128, ballot: Ballot },
     /// Paxos, phase 2.
     Accept { list: u128, ballot: Ballot, decision: Decision },
@@ -24,23 +24,23 @@ pub enum NodeRequest {
 /// The response to a [`NodeRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum NodeResponse {
-    /// The node belongs to no cluster; to `Hello`, and to a proposer with another list.
+    /// The node belongs to no cluster. Sent in response to `Hello`, and to a proposer with a different list.
     Unbound { who: NodeInfo, list: u128, listed: usize, servers: usize },
-    /// To `Prepare`: it takes part in no lower ballot, and has accepted this before.
+    /// Response to `Prepare`: the node will take part in no lower ballot. `accepted` is the proposal that it last accepted.
     Promise { who: NodeInfo, ballot: Ballot, accepted: Option<(Ballot, Decision)> },
-    /// To `Accept`.
+    /// Response to `Accept`.
     Accepted { who: NodeId, ballot: Ballot },
-    /// It has promised to take part in no ballot below `promised`.
+    /// The node has promised to take part in no ballot below `promised`.
     Refused { who: NodeId, ballot: Ballot, promised: Ballot },
-    /// It belongs to a cluster. The response to any request to bootstrap another.
+    /// The node belongs to a cluster. Sent in response to any request to bootstrap another cluster.
     Bound { who: NodeId, known: ClusterView },
-    /// It was a server, and was removed. The response to every request.
+    /// The node was a server and has been removed. Sent in response to every request.
     Removed { who: NodeId },
-    /// To `Present`, from a node that belongs to a cluster. The ticket is valid for the next `Order`.
+    /// Response to `Present`, from a node that belongs to a cluster. The ticket is valid for the next `Order`.
     Present { who: NodeInfo, standing: NodeStanding, known: ClusterView, ticket: u128 },
-    /// To `Enlist`: the promotion is on disk.
+    /// Response to `Enlist`: the promotion is on disk.
     Enlisted { who: NodeId },
-    /// To `Order`.
+    /// Response to `Order`.
     Ordered { who: NodeId, outcome: Result<(), Refusal> },
 }
 

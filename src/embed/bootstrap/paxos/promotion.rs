@@ -8,21 +8,21 @@
 //! Variants, messages and `kv-state.json` keep the first release's term, *enlist*.
 //!
 //! # Invariants
-//! - Promotion bootstraps nothing and joins nothing: a node without a cluster, or of another one, refuses it.
+//! - Promotion neither bootstraps nor joins a cluster. A node refuses promotion if it has no cluster or belongs to a different cluster.
 //! - A node's role does not change while it runs. A promoted client remains a client until it restarts.
-//! - Only a newer entry of the Raft log changes the member ID that a promotion grants. A client that receives an old message again is
-//!   promoted until its next start, which finds that the member was removed.
+//! - Only a newer entry of the Raft log changes the member ID that a promotion grants. A client that receives an old message again counts
+//!   as promoted until its next start, when it discovers that the member was removed.
 
 use super::{ClusterView, Effect, NodeResponse, NodeState, PaxosNode, Role};
 
 /// The Raft membership granted to a promoted node.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PromotionGrant {
-    /// Its member id.
+    /// The node's member id.
     pub member: u64,
     /// The servers' cluster id.
     pub cluster: u64,
-    /// The index of a Raft log entry at which it is a member. The promotion with the higher index is newer.
+    /// The index of a Raft log entry at which the node is a member. The promotion with the higher index is newer.
     pub since: u64,
 }
 
@@ -42,7 +42,7 @@ pub enum NodeStanding {
 pub enum MembershipChange {
     /// Promotes these nodes, all in one change.
     Grow {
-        /// `host:port` of each.
+        /// The `host:port` of each node.
         nodes: Vec<String>,
     },
     /// Promotes a node, and removes a server.
@@ -64,7 +64,7 @@ pub enum MembershipChange {
 /// Why a [`MembershipChange`] was not made, or why its outcome is unknown.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Refusal {
-    /// A stable, machine-readable reason. Empty: it is not known whether the change was made.
+    /// A stable, machine-readable reason. If empty, it is not known whether the change was made.
     pub reason: String,
     /// A description of the problem, with the node or server concerned and what to do.
     pub what: String,
@@ -79,7 +79,7 @@ impl PaxosNode {
         }
     }
 
-    /// Whether it was promoted before this start, and so runs as a server.
+    /// Whether the node was promoted before this start, and so runs as a server.
     pub fn serves(&self) -> bool {
         self.serves
     }
@@ -156,7 +156,7 @@ mod tests {
     fn promoted_client_is_server_after_restart() {
         let mut node = begin(client());
         let effects = node.handle_request(&enlist(7, 70, 5));
-        // On disk before the response.
+        // The promotion is saved before the response is sent.
         assert!(matches!(&effects[..], [Effect::Save(_), Effect::Answer(NodeResponse::Enlisted { .. })]), "{effects:?}");
         assert!(node.bound().unwrap().0 == Role::Client && !node.serves() && node.bound().unwrap().1.as_of == 5);
         assert!(saved(&node.handle_request(&enlist(7, 70, 6))).is_none());
@@ -184,7 +184,7 @@ mod tests {
             (unbound, enlist(7, 70, 5)),
             (server, enlist(7, 70, 5)),
             (client(), enlist(8, 70, 5)),
-            // It runs as another member, which has to be removed first.
+            // The node runs as another member, which has to be removed first.
             (enlisted, enlist(7, 71, 9)),
         ] {
             let mut node = begin(state.clone());
@@ -196,7 +196,7 @@ mod tests {
             );
             assert_eq!(*node.state(), before);
         }
-        // Until its next start an older message changes nothing, and a newer one counts.
+        // Until the node's next start, an older promotion is ignored and a newer promotion takes effect.
         let mut node = begin(client());
         node.handle_request(&enlist(7, 70, 5));
         assert!(saved(&node.handle_request(&enlist(7, 69, 5))).is_none() && saved(&node.handle_request(&enlist(7, 68, 4))).is_none());

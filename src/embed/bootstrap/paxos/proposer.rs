@@ -47,7 +47,7 @@ impl PaxosNode {
         if self.now >= since + rank * RANK_TICKS && self.now >= self.quiet_until { self.propose() } else { Vec::new() }
     }
 
-    /// How many ready nodes are listed before this one; none when too few are ready.
+    /// Returns how many ready nodes are listed before this node, or `None` if this node may not propose yet.
     fn rank(&self) -> Option<u64> {
         let own = self.own.filter(|_| !self.own_twice)?;
         let is_ready =
@@ -56,7 +56,7 @@ impl PaxosNode {
         (ready.len() + 1 >= self.needed()).then(|| ready.iter().filter(|at| **at < own).count() as u64)
     }
 
-    /// The messages of the proposal to the nodes that have not answered them.
+    /// Returns the effects that resend the proposal's current request to the nodes that have not answered it.
     pub(super) fn unanswered(&self) -> Vec<Effect> {
         let Some(proposal) = &self.proposal else { return Vec::new() };
         let (list, ballot) = (self.list.id, proposal.ballot);
@@ -83,14 +83,14 @@ impl PaxosNode {
         (mixed ^ (mixed >> 31)) % limit.max(1)
     }
 
-    /// Starts a proposal. [`tick`](Self::tick) does so when enough nodes are ready; at any other time it is harmless.
+    /// Starts a proposal. [`tick`](Self::tick) does so when enough nodes are ready; calling it at any other time is harmless.
     pub fn propose(&mut self) -> Vec<Effect> {
         let (me, round, began) = (self.me.clone(), self.round, self.now);
         let Some(own) = self.own.filter(|_| !self.own_twice) else { return Vec::new() };
         let Some(unbound) = self.unbound() else { return Vec::new() };
         let round = unbound.promised.map_or(0, |promised| promised.round).max(round).saturating_add(1);
         let ballot = Ballot { round, by: me.node };
-        // Saved before any other node sees it, so that the ballot is never used again.
+        // The ballot is saved before any other node sees it, so that the ballot is never used again.
         unbound.promised = Some(ballot);
         let promises = BTreeMap::from([(own, (me, unbound.accepted.clone()))]);
         self.round = round;
@@ -111,7 +111,8 @@ impl PaxosNode {
     pub(super) fn promised(&mut self, at: usize, who: NodeInfo, ballot: Ballot, accepted: Accepted) -> Vec<Effect> {
         match &mut self.proposal {
             Some(ClusterProposal { ballot: ours, phase: Phase::Prepare(promises), .. }) if *ours == ballot => {
-                // The first response of an entry counts: if its disk was wiped since, the earlier response has more information.
+                // The first response of an entry is kept, because if the node's disk was wiped since, the earlier response has more
+                // information.
                 promises.entry(at).or_insert((who, accepted));
                 self.check_promises()
             }
@@ -134,7 +135,7 @@ impl PaxosNode {
         };
         let Some(unbound) = self.unbound() else { return Vec::new() };
         if unbound.promised != Some(ballot) {
-            // As an acceptor it has promised a higher ballot since.
+            // This node, in its role as acceptor, has since promised a higher ballot.
             self.give_up();
             return Vec::new();
         }
@@ -188,7 +189,7 @@ impl PaxosNode {
     }
 }
 
-/// Whether these responses, each from another entry of the list, are from enough different nodes.
+/// Whether these responses, each from a different entry of the list, come from enough distinct nodes to form a quorum.
 fn are_quorum(nodes: impl Iterator<Item = NodeId>, quorum: usize) -> bool {
     nodes.collect::<std::collections::BTreeSet<NodeId>>().len() >= quorum
 }

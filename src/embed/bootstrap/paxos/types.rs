@@ -27,18 +27,18 @@ impl fmt::Debug for NodeId {
     }
 }
 
-/// The number of a proposal. It is unique: node ids differ, and each node counts its own rounds up.
+/// The number of a proposal. It is unique, because node ids differ, and each node counts its own rounds up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ballot {
     pub round: u64,
     pub by: NodeId,
 }
 
-/// A node's identity and addresses, which the others need if it becomes a server.
+/// A node's identity and addresses, which other nodes need if it becomes a server.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeInfo {
     pub node: NodeId,
-    /// Its `HOSTNAME`, for display.
+    /// The node's `HOSTNAME`, for display.
     pub name: String,
     pub peer_url: String,
     pub client_url: String,
@@ -48,7 +48,7 @@ pub struct NodeInfo {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Decision {
     pub cluster: u128,
-    /// One or three, as `KV_SERVERS` and the list ask for.
+    /// The initial servers: one or three, depending on `KV_SERVERS` and the length of the list.
     pub founders: Vec<NodeInfo>,
 }
 
@@ -72,9 +72,9 @@ pub struct ClusterView {
 /// The role of a node in its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Role {
-    /// It holds the data, and votes.
+    /// The node holds the data and votes.
     Server,
-    /// It calls the servers.
+    /// The node sends its requests to the servers.
     Client,
 }
 
@@ -90,7 +90,7 @@ impl fmt::Display for Role {
 /// A node's persistent state. See [`Effect::Save`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum NodeState {
-    /// It belongs to no cluster yet.
+    /// The node belongs to no cluster yet.
     Unbound(Unbound),
     Bound {
         role: Role,
@@ -129,10 +129,11 @@ pub struct Unbound {
     /// The id of the JOIN list that `accepted` belongs to, and its entries.
     pub list: u128,
     pub entries: Vec<String>,
-    /// The highest ballot promised: the node takes part in no lower one.
+    /// The highest ballot promised: the node takes part in no lower ballot.
     pub promised: Option<Ballot>,
     pub accepted: Option<(Ballot, Decision)>,
-    /// The clusters that entries of the list belong to, if there are several: none of them is joined.
+    /// The cluster of each entry of the list, recorded only if the entries belong to several clusters. The node then joins none of those
+    /// clusters.
     pub met: BTreeMap<String, u128>,
 }
 
@@ -169,8 +170,8 @@ impl JoinList {
     }
 }
 
-/// How many of the listed nodes decide. Any two quorums share at least two nodes (all of them, where there are no more than three), so that
-/// one still remembers the decision when another has lost its disk.
+/// Returns how many of the listed nodes must agree on a decision. Any two quorums share at least two nodes, so that one shared node still
+/// remembers the decision if another has lost its disk. With three or fewer listed nodes, the quorum is all of them.
 pub fn quorum(listed: usize) -> usize {
     listed.min((listed + 2).div_ceil(2))
 }
@@ -193,25 +194,25 @@ pub enum Effect {
 /// The status of an entry of the list.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum EntryStatus {
-    /// It has not responded recently.
+    /// The node has not responded recently.
     Silent,
-    /// It is ready to bootstrap.
+    /// The node is ready to bootstrap.
     Ready(NodeInfo),
-    /// It is this node itself.
+    /// The entry leads to this node itself.
     Own,
-    /// It belongs to a cluster.
+    /// The node belongs to a cluster.
     Member { cluster: u128 },
-    /// It has a different list, with `listed` entries for `servers` servers.
+    /// The node has a different list, with `listed` entries for `servers` servers.
     OtherList { name: String, listed: usize, servers: usize },
-    /// It has the same entries, for another number of servers.
+    /// The node has the same entries, but a different number of servers.
     OtherServers { name: String, servers: usize },
-    /// It was removed from a cluster, and does not count.
+    /// The node was removed from a cluster, and does not count.
     Removed,
-    /// It is the same node as another entry.
+    /// The entry leads to the same node as another entry.
     Twice,
 }
 
-/// The id of the cluster that a proposal would bootstrap: unique, as the ballot is.
+/// The id of the cluster that a proposal would bootstrap. The id is unique because the ballot is unique.
 pub(super) fn cluster_of(ballot: Ballot) -> u128 {
     let mut hash = Sha256::new();
     hash.update(b"quorate cluster");
