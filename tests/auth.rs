@@ -92,7 +92,7 @@ struct Member {
 }
 
 impl Member {
-    /// Starts the reference, if there is one, and the program under test.
+    /// Starts one member of the reference etcd, if it is configured, and one of the program under test.
     async fn start_each(flags: &[&str]) -> Vec<Member> {
         let reference = common::optional_reference();
         let mut members = Vec::new();

@@ -38,7 +38,7 @@ async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
     }
 }
 
-/// Puts a key, retrying on timeouts: on a busy disk a put may exceed the request timeout.
+/// Puts a key, retrying on timeouts, because on a busy disk a put may exceed the request timeout.
 async fn put(client: &Client, key: String, value: Vec<u8>) {
     let began = Instant::now();
     while let Err(err) = client.put(key.clone(), value.clone()).await {
@@ -199,7 +199,7 @@ async fn restored_data_matches_backup() {
         bytes += made.bytes;
         keys += expected.len();
 
-        // Restored unchanged: the same hash, the same revision.
+        // A restore without a revision bump has the same hash and the same revision as the backup.
         let at = home.path().join("restored");
         let restored = restore(&made.path, &options(&at, 0)).unwrap();
         assert_eq!((restored.backup_revision, restored.revision, restored.aside.as_deref()), (made.revision, made.revision, None));
@@ -219,7 +219,7 @@ async fn restored_data_matches_backup() {
         assert_eq!(restored_client.put("after", "1").await.unwrap().header.unwrap().revision, made.revision + 1);
         server.shutdown().await.unwrap();
 
-        // Restored in place, with a higher revision.
+        // An in-place restore has a higher revision than the backup.
         if round % 5 == 0 {
             bumped += 1;
             let again = restore(&made.path, &options(&at, BUMP)).unwrap();
@@ -311,7 +311,7 @@ async fn full_disk_fails_only_the_backup() {
     let backups = Backups::start(&server, config.clone()).unwrap();
     let first = backups.back_up().await.unwrap();
 
-    // On demand: the backup fails with a clear error and leaves no partial file.
+    // An on-demand backup fails with a clear error and leaves no partial file.
     let ballast = small.path.join("ballast");
     fill(&ballast);
     let err = backups.back_up().await.unwrap_err();
@@ -325,7 +325,7 @@ async fn full_disk_fails_only_the_backup() {
     assert_eq!(backup::list(&dir).unwrap().last_try.unwrap().outcome, Err(err.to_string()));
     backups.shutdown().await;
 
-    // On a schedule: retried until there is space.
+    // A scheduled backup is retried until there is space.
     config.schedule = Some("* * * * * *".into());
     config.jitter = Duration::ZERO;
     let backups = Backups::start(&server, config).unwrap();
@@ -436,7 +436,7 @@ async fn etcd_snapshot_is_restored() {
     for round in 0..40_usize {
         let mut bytes = sound[..sound.len() - 32].to_vec();
         for flip in 0..4 {
-            // Page headers and first elements.
+            // Damage the page headers and the first elements of pages.
             let page = (round * 7919 + flip * 104_729) % (bytes.len() / 4096);
             bytes[page * 4096 + (round * 31 + flip * 17) % 64] ^= 1 << (round % 8);
         }
@@ -493,7 +493,7 @@ async fn cli_saves_lists_and_restores() {
     assert_eq!((client.get("a").await.unwrap().unwrap().mod_revision, client.get("b").await.unwrap()), (2, None));
     assert_eq!(client.put("c", "3").await.unwrap().header.unwrap().revision, 1_000_000_003);
     member.kill();
-    // The retained copy is a complete data directory.
+    // The data that the restore moved aside is a complete data directory.
     let mut config = single_member_config(Path::new(&aside));
     config.name = name;
     let server = Server::start(config).await.unwrap();
@@ -527,7 +527,7 @@ async fn restore_is_atomic() {
 
     assert!(matches!(restore(&made.path, &options(&data, u64::MAX)), Err(Error::Config(_))));
     assert!(matches!(restore(home.path().join("none"), &options(&data, 0)), Err(Error::Io { .. })));
-    // Left behind by a restore that was killed.
+    // Simulate the files left behind by a restore that was killed.
     std::fs::create_dir_all(data.join("restoring/member/state")).unwrap();
     std::fs::write(data.join("restoring/member/identity"), "half of it").unwrap();
     assert_eq!(files(&data), ["member", "restoring"]);
@@ -595,7 +595,7 @@ async fn restored_cluster_accepts_new_member() {
     let add = MemberAddRequest { peer_urls: vec![url(ports[3])], is_learner: false };
     until("a fourth member is added", async || match cluster.member_add(add.clone()).await {
         Ok(_) => true,
-        // An earlier attempt added it, but the response was lost.
+        // An earlier attempt added the member, but the response was lost.
         Err(status) => status.message() == ApplyError::PeerUrlExists.to_string(),
     })
     .await;

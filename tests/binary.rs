@@ -5,7 +5,7 @@ use std::io::{BufRead, BufReader, Read};
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 
-/// Runs in an empty directory of its own, without the environment variables of the test run.
+/// Builds a command that runs the binary in its own empty directory, without the environment variables of the test run.
 fn quorate(dir: &Path, args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
     command.args(args).current_dir(dir).env_clear().stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -139,7 +139,7 @@ fn signal_triggers_clean_shutdown() {
     }
 }
 
-/// etcd's own unit has `Type=notify`.
+/// Readiness must be reported because etcd's own systemd unit has `Type=notify`.
 #[test]
 fn notifies_systemd_when_ready() {
     let dir = tempfile::tempdir().unwrap();

@@ -37,14 +37,14 @@ fn register_histories() {
     let right: &[&[(u64, Option<u64>, Register)]] = &[
         &[],
         &[(0, Some(1), Read(0))],
-        // Concurrent with the write, either value is valid, but not the old one after the new one.
+        // A read that is concurrent with the write may return either value, but the old value must not be read after the new one.
         &[(0, Some(9), Write(1)), (1, Some(2), Read(0)), (3, Some(4), Read(1))],
         &[(0, Some(9), Write(1)), (1, Some(9), Write(2)), (10, Some(11), Read(1)), (12, Some(13), Read(1))],
         // Without a response the write may take effect late, or never.
         &[(0, None, Write(1)), (1, Some(2), Read(0)), (3, Some(4), Read(1))],
         &[(0, None, Write(1)), (1, Some(2), Write(2)), (3, Some(4), Read(2)), (5, Some(6), Read(1)), (7, None, Read(5))],
         &[(0, None, Write(1)), (1, Some(2), Read(0))],
-        // Equal times are concurrent.
+        // Operations with equal times are concurrent.
         &[(0, Some(1), Write(1)), (1, Some(2), Read(0))],
     ];
     for history in right {
@@ -153,7 +153,7 @@ fn world(rng: &mut StdRng) -> World {
         busy[client].0 = end + rng.random_range(1..5);
         let place = world.ops.len();
         sent.push((call, place));
-        // The request is chosen when it takes effect below; here it is a placeholder.
+        // This request is a placeholder. The real request is chosen below, when it takes effect.
         let outcome = if rng.random_ratio(1, 8) {
             Outcome::Unknown
         } else {
@@ -254,7 +254,7 @@ const CORRUPTIONS: &[(&str, bool, Corruption)] = &[
         true
     }),
     ("a stale read", true, |world, rng| {
-        // The store's content before the newest change that was acknowledged before the read was sent.
+        // The read returns the store's content from before the newest change that was acknowledged before the read was sent.
         let Some(place) = pick_plain(world, rng, |op, _| op.request.writes.is_empty()) else { return false };
         let call = world.ops[place].call;
         let (reads, mut items, mut seen) = (world.ops[place].request.reads.clone(), world.log.start.clone(), world.log.base);
@@ -271,7 +271,7 @@ const CORRUPTIONS: &[(&str, bool, Corruption)] = &[
         }
         let revision = seen - 1;
         let found = reads.iter().map(|key| items.get(key).copied()).collect();
-        // Revisions are global to the store: a single key may not show the error.
+        // Revisions are global to the store, so the history of a single key may not show the error.
         let same_keys = |(at, (op, answer)): (u64, (&Op, &Answer))| {
             at < call && answer.revision > revision && op.request.at == 0 && op.request.keys().any(|key| reads.contains(key))
         };
@@ -350,7 +350,7 @@ const CORRUPTIONS: &[(&str, bool, Corruption)] = &[
     }),
     ("an effective delete reported as a no-op", true, |world, rng| {
         let Some(place) = pick(world, rng, |_, answer| answer.deleted > 0) else { return false };
-        // An unanswered delete of the same key could explain this one.
+        // An unanswered delete of the same key could explain this deletion.
         let writes = world.ops[place].request.writes.clone();
         if world.ops.iter().any(|op| op.outcome == Outcome::Unknown && op.request.writes == writes) {
             return false;
@@ -548,7 +548,7 @@ fn corrupted_watch_histories_are_rejected() {
                 }
             }
             *tried.entry(name).or_default() += 1;
-            // A watcher that lost events requests them again, so later streams prove nothing.
+            // A watcher that lost events requests them again, so its later streams are no evidence of an error.
             let found = watch::check(&wrong, &log, 6, scope);
             assert!(found.iter().any(|wrong| !wrong.contains("fix the test")), "{name}, seed {seed}: {wrong:#?} {log:#?}");
         }

@@ -1,7 +1,7 @@
-//! Authentication between client and server: TLS with certificates on both sides, and users, with quorate and with a real etcd.
+//! Tests authentication between client and server, by mutual TLS and by user login, against quorate and against a real etcd.
 //!
-//! The conformance suite covers what an authenticated client can do, on both, as `remote_tls` and `etcd_tls`. These tests cover refused clients,
-//! and certificates and tokens that expire.
+//! The conformance suite covers what an authenticated client can do on both servers, in the backends `remote_tls` and `etcd_tls`. These
+//! tests cover refused clients, and certificates and tokens that expire.
 #![cfg(feature = "tls")]
 
 mod common;
@@ -36,7 +36,7 @@ fn client(url: &str, options: RemoteOptions) -> Client {
     Client::remote(vec![url.parse().unwrap()], options).unwrap()
 }
 
-/// Writes a key, retrying on timeouts: a busy machine may exceed the request timeout.
+/// Writes a key, retrying on timeouts, because a busy machine may exceed the request timeout.
 async fn put(client: &Client, key: &'static str, value: &'static str) {
     let began = Instant::now();
     while let Err(err) = client.put(key, value).await {
@@ -61,8 +61,8 @@ async fn refused(url: &str, mut options: RemoteOptions, wanted: &[&str]) {
     }
 }
 
-/// A member that requires client certificates refuses clients with a wrong certificate, with none, or without TLS; and a client sends nothing to
-/// a member whose certificate it does not trust. Each error names the reason.
+/// A member that requires client certificates refuses clients with a wrong certificate, without a certificate, or without TLS; and a client
+/// sends nothing to a member whose certificate it does not trust. Each error names the reason.
 async fn check_untrusted_peers(url: &str, pki: &Pki) {
     let plain = url.replace("https://", "http://");
     let with = |change: fn(&mut TlsFiles)| {
@@ -71,7 +71,7 @@ async fn check_untrusted_peers(url: &str, pki: &Pki) {
         options
     };
     let other = Pki::new();
-    // The error tells a client without TLS to use it, whether or not it has certificate files.
+    // The error advises a plaintext client to use TLS, whether or not the client has certificate files.
     for options in [RemoteOptions::default(), pki.options()] {
         refused(&plain, options, &["use an https:// URL"]).await;
     }
@@ -79,7 +79,7 @@ async fn check_untrusted_peers(url: &str, pki: &Pki) {
     let mut options = pki.options();
     (options.tls.cert, options.tls.key) = (other.client_files().cert, other.client_files().key);
     refused(url, options, &["alert", "ertificate"]).await;
-    // The client also refuses a server with an untrusted certificate, or with one for another host.
+    // The client also refuses a server with an untrusted certificate, or with a certificate for another host.
     let mut options = pki.options();
     options.tls.ca = other.client_files().ca;
     refused(url, options, &["invalid peer certificate"]).await;
@@ -168,7 +168,7 @@ async fn invalid_options_are_named_in_errors() {
     server.shutdown().await.unwrap();
 }
 
-/// Both sides' certificates are replaced by those of another CA while the client is in use. Each new connection uses the new ones.
+/// Both sides' certificates are replaced by those of another CA while the client is in use. Each new connection uses the new certificates.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn client_certificate_is_reloaded() {
     let (pki, dir) = (Pki::new(), tempfile::tempdir().unwrap());
@@ -179,8 +179,8 @@ async fn client_certificate_is_reloaded() {
     let client = client(&gate.url().replace("http://", "https://"), options);
     put(&client, "a", "1").await;
 
-    // The server has a new certificate and trusts only the new CA: it and the client refuse each other until the client's files are renewed,
-    // too.
+    // The server has a new certificate and trusts only the new CA, so the server and the client refuse each other until the client's files
+    // are renewed, too.
     let next = Ca::new("the next CA");
     let (ca, cert, key) = (pki.dir.path().join("next.crt"), &pki.client.0, &pki.client.1);
     replace(&ca, &next.pem);
@@ -251,8 +251,8 @@ async fn user_logs_in_and_refreshes_token() {
     let mut watcher = watch("storage/a", storage.revision() + 1);
     is(watch("elsewhere", 0).next().await.unwrap_err(), ApplyError::PermissionDenied);
 
-    // Disabling authentication invalidates all tokens, and changing a role makes them outdated. A write and a watch take turns at being the
-    // first to notice.
+    // Disabling authentication invalidates all tokens, and changing a role makes tokens outdated. The rounds alternate between a write and
+    // a watch as the first request with the invalid token.
     for round in 0..6 {
         if round % 2 == 0 {
             users.disable().await;
@@ -277,7 +277,7 @@ async fn user_logs_in_and_refreshes_token() {
         }
     }
     assert_eq!(values, (0..6).map(|round| format!("round {round}")).collect::<Vec<_>>());
-    // Many concurrent requests need one token.
+    // Many concurrent requests share a single new token.
     users.disable().await;
     users.enable().await;
     let writes = (0..32).map(|at| storage.put(format!("storage/many/{at}"), "1"));

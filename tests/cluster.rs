@@ -109,7 +109,7 @@ async fn any_member_serves_any_request() {
     // A lease expires whichever member granted it, even if the leader had no leases before.
     insist("a revocation", || async {
         match clients[0].lease_revoke(lease.id).await {
-            // An earlier attempt revoked it, but the response was lost.
+            // An earlier attempt revoked the lease, but the response was lost.
             Err(Error::Apply(ApplyError::LeaseNotFound)) => Ok(()),
             revoked => revoked.map(drop),
         }
@@ -117,7 +117,7 @@ async fn any_member_serves_any_request() {
     .await;
     for (at, client) in clients.iter().enumerate() {
         let key = format!("leased {at}");
-        // Each attempt has a lease of its own, because the last one may have expired.
+        // Each attempt grants a new lease, because the lease of the previous attempt may have expired.
         insist("a put with a lease", || async {
             let lease = client.lease_grant(0, 2).await?.id;
             client.put_with(PutRequest { key: key.clone().into(), lease, ..Default::default() }).await
@@ -207,7 +207,7 @@ async fn batched_requests_get_their_own_results() {
     while let Some(done) = tasks.join_next().await {
         done.unwrap();
     }
-    // The same for lease renewals, of existing and missing leases.
+    // Lease renewals also get their own results, for both existing and missing leases.
     let lease = servers[0].client().lease_grant(0, 100).await.unwrap().id;
     for number in 0..REQUESTS {
         let client = servers[number % 3].client();

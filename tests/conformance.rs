@@ -1,10 +1,11 @@
 //! One suite for every kind of client: in-process, remote, and connected to a real etcd.
 //!
-//! The cases are in `conformance/cases.rs` and `conformance/queues.rs`, and are independent of the backend. Each is a separate test on each
-//! backend: `cargo test --test conformance in_process`, `... remote`, `... etcd`. The last needs the reference binaries (see `common`), so it
-//! runs only with `-- --include-ignored`. `remote_tls` and `etcd_tls` repeat the last two over TLS with certificates on both sides, and with a
-//! user of the etcd. `failover.rs` has the cases that need several members or stop the client's node, with a gate between client and members
-//! that can drop connections; `etcdctl.rs` has locks and elections shared with etcdctl, which need the reference, too.
+//! The cases are in `conformance/cases.rs` and `conformance/queues.rs`, and are independent of the backend. Each case is a separate test on
+//! each backend: `cargo test --test conformance in_process`, `... remote`, `... etcd`. The `etcd` backend needs the reference binaries (see
+//! `common`), so it runs only with `-- --include-ignored`. `remote_tls` and `etcd_tls` repeat `remote` and `etcd` over mutual TLS;
+//! `etcd_tls` also logs in as an etcd user. `failover.rs` has the cases that need several members or stop the client's node, with a gate
+//! between client and members that can drop connections; `etcdctl.rs` has locks and elections shared with etcdctl, which need the
+//! reference, too.
 
 mod common;
 

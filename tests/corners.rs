@@ -133,7 +133,7 @@ async fn leases_and_keys_survive_a_restart() {
     .await;
 }
 
-/// More events than fit into one message: split where the watch allows fragments, otherwise sent whole.
+/// Events that do not fit into one message are split if the watch allows fragments, and are otherwise sent whole.
 #[tokio::test]
 #[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn watches_of_big_events() {
@@ -158,7 +158,8 @@ async fn watches_of_big_events() {
                 assert!(answers.iter().all(|a| a.events.len() <= 2), "a message exceeds the limit");
             }
             note!(out, "fragment={fragment}: the last one says {}", answers[answers.len() - 1].fragment);
-            // Between two revisions quorate starts a new response where etcd sends one of any size; neither splits within a revision.
+            // quorate may start a new response between two revisions, whereas etcd sends a single response of any size. Neither splits a
+            // revision.
         }
     })
     .await;
@@ -171,7 +172,8 @@ async fn sizes() {
     compare(async |process, out| {
         let mut c = process.clients().await;
         let big = |size| PutRequest { key: "big".into(), value: blob(size), ..Default::default() };
-        // Includes the largest size that every etcd accepts and the smallest that none does: in between, it depends on the member ID.
+        // Includes the largest size that every etcd accepts and the smallest that every etcd rejects. Between the two, the outcome depends
+        // on the member ID.
         for size in [1_000_000, 1_500_000, 1_572_837, 1_572_839, 1_900_000, 2_097_000, 2_097_200, 3_000_000] {
             put_note(&mut c, out, big(size)).await;
         }
@@ -294,7 +296,7 @@ async fn watches_from_compacted_revisions() {
         let mut lines: Vec<String> = stream.seen.iter().filter(|a| a.canceled || !a.events.is_empty()).map(render::watch).collect();
         lines.sort();
         note!(out, "{}", lines.join("\n"));
-        // The remaining history when the compacted revision is that of the deletion.
+        // Checks which history remains when the compaction is at the revision of the deletion.
         let request = CompactionRequest { revision: 7, physical: true };
         note!(out, "{}", render::outcome(c.kv.compact(request).await, render::compact));
         for revision in [6, 7, 8, -1, i64::MIN] {
@@ -370,14 +372,14 @@ async fn maintenance() {
         let (mut size, mut left, mut last, mut headers, mut ended) = (0u64, None, 0, 0, 0);
         while let Some(part) = parts.message().await.expect("a part") {
             let length = part.blob.len() as u64;
-            // Clients may stop when nothing is left.
+            // Clients may stop reading when `remaining_bytes` reaches 0.
             assert!(left.is_none_or(|left| part.remaining_bytes <= left), "remaining_bytes grows");
             ended += usize::from(part.remaining_bytes == 0);
             headers += usize::from(part.header.is_some());
             (size, left, last) = (size + length, Some(part.remaining_bytes), length);
         }
         assert!(ended <= 2, "after the last part of the data there is only the checksum");
-        // etcdctl uses the length to recognize a snapshot that ends with a checksum, and refuses any other.
+        // etcdctl uses the length to recognize a snapshot that ends with a checksum, and refuses any other snapshot.
         note!(out, "ends with {last} bytes, of a length that is {} modulo 512, {left:?} left, {headers} headers", size % 512);
     })
     .await;
@@ -417,7 +419,7 @@ async fn alarms() {
             c.kv.put(put(key, "1")).await.expect("a put");
         }
         c.lease.lease_grant(LeaseGrantRequest { id: 1, ttl: 100_000 }).await.expect("a grant");
-        // GET, ACTIVATE, DEACTIVATE; NONE, NOSPACE, CORRUPT.
+        // The actions are GET, ACTIVATE, DEACTIVATE; the alarm types are NONE, NOSPACE, CORRUPT.
         let both = [
             (1, own, 1),
             (1, own, 1),

@@ -85,7 +85,7 @@ fn log_file(dir: &Path, at: usize) -> PathBuf {
 /// Waits until a member's log no longer starts at its first entry: the first entries were removed with their segment, or are marked as
 /// purged.
 async fn wait_for_log_purge() {
-    // The state is synced every few seconds, and the log is purged after it.
+    // The state is synced every few seconds, and the log is purged after a sync.
     tokio::time::sleep(Duration::from_secs(12)).await;
 }
 
@@ -160,7 +160,7 @@ async fn damaged_state_is_fetched_from_peers() {
     let lease = insist("a lease", || client.lease_grant(0, 1000)).await.id;
     write(&client, "k", 100).await;
     wait_for_log_purge().await;
-    // First with bytes changed everywhere, then with the file missing, then with the directory empty.
+    // The first round changes bytes throughout the file, the second removes the file, and the third empties the directory.
     for round in 0..3 {
         servers[2].take().unwrap().shutdown().await.unwrap();
         match round {
@@ -176,11 +176,11 @@ async fn damaged_state_is_fetched_from_peers() {
         servers[2] = Some(back);
         wait_for_log_purge().await;
     }
-    // The damaged state is retained; where nothing was left, nothing is retained.
+    // The damaged state is kept, unless no file of it was left.
     let mut left = list(&member_dir(dir.path(), 2));
     left.sort();
     assert_eq!(left, ["state", "state.damaged-1", "state.damaged-2"]);
-    // With another member down there can be no leader before the state is repaired: any member with a state serves the snapshot.
+    // With another member down there can be no leader before the state is repaired, so any member that has a state serves the snapshot.
     servers[2].take().unwrap().shutdown().await.unwrap();
     servers[1].take().unwrap().shutdown().await.unwrap();
     flip(&state_file(dir.path(), 2), (100..).step_by(1000));
@@ -196,7 +196,7 @@ async fn damaged_state_is_fetched_from_peers() {
     stop_all(vec![other, back]).await;
 }
 
-/// If the log starts at its first entry it is enough to rebuild the state. The member also keeps its vote, which is in the log.
+/// A log that starts at its first entry is enough to rebuild the state. The member also keeps its vote, which is stored in the log.
 #[tokio::test(flavor = "multi_thread")]
 async fn damaged_state_is_rebuilt_from_complete_log() {
     let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
@@ -232,7 +232,8 @@ async fn single_member_with_damaged_state_fails_to_start() {
     assert_eq!(list(&dir.path().join("member")), ["state"]);
 }
 
-/// The member may have acknowledged entries that no other log has. The error names the commands to run, and they work.
+/// The member must not start, because it may have acknowledged entries that no other log has. The error names the commands to run, and
+/// those commands work.
 #[tokio::test(flavor = "multi_thread")]
 async fn member_with_damaged_log_fails_to_start_and_can_be_replaced() {
     let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
@@ -242,13 +243,13 @@ async fn member_with_damaged_log_fails_to_start_and_can_be_replaced() {
     let id = gone.member_id();
     gone.shutdown().await.unwrap();
     let (path, whole) = (log_file(dir.path(), 2), std::fs::read(log_file(dir.path(), 2)).unwrap());
-    // In the middle, with valid records after it.
+    // Damage the middle of the log, so that valid records follow the damage.
     let middle = whole.iter().rposition(|byte| *byte != 0).unwrap() / 2;
     flip(&path, middle..middle + 8);
     let refusal = Server::start(config(dir.path(), &ports, 2)).await.unwrap_err();
     assert!(matches!(refusal, Error::Corrupt { .. }), "{refusal}");
     assert!(refusal.to_string().contains(&format!("etcdctl member remove {id:x}")), "{refusal}");
-    // The same if the log is missing, or both log and state.
+    // The start also fails if the log is missing, or if both the log and the state are missing.
     std::fs::remove_dir_all(member_dir(dir.path(), 2).join("wal")).unwrap();
     let refusal = Server::start(config(dir.path(), &ports, 2)).await.unwrap_err();
     assert!(refusal.to_string().contains(&format!("etcdctl member remove {id:x}")), "{refusal}");
@@ -264,7 +265,7 @@ async fn member_with_damaged_log_fails_to_start_and_can_be_replaced() {
     let port = free_port();
     let url = format!("http://127.0.0.1:{port}");
     let add = MemberAddRequest { peer_urls: vec![url.clone()], is_learner: false };
-    // Once added, it is a voter that has never started, which blocks further additions.
+    // Once added, the member is a voter that has never started, which blocks further additions.
     until_done("add the member", ApplyError::NotEnoughStarted, async || cluster.clone().member_add(add.clone()).await).await;
     let mut again = config(dir.path(), &ports, 2);
     again.listen_peer_urls = vec![url.parse().unwrap()];
@@ -428,7 +429,7 @@ async fn check_divergence(detection: Detection, is_leader: bool, remedy: Remedy)
     }
     let mismatches: u64 = servers.iter().chain([&wrong]).map(|server| metric(server, "quorate_corruption_mismatches_total")).sum();
     assert!(mismatches >= 1);
-    // It refuses every kind of request.
+    // The diverged member refuses every kind of request.
     let refused = |err: Error| assert!(matches!(err, Error::Apply(ApplyError::Corrupt)), "{err}");
     until_async("the member refuses clients", async || wrong.client().get("x").await.is_err()).await;
     let own = RangeRequest { key: "x".into(), serializable: true, ..Default::default() };
@@ -438,7 +439,7 @@ async fn check_divergence(detection: Detection, is_leader: bool, remedy: Remedy)
     refused(wrong.client().backup().await.map(drop).unwrap_err());
     // The other members continue, with one of them as the leader.
     until("another member is the leader", || client.last_status().leader != id && client.last_status().leader != 0).await;
-    // Its watches were closed before any new event.
+    // The diverged member's watches were closed before they delivered any new event.
     refused(watch.next().await.unwrap_err());
     insist("a put", || client.put("w", "on")).await;
     assert!(insist("a get", || client.get("w")).await.is_some());
@@ -478,7 +479,7 @@ async fn until_async(what: &str, condition: impl AsyncFn() -> bool) {
     panic!("{what}: timed out");
 }
 
-/// The member bootstraps its cluster again while the others are down; when they are back, they refuse it.
+/// The member bootstraps its cluster again while its peers are down; when the peers are back, they refuse the member.
 #[tokio::test(flavor = "multi_thread")]
 async fn member_that_lost_its_data_is_refused_by_peers() {
     let (dir, ports) = (tempfile::tempdir().unwrap(), ports());

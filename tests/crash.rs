@@ -1,5 +1,5 @@
-//! Crashes: the real binary under load, with every external fault. All acknowledged data must exist afterwards, and the member must never serve
-//! wrong data.
+//! Crash tests: the real binary runs under load while external faults are injected. All acknowledged data must exist afterwards, and the
+//! member must never serve wrong data.
 //!
 //! | file | fault | count, by default and on CI | set by |
 //! |---|---|---|---|
@@ -11,12 +11,12 @@
 //! | `full.rs` | the disk, or the space quota, is full | once | |
 //!
 //! `member.rs` runs the processes, `wire.rs` is their client, `load.rs` generates the load and records every response, `model.rs` knows the
-//! expected effect of each request, and `ledger.rs` compares. Where a reference etcd is available (`QUORATE_REFERENCE_DIR`) it gets the same
-//! requests in the same order, and HashKV must be equal.
+//! expected effect of each request, and `ledger.rs` compares the stored data with the record. Where a reference etcd is available
+//! (`QUORATE_REFERENCE_DIR`) it gets the same requests in the same order, and HashKV must be equal.
 //!
-//! `power.rs` and `full.rs` mount file systems, which needs root, and `sync.rs` needs strace. Those tests, and the one that only compares with
-//! etcd, run only with `-- --include-ignored`. `QUORATE_CRASH_SEED` repeats a run's random choices (not its timing), `QUORATE_CRASH_KEEP=1`
-//! keeps the directories of a failed test, `QUORATE_SUBJECT=etcd` checks the tests themselves on etcd.
+//! `power.rs` and `full.rs` mount file systems, which needs root, and `sync.rs` needs strace. Those tests, and the test that only compares
+//! with etcd, run only with `-- --include-ignored`. `QUORATE_CRASH_SEED` repeats a run's random choices (not its timing),
+//! `QUORATE_CRASH_KEEP=1` keeps the directories of a failed test, `QUORATE_SUBJECT=etcd` checks the tests themselves on etcd.
 //!
 //! ```text
 //! cargo test --test crash                          # a minute or two

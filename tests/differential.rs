@@ -1,19 +1,19 @@
 //! Random requests to real etcd and to the member under test, one at a time: every field of every response, every error code and text, and every
 //! watch event must be the same. The test needs the reference (see `common`), so it runs only with `-- --include-ignored`.
 //!
-//! `QUORATE_DIFF_SEEDS` (2) and `QUORATE_DIFF_OPS` (3000) set the amount; `QUORATE_DIFF_SEED` runs only one seed. A failure prints the seed, the
-//! number of the operation, the request, both responses and how to repeat it; with `QUORATE_DIFF_STOP_AT` above 1 the test continues until it
-//! has found that many differences.
+//! `QUORATE_DIFF_SEEDS` (2) and `QUORATE_DIFF_OPS` (3000) set the number of seeds and of operations per seed; `QUORATE_DIFF_SEED` runs only
+//! one seed. A failure prints the seed, the number of the operation, the request, both responses and how to repeat it; with
+//! `QUORATE_DIFF_STOP_AT` above 1 the test continues until it has found that many differences.
 //!
 //! The normalisations are documented in `common/render.rs` (ids, terms, order where etcd has none) and in `common/generate.rs` (excluded
 //! requests). Three more differences depend on timing, not on the member:
 //!
 //! - How a watch's events are split into responses. The test compares the sequence of events of each watch, and checks separately for each
 //!   member that no revision is split.
-//! - Whether etcd's first response of a watch has the requested previous values: etcd stores that option after it has created the watch, and the
-//!   events that it sends in between lack them. Where that shows, they are not compared.
-//! - Data that a background compaction has not removed yet. After every accepted compaction the test sends a second, `physical` one to the same
-//!   revision, which both members answer when the first has finished.
+//! - Whether etcd's first response of a watch has the requested previous values: etcd stores that option after it has created the watch,
+//!   and the events that it sends in between lack them. When that happens, the previous values are not compared.
+//! - Data that a background compaction has not removed yet. After every accepted compaction the test sends a second, `physical` compaction
+//!   to the same revision, which both members answer when the first compaction has finished.
 
 mod common;
 
@@ -27,7 +27,7 @@ use common::pb::*;
 use common::watch::{WatchStream, is_progress};
 use common::{Clients, Kind, Process, Reference, render};
 
-/// A watch that every stream always has, because progress requests are answered only where there is one.
+/// The ID of a watch that every stream always has, because progress requests are answered only on streams that have a watch.
 const SENTINEL: i64 = 1_000_000;
 
 /// The key that is written to reach a revision.
@@ -145,7 +145,7 @@ impl Side {
         tokio::join!(deliver(a, revision), deliver(b, revision), deliver(c, revision));
     }
 
-    /// First responses, not printed yet, that should have previous values and have none.
+    /// Finds the watches whose first response, not yet printed, lacks the requested previous values.
     fn missing_prev(&self) -> MissingPrev {
         let mut fresh = self.fresh.clone();
         let mut missing_prev = MissingPrev::new();
@@ -197,7 +197,7 @@ impl Side {
 /// Waits until a stream has received all events up to `revision`. A watch that was canceled by a compaction keeps its id until the client
 /// cancels it too, which the server confirms once more; before that etcd sends no progress notification.
 async fn deliver(stream: &mut WatchStream, revision: i64) {
-    // In the order of the responses, because an id may be assigned to another watch once its cancellation was confirmed.
+    // Process the responses in order, because an id may be assigned to another watch once its cancellation was confirmed.
     let unanswered = |seen: &[WatchResponse]| -> BTreeSet<i64> {
         let mut ids = BTreeSet::new();
         for answer in seen.iter().filter(|a| a.canceled && !a.created) {
@@ -285,7 +285,7 @@ impl Pair {
         println!("{message}\n");
     }
 
-    /// Sends one request to both members; returns the outcome if it is the same.
+    /// Sends one request to both members; returns the outcome if both members agree.
     async fn send(&mut self, op: &Op) -> String {
         let (expected, found) = tokio::join!(self.reference.run(op), self.subject.run(op));
         if expected != found {
@@ -295,7 +295,7 @@ impl Pair {
         let name = name.split(['(', ' ']).next().unwrap_or_default();
         let error = expected.lines().next().filter(|l| l.starts_with("ERROR")).unwrap_or("ok");
         *self.tally.entry(format!("{name}: {error}")).or_default() += 1;
-        // Every response to these has the current revision, except errors.
+        // Every successful response to these requests carries the current revision.
         if let Some(revision) = expected.split("rev=").nth(1).and_then(|r| r.split([' ', ';']).next()?.parse::<i64>().ok()) {
             self.known.revision = self.known.revision.max(revision);
         }
@@ -336,7 +336,7 @@ impl Pair {
     async fn barrier(&mut self) {
         // etcd sends no progress notification while a watch of the stream waits for a future revision, so the test writes up to it.
         let waited_for = self.known.watches.iter().flatten().map(|w| w.1).max().unwrap_or(0);
-        // At least one revision, so that a progress notification with that revision is newer than every watch.
+        // Write at least one revision, so that a progress notification with that revision is newer than every watch.
         let waited_for = waited_for.max(self.known.revision + 1);
         while self.known.revision < waited_for {
             self.send(&Op::Put(PutRequest { key: FILLER.into(), ..Default::default() })).await;
@@ -426,7 +426,7 @@ async fn run_seed(reference: &Reference, subject: Kind, seed: u64, ops: usize) -
     pair.tally
 }
 
-/// The number of concurrent seeds: a run mostly waits for events.
+/// The number of seeds that run concurrently. Concurrency helps because a run mostly waits for events.
 const JOBS: usize = 4;
 
 #[test]

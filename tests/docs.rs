@@ -218,7 +218,7 @@ impl Shell {
             .current_dir(dir.path().join("work"))
             .env_clear()
             .envs([("PATH", path.as_str()), ("LC_ALL", "C")])
-            // The defaults are too short for a busy machine.
+            // The default timeouts are too short for a busy machine.
             .envs([("ETCDCTL_DIAL_TIMEOUT", "60s"), ("ETCDCTL_COMMAND_TIMEOUT", "60s")])
             .env("HOME", dir.path())
             .stdin(Stdio::piped())

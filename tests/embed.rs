@@ -18,7 +18,7 @@ mod ports;
 use nodes::{PATIENCE, config, join, places, start_all, stop_all, until_access};
 use ports::free_port;
 
-/// The scenario of the README: of five nodes three are servers; one server stops, then a second, then one returns.
+/// The scenario of the README: three of five nodes are servers. One server stops, then a second server stops, then one of them returns.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn five_nodes_form_one_cluster() {
     let dir = tempfile::tempdir().unwrap();
@@ -59,7 +59,7 @@ async fn five_nodes_form_one_cluster() {
         assert!(began.elapsed() < PATIENCE, "{err}");
     }
 
-    // With two servers stopped every node reports that, and can still read.
+    // With two servers stopped every node reports the loss of the quorum, and can still read.
     nodes[servers[1]].take().unwrap().shutdown().await.unwrap();
     for node in nodes.iter().flatten() {
         until_access(node, Access::ReadOnly).await;
@@ -76,7 +76,7 @@ async fn five_nodes_form_one_cluster() {
     let read = RangeRequest { key: "volumes/b".into(), serializable: true, ..RangeRequest::default() };
     assert_eq!(local(&nodes, servers[0]).range(read).await.unwrap().count, 1);
 
-    // A server that restarts with another list and another number of servers keeps its role.
+    // A server that restarts with a different JOIN list and a different number of servers keeps its role.
     let mut other = configs[servers[1]].clone();
     other.join = vec![join(&places)[servers[1]].clone()];
     let back = Node::start(other).await.unwrap();
@@ -86,7 +86,8 @@ async fn five_nodes_form_one_cluster() {
         until_access(node, Access::ReadWrite).await;
     }
 
-    // A node that is not in any list and knows one address can join; and a client that restarts needs no other node to know its role.
+    // A node that is not in any JOIN list can join if it knows one address. A client node that restarts knows its role without contacting
+    // any other node.
     let late = config(dir.path(), 9, (free_port(), free_port()), vec![join(&places)[servers[0]].clone()]);
     let late = Node::start(late).await.unwrap();
     assert_eq!((late.role(), late.cluster_id()), (Role::Client, cluster.clone()));
@@ -128,11 +129,11 @@ async fn failed_start_can_be_retried() {
     let missing: Vec<String> = join(&places)[1..].iter().map(|entry| format!("{entry} is missing")).collect();
     let mut wanted: Vec<&str> = missing.iter().map(String::as_str).collect();
     wanted.push("1 of 3");
-    // Twice, because the directory and the ports must be free again.
+    // Start twice, to check that a failed start frees the directory and the ports.
     for _ in 0..2 {
         refused_until(&first, &wanted).await;
     }
-    // A node with another token is not recognised; a node with another list does not take part in the bootstrap.
+    // A node with a different token is not recognised, and a node with a different JOIN list does not take part in the bootstrap.
     let mut others: Vec<_> = (1..3).map(|at| config(dir.path(), at, places[at], join(&places))).collect();
     others[0].token = Token::new("another");
     others[1].join.push("127.0.0.1:1".into());
@@ -173,8 +174,8 @@ async fn remove(cluster: &mut ClusterClient<Channel>, id: u64) {
     }
 }
 
-/// A server that has lost its state waits for a snapshot from the others, but no longer than the start timeout; then it releases all its
-/// resources.
+/// A server that has lost its state waits for a snapshot from the other servers, but no longer than the start timeout; then it releases all
+/// its resources.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn start_times_out_waiting_for_snapshot() {
     let dir = tempfile::tempdir().unwrap();
@@ -198,7 +199,7 @@ async fn start_times_out_waiting_for_snapshot() {
             while let Err(err) = nodes[0].client().put(format!("key {key}"), vec![b'v'; 300]).await {
                 assert!(began.elapsed() < PATIENCE, "{err}");
             }
-            // In total longer than the interval of state syncs, because the log is purged only after one.
+            // The pauses add up to more than the interval between state syncs, because the log is purged only after a sync.
             tokio::time::sleep(Duration::from_millis(70)).await;
         }
         for node in nodes {
@@ -207,7 +208,7 @@ async fn start_times_out_waiting_for_snapshot() {
         std::fs::remove_dir_all(&state).unwrap();
         match Node::start(alone.clone()).await {
             Err(Error::Unavailable(_)) => break,
-            // The log was not purged yet, so it is enough to rebuild the state.
+            // The log was not purged yet, so the log alone is enough to rebuild the state.
             Ok(node) => node.shutdown().await.unwrap(),
             Err(err) => panic!("{err}"),
         }
@@ -225,7 +226,7 @@ async fn start_times_out_waiting_for_snapshot() {
     stop_all(nodes).await;
 }
 
-/// A removed server reports that, keeps its host running, and never bootstraps or joins a cluster again.
+/// A removed server reports its removal, keeps its host running, and never bootstraps or joins a cluster again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removed_server_leaves_tombstone() {
     let dir = tempfile::tempdir().unwrap();
@@ -249,7 +250,7 @@ async fn removed_server_leaves_tombstone() {
     let _ = removed.shutdown().await;
     let again = Node::start(configs[2].clone()).await;
     assert!(matches!(again, Err(Error::Removed)), "{again:?}");
-    // A removed node in its own process does not linger: it logs the reason, and exits with code 1.
+    // A removed node in its own process logs the reason and exits with code 1.
     let mut binary = std::process::Command::new(env!("CARGO_BIN_EXE_quorate"));
     binary.arg("embed").env_clear().env("JOIN", join(&places).join(",")).env("ADVERTISE_IP", "127.0.0.1");
     binary.env("KV_PEER_PORT", places[1].0.to_string()).env("KV_CLIENT_PORT", places[1].1.to_string()).env("KV_TOKEN", "a secret");

@@ -1,4 +1,5 @@
-//! Nodes that find a foreign cluster at the entries of JOIN: a node with a cluster reports it, and a node without one joins neither of two.
+//! Tests of nodes that find a foreign cluster at the addresses in JOIN. A node that already has a cluster reports the foreign cluster. A
+//! node that has no cluster yet and finds two clusters joins neither.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -32,14 +33,14 @@ async fn refused_until(config: &EmbedConfig, words: &[&str]) {
     }
 }
 
-/// Two clusters in one list. A new node names both and joins neither; nodes of one cluster report the other in their health; and when an
-/// operator has removed one of them, the node joins the other.
+/// The JOIN list covers two clusters. A new node names both clusters in its error and joins neither. The nodes of each cluster report the
+/// other cluster in their health. Once an operator has removed one cluster, the new node joins the remaining cluster.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_joins_neither_of_two_clusters() {
     let dir = tempfile::tempdir().unwrap();
     let places = places(3);
     let (a, b) = (places[0].0, places[1].0);
-    // Bootstrapped separately; then every node gets the complete list.
+    // Bootstrap the two clusters separately, then give every node the complete list.
     let mut clusters = Vec::new();
     for (name, place) in [("a", places[0]), ("b", places[1])] {
         let node = Node::start(config(dir.path(), name, place, &[place])).await.unwrap();
@@ -60,7 +61,8 @@ async fn node_joins_neither_of_two_clusters() {
     }
 
     let mut third = config(dir.path(), "c", places[2], &places);
-    // Shorter than the wait for missing nodes, so that a slow response cannot leave the node with only one of the clusters.
+    // The start timeout is shorter than the wait for missing nodes, so that a slow response cannot leave the node with only one of the
+    // clusters.
     third.start_timeout = Duration::from_secs(2);
     let at = |cluster: &str, port: u16| format!("{cluster} at 127.0.0.1:{port}");
     let words = [&*at(&clusters[0], a), &at(&clusters[1], b), "joins none of them"];
@@ -73,7 +75,7 @@ async fn node_joins_neither_of_two_clusters() {
         Err(Error::Founding(why)) => assert!(words.iter().all(|word| why.contains(word)), "{why}"),
         other => panic!("{other:?}"),
     }
-    // Its node returns as a node of the other cluster.
+    // The stopped cluster's node is wiped, and returns as a node of the other cluster.
     std::fs::remove_dir_all(dir.path().join("b")).unwrap();
     third.start_timeout = PATIENCE;
     let second = Node::start(config(dir.path(), "b", places[1], &places)).await.unwrap();
@@ -91,8 +93,8 @@ async fn node_joins_neither_of_two_clusters() {
     }
 }
 
-/// A waiting node reports the reason: it distinguishes a different server count from different entries, and reports when it is not in the
-/// list itself.
+/// A waiting node reports why it waits. It distinguishes a different server count from different JOIN entries, and reports when its own
+/// address is not in the list.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn waiting_node_reports_config_mismatch() {
     let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,5 @@
-//! Membership changes in embedded mode: growing from one server to three, replacing a dead server, removing one, and changing addresses.
+//! Membership changes in embedded mode: growing from one server to three, replacing a dead server, removing a server, and changing
+//! addresses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -118,7 +119,7 @@ async fn until_accepted(request: impl AsyncFn() -> Result<(), Error>) {
     }
 }
 
-/// Every membership in a server's log: for each the sets of voters, by size.
+/// Returns every membership in a server's log, each as the sizes of its voter sets.
 fn memberships(config: &EmbedConfig) -> Vec<Vec<usize>> {
     let wal: PathBuf = config.data_dir.join("server/member/wal");
     let mut out = Vec::new();
@@ -202,7 +203,8 @@ impl Load {
     }
 }
 
-/// Under load, at the request of a client; the new servers restart at different times, and again before they vote.
+/// The cluster grows under load, at the request of a client node. The new servers restart at different times, and restart again before they
+/// become voters.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn single_server_grows_to_three() {
     let dir = tempfile::tempdir().unwrap();
@@ -221,14 +223,14 @@ async fn single_server_grows_to_three() {
     until_promoted(&nodes[2], true).await;
     refused("Busy", async || nodes[0].grow(&[&b, &c]).await).await;
 
-    // One new server starts, stops, and starts again: alone it does not vote.
+    // One new server starts, stops, and starts again. It does not become a voter while the other new server is missing.
     for _ in 0..2 {
         restart(&mut nodes, 1, &configs[1]).await;
         assert_eq!(nodes[1].role(), Role::Server);
         until("the first new server has the data", async || nodes[1].local().unwrap().last_status().raft_applied_index > 3).await;
         until_voters(&nodes[0], &["n0"]).await;
     }
-    // The first server restarts, too: the intended change is persistent.
+    // The first server restarts too, which checks that the pending change is persistent.
     let load_again = Load::begin(nodes[3].client().clone(), "second");
     load.end(nodes[0].client()).await;
     restart(&mut nodes, 0, &configs[0]).await;
@@ -256,13 +258,13 @@ async fn single_server_grows_to_three() {
         until_endpoints(node, &[&configs[0], &configs[1], &configs[2]]).await;
         until_writable(node).await;
     }
-    // One server is not a quorum any more, and any single one may be missing.
+    // A single server is no longer a quorum, and the cluster tolerates the loss of any one server.
     let gone = nodes.remove(0);
     gone.shutdown().await.unwrap();
     put(nodes[0].client(), "after", "n0 has gone").await;
     load_again.end(nodes[0].client()).await;
     assert_eq!(get(nodes[2].client(), "after").await.as_deref(), Some("n0 has gone"));
-    // Their role is permanent.
+    // The promoted nodes remain servers after a restart.
     for at in [0, 1] {
         restart(&mut nodes, at, &configs[at + 1]).await;
         assert_eq!(nodes[at].role(), Role::Server);
@@ -323,7 +325,7 @@ async fn dead_server_is_replaced() {
     }
     assert_eq!(get(nodes[2].local().unwrap(), "before").await.as_deref(), Some("1"));
 
-    // It learns that it was replaced, and its host can start it again as a new node.
+    // The old server learns that it was replaced, and its host can start it again as a new node.
     let back = start(&configs[2]).await;
     if let Ok(back) = back {
         let why = tokio::time::timeout(PATIENCE, back.stopped()).await.unwrap();
@@ -336,7 +338,7 @@ async fn dead_server_is_replaced() {
     let fresh = start(&configs[2]).await.unwrap();
     assert_eq!(fresh.role(), Role::Client);
     assert_eq!(get(fresh.client(), "before").await.as_deref(), Some("1"));
-    // It replaces a server that is alive, because the operator requests it.
+    // The new node replaces a live server, because the operator explicitly requests that.
     until_accepted(async || fresh.replace_alive("n3", &at(&configs[2])).await).await;
     until_promoted(&fresh, true).await;
     fresh.shutdown().await.unwrap();
@@ -353,8 +355,8 @@ async fn dead_server_is_replaced() {
     assert!(seen.iter().all(|sets| sets.iter().all(|set| *set == 3)) && seen.contains(&vec![3, 3]), "{seen:?}");
 }
 
-/// A promoted node that never starts as a server is removed, together with the other one, which has started; both are clients then, and can be
-/// promoted again.
+/// Two nodes are promoted. The node that never starts as a server is removed, together with the node that did start. Both are then clients
+/// again, and can be promoted again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn promoted_node_that_never_starts_is_removed() {
     let dir = tempfile::tempdir().unwrap();
@@ -380,7 +382,7 @@ async fn promoted_node_that_never_starts_is_removed() {
         assert!(!configs[at].data_dir.join("server").exists());
         assert_eq!(get(nodes[at].client(), "alone").await.as_deref(), Some("as ever"));
     }
-    // With a longer timeout.
+    // Promote the nodes again, with a longer timeout.
     configs[0].promote_timeout = PATIENCE;
     restart(&mut nodes, 0, &configs[0]).await;
     until_accepted(async || nodes[1].grow(&[&b, &c]).await).await;
@@ -431,16 +433,16 @@ fn replacement(node: &Node) -> serde_json::Value {
     node.health_json()["replacement"].clone()
 }
 
-/// Waits until one of these nodes is promoted, and returns it.
+/// Waits until one of these nodes is promoted, and returns its index.
 async fn one_promoted(nodes: &[Node], among: &[usize]) -> usize {
     let is_promoted = |at: &usize| *nodes[*at].promoted().borrow();
     until("one is promoted", async || among.iter().any(is_promoted)).await;
     *among.iter().find(|at| is_promoted(at)).unwrap()
 }
 
-/// A server that returns in time stays. One that does not is considered dead: without an eligible client the nodes report that; the first
-/// promoted client does not start and is demoted, and another one is tried before it is tried again. The dead server learns of its removal when
-/// it returns.
+/// A server that returns in time stays a member; otherwise it is considered dead. If no client is eligible to replace it, the nodes report
+/// that. The first promoted client does not start and is demoted, and another client is tried before the first is retried. The dead server
+/// learns of its removal when it returns.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dead_server_is_replaced_automatically() {
     let dir = tempfile::tempdir().unwrap();
@@ -464,8 +466,8 @@ async fn dead_server_is_replaced_automatically() {
     assert!(nodes.iter().all(|node| replacement(node)["begun"] == 0 && !*node.promoted().borrow()));
     assert_eq!(voters(&nodes[2]).len(), 3);
 
-    // It stops, and so do the clients. Only two servers are left, so a node that reaches a quorum can only consider the stopped server
-    // dead.
+    // The server stops, and so do the clients. Only two servers are left, so a node that reaches a quorum can only consider the stopped
+    // server dead.
     while nodes.len() > 2 {
         nodes.pop().unwrap().shutdown().await.unwrap();
     }
@@ -482,7 +484,7 @@ async fn dead_server_is_replaced_automatically() {
     until("no client is eligible as a replacement", async || nodes.iter().any(wanting)).await;
     assert_eq!(voters(&nodes[0]).len(), 3);
 
-    // Neither is in the servers' JOIN.
+    // Neither of these clients is in the servers' JOIN list.
     nodes.extend(start_all(&short_timeouts[3..]).await.into_iter());
     let first = one_promoted(&nodes, &[2, 3]).await;
     let counts = |nodes: &[Node], what: &str| nodes.iter().any(|node| replacement(node)[what].as_u64().unwrap() >= 1);
@@ -535,7 +537,7 @@ async fn server_is_removed() {
     }
     put(nodes[3].client(), "key", "value").await;
     refused("NotAServer", async || nodes[3].remove("n9").await).await;
-    // One server is down. Once its replacement is accepted it counts as dead, and none of the others may be removed.
+    // One server is down. Once its replacement is accepted it counts as dead, and no other server may be removed.
     nodes.remove(2).shutdown().await.unwrap();
     let client = at(&configs[3]);
     until_accepted(async || nodes[2].replace("n2", &client).await).await;
@@ -567,12 +569,13 @@ async fn server_is_removed() {
     shut_down(nodes).await;
 }
 
-/// One server moves, then all of them at once, then again with one common address in JOIN; clients find them.
+/// One server changes its address, then all servers change at once, then all change again with one common address in JOIN. The clients find
+/// the servers each time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn servers_change_addresses() {
     let dir = tempfile::tempdir().unwrap();
     let mut configs = configs(dir.path(), 3, 2);
-    // One client never restarts: it knows the servers, and the other client.
+    // One client never restarts. It knows the addresses of the servers and of the other client.
     let other_client = at(&configs[4]);
     configs[3].join.push(other_client);
     let mut nodes = start_all(&configs).await;

@@ -37,7 +37,7 @@ fn plain(dir: &Path, at: usize, places: &[Place]) -> EmbedConfig {
     config
 }
 
-/// A node's files: it uses the same certificate as a server and as a client.
+/// A node's TLS files. The node uses the same certificate as TLS server and as TLS client.
 fn files(pki: &Pki) -> TlsFiles {
     TlsFiles { ca: Some(pki.ca_file.clone()), cert: Some(pki.server.0.clone()), key: Some(pki.server.1.clone()) }
 }
@@ -143,10 +143,11 @@ async fn five_nodes_bootstrap_with_tls() {
         stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await.unwrap();
         let mut answer = Vec::new();
         let _ = tokio::time::timeout(PATIENCE, stream.read_to_end(&mut answer)).await.unwrap();
-        // At most a TLS alert.
+        // The response is either empty or a TLS alert.
         assert!(answer.is_empty() || answer[0] == 21, "{answer:?}");
     }
-    // The same for nodes: without TLS, with the files of another CA, and with another CA's certificate but trusting the right CA.
+    // Nodes are refused too: a node without TLS, a node with the files of another CA, and a node that trusts the right CA but has a
+    // certificate from another CA.
     let place = [places.clone(), vec![(free_port(), free_port())]].concat();
     let foreign_node = |name: &str, tls: TlsFiles| {
         let mut config = plain(&dir.path().join(name), 5, &place);
@@ -166,8 +167,8 @@ async fn five_nodes_bootstrap_with_tls() {
     stop_all(nodes).await;
 }
 
-/// Of three nodes that try to bootstrap, one has no TLS and one has a certificate from another CA: the error distinguishes them from nodes that
-/// are down. With the right files the bootstrap succeeds.
+/// Of three nodes that try to bootstrap, one has no TLS and one has a certificate from another CA. The error distinguishes these two from
+/// nodes that are down. With the right files the bootstrap succeeds.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bootstrap_error_reports_tls_mismatch() {
     let (pki, other, dir, places) = (Pki::new(), Pki::new(), tempfile::tempdir().unwrap(), places(3));
@@ -178,7 +179,7 @@ async fn bootstrap_error_reports_tls_mismatch() {
         started = second => panic!("{started:?}"),
         () = assert_bootstrap_fails(secure(&pki, dir.path(), 0, &places), &[NO_TLS, UNKNOWN, &["1 of 3"]]) => {}
     }
-    // The same error at the node without TLS.
+    // The node without TLS reports the mismatch too.
     let alone = [secure(&pki, dir.path(), 0, &places)];
     let first = start_all(&alone);
     let mut plain = others[0].clone();
@@ -195,7 +196,8 @@ async fn bootstrap_error_reports_tls_mismatch() {
     stop_all(nodes).await;
 }
 
-/// Expired certificates are replaced before the bootstrap, and all certificates with their CA while the cluster runs, without restarting a node.
+/// Expired certificates are replaced before the bootstrap, and all certificates and their CA are replaced while the cluster runs. No node
+/// is restarted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_certificates_are_reloaded_without_restart() {
     let (pki, dir, places) = (Pki::new(), tempfile::tempdir().unwrap(), places(4));
@@ -205,7 +207,7 @@ async fn node_certificates_are_reloaded_without_restart() {
     let config = |at: usize| secure(&pki, dir.path(), at, initial_servers);
     let configs = [0, 1, 2].map(config);
     let starting = tokio::spawn(async move { start_all(&configs).await });
-    // The nodes have read their files when they listen.
+    // Once a node listens, it has already read its certificate files.
     for (peer, _) in initial_servers {
         let began = Instant::now();
         while TcpStream::connect(("127.0.0.1", *peer)).await.is_err() {
@@ -222,7 +224,7 @@ async fn node_certificates_are_reloaded_without_restart() {
     }
     put(nodes[0].client(), "before", "x").await;
 
-    // First the new CA is trusted alongside the old one, then it issues the certificates, and then it is the only one.
+    // First the new CA is trusted alongside the old CA, then the new CA issues the certificates, and finally only the new CA is trusted.
     let next = Ca::new("the next CA");
     replace(&pki.ca_file, &format!("{}{}", pki.ca.pem, next.pem));
     next.sign("a node", &hosts).write(pki.dir.path(), "server");
@@ -250,8 +252,8 @@ async fn node_certificates_are_reloaded_without_restart() {
     stop_all(nodes).await;
 }
 
-/// One server becomes three, and one of them is replaced, with one CA for peers and another one for clients: promoted nodes use the peer
-/// certificate from their first call as servers.
+/// The cluster grows from one server to three, and one server is replaced. Peers and clients use separate CAs, so promoted nodes must use
+/// the peer certificate from their first call as servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_are_promoted_with_tls() {
     let (pki, peers) = (Pki::new(), Pki::new());
@@ -376,8 +378,8 @@ async fn invalid_tls_file_is_named_in_error() {
     assert!(message.contains("TLS_ETCD_CA is /nowhere/at/all; it cannot be read"), "{message}");
 }
 
-/// A node whose store is an etcd uses its certificate and logs in, also for its health probe. With a wrong password it reports that, and
-/// recovers when the password is right again.
+/// A node whose store is an etcd uses its certificate and logs in, also for its health probe. With a wrong password the node reports the
+/// failed login, and recovers when the password is right again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn node_authenticates_to_external_etcd() {

@@ -32,7 +32,7 @@ async fn start_all(configs: &[EmbedConfig]) -> Vec<Node> {
     nodes
 }
 
-/// A node with only itself in its list.
+/// A node whose JOIN list contains only its own address.
 fn single_node_config(dir: &Path) -> EmbedConfig {
     let place = places(1)[0];
     config(dir, 0, place, join(&[place]))
@@ -63,7 +63,8 @@ async fn cluster_is_restored_from_backup() {
     let made = |node: &Node| node.metrics().counters.backups.made.get();
     assert_eq!(made(client), 0);
     until("the backups are counted", async || nodes.iter().map(made).sum::<u64>() >= 2).await;
-    // On demand, on any node: the backup contains the existing data. It is copied at once, because the scheduled ones soon replace it.
+    // An on-demand backup works on any node and contains the existing data. The file is copied at once, because scheduled backups soon
+    // replace it.
     let kept = dir.path().join("kept.backup");
     let mut newest = None;
     until("a client takes a backup", async || {
@@ -104,7 +105,7 @@ async fn cluster_is_restored_from_backup() {
     let lines = ["with one server", "the previous data is kept in", "warning: writes of cluster"];
     assert!(lines.iter().all(|line| stdout.contains(line)), "{stdout}");
 
-    // It serves the restored data, as a new cluster.
+    // The restored node serves the restored data, as a new cluster.
     let restored = start(config).await;
     until_access(&restored, Access::ReadWrite).await;
     let after = restored.cluster_id().unwrap();
@@ -113,7 +114,7 @@ async fn cluster_is_restored_from_backup() {
     assert_eq!(get(restored.client(), "volumes/b").await, None);
     assert!(restored.local().unwrap().revision() >= BUMP_REVISION as i64 + newest.revision);
 
-    // A node that remembers the old cluster does not join the new one, whatever its role was, and can write to neither.
+    // A node that remembers the old cluster does not join the new cluster, whatever its role was, and cannot write to either cluster.
     let old: Vec<usize> = (0..4).filter(|at| *at != servers[0]).collect();
     for at in &old {
         let node = start(&configs[*at]).await;
@@ -128,7 +129,7 @@ async fn cluster_is_restored_from_backup() {
         std::fs::remove_dir_all(&configs[*at].data_dir).unwrap();
     }
     assert_eq!(get(restored.client(), "volumes/c").await, None);
-    // With their data removed, they join.
+    // Once their data is removed, the old nodes join the new cluster.
     for at in &old {
         let node = start(&configs[*at]).await;
         assert_eq!((node.role(), node.cluster_id().as_deref()), (Role::Client, Some(after.as_str())));
@@ -223,7 +224,7 @@ async fn shutdown_transfers_leadership() {
         let stopped = nodes.remove(at);
         let config = configs.iter().find(|config| is_config_of(config, &stopped)).unwrap();
         stopped.shutdown().await.unwrap();
-        // Immediately, without waiting: one of the others is the leader in the next term.
+        // Check without waiting that another server is already the leader, in the next term.
         let leads = |node: &&Node| leader(node).0 == member(node) && leader(node).1 > term;
         if nodes.iter().filter(leads).count() == 1 {
             break;
@@ -267,8 +268,8 @@ async fn shutdown_respects_deadline() {
     assert_eq!(get(node.client(), "volumes/a").await.as_deref(), Some("2"));
     node.shutdown().await.unwrap();
 
-    // A leader with no time for the transfer reports that, and the others elect a new one. The long election timeout ensures that it is
-    // still the leader at shutdown.
+    // A leader that has no time to transfer its leadership reports that, and the other servers elect a new leader. The long election
+    // timeout ensures that the node is still the leader at shutdown.
     let places = places(3);
     let configs = (1..4).map(|at| {
         let mut config = self::config(dir.path(), at, places[at - 1], join(&places));
@@ -317,7 +318,7 @@ async fn writes_fail_fast_without_quorum() {
 
     for node in [&survivor, &client] {
         until_access(node, Access::ReadOnly).await;
-        // A hundred requests take less than twenty would if each had to wait.
+        // A hundred requests take less time than twenty would take if each request had to wait.
         let began = Instant::now();
         let here = node.client();
         for _ in 0..50 {
@@ -373,7 +374,7 @@ async fn every_node_serves_health_endpoints() {
         config
     });
     let configs: Vec<_> = configs.collect();
-    // While a node waits for another it is live, but not ready.
+    // While a node waits for another node, it is live but not ready.
     let early = tokio::spawn(Node::start(configs[0].clone()));
     until("the node is live", async || http_get(ports[0], "/livez").await == (200, "ok\n".into())).await;
     assert_eq!(http_get(ports[0], "/readyz").await.0, 503);

@@ -1,6 +1,6 @@
 //! Snapshot round trips: data moves between quorate and etcd through snapshots, in both directions, without loss.
 //!
-//! `QUORATE_SNAPSHOT_SEEDS` sets the number of random histories (default 2); `QUORATE_SNAPSHOT_SEED` runs only that one.
+//! `QUORATE_SNAPSHOT_SEEDS` sets the number of random histories (default 2); `QUORATE_SNAPSHOT_SEED` runs only the history with that seed.
 #![cfg(feature = "cli")]
 
 mod common;
@@ -44,7 +44,7 @@ async fn change(member: &Process, rng: &mut StdRng) {
                 lease.lease_revoke(LeaseRevokeRequest { id }).await.unwrap().into_inner().header
             }
             2 => {
-                // Fails if a later revision was already compacted.
+                // The result is ignored, because the compaction fails if a later revision was already compacted.
                 let _ =
                     kv.compact(CompactionRequest { revision: revision - rng.random_range(0..50), physical: rng.random_bool(0.5) }).await;
                 continue;
@@ -115,7 +115,7 @@ async fn etcd_computes_same_hash_for_snapshot() {
         let etcd = moved(&reference, &member, Kind::Etcd(reference.etcd.clone())).await;
         assert_eq!(hash_of(&etcd).await, expected, "seed {seed}");
         if has_hashkv {
-            // Use a separate file, because the command writes to it.
+            // Use a separate file, because the command writes to the file.
             let file = member.scratch().join("hashed.db");
             let path = file.to_str().unwrap();
             run(&reference.etcdctl, &["--endpoints", &member.url(), "snapshot", "save", path]);
@@ -204,7 +204,7 @@ async fn write_until_killed(mut kv: KvClient<Channel>, writer: usize) -> BTreeMa
     written
 }
 
-/// However etcd exited, its data directory has everything that it acknowledged, some of it only in the WAL.
+/// No matter how etcd exited, its data directory has all acknowledged writes, though some are only in the WAL.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn killed_etcd_is_imported() {

@@ -7,8 +7,8 @@
 //! | Line | Meaning |
 //! |---|---|
 //! | `$ words` | run `etcdctl words` to completion; compare its output, its error output, and its exit code |
-//! | `$? words` | the same without the error output, which has sizes and times |
-//! | `$% words` | the same, but the results of measurements are ignored, because they depend on the machine |
+//! | `$? words` | like `$`, but ignore the error output, which has sizes and times |
+//! | `$% words` | like `$`, but ignore the results of measurements, because they depend on the machine |
 //! | `< text` | a line of input for the command above |
 //! | `& name words` | start `etcdctl words` in the background |
 //! | `@ name text` | send a line of input to the background command |
@@ -16,11 +16,12 @@
 //! | `? words` | repeat the command until it prints something, up to a limit; nothing is compared |
 //! | `> alarm nospace` | activate an alarm, which etcdctl cannot do |
 //!
-//! Words may be quoted with `'` or `"`. In them, `{lease}` is the id that the last `lease grant` printed, `{url}` the member, `{dest}` a second
-//! member of the same kind, `{tmp}` a directory, `{member}` the member's id in hexadecimal. A title that ends in `[progress]` starts the members
-//! with a progress notification every second; a section whose title ends in `[slow]` runs in the test `slow_sections`, not in its file's.
+//! Words may be quoted with `'` or `"`. In the words, `{lease}` is the id that the last `lease grant` printed, `{url}` the member, `{dest}`
+//! a second member of the same kind, `{tmp}` a directory, `{member}` the member's id in hexadecimal. A title that ends in `[progress]`
+//! starts the members with a progress notification every second; a section whose title ends in `[slow]` runs in the test `slow_sections`,
+//! not in the test for its file.
 //!
-//! Before the comparison names, ids, addresses, sizes, times, terms and Raft indexes are replaced by placeholders; see [`Side::mask`].
+//! Before the comparison, names, ids, addresses, sizes, times, terms and Raft indexes are replaced by placeholders; see [`Side::mask`].
 
 mod common;
 
@@ -33,7 +34,7 @@ use std::time::{Duration, Instant};
 use common::pb::{AlarmRequest, MemberListRequest, StatusRequest};
 use common::{Kind, Process};
 
-/// Timeout for a command; the slow one needs a minute.
+/// Timeout for a command. The slowest command needs a minute.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// Timeout for expected output.
@@ -46,7 +47,7 @@ const ETCDCTL_VERSION: &str = "3.5.30";
 struct Side {
     etcdctl: PathBuf,
     process: Process,
-    /// A second member, for commands that copy to one.
+    /// A second member, used as the destination of commands that copy data.
     dest: Option<Process>,
     /// The id that the last `lease grant` printed, in hexadecimal.
     lease: String,
@@ -65,15 +66,16 @@ struct Running {
 
 impl Side {
     async fn start(etcdctl: &Path, kind: Kind, section: &Section) -> Side {
-        // For speed: each command of a user logs in.
+        // Use fast password hashes, because every command with a user logs in.
         let mut flags = vec!["--bcrypt-cost=4"];
         if section.lines.iter().any(|l| l.contains("lease grant 0")) {
-            // The lease gets the shortest TTL, one and a half election timeouts, and has to outlive several starts of etcdctl.
+            // Use a long election timeout, because the lease gets the minimum TTL (1.5 election timeouts) and has to outlive several starts
+            // of etcdctl.
             flags.push("--election-timeout=10000");
         }
         match (section.progress, kind.is_etcd()) {
             (false, _) => {}
-            // The flag's name in 3.5 and in 3.7.
+            // The flag has different names in etcd 3.5 and 3.7.
             (true, true) => flags.push("--experimental-watch-progress-notify-interval=1s"),
             (true, false) => flags.push("--watch-progress-notify-interval=1s"),
         }
@@ -108,7 +110,7 @@ impl Side {
         if !line.contains("--endpoints") {
             command.arg("--endpoints").arg(self.process.url());
         }
-        // The defaults are too short for a busy machine. A line may override them: the last flag wins.
+        // The default timeouts are too short for a busy machine. A line may override them, because the last flag wins.
         command.args(["--dial-timeout=60s", "--command-timeout=60s"]);
         let dest = self.dest.as_ref().map_or(String::new(), |d| d.url());
         for word in words(line) {
@@ -184,7 +186,7 @@ impl Side {
             std::thread::sleep(Duration::from_millis(5));
         }
         let pid = rustix::process::Pid::from_child(&running.child);
-        // SIGTERM instead of an interrupt, which background processes of a shell and their children ignore.
+        // Send SIGTERM, because a shell's background processes and their children ignore SIGINT.
         let _ = rustix::process::kill_process(pid, rustix::process::Signal::TERM);
         let _ = running.child.wait();
         let printed = String::from_utf8_lossy(&running.printed.lock().expect("the mutex is not poisoned")).into_owned();
@@ -195,7 +197,7 @@ impl Side {
     fn mask(&self, text: &str) -> String {
         let mut text = text.to_owned();
         let mut names = self.names.clone();
-        // Longer ones first, because one address may be a prefix of another.
+        // Replace longer texts first, because one address may be a prefix of another.
         names.sort_by_key(|n| std::cmp::Reverse(n.0.len()));
         for (name, word) in &names {
             text = text.replace(name.as_str(), word);
@@ -256,7 +258,8 @@ impl Side {
     }
 }
 
-/// The output of `check perf` without figures and verdicts, by the first word of each line: a slow disk makes the check fail with any server.
+/// Reduces the output of `check perf` to the first word of each line. Figures and verdicts are dropped, because a slow disk makes the check
+/// fail with any server.
 fn without_verdict(text: &str) -> String {
     let kept = text.lines().filter(|line| !matches!(*line, "PASS" | "FAIL") && !line.starts_with("[exit status: "));
     let words = kept.map(|line| line.strip_prefix("PASS: ").or_else(|| line.strip_prefix("FAIL: ")).unwrap_or(line));
@@ -395,7 +398,7 @@ async fn step(side: &mut Side, line: &str, input: &str) -> String {
     }
 }
 
-/// Runs either the slow sections of a file, or the others.
+/// Runs either the slow sections of a file or its remaining sections.
 async fn run_file(name: &str, file: &str, slow: bool) {
     let reference = common::reference();
     let subject = Kind::subject();

@@ -1,14 +1,15 @@
-//! Three members as real processes, under load from clients at all of them, and under random faults: kill -9 of one or of all, SIGSTOP, rolling
-//! restarts, links cut completely, in one direction or between two members, slow links, power loss of one or of all, a disk that stalls longer
-//! than the election timeout, a full disk, a member removed, wiped and added again. Some of the keys are attached to leases.
+//! Three members run as real processes, under load from clients of every member, and under random faults: kill -9 of one or all members,
+//! SIGSTOP, rolling restarts, links cut completely, in one direction or between two members, slow links, power loss of one or all members,
+//! a disk that stalls longer than the election timeout, a full disk, and a member that is removed, wiped and added again. Some of the keys
+//! are attached to leases.
 //!
 //! After each round all faults are healed, and the clients' records are checked (see `checkers/mod.rs`): are they linearizable; is nothing lost,
 //! invented or duplicated; did watchers get every event once and in order; are members consistent with their own earlier responses, and with
 //! each other; does replaying a member's log give the same events as the watches; did leases last as long as promised, and not much longer. And
 //! the cluster must make progress: each member has to accept a write and to serve a read.
 //!
-//! Disk faults need root: each member has a file system on a loop device. Without root they are left out; the test prints `skipped: ...`, and
-//! fails when `CI` is `true`.
+//! Disk faults need root, because each member has a file system on a loop device. Without root these faults are left out; the test prints
+//! `skipped: ...`, and fails when `CI` is `true`.
 //!
 //! A round that fails prints its seed and keeps the history and the members' logs in a directory that it names. The seed repeats the random
 //! choices, not the timing.
@@ -76,7 +77,7 @@ const FAULTS_MAX: u32 = 3;
 /// The number of lease holders.
 const HOLDERS: usize = 3;
 
-/// The shortest soak in which latency is checked. In shorter ones it mostly reflects other load on the machine.
+/// The shortest soak in which latency is checked. In shorter runs, latency mostly reflects other load on the machine.
 const LATENCY_TREND_MIN: Duration = Duration::from_secs(30 * 60);
 
 fn setting(name: &str) -> Option<u64> {
@@ -123,7 +124,7 @@ fn test(plan: Plan, name: &str, rounds: u64) {
             witnesses: Vec::new(),
             sums: Sums::default(),
         };
-        // A paused leader that serves no read proves nothing, so the test adds some rounds.
+        // A paused leader that serves no read proves nothing, so the test runs extra rounds if needed.
         let is_enough = |round: u64, sums: &Sums| round >= rounds && (plan != Plan::PauseLeader || sums.answered_late > 0);
         let (began, mut trends) = (Instant::now(), trends::Trends::default());
         for round in 0.. {
@@ -131,7 +132,7 @@ fn test(plan: Plan, name: &str, rounds: u64) {
             if !is_soaking && (round >= 4 * rounds || is_enough(round, &run.sums)) {
                 break;
             }
-            // Each round has its own seed, so that the number of random choices in one does not affect the next.
+            // Each round has its own seed, so that the number of random choices in one round does not affect the next round.
             let mut rng = StdRng::seed_from_u64(rng.random());
             let mut seen = Seen::default();
             let mut wrong = run.round(plan, &mut rng, &mut seen).await.err().into_iter().collect::<Vec<_>>();
@@ -167,7 +168,8 @@ fn linearizable_under_random_faults() {
     test(Plan::Chosen, "linearizable_under_random_faults", rounds);
 }
 
-/// Compactions, snapshots, leader changes and kills, with the same checks; the members' resource usage must not grow.
+/// Runs compactions, snapshots, leader changes and kills, with the same checks as the fault test. The members' resource usage must not
+/// grow.
 #[test]
 fn soak() {
     let time = setting("QUORATE_SOAK_MINUTES").map_or(Duration::ZERO, |minutes| Duration::from_secs(60 * minutes));
@@ -220,7 +222,7 @@ fn paused_leader_serves_no_stale_reads() {
 /// The record of a round.
 #[derive(Default)]
 struct Seen {
-    /// Includes operations of earlier rounds that may have been applied in this one.
+    /// The operations of this round, and those of earlier rounds that may have been applied in this round.
     ops: Vec<Op>,
     /// The number of operations of this round.
     sent: usize,
@@ -466,7 +468,7 @@ impl Run {
         loop {
             for at in (0..MEMBERS).map(|at| (first + at) % MEMBERS) {
                 let member = &self.cluster.members[at];
-                // A replaced member has only the end of the log.
+                // A replaced member has only the tail of the log.
                 let read = self.order.read(&member.program.path, &member.data, seen.log.end);
                 if read.map_err(|err| format!("the log of member {at}: {err}"))?.is_none() {
                     continue;

@@ -1,5 +1,5 @@
-//! Bootstrap: tests of the Paxos in `src/embed/bootstrap/paxos.rs`, the production code, under every interleaving of small cases
-//! (`founding/model.rs`) and under many seeds of larger ones (`founding/sim.rs`).
+//! Tests of the production bootstrap Paxos in `src/embed/bootstrap/paxos.rs`, under every interleaving of small cases (`founding/model.rs`)
+//! and under many seeds of larger cases (`founding/sim.rs`).
 //!
 //! ```text
 //! cargo test --test founding -- --nocapture                               # shows the counts

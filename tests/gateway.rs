@@ -4,7 +4,8 @@
 //! Both members get the same requests in the same order. Member-specific values, such as ids, terms and ports, are replaced by
 //! placeholders, and fields newer than the reference release are dropped. The space that some builds of etcd print after commas is ignored.
 //!
-//! Random requests come from random users. `QUORATE_DIFF_SEEDS` and `QUORATE_DIFF_OPS` set how many, as in `differential.rs`.
+//! Random requests come from random users. `QUORATE_DIFF_SEEDS` and `QUORATE_DIFF_OPS` set the number of seeds and requests, as in
+//! `differential.rs`.
 
 mod common;
 
@@ -261,7 +262,8 @@ async fn every_path() {
     check(&differences);
 }
 
-/// The users of the random requests; each name is also the password. The last one has no token, and the one before it an invalid one.
+/// The users of the random requests; each name is also the password. The last user has no token, and the second to last has an invalid
+/// token.
 const CALLERS: [&str; 6] = ["root", "anna", "ben", "carl", "stranger", ""];
 
 /// A random request: its path and body.
@@ -270,7 +272,7 @@ fn random_request(rng: &mut StdRng) -> (&'static str, String) {
         of[rng.random_range(0..of.len())]
     }
     let (key, end) = (one(rng, &["YQ==", "Yg==", "Yw==", "AA=="]), one(rng, &["", "", "Yg==", "Yw==", "ZA==", "AA=="]));
-    // In etcd, permission to read an empty range depends on the shape of a tree.
+    // In etcd, permission to read an empty range depends on the shape of its permission tree.
     let end = if end != "AA==" && end <= key { "" } else { end };
     let (user, role) = (one(rng, &["anna", "ben", "carl", "dora"]), one(rng, &["first", "second", "third"]));
     let (lease, number) = (rng.random_range(0..4), rng.random_range(0..30));
@@ -304,7 +306,7 @@ fn random_request(rng: &mut StdRng) -> (&'static str, String) {
     requests[index].clone()
 }
 
-/// The header with a user's token at a member.
+/// Logs a user in at a member, and returns the HTTP header with the token.
 fn log_in(member: &Process, user: &str) -> String {
     let body = format!(r#"{{"name":"{user}","password":"{user}"}}"#);
     let answer = exchange(member, "POST", "/v3/auth/authenticate", "", &body, 0).2;
@@ -366,7 +368,7 @@ async fn watches_and_snapshots() {
         compare(&members, ("POST", "/v3/kv/put", &format!(r#"{{"key":"YQ==","value":"{value}"}}"#)), "", 0, &mut differences);
     }
     compare(&members, ("POST", "/v3/kv/deleterange", r#"{"key":"YQ=="}"#), "", 0, &mut differences);
-    // The order of the responses is deterministic for each of these.
+    // The order of the responses is deterministic for each of these watches.
     let watches = [
         (r#"{"create_request":{"key":"YQ==","start_revision":2}}"#, 2),
         (r#"{"create_request":{"key":"YQ==","startRevision":"2","filters":["NOPUT"]}}"#, 2),

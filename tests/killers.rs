@@ -1,5 +1,5 @@
-//! Requests that crash or block a running etcd 3.5.30, and similar ones. The member under test must answer each with an error or a valid
-//! response, keep no effect of a refused request, continue to serve, and restart.
+//! Requests that crash or block a running etcd 3.5.30, and similar requests. The member under test must answer each with an error or a
+//! valid response, keep no effect of a refused request, continue to serve, and restart.
 //!
 //! Each attack declares its effect on etcd. With etcd itself as the subject (`QUORATE_SUBJECT=etcd`) the test checks that effect, so that the
 //! attacks stay real; attacks that would exhaust the machine are never sent to etcd.
@@ -24,7 +24,7 @@ enum Etcd {
     Dies,
     /// The process exits, or refuses to start again.
     DoesNotStart,
-    /// It survives; the subject must, too.
+    /// etcd survives the attack, and the subject must survive it too.
     Lives,
     /// The attack needs more memory or time than a test has.
     NotTried,
@@ -79,7 +79,7 @@ async fn survive(expected: Expected, attack: impl AsyncFnOnce(Clients) -> String
     assert!(peak < MEMORY_LIMIT, "the attack took {} MiB of memory", peak >> 20);
     assert!(expected.answers.iter().any(|e| answer.starts_with(e)), "unexpected response: {answer}");
 
-    // It serves requests, and a refused request has had no effect.
+    // The member still serves requests, and a refused request has had no effect.
     let mut clients = member.clients().await;
     let leaves = expected.leaves.unwrap_or(STORE);
     let before = revision(&mut clients).await;
@@ -92,7 +92,7 @@ async fn survive(expected: Expected, attack: impl AsyncFnOnce(Clients) -> String
     }
     clients.kv.delete_range(delete("after", "")).await.expect("a delete after the attack");
 
-    // It restarts from its log, even if the attack is in there.
+    // The member restarts from its log, even if the log contains the attack.
     member.kill();
     member.restart().await;
     let mut clients = member.clients().await;
@@ -123,7 +123,7 @@ async fn revision(clients: &mut Clients) -> i64 {
     answer.header.expect("a header").revision
 }
 
-/// More resident memory than any of these attacks may use.
+/// The resident memory limit. No attack may make the member use this much.
 const MEMORY_LIMIT: u64 = 1 << 30;
 
 /// Monitors the memory of the attacked process and kills it before it exhausts the machine.
@@ -234,7 +234,7 @@ attacks! {
         send_txn(c, txn([delete("\0", "\0").op(), inner.op()])).await
     };
 
-    /// The same with the delete in a nested Txn, in the branch that is taken, and the put after it on the outer level.
+    /// Like the previous attack, but the delete is in the taken branch of a nested Txn, and the put follows it in the outer Txn.
     nested_txn_deletes_a_key_whose_value_is_kept: does_not_start(&[INVALID]), async |c: Clients| {
         let inner = TxnRequest { failure: vec![delete("a", "").op()], ..txn([delete("b", "\0").op()]) };
         send_txn(c, txn([inner.op(), PutRequest { ignore_value: true, ..put("c", "") }.op()])).await
@@ -272,7 +272,7 @@ attacks! {
 
     disarm_of_unknown_alarm_type: lives(&["ALARMS", INVALID]), async |c: Clients| send_alarm(c, 2, 7).await;
 
-    /// etcd has no response for it, and crashes.
+    /// etcd has no response for an unknown action, and crashes.
     alarm_with_unknown_action: dies(&[INVALID]), async |c: Clients| send_alarm(c, 3, 1).await;
 
     alarm_with_negative_action: dies(&[INVALID]), async |c: Clients| send_alarm(c, -1, 0).await;
@@ -315,7 +315,7 @@ attacks! {
     txn_whose_reads_multiply: Expected { leaves: Some("count=0 more=false"), ..not_tried(&[ANY_ERROR]) }, async |mut c: Clients| {
         let before = four_big_pairs(&mut c).await;
         let inner = txn(vec![everything().op(); 120]);
-        // The put makes it a write, which blocks all other requests while it is evaluated.
+        // The put makes the Txn a write, which blocks all other requests while it is evaluated.
         let mut ops = vec![inner.op(); 7];
         ops.push(put("big0", "gone").op());
         let answer = send_txn(c.clone(), txn(ops)).await;
@@ -324,7 +324,7 @@ attacks! {
         answer
     };
 
-    /// The same without a write and without nesting: 512 MiB.
+    /// Like the previous attack, but without a write and without nesting. The responses total 512 MiB.
     read_only_txn_whose_reads_multiply: Expected { leaves: Some("count=0 more=false"), ..not_tried(&["TXN", ANY_ERROR]) }, async |mut c: Clients| {
         four_big_pairs(&mut c).await;
         let answer = send_txn(c.clone(), txn(vec![everything().op(); 128])).await;
@@ -347,7 +347,7 @@ attacks! {
     /// 32 nested Txns, the deepest nesting that quorate accepts.
     txn_nested_as_deep_as_allowed: lives(&["a deep answer"]), async |c: Clients| {
         match raw::unary(&c.channel, "/etcdserverpb.KV/Txn", nested_txn(32)).await {
-            // The innermost pair, and at least a tag and a length for each of the two messages per level.
+            // The response must hold the innermost pair, and at least a tag and a length for each of the two messages per level.
             Ok(answer) if answer.get_ref().len() > 32 * 4 => "a deep answer".into(),
             Ok(answer) => format!("{} bytes", answer.get_ref().len()),
             Err(status) => render::error(&status),
@@ -363,7 +363,7 @@ attacks! {
         INVALID.into()
     };
 
-    /// On every method, including streams.
+    /// Sends malformed messages to every method, including streaming methods.
     malformed_protobuf_messages: lives(&["done"]), async |c: Clients| {
         let bodies: [&[u8]; 7] = [b"\xff", b"\x0a\xff\xff\xff\xff\x0f", b"\x0a", b"\x0b\x0c", b"\x0b", b"\x00\x00", b"\x07"];
         for path in UNARY {
@@ -571,7 +571,8 @@ fn nested_txn(depth: usize) -> Bytes {
     const TXN_SUCCESS: u8 = 2 << 3 | 2;
     const OP_RANGE: u8 = 1 << 3 | 2;
     const OP_TXN: u8 = 4 << 3 | 2;
-    // From the inside out, with the bytes in reverse order: RangeRequest { key: "a" }, then an operation and a Txn per level.
+    // Build the message from the inside out, with the bytes in reverse order: RangeRequest { key: "a" }, then an operation and a Txn per
+    // level.
     let mut reversed: Vec<u8> = b"\x0a\x01a".iter().rev().copied().collect();
     let mut wrap = |tag: u8| {
         let mut length = BytesMut::new();

@@ -168,7 +168,7 @@ async fn lease_expiry_deletes_its_keys() {
     let put = client.put_with(PutRequest { key: "mine".into(), lease, ..Default::default() }).await.unwrap();
     assert_eq!(client.lease_time_to_live(lease).await.unwrap().unwrap().keys, ["mine"]);
     assert_eq!(client.lease_keep_alive(lease).await.unwrap(), 10);
-    // From the revision after the put, because the lease may have expired before the watch begins.
+    // Watch from the revision after the put, because the lease may have expired before the watch begins.
     let start_revision = put.header.unwrap().revision + 1;
     let mut watcher = client.watch(WatchCreateRequest { key: "mine".into(), start_revision, ..Default::default() }).unwrap();
     let message = tokio::time::timeout(Duration::from_secs(120), watcher.next()).await.expect("the lease expires").unwrap().unwrap();
@@ -270,7 +270,7 @@ impl<'a> Counts<'a> {
         found.unwrap_or_else(|| panic!("{name} is missing")).parse().unwrap()
     }
 
-    /// For example `puts+1 put bytes+2`, in the order of the names.
+    /// Formats the changes in name order, for example `puts+1 put bytes+2`.
     fn changes(&mut self) -> String {
         let mut changes = Vec::new();
         for (short, name) in Self::NAMES {
@@ -409,7 +409,7 @@ async fn operations_are_counted_as_etcd_counts_them() {
     while counts.value("etcd_debugging_mvcc_db_compaction_last") == 0.0 {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    // All puts of `c` except the last, and the compacted versions of the other keys.
+    // The count covers all puts of `c` except the last, and the compacted versions of the other keys.
     assert!(counts.value("etcd_debugging_mvcc_db_compaction_keys_total") >= 9.0);
     assert!(counts.value("etcd_disk_backend_commit_duration_seconds_count") > 0.0);
     assert_eq!(counts.value("etcd_disk_defrag_inflight"), 0.0);
@@ -465,7 +465,7 @@ async fn backup_is_complete() {
     }
     futures_util::future::try_join_all((0..500).map(|number| client.put("small", number.to_string()))).await.unwrap();
     let mut backup = client.backup().await.unwrap();
-    // The snapshot has the state at its start.
+    // The snapshot has the state from the moment it was started.
     client.put("after", "1").await.unwrap();
     let mut bytes = Vec::new();
     while let Some(chunk) = backup.next().await.unwrap() {
@@ -577,7 +577,8 @@ async fn data_survives_a_restart_without_fsync() {
     server.shutdown().await.unwrap();
 }
 
-/// The response is larger than the part that is kept in memory, and has more than 64 chunks: a 64-bit size would overflow if it doubled with each.
+/// The response is larger than the part that is kept in memory, and has more than 64 chunks, so a 64-bit chunk size would overflow if it
+/// doubled with each chunk.
 #[tokio::test]
 async fn large_range_is_complete_with_and_without_streaming() {
     let dir = tempfile::tempdir().unwrap();

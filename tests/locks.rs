@@ -258,7 +258,7 @@ async fn candidate_with_revoked_lease_is_not_elected() {
     assert!(s.queue("e").await.is_empty());
 }
 
-/// Whenever a call is canceled, its key is deleted, and no other.
+/// Whenever a call is canceled, its key is deleted, and no other key is deleted.
 #[tokio::test(flavor = "multi_thread")]
 async fn canceled_calls_leave_no_key() {
     let Some(kind) = quorate() else { return };

@@ -162,7 +162,7 @@ async fn until(operation: &str, condition: impl AsyncFn() -> bool) {
     }
 }
 
-/// Retries a change while the cluster is unsettled: the leader has not heard from all members recently, or there is none.
+/// Retries a change while the cluster is unsettled: the leader has not heard from all members recently, or there is no leader.
 async fn settled<T>(operation: &str, change: impl AsyncFn() -> Result<T, Status>) -> T {
     let began = Instant::now();
     loop {
@@ -178,8 +178,8 @@ async fn settled<T>(operation: &str, change: impl AsyncFn() -> Result<T, Status>
     }
 }
 
-/// Like `settled`, for a membership change. An attempt without a response may have been applied: then a later one fails with one of the
-/// `repeated` errors, and the result is `None`.
+/// Like `settled`, for a membership change. An attempt without a response may have been applied. In that case a later attempt fails with
+/// one of the `repeated` errors, and the result is `None`.
 async fn settled_change<T>(operation: &str, repeated: &[(Code, &str)], change: impl AsyncFn() -> Result<T, Status>) -> Option<T> {
     let is_uncertain = Cell::new(false);
     settled(operation, async || match change().await {
@@ -194,7 +194,7 @@ async fn settled_change<T>(operation: &str, repeated: &[(Code, &str)], change: i
 
 /// Adds a member, and returns its id.
 async fn settled_add(by: &TestMember, port: u16, is_learner: bool) -> u64 {
-    // A voter that was added and has not started may keep the cluster from adding another.
+    // A voter that was added and has not started may keep the cluster from adding another member.
     let repeated = [etcd::URL_EXISTS, etcd::NOT_STARTED];
     match settled_change("adding", &repeated, async || by.add(port, is_learner).await).await {
         Some(id) => id,
@@ -202,7 +202,7 @@ async fn settled_add(by: &TestMember, port: u16, is_learner: bool) -> u64 {
     }
 }
 
-/// Removes a member, and returns the others.
+/// Removes a member, and returns the remaining members.
 async fn settled_remove(by: &TestMember, id: u64) -> Vec<Member> {
     match settled_change("removing", &[etcd::NOT_FOUND], async || by.remove(id).await).await {
         Some(members) => members,
@@ -276,7 +276,7 @@ async fn stop(members: Vec<TestMember>) {
     }
 }
 
-/// Joins a member, with the member list of the others.
+/// Starts a joining member, with the member list of the existing members.
 async fn join(dir: &Path, name: &str, port: u16, members: &[TestMember]) -> Result<TestMember, Error> {
     let mut cluster: Vec<(&str, u16)> = members.iter().map(|member| (member.name.as_str(), member.port)).collect();
     cluster.push((name, port));
@@ -300,7 +300,7 @@ async fn each_member_lists_all_members() {
     stop(members).await;
 }
 
-/// The member might vote twice in a term, and lacks entries that it has acknowledged.
+/// A wiped member must not start, because it might vote twice in a term, and it lacks entries that it has acknowledged.
 #[tokio::test(flavor = "multi_thread")]
 async fn wiped_member_does_not_bootstrap_again() {
     let dir = tempfile::tempdir().unwrap();
@@ -314,7 +314,7 @@ async fn wiped_member_does_not_bootstrap_again() {
     let again = || config(&path, "c", port, &cluster, ClusterState::New);
     let refusal = Server::start(again()).await.unwrap_err().to_string();
     assert!(refusal.contains(&format!("member {id:x} has already been bootstrapped")), "{refusal}");
-    // The same after it was removed.
+    // The wiped member is also refused after it was removed from the cluster.
     settled_remove(&members[0], id).await;
     let refusal = Server::start(again()).await.unwrap_err().to_string();
     assert!(refusal.contains("has already been bootstrapped"), "{refusal}");
@@ -326,7 +326,7 @@ async fn move_leader_transfers_leadership() {
     let dir = tempfile::tempdir().unwrap();
     let members = three(dir.path()).await;
     for to in [0, 1, 2, 0] {
-        // Ask the current leader: it responds once it has seen the new one.
+        // Send the request to the current leader, which responds once it has seen the new leader.
         settled("moving the leader", async || members[leader(&members).await].move_leader(members[to].id()).await).await;
         settled("moving the leadership to the current leader", async || {
             members[leader(&members).await].move_leader(members[to].id()).await
@@ -378,14 +378,14 @@ async fn invalid_changes_fail_as_in_etcd() {
     })
     .await;
     assert_eq!(settled_remove(&members[2], learner).await.len(), 3);
-    // One member is down: it may be removed, another may not.
+    // One member is down. That member may be removed, but no other member may.
     let down = members.swap_remove((leader(&members).await + 1) % 3);
     let id = down.id();
     down.server.shutdown().await.unwrap();
     let (leads, port) = (leader(&members).await, free_port());
     until("the leader considers the member dead", async || {
         let added = members[leads].add(port, false).await;
-        // An attempt without a response may have added it, too.
+        // An attempt without a response may have added the member, too.
         if let Some(listed) = members[leads].list().await.iter().find(|listed| listed.peer_urls == [url(port)]) {
             settled_remove(&members[leads], listed.id).await;
         }
@@ -397,7 +397,7 @@ async fn invalid_changes_fail_as_in_etcd() {
         assert_refused!(member.remove(members[1 - leads].id()).await, etcd::UNHEALTHY);
     }
     assert_eq!(settled_remove(&members[0], id).await.len(), 2);
-    // An added voter that never starts: no other may be added until it has, and the two members continue without it.
+    // Add a voter that never starts. No other member may be added until it has started, and the two existing members continue without it.
     let unstarted = settled_add(&members[0], free_port(), false).await;
     assert_refused!(members[1].add(free_port(), false).await, etcd::NOT_STARTED);
     assert_refused!(members[1].remove(members[0].id()).await, etcd::NOT_STARTED);
@@ -412,7 +412,7 @@ async fn learner_joins_and_is_promoted() {
     let mut members = three(dir.path()).await;
     put(&members[0].client(), "before", "0").await;
     let port = free_port();
-    // No member knows it yet.
+    // The join fails because the member has not been added to the cluster yet.
     let err = join(&dir.path().join("d"), "d", port, &members).await.err().unwrap();
     assert!(err.to_string().contains("member count is unequal"), "{err}");
     let id = settled_add(&members[1], port, true).await;
@@ -443,7 +443,7 @@ async fn learner_joins_and_is_promoted() {
     assert!(backup.message().await.unwrap().is_some());
     assert_refused!(WatchClient::new(learner.channel.clone()).watch(tokio_stream::empty()).await, etcd::LEARNER);
     assert_refused!(LeaseClient::new(learner.channel.clone()).lease_keep_alive(tokio_stream::empty()).await, etcd::LEARNER);
-    // It reports `NotServing` until it is promoted.
+    // The learner reports `NotServing` until it is promoted.
     let mut health = HealthClient::new(learner.channel.clone());
     let checked = health.check(HealthCheckRequest::default()).await.unwrap().into_inner();
     assert_eq!(checked.status(), ServingStatus::NotServing);
@@ -483,7 +483,7 @@ async fn one_member_becomes_three() {
         published(&members).await;
         assert_eq!(value(&members.last().unwrap().client(), "meanwhile").await.as_deref(), Some(name));
     }
-    // All three are published, so all three vote: any one may stop.
+    // All three members have published their URLs, so all three vote and any one of them may stop.
     let first = members.remove(0);
     first.server.shutdown().await.unwrap();
     put(&members[0].client(), "without", "a").await;
@@ -503,7 +503,7 @@ async fn one_member_becomes_three() {
 async fn removed_member_stops_permanently() {
     let dir = tempfile::tempdir().unwrap();
     let mut members = three(dir.path()).await;
-    // First a follower, then the leader, each by a request to itself.
+    // Remove first a follower, then the leader, each by a request to the member that is being removed.
     for leads in [false, true] {
         let at = leader(&members).await;
         let at = if leads { at } else { (at + 1) % members.len() };
@@ -529,7 +529,7 @@ async fn removed_member_stops_permanently() {
     stop(vec![last]).await;
 }
 
-/// A member that was down while it was removed learns of it when it restarts.
+/// A member that was down while it was removed learns of its removal when it restarts.
 #[tokio::test(flavor = "multi_thread")]
 async fn member_removed_while_down_stops_after_restart() {
     let dir = tempfile::tempdir().unwrap();
@@ -637,10 +637,10 @@ async fn etcdctl_sees_and_changes_the_whole_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let mut members = three(dir.path()).await;
     let at = |member: &TestMember| format!("http://{}", member.server.client_addrs()[0]);
-    // Returns whether it succeeded, its stdout and its stderr.
+    // Returns whether the command succeeded, its stdout and its stderr.
     let run = |member: &TestMember, words: &str| {
         let mut command = std::process::Command::new(&etcdctl);
-        // The defaults are too short for a busy machine.
+        // The default timeouts are too short for a busy machine.
         command.args(["--dial-timeout=60s", "--command-timeout=60s"]);
         let out = command.arg(format!("--endpoints={}", at(member))).args(words.split(' ')).output().unwrap();
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -701,7 +701,7 @@ async fn etcdctl_sees_and_changes_the_whole_cluster() {
             break stdout;
         }
         assert!(began.elapsed() < TIMEOUT, "{add}: {stderr}");
-        // An attempt without a response may have added it: remove it, so that the next attempt prints the full output.
+        // An attempt without a response may have added the member. Remove it, so that the next attempt prints the full output.
         if let Some(listed) = members[0].list().await.iter().find(|listed| listed.peer_urls == [url(port)]) {
             settled_remove(&members[0], listed.id).await;
         }

@@ -30,7 +30,8 @@ async fn until(condition: &str, mut holds: impl AsyncFnMut() -> bool) {
     }
 }
 
-/// Retries while the directory of a stopped node is still locked: a process that another test starts shares all locks of this one for a moment.
+/// Retries while the directory of a stopped node is still locked. A child process that another test starts briefly inherits all file locks
+/// of this process.
 async fn unlocked<T>(mut act: impl AsyncFnMut() -> Result<T, Error>) -> T {
     let began = Instant::now();
     loop {
@@ -41,7 +42,7 @@ async fn unlocked<T>(mut act: impl AsyncFnMut() -> Result<T, Error>) -> T {
     }
 }
 
-/// Creates a key, and retries that on timeouts: on a busy disk it may exceed the request timeout. Only one attempt creates a revision.
+/// Creates a key, retrying on timeouts, because on a busy disk the request may exceed its timeout. Only one attempt creates a revision.
 async fn create(client: &Client, key: String, value: Vec<u8>) {
     let began = Instant::now();
     while let Err(err) = client.create(key.clone(), value.clone()).await {
@@ -50,7 +51,7 @@ async fn create(client: &Client, key: String, value: Vec<u8>) {
     }
 }
 
-/// A single member in this process; if it `is_large`, a backup needs more than one part of an upload.
+/// Starts a single member in this process. With `is_large`, the member has enough data that a backup needs a multipart upload.
 async fn member(dir: &Path, is_large: bool) -> Server {
     let mut config = Config::default();
     config.data_dir = Some(dir.to_owned());
@@ -86,7 +87,7 @@ async fn store_keeps_backups_like_a_directory() {
     let home = tempfile::tempdir().unwrap();
     let (server, store) = (member(&home.path().join("data"), true).await, Store::start());
     let expected = content(server.client().range(all()).await.unwrap());
-    // There are other objects, too.
+    // The store also holds unrelated objects.
     for other in ["some/prefix/quorate-notes.txt", "some/prefix/deeper/quorate-20261123T044012.345Z-r900.backup", "some/prefixes"] {
         store.put(other, b"something else");
     }
@@ -153,7 +154,7 @@ async fn start_member(dir: &Path) -> Server {
     unlocked(async || Server::start(config.clone()).await).await
 }
 
-/// Whatever the store's fault, the attempt fails with a clear error, leaves nothing behind, blocks nothing, and the next one succeeds.
+/// Whatever the store's fault, the attempt fails with a clear error, leaves nothing behind, blocks nothing, and the next attempt succeeds.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn store_failure_costs_only_one_backup() {
     let home = tempfile::tempdir().unwrap();
@@ -235,10 +236,10 @@ async fn shutdown_does_not_wait_for_a_hung_store() {
         }
     }
     node.client().put("volumes/a", "3 replicas").await.unwrap();
-    // Within the time limit, which is far below the request timeout, and without interrupting anything.
+    // The shutdown finishes within its time limit, which is far below the request timeout, and reports nothing as interrupted.
     node.shutdown_within(TIMEOUT).await.unwrap();
 
-    // The same node with a working store; then a restore into another cluster.
+    // Run the same node with a working store, then restore its backup into another cluster.
     store.set(Fault::None);
     let node = unlocked(async || Node::start(config.clone()).await).await;
     let mut created = None;
@@ -256,7 +257,7 @@ async fn shutdown_does_not_wait_for_a_hung_store() {
     let node = unlocked(async || Node::start(config.clone()).await).await;
     assert_ne!(node.cluster_id(), before);
     until("the restored key", async || node.client().get("volumes/a").await.is_ok_and(|found| found.is_some())).await;
-    // The new cluster sees the backup of the lost one, and has none of its own.
+    // The new cluster sees the backup of the lost cluster, and has no backups of its own.
     let status = node.backups().await.unwrap();
     assert_eq!(status.backups, [created]);
     assert!(node.health_json()["backups"]["newestAt"].is_null(), "{}", node.health_json());
@@ -265,7 +266,7 @@ async fn shutdown_does_not_wait_for_a_hung_store() {
     node.shutdown().await.unwrap();
 }
 
-/// A shutdown during an upload, or dropping everything that belongs to it, leaves no parts at a store that responds.
+/// If the store responds, no uploaded parts are left after a shutdown during an upload, or after dropping everything that owns the upload.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shutdown_during_an_upload_leaves_no_parts() {
     let home = tempfile::tempdir().unwrap();
@@ -303,7 +304,7 @@ fn quorate(store: &Store, args: &[&str]) -> (i32, String, String) {
     (status.code().unwrap(), String::from_utf8(stdout).unwrap(), String::from_utf8(stderr).unwrap())
 }
 
-/// From a shell, with the store's own environment variables.
+/// Runs the binary as from a shell, configured by the object store's own environment variables.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn binary_saves_lists_and_restores_with_a_store() {
     let home = tempfile::tempdir().unwrap();

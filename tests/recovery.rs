@@ -172,7 +172,7 @@ async fn state_is_recoverable_without_log_and_identity() {
 #[tokio::test]
 async fn log_is_recoverable_without_state_up_to_the_damage() {
     let mut trio = Trio::start(Kind::Quorate(env!("CARGO_BIN_EXE_quorate").into())).await;
-    // Without the third, nothing is acknowledged before `a` has it on disk.
+    // With the third member down, no write is acknowledged before `a` has it on disk.
     trio.kill("c");
     let mut kv = trio.clients(0).await.kv;
     for number in 0..40 {
@@ -205,7 +205,8 @@ async fn recovers_from_losing_two_of_three() {
     trio.until("an answer", async |trio| trio.answers(2).await).await;
     trio.kill("a");
     trio.kill("b");
-    // The cluster's id and size, and the hash of the acknowledged writes, from a member's local state. Also checks their number.
+    // The cluster's id and size, and the hash of the acknowledged writes, from a member's local state. Also checks the number of those
+    // writes.
     let view = async |trio: &Trio, at: usize| {
         let mut clients = trio.clients(at).await;
         let list = clients.cluster.member_list(MemberListRequest::default()).await.unwrap().into_inner();
@@ -219,7 +220,7 @@ async fn recovers_from_losing_two_of_three() {
     let save = Command::new(&reference.etcdctl).args(["--endpoints", &trio.url(2), "snapshot", "save"]).arg(&file).output().unwrap();
     assert!(save.status.success(), "{save:?}");
     trio.kill("c");
-    // An old member that comes back gets no quorum from the new ones at its peers' addresses, and does not disturb them.
+    // An old member that comes back gets no quorum from the new members at its former peers' addresses, and does not disturb them.
     let old_member_is_refused = async |trio: &mut Trio| {
         let seen = trio.log("a").len();
         trio.spawn(0, &[]);
@@ -251,19 +252,19 @@ async fn recovers_from_losing_two_of_three() {
     assert!(matches!(view(&trio, 2).await, (id, 1, same) if id != old && same == hash));
 }
 
-/// The third has the last acknowledged writes in its log, and may never learn that they are committed.
+/// The surviving third member has the last acknowledged writes in its log, and may never learn that they are committed.
 #[tokio::test]
 async fn survivor_keeps_every_write_when_two_are_lost_under_load() {
     const WRITERS: usize = 8;
     const WRITES: usize = 300;
     let mut trio = Trio::start(Kind::Quorate(env!("CARGO_BIN_EXE_quorate").into())).await;
-    // Without the second, nothing is acknowledged before `c` has it on disk.
+    // With the second member down, no write is acknowledged before `c` has it on disk.
     trio.kill("b");
     // A leader applies a write before it acknowledges it, so the survivor has to be a follower.
     trio.until("`a` as the leader", async |trio| {
         let (target_id, leader) = trio.leader(0).await;
         if leader != target_id {
-            // Refused unless `c` leads.
+            // This request is refused unless `c` is the leader.
             let _ = trio.clients(2).await.maintenance.move_leader(MoveLeaderRequest { target_id }).await;
         }
         leader == target_id
@@ -306,7 +307,7 @@ async fn survivor_keeps_every_write_when_two_are_lost_under_load() {
     }
 }
 
-/// Nodes have no `--force-new-cluster`.
+/// Embedded nodes have no `--force-new-cluster`, so the survivor's data is saved as a backup and restored.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn surviving_node_is_saved_and_restored() {
     let (dir, places) = (tempfile::tempdir().unwrap(), nodes::places(3));
@@ -315,7 +316,7 @@ async fn surviving_node_is_saved_and_restored() {
     for node in &running {
         nodes::until_access(node, quorate::embed::Access::ReadWrite).await;
     }
-    // Without the second, nothing is acknowledged before the third has it on disk.
+    // With the second node down, no write is acknowledged before the third node has it on disk.
     running.remove(1).shutdown().await.unwrap();
     for number in 0..20 {
         nodes::put(running[0].client(), &format!("key/{number}"), "written").await;

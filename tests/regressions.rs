@@ -48,7 +48,8 @@ static ONE_AT_A_TIME: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(())
 /// Time limit for a watcher to receive the expected events.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The maximum number of attempts to make a member lag: it may catch up before the test can observe it.
+/// The maximum number of attempts to make a member lag. Several attempts may be needed, because the member may catch up before the test can
+/// observe it.
 const ROUNDS_MAX: usize = 6;
 
 fn channel(server: &Server) -> Channel {
@@ -221,7 +222,7 @@ async fn issue_17247_txn_events_are_sent_once() {
         let revision = loop {
             match client.txn(txn.clone()).await {
                 Ok(answer) => break answer.header.unwrap().revision,
-                // The watchers' events show whether it was applied.
+                // The watchers' events show whether the Txn was applied.
                 Err(Error::Timeout | Error::Apply(_)) => {}
                 Err(err) => panic!("{err}"),
             }
@@ -322,7 +323,8 @@ async fn issue_17780_compaction_never_decreases_the_revision() {
     stop_all(servers).await;
 }
 
-/// etcd 18089. A key is written, deleted and written again; the history is compacted at the deletion, and a watch from there must still get it.
+/// etcd 18089. A key is written, deleted and written again; the history is compacted at the deletion, and a watch from that revision must
+/// still receive the deletion.
 #[tokio::test(flavor = "multi_thread")]
 async fn issue_18089_compacted_deletion_is_delivered() {
     let _one = ONE_AT_A_TIME.lock().await;
@@ -335,7 +337,7 @@ async fn issue_18089_compacted_deletion_is_delivered() {
     let deleted = delete(&client, "k").await;
     let again = put(&client, "k", "6").await;
     compact(&client, deleted).await;
-    // Immediately afterwards, and from the data on disk.
+    // Check immediately after the compaction, and again after a restart from the data on disk.
     for restarted in [false, true] {
         if restarted {
             servers = restart_all(servers, |at| three::config(dir.path(), &ports, at)).await;
@@ -351,7 +353,8 @@ async fn issue_18089_compacted_deletion_is_delivered() {
     stop_all(servers).await;
 }
 
-/// etcd 19179. The same, with watches that are opened during the compaction, and with more keys, so that it takes several steps.
+/// etcd 19179. Like the test for 18089, but the watches are opened during the compaction, and there are more keys, so that the compaction
+/// takes several steps.
 #[tokio::test(flavor = "multi_thread")]
 async fn issue_19179_watch_during_compaction_gets_the_deletion() {
     let _one = ONE_AT_A_TIME.lock().await;
@@ -382,7 +385,8 @@ async fn issue_19179_watch_during_compaction_gets_the_deletion() {
         for task in tasks {
             task.await.unwrap();
         }
-        // Those watches may all have finished before the compaction. Repeating it waits until that member has completed it.
+        // Those watches may all have finished before the compaction. Repeating the compaction request at a member waits until that member
+        // has completed the compaction.
         for server in &servers {
             let client = server.client();
             compact(&client, deleted).await;
@@ -409,7 +413,7 @@ async fn issue_18667_txn_reading_a_compacted_revision_has_no_effect() {
     let read = |revision| op(Request::RequestRange(RangeRequest { key: "k".into(), revision, ..Default::default() }));
     for server in &servers {
         let client = server.client();
-        // The same for a Txn that reads a revision that is still in the future, both when it is proposed and when it is applied.
+        // The same holds for a Txn that reads a revision that is still in the future, both when it is proposed and when it is applied.
         for (revision, why) in [(newest - 1, ApplyError::Compacted), (newest + 1000, ApplyError::FutureRevision)] {
             let success = vec![put_op("k", "never"), put_op("other", "never"), read(revision)];
             let txn = TxnRequest { success, ..Default::default() };
@@ -443,7 +447,7 @@ async fn issue_18667_txn_reading_a_compacted_revision_has_no_effect() {
 fn short_log_config(dir: &Path, ports: &[u16; 3], at: usize) -> Config {
     let mut config = three::config(dir, ports, at);
     config.snapshot_catchup_entries = 10;
-    // Otherwise the start would wait for the check, during which the member already catches up.
+    // Disable the initial corruption check. Otherwise the start would wait for the check, during which the member already catches up.
     config.initial_corrupt_check = false;
     config
 }
@@ -462,7 +466,7 @@ async fn leave_behind(dir: &Path, servers: &mut Vec<Server>, round: usize) -> i6
         });
         last = futures_util::future::join_all(puts).await.into_iter().max().unwrap();
     }
-    // The state is synced every few seconds, and the log is purged after it, but not during a snapshot transfer and shortly after.
+    // The state is synced every few seconds, and the log is purged after a sync, except during and shortly after a snapshot transfer.
     let first = |name: &str| wal::dump(dir.join(name).join("member/wal")).map_or(0, |(log, _)| log.state.first);
     until("the logs are purged", || first("a") > before + 1 && first("b") > before + 1).await;
     last
@@ -489,13 +493,13 @@ async fn issue_18055_snapshots_in_quick_succession() {
         let client = back.client();
         let mut moves = 0;
         while client.revision() < last {
-            // The leader transfers its leadership to the other one of the two members that have the log.
+            // The leadership alternates between the two members that have the log.
             for (server, other) in [(&servers[0], ids[1]), (&servers[1], ids[0])] {
                 let mut maintenance = MaintenanceClient::new(channel(server));
                 let moved = tokio::time::timeout(TIMEOUT, maintenance.move_leader(MoveLeaderRequest { target_id: other })).await;
                 moves += usize::from(moved.is_ok_and(|moved| moved.is_ok()));
             }
-            // Long enough for a snapshot now and then: each change of leader interrupts the current transfer.
+            // The pause grows so that a snapshot can sometimes complete, because each change of leader interrupts the current transfer.
             tokio::time::sleep(Duration::from_millis(moves as u64 * 10)).await;
             assert!(moves < 200, "the member does not catch up");
         }
@@ -596,7 +600,7 @@ fn get_ops(key: &str, times: usize) -> Vec<RequestOp> {
     vec![op(Request::RequestRange(RangeRequest { key: key.to_owned().into(), ..Default::default() })); times]
 }
 
-/// Such a Txn used to succeed at the leader, and to time out at a follower although it was applied.
+/// A Txn that reads its own put used to succeed at the leader, and to time out at a follower although it was applied.
 #[tokio::test(flavor = "multi_thread")]
 async fn txn_reading_its_own_put_gives_the_same_result_on_all_members() {
     let _one = ONE_AT_A_TIME.lock().await;
@@ -654,7 +658,7 @@ async fn members_with_different_election_timeouts_store_the_same_ttl() {
     stop_all(servers).await;
 }
 
-/// Such a Txn used to occupy Raft's thread and the store's lock until it was done, which caused elections.
+/// A long read-only Txn used to occupy Raft's thread and the store's lock until it was done, which caused elections.
 #[tokio::test(flavor = "multi_thread")]
 async fn put_completes_during_a_long_read_only_txn() {
     let _one = ONE_AT_A_TIME.lock().await;

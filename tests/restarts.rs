@@ -1,4 +1,5 @@
-//! A server leaks nothing in its host. This counts the threads and files of the whole process, so it is the only test in this binary.
+//! Checks that a server leaks no resources in its host process. The test counts the threads and files of the whole process, so it is the
+//! only test in this binary.
 
 use std::fs;
 use std::time::{Duration, Instant};

@@ -12,8 +12,8 @@
 //! QUORATE_SIM_FROM=17 QUORATE_SIM_SEEDS=1 QUORATE_SIM_TRACE=/tmp/trace cargo sim   # one seed, with its trace in a file
 //! QUORATE_SIM_FAULT=EarlyAcknowledgement QUORATE_SIM_FROM=1 cargo sim random_seeds # with a built-in bug, which must be found
 //! ```
-//! The checkers are tested too: `checkers_find_built_in_bugs` runs with each of the bugs that can be built into the members. So is the
-//! coverage: a run of [`COVERAGE_SEEDS`] seeds or more must have seen all of [`REQUIRED_EVENTS`].
+//! The checkers are tested too: `checkers_find_built_in_bugs` runs with each of the bugs that can be built into the members. Coverage is
+//! checked as well: a run of [`COVERAGE_SEEDS`] seeds or more must have seen all of [`REQUIRED_EVENTS`].
 #[path = "checkers/mod.rs"]
 mod checkers;
 #[path = "simulation/faults.rs"]
@@ -86,7 +86,7 @@ const BUILT_IN_BUGS: [(Fault, &str); 7] = [
     (Fault::LateRepliesDropped, "liveness: "),
 ];
 
-/// The number of seeds within which a bug must be found: several times as many as it takes.
+/// The number of seeds within which a bug must be found. It is several times the number that is normally needed.
 const DETECTION_SEEDS_MAX: u64 = 100;
 
 /// How long new seeds run by default.
@@ -151,7 +151,7 @@ fn text(seed: u64, fault: Option<Fault>, report: &Report) -> String {
     format!("seed {seed}: {} violations, starting with\n{shown}to reproduce: {}", report.wrong.len(), command(seed, fault))
 }
 
-/// Runs seeds on all processors. Returns the reports of those that failed, and the total counts of the events seen.
+/// Runs seeds on all processors. Returns the reports of the seeds that failed, and the total counts of the events seen.
 fn run_all(seeds: impl Iterator<Item = u64> + Send, fault: Option<Fault>) -> (Vec<String>, BTreeMap<String, u64>) {
     let jobs = setting("QUORATE_SIM_JOBS").unwrap_or_else(|| std::thread::available_parallelism().map_or(1, |n| n.get() as u64));
     let (seeds, failed, sums) = (Mutex::new(seeds), Mutex::new(Vec::new()), Mutex::new(BTreeMap::new()));
@@ -229,7 +229,7 @@ fn checkers_find_built_in_bugs() {
     }
 }
 
-/// Two runs must be equal to the last message: otherwise no seed could be repeated.
+/// Two runs of a seed must be identical down to the last message, or a failing seed could not be reproduced.
 #[test]
 #[cfg_attr(not(tokio_unstable), ignore = "needs a tokio with a seedable RNG: cargo sim")]
 fn same_seed_gives_same_run() {

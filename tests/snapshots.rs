@@ -1,7 +1,7 @@
 //! A member that lags behind the purged log receives a snapshot, and is then equal to the others.
 //!
-//! Three members run in one process, over loopback. One is stopped, the others write until the log entries that it needs are purged, and it
-//! restarts.
+//! Three members run in one process, over loopback. One member is stopped, the other two write until the log entries that it needs are
+//! purged, and the stopped member restarts.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -29,7 +29,8 @@ mod three;
 /// Time limit for the logs to be purged.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The number of concurrent puts: enough to batch them into entries, few enough for more entries than the log retains.
+/// The number of concurrent puts. It is high enough that puts are batched into entries, and low enough to produce more entries than the log
+/// retains.
 const AT_ONCE: usize = 8;
 
 /// A member whose log retains only 10 entries for lagging followers.
@@ -57,14 +58,14 @@ fn metric(server: &Server, name: &str) -> u64 {
     line.unwrap_or_else(|| panic!("no metric {name}")).parse().unwrap()
 }
 
-/// Returns when the first two members have purged the log entries that the third one, which is stopped, would need next.
+/// Returns when the first two members have purged the log entries that the third member, which is stopped, would need next.
 async fn wait_for_purge(dir: &Path, client: &Client) {
     let log = |name: &str| wal::dump(dir.join(name).join("member/wal")).map(|(log, _)| log.state);
     let (began, end) = (Instant::now(), log("c").unwrap().next());
     // A log that cannot be read while it is written to does not count as purged.
     while !["a", "b"].into_iter().all(|name| log(name).is_ok_and(|log| log.first > end)) {
         assert!(began.elapsed() < TIMEOUT, "the logs are not purged");
-        // The state is synced every few seconds if there are new entries, and the log is purged after it. The deletion changes nothing.
+        // The state is synced every few seconds if there are new entries, and the log is purged after a sync. The deletion changes nothing.
         insist("a deletion", || client.delete("none")).await;
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
@@ -138,7 +139,8 @@ async fn member_behind_the_log_gets_a_snapshot() {
     assert_equal(&all).await;
     assert!(all.iter().map(|server| metric(server, "quorate_snapshots_sent_total")).sum::<u64>() > 0);
 
-    // The watch from the compacted revision gets the older events and then an error about the compaction; the other one gets every deletion.
+    // The watch from the compacted revision gets the older events and then an error about the compaction; the watch from the future
+    // revision gets every deletion.
     loop {
         match old.next().await.unwrap().unwrap() {
             WatchMessage::Events(events) => assert!(events.iter().all(|event| event.kv.mod_revision < compacted)),
@@ -164,7 +166,7 @@ async fn member_behind_the_log_gets_a_snapshot() {
     insist("a put there", || client.put("after", "it")).await;
     assert!(matches!(watch.next().await.unwrap().unwrap(), WatchMessage::Events(events) if events.len() == 1));
 
-    // It restarts from its own data, without another snapshot, and leaves no temporary files.
+    // The member restarts from its own data, without another snapshot, and leaves no temporary files.
     servers.pop().unwrap().shutdown().await.unwrap();
     let again = Server::start(config(dir.path(), &ports, 2)).await.unwrap();
     assert!(again.client().revision() >= last);
@@ -290,7 +292,7 @@ async fn chunks_are_accepted_once_and_in_order() {
     assert_eq!(put(7, 9, 0, b"new", sum(b"new")).await, (3, false), "a new attempt");
     assert_eq!(server.client().get("key").await.unwrap().unwrap().value, "value");
     server.shutdown().await.unwrap();
-    // A stop removes an unfinished transfer; the next start removes one that a crash has left.
+    // A stop removes an unfinished transfer; the next start removes a transfer that a crash has left.
     let incoming = || {
         let names = std::fs::read_dir(dir.path().join("a/member")).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
         names.filter(|name| name.starts_with("incoming")).count()
@@ -304,7 +306,7 @@ async fn chunks_are_accepted_once_and_in_order() {
     server.shutdown().await.unwrap();
 }
 
-/// A new leader whose entries arrived, but which did not get the response, may send a snapshot that ends before them.
+/// If a new leader's entries arrived but the leader did not get the response, it may send a snapshot that ends before those entries.
 #[tokio::test(flavor = "multi_thread")]
 async fn entries_after_a_redundant_snapshot_are_applied() {
     let (dir, ports) = (tempfile::tempdir().unwrap(), ports());

@@ -135,7 +135,7 @@ impl Pki {
     }
 }
 
-/// Puts a key, and retries that: on a busy disk a put may exceed the request timeout.
+/// Puts a key, retrying on timeouts, because on a busy disk a put may exceed the request timeout.
 async fn put(kv: &mut KvClient<Channel>, put: PutRequest) {
     let mut tries = 0;
     while let Err(status) = kv.put(put.clone()).await {
@@ -236,7 +236,7 @@ async fn only_allowed_names_are_accepted() {
     server.shutdown().await.unwrap();
 }
 
-/// A certificate is revoked while the server runs; the plane's other listeners refuse it too.
+/// A certificate is revoked while the server runs; the server's other client listeners refuse the certificate too.
 #[tokio::test(flavor = "multi_thread")]
 async fn revoked_clients_are_refused() {
     let (pki, file) = (Pki::new(), "clients.crl");
@@ -300,7 +300,7 @@ async fn stalled_handshakes_block_no_clients() {
     let mut idle = Vec::new();
     for at in 0..700 {
         let mut stream = TcpStream::connect(addr).await.unwrap();
-        // Some of them send a few bytes.
+        // Some of the stalled clients send a few bytes.
         if at % 2 == 0 {
             stream.write_all(&[22, 3, 1, 2, 0, 1]).await.unwrap();
         }
@@ -341,7 +341,7 @@ async fn certificates_are_renewed_without_a_restart() {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 
-    // A new CA for clients: new connections with certificates of the old one are refused, and the open one continues.
+    // Replace the CA for clients. New connections with certificates from the old CA are refused, but the open connection keeps working.
     let next = Ca::new("the next CA");
     replace(&pki.ca_file, &next.pem);
     let began = Instant::now();
@@ -375,7 +375,7 @@ async fn error_names_the_invalid_file() {
     let (_, other) = pki.ca.sign("x", &[]).write(pki.path(), "other");
     let unlike = start_error(&|files| files.key_file = Some(other.clone())).await;
     assert!(unlike.contains("server.crt; it does not match the key in key-file"), "{unlike}");
-    // The start has changed nothing.
+    // The failed start has changed nothing.
     assert!(!pki.path().join("data").exists());
 }
 
@@ -408,11 +408,11 @@ async fn members_use_tls_between_each_other() {
     plain.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await.unwrap();
     let mut answer = Vec::new();
     let _ = plain.read_to_end(&mut answer).await;
-    // At most a TLS alert.
+    // The response is either empty or a TLS alert.
     assert!(answer.is_empty() || answer[0] == 21, "{answer:?}");
     refused(&TlsClient::new(peer, &pki.ca, None, "http/1.1")).await;
     refused(&TlsClient::new(peer, &pki.ca, Some(&Ca::new("another CA").sign("x", &["127.0.0.1"])), "http/1.1")).await;
-    // A certificate for another address than that of the client.
+    // This certificate is valid for an address other than the client's.
     let elsewhere = TlsClient::new(peer, &pki.ca, Some(&pki.ca.sign("x", &["192.0.2.1"])), "http/1.1");
     let _ = refused_or_closed(&elsewhere).await;
     // A valid certificate.

@@ -17,7 +17,7 @@ use tonic::{Request, Status};
 /// etcd's timeout for a request that it cannot complete: five seconds plus twice the election timeout.
 const REQUEST_LIMIT: Duration = Duration::from_secs(5 + 2);
 
-/// Allowance for a busy machine. It is shorter than the limit itself, so that two consecutive timeouts are detected.
+/// Allowance for a busy machine. It is shorter than `REQUEST_LIMIT`, so that two consecutive timeouts are detected.
 const SLACK: Duration = Duration::from_secs(5);
 
 /// The number of attempts for a request whose responses are late.
@@ -31,7 +31,7 @@ const TIMEOUTS: [&str; 3] = [
     "Unavailable: etcdserver: request timed out, possibly due to previous leader failure",
 ];
 
-/// Only one trio is timed at once.
+/// Ensures that only one cluster is being timed at any moment.
 static ONE_AT_A_TIME: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
 /// The program under test, and the reference if it is available.
@@ -90,8 +90,8 @@ fn normalize(operation: &str, answer: Result<(), Status>) -> String {
     format!("{operation}: {}", if is_unknown { "outcome unknown" } else { answer.as_str() })
 }
 
-/// Sends a request, and returns its response, which must arrive in time. On a busy machine it may be late, so the request is retried:
-/// without a quorum it has no effect.
+/// Sends a request, and returns its response, which must arrive in time. On a busy machine it may be late, so the request is retried. That
+/// is safe because without a quorum the request has no effect.
 async fn in_time(operation: &str, limit: Duration, mut request: impl AsyncFnMut() -> Result<(), Status>) -> String {
     let mut late = Vec::new();
     while late.len() < TRIES {
@@ -107,7 +107,8 @@ async fn in_time(operation: &str, limit: Duration, mut request: impl AsyncFnMut(
     panic!("{operation}: answered after {late:.1?}");
 }
 
-/// Two of three members are killed, and the remaining one gets requests: its responses, their texts, and whether they are in time.
+/// Kills two of three members and sends requests to the survivor. Checks that the responses arrive in time, and returns their normalized
+/// texts.
 async fn responses_of_survivor(kind: Kind, leads: bool) -> Vec<String> {
     let mut trio = Trio::start(kind).await;
     let mut leader = None;
@@ -161,7 +162,7 @@ async fn responses_of_survivor(kind: Kind, leads: bool) -> Vec<String> {
     };
     answers.push(in_time("the status", at_once, errors).await);
     answers.push(in_time("a snapshot", at_once, async || snapshot(&mut clients).await).await);
-    // No change of the members could be committed.
+    // No membership change can be committed without a quorum.
     let (own, _) = trio.leader(at).await;
     for is_learner in [false, true] {
         let add = async || {
@@ -174,7 +175,7 @@ async fn responses_of_survivor(kind: Kind, leads: bool) -> Vec<String> {
     answers.push(in_time("its own removal", at_once, remove).await);
     let transfer = async || clients.maintenance.move_leader(common::pb::MoveLeaderRequest { target_id: own }).await.map(drop);
     answers.push(in_time("a leadership transfer", at_once, transfer).await);
-    // Concurrently, because all of them wait for the same timeout.
+    // Send these requests concurrently, because they all wait for the same timeout.
     let (mut writer, mut txns, mut leases, mut reader) = (clients.clone(), clients.clone(), clients.clone(), clients.clone());
     let (mut renewer, mut ttl_reader) = (clients.clone(), clients.clone());
     let slow = tokio::join!(
@@ -214,8 +215,8 @@ async fn responses_without_a_quorum_match_etcd() {
 
 // ---- Foreign members
 
-/// A member with another token belongs to another cluster, even at a known address; one with an unknown name is not a member. Both are refused
-/// with an error that gives the reason, and the others continue.
+/// A member with another token belongs to another cluster, even at a known address; a member with an unknown name is not part of the
+/// cluster. Both are refused with an error that gives the reason, and the others continue.
 #[tokio::test(flavor = "multi_thread")]
 async fn foreign_members_are_refused() {
     let _one = ONE_AT_A_TIME.lock().await;
@@ -245,7 +246,7 @@ async fn foreign_members_are_refused() {
         let mut clients = trio.clients(at).await;
         trio.until("a write", async |_| clients.kv.put(put()).await.is_ok()).await;
     }
-    // It has none of the data.
+    // The foreign member has none of the cluster's data.
     let mut stranger = trio.clients(2).await;
     let own = stranger.kv.range(get(true)).await;
     assert!(own.as_ref().is_err() || own.as_ref().is_ok_and(|own| own.get_ref().count == 0), "{own:?}");
@@ -253,7 +254,7 @@ async fn foreign_members_are_refused() {
     assert_eq!(status_text(&refused), "Unavailable: etcdserver: no leader");
     trio.kill("c");
 
-    // As an initial member with another name at a known address.
+    // Start an initial member with another name at a known address.
     let all = format!("--initial-cluster=a={},b={},d={}", url(trio.peer_ports[0]), url(trio.peer_ports[1]), url(trio.peer_ports[2]));
     let (dir, client, peer) = (elsewhere(&trio, "another-name"), trio.client_ports[2], trio.peer_ports[2]);
     trio.spawn_other("d", client, peer, &[&all, &dir]);
@@ -279,10 +280,10 @@ async fn etcdctl_sees_and_changes_three_processes() {
     let subject = Kind::subject();
     let is_etcd = subject.is_etcd();
     let mut trio = Trio::start(subject).await;
-    // Returns whether it succeeded, its stdout and its stderr.
+    // Returns whether the command succeeded, its stdout and its stderr.
     let run = |url: &str, words: &str| {
         let mut command = std::process::Command::new(&reference.etcdctl);
-        // The defaults are too short for a busy machine.
+        // The default timeouts are too short for a busy machine.
         command.args(["--dial-timeout=60s", "--command-timeout=60s"]);
         let out = command.arg(format!("--endpoints={url}")).args(words.split(' ')).output().unwrap();
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -299,7 +300,7 @@ async fn etcdctl_sees_and_changes_three_processes() {
     };
     let remove = |url: &str, id: &str| {
         let words = format!("member remove {id}");
-        // An attempt without a response may have removed it: then the next one is refused.
+        // An attempt without a response may have removed the member, in which case the next attempt is refused.
         run(url, &words).0 || refused(url, &words, "etcdserver: member not found")
     };
     // Returns the output.
@@ -308,7 +309,7 @@ async fn etcdctl_sees_and_changes_three_processes() {
         if success {
             return Some(stdout);
         }
-        // An attempt without a response may have added it: remove it, so that the next attempt prints the full output.
+        // An attempt without a response may have added the member. Remove it, so that the next attempt prints the full output.
         if let Some(line) = works(at, "member list").lines().find(|line| line.contains(peer)) {
             remove(at, line.split(',').next().unwrap());
         }
@@ -374,7 +375,7 @@ async fn etcdctl_sees_and_changes_three_processes() {
     let another = format!("member add f --learner --peer-urls={}", url(free_port()));
     let promote = format!("member promote {id}");
     for url in &urls {
-        // While there is no leader the error may be another one.
+        // While there is no leader, a different error may be returned.
         let many = "etcdserver: too many learner members in cluster";
         trio.until("too many learners", async |_| refused(url, &another, many)).await;
         let unready = "etcdserver: can only promote a learner member which is in sync with leader";
@@ -383,7 +384,7 @@ async fn etcdctl_sees_and_changes_three_processes() {
     trio.until("the learner is removed", async |_| remove(&urls[2], &id)).await;
     assert_eq!(works(&urls[1], "member list").lines().count(), 3);
 
-    // With one member down no other can be added.
+    // With one member down no new member can be added.
     trio.kill("c");
     let add = format!("member add g --peer-urls={}", url(free_port()));
     trio.until("an unhealthy cluster", async |_| {
@@ -398,7 +399,8 @@ async fn etcdctl_sees_and_changes_three_processes() {
     trio.until("another write", async |_| run(&urls[1], "put key again").0).await;
 }
 
-/// Two of three members are lost. The third continues alone with all its data; the others, if they return, are not part of its cluster.
+/// Two of three members are lost. The third member continues alone with all its data; the lost members, if they return, are not part of its
+/// cluster.
 #[tokio::test(flavor = "multi_thread")]
 async fn survivor_continues_with_force_new_cluster() {
     let _one = ONE_AT_A_TIME.lock().await;
@@ -445,7 +447,7 @@ async fn survivor_continues_with_force_new_cluster() {
     }
     assert_eq!(version(&trio, 2, false).await, written);
     trio.clients(2).await.kv.put(put()).await.unwrap();
-    // The others are a majority of the old cluster, and stay in it.
+    // The two lost members are a majority of the old cluster, and stay in it.
     for at in [0, 1] {
         trio.spawn(at, &[]);
     }

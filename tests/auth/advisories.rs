@@ -113,7 +113,7 @@ async fn nested_txns_are_checked_at_every_depth_and_in_both_branches() {
             let mut txn = does(forbidden);
             for depth in 0..4 {
                 denied(user.kv().txn(txn.clone()).await);
-                // Even in a branch that is not taken.
+                // The operation is checked even in a branch that is not taken.
                 txn = match depth % 2 {
                     0 => TxnRequest { failure: vec![op(get("a")), op(Union::RequestTxn(txn))], ..Default::default() },
                     _ => does(Union::RequestTxn(txn)),
@@ -182,7 +182,7 @@ async fn anonymous_clients_can_only_log_in_and_get_auth_status() {
         no_user(nobody.auth().auth_disable(AuthDisableRequest {}).await.map(drop));
         let created = watch(&nobody, "a", "").await;
         assert!(created.canceled && created.cancel_reason.ends_with(NO_USER), "{created:?}");
-        // 3.5 returns other codes for these.
+        // etcd 3.5 returns different error codes for these requests.
         if !member.is_old() {
             no_user(nobody.maintenance().status(StatusRequest {}).await.map(drop));
             no_user(nobody.maintenance().hash(HashRequest {}).await.map(drop));
@@ -196,7 +196,7 @@ async fn anonymous_clients_can_only_log_in_and_get_auth_status() {
     }
 }
 
-/// The same advisory: which operations are reserved for `root`, and which are open to every user.
+/// Covers the same advisory as the previous test. Checks which operations are reserved for `root`, and which are open to every user.
 #[tokio::test]
 async fn operations_need_the_root_role() {
     for member in Member::start_each(&[CHEAP]).await {
@@ -224,7 +224,7 @@ async fn operations_need_the_root_role() {
         denied(user.auth().user_get(AuthUserGetRequest { name: "root".into() }).await);
         denied(user.auth().role_get(AuthRoleGetRequest { role: "root".into() }).await);
         denied(user.give("user", "root").await);
-        // Open to every user.
+        // These operations are open to every user.
         user.auth().user_get(AuthUserGetRequest { name: "user".into() }).await.unwrap();
         user.auth().role_get(AuthRoleGetRequest { role: "user".into() }).await.unwrap();
         user.cluster().member_list(MemberListRequest { linearizable: true }).await.unwrap();
@@ -309,7 +309,7 @@ async fn passwords_and_tokens_do_not_leak() {
         assert!(places.len() > 5 && places.iter().any(|(_, text)| text.contains("user")), "too little data to search");
         let mut secrets = vec![ROOT_PASSWORD, PASSWORDS[0], PASSWORDS[1], PASSWORDS[2]];
         if !member.process.kind.is_etcd() {
-            // etcd's simple tokens are in its Raft log.
+            // The token is checked only for quorate, because etcd stores its simple tokens in its Raft log.
             secrets.push(&token);
         }
         for (place, text) in &places {
@@ -329,7 +329,7 @@ async fn passwordless_user_cannot_log_in() {
     for member in Member::start_each(&[CHEAP]).await {
         let root = member.enable().await;
         root.add_user("user", "").await.unwrap();
-        // The only error to which etcd assigns no code.
+        // This is the only error to which etcd assigns no gRPC code.
         let no_password = "auth: authentication failed, password was given for no password user";
         for password in ["", "user"] {
             refused(User::log_in(&member.channel, "user", password).await, Code::Unknown, no_password);

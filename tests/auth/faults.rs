@@ -181,7 +181,8 @@ impl Sessions {
         answer
     }
 
-    /// Retries a request on each member in turn until it succeeds, or fails with the error `done`, which means that it was already applied.
+    /// Retries a request on each member in turn until it succeeds, or fails with the error `done`. That error means that the request was
+    /// already applied.
     async fn retry(&mut self, record: &Record, done: Option<&str>, request: impl AsyncFn(User) -> Result<(), Status>) {
         let began = Instant::now();
         for at in (0..3).cycle() {
@@ -388,7 +389,7 @@ async fn run() {
         [CHEAP.to_owned()].into_iter().chain(tls.into_iter().filter(|_| has_tls)).collect::<Vec<_>>()
     });
     let spawn = |trio: &mut Trio, at: usize| trio.spawn(at, &flags[at].iter().map(String::as_str).collect::<Vec<_>>());
-    // Restart with these flags.
+    // Restart the members with the flags that this test needs.
     NAMES.iter().for_each(|name| trio.kill(name));
     (0..3).for_each(|at| spawn(&mut trio, at));
     let endpoints = ports.map(|port| ClientPort::new(port, has_tls));
@@ -420,7 +421,7 @@ async fn run() {
         tokio::time::sleep(Duration::from_millis(rng.random_range(200..1500))).await;
         let mut which = [0, 1, 2];
         which.shuffle(&mut rng);
-        // Mostly one; sometimes the quorum is lost, or all.
+        // Usually kill one member. Sometimes kill two, which loses the quorum, or all three.
         let count = *[1, 1, 1, 2, 3].choose(&mut rng).unwrap();
         which[..count].iter().for_each(|at| trio.kill(NAMES[*at]));
         kills += count;

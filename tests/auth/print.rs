@@ -37,7 +37,7 @@ pub fn status(answer: Answer<AuthStatusResponse>) -> String {
     outcome(answer, |a| format!("AUTH {}; enabled={} revision={}", header(&a.header), a.enabled, a.auth_revision))
 }
 
-/// Tokens differ between any two members, so only whether there is one is compared.
+/// Renders only whether a token is present, because tokens differ between any two members.
 pub fn authenticate(answer: &Answer<AuthenticateResponse>) -> String {
     match answer {
         Ok(a) => format!("TOKEN {}; set={}", header(&a.get_ref().header), !a.get_ref().token.is_empty()),
@@ -85,7 +85,7 @@ fn is_refusal(status: &tonic::Status) -> bool {
     REFUSALS.contains(&status.message())
 }
 
-/// Renders only whether the request was authorized. For responses whose content depends on the release or the storage engine.
+/// Renders only whether the request was authorized. Used for responses whose content depends on the release or the storage engine.
 pub fn access<T>(answer: Answer<T>) -> String {
     match answer {
         Err(status) if is_refusal(&status) => error(&status),

@@ -52,7 +52,7 @@ impl Pair {
 
     /// Sends one request to both members, and returns the outcome.
     async fn send(&mut self, who: Who, step: &Step) -> String {
-        // The role may do everything, which 3.5 does not show.
+        // The root role has all permissions, but etcd 3.5 does not list them.
         if self.accounts.is_old && matches!(step, Step::RoleGet(request) if request.role == "root") {
             return "not compared".into();
         }
@@ -128,7 +128,7 @@ impl Pair {
 
     /// Compares all events so far.
     async fn barrier(&mut self) {
-        // A new revision, so that a progress notification with it is newer than every watch.
+        // Write a new revision, so that a progress notification at that revision is newer than every watch.
         self.data(ROOT, Op::Put(PutRequest { key: FILLER.into(), ..Default::default() })).await;
         let revision = self.known.revision;
         let (expected, found) = tokio::join!(self.reference.events(revision), self.subject.events(revision));
@@ -198,7 +198,7 @@ fn setting(name: &str, default: u64) -> u64 {
 
 /// Runs one seed, from two empty members to the comparison after their restart. Returns how often each kind of step occurred.
 async fn run_seed(reference: Kind, subject: Kind, seed: u64, ops: usize) -> BTreeMap<String, usize> {
-    // Fast hashes, and tokens that outlast the test.
+    // Use fast password hashes, and tokens that outlast the test.
     let mut flags = vec!["--bcrypt-cost=4", "--auth-token-ttl=3600"];
     let keys = tempfile::tempdir().unwrap();
     let jwt = crate::signing_keys(keys.path());
@@ -225,7 +225,7 @@ async fn run_seed(reference: Kind, subject: Kind, seed: u64, ops: usize) -> BTre
     pair.tally
 }
 
-/// The number of concurrent seeds: a run mostly waits for responses.
+/// The number of seeds that run concurrently. Concurrency helps because a run mostly waits for responses.
 const JOBS: usize = 4;
 
 #[test]

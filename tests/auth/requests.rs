@@ -1,7 +1,7 @@
 //! Generates random requests from random users.
 //!
-//! Keys, ranges, Txns, leases and watches come from the generator in `common/generate.rs`. This one adds the sender, and all requests about
-//! users, roles and permissions. It tracks the responses, so that most logins succeed and most permissions matter.
+//! Keys, ranges, Txns, leases and watches come from the generator in `common/generate.rs`. This generator adds the sender, and all requests
+//! about users, roles and permissions. It tracks the responses, so that most logins succeed and most permissions matter.
 
 use std::collections::BTreeMap;
 
@@ -97,9 +97,9 @@ pub struct Accounts {
     pub passwords: BTreeMap<String, Option<String>>,
     /// The last successful login of each session.
     pub sessions: [Option<AuthenticateRequest>; SESSIONS],
-    /// The reference is 3.5, which lacks some of the current rules.
+    /// Whether the reference is etcd 3.5, which lacks some of the current rules.
     pub is_old: bool,
-    /// A token is valid only until the next change of a user or role.
+    /// Whether a token is valid only until the next change of a user or role.
     pub has_revisions: bool,
 }
 
@@ -329,8 +329,8 @@ pub fn root() -> AuthUserAddRequest {
     AuthUserAddRequest { name: "root".into(), password: ROOT_PASSWORD.into(), ..Default::default() }
 }
 
-/// Turns an inverted range into an empty one that ends at its key. Both select nothing, but whether etcd permits the inverted one depends
-/// on the shape of its permission tree.
+/// Turns an inverted range into an empty range that ends at its key. Both select nothing, but whether etcd permits an inverted range
+/// depends on the shape of its permission tree.
 fn normalize_range(key: &Bytes, range_end: &mut Bytes) {
     if !range_end.is_empty() && range_end.as_ref() != b"\0" && *range_end < *key {
         *range_end = key.clone();
@@ -341,7 +341,7 @@ fn normalize_compares(txn: &mut TxnRequest) {
     txn.compare.iter_mut().for_each(|compare| normalize_range(&compare.key, &mut compare.range_end));
 }
 
-/// Normalizes ranges, and simplifies watches: their other options do not involve permissions, and `differential.rs` covers them.
+/// Normalizes ranges, and simplifies watches, because their other options do not involve permissions, and `differential.rs` covers them.
 fn comparable(op: Op, known: &Known, accounts: &Accounts) -> Op {
     match op {
         Op::Range(mut range) => {

@@ -217,7 +217,7 @@ impl Side {
         let proclaim = ProclaimRequest { leader: leader.clone(), value: "second".into() };
         lines.push(outcome(election.proclaim(proclaim).await, |a| format!("PROCLAIMED {}", render::header(&a.header))));
         if leader.is_some() {
-            // Without a leader an observer would wait for one.
+            // Without a leader, an observer would block until one is elected.
             lines.push(match election.observe(LeaderRequest { name }).await {
                 Ok(stream) => match stream.into_inner().message().await {
                     Ok(Some(seen)) => print_leader(&seen),

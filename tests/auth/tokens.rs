@@ -118,7 +118,7 @@ async fn signed_token_is_invalidated_by_any_auth_change() {
     }
 }
 
-/// Uses each token once, after increasing delays, until one has expired.
+/// Uses each token once, after increasing delays, until a token has expired.
 #[tokio::test]
 async fn unused_token_expires() {
     const TTL: Duration = Duration::from_secs(2);

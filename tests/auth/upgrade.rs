@@ -111,7 +111,8 @@ async fn changes(user: &User) -> Vec<(&'static str, Result<(), Status>)> {
     ]
 }
 
-/// While any member lacks auth support, the cluster refuses auth changes and names that member. It accepts them once all are upgraded.
+/// While any member lacks auth support, the cluster refuses auth changes and names that member. It accepts the changes once all members are
+/// upgraded.
 #[tokio::test]
 #[ignore = "needs the released binary: set QUORATE_RELEASED_BIN"]
 async fn auth_requires_all_members_to_be_upgraded() {
@@ -158,7 +159,7 @@ async fn auth_requires_all_members_to_be_upgraded() {
     let mut hashes = Vec::new();
     for clients in &clients {
         let root = log_in(&clients.url, "root", ROOT_PASSWORD).await;
-        // A linearizable read, so that the member has applied everything.
+        // Use a linearizable read, so that the member has applied all entries.
         assert_eq!(settled(async || root.get("a").await).await.unwrap().as_deref(), Some("still written"));
         let nobody = User::nobody(&clients.channel);
         assert_eq!(settled(async || nobody.get("a").await).await.unwrap_err().message(), "etcdserver: user name is empty");
@@ -167,7 +168,7 @@ async fn auth_requires_all_members_to_be_upgraded() {
     assert!(hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:?}");
 }
 
-/// As in etcd: a member that is down has already reported that it supports authentication.
+/// As in etcd, a member that is down does not block the change, because it has already reported that it supports authentication.
 #[tokio::test]
 async fn adding_first_user_needs_only_a_quorum() {
     let dir = tempfile::Builder::new().prefix("quorate-quorum-").tempdir().unwrap();
@@ -179,7 +180,7 @@ async fn adding_first_user_needs_only_a_quorum() {
     }
     let [_first, _second, third] = members;
     third.stop().await;
-    // It may have been the leader.
+    // The stopped member may have been the leader, so retry during the election.
     let (user, began) = (User::nobody(&clients.channel), Instant::now());
     while let Err(err) = changed(ApplyError::UserAlreadyExist, async || user.add_user("root", ROOT_PASSWORD).await).await {
         assert!(began.elapsed() < PATIENCE, "{err:?}");

@@ -18,7 +18,7 @@ use crate::users::User;
 /// Timeout for an expected response. Only a broken server reaches it.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Interval between progress requests: etcd drops them while a watch of the stream is catching up.
+/// Interval between progress requests. They are repeated because etcd drops them while a watch of the stream is catching up.
 const PROGRESS_RETRY: Duration = Duration::from_millis(20);
 
 pub struct UserStream {
@@ -32,8 +32,8 @@ pub struct UserStream {
 }
 
 impl UserStream {
-    /// Opens the stream lazily, with its first request: etcd sends nothing before that, not even headers, and the client would time out
-    /// waiting for them.
+    /// Opens the stream lazily, with its first request, because etcd sends nothing before that, not even headers, and the client would time
+    /// out waiting for them.
     pub fn open(user: &User) -> UserStream {
         let mut client = user.watch();
         let (requests, mut to_send) = mpsc::channel(256);

@@ -37,9 +37,9 @@ pub struct Window {
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Verdict {
-    /// The number of requests without a permission that were refused.
+    /// The number of requests that were correctly refused because the permission was missing.
     pub refused: usize,
-    /// The number of requests with a permission that were served.
+    /// The number of requests that were correctly served because the permission was granted.
     pub served: usize,
     /// Requests that were served without permission, or refused despite it.
     pub wrong: Vec<String>,

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use harness::{Builder, Cluster, RenewedLease, eventually};
 
-/// The limit for any reaction to a fault. A slow machine needs a fraction of it.
+/// Timeout for the cluster to react to a fault. Even a slow machine needs only a fraction of this time.
 pub const TIMEOUT: Duration = Duration::from_secs(45);
 
 pub const LEASE_TTL: Duration = Duration::from_secs(5);
@@ -33,7 +33,7 @@ pub async fn assert_serving(cluster: &Cluster, members: &[usize]) {
     .await;
 }
 
-/// One put and one linearizable read at each of `members`, concurrently.
+/// Sends one put and one linearizable read to each of `members`, concurrently.
 pub async fn write_and_read(cluster: &Cluster, members: &[usize]) -> Result<(), String> {
     let at_member = async |member: usize| {
         let (client, key) = (cluster[member].client(), format!("serving/{:x}", rand::random::<u64>()));
@@ -45,7 +45,7 @@ pub async fn write_and_read(cluster: &Cluster, members: &[usize]) -> Result<(), 
     futures_util::future::try_join_all(members.iter().copied().map(at_member)).await.map(drop)
 }
 
-/// Waits until one of `candidates` leads.
+/// Waits until one of `candidates` is the leader.
 pub async fn assert_leader_among(cluster: &Cluster, candidates: &[usize]) {
     eventually(&format!("one of {candidates:?} leads"), TIMEOUT, async || match cluster.current_leader().await {
         Some(leader) if candidates.contains(&leader) => Ok(()),

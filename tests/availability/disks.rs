@@ -30,7 +30,7 @@ async fn leadership_does_not_flap_when_all_disks_are_slow() {
         sleep(Duration::from_millis(200)).await;
     }
     leaders.dedup();
-    // The leader may hand over once, before it learns that the others are as slow.
+    // The leader may transfer leadership once, before it learns that the other members' disks are just as slow.
     assert!(leaders.len() <= 2, "leadership flaps: {leaders:?}");
     drop(load);
     eventually("all members serve", TIMEOUT, async || write_and_read(&cluster, &cluster.all()).await).await;
@@ -67,7 +67,7 @@ async fn followers_serve_while_the_leaders_state_disk_stalls() {
     let cluster = builder().sync_faults().start().await;
     let (leader, followers) = cluster.roles().await;
     cluster[leader].syncs().stall(Disk::State);
-    // Fills the leader's write buffers, so that its apply has to wait for the disk.
+    // Fills the leader's write buffers, so that applying entries has to wait for the disk.
     load::write_megabytes(cluster[followers[0]].client(), 60, TIMEOUT).await;
     assert_serving(&cluster, &followers).await;
     assert!(cluster[leader].syncs().is_blocked(), "the stall had no effect");

@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 
 use crate::common::{TIMEOUT, assert_serving, builder};
 
-/// Stops per test: a single one may find no write in flight.
+/// The number of stops per test. A single stop might happen while no write is in flight.
 const STOPS: usize = 3;
 const WRITERS: usize = 16;
 
@@ -92,7 +92,7 @@ async fn member_with_an_older_copy_of_its_directory_catches_up() {
 #[tokio::test]
 #[ignore = "needs root for network namespaces"]
 async fn member_that_lost_entries_elects_no_leader_without_them() {
-    // The leader has to outlast the restart of one follower while the other one is slow.
+    // The long election timeout keeps the leader in office while one follower restarts and the other follower is slow.
     let mut cluster = builder().flag("--election-timeout=3000").isolated().start().await;
     let (leader, followers) = cluster.roles().await;
     let (restored, lagging) = (followers[0], followers[1]);
@@ -125,12 +125,12 @@ async fn removed_member_exits_without_logging_an_error() {
     let status = eventually("a status", TIMEOUT, async || cluster[removed].client().status().await).await;
     let id = status.header.expect("a status has a header").member_id;
     let earlier_lines = cluster[removed].log().lines().count();
-    // A young cluster refuses changes of its membership.
+    // Retry, because a newly started cluster refuses membership changes.
     eventually("the removal succeeds", TIMEOUT, async || cluster[leader].client().remove_member(id).await).await;
     cluster[removed].wait_for_exit().await;
 
     let log = cluster[removed].log();
-    // A line that is not JSON, such as a panic's, counts as an error.
+    // A line that is not JSON, such as a panic message, counts as an error.
     let is_ordinary = |line: &str| {
         let entry = serde_json::from_str::<serde_json::Value>(line).unwrap_or_default();
         matches!(entry["level"].as_str(), Some("debug" | "info" | "warn"))

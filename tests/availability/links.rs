@@ -12,9 +12,9 @@ use crate::common::{LEASE_TTL, TIMEOUT, assert_leader_among, assert_lease_alive,
 async fn round_trip_over_100_ms_allows_puts_reads_and_renewals() {
     let cluster = builder().isolated().start().await;
     let lease = RenewedLease::grant(cluster.clients(&cluster.all()), LEASE_TTL).await.unwrap();
-    // Clearly above the heartbeat interval: at exactly 100 ms, the rounding of timers decides whether a reply is late.
+    // The round trip is clearly above the heartbeat interval, because at exactly 100 ms timer rounding decides whether a reply is late.
     cluster.network().set_round_trip(Duration::from_millis(110));
-    // Only heartbeats keep the leader in contact during this pause, and only renewals keep the lease beyond it.
+    // During this pause only heartbeats keep the leader in contact with the followers, and only renewals keep the lease from expiring.
     sleep(LEASE_TTL).await;
     assert_serving(&cluster, &cluster.all()).await;
     assert_lease_alive(&cluster, &lease).await;

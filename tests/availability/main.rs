@@ -1,11 +1,12 @@
-//! A healthy majority serves while the fault lasts: slow links, partial partitions, failing DNS, sick disks, stops.
+//! Checks that a healthy majority keeps serving during a fault: slow links, partial partitions, failing DNS, faulty disks or stopped
+//! members.
 //!
 //! ```text
 //! cargo test --test availability -- --include-ignored                    all tests; needs root and iproute2
 //! QUORATE_BIN=etcd cargo test --test availability -- --include-ignored   the same with another binary
 //! ```
 //!
-//! Members run with default timing. The limits only tell an outage from a recovery; `benches/failover` measures the times.
+//! Members run with default timing. The timeouts only distinguish an outage from a recovery; `benches/failover` measures recovery times.
 #![forbid(unsafe_code)]
 
 mod common;

@@ -47,7 +47,8 @@ async fn renewed_lease_survives_a_longer_loss_of_quorum() {
     let (leader, followers) = cluster.roles().await;
     cluster.network().change_all(|link| link.cut = true);
     sleep(Duration::from_secs(8)).await;
-    // A new leader restarts all TTLs anyway. At first only the old leader can dial, so that it is likely to remain.
+    // A new leader would restart all TTLs anyway. At first only the old leader can open connections, so that it is likely to remain the
+    // leader.
     cluster.network().block_peer_port(leader);
     for &follower in &followers {
         cluster.network().change(leader, follower, |link| link.cut = false);

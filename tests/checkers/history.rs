@@ -20,21 +20,21 @@ pub struct Item {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Change {
     pub key: Key,
-    /// None is a deletion.
+    /// The new value, or `None` for a deletion.
     pub value: Option<u64>,
 }
 
-/// A request: if the guard holds, all changes are made at one revision; the keys to read are read in either case.
+/// A request. If the guard holds, all its changes are made at one revision. Its reads are performed whether or not the guard holds.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct Request {
-    /// The key's mod revision must be this one; 0 means that the key does not exist.
+    /// A key and the mod revision that it must have; 0 means that the key must not exist.
     pub guard: Option<(Key, i64)>,
     /// Each key occurs at most once.
     pub writes: Vec<Change>,
     pub reads: Vec<Key>,
-    /// Reads all keys from the first up to, but excluding, the second. Such a request does nothing else.
+    /// A range to read, from the first key up to, but excluding, the second key. A request with a range does nothing else.
     pub span: Option<(Key, Key)>,
-    /// Reads at this revision; 0 is the current one. Such a request writes nothing.
+    /// The revision to read at; 0 means the current revision. A request with a nonzero revision writes nothing.
     pub at: i64,
     /// A serializable read, which may be stale. Such a request writes nothing.
     pub serializable: bool,
@@ -74,7 +74,7 @@ pub struct Op {
     pub client: usize,
     /// The member that received the request.
     pub member: usize,
-    /// The number of starts of that member at the time of the request.
+    /// How many times that member had been started when the request was sent.
     pub start: u32,
     pub call: u64,
     pub request: Request,
@@ -94,7 +94,7 @@ impl Request {
         Request { writes: vec![Change { key: key.into(), value: None }], ..Request::default() }
     }
 
-    /// Puts the key if its mod revision is this one, and reads it.
+    /// Puts the key if its mod revision equals `modified`, and reads the key.
     pub fn swap(key: &str, modified: i64, value: u64) -> Request {
         Request { guard: Some((key.into(), modified)), reads: vec![key.into()], ..Request::put(key, value) }
     }
@@ -104,7 +104,7 @@ impl Request {
         self.guard.iter().map(|(key, _)| key).chain(self.writes.iter().map(|write| &write.key)).chain(&self.reads)
     }
 
-    /// A value that the request writes, which identifies it.
+    /// Returns a value that the request writes. Values are unique, so it identifies the request.
     pub fn mark(&self) -> Option<u64> {
         self.writes.iter().find_map(|write| write.value)
     }
@@ -119,7 +119,7 @@ impl Op {
     }
 }
 
-// One line each, because histories are long.
+// Each operation is printed on one line, because histories are long.
 
 impl fmt::Debug for Request {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

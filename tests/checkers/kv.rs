@@ -1,8 +1,8 @@
 //! The store with revisions, as a model for [`linearize`]. Keys that no request combines are checked separately.
 //!
-//! The state is the value of each key, and the lowest revision that the store can have: every response raises it, and a change must have a
-//! higher one. The revision of an unanswered change is known only if the caller provides it (see [`log`](super::log)); otherwise the first read
-//! that returns the value reveals it.
+//! The state is the value of each key, and the lowest revision that the store can have: every response raises that bound, and a change must
+//! have a higher revision. The revision of an unanswered change is known only if the caller provides that revision (see
+//! [`log`](super::log)); otherwise the first read that returns the value reveals the revision.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,12 +21,12 @@ pub struct Step {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Written {
     At(i64),
-    /// Any revision later than this one.
+    /// Any revision later than the given revision.
     After(i64),
 }
 
 impl Written {
-    /// Whether it can be this revision; if so, the revision is fixed to it.
+    /// Returns whether the revision can equal `revision`, and if so, fixes it to that value.
     fn settle(&mut self, revision: i64) -> bool {
         let may = match *self {
             Written::At(at) => at == revision,
@@ -147,12 +147,12 @@ pub fn check(ops: &[Op], base: i64, start: &BTreeMap<Key, Item>, effects: Option
     wrong
 }
 
-/// An operation with a known revision took effect before any response with that revision or a later one, which gives a return time to operations
-/// without one. This prunes most of the search.
+/// Gives a return time to operations that have none, which prunes most of the search. An operation with a known revision took effect before
+/// any response with that revision or a later revision.
 fn bound(history: &mut [Timed<Step>]) {
     let mut ends: Vec<(i64, u64)> = history.iter().filter_map(|timed| Some((timed.op.answer.as_ref()?.revision, timed.end?))).collect();
     ends.sort_unstable();
-    // From the highest revision down, the earliest return so far.
+    // Going from the highest revision down, keep the earliest return time seen so far.
     for at in (1..ends.len()).rev() {
         ends[at - 1].1 = ends[at - 1].1.min(ends[at].1);
     }
@@ -164,7 +164,7 @@ fn bound(history: &mut [Timed<Step>]) {
     }
 }
 
-/// Sets of keys such that no request uses keys from two of them.
+/// Partitions the keys into sets such that no request uses keys from two sets.
 fn partitions(ops: &[Op]) -> Vec<BTreeSet<Key>> {
     let mut sets: Vec<BTreeSet<Key>> = Vec::new();
     for op in ops {

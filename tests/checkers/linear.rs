@@ -16,7 +16,7 @@ use std::collections::BTreeSet;
 #[derive(Clone, Debug)]
 pub struct Timed<O> {
     pub call: u64,
-    /// None: it never returned.
+    /// The return time, or `None` if the operation never returned.
     pub end: Option<u64>,
     pub op: O,
 }
@@ -26,7 +26,7 @@ pub struct Timed<O> {
 pub struct Stuck {
     /// The longest valid prefix of an order, as indexes into the history.
     pub order: Vec<usize>,
-    /// The operation that had no valid place before its return.
+    /// The operation that could not be placed in the order before it returned.
     pub stuck: usize,
 }
 

@@ -2,16 +2,17 @@
 //!
 //! The revisions define the order, so no search is needed:
 //!
-//! - *Nothing lost, invented or duplicated.* Each revision is the complete work of one request. Each request whose response reports a change has
-//!   its revision; a refused request, or one whose guard did not hold, has none.
-//! - *Real time.* An operation's revision is no lower than any revision acknowledged before it was sent; that of a change is higher.
+//! - *Nothing lost, invented or duplicated.* Each revision is the complete work of one request. Each request whose response reports a
+//!   change has a revision in the log; a refused request, or a request whose guard did not hold, has no revision.
+//! - *Real time.* An operation's revision is no lower than any revision acknowledged before it was sent; the revision of a change is
+//!   strictly higher.
 //! - *Reads.* Each result, range reads included, matches the log at the response's revision, or at the earlier revision requested, with version
 //!   and create revision; and the outcome of each guard matches the log.
 //! - *No member goes backwards.* While a member runs, the revisions in its responses do not decrease, serializable reads included.
 //!
-//! An unanswered delete cannot be distinguished from another delete of the same key: each unclaimed deletion in the log is attributed to the
-//! earliest one sent, which fits if any does. This works for deletes of one key; a request that deletes several keys must also put something
-//! that identifies it.
+//! An unanswered delete cannot be distinguished from another delete of the same key. So each unclaimed deletion in the log is attributed to
+//! the unanswered delete that was sent first: if any candidate fits, that one does. This works for deletes of one key; a request that
+//! deletes several keys must also put something that identifies it.
 
 use std::collections::BTreeMap;
 
@@ -160,7 +161,7 @@ fn check_states(log: &Log, ops: &[Op], verdict: &mut Verdict) {
     for (revision, place) in by_revision {
         let op = &ops[place];
         if revision < log.base {
-            // A serializable read from a member that had just started: older than the available log.
+            // A serializable read from a member that had just started may be older than the available log.
             if !op.request.serializable {
                 verdict.wrong.push(format!("the response is older than the base revision {}: {op:?}", log.base));
             }
@@ -269,8 +270,8 @@ pub struct Hash {
     pub hash: u32,
 }
 
-/// Equal state at equal revision: compares the members' hashes, and returns the differences. Hashes with different revisions or compacted
-/// revisions are not comparable.
+/// Checks that members have equal state at equal revisions by comparing their hashes, and returns the differences. Hashes with different
+/// revisions or compacted revisions are not comparable.
 pub fn check_hashes(hashes: &[(usize, Hash)]) -> Vec<String> {
     let mut wrong = Vec::new();
     for (at, (member, hash)) in hashes.iter().enumerate() {

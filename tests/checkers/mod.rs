@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `history.rs` | the format of a recorded history |
 //! | `linear.rs` | is there an order of the operations that explains all responses and respects real time? (any model) |
-//! | `kv.rs` | the model of a store with revisions for it, key by key |
+//! | `kv.rs` | the model of a store with revisions for `linear.rs`, key by key |
 //! | `log.rs` | the same question, answered from etcd's revisions and the store's own log: fast, stricter, and for all keys at once |
 //! | `watch.rs` | did a watcher receive every event, once, in order, with each revision complete? |
 //!

@@ -36,7 +36,7 @@ impl Scope {
 pub struct Event {
     pub revision: i64,
     pub change: Change,
-    /// For a put as in [`Item`]; 0 for a deletion.
+    /// The create revision and the version, as in [`Item`]. Both are 0 for a deletion.
     pub created: i64,
     pub version: i64,
     /// The previous value of the key.

@@ -74,7 +74,7 @@ impl Store {
                     break;
                 }
                 let state = shared.clone();
-                // The client may have closed the connection.
+                // The error is ignored because the client may have closed the connection.
                 answering.push(std::thread::spawn(move || drop(answer(stream, &state))));
             }
             for thread in answering {
@@ -145,7 +145,7 @@ impl Drop for Store {
     }
 }
 
-/// Ignores poisoning: the test of the thread that panicked has failed anyway.
+/// Ignores poisoning, because the panic has already failed the test.
 fn locked(state: &Mutex<State>) -> MutexGuard<'_, State> {
     state.lock().unwrap_or_else(PoisonError::into_inner)
 }

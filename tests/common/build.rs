@@ -61,7 +61,7 @@ pub fn watch(key: &str, end: &str, start_revision: i64) -> WatchCreateRequest {
     WatchCreateRequest { key: key.to_owned().into(), range_end: end.to_owned().into(), start_revision, ..Default::default() }
 }
 
-/// `size` bytes that are the same in every run and compress badly.
+/// Returns `size` bytes that are the same in every run and compress badly.
 pub fn blob(size: usize) -> Bytes {
     (0..size as u32).map(|i| (i.wrapping_mul(2_654_435_761) >> 24) as u8).collect::<Vec<u8>>().into()
 }

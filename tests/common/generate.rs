@@ -1,9 +1,9 @@
 //! Random requests with many edge cases: few keys, so that requests affect each other; revisions around the current and the compacted one;
 //! options that contradict each other.
 //!
-//! The same seed and the same responses give the same requests. The generator excludes only what cannot be compared: requests that kill the
-//! reference (see `killers.rs`) or, with a compaction at revision 0, make it return nonsense; sort orders outside the enum (3.5 accepts them,
-//! 3.7 does not); and leases that expire during the test (the two members' clocks are not synchronised).
+//! The same seed and the same responses give the same requests. The generator excludes only what cannot be compared: requests that crash
+//! the reference etcd (see `killers.rs`) or, with a compaction at revision 0, make it return nonsense; sort orders outside the enum (3.5
+//! accepts them, 3.7 does not); and leases that expire during the test (the two members' clocks are not synchronised).
 
 use bytes::Bytes;
 use rand::prelude::*;
@@ -13,7 +13,7 @@ use super::pb::compare::TargetUnion;
 use super::pb::request_op::Request;
 use super::pb::*;
 
-/// All keys that requests use: so few that most requests use keys of earlier ones.
+/// All keys that requests use. The set is small, so that most requests touch keys that earlier requests used.
 pub const KEYS: [&[u8]; 18] = [
     b"a",
     b"a\0",
@@ -77,8 +77,8 @@ pub enum Op {
 pub struct Known {
     pub revision: i64,
     pub compacted: i64,
-    /// Revisions at which the reference must not be compacted, because it would lose a key and later crash: those of a Txn that deletes a key by
-    /// an open range, which the overlap check misses, and puts it again.
+    /// Revisions at which the reference must not be compacted, because it would lose a key and later crash. They are the revisions of Txns
+    /// that delete a key by an open range (which etcd's overlap check misses) and then put the key again.
     pub poisoned: Vec<i64>,
     /// Active watches by stream: id and start revision.
     pub watches: [Vec<(i64, i64)>; STREAMS],
@@ -196,7 +196,7 @@ impl Generator {
         let key = self.key();
         let mut range = RangeRequest { range_end: self.range_end(&key), key, ..Default::default() };
         if self.chance(15) {
-            // All keys, which tests order and limits.
+            // Select all keys, to test ordering and limits.
             (range.key, range.range_end) = (Bytes::from_static(b"\0"), Bytes::from_static(b"\0"));
         }
         if self.chance(40) {
@@ -228,7 +228,7 @@ impl Generator {
 
     fn delete(&mut self) -> DeleteRangeRequest {
         let key = self.key();
-        // Open ranges would keep the store nearly empty.
+        // Prefer single keys, because deleting open ranges would keep the store nearly empty.
         let range_end = if self.chance(60) { Bytes::new() } else { self.range_end(&key) };
         DeleteRangeRequest { key, range_end, prev_kv: self.chance(50) }
     }
@@ -246,7 +246,7 @@ impl Generator {
             revision -= 1;
         }
         if revision == 0 && known.compacted < 0 {
-            // The reference accepts this revision, and from then on HashKV(0) returns the hash of an empty store.
+            // Avoid revision 0. The reference accepts it, and from then on HashKV(0) returns the hash of an empty store.
             revision = 1;
         }
         CompactionRequest { revision, physical: self.chance(50) }
@@ -286,12 +286,12 @@ impl Generator {
     fn txn(&mut self, known: &Known) -> TxnRequest {
         let mut txn = self.txn_level(known, 0);
         if self.chance(70) {
-            // Otherwise most random Txns would fail with an error about duplicate keys.
+            // Remove overlapping writes, or most random Txns would fail with an error about duplicate keys.
             let mut used = Vec::new();
             drop_overlaps(&mut txn, &mut used);
         }
         if self.chance(2) {
-            // Around the limit of operations, on one level and below.
+            // Generate a Txn whose size is around the operation limit, either flat or nested.
             let one =
                 RequestOp { request: Some(Request::RequestRange(RangeRequest { key: Bytes::from_static(b"a"), ..Default::default() })) };
             let nested =
@@ -304,7 +304,7 @@ impl Generator {
             }
         }
         if has_open_delete(&txn) {
-            // With ignore_value or ignore_lease this kills the reference.
+            // With ignore_value or ignore_lease, this Txn would crash the reference.
             clear_ignores(&mut txn);
         }
         txn
@@ -414,7 +414,7 @@ fn clear_ignores(txn: &mut TxnRequest) {
     });
 }
 
-/// Turns writes of a key that an earlier operation writes into reads.
+/// If an operation writes a key that an earlier operation also writes, turns the later operation into a read.
 fn drop_overlaps(txn: &mut TxnRequest, used: &mut Vec<(Bytes, Bytes)>) {
     let hits = |used: &[(Bytes, Bytes)], key: &Bytes, end: &Bytes| {
         let end = if end.is_empty() { [key.as_ref(), b"\0"].concat().into() } else { end.clone() };

@@ -1,9 +1,9 @@
 //! Shared by all integration tests: member processes, clients for them, and a printed form of every response.
 //!
-//! A test compares two members. One is always real etcd, the *reference*; the other is the *subject*. The reference binaries are not part of
-//! this repository: `QUORATE_REFERENCE_DIR` names a directory with `etcd`, `etcdctl` and `etcdutl` of release 3.5.30. A test that needs them
-//! calls [`reference`] and is marked `#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]`; `cargo test -- --include-ignored` runs it. A test
-//! that is also useful without them calls [`optional_reference`] and is not ignored.
+//! A test compares two members. One member is always real etcd, the *reference*; the other member is the *subject*. The reference binaries
+//! are not part of this repository: `QUORATE_REFERENCE_DIR` names a directory with `etcd`, `etcdctl` and `etcdutl` of release 3.5.30. A
+//! test that needs these binaries calls [`reference`] and is marked `#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]`; `cargo test --
+//! --include-ignored` runs it. A test that is also useful without them calls [`optional_reference`] and is not ignored.
 //!
 //! ```no_run
 //! let reference = common::reference();
@@ -47,7 +47,7 @@ use ports::free_port;
 /// Timeout for a member's first response. Generous, because several members may start at once.
 const START_LIMIT: Duration = Duration::from_secs(120);
 
-/// How often a start is retried on other ports when another process has taken one of them.
+/// How often a start is retried on other ports when another process has taken one of the member's ports.
 const START_TRIES: u32 = 8;
 
 /// Timeout for a single call. Only a stuck member reaches it.
@@ -64,7 +64,7 @@ pub struct Reference {
 /// The reference binaries.
 ///
 /// # Panics
-/// When `QUORATE_REFERENCE_DIR` is not set, or the directory does not hold them.
+/// When `QUORATE_REFERENCE_DIR` is not set, or the directory does not hold the binaries.
 pub fn reference() -> Reference {
     let dir = std::env::var_os("QUORATE_REFERENCE_DIR").expect("set QUORATE_REFERENCE_DIR to a directory with etcd; see .ci/reference");
     let find = |name: &str| {
@@ -75,10 +75,10 @@ pub fn reference() -> Reference {
     Reference { etcd: find("etcd"), etcdctl: find("etcdctl"), etcdutl: find("etcdutl") }
 }
 
-/// The reference binaries if `QUORATE_REFERENCE_DIR` is set, for a test that only adds a comparison with them.
+/// The reference binaries if `QUORATE_REFERENCE_DIR` is set, for tests in which the comparison with etcd is optional.
 ///
 /// # Panics
-/// When the variable is not set and `CI` is `true`, or the directory does not hold them.
+/// When the variable is not set and `CI` is `true`, or the directory does not hold the binaries.
 pub fn optional_reference() -> Option<Reference> {
     let is_required = std::env::var("CI").is_ok_and(|v| v == "true");
     (is_required || std::env::var_os("QUORATE_REFERENCE_DIR").is_some()).then(reference)
@@ -119,7 +119,7 @@ impl Kind {
 /// A running (or stopped) single-member cluster, with its own directory and ports.
 pub struct Process {
     pub kind: Kind,
-    /// Unique in the process and on the machine, so that a response identifies its member.
+    /// The member's name. It is unique in the process and on the machine, so that a response identifies its member.
     pub name: String,
     pub client_port: u16,
     pub peer_port: u16,
@@ -167,8 +167,8 @@ impl Process {
         self.wait_ready().await
     }
 
-    /// Starts the process and waits until it responds. If another process has taken a port meanwhile, the member is started again, on other
-    /// ports if it has none of its own yet.
+    /// Starts the process and waits until it responds. If another process has taken a port meanwhile, the start is retried, on new ports if
+    /// `choose_ports` is set.
     async fn launch(&mut self, choose_ports: bool) {
         for _ in 0..START_TRIES {
             if choose_ports {
@@ -204,7 +204,7 @@ impl Process {
             .args(&self.tls_flags)
             .args(&self.flags);
         if self.kind.is_etcd() {
-            // Only for speed: no test depends on the reference's durability.
+            // This flag only saves time; no test depends on the reference's durability.
             command.arg("--unsafe-no-fsync");
         }
         let err = log.try_clone().expect("a second handle of the log");
@@ -212,7 +212,8 @@ impl Process {
         self.child = Some(child.unwrap_or_else(|e| panic!("{}: {e}", self.kind.program().display())));
     }
 
-    /// Waits until the member responds with its own name; returns false if it exits first. Another process on the port has another name.
+    /// Waits until the member responds with its own name; returns false if it exits first. The name distinguishes the member from another
+    /// process on the same port.
     async fn wait_ready(&mut self) -> bool {
         let deadline = Instant::now() + START_LIMIT;
         while Instant::now() < deadline {

@@ -32,13 +32,14 @@ pub async fn content(member: &Process) -> Vec<String> {
                     });
                 content.push(format!("at {revision}: {:?}", pairs.collect::<Vec<_>>()));
             }
-            // Skip the hash: members still return one for a compacted revision if it was the target of a compaction.
+            // Skip the hash, because members still return a hash for a compacted revision if that revision was the target of a compaction.
             Err(refused) => {
                 content.push(format!("at {revision}: {}", refused.message()));
                 continue;
             }
         }
-        // Also skip it at the compaction revision itself, where a member that ran the compaction returns the hash from before it.
+        // Also skip the hash at the compaction revision itself, where a member that ran the compaction returns the hash from before the
+        // compaction.
         if revision == 1 || !content[content.len() - 2].contains("has been compacted") {
             let hash = maintenance.hash_kv(HashKvRequest { revision }).await.unwrap().into_inner();
             content.push(format!("hash at {revision}: {}, compacted to {}", hash.hash, hash.compact_revision));

@@ -41,7 +41,7 @@ pub fn config(dir: &Path, at: usize, place: Place, join: Vec<String>) -> EmbedCo
     config
 }
 
-/// Starts a node. Retries while an earlier instance, stopped or cancelled during its start, still releases its resources.
+/// Starts a node. Retries while an earlier instance, stopped or cancelled during its start, is still releasing its resources.
 pub async fn start(config: &EmbedConfig) -> Result<Node, Error> {
     let began = Instant::now();
     loop {

@@ -1,7 +1,8 @@
 //! A printed form of every response, with all its fields, to compare two members and to show the difference.
 //!
-//! It leaves out only what may differ between two members: the ids of cluster and member (it prints whether they are set), the Raft term (the
-//! same), and sizes and Raft indexes. Where etcd defines no order (the keys and the list of leases) the printed form is sorted.
+//! The printed form leaves out only what may differ between two members: the ids of cluster and member and the Raft term (it shows only
+//! whether these are set), and sizes and Raft indexes. Where etcd defines no order (the keys and the list of leases) the printed form is
+//! sorted.
 
 use std::fmt::Write;
 
@@ -66,8 +67,8 @@ pub fn range(r: &pb::RangeResponse, asked: &pb::RangeRequest) -> String {
             3 => k.mod_revision.to_be_bytes().to_vec(),
             _ => k.value.to_vec(),
         };
-        // With a limit, even the selection among the last equal elements is undefined; with keys_only the values that would show ties are
-        // missing.
+        // With a limit, it is also undefined which of the last equal elements are returned. With keys_only, ties by value cannot be seen,
+        // because the values are missing.
         let blind = asked.keys_only && asked.sort_target == 4;
         let last = kvs.last().map(&by);
         let cut = kvs.iter().position(|k| r.more && (blind || Some(by(k)) == last)).unwrap_or(kvs.len());
@@ -201,7 +202,7 @@ pub fn watch_control(r: &pb::WatchResponse) -> String {
     )
 }
 
-/// The complete response, for messages.
+/// Renders the complete response, for failure messages.
 pub fn watch(r: &pb::WatchResponse) -> String {
     let mut out = format!("WATCH {}; {}", header(&r.header), watch_control(r));
     for e in &r.events {

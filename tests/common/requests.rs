@@ -19,13 +19,15 @@ use crate::checkers::watch::Scope;
 const KEYS: [&str; 6] = ["a", "b", "c", "d", "left", "right"];
 const PAIR: [&str; 2] = ["left", "right"];
 
-/// Ranges to read: one with the single keys, one with one key of the pair and the keys of leases, and one with almost everything.
+/// Ranges to read. The first covers the single keys, the second covers one key of the pair and the keys of leases, and the third covers
+/// almost all keys.
 const SPANS: [(&str, &str); 3] = [("a", "e"), ("l", "m"), ("a", "zz")];
 
 /// The scopes of watchers that do not watch all keys.
 pub const SCOPES: [Scope; 3] = [Scope::Key("a"), Scope::Prefix("l"), Scope::Deletions("")];
 
-/// The next request of a client that knows these revisions of keys; `value` returns a number that no other request uses.
+/// Chooses a client's next request. `known` holds the key revisions that the client has seen, and `value` returns a number that no other
+/// request uses.
 pub fn choose(rng: &mut StdRng, known: &BTreeMap<String, i64>, value: impl Fn() -> u64) -> Request {
     let key = *KEYS.choose(rng).expect("not empty");
     match rng.random_range(0..100) {
@@ -110,7 +112,7 @@ pub fn watch(scope: Scope, start_revision: i64) -> WatchCreateRequest {
     WatchCreateRequest { key, range_end, start_revision, filters, progress_notify: true, prev_kv: true, ..Default::default() }
 }
 
-/// Any request as a Txn.
+/// Converts any request to a Txn.
 pub fn txn(request: &Request) -> TxnRequest {
     let op = |request| RequestOp { request: Some(request) };
     let reads = || request.reads.iter().map(|key| op(Union::RequestRange(range(key, request.serializable))));

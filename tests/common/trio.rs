@@ -41,7 +41,7 @@ impl Trio {
         trio
     }
 
-    /// Starts one of the three, with flags that override the usual ones.
+    /// Starts one of the three members, with `flags` overriding the default flags.
     pub fn spawn(&mut self, at: usize, flags: &[&str]) {
         let (client, peer) = (self.client_ports[at], self.peer_ports[at]);
         self.spawn_other(NAMES[at], client, peer, flags);

@@ -34,7 +34,7 @@ impl Token {
         Token::in_header("token", text)
     }
 
-    /// The text; empty if there is none.
+    /// The token's text, or an empty string if there is no token.
     pub fn text(&self) -> &str {
         self.0.as_ref().map_or("", |(_, text)| text.to_str().expect("a token is printable"))
     }

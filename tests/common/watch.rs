@@ -12,7 +12,7 @@ use super::pb::{self, WatchCreateRequest, WatchRequest, WatchResponse};
 /// Timeout for an expected response. Only a broken server reaches it.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Interval between repeated progress requests: etcd drops them while a watch of the stream is catching up.
+/// Interval between progress requests. They are repeated because etcd drops them while a watch of the stream is catching up.
 const PROGRESS_RETRY: Duration = Duration::from_millis(20);
 
 /// One stream. [`WatchStream::seen`] has the responses in the order of their arrival.
@@ -118,8 +118,8 @@ impl WatchStream {
         assert!(self.until(RESPONSE_TIMEOUT, done).await, "no confirmation that watch {watch_id} is canceled: {:?}", self.ended);
     }
 
-    /// Waits until the server has sent every watch of the stream all events up to `revision`, which a progress notification for the whole stream
-    /// confirms. The stream must have at least one watch; for an empty one etcd never sends it.
+    /// Waits until the server has sent every watch of the stream all events up to `revision`, which a progress notification for the whole
+    /// stream confirms. The stream must have at least one watch; etcd never sends that notification on a stream without watches.
     ///
     /// # Panics
     /// When there is no such notification.

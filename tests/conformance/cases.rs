@@ -150,10 +150,10 @@ pub async fn compare_and_swap_checks_conditions(store: &Store) {
     assert!(!client.compare_and_delete("a", created).await.unwrap().is_done());
     assert!(client.compare_and_delete("a", swapped).await.unwrap().is_done());
     assert_eq!(client.compare_and_swap("a", swapped, "3").await.unwrap(), Swap::Differs { current: None });
-    // Of many concurrent creations, one succeeds.
+    // Exactly one of many concurrent creations succeeds.
     let made = try_join_all((0..16).map(|number| client.create("one", number.to_string()))).await.unwrap();
     assert_eq!(made.iter().filter(|made| made.is_done()).count(), 1);
-    // Of many concurrent increments, each counts once.
+    // Each of many concurrent increments is counted exactly once.
     let count = async |client: &Client| {
         loop {
             let now = client.get("count").await.unwrap();
@@ -177,7 +177,7 @@ pub async fn pages_and_lists_read_one_revision(store: &Store) {
     let mut pages = client.pages(RangeRequest { limit: 7, ..range("p/", "p0") }).unwrap();
     let mut seen = pages.next().await.unwrap().unwrap();
     assert_eq!((seen.len(), pages.revision()), (7, at));
-    // Changes during the listing do not affect it.
+    // Changes made during the listing do not affect its result.
     client.put(key(40), "new").await.unwrap();
     client.delete(key(41)).await.unwrap();
     client.put("p/0001", "between").await.unwrap();
@@ -200,7 +200,7 @@ pub async fn pages_and_lists_read_one_revision(store: &Store) {
     assert_eq!(client.list("none").await.unwrap().kvs, []);
     let sorted = RangeRequest { sort_target: SortTarget::Mod as i32, ..range("p/", "p0") };
     assert!(matches!(client.pages(sorted), Err(Error::Config(_))));
-    // More keys than fit in one page.
+    // Write more keys than fit in one page.
     for chunk in 0..12 {
         let success = (0..100).map(|number| put_op(&format!("many/{chunk:02}{number:02}"), "x")).collect();
         client.txn(TxnRequest { success, ..Default::default() }).await.unwrap();
@@ -245,7 +245,7 @@ pub async fn watch_delivers_past_and_new_events(store: &Store) {
     let put = EventKind::Put;
     assert_eq!(brief, [(put, 0, None), (put, 1, Some(0)), (EventKind::Delete, 3, Some(1)), (put, 4, None), (put, 4, None)]);
 
-    // From now on.
+    // Watch from the current revision.
     let mut now = client.watch(WatchCreateRequest { key: "one".into(), ..Default::default() }).unwrap();
     let start = now.started().await.unwrap();
     assert_eq!(start, client.revision() + 1);
@@ -255,7 +255,7 @@ pub async fn watch_delivers_past_and_new_events(store: &Store) {
     let seen = events(&mut now, 2).await;
     assert_eq!((seen[0].kv.mod_revision, seen[1].kv.mod_revision), (start, start + 2));
 
-    // From a future revision.
+    // Watch from a future revision.
     let next = client.revision() + 2;
     let mut later = client.watch(WatchCreateRequest { key: "one".into(), start_revision: next, ..Default::default() }).unwrap();
     later.started().await.unwrap();
@@ -291,7 +291,7 @@ pub async fn watch_filters_and_reports_progress(store: &Store) {
     assert_eq!(events(&mut puts, 1).await[0].kv.value, "4");
 }
 
-/// A revision larger than a message arrives in fragments, and the client reports it as one.
+/// A revision larger than a message arrives in fragments, and the client reassembles them into one event batch.
 pub async fn large_revision_is_reassembled(store: &Store) {
     let client = &store.client;
     let start = client.revision() + 1;
@@ -409,7 +409,7 @@ pub async fn lease_lifecycle(store: &Store) {
     // A lease that no client renews expires, and deletes its keys.
     let short = client.lease_grant(0, 10).await.unwrap().id;
     let put = client.put_with(PutRequest { key: "c".into(), lease: short, ..Default::default() }).await.unwrap();
-    // From the revision after the put, because the lease may have expired before the watch begins.
+    // Watch from the revision after the put, because the lease may have expired before the watch begins.
     let mut watcher = client.watch(watch("c", revision(&put.header) + 1)).unwrap();
     assert_eq!(events(&mut watcher, 1).await[0].kind, EventKind::Delete);
 }
@@ -420,7 +420,7 @@ pub async fn session_renews_lease_and_detects_loss(store: &Store) {
     let session = loop {
         let session = client.session(12).await.unwrap();
         let put = client.put_with(PutRequest { key: "mine".into(), lease: session.lease(), ..Default::default() }).await;
-        // Longer than the TTL.
+        // Sleep for longer than the TTL.
         tokio::time::sleep(std::time::Duration::from_secs(15)).await;
         let mine = client.get("mine").await.unwrap();
         if put.is_ok() && !session.is_lost() {
@@ -431,7 +431,7 @@ pub async fn session_renews_lease_and_detects_loss(store: &Store) {
         tries += 1;
         assert!(tries < 5, "no session outlived its TTL: {put:?}");
     };
-    // The lease is revoked: the next renewal detects that.
+    // When the lease is revoked, the next renewal detects the loss.
     client.lease_revoke(session.lease()).await.unwrap();
     session.lost().await;
     assert!(session.is_lost());

@@ -43,7 +43,7 @@ impl Etcdctl {
         self.printed()
     }
 
-    /// Makes etcdctl release what it holds, as on Ctrl-C. Uses SIGTERM, because SIGINT is ignored in a shell's background jobs.
+    /// Makes etcdctl release its lock or leadership, as on Ctrl-C. Uses SIGTERM, because SIGINT is ignored in a shell's background jobs.
     fn interrupt(mut self) {
         let pid = rustix::process::Pid::from_child(&self.child);
         rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();

@@ -81,7 +81,7 @@ fn urls(gates: &[Gate]) -> Vec<String> {
 /// The index of the gate that the client's connection uses.
 async fn in_use(client: &Client, gates: &[Gate]) -> usize {
     until("the client has a connection", async || client.endpoint().is_some()).await;
-    // The client may reconnect at any moment; then any gate will do.
+    // The client may reconnect at any moment; while it has no connection, any gate will do.
     let url = client.endpoint().map(|url| url.to_string());
     gates.iter().position(|gate| Some(gate.url()) == url).unwrap_or(0)
 }
@@ -187,7 +187,7 @@ async fn writes_watches_and_sessions_fail_over() {
         outcomes.not_done.len(),
         outcomes.unknown.len()
     );
-    // On a machine that stalls for long the session may have been lost, but it must report that.
+    // If the machine stalls for a long time the session may be lost, but the session must then report the loss.
     let has_session_key = client.get("session").await.unwrap().is_some();
     println!("the session {}", if session.is_lost() { "was lost" } else { "survived" });
     assert!(has_session_key || session.is_lost());
@@ -274,7 +274,7 @@ async fn reconnected_watch_reports_compaction() {
     server.shutdown().await.unwrap();
 }
 
-/// The list of endpoints changes, by a call or from the members' own list.
+/// The client follows changes to its endpoint list, whether they are set by a call or synced from the cluster's member list.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn endpoint_changes_are_followed() {
     let (servers, _dir) = three_members().await;
@@ -331,7 +331,7 @@ async fn lock_cancelled_during_acquisition_is_released() {
     let (server, _dir) = one_member().await;
     let mut gate = Gate::new(server.client_addrs()[0]).await;
     let (client, direct) = (remote_client(&[gate.url()]), server.client());
-    // Longer than the test, so that the lock is not released by the lease's expiry.
+    // The TTL is longer than the test, so that the lock is not released by the lease's expiry.
     let session = client.session(600).await.unwrap();
     let other = direct.session(600).await.unwrap();
     gate.mute();
@@ -352,7 +352,7 @@ async fn lock_cancelled_during_acquisition_is_released() {
     server.shutdown().await.unwrap();
 }
 
-/// A client that the host keeps after its node has stopped: every call, new or in progress, returns an error.
+/// If the host keeps a client after its node has stopped, every call on that client, new or in progress, returns an error.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn client_fails_cleanly_after_node_shutdown() {
     let (server, _dir) = one_member().await;

@@ -35,14 +35,14 @@ pub async fn dropped_lock_does_not_release_later_lock(store: &Store) {
         assert!(is_held(client, &lock).await, "round {round}");
         assert!(other.try_lock("l").await.unwrap().is_none(), "round {round}");
         lock.unlock().await.unwrap();
-        // The same with a lock from `try_lock`.
+        // The same holds for a lock acquired with `try_lock`.
         drop(session.try_lock("l").await.unwrap().expect("the lock was released"));
         let lock = session.try_lock("l").await.unwrap().expect("the second lock was released, too");
         tokio::time::sleep(SETTLE_TIME).await;
         assert!(is_held(client, &lock).await, "round {round}");
         lock.unlock().await.unwrap();
     }
-    // The same with a call that was waiting in the queue.
+    // The same holds for a dropped call that was waiting in the queue.
     for round in 0..10 {
         let held = other.lock("l").await.unwrap();
         let cancelled = tokio::time::timeout(Duration::from_millis(5 * round), session.lock("l")).await;
@@ -88,7 +88,7 @@ pub async fn session_clones_exclude_each_other(store: &Store) {
     assert!(session.try_lock("l").await.unwrap().is_none(), "the session got a lock that it holds already");
     assert!(is_held(client, &lock).await);
 
-    // A task that waits for another task of its session may be dropped, and the next one gets the lock.
+    // A task that waits for another task of its session may be dropped, and the next task gets the lock.
     let mut cancelled = Box::pin(session.lock("l"));
     let mut next = Box::pin(session.lock("l"));
     assert!(futures_util::poll!(cancelled.as_mut()).is_pending() && futures_util::poll!(next.as_mut()).is_pending());
@@ -105,7 +105,7 @@ pub async fn session_clones_exclude_each_other(store: &Store) {
     assert!(matches!(lock.unlock().await, Err(Error::SessionLost)));
 }
 
-/// Releasing a lock that was already lost reports that.
+/// Releasing a lock that was already lost returns an error.
 pub async fn releasing_lost_lock_fails(store: &Store) {
     let client = &store.client;
     let session = client.session(60).await.unwrap();
@@ -119,7 +119,7 @@ pub async fn releasing_lost_lock_fails(store: &Store) {
     session.lock("l").await.unwrap().unlock().await.unwrap();
 }
 
-/// An observer that was dropped at any point returns the missed value the next time.
+/// If a call to the observer is dropped at any point, the next call returns the missed value.
 pub async fn observer_is_cancel_safe(store: &Store) {
     let client = &store.client;
     let session = client.session(60).await.unwrap();
@@ -130,7 +130,7 @@ pub async fn observer_is_cancel_safe(store: &Store) {
         let value = round.to_string();
         lead.proclaim(value.clone()).await.unwrap();
         if round % 2 == 0 {
-            // Drops the future after a number of polls; every other round drops it after a time.
+            // Drops the future after a number of polls; every other round drops it after a delay instead.
             let mut next = Box::pin(observer.next());
             let mut observed = None;
             for _ in 0..round / 2 {

@@ -1,5 +1,5 @@
-//! Disks with faults: a file system on a loop device whose power can be cut, and which can stall or fill up; and a small one in memory, which
-//! soon fills up. Both need root; where they are not available the reason is returned.
+//! Disks with faults: a file system on a loop device whose power can be cut, and which can stall or fill up; and a small in-memory file
+//! system, which soon fills up. Both need root; if a disk cannot be created, its constructor returns the reason.
 //!
 //! The power cut is a feature of ext4: the ioctl GOINGDOWN drops all data that has not reached the disk, without writing the journal, as if the
 //! power had failed. The next mount replays the journal, as after a real power failure.
@@ -44,7 +44,7 @@ impl Mount {
 
 impl Drop for Mount {
     fn drop(&mut self) {
-        // Lazily: a process that still has an open file there is killed soon.
+        // Unmount lazily, because a process that is about to be killed may still have an open file there.
         if self.mounted
             && let Err(err) = run("umount", &["-l", &self.path.to_string_lossy()])
         {
@@ -67,7 +67,7 @@ pub struct PowerDisk {
 }
 
 impl PowerDisk {
-    /// Creates and mounts a new one. The image is sparse, so it uses only as much of the real disk as is written.
+    /// Creates and mounts a new disk. The image is sparse, so it uses only as much of the real disk as is written.
     pub fn new(home: &Path, bytes: u64) -> Result<PowerDisk, String> {
         let image = home.join("image");
         let file = std::fs::File::create(&image).and_then(|file| file.set_len(bytes));
@@ -78,7 +78,7 @@ impl PowerDisk {
         Ok(disk)
     }
 
-    /// Mounts it; the file system recovers as after a power failure.
+    /// Mounts the disk; the file system recovers as after a power failure.
     pub fn power_on(&mut self) -> Result<(), String> {
         let image = self.image.to_string_lossy().into_owned();
         self.mount.mount(&["-t", "ext4", "-o", "loop", &image])
@@ -86,12 +86,14 @@ impl PowerDisk {
 
     /// Drops all data that has not reached the disk.
     pub fn cut_power(&self) -> Result<(), String> {
-        // The ioctl has no safe binding in Rust; perl is on every Debian. 0x8004587d with 2: without writing the journal.
+        // The ioctl has no safe binding in Rust; perl is on every Debian. 0x8004587d is the shutdown ioctl, and the argument 2 skips
+        // writing the journal.
         const SHUTDOWN: &str = r#"open(my $dir, "<", $ARGV[0]) or die "open: $!\n"; my $how = pack("L", 2); ioctl($dir, 0x8004587d, $how) or die "ioctl: $!\n""#;
         run("perl", &["-e", SHUTDOWN, &self.mount.path.to_string_lossy()]).map(|_| ())
     }
 
-    /// Freezes the file system: no write or sync returns until the guard is dropped. A process that tries meanwhile cannot even be killed.
+    /// Freezes the file system: no write or sync returns until the guard is dropped. A process that writes or syncs meanwhile cannot even
+    /// be killed.
     pub fn stand_still(&self) -> Result<StandStill, String> {
         let path = self.mount.path.to_string_lossy().into_owned();
         run("fsfreeze", &["--freeze", &path])?;
@@ -112,7 +114,7 @@ impl PowerDisk {
         Ok(())
     }
 
-    /// Unmounts it. No process may have an open file there.
+    /// Unmounts the disk. No process may have an open file there.
     pub fn power_off(&mut self) -> Result<(), String> {
         self.mount.unmount()
     }

@@ -1,11 +1,11 @@
-//! A byte flipped in a file of a stopped member, in each kind of file and at many places.
+//! Flips a byte in a file of a stopped member, for each kind of file and at many offsets.
 //!
-//! The start either fails with an error that names the file, or the member serves exactly what was acknowledged: keys, older revisions, events,
-//! leases and HashKV. A death by signal, a hang or any other content is a failure. After a refused start the directory must work again once the
-//! byte is flipped back: a refused start changes nothing.
+//! The start either fails with an error that names the file, or the member serves exactly what was acknowledged: keys, older revisions,
+//! events, leases and HashKV. A death by signal, a hang or any other content is a failure. After a refused start the directory must work
+//! again once the byte is flipped back, because a refused start changes nothing.
 //!
-//! Two directories are damaged: one of a member that shut down, and one of a member that was killed, whose log has entries that the state does
-//! not have.
+//! Two directories are damaged: one from a member that shut down cleanly, and one from a member that was killed, whose log has entries that
+//! the state does not have.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -146,7 +146,8 @@ async fn template(program: &Program, home: &Home, name: &str, rng: &mut StdRng, 
     let mut member = Member::new(program, home.path(), &data, &[]);
     let mut ledger = Ledger::new();
     member.start().await;
-    // Two runs, because after a clean stop the log has no entry that the state lacks: then damaged entries would exist nowhere else.
+    // The member runs twice, with a clean stop in between. After a clean stop the log has no entry that the state lacks; otherwise a
+    // damaged entry would exist nowhere else.
     for pass in 0..2 {
         if pass > 0 {
             member.stop().await;
@@ -196,7 +197,7 @@ async fn start_damaged(program: &Program, home: &Home, data: &Path, file: &Path,
             assert_eq!(refusal.status.signal(), None, "the member died of a signal:\n{}", tail(&refusal.log));
             assert_eq!(refusal.status.code(), Some(1), "{}", tail(&refusal.log));
             let path = data.join(file);
-            // For parts of the state that are read together the error names the directory.
+            // If the damaged file is one of several state files that are read together, the error names their directory.
             let named =
                 [Some(path.as_path()), path.parent()].into_iter().flatten().any(|path| refusal.log.contains(&*path.to_string_lossy()));
             assert!(named, "the error does not name {}:\n{}", path.display(), tail(&refusal.log));

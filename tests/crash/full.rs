@@ -95,7 +95,8 @@ async fn compare(member: &Member, ledger: &mut Ledger, home: &Home) {
     }
 }
 
-/// Requests that free space are served on a full disk: all those of a round in which each request is answered, and a compaction.
+/// Checks that requests that free space are served on a full disk: every such request in a round without unanswered requests, and a
+/// compaction.
 async fn free_space(member: &mut Member, ledger: &mut Ledger, rng: &mut StdRng) {
     let frees = |entry: &&Entry| matches!(entry.op, Op::Delete { .. } | Op::Compact { .. } | Op::Revoke { .. });
     let (begun, compacted) = (Instant::now(), ledger.compacted);
@@ -114,7 +115,8 @@ async fn free_space(member: &mut Member, ledger: &mut Ledger, rng: &mut StdRng) 
         let was_tried = round.writers.iter().flatten().any(|entry| frees(&entry));
         let unanswered = round.entries().find(|entry| matches!(entry.outcome, Outcome::Unknown(_))).cloned();
         if unanswered.is_some() {
-            // On a busy machine a request may time out, and take effect later; but not after a crash.
+            // On a busy machine a request may time out and take effect later. Kill the member, because the request cannot take effect after
+            // a crash.
             member.assert_calm();
             member.kill();
             member.start().await;

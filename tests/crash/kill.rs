@@ -10,7 +10,7 @@ use crate::load::{Load, Shape};
 use crate::member::{Home, Member, Program, optional_reference, reference, subject};
 use crate::{random, run, setting};
 
-/// The largest number of requests in a round. More would show nothing new.
+/// The largest number of requests in a round. More requests would not add coverage.
 const MAX_REQUESTS: u64 = 800;
 
 /// A load whose parameters vary between rounds.
@@ -76,14 +76,15 @@ async fn killed_under_load(name: &str, rounds: u64, reference: Option<Program>, 
     println!("{}", ledger.summary(name));
 }
 
-/// Many writers. If there is a reference, it gets the same requests in the same order, and HashKV is compared after each round.
+/// Runs many writers. If a reference etcd is available, it gets the same requests in the same order, and HashKV is compared after each
+/// round.
 #[test]
 fn killed_member_loses_nothing() {
     let rounds = setting("QUORATE_KILL_ROUNDS", 5, 20);
     run(killed_under_load("kill", rounds, optional_reference(), false));
 }
 
-/// One writer, whose requests the reference gets one at a time.
+/// Runs a single writer, whose requests are also sent to the reference etcd one at a time.
 #[test]
 #[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 fn killed_member_hash_matches_reference() {
@@ -102,7 +103,7 @@ fn sigterm_exits_cleanly_and_loses_nothing() {
             let load = Load::start(&member, &ledger, shape(&mut rng), &mut rng).await;
             run_for_a_while(&load, &mut rng).await;
             let status = member.stop().await;
-            // etcd re-raises the signal instead.
+            // etcd re-raises the signal instead of exiting with code 0.
             assert!(program.is_etcd || status.code() == Some(0), "{status}: {}", member.log());
             member.assert_calm();
             let round = load.finish().await;

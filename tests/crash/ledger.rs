@@ -1,8 +1,9 @@
 //! Compares the data after a crash with everything that was acknowledged before it.
 //!
-//! The history is complete: the watch after the restart returns every revision above the compacted one, the witness has recorded those below,
-//! and where both have a revision they must agree. Each revision is then attributed to the request that made it. A writer sends its requests one
-//! after the other, so the next revision of its keys belongs to its next request that changes anything:
+//! The history is complete: the watch after the restart returns every revision above the compacted one, the witness (see `load.rs`) has
+//! recorded the earlier revisions, and where both have a revision they must agree. Each revision is then attributed to the request that
+//! made it. A writer sends its requests one after the other, so the next revision of its keys belongs to its next request that changes
+//! anything:
 //!
 //! ```text
 //! acknowledged        put a @5   delete x (nothing there)   put b @9   | unknown: put c
@@ -63,7 +64,7 @@ pub struct Ledger {
     term: u64,
     /// The ids of cluster and member.
     ids: Option<(u64, u64)>,
-    /// The applied requests in order, with their revisions if they made any; the mirror takes them.
+    /// The applied requests in order, each with its revision if it created one. [`Mirror`] consumes this list.
     applied: Vec<(Op, Option<i64>)>,
 }
 
@@ -195,7 +196,7 @@ impl Ledger {
         self.totals.revisions += history.len();
     }
 
-    /// Takes requests from a writer's queue up to the one that made this revision.
+    /// Takes requests from a writer's queue up to the request that created this revision.
     fn take_author(&mut self, queue: &mut VecDeque<&Entry>, revision: i64, events: &[Event]) {
         loop {
             let entry = queue.pop_front().unwrap_or_else(|| panic!("revision {revision} matches no request: {events:?}"));
@@ -342,7 +343,7 @@ pub struct Mirror {
 
 impl Mirror {
     pub async fn start(program: &Program, home: &Path) -> Mirror {
-        // Only for speed: this member will not crash.
+        // Syncing is disabled only for speed; this member will not crash.
         let flags = ["--unsafe-no-fsync", "--quota-backend-bytes=8589934592"];
         let mut member = Member::new(program, home, &home.join("mirror"), &flags);
         member.start().await;

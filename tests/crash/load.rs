@@ -1,7 +1,7 @@
 //! Load for a member that is about to crash, and a record of all its responses.
 //!
-//! - Each *writer* has its own keys and leases and one request in progress at a time, so the effect of its next request is known, and after a
-//!   crash it can be determined whether the last one was applied.
+//! - Each *writer* has its own keys and leases and one request in progress at a time, so the effect of its next request is known, and after
+//!   a crash it can be determined whether its last request was applied.
 //! - The *janitor* compacts, and defragments if asked to.
 //! - The *witness* watches all keys; the events that it received must still exist after the crash.
 //! - The *reader* reads linearizably; its results must match the history at their revision.
@@ -23,7 +23,7 @@ use crate::member::{Member, REQUEST_LIMIT};
 use crate::model::{Answer, Event, Item, Op, State, Text};
 use crate::wire::Client;
 
-/// The number of keys of a writer. Few, so that most requests use keys of earlier ones.
+/// The number of keys per writer. It is small, so that most requests touch keys that earlier requests used.
 const KEYS: usize = 24;
 
 /// The largest number of leases of a writer.
@@ -35,7 +35,7 @@ const SIGHTINGS: usize = 300;
 /// The number of newest revisions that the janitor does not compact.
 const KEEP: i64 = 100;
 
-/// Bytes of the largest value: three of them, the most in one transaction, fit into one request of 1.5 MiB.
+/// The size of the largest value, in bytes. A transaction has at most three values, which must fit into one request of 1.5 MiB.
 const LARGEST: usize = 500_000;
 
 /// The message of ResourceExhausted when there is no space.
@@ -45,7 +45,7 @@ const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 #[derive(Clone, Copy, Debug)]
 pub struct Shape {
     pub writers: usize,
-    /// Large values, which fill the log's segments and the quota.
+    /// Whether to write large values, which fill the log's segments and the quota.
     pub heavy: bool,
     pub compact: bool,
     pub defragment: bool,
@@ -81,7 +81,7 @@ pub struct Sighting {
 /// All responses during a load.
 #[derive(Default)]
 pub struct Round {
-    /// By writer, in the order of sending.
+    /// Each writer's requests, in the order in which they were sent.
     pub writers: Vec<Vec<Entry>>,
     pub compactions: Vec<Entry>,
     /// Events by revision.
@@ -102,7 +102,7 @@ struct Shared {
     acknowledged: AtomicU64,
     puts: AtomicU64,
     no_space: AtomicU64,
-    /// Errors of requests with an unknown outcome. A writer stops after one.
+    /// Errors of requests with an unknown outcome. A writer stops after its first such error.
     unknown: Mutex<Vec<String>>,
     serial: Arc<AtomicU64>,
     witnessed: Mutex<BTreeMap<i64, Vec<Event>>>,
@@ -184,7 +184,7 @@ impl Load {
         locked(&self.shared.unknown).clone()
     }
 
-    /// Stops the load, unless the member's exit already has, and returns the record.
+    /// Stops the load, unless the member's exit has already stopped it, and returns the record.
     ///
     /// # Panics
     /// When a read was stale, or the watch sent a revision twice.
@@ -209,7 +209,7 @@ impl Shared {
         self.stop.load(SeqCst)
     }
 
-    /// Records a read; returns false when there are enough.
+    /// Records a read; returns false when enough reads have been recorded.
     fn note(&self, sighting: Sighting) -> bool {
         let mut sightings = locked(&self.sightings);
         sightings.push(sighting);
@@ -378,7 +378,7 @@ async fn witness(mut client: Client, shared: Arc<Shared>, from: i64) {
         let message = match tokio::time::timeout(Duration::from_millis(50), stream.next()).await {
             Ok(Ok(Some(message))) => message,
             Ok(_) => return,
-            // No event for a while: exit if the load has ended, because no more can arrive.
+            // No event has arrived for a while. Exit if the load has stopped, because no more events can arrive.
             Err(_) if shared.stopped() => return,
             Err(_) => continue,
         };

@@ -88,7 +88,8 @@ pub struct Refusal {
     pub log: String,
 }
 
-/// The last octet of a member's address, unique among the members of this process: some tests create hundreds, one after another.
+/// The last octet of a member's address, unique among the live members of this process. Octets are reused because some tests create
+/// hundreds of members, one after another.
 #[derive(Debug)]
 struct Place(u8);
 
@@ -96,7 +97,7 @@ static PLACES: Mutex<BTreeSet<u8>> = Mutex::new(BTreeSet::new());
 
 impl Place {
     fn take() -> Place {
-        // Does not reuse the most recently released one immediately.
+        // The counter rotates, so that the most recently released octet is not reused immediately.
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let mut taken = PLACES.lock().unwrap_or_else(PoisonError::into_inner);
         let next = || 1 + (NEXT.fetch_add(1, Ordering::Relaxed) % 250) as u8;
@@ -146,7 +147,7 @@ impl Member {
         }
     }
 
-    /// Adds a flag for future starts; it overrides an earlier one of the same name.
+    /// Adds a flag for future starts; it overrides an earlier flag of the same name.
     #[allow(dead_code, reason = "for the fault tests")]
     pub fn add_flag(&mut self, flag: &str) {
         self.flags.push(flag.to_owned());
@@ -183,10 +184,10 @@ impl Member {
     /// Starts the member and waits until it serves.
     ///
     /// # Errors
-    /// When it exits instead.
+    /// When the member exits before it serves.
     ///
     /// # Panics
-    /// When it does neither in time.
+    /// When the member neither serves nor exits in time.
     pub async fn try_start(&mut self) -> Result<(), Refusal> {
         self.spawn();
         let begun = Instant::now();
@@ -242,7 +243,7 @@ impl Member {
     /// Kills the process.
     pub fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {
-            // An error means that it has already exited.
+            // An error means that the process has already exited.
             let _ = child.kill();
             child.wait().expect("failed to wait for the child");
         }

@@ -58,7 +58,7 @@ pub enum Op {
         key: Text,
         end: Text,
     },
-    /// `then` if `key` has this version, else `otherwise`: only Puts and Deletes, and each key at most once.
+    /// Runs `then` if `key` has this version, else `otherwise`. The branches hold only Puts and Deletes, and use each key at most once.
     Txn {
         key: Text,
         version: i64,
@@ -126,7 +126,7 @@ impl State {
             }
             Op::Delete { key, end } => self.keys(key, end).into_iter().map(Event::Delete).collect(),
             Op::Txn { then, otherwise, .. } => {
-                // The operations of a branch use different keys, so that none depends on another.
+                // The operations of a branch use different keys, so that no operation depends on another.
                 let branch = if self.succeeds(op) { then } else { otherwise };
                 branch.iter().flat_map(|op| self.effects(op, revision)).collect()
             }

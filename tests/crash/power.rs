@@ -30,7 +30,7 @@ fn power_loss_loses_no_acknowledged_data() {
         for _ in 0..setting("QUORATE_POWER_ROUNDS", 3, 8) {
             let load = Load::start(&member, &ledger, shape(&mut rng), &mut rng).await;
             run_for_a_while(&load, &mut rng).await;
-            // Stopped first: an fsync that the power cut interrupts may return success, which no program can prevent.
+            // Suspend the process first, because an fsync that the power cut interrupts may return success, which no program can prevent.
             member.signal(Signal::STOP);
             tokio::time::sleep(Duration::from_millis(30)).await;
             disk.cut_power().expect("the power can be cut");

@@ -1,7 +1,7 @@
 //! Syncs and writes that fail with EIO, injected by strace.
 //!
-//! After a failed fsync the pages look clean but are not on disk, so the member must never retry it: from the failure on it acknowledges
-//! nothing, logs the reason and exits. Without the fault all acknowledged data is there again.
+//! After a failed fsync the pages look clean but are not on disk, so the member must never retry the fsync. From the failure on, the member
+//! acknowledges nothing, logs the reason and exits. After a restart without the fault, all acknowledged data must be present.
 
 use std::fs::File;
 use std::path::PathBuf;
@@ -24,8 +24,8 @@ struct Fault {
 }
 
 impl Fault {
-    /// Makes these calls fail with EIO in all threads, each with its own counter. The fault has occurred when a call of `thread` has failed, if
-    /// there is a thread of that name.
+    /// Makes these calls fail with EIO in all threads; strace counts the calls of each thread separately. If a thread named `thread`
+    /// exists, the fault counts as triggered only when a call of that thread has failed.
     fn inject(member: &Member, home: &Home, inject: &str, thread: Option<&str>) -> Result<Fault, String> {
         let (trace, stderr_path) = (home.path().join("trace"), home.path().join("strace"));
         let _ = std::fs::remove_file(&trace);
@@ -68,7 +68,7 @@ impl Fault {
 
 impl Drop for Fault {
     fn drop(&mut self) {
-        // strace exits with the process that it traces, or now; a traced process continues when its tracer is gone.
+        // Kill strace, unless it has already exited with the traced process. A traced process continues when its tracer is gone.
         let _ = self.strace.kill();
         let _ = self.strace.wait();
     }
@@ -80,8 +80,9 @@ struct Kind {
     inject: &'static str,
     /// Whether the member must exit.
     fatal: bool,
-    /// Whether the fault affects the log itself, so that the member may acknowledge nothing from then on. The log syncs as part of its writes,
-    /// which bypass the page cache; fdatasync syncs the state, whose data is also in the log. A single write may belong to either.
+    /// Whether the fault affects the log itself, so that the member may acknowledge nothing from then on. The log syncs as part of its
+    /// writes, which bypass the page cache; fdatasync syncs the state, whose data is also in the log. A single write may belong to the log
+    /// or to the state.
     log: bool,
 }
 
@@ -126,7 +127,8 @@ fn failed_sync_stops_acknowledgements_and_loses_nothing() {
                 while load.acknowledged() < 100 {
                     tokio::time::sleep(Duration::from_millis(5)).await;
                 }
-                // Other threads write, too, and their calls may fail first: the state's thread, and the one that creates the log's files.
+                // Other threads write, too, and their calls may fail first: the state's thread, and the thread that creates the log's
+                // files.
                 let thread = kind.log.then_some("quorate-log");
                 let mut fault = Fault::inject(&member, &home, kind.inject, thread).expect("strace must be installed");
                 fault.wait_for_trigger(&mut member).await.expect("strace must be permitted to attach to the member");

@@ -42,7 +42,7 @@ const FLAGS: &[&str] = &["--experimental-watch-progress-notify-interval=200ms"];
 pub struct Cluster {
     // Fields are dropped in this order.
     pub members: Vec<Member>,
-    /// The members' disks; empty if this machine does not allow them.
+    /// The members' disks; empty if this machine cannot create them.
     disks: Vec<PowerDisk>,
     pub home: Home,
     pub links: Links,
@@ -188,7 +188,7 @@ impl Cluster {
         let weight = |(fault, weight): &(Fault, u32)| if fault.needs_disk() && self.disks.is_empty() { 0 } else { *weight };
         let (mut fault, _) = *FAULTS.choose_weighted(rng, weight).expect("not empty");
         if self.members[0].program.is_etcd && fault == Fault::FullDisk {
-            // etcd exits when its disk is full.
+            // Kill the member instead, because etcd exits when its disk is full.
             fault = Fault::Kill;
         }
         self.record.healed.store(u64::MAX, SeqCst);
@@ -271,7 +271,7 @@ impl Cluster {
                 self.kill(other);
                 tokio::time::sleep(Duration::from_millis(rng.random_range(0..1_000))).await;
                 if rng.random() {
-                    // The disconnected member and the restarted one are the quorum now.
+                    // The disconnected member and the restarted member are the quorum now.
                     let third = MEMBERS - leader - other;
                     self.links.change(|from, to, link| link.is_cut = from == third || to == third);
                 }
@@ -296,7 +296,7 @@ impl Cluster {
             }
             1..4 => {
                 let (to, _) = any.leader().await.map_err(|status| format!("failed to get the status: {status}"))?;
-                // An election may have come first.
+                // The transfer may fail because an election happened first.
                 let moved = self.client(self.leader_or_any(rng).await).move_leader(to).await;
                 self.record.note(&format!("leadership transfer: {moved:?}"));
             }
@@ -321,7 +321,8 @@ impl Cluster {
         }
     }
 
-    /// Kills all members, three times, while each of them defragments continuously, and compacts up to a revision that all watchers have.
+    /// Kills all members three times. Meanwhile each member continuously defragments, and compacts up to a revision that all watchers have
+    /// received.
     pub async fn kill_busy(&mut self, compact_at: i64, rng: &mut StdRng) -> Result<(), String> {
         let defragmented = Arc::new(AtomicU32::new(0));
         let mut busy = Vec::new();
@@ -362,7 +363,7 @@ impl Cluster {
         }
         let log = |at: usize| wal::dump(self.members[at].data.join("member/wal")).map(|(log, _)| log.state);
         let end = log(at).map_err(|err| err.to_string())?.next();
-        // The state is synced every few seconds, and the log is purged after it.
+        // The state is synced every few seconds, and the log is purged after a sync.
         let others: Vec<usize> = (0..MEMBERS).filter(|other| *other != at).collect();
         // A file that is being removed at this moment does not count as a purged log.
         let behind = async || others.iter().all(|other| log(*other).is_ok_and(|log| log.first > end));
@@ -458,7 +459,7 @@ impl Cluster {
 
     /// Cuts the power of these members at the same time. Data that they had not synced is lost.
     async fn cut_power(&mut self, which: &[usize]) -> Result<(), String> {
-        // Stopped first: an fsync that the power cut interrupts may return success, which no program can prevent.
+        // Suspend the processes first, because an fsync that the power cut interrupts may return success, which no program can prevent.
         which.iter().for_each(|at| self.signal(*at, Signal::STOP));
         tokio::time::sleep(Duration::from_millis(30)).await;
         for at in which {
@@ -476,7 +477,7 @@ impl Cluster {
         let began = Instant::now();
         loop {
             self.disks[at].power_on()?;
-            // The kernel may not have released the old file system yet, and then mounts that one again.
+            // The kernel may not have released the old file system yet, in which case it mounts the old file system again.
             let probe = self.disks[at].mount.path.join("probe");
             match std::fs::write(&probe, "x").and_then(|()| std::fs::remove_file(&probe)) {
                 Ok(()) => return Ok(()),
@@ -487,7 +488,8 @@ impl Cluster {
         }
     }
 
-    /// Stalls a member's disk for a while, and until another member leads. Returns how long that took; None without disks.
+    /// Stalls a member's disk for `at_least`, and then until another member is the leader. Returns how long that took, or `None` if the
+    /// members have no disks of their own.
     pub async fn stall_disk(&self, at: usize, at_least: Duration) -> Result<Option<Duration>, String> {
         let Some(disk) = self.disks.get(at) else { return Ok(None) };
         let still = disk.stand_still()?;
@@ -542,9 +544,9 @@ impl Cluster {
 
     /// A leader that was paused must not serve stale reads.
     ///
-    /// It is stopped until the others have a new leader and have acknowledged a write. Then it gets read requests, which wait in its sockets,
-    /// and resumes: its responses must include that write.
-    /// Returns the number of reads that it served.
+    /// The leader is suspended until the other members have elected a new leader and acknowledged a write. Read requests are then sent to
+    /// the old leader, and wait in its sockets until it resumes. Its responses must include that write. Returns the number of reads that it
+    /// served.
     pub async fn pause_leader(&mut self) -> Result<usize, String> {
         let leader = self.known_leader().await?;
         let mut warm = self.members[leader].client();
@@ -569,7 +571,7 @@ impl Cluster {
         }
         let reads: Vec<_> = (0..READS)
             .map(|at| {
-                // Half of them use an existing connection, half new ones.
+                // Half of the reads use an existing connection, and half use new connections.
                 let mut client = if at % 2 == 0 { warm.clone() } else { self.members[leader].client() };
                 let record = record.clone();
                 tokio::spawn(async move {

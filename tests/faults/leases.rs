@@ -2,8 +2,9 @@
 //!
 //! - *Never early*: the keys exist until the TTL has passed since the last acknowledged renewal was *sent*. No read may find them deleted
 //!   earlier.
-//! - *Late by at most TTL and election timeout*, counted from the end of the last fault, because before that there may have been no leader to
-//!   revoke the lease, and each new leader may grant its TTL once more. There is a generous allowance for a busy machine.
+//! - *Late by at most the TTL plus the election timeout*: the delay counts from the end of the last fault, because before that there may
+//!   have been no leader to revoke the lease, and each new leader may grant its TTL once more. There is a generous allowance for a busy
+//!   machine.
 //!
 //! The history checkers verify that a lease deletes both keys at one revision: the history represents the expiry as a request that deletes
 //! both keys and never gets a response.
@@ -21,7 +22,7 @@ use crate::links::MEMBERS;
 use crate::load::Record;
 use crate::wire::Client;
 
-/// Time limit of a holder's request, longer than a member's own.
+/// Timeout of a holder's request. It is longer than a member's own request timeout.
 const LIMIT: Duration = Duration::from_secs(9);
 
 /// Interval of reads once the lease is not renewed any more.
@@ -54,7 +55,7 @@ impl Held {
         self.renewed + self.ttl.as_nanos() as u64
     }
 
-    /// Called when, at this time, the keys were deleted or the lease did not exist.
+    /// Called when the keys were found deleted, or the lease was found missing, at time `at`.
     fn check_gone(&self, record: &Record, at: u64) {
         if !self.revoked && at < self.expiry() {
             let early = Duration::from_nanos(self.expiry() - at);
@@ -74,7 +75,7 @@ impl Held {
     }
 }
 
-/// Holds leases until it is stopped. Returns the current one.
+/// Holds one lease after another until the load is stopped. Returns the lease that is held at that point.
 pub async fn hold(
     record: Arc<Record>,
     stop: Arc<AtomicBool>,

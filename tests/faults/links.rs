@@ -1,8 +1,8 @@
 //! The links between members, which can be cut and slowed down, each direction separately.
 //!
-//! Every member advertises the address of a proxy of this test to its peers, which forwards to the member's listener. There is one proxy per
-//! member, so it knows only a connection's destination; the kernel knows the source: `/proc/net/tcp` has the socket at the other end, and
-//! `/proc/PID/fd` shows its process.
+//! Every member advertises the address of a test proxy to its peers, and the proxy forwards to the member's listener. There is one proxy
+//! per member, so a proxy knows only a connection's destination. It gets the source from the kernel: `/proc/net/tcp` has the socket at the
+//! other end, and `/proc/PID/fd` shows its process.
 //!
 //! ```text
 //! a ---connects---> [proxy of b] ---> b        a's bytes to b wait while the link a->b is cut, b's answers while b->a is
@@ -46,8 +46,8 @@ struct Shared {
     table: watch::Sender<Table>,
     /// The members' process ids; 0: not running.
     pids: [AtomicU32; MEMBERS],
-    /// The kernel's table of connections, and when it was read. Callers that arrive during a read share the next one: on a busy machine it takes
-    /// long, and a member whose connection times out tries again.
+    /// The kernel's table of connections, and when it was read. Callers that arrive during a read share the next read, because on a busy
+    /// machine a read is slow, and a member whose connection times out connects again.
     sockets: Mutex<(Instant, String)>,
 }
 
@@ -163,7 +163,7 @@ async fn pump(mut table: watch::Receiver<Table>, from: usize, to: usize, mut rea
 fn owner(shared: &Shared, theirs: SocketAddrV4, ours: SocketAddrV4) -> Option<usize> {
     let text = |address: SocketAddrV4| format!("{:08X}:{:04X}", u32::from_ne_bytes(address.ip().octets()), address.port());
     let ends = format!(" {} {} ", text(theirs), text(ours));
-    /// The kernel's table may change while it is read, so that a row is missing.
+    /// The lookup is retried because the kernel's table may change while it is read, so that a row is missing.
     const TRIES: u32 = 2;
     for _ in 0..TRIES {
         let came = Instant::now();

@@ -1,7 +1,7 @@
 //! Clients of a cluster under fault, and the record of all their requests and responses.
 //!
-//! Each client uses one member, and sends one request at a time. In addition each member has a watcher of all keys and one with a narrower
-//! scope, which resume where their streams broke.
+//! Each client uses one member, and sends one request at a time. In addition each member has a watcher of all keys and a watcher with a
+//! narrower scope. Both resume where their streams broke.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::SeqCst};
@@ -20,7 +20,7 @@ use crate::links::MEMBERS;
 use crate::requests::{SCOPES, choose};
 use crate::wire::Client;
 
-/// The number of watchers: for each member one of all keys, and then one for each of the other scopes.
+/// The number of watchers: one watcher of all keys per member, plus one watcher for each narrower scope.
 pub const WITNESSES: usize = MEMBERS + SCOPES.len();
 
 /// The scope of a watcher.
@@ -31,11 +31,11 @@ pub fn scope(witness: usize) -> Scope {
 /// The number of clients per member.
 const CLIENTS: usize = 2;
 
-/// Timeouts of a client's requests: one longer than a member's own, and one that is often too short.
+/// Timeouts of a client's requests. The long timeout exceeds a member's own request timeout; the short timeout often expires.
 const LONG_TIMEOUT: Duration = Duration::from_secs(9);
 const SHORT_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// A client's pauses: the longest one after a response, and the one after an error.
+/// A client's pauses: the maximum pause after a response, and the pause after an error.
 const REST_MS: u64 = 8;
 const REST_AFTER_ERROR: Duration = Duration::from_millis(25);
 

@@ -1,7 +1,7 @@
 //! The order of requests in a member's own log, printed by `quorate log --json`.
 //!
-//! A model of a few lines replays the requests, which gives the expected changes of each revision. They must equal the watches' events at the
-//! same revisions, which the checkers rely on: so the result does not depend only on the history that a member reports.
+//! A small model replays the requests, which gives the expected changes of each revision. They must equal the watches' events at the same
+//! revisions, which the checkers rely on. That way the result does not depend only on the history that a member reports.
 //!
 //! ```text
 //! {"index":12,"commands":[{"put":{"key":"a","value":"7","lease":0}}]}  ->  revision 9: a=7
@@ -36,7 +36,7 @@ impl Default for Order {
 }
 
 impl Order {
-    /// Reads a member's log up to a revision. None if it starts after the next entry.
+    /// Reads a member's log up to a revision. Returns `None` if the log starts after the next entry.
     ///
     /// # Errors
     /// A description of the defect in the log.
@@ -64,7 +64,7 @@ impl Order {
         if self.revision < upto { Ok(None) } else { Ok(Some(())) }
     }
 
-    /// The changes of all revisions up to this one, each in key order.
+    /// Removes and returns the changes of all revisions up to `upto`. The changes of each revision are in key order.
     pub fn take(&mut self, upto: i64) -> BTreeMap<i64, Vec<Change>> {
         let later = self.revisions.split_off(&(upto + 1));
         std::mem::replace(&mut self.revisions, later)

@@ -1,7 +1,7 @@
 //! The members' resource usage during a soak, and whether it grows.
 //!
-//! The first quarter of a run is its warm-up. A measure trends upwards if its median in the last quarter exceeds that in the second by more than
-//! its allowance.
+//! The first quarter of a run is its warm-up. A measure trends upwards if its median in the last quarter exceeds its median in the second
+//! quarter by more than its allowance.
 
 use std::fs;
 use std::path::Path;
@@ -14,7 +14,7 @@ const MEASURES: [(&str, f64, f64); 5] = [
     ("memory, MB", 1.1, 16.0),
     ("open files", 1.0, 8.0),
     ("threads", 1.0, 4.0),
-    // A log segment is preallocated, and the state accumulates as much garbage before it is rewritten.
+    // A log segment is preallocated, and the state accumulates a similar amount of garbage before it is rewritten.
     ("disk, MB", 1.0, 140.0),
     ("p99, ms", 2.0, 10.0),
 ];
@@ -35,7 +35,7 @@ impl Trends {
         self.0.push([memory / 1e6, count("fd"), count("task"), disk / 1e6, quantile(latencies, 0.99)]);
     }
 
-    /// Prints each measure's medians by quarter, and returns those that trend upwards. There must be four samples.
+    /// Prints each measure's medians by quarter, and returns the measures that trend upwards. There must be four samples.
     pub fn rising(&self, with_latency: bool) -> Vec<&'static str> {
         let mut rising = Vec::new();
         for (at, (name, factor, amount)) in MEASURES.into_iter().enumerate() {

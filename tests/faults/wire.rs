@@ -51,7 +51,7 @@ impl Client {
         self.send(&Request::get(key)).await.map(drop)
     }
 
-    /// Sends a request as the simplest request of etcd that can express it.
+    /// Sends a request, using the simplest etcd RPC that can express it.
     pub async fn send(&mut self, request: &Request) -> Result<Answer, Status> {
         if let Some(range) = read(request) {
             let answer = self.kv.range(range).await?.into_inner();
@@ -70,7 +70,8 @@ impl Client {
         }
     }
 
-    /// Watches from this revision on, with progress notifications. Each message to the watch's channel requests one more.
+    /// Watches from this revision on, with progress notifications. Each message to the watch's channel requests another progress
+    /// notification.
     pub async fn watch(&mut self, scope: Scope, start_revision: i64) -> Result<Watching, Status> {
         let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(watch(scope, start_revision))) };
         let (requests, receiver) = mpsc::channel(1);

@@ -40,7 +40,7 @@ fn drifts(log: &str, id: u64) -> Vec<i32> {
 async fn clock_jump_expires_no_lease_and_causes_no_election() {
     let library = faketime();
     let mut trio = Trio::new(quorate());
-    // Long enough that a busy machine causes no election either.
+    // The election timeout is long enough that a busy machine does not cause an election either.
     let clocks = [0, 1, 2].map(|at| spawn_with_clock(&mut trio, &library, at, &["--election-timeout=10000"]));
     for at in 0..3 {
         trio.until("an answer", async |trio| trio.answers(at).await).await;
@@ -54,7 +54,7 @@ async fn clock_jump_expires_no_lease_and_causes_no_election() {
         for hours in [1, -1, 0] {
             jumping.iter().for_each(|at| crate::certificates::replace(&clocks[*at], &format!("{hours:+}h")));
             tokio::time::sleep(Duration::from_millis(500)).await;
-            // A backup has the member's time, and so shows that the clock has jumped.
+            // A backup carries the member's timestamp, and so shows that the clock has jumped.
             let client = quorate::Client::remote(vec![trio.url(jumping[0]).parse::<quorate::Url>().unwrap()], Default::default()).unwrap();
             let mut backup = Vec::new();
             client.backup_to(&mut backup).await.unwrap();
@@ -74,7 +74,8 @@ async fn clock_jump_expires_no_lease_and_causes_no_election() {
     }
 }
 
-/// A simple token uses the monotonic clock. A JWT contains wall-clock time: it is rejected with the error that makes clients log in again.
+/// A simple token uses the monotonic clock. A JWT contains wall-clock time, so after a jump it is rejected with the error that makes
+/// clients log in again.
 #[tokio::test]
 #[ignore = "needs libfaketime"]
 async fn clock_jump_expires_jwts_but_not_simple_tokens() {

@@ -41,7 +41,7 @@ async fn lease_expires_under_a_flood_of_grants() {
     let (_dir, server, client) = start().await;
     let lease = client.lease_grant(0, 5).await.unwrap().id;
     client.put_with(PutRequest { lease, ..put("session", "") }).await.unwrap();
-    // Ten times the capacity of the two log entries that may be in flight.
+    // Send ten times as many requests as fit into the two log entries that may be in flight.
     let flooder = client.clone();
     let flood = tokio::spawn(stream::repeat(()).for_each_concurrent(20_480, move |()| {
         let client = flooder.clone();

@@ -74,7 +74,7 @@ async fn standalone_member_warns_that_initial_cluster_is_ignored() {
         |trio: &Trio| trio.log("a").lines().filter(|line| line.contains(WARNING) && line.contains(&own) && line.contains(&theirs)).count();
     trio.spawn(0, &[]);
     assert_eq!((&ids(&trio.url(0)).await[0], warnings(&trio)), (&own, 1));
-    // Also while the others are down.
+    // The member also logs the warning while the other members are down.
     NAMES.iter().for_each(|name| trio.kill(name));
     trio.spawn(0, &[]);
     assert_eq!((&ids(&trio.url(0)).await[0], warnings(&trio)), (&own, 2));
@@ -144,7 +144,7 @@ impl Nodes {
     }
 }
 
-/// With three entries in JOIN the bootstrap needs all three: the others wait for it.
+/// With three entries in JOIN, the bootstrap needs all three nodes, so the other nodes wait for the killed node.
 #[tokio::test]
 async fn node_killed_during_first_start_joins_the_others() {
     for file in STARTUP_FILES {
@@ -157,12 +157,12 @@ async fn node_killed_during_first_start_joins_the_others() {
     }
 }
 
-/// With four entries any three will do. The killed node is the first of the list, which proposes first.
+/// With four entries in JOIN, any three nodes can bootstrap. The killed node is first in the list, so it proposes first.
 #[tokio::test]
 async fn node_killed_during_first_start_joins_cluster_formed_without_it() {
     for file in STARTUP_FILES {
         let nodes = Nodes::new(4);
-        // The fourth starts late, so that the first becomes a server if it gets that far.
+        // The fourth node starts late, so that the first node becomes a server if it gets that far before it is killed.
         let _others = [1, 2].map(|at| nodes.spawn(at));
         nodes.interrupt(0, file).await;
         let _fourth = nodes.spawn(3);
@@ -199,7 +199,7 @@ async fn unix_sockets_work_with_tls_and_alongside_tcp() {
     }
 }
 
-/// With a wrong clock every certificate may be refused like this.
+/// This matters because a wrong clock can make every certificate appear expired.
 #[tokio::test]
 async fn expired_certificate_is_logged_as_expired() {
     let (dir, ca) = (tempfile::tempdir().unwrap(), Ca::new("a CA"));
@@ -238,7 +238,7 @@ async fn port_in_use_error_names_the_setting() {
 #[tokio::test]
 async fn member_add_succeeds_at_once_or_logs_absent_members() {
     let mut trio = Trio::new(quorate());
-    // Long enough that no member counts as absent on a busy machine.
+    // The election timeout is long enough that no member counts as absent on a busy machine.
     (0..3).for_each(|at| trio.spawn(at, &["--election-timeout=5000"]));
     for at in 0..3 {
         trio.until("an answer", async |trio| trio.answers(at).await).await;
@@ -256,7 +256,8 @@ async fn member_add_succeeds_at_once_or_logs_absent_members() {
     trio.until("the warning about the absent member", async |trio| is_logged(trio, leader, &["does not respond", id.as_str()])).await;
     assert_eq!(cluster.member_add(add.clone()).await.unwrap_err().message(), unhealthy);
     trio.until("the logged refusal", async |trio| is_logged(trio, leader, &[refused, id.as_str()])).await;
-    // Without a leader, the member that receives the request logs them. Until it detects the leader's loss, the outcome may be unknown.
+    // Without a leader, the member that receives the request logs the absent members. Until that member detects the leader's loss, the
+    // outcome may be unknown.
     let (last, leader_id) = ((leader + 2) % 3, format!("{:x}", trio.leader(leader).await.0));
     trio.kill(NAMES[leader]);
     let mut cluster = trio.clients(last).await.cluster;

@@ -61,7 +61,7 @@ async fn watch_from_old_revision_gets_history_then_live_events() {
     server.shutdown().await.unwrap();
 }
 
-/// kube-apiserver serves consistent lists from its cache if the version is at least 3.5.13, and then relies on requested progress.
+/// kube-apiserver serves consistent lists from its cache if the version is at least 3.5.13, and then relies on progress requests.
 #[tokio::test]
 async fn advertised_version_supports_progress_requests() {
     let member = Process::start(quorate(), &[]).await;
@@ -79,7 +79,8 @@ async fn advertised_version_supports_progress_requests() {
     assert_eq!(stream.seen.iter().map(|response| response.events.len()).sum::<usize>(), 1);
 }
 
-/// The allocator retains freed memory, so this checks that later connections need no more. It detects a leak of one twelfth.
+/// The allocator retains freed memory, so this checks that later connections need no additional memory. The test detects a leak of one
+/// twelfth of that memory.
 #[tokio::test(flavor = "multi_thread")]
 async fn closed_connection_frees_its_watches() {
     const WATCHES: usize = 50_000;

@@ -1,11 +1,12 @@
 //! Every interleaving of a bounded case.
 //!
-//! A sent message stays in transit forever and may be delivered at any time, in any order, any number of times, or never, which covers loss,
-//! repetition, delay and reordering. A node may crash (it continues with the state that it had saved) and one disk may be wiped (the node
-//! continues as another one at the same address). Attempts, crashes and wipes are bounded; everything else is tried in every order, breadth
-//! first, so that an error is found by a shortest path. After each step at most one cluster may have been decided.
+//! A sent message stays in transit forever and may be delivered at any time, in any order, any number of times, or never, which covers
+//! loss, repetition, delay and reordering. A node may crash (it continues with the state that it had saved) and one disk may be wiped (the
+//! node continues as a new node at the same address). Attempts, crashes and wipes are bounded; everything else is tried in every order,
+//! breadth first, so that an error is found by a shortest path. After each step at most one cluster may have been decided.
 //!
-//! A crash between a save and the messages after it is a step whose messages are not delivered, followed by a crash.
+//! A crash between saving state and sending the subsequent messages is modelled as a step whose messages are not delivered, followed by a
+//! crash.
 //!
 //! In each state of a node the model also tries to promote it, which must not create a cluster.
 
@@ -28,7 +29,7 @@ struct Bounds {
     attempts: &'static [u8],
     crashes: u8,
     wipes: u8,
-    /// Whether nodes learn the decision from each other. Without it the case is smaller, and every node may propose.
+    /// Whether nodes learn the decision from each other. Without gossip the case is smaller, and every node may propose.
     gossip: bool,
 }
 
@@ -53,7 +54,7 @@ impl<T> Shared<T> {
 struct World {
     nodes: Vec<Shared<PaxosNode>>,
     saved: Vec<Shared<NodeState>>,
-    /// By digest.
+    /// The messages sent so far, by digest.
     sent: BTreeMap<u128, Rc<Message>>,
     attempts: Vec<u8>,
     crashes: u8,
@@ -207,7 +208,7 @@ impl World {
     }
 }
 
-/// A node without a cluster cannot be promoted, and one with a cluster keeps it.
+/// A node without a cluster cannot be promoted, and a node with a cluster keeps that cluster.
 fn check_promotion(node: &PaxosNode) {
     const FOREIGN: u128 = 1 << 100;
     let cluster = node.bound().map(|(_, known)| known.decision.cluster);
@@ -248,7 +249,7 @@ fn new_node(bounds: &Bounds, at: usize, id: NodeId, state: NodeState) -> PaxosNo
     let list = JoinList { quorum: bounds.quorum, ..JoinList::new(entries, bounds.servers) };
     let candidate = |node: NodeId| NodeInfo { node, name: String::new(), peer_url: node.to_string(), client_url: String::new() };
     let mut agreement = PaxosNode::new(candidate(id), list, state);
-    // The node knows its index in the list; in production it learns it by probing all addresses.
+    // The node knows its index in the list; in production it learns the index by probing all addresses.
     let (listed, servers) = (bounds.listed, bounds.servers);
     agreement.handle_response(at, NodeResponse::Unbound { who: candidate(id), list: 0, listed, servers });
     agreement
@@ -285,7 +286,7 @@ fn explore(bounds: &Bounds) -> Result<(usize, usize), String> {
     Ok((visited.len(), bootstrapped))
 }
 
-/// The cases that must hold. Small ones always run, those that take minutes only on request.
+/// The cases that must hold. Small cases always run; cases that take minutes run only on request.
 #[test]
 fn model_never_bootstraps_twice() {
     let case = |listed, servers, attempts, crashes, wipes, gossip| Bounds {
@@ -322,7 +323,7 @@ fn model_finds_two_clusters_with_a_simple_majority() {
     let bounds = Bounds { listed: 3, servers: 1, quorum: 2, attempts: &[1, 1], crashes: 0, wipes: 1, gossip: false };
     let path = explore(&bounds).expect_err("a majority of three with a wiped disk should allow two clusters");
     println!("the shortest path to two clusters with {bounds:?}:\n{path}");
-    // Without the wipe it is ordinary Paxos.
+    // Without the wipe, the protocol is ordinary Paxos and a simple majority is safe.
     let bounds = Bounds { wipes: 0, ..bounds };
     let (worlds, bootstrapped) = explore(&bounds).unwrap();
     println!("{worlds:>9} worlds, {bootstrapped:>9} of them with a cluster, none with two: {bounds:?}");

@@ -1,8 +1,8 @@
 //! Bootstrap from a seed: random start orders, partitions, loss, delay, repetition, crashes between any two effects, and one wiped disk.
 //!
 //! A run has two phases. In the first, network and nodes suffer faults for some hundred ticks. Then the faults end, but only for a minimal
-//! sufficient set of nodes: the others stay down. Within the time limit all nodes of that set must belong to one cluster, and in no phase may
-//! any node belong to another. Only the seed decides: the same seed gives the same trace, byte for byte.
+//! sufficient set of nodes: the others stay down. Within the time limit all nodes of that set must belong to one cluster, and in no phase
+//! may any node belong to a different cluster. A run is deterministic: the same seed gives the same trace, byte for byte.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -53,7 +53,7 @@ enum Message {
     },
 }
 
-/// A machine with its disk. The first ones are listed, in the order of the list; the others know the list and are not in it.
+/// A machine with its disk. The first machines are the listed nodes, in list order; the remaining machines know the list but are not in it.
 struct Machine {
     id: NodeId,
     disk: Option<NodeState>,
@@ -72,7 +72,7 @@ struct Sim {
     wire: BTreeMap<(u64, u64), (usize, Message)>,
     sent: u64,
     now: u64,
-    /// The network partition of each machine; messages between different ones are lost.
+    /// The network partition of each machine; messages between different partitions are lost.
     side: Vec<u8>,
     loss: u64,
     crash: u64,
@@ -115,7 +115,7 @@ impl Sim {
             loss: [0, 5, 20, 50][random.below(4) as usize],
             crash: [0, 1, 5, 20][random.below(4) as usize],
             delay: [1, 3, 30][random.below(3) as usize],
-            // With one listed node no other node would remember the decision.
+            // No disk is wiped if only one node is listed, because no other node would remember the decision.
             wipes: u64::from(listed > 1 && random.percent(60)),
             side: vec![0; machines.len()],
             random,

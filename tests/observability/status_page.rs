@@ -33,7 +33,7 @@ fn page_of(config: &EmbedConfig) -> String {
     url(config.health_port.unwrap())
 }
 
-/// One key of each item of a list.
+/// Returns the value of `key` from each item of a list.
 fn column<'a>(list: &'a Value, key: &str) -> Vec<&'a str> {
     list.as_array().into_iter().flatten().filter_map(|item| item[key].as_str()).collect()
 }
@@ -171,7 +171,7 @@ async fn client_shows_its_external_etcd() {
     node.shutdown().await.unwrap();
 }
 
-/// The whole response.
+/// Sends a GET request with an authorization header, and returns the whole response.
 fn get_with(at: &str, path: &str, authorization: &str) -> String {
     let mut stream = std::net::TcpStream::connect(at.trim_start_matches("http://")).unwrap();
     stream.set_read_timeout(Some(PATIENCE)).unwrap();

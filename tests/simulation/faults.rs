@@ -1,4 +1,4 @@
-//! The faults of a simulated cluster: three sources at once, each random; the seed also decides which of them are active.
+//! The faults of a simulated cluster. Three random fault sources run concurrently, and the seed also decides which sources are active.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -38,7 +38,7 @@ pub fn network_conditions(rng: &mut StdRng) -> NetworkConditions {
     }
 }
 
-/// The leader, more often than not, or any member.
+/// Picks the leader more often than not, and otherwise a random member.
 fn victim(cluster: &Cluster, rng: &mut StdRng) -> usize {
     let leader = cluster.leader().filter(|_| rng.random_ratio(1, 2));
     leader.unwrap_or_else(|| rng.random_range(0..cluster.places()))
@@ -63,7 +63,7 @@ pub async fn crashes(record: Arc<Record>, mut rng: StdRng, until: Duration) {
                 cluster.start(member);
             }
             45..60 => {
-                // At the same time, or almost.
+                // Crash all members at the same time, or almost.
                 for member in 0..cluster.places() {
                     cluster.end(member, End::PowerLoss);
                     if rng.random_ratio(1, 3) {
@@ -139,7 +139,7 @@ pub async fn aimed(cluster: Arc<Cluster>, fault: Fault, mut rng: StdRng, until: 
         rest(&mut rng, 300, 1500).await;
         let Some(leader) = cluster.leader() else { continue };
         match fault {
-            // It restarts before the others notice.
+            // The leader restarts before the other members notice.
             Fault::RestoredLeader => {
                 cluster.end(leader, End::Killed);
                 rest(&mut rng, 1, 200).await;
@@ -157,7 +157,7 @@ pub async fn aimed(cluster: Arc<Cluster>, fault: Fault, mut rng: StdRng, until: 
                 rest(&mut rng, 2000, 4000).await;
                 cluster.resume(leader);
             }
-            // The liveness phase injects the faults for these.
+            // The liveness phase injects the faults for these bugs.
             Fault::NoCheckQuorum | Fault::NoHandoverOnFullDisk | Fault::LateRepliesDropped => {}
         }
     }
@@ -170,7 +170,7 @@ pub async fn changes(record: Arc<Record>, config: Config, mut rng: StdRng, until
         rest(&mut rng, 100, 3000).await;
         match rng.random_range(0..100) {
             0..40 => {
-                // Only revisions that every witness has received.
+                // Compact only revisions that every witness has received.
                 let revision = record.first_undelivered() - 1 - rng.random_range(0..20);
                 if revision > 1 {
                     let at = rng.random_range(0..cluster.places());

@@ -9,11 +9,11 @@ use futures_util::future::select_all;
 use quorate::Config;
 use quorate::sim::{Cluster, End, NetworkConditions};
 
-/// Timeout of every wait, in simulated time. Promotions get a longer one.
+/// Timeout of every wait, in simulated time. Promotions get a longer timeout.
 const TIMEOUT: Duration = Duration::from_secs(120);
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// The delay of a message: longer than the immediate work of its sender.
+/// The delay of a message. It is longer than the work that the sender does immediately after sending.
 const DELAY_MS: (u64, u64) = (20, 40);
 
 const SEEDS: std::ops::RangeInclusive<u64> = 1..=4;
@@ -25,7 +25,7 @@ enum Change {
     Grow,
     /// One of three servers, which is alive, is replaced. The remaining members complete the change without it.
     Replace,
-    /// One of three servers is dead, so the change needs all others.
+    /// One of three servers is dead, so the change needs all other members.
     ReplaceDead,
 }
 
@@ -34,9 +34,9 @@ enum Change {
 enum When {
     /// Only the leader's log has the first entry.
     Appended,
-    /// Another member's log has it, and the leader does not know that.
+    /// Another member's log has the first entry, but the leader does not know that yet.
     Sent,
-    /// It is committed, and the leader knows that.
+    /// The first entry is committed, and the leader knows that.
     Committed,
 }
 
@@ -58,7 +58,7 @@ async fn has(cluster: &Cluster, member: usize, key: &'static str) -> bool {
     matches!(cluster.at(member, move |client| async move { client.get(key).await }).await, Some(Ok(Some(_))))
 }
 
-/// Waits until each of these members reports exactly them as voters, in a configuration that is not joint.
+/// Waits until each of these members reports exactly these members as voters, in a configuration that is not joint.
 async fn until_voting(cluster: &Cluster, members: &[usize]) {
     let wanted = || members.iter().map(|member| cluster.id(*member)).collect::<Option<BTreeSet<u64>>>();
     for &member in members {
@@ -90,7 +90,7 @@ async fn play(cluster: Arc<Cluster>, change: Change, when: When) {
     let new: Vec<usize> = if change == Change::Grow { vec![1, 2] } else { vec![3] };
     let replaces = gone.and_then(|gone| cluster.id(gone));
     until(&cluster, "the members are promoted", async || {
-        // It may be refused temporarily: a dead server must be detected first.
+        // The change may be refused temporarily, because a dead server must be detected first.
         let Some(leader) = cluster.leader() else { return false };
         let done = cluster.add_servers(leader, &new, replaces, change == Change::Replace).await;
         cluster.note(&format!("{new:?} are enlisted: {done:?}"));
@@ -103,7 +103,7 @@ async fn play(cluster: Arc<Cluster>, change: Change, when: When) {
     }
     new.iter().for_each(|member| cluster.start(*member));
 
-    // The leader may change before that.
+    // Wait until all members are up. The leader may change in the meantime.
     let all: BTreeSet<usize> =
         (0..founders).chain(new.iter().copied()).filter(|member| change != Change::ReplaceDead || Some(*member) != gone).collect();
     until(&cluster, "all are up", async || all.iter().all(|member| cluster.id(*member).is_some() && cluster.voting(*member).is_some()))
@@ -130,7 +130,7 @@ async fn play(cluster: Arc<Cluster>, change: Change, when: When) {
     match when {
         When::Appended => assert!(of_leader.0.len() == 2 && !of_leader.1 && !logs.contains(&true), "{of_leader:?} {logs:?}"),
         When::Sent => assert!(of_leader.0.len() == 2 && !of_leader.1 && logs.contains(&true), "{of_leader:?} {logs:?}"),
-        // The leader's own log may have the last entry by then, but no other has.
+        // The leader's own log may have the last entry by then, but no other member's log has it.
         When::Committed => {
             let (sets, is_committed) = &of_leader;
             assert!((sets.len() == 2) == *is_committed && logs.contains(&true), "{of_leader:?} {logs:?}");
@@ -152,7 +152,7 @@ async fn play(cluster: Arc<Cluster>, change: Change, when: When) {
     }
     cluster.start(leader);
     if change == Change::ReplaceDead {
-        // It learns that it was removed.
+        // The removed member restarts, and learns that it was removed.
         cluster.start(gone.unwrap());
     }
     until_voting(&cluster, &last).await;

@@ -1,8 +1,8 @@
 //! The liveness phase: a healthy majority must serve while the faults of all other members last.
 //!
-//! Faults are injected anywhere. Then a majority is picked, and only the faults among its members are healed. It keeps conditions that the
-//! default settings tolerate, such as long round trips and slow syncs. Writes, reads and renewals must then succeed at each of its members
-//! within [`RECOVERY`], and keep succeeding.
+//! Faults are injected anywhere. Then a majority is picked, and only the faults among its members are healed. The majority is left with
+//! conditions that the default settings tolerate, such as long round trips and slow syncs. Writes, reads and renewals must then succeed at
+//! each of its members within [`RECOVERY`], and keep succeeding.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,16 +17,18 @@ use tokio::time::{sleep, timeout};
 use crate::checkers::history::Request;
 use crate::load::{self, Record};
 
-/// The bound for each round of requests. It allows for two elections with slow syncs over long round trips, and a request that times out.
+/// The time limit for each round of requests. It allows for two elections with slow syncs over long round trips, and a request that times
+/// out.
 const RECOVERY: Duration = Duration::from_secs(30);
 
-/// Rounds of requests. The later ones show that the majority keeps serving.
+/// The number of rounds of requests. The later rounds show that the majority keeps serving.
 const ROUNDS: usize = 3;
 
 /// Timeout of one request, after which the client retries.
 const REQUEST_LIMIT: Duration = Duration::from_secs(5);
 
-/// Large puts in each round while a disk is full: all rounds together use up the space that its log has preallocated.
+/// The number of large puts in each round while a disk is full. All rounds together use up the space that the member's log has
+/// preallocated.
 const FILLERS: usize = 4;
 const FILLER_BYTES: usize = 48 << 10;
 
@@ -71,8 +73,8 @@ fn is_quorum(cluster: &Cluster, members: &BTreeSet<usize>, sets: &BTreeSet<BTree
     !sets.is_empty() && sets.iter().all(|voters| 2 * voters.intersection(&ids).count() > voters.len())
 }
 
-/// A smallest quorum of voters. Unless the aim needs it, the leader is left out more often than not. `None` while the members disagree on
-/// the voters too much.
+/// Picks a minimal quorum of voters. The leader is left out more often than not, unless the `aim` needs the leader. Returns `None` while
+/// the members disagree on the voters too much.
 fn pick_majority(cluster: &Cluster, rng: &mut StdRng, aim: Option<Fault>) -> Option<BTreeSet<usize>> {
     let sets = voter_sets(cluster, 0..cluster.places());
     let votes =
@@ -153,7 +155,8 @@ fn heal_majority(cluster: &Arc<Cluster>, majority: &BTreeSet<usize>, rng: &mut S
         None => (*[0, 0, 10, 50, 150].choose(rng).expect("not empty"), *[0, 0, 0, 100, 400].choose(rng).expect("not empty")),
     };
     let bytes_per_ms = *[500, 100_000].choose(rng).expect("not empty");
-    // A name that was never resolved cannot be dialed: the name of a member that has joined, or any name at a member that starts now.
+    // A name that was never resolved cannot be dialed. That applies to the name of a member that has joined, and to any name at a member
+    // that starts now.
     let has_resolved = voter_sets(cluster, 0..cluster.places()).iter().all(|set| set.len() == cluster.places())
         && majority.iter().all(|member| cluster.voting(*member).is_some());
     let (lookups_fail, lookup_ms) = (has_resolved && rng.random_ratio(1, 4), *[0, 0, 500].choose(rng).expect("not empty"));
@@ -175,7 +178,7 @@ fn heal_majority(cluster: &Arc<Cluster>, majority: &BTreeSet<usize>, rng: &mut S
     }
 }
 
-/// The members at which a round of requests succeeds in time. It waits for those of the majority only.
+/// Returns the members at which a round of requests succeeds in time. Waits only for the members of the majority.
 async fn serving_members(record: &Record, majority: &BTreeSet<usize>, fills: bool) -> BTreeSet<usize> {
     let served = std::sync::Mutex::new(BTreeSet::new());
     let serve = async |member: usize| {

@@ -17,11 +17,11 @@ use crate::checkers::history::{Answer, Change, Item, Op, Outcome, Request};
 use crate::checkers::watch::{Event, Scope, Told, next_revision};
 use crate::requests::{SCOPES, answer_of, answer_of_read, choose, delete, put, read, revision, txn, watch};
 
-/// Timeouts of a client's requests: one longer than a member's own, and one that is often too short.
+/// Timeouts of a client's requests. The long timeout exceeds a member's own request timeout; the short timeout often expires.
 const LONG_TIMEOUT: Duration = Duration::from_secs(9);
 const SHORT_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// A client's pauses: the longest one after a response, and the one after an error.
+/// A client's pauses: the maximum pause after a response, and the pause after an error.
 const REST_MS: u64 = 120;
 pub const REST_AFTER_ERROR: Duration = Duration::from_millis(50);
 
@@ -50,7 +50,7 @@ pub struct Leased {
     pub ttl: i64,
     /// The key attached to the lease, if it was put.
     pub key: String,
-    /// The lease must not have expired before this time: it counts from when the newest acknowledged grant or renewal was sent.
+    /// The lease must not have expired before this time. The TTL counts from when the newest acknowledged grant or renewal was sent.
     pub safe_until: Duration,
     /// The latest time at which the lease may have been granted or renewed.
     pub touched: Duration,
@@ -68,7 +68,7 @@ pub struct Record {
     pub leases: Mutex<BTreeMap<i64, Leased>>,
     /// The intervals during which the cluster suffered a fault.
     fault_intervals: Mutex<Vec<(Duration, Duration)>>,
-    /// Whether the network is, or was at some time, not calm.
+    /// Whether the network has, or at some time had, adverse conditions.
     pub is_rough: AtomicBool,
     /// Members that were definitely removed, by index and id.
     pub removed: Mutex<BTreeSet<(usize, u64)>>,
@@ -303,7 +303,7 @@ pub async fn work(record: Arc<Record>, mut rng: StdRng) {
     }
 }
 
-/// A client with short timeouts, which then asks another member: a late response would be to an outdated request.
+/// A client that uses short timeouts and retries at another member, so that a late response would answer an outdated request.
 pub async fn impatient(record: Arc<Record>, mut rng: StdRng) {
     let number = record.client();
     while !record.stop.load(SeqCst) {
@@ -345,7 +345,7 @@ pub async fn bulk(record: Arc<Record>, mut rng: StdRng, rest_ms: u64) {
 pub async fn put_padded(record: &Record, client: usize, member: usize, key: &str, padding: usize, limit: Duration) -> bool {
     let (value, start, call) = (record.value(), record.cluster.starts(member) as u32, record.now());
     let put = PutRequest { key: key.to_owned().into(), value: format!("{value} {}", "x".repeat(padding)).into(), ..Default::default() };
-    // Recorded first, because the caller may cancel before the response arrives.
+    // Record the operation first, because the caller may cancel before the response arrives.
     let at = {
         let mut ops = lock(&record.ops);
         ops.push(Op { client, member, start, call, request: Request::put(key, value), outcome: Outcome::Unknown });
@@ -382,7 +382,7 @@ pub async fn lease(record: Arc<Record>, mut rng: StdRng) {
     }
 }
 
-/// Grants a lease at one member, and puts its key at another. False if the grant was not acknowledged.
+/// Grants a lease at one member, and puts its key at another member. Returns false if the grant was not acknowledged.
 async fn grant(record: &Record, id: i64, ttl: i64, at: usize, member: usize) -> bool {
     let called = record.cluster.now();
     let granted = record.ask(at, LONG_TIMEOUT, move |client| async move { client.lease_grant(id, ttl).await }).await;
@@ -403,7 +403,7 @@ async fn grant(record: &Record, id: i64, ttl: i64, at: usize, member: usize) -> 
     true
 }
 
-/// Renews a lease at a member. False if the member reports that it does not exist.
+/// Renews a lease at a member. Returns false if the member reports that the lease does not exist.
 async fn renew(record: &Record, id: i64, member: usize, limit: Duration) -> bool {
     let called = record.cluster.now();
     let renewed = record.ask(member, limit, move |client| async move { client.lease_keep_alive(id).await }).await;
@@ -471,7 +471,8 @@ pub async fn witness(record: Arc<Record>, witness: usize, mut rng: StdRng) {
                                 Event { revision, change: Change { key: text(&event.kv.key), value }, created, version, before }
                             })
                             .collect();
-                        // The client returns no header; the header's revision would be at least this one.
+                        // The client returns no header, so use the newest event's revision, which is a lower bound for the header's
+                        // revision.
                         Told::Events(events.iter().map(|event: &Event| event.revision).max().unwrap_or(0), events)
                     }
                     Some(WatchMessage::Progress { revision }) => Told::Progress(revision),

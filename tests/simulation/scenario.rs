@@ -14,7 +14,7 @@ use crate::checkers::history::Request;
 use crate::load::{self, Record, WITNESSES};
 use crate::{faults, liveness, verify};
 
-/// The range of the phase with load and faults, in milliseconds.
+/// The range of durations of the phase with load and faults, in milliseconds.
 const WORK_MS: std::ops::Range<u64> = 4_000..14_000;
 
 /// The number of clients of each kind with short timeouts, for runs that look for a built-in bug.
@@ -30,7 +30,7 @@ pub struct Report {
     pub counts: BTreeMap<String, u64>,
 }
 
-/// Plays one run. With an aim, the faults reveal this bug if it is built in.
+/// Plays one run. With an `aim`, the faults are chosen to reveal that bug if it is built in.
 pub async fn play(cluster: Arc<Cluster>, seed: u64, aim: Option<Fault>, keep_lines: bool) -> Report {
     if keep_lines {
         cluster.keep_lines();

@@ -3,12 +3,12 @@
 //! | guarantee | check |
 //! |---|---|
 //! | liveness | `liveness.rs`: a healthy majority serves while the faults of the other members last |
-//! | progress | each member accepts a write within [`RECOVERY`] after all faults are healed; a removed one has stopped |
+//! | progress | each member accepts a write within [`RECOVERY`] after all faults are healed; a removed member has stopped |
 //! | linearizable, nothing lost, invented or duplicated | `checkers/log.rs` and, by search, `checkers/kv.rs`, with the log as the witnesses received it |
 //! | watches | `checkers/watch.rs`: each witness received every matching event, once, in order, although it moved from member to member |
 //! | equal state at equal revision | HashKV of each member, and there is no alarm |
 //! | leases never early | no lease expires, and its key is not deleted, before the TTL has passed since the newest acknowledged renewal was sent |
-//! | leases not late | in a calm network, none expires later than TTL and election timeout after its last renewal, or after the last fault; all keys of leases are deleted, TTL and election timeout after the cluster accepts writes again and renewals have ended |
+//! | leases not late | in a calm network, no lease expires later than TTL plus election timeout after its last renewal, or after the last fault; all keys of leases are deleted within TTL plus election timeout after the cluster accepts writes again and renewals have ended |
 //! | one leader per term | observed in the network, from the senders of entries and heartbeats |
 
 use std::collections::BTreeMap;
@@ -30,10 +30,10 @@ const RECOVERY: Duration = Duration::from_secs(40);
 /// Time limit of a healthy member's response.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The longest TTL, an election timeout, and two seconds for messages in transit.
+/// Time limit for all leases to expire: the longest TTL, an election timeout, and two seconds for messages in transit.
 const LEASES_GONE: Duration = Duration::from_secs(5 + LATE.as_secs());
 
-/// An election timeout, and two seconds for messages in transit.
+/// How late a lease may expire: an election timeout, and two seconds for messages in transit.
 const LATE: Duration = Duration::from_secs(1 + 2);
 
 /// Time limit for a new leader, once the faults have ended.
@@ -67,7 +67,7 @@ pub async fn progress(record: &Record, wrong: &mut Vec<String>) -> Vec<usize> {
     // Learners serve no linearizable reads.
     members.sort_by_key(|(.., learner)| *learner);
     for (id, place, learner) in members {
-        // An addition with an unknown outcome, or whose member could not be started: no member runs there.
+        // No member runs at this place if the addition had an unknown outcome, or if the added member could not be started.
         if cluster.id(place) != Some(id) {
             continue;
         }
@@ -78,13 +78,13 @@ pub async fn progress(record: &Record, wrong: &mut Vec<String>) -> Vec<usize> {
                 expected.push(place);
                 wrong.push(format!("member {place} accepts no write within {RECOVERY:?} after all faults were healed"));
             }
-            // The outcome of its removal was unknown, and the removal had succeeded.
+            // The member's removal had an unknown outcome, but did succeed.
             None => {}
         }
     }
     let removed: Vec<(usize, u64)> = lock(&record.removed).iter().copied().collect();
     for (place, id) in removed {
-        // The outcome of its addition was unknown, so it was never started, and another member may run in its place now.
+        // The outcome of the member's addition was unknown, so the member was never started, and another member may run in its place now.
         if cluster.id(place) != Some(id) {
             continue;
         }
@@ -112,7 +112,7 @@ async fn accepts_writes(record: &Record, place: usize, id: u64, until: Duration)
     Some(false)
 }
 
-/// Whether a member has stopped, and another one confirms its removal.
+/// Whether a member has stopped, and another member confirms its removal.
 async fn is_removed(record: &Record, place: usize, id: u64) -> bool {
     if record.cluster.is_running(place) {
         return false;
@@ -141,7 +141,8 @@ pub async fn gather(record: &Record, expected: &[usize], wrong: &mut Vec<String>
             }
         }
         if left != expected {
-            // Only missing responses are excused and requested again. Incorrect ones count, including those of the removed member.
+            // Only missing responses are excused and requested again. Incorrect responses count as errors, including responses of the
+            // removed member.
             found.retain(|finding| !finding.starts_with("no "));
             gather_from(record, &left, &mut found).await;
         }
@@ -156,7 +157,7 @@ async fn gather_from(record: &Record, expected: &[usize], wrong: &mut Vec<String
         return;
     };
     let began = cluster.now();
-    // The keys of leases that are not renewed any more.
+    // Wait until the keys of leases that are no longer renewed have been deleted.
     loop {
         let range = RangeRequest { key: LEASED.into(), range_end: "leased.".into(), ..RangeRequest::default() };
         let left = record.ask(first, TIMEOUT, move |client| async move { client.range(range).await }).await;
@@ -264,7 +265,7 @@ fn upto(told: Vec<Told>, end: i64) -> Vec<Told> {
     within.collect()
 }
 
-/// No key of a lease was deleted before its lease had expired, nor, without faults, long after.
+/// Checks that no key of a lease was deleted before the lease expired, nor, in the absence of faults, long after it expired.
 fn check_leases(record: &Record, wrong: &mut Vec<String>) {
     let deleted = record.deleted();
     let fault_intervals = record.fault_intervals();

@@ -17,7 +17,7 @@ impl Version {
         let output = Command::new(binary).arg("--version").output();
         let output = output.unwrap_or_else(|error| panic!("failed to run {}: {error}", binary.display()));
         let text = String::from_utf8_lossy(&output.stdout);
-        // Both start with an etcd version; quorate adds a line with its own.
+        // The output of both binaries starts with an etcd version; quorate adds a line with its own version.
         let own_line = text.lines().find(|line| line.starts_with("quorate"));
         let number = own_line.or(text.lines().next()).and_then(|line| line.split_whitespace().last());
         Version { is_quorate: own_line.is_some(), number: number.unwrap_or("unknown").to_owned() }

@@ -24,10 +24,10 @@ use tonic::{Response, Status};
 
 use crate::host::Host;
 
-/// Longer than the servers' own request timeout of 7 s, so that their error is reported.
+/// Longer than the servers' own request timeout of 7 s, so that the server's error is reported instead of a client timeout.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A status needs no quorum, and a stuck member must not delay the search for the leader.
+/// This timeout is short because a status request needs no quorum, and a stuck member must not delay the search for the leader.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A connection to one member, which reconnects after a restart. Every request has a timeout.
@@ -49,7 +49,7 @@ impl Client {
         Client { host, address, channel: endpoint.connect_with_connector_lazy(connector) }
     }
 
-    /// The channel, for other requests. It has no timeout.
+    /// The underlying channel, for requests that this client does not wrap. It has no timeout.
     pub fn channel(&self) -> Channel {
         self.channel.clone()
     }

@@ -13,7 +13,7 @@ use crate::dns::NameServer;
 use crate::{Client, Dns, Member, Network, eventually};
 pub use builder::Builder;
 
-/// The limit for a cluster without faults to elect a leader or to serve.
+/// Timeout for a cluster without faults to elect a leader or to serve.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Lines of each member's log that are printed after a panic.
@@ -70,7 +70,7 @@ impl Cluster {
     pub async fn wait_until_ready(&self) {
         for (index, member) in self.members.iter().enumerate() {
             eventually(&format!("m{index} is ready"), READY_TIMEOUT, async || {
-                // A put without a leader may hang for seconds.
+                // Check for a leader first, because a put without a leader may hang for seconds.
                 if member.client().status().await?.leader == 0 {
                     return Err(tonic::Status::unavailable("no leader"));
                 }

@@ -9,7 +9,7 @@ use crate::Client;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// A lease with one key. It is renewed every third of its TTL until the drop; a failed renewal is retried at the next member.
+/// A lease with one key. It is renewed every third of its TTL until this value is dropped; a failed renewal is retried at the next member.
 pub struct RenewedLease {
     key: String,
     task: JoinHandle<()>,

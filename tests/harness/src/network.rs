@@ -25,7 +25,7 @@ const MTU: usize = 1500;
 pub struct Link {
     /// One-way delay.
     pub delay: Duration,
-    /// `None` is unlimited.
+    /// The bandwidth limit; `None` means unlimited.
     pub bits_per_second: Option<u64>,
     /// The probability that a packet is dropped.
     pub loss: f64,
@@ -36,7 +36,7 @@ pub struct Link {
 }
 
 struct Faults {
-    /// By source, then destination.
+    /// All links, indexed by source, then by destination.
     links: Vec<Vec<Link>>,
     peer_port_blocked: Vec<bool>,
 }

@@ -78,7 +78,7 @@ impl Syncs {
         (state.delay, state.stalled) = (Duration::ZERO, None);
     }
 
-    /// Whether the member has run into the stall.
+    /// Whether a sync of the member is blocked by the stall.
     pub fn is_blocked(&self) -> bool {
         let state = self.state.lock().unwrap();
         state.suspended.iter().any(|suspended| state.stalled == Some(suspended.disk))

@@ -9,7 +9,7 @@ use crate::host::Host;
 /// The initial size. Only used space takes memory.
 const CAPACITY: u64 = 4 << 30;
 
-/// The space left after shrinking. A tmpfs cannot shrink below its usage, and the member is still writing.
+/// The space left after shrinking. A margin is needed because a tmpfs cannot shrink below its usage, and the member is still writing.
 const SHRINK_MARGIN: u64 = 128 << 20;
 
 pub(crate) struct Volume {

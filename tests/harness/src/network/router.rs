@@ -9,7 +9,7 @@ use tun_rs::SyncDevice;
 
 use super::{Faults, MTU, PEER_PORT, SUBNET};
 
-/// The queue of a link with limited bandwidth, as time to drain it. Further packets are dropped.
+/// The maximum queue length of a bandwidth-limited link, expressed as the time to drain the queue. Further packets are dropped.
 const BACKLOG_MAX: Duration = Duration::from_millis(500);
 
 /// Packets read from one device before the other devices get their turn.

@@ -16,7 +16,7 @@ pub(super) struct Call {
     pub first_argument: u64,
 }
 
-/// Receives the calls that a filter suspends. After its drop they fail with `ENOSYS`.
+/// Receives the calls that a filter suspends. Once the listener is dropped, those calls fail with `ENOSYS`.
 pub(super) struct Listener(OwnedFd);
 
 impl Listener {
