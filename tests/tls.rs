@@ -236,7 +236,7 @@ async fn only_allowed_names_are_accepted() {
     server.shutdown().await.unwrap();
 }
 
-/// A certificate is revoked while the server runs; the server's other client listeners refuse the certificate too.
+/// A certificate is revoked while the server runs; the metrics listener refuses the certificate too.
 #[tokio::test(flavor = "multi_thread")]
 async fn revoked_clients_are_refused() {
     let (pki, file) = (Pki::new(), "clients.crl");
