@@ -11,7 +11,7 @@
 //! long reads run on a small dedicated thread pool.
 //!
 //! # Components
-//! Each takes its dependencies in its constructor; [`Member::start`] wires them together and spawns the background tasks.
+//! Each component takes its dependencies in its constructor; [`Member::start`] wires them together and spawns the background tasks.
 //!
 //! | component | purpose |
 //! |---|---|
@@ -101,7 +101,7 @@ mod users;
 /// How often a starting member polls for readiness.
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// A running member: owns its components and serves requests.
+/// A running member. It owns its components and serves requests.
 pub(crate) struct Member {
     pub identity: Identity,
     pub options: MemberOptions,
@@ -179,7 +179,7 @@ impl Member {
             proposer,
             reads,
         });
-        // Must precede the first request: an in-process client does not wait for the tasks to start.
+        // This must run before the first request, because an in-process client does not wait for the tasks to start.
         member.corruption.follow_alarms();
         member.spawn_tasks(events.durable.subscribe());
         member
@@ -253,8 +253,9 @@ impl Member {
         }
     }
 
-    /// Waits until this member can serve: it knows a leader and has applied its log. A member with peers does not wait, because they may
-    /// not have started yet; its requests wait for a quorum instead. Nor does a joining member, which the leader contacts.
+    /// Waits until this member can serve: it knows a leader and has applied its log. A member with peers does not wait, because the peers
+    /// may not have started yet; its requests wait for a quorum instead. A joining member does not wait either, because the leader contacts
+    /// it.
     pub async fn ready(&self) -> Result<()> {
         while !(self.leadership.is_sole_voter() || self.leadership.has_peers() || self.identity.joined) {
             if let Health::Failed(err) = &*self.ctx.health.borrow() {
@@ -336,7 +337,7 @@ impl Member {
         &self.ctx.network.transport
     }
 
-    /// Handles being refused by another member.
+    /// Handles another member's refusal of a call from this member.
     pub fn handle_refusal(&self, reason: &str) {
         peer_monitor::handle_refusal(&self.ctx, reason);
     }

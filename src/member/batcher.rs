@@ -45,7 +45,7 @@ pub(super) struct Batcher<T, R> {
 pub(super) struct ReplySender<R> {
     reply: oneshot::Sender<R>,
     size: usize,
-    /// The caller's runtime, if it is on another connection thread.
+    /// The caller's runtime, if the caller runs on another connection thread.
     runtime: Option<Handle>,
     _reserved: Option<OwnedSemaphorePermit>,
 }
@@ -254,7 +254,7 @@ mod tests {
         assert_eq!(runtimes[1].block_on(async { (b.await, d.await) }), (Ok(11), Ok(13)));
     }
 
-    /// A lost wake-up shows as a deadlock.
+    /// A lost wake-up would make this test deadlock.
     #[test]
     fn in_any_interleaving_each_request_is_answered() {
         use shuttle::future::block_on;

@@ -10,8 +10,8 @@
 //! ```
 //!
 //! # Invariants
-//! - An [overdue](PendingStep::is_overdue) step skips the queue, so that watches can gain on the writers. Catching up then takes more than
-//!   its share and slows the writes that would outrun it. A short step is overdue from the start.
+//! - An [overdue](PendingStep::is_overdue) step skips the queue, so that watches can gain on the writers. Catching up then gets more than
+//!   its fair share of time, which slows the writes that would otherwise outrun it. A short step is overdue from the start.
 //! - The queue holds at most one step per stream. The step of a closed stream is dropped unread.
 
 use std::collections::{BTreeMap, BTreeSet};

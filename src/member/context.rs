@@ -44,7 +44,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Space in the current log segment that is reserved for Raft's own entries while the disk is full.
 const LOG_RESERVE_BYTES: u64 = 256 << 10;
 
-/// The part of the configuration that this module uses.
+/// The configuration settings that a member's components use.
 #[derive(Clone, Debug)]
 pub(crate) struct MemberOptions {
     /// Puts are rejected when more bytes than this are in use. `None` disables the quota.
@@ -66,7 +66,7 @@ pub(crate) struct MemberOptions {
     pub member_dir: PathBuf,
     /// Peer URLs of the other members in the configuration that this member started with.
     pub initial_peers: Vec<String>,
-    /// Refuse membership changes that might cost the quorum.
+    /// Whether to reject membership changes that might cause the cluster to lose its quorum.
     pub strict_reconfig: bool,
     /// Maximum number of learners in the cluster.
     pub max_learners: usize,
@@ -120,7 +120,7 @@ pub(super) struct MemberContext {
     pub leadership: Arc<LeaderTracker>,
     pub runtime: Handle,
     pub health: watch::Sender<Health>,
-    /// Marked as changed once the member has stopped or failed. Checking it takes no lock, which all reader threads would contend on.
+    /// Marked as changed once the member has stopped or failed. Checking the mark takes no lock, so reader threads do not contend.
     ended: watch::Receiver<Health>,
     /// Whether this member's state is known to be corrupt, in which case it serves no clients.
     pub quarantined: AtomicBool,
@@ -181,7 +181,7 @@ impl MemberContext {
 
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let stop = self.stop.clone();
-        // Check for shutdown first: a task polled once more would have its requests rejected, and log each as a failure.
+        // Check for shutdown first. If the task were polled once more, its requests would be rejected and it would log each rejection.
         let task = async move {
             tokio::select! {
                 biased;

@@ -16,7 +16,7 @@
 //! ```
 //!
 //! # Effect of an alarm
-//! Once a majority of the voters agrees on a hash, an alarm is raised for each member with a different one. Such a member is
+//! Once a majority of the voters agrees on a hash, an alarm is raised for each member with a different hash. Such a member is
 //! **quarantined**: reads, writes, renewals, backups and watches fail with etcd's `corrupt cluster`, and it neither leads nor serves
 //! snapshots. Its log is unaffected, so it still votes, stores entries and counts towards the quorum. **The other members keep serving**,
 //! because one divergent member casts no doubt on a consistent majority; in etcd, any CORRUPT alarm stops all writes. Without such a
@@ -27,10 +27,10 @@
 //! it; it then fetches the state again (see `server/recovery.rs`). `etcdctl alarm disarm` clears the alarm.
 //!
 //! # Invariants
-//! - Hashes are compared only if they have the same kind, revision and compaction revision. A hash depends only on these and on the
-//!   history, not on the progress of a member's compaction.
+//! - Hashes are compared only if they have the same kind, revision and compaction revision. A hash depends only on these three values and
+//!   on the history, not on the progress of a member's compaction.
 //! - A mismatch is checked twice before an alarm is raised.
-//! - While voters that could decide the correct hash cannot be compared, no alarm is raised, for at most [`UNDECIDED_TIMEOUT`].
+//! - If voters that could decide the correct hash cannot be compared, the alarm is delayed for at most [`UNDECIDED_TIMEOUT`].
 //! - A member that could not be compared is counted and logged, so that a clean check shows what it covered.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -79,7 +79,7 @@ enum Verdict {
     Wrong(Vec<u64>),
     /// The hashes differ, and the missing voters could decide which is correct.
     Undecided,
-    /// The hashes differ, and none can reach a majority of the voters.
+    /// The hashes differ, and no hash can reach a majority of the voters.
     Open,
 }
 
@@ -113,16 +113,16 @@ enum Outcome {
     Different,
 }
 
-/// The outcome of comparing one hash with those of the others.
+/// The outcome of comparing this member's hash with the other members' hashes.
 struct Comparison {
     verdict: Verdict,
-    /// By member, this one included.
+    /// The hashes by member id, including this member's own hash.
     hashes: BTreeMap<u64, u32>,
     /// No member was skipped, except those already known to be corrupt.
     is_complete: bool,
 }
 
-/// Compares this member's state with those of the others, and raises CORRUPT alarms.
+/// Compares this member's state with the other members' states, and raises CORRUPT alarms.
 pub(crate) struct CorruptionChecker {
     ctx: Arc<MemberContext>,
     proposer: Arc<Proposer>,
@@ -179,7 +179,7 @@ impl CorruptionChecker {
 
     // ---- Comparing
 
-    /// Compares the state with the other members' before this one serves.
+    /// Compares this member's state with the other members' states before it serves clients.
     ///
     /// # Errors
     /// `Corrupt` if the members differ and this one is not in the majority.
@@ -270,7 +270,7 @@ impl CorruptionChecker {
             if term != self.ctx.leadership.term() {
                 (done, term, undecided) = (0, self.ctx.leadership.term(), None);
             }
-            // Newest first, until all members have one of them: a divergence persists in later hashes.
+            // Check the newest hash first, and stop at the first hash that all members have, because a divergence persists in later hashes.
             let found = self.ctx.store().compaction_hashes();
             for own in found.into_iter().rev().filter(|own| own.hashed > done) {
                 let mut outcome = self.check(own, true, false, &mut undecided).await;
@@ -315,7 +315,7 @@ impl CorruptionChecker {
         Outcome::Different
     }
 
-    /// Raises the alarm for members that have none yet. Returns whether all have one.
+    /// Raises the CORRUPT alarm for each of `members` that has no such alarm yet. Returns whether all of them now have the alarm.
     async fn raise_alarms(&self, members: &[u64]) -> bool {
         let mut are_raised = true;
         for &member_id in members.iter().filter(|id| !self.ctx.machine.is_corrupt(**id)) {
@@ -414,7 +414,7 @@ mod tests {
         assert_eq!(evaluated(3, &[(1, 7), (2, 8), (3, 9)]), Verdict::Open);
         assert_eq!(evaluated(2, &[(1, 7), (2, 8)]), Verdict::Open);
         assert_eq!(evaluated(5, &[(1, 7), (2, 8), (3, 7), (4, 9), (5, 7)]), Verdict::Wrong(vec![2, 4]));
-        // Learners do not decide, and may be wrong.
+        // Learners do not count towards the majority, but their hashes can still be found wrong.
         assert_eq!(evaluated(3, &[(1, 7), (2, 7), (9, 8)]), Verdict::Wrong(vec![9]));
         assert_eq!(evaluated(3, &[(1, 7), (8, 7), (9, 8)]), Verdict::Undecided);
     }

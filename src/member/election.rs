@@ -1,16 +1,18 @@
-//! Elections: when this member stands, and whom it supports.
+//! Elections: decides when this member stands as a candidate, and which candidates it votes for.
 //!
 //! A voter stands after one to 1.25 election timeouts without a leader, or at once if the transport has lost the leader's process. It first
-//! collects pre-votes, which change nothing, so a member that is wrong about the leader disturbs no other. openraft then runs the election.
+//! collects pre-votes, which change no state, so a member that wrongly believes the leader is gone does not disturb the cluster. openraft
+//! then runs the election.
 //!
 //! ```text
 //! leader silent or lost -> pre-votes of a quorum -> openraft: new term, votes -> leader
 //! ```
 //!
-//! - A member refuses its vote while it has a live leader, unless that leader hands over.
-//! - Of two members that collect pre-votes at once, the one with the longer log, or else the lower id, goes on. So votes are rarely split.
+//! - A member refuses its vote while it has a live leader, unless that leader is transferring its leadership.
+//! - If two members collect pre-votes at once, only the member with the longer log (or, on a tie, the lower id) proceeds, so votes are
+//!   rarely split.
 //! - An election takes two syncs in a row, so all waits grow with the [delay of the disk](Fitness::election_timeout). Late replies count.
-//! - An unfit member stands only after the others have had time to, for it may be the only one that can win.
+//! - An unfit member lets the other members stand first. It still stands eventually, because it may be the only member that can win.
 //!
 //! # Invariants
 //! - Timers decide only how soon there is a leader. Reads are confirmed by a quorum, and a new leader extends all leases by an election
@@ -39,10 +41,10 @@ use crate::raft::{LogId, Vote, log_id, log_id_from_proto, log_id_to_proto, vote_
 use crate::util::environment;
 use crate::util::sync::lock;
 
-/// The first pause before a member that has refused its pre-vote is asked again. It doubles up to a quarter of an election timeout.
+/// The initial delay before asking again for a pre-vote that was refused. The delay doubles, up to a quarter of an election timeout.
 const PRE_VOTE_RETRY: Duration = Duration::from_millis(5);
 
-/// Election timeouts that an unfit member waits longer than the others.
+/// How much longer an unfit member waits than a fit member before it stands for election, in election timeouts.
 const UNFIT_TIMEOUTS: u32 = 2;
 
 /// Runs this member's candidacy and responds to vote requests.
@@ -54,9 +56,9 @@ pub(crate) struct Election {
 
 #[derive(Default)]
 struct State {
-    /// When this member last voted, for itself or another, or stopped leading.
+    /// When this member last cast a vote (for any candidate, including itself) or stopped leading.
     voted: Option<Instant>,
-    /// It has granted a pre-vote, and lets that candidate go first until then.
+    /// After granting a pre-vote, this member does not stand until this time, so that the candidate can go first.
     yields_until: Option<Instant>,
     is_pre_voting: bool,
 }
@@ -73,12 +75,12 @@ impl Election {
 
     // ---- As a candidate
 
-    /// Stands for election whenever it is time.
+    /// Stands for election whenever an election is due.
     pub(super) async fn run(self: Arc<Self>) {
         let (timeout, started) = (self.ctx.options.election_timeout, Instant::now());
         let (mut roles, mut links) = (self.ctx.leadership.roles(), self.ctx.network.transport.changes());
         let mut spread = jitter(timeout / 4);
-        // A new cluster of one member has begun its first election by itself.
+        // In a new single-member cluster, openraft has already started the first election.
         let has_begun = self
             .ctx
             .raft
@@ -95,13 +97,13 @@ impl Election {
             let due = self.due(started, spread);
             if due.is_some_and(|due| due <= Instant::now()) {
                 if let Err(err) = self.stand(|| self.due(started, spread).is_some_and(|due| due <= Instant::now())).await {
-                    // Raft has stopped; `Node` reports why.
+                    // Raft has stopped; `Member` reports the cause.
                     return tracing::debug!(error = %err, "failed to stand for election");
                 }
                 spread = jitter(timeout / 4);
                 continue;
             }
-            // A wait may shrink with this member's condition, and a learner may be promoted.
+            // Recheck periodically, because the wait may shorten when this member's condition improves, and a learner may be promoted.
             let recheck = Instant::now() + timeout;
             tokio::select! {
                 biased;
@@ -112,7 +114,7 @@ impl Election {
         }
     }
 
-    /// When this member is to stand; `None` while it must not.
+    /// Returns when this member should stand for election, or `None` if it must not stand at present.
     fn due(&self, started: Instant, spread: Duration) -> Option<Instant> {
         let (own, timeout) = (self.ctx.id(), self.ctx.options.election_timeout);
         let (is_voter, is_alone) = {
@@ -134,7 +136,7 @@ impl Election {
         let due = match self.ctx.leadership.leader_lost().filter(|lost| Some(*lost) >= voted) {
             Some(lost) => lost,
             None if is_alone => voted.map_or(started, |voted| voted + wait),
-            // After a start there may be no leader to wait for.
+            // Use a shorter wait after startup, because the cluster may have no leader yet.
             None => heard.max(voted).map_or(started + timeout * 3 / 8 + spread, |last| last + wait),
         };
         let penalty = if problem == Problem::None || is_alone { Duration::ZERO } else { UNFIT_TIMEOUTS * timeout };
@@ -143,12 +145,12 @@ impl Election {
 
     /// Collects pre-votes while `is_due` holds, and starts an election if a quorum grants them.
     async fn stand(&self, is_due: impl Fn() -> bool) -> Result<()> {
-        // A lost connection proves little, so a quorum has to agree even without `pre-vote`.
+        // A lost connection does not prove that the leader is down, so a quorum must agree even if `pre-vote` is disabled.
         if self.ctx.options.pre_vote || self.ctx.leadership.leader_lost().is_some() {
             lock(&self.state).is_pre_voting = true;
             let (vote, last) = self.position().await?;
             let term = self.pre_vote(vote, last, &is_due).await;
-            // After the pre-votes of others that have arrived meanwhile, which wait for Raft in the same way.
+            // This call queues behind any pre-vote requests that other members sent meanwhile, because those also wait for Raft.
             let has_voted = self.position().await?.0 != vote;
             lock(&self.state).is_pre_voting = false;
             let Some(term) = term.filter(|_| !has_voted && is_due()) else { return Ok(()) };
@@ -159,20 +161,21 @@ impl Election {
         tracing::info!(term = self.ctx.leadership.term() + 1, "standing for election");
         lock(&self.state).voted = Some(Instant::now());
         self.ctx.raft.trigger().elect(false).await.map_err(Error::failed)?;
-        // The others are asked once this member's vote is on disk.
+        // Wait until this member's own vote is on disk, because the other voters are asked only after that.
         self.position().await?;
         lock(&self.state).voted = Some(Instant::now());
         Ok(())
     }
 
-    /// Asks the voters until a quorum would vote for this member. Returns the highest term among them; `None` if it gives up.
+    /// Requests pre-votes until a quorum grants them. Returns the highest term seen among the voters, or `None` if the attempt is
+    /// abandoned.
     async fn pre_vote(&self, vote: Vote, last: Option<LogId>, is_due: impl Fn() -> bool) -> Option<u64> {
         let membership = self.ctx.raft.metrics().borrow_watched().membership_config.membership().clone();
         let (own, term) = (self.ctx.id(), AtomicU64::new(vote.leader_id.term));
         let others = membership.nodes().filter(|(id, _)| **id != own && membership.voter_ids().any(|voter| voter == **id));
         let mut grants: FuturesUnordered<_> =
             others.map(|(&id, member)| self.until_granted(self.ctx.network.client(id, member), last, &term)).collect();
-        // Pre-votes go stale, and the membership may change.
+        // Limit the attempt, because pre-votes go stale and the membership may change.
         let expiry = Instant::now() + 2 * self.fitness.election_timeout();
         let mut granted = BTreeSet::from([own]);
         while !is_quorum(&granted, membership.get_joint_config()) {
@@ -188,7 +191,7 @@ impl Election {
         Some(term.load(Ordering::Relaxed))
     }
 
-    /// Asks one voter for its pre-vote until it is granted, and returns its id.
+    /// Asks one voter for its pre-vote until the voter grants it. Returns the voter's id.
     async fn until_granted(&self, client: MemberClient, last: Option<LogId>, term: &AtomicU64) -> u64 {
         let mut pause = PRE_VOTE_RETRY;
         loop {
@@ -212,14 +215,15 @@ impl Election {
         }
     }
 
-    /// Moves on to a term with a vote for no member, unless this member has reached that term. openraft has no other way to leave a term.
+    /// Advances to `term` with a vote for no member, unless this member has already reached that term. openraft has no other way to leave a
+    /// term.
     async fn abstain(&self, term: u64) -> Result<()> {
         let mut request = openraft::raft::VoteRequest::new(Vote::new(term, 0), Some(log_id(u64::MAX, 0)));
         request.leadership_transfer = true;
         self.ctx.raft.vote(request).await.map(drop).map_err(Error::failed)
     }
 
-    /// This member's vote and last entry. It waits while Raft writes a vote to disk.
+    /// Returns this member's vote and last log id. Waits if Raft is writing a vote to disk.
     async fn position(&self) -> Result<(Vote, Option<LogId>)> {
         self.ctx.raft.with_raft_state(|state| (*state.vote_ref(), state.log_ids.last().copied())).await.map_err(Error::failed)
     }
@@ -251,7 +255,7 @@ impl Election {
         respond(response.vote, response.last_log_id, response.vote_granted)
     }
 
-    /// How long a leader, or a candidate with this member's vote, is supported after its last sign of life.
+    /// How long this member keeps supporting a leader, or a candidate that it voted for, after last hearing from it.
     fn support(&self) -> Duration {
         self.fitness.election_timeout() * 3 / 4
     }
@@ -265,7 +269,7 @@ impl Election {
 
     fn grant_pre_vote(&self, own_vote: Vote, goes_first: bool) -> bool {
         let (mut state, timeout) = (lock(&self.state), self.ctx.options.election_timeout);
-        // The election in which it has voted may still succeed.
+        // Refuse the pre-vote, because the election in which this member last voted may still succeed.
         if !own_vote.committed && state.voted.is_some_and(|voted| voted.elapsed() < self.support()) {
             return false;
         }

@@ -1,7 +1,7 @@
-//! Fitness to lead: this member's own [`Condition`], and the leader's judgement of the cluster.
+//! Tracks fitness to lead: this member's own [`Condition`], and the leader's assessment of the cluster.
 //!
-//! Each member polls its disks and links, and sends the result in its pings. The leader compares its own condition with those of its
-//! followers ([`verdict`]), and [hands over or steps down](super::transfer) when another member would serve better. The same findings
+//! Each member polls its disks and links, and sends the result in its pings. The leader compares its own condition with the conditions of
+//! its followers ([`verdict`]), and [hands over or steps down](super::transfer) when another member would serve better. The same findings
 //! delay an unfit member's [candidacy](super::election), and appear in the log, the metrics, `/health` and the status page.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,27 +26,27 @@ pub(super) use verdict::{Follower, LeaderView, Reason, Verdict};
 mod stall;
 mod verdict;
 
-/// Polls in an election timeout: at a leader, or while a disk is busy; and at an idle follower.
+/// The number of polls per election timeout. `POLLS` applies on a leader or while a disk is busy; `IDLE_POLLS` applies on an idle follower.
 pub(super) const POLLS: u32 = 10;
 const IDLE_POLLS: u32 = 2;
 
-/// Election timeouts without progress after which a stall is certain. A shorter one may be a slow sync.
+/// The number of election timeouts without progress after which a disk counts as stalled. A shorter delay may just be a slow sync.
 const STALL_TIMEOUTS: u32 = 3;
 
-/// Election timeouts by which a slow disk may lengthen the waits of elections.
+/// The maximum time by which a slow disk may extend election waits, in election timeouts.
 const EXTENSION_TIMEOUTS_MAX: u32 = 10;
 
-/// Committed entries that may wait to be applied, as in etcd.
+/// The maximum number of committed but unapplied entries on a fit member, as in etcd.
 const APPLY_BACKLOG_MAX: u64 = 5000;
 
-/// Entries that a voter may lack to take over leadership: nothing is proposed until it has them.
+/// The maximum number of entries by which a voter may lag and still take over leadership. Nothing is proposed until it has caught up.
 const LAG_MAX: u64 = 1000;
 
-/// Election timeouts for which a follower that answers may acknowledge no entry before it counts as not replicating.
+/// A follower that responds but acknowledges no entry for this many election timeouts counts as not replicating.
 const REPLICATION_TIMEOUTS: u32 = 5;
 
-/// Election timeouts for which a leader keeps its role before it [guesses](Fitness::assumed_condition) that a follower would do better. If
-/// all guesses are wrong, leadership moves this often.
+/// The number of election timeouts for which a leader keeps its role before it [guesses](Fitness::assumed_condition) that a follower would
+/// do better. If all guesses are wrong, leadership moves once per such period.
 const GUESS_TIMEOUTS: u32 = 5;
 
 /// Tracks this member's fitness to lead, and the known problems of all members.
@@ -80,7 +80,7 @@ impl Fitness {
         self.announce();
     }
 
-    /// Whether the disk of the state, or that of the log, has no room for puts.
+    /// Whether the state disk or the log disk is too full for puts.
     pub fn is_disk_full(&self) -> bool {
         self.background.is_full() || self.ctx.wal.space_low()
     }
@@ -90,7 +90,7 @@ impl Fitness {
         let (Disks { log, state }, timeout) = (*lock(&self.disks), self.ctx.options.election_timeout);
         let applied = self.ctx.machine.applied_log_id().map_or(0, |id| id.index);
         let committed = self.ctx.raft.metrics().borrow_watched().local_committed.map_or(0, |id| id.index);
-        // No client waits for the state's disk until much has piled up.
+        // Tolerate a longer stall without a backlog, because clients wait for the state disk only once many writes have accumulated.
         let state_limit = if self.ctx.store().history().is_behind() { timeout } else { STALL_TIMEOUTS * timeout };
         let problems = [
             (self.is_stopping.load(Ordering::Relaxed), Problem::Stopping),
@@ -104,7 +104,7 @@ impl Fitness {
         problems.into_iter().find_map(|(holds, problem)| holds.then_some(problem)).unwrap_or(Problem::None)
     }
 
-    /// This member's problem if it keeps it from serving now, unlike a disk that is slow but makes progress.
+    /// Returns this member's problem if it prevents serving right now. A disk that is slow but makes progress does not count.
     pub fn serious_problem(&self) -> Option<Problem> {
         let (Disks { log, state }, limit) = (*lock(&self.disks), STALL_TIMEOUTS * self.ctx.options.election_timeout);
         match self.problem() {
@@ -115,7 +115,7 @@ impl Fitness {
         }
     }
 
-    /// The reason why further entries, or a snapshot, would only pile up in memory.
+    /// Returns the disk problem, if any, that would cause further entries or a snapshot to accumulate in memory.
     pub(super) fn backlog(&self) -> Option<Problem> {
         if self.ctx.store().history().is_far_behind() {
             return Some(Problem::StateStalled);
@@ -128,7 +128,7 @@ impl Fitness {
         self.extend_timeout(lock(&self.disks).log.recent())
     }
 
-    /// The same for another member's log, or this one's if that is slower.
+    /// The election timeout, extended by two syncs of member `id`'s log or of this member's log, whichever is slower.
     pub(super) fn election_timeout_of(&self, id: u64) -> Duration {
         let delay_ms = self.reported(id).map_or(0, |condition| condition.log_delay_ms);
         self.election_timeout().max(self.extend_timeout(Duration::from_millis(delay_ms)))
@@ -174,7 +174,7 @@ impl Fitness {
         lock(&self.problems).get(&id).copied()
     }
 
-    /// The cluster as this member sees it, which has led for `tenure`.
+    /// Returns this leader's view of the cluster. `tenure` is how long this member has been the leader.
     pub(super) fn leader_view(&self, tenure: Duration) -> LeaderView {
         let own = self.condition();
         let metrics = self.ctx.raft.metrics();
@@ -209,8 +209,9 @@ impl Fitness {
         }
     }
 
-    /// The condition of a follower without streams, which reports none. It is taken to be no better than this leader, unless this leader
-    /// cannot serve and `may_guess` that the follower reaches all voters that are not known to be unfit.
+    /// Estimates the condition of a follower that has no streams and therefore reports no condition. The follower is normally assumed to be
+    /// no better than this leader. If `may_guess` is set, because this leader cannot serve, the follower is assumed to reach all voters
+    /// that are not known to be unfit.
     fn assumed_condition(&self, id: u64, membership: &Membership, may_guess: bool) -> Condition {
         Condition {
             problem: self.problem_of(id).unwrap_or(Problem::None).into(),
@@ -219,14 +220,14 @@ impl Fitness {
         }
     }
 
-    /// Whether a follower was heard from lately, and has most of the log.
+    /// Whether a follower was heard from recently, and has most of the log.
     pub(super) fn is_ready(&self, now: &RaftMetrics<TypeConfig>, id: u64) -> bool {
         self.ctx.leadership.contact(now, id).recent && matched(now, id) + LAG_MAX >= now.last_log_index.unwrap_or(0)
     }
 
     // ---- Polling
 
-    /// Polls while there are other members.
+    /// Polls this member's disks and links for as long as the cluster has other members.
     pub(super) async fn monitor(self: Arc<Self>) {
         let (timeout, mut links) = (self.ctx.options.election_timeout, self.ctx.network.transport.changes());
         let (mut period, mut replication) = (timeout / POLLS, BTreeMap::new());

@@ -1,7 +1,7 @@
-//! A leader's heartbeats.
+//! Sends the leader's heartbeats.
 //!
 //! openraft's own timers are off (see `raft::config`), so that a quiet member sleeps between heartbeats. openraft keeps one heartbeat in
-//! flight to each member, and sends the next when the reply has come, however late that is.
+//! flight to each member, and sends the next heartbeat only after the reply has arrived, however late.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use super::context::MemberContext;
 use super::leadership::Role;
 use super::read_index::quorum_round;
 
-/// Sends heartbeats whenever this member leads others.
+/// Sends heartbeats whenever this member is the leader and has peers.
 pub(super) async fn run(ctx: Arc<MemberContext>) {
     let mut roles = ctx.leadership.roles();
     loop {
@@ -32,7 +32,7 @@ pub(super) async fn run(ctx: Arc<MemberContext>) {
     }
 }
 
-/// Sends heartbeats as read index rounds, which openraft does not log, and counts the late ones.
+/// Sends heartbeats as read index rounds, which openraft does not log, and counts late heartbeats.
 async fn send_to_voters(ctx: &MemberContext) {
     let every = ctx.options.heartbeat;
     loop {
@@ -46,14 +46,14 @@ async fn send_to_voters(ctx: &MemberContext) {
             () = round => {}
             () = ctx.next_tick(every) => {}
         }
-        // As in etcd: late by more than the interval itself.
+        // As in etcd, a heartbeat counts as failed if it is late by more than one heartbeat interval.
         if last.elapsed() > 2 * every {
             ctx.counters().heartbeat_send_failures.add(ctx.leadership.peer_count() as u64);
         }
     }
 }
 
-/// A sole voter confirms reads without a round, so its heartbeats have to be triggered.
+/// Triggers heartbeats to learners explicitly, because a sole voter confirms reads without a heartbeat round.
 async fn send_to_learners(ctx: &MemberContext) {
     while ctx.raft.trigger().heartbeat().await.is_ok() {
         ctx.next_tick(ctx.options.heartbeat).await;

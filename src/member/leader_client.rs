@@ -39,7 +39,7 @@ impl LeaderClient {
     pub async fn send<R: Request>(&self, request: R, limit: Duration) -> Sent<R::Response> {
         let Some(link) = self.link() else { return Sent::Refused };
         let sending = async {
-            // Without a connection nothing was sent, so the request may go to the next leader as soon as there is one.
+            // Without a connection nothing was sent, so the request may go to the next leader as soon as one is elected.
             let route = tokio::select! {
                 biased;
                 route = tokio::time::timeout(limit, link.connect(R::METHOD.lane())) => route,
@@ -55,11 +55,11 @@ impl LeaderClient {
                 }
             }
         };
-        // It uses timers, and the caller may be on another executor.
+        // Enter the server's runtime, because the future uses timers and the caller may be on another executor.
         TokioContext::new(sending, self.ctx.runtime.clone()).await
     }
 
-    /// Returns when further requests of a lane go another way than those sent now: to another leader, or over another stream.
+    /// Waits until new requests on `lane` would take a different route, because the leader or the stream has changed.
     pub async fn until_rerouted(&self, leader: u64, lane: Lane) {
         let link = self.ctx.network.transport.get(leader);
         tokio::select! {

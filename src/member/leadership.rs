@@ -1,4 +1,4 @@
-//! Tracks the current leader and this member's role. Updated from Raft, and cheap for other components to read.
+//! Tracks the current leader and this member's role. The state is updated from Raft, and is cheap for other components to read.
 //!
 //! # Queries
 //! | | |
@@ -6,7 +6,7 @@
 //! | [`leader`](LeaderTracker::leader) | the last known leader, even if it is gone and no successor is elected yet |
 //! | [`has_leader`](LeaderTracker::has_leader) | whether that leader was heard from recently; this is reported to clients |
 //! | [`leader_lost`](LeaderTracker::leader_lost) | whether that leader is known to be gone, so that an election need not wait |
-//! | [`is_sole_voter`](LeaderTracker::is_sole_voter) | whether this member can serve reads and writes without any other |
+//! | [`is_sole_voter`](LeaderTracker::is_sole_voter) | whether this member can serve reads and writes without any other member |
 //!
 //! # Invariants
 //! - A member stops acting as the sole voter *before* another voter is appended to the log; see [`LeaderTracker::adding_voters`]. The new
@@ -53,18 +53,18 @@ pub(crate) struct LeaderTracker {
     transferring: Mutex<Option<(u64, u64)>>,
 }
 
-/// A member's role, as far as its timers depend on it.
+/// A member's role, at the level of detail that its timers need.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Role {
-    /// It leads, and there is no other member.
+    /// The member is the leader and the only member.
     Alone,
-    /// It leads learners only.
+    /// The member is the leader, and all other members are learners.
     SoleVoter,
-    /// It leads other voters.
+    /// The member is the leader, and there are other voters.
     Leader,
-    /// It knows another member as the leader; it may be a learner.
+    /// The member follows another member, as a voter or as a learner.
     Follower,
-    /// It knows no leader, or is the only one that can be elected.
+    /// The member knows of no leader, or is the only voter and has not been elected yet.
     Leaderless,
 }
 
@@ -81,7 +81,7 @@ impl Role {
 /// When the leader last heard from a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Contact {
-    /// Within an election timeout.
+    /// Whether the last contact was within an election timeout.
     pub recent: bool,
     /// Time since the last contact; `None` if there was none in this leader's term.
     pub ago: Option<Duration>,
@@ -96,7 +96,7 @@ impl Drop for AddingVoters<'_> {
     }
 }
 
-/// Whether a member is a learner that stays one until explicitly promoted.
+/// Whether a member is a learner that remains a learner until it is explicitly promoted.
 pub(crate) fn is_learner(membership: &Membership, id: u64) -> bool {
     membership.get_node(&id).is_some_and(|member| !member.voter_to_be) && !membership.voter_ids().any(|voter| voter == id)
 }
@@ -121,7 +121,7 @@ fn newest_of_quorum<T: Ord + Copy>(voter_sets: &[BTreeSet<u64>], value: impl Fn(
     voter_sets.iter().map(of_set).min().flatten()
 }
 
-/// Whether a leader has applied an entry of its own term: only then does it know all that is committed.
+/// Whether a leader has applied an entry of its own term. Only then does the leader know all committed entries.
 pub(super) fn has_applied_own_term(now: &RaftMetrics<TypeConfig>) -> bool {
     now.last_applied.is_some_and(|applied| *applied.leader_id == now.current_term)
 }
@@ -163,7 +163,7 @@ impl LeaderTracker {
         self.leader() == self.id
     }
 
-    /// Whether the membership in this member's log includes it. A joining member receives that entry from the leader.
+    /// Whether the membership in this member's log includes this member. A joining member receives that entry from the leader.
     pub fn is_member(&self) -> bool {
         self.is_member.load(Ordering::Relaxed)
     }
@@ -188,7 +188,7 @@ impl LeaderTracker {
         self.peer_count() > 0
     }
 
-    /// The number of members, less one.
+    /// The number of other members.
     pub(super) fn peer_count(&self) -> usize {
         self.raft.metrics().borrow_watched().membership_config.membership().nodes().count().saturating_sub(1)
     }
@@ -198,12 +198,12 @@ impl LeaderTracker {
         self.role.subscribe()
     }
 
-    /// Whether this member leads others.
+    /// Whether this member is the leader and has peers.
     pub(super) fn is_leading_peers(&self) -> bool {
         self.role.borrow().leads_peers()
     }
 
-    /// Waits until this member leads others. The leader's background tasks wait on this.
+    /// Waits until this member is the leader and has peers. The leader's background tasks wait on this.
     pub(super) async fn leads(&self) {
         // Cannot fail: `self` owns the sender.
         let _ = self.roles().wait_for(|role| role.leads_peers()).await;
@@ -245,9 +245,10 @@ impl LeaderTracker {
         *lock(&self.heard) = Some(Instant::now());
     }
 
-    /// When the transport lost the leader, if it has not been heard from since. That includes a leader whose removal was applied here.
+    /// Returns when the transport lost its connection to the leader, unless the leader has been heard from since. A leader whose removal
+    /// this member has applied also counts as lost.
     ///
-    /// Without streams a leader may be heard although it cannot be reached. It is then lost with each failed dial.
+    /// Without streams, this member may receive a leader's messages but be unable to connect to it. Each failed dial then counts as a loss.
     pub(super) fn leader_lost(&self) -> Option<Instant> {
         let (link, heard) = (self.network.transport.get(self.leader())?, *lock(&self.heard));
         let settled = *lock(&self.leader_since) + self.election_timeout;
@@ -299,7 +300,7 @@ impl LeaderTracker {
         AddingVoters(self)
     }
 
-    /// The member to which this one has begun to transfer its leadership, in this term.
+    /// The member to which this leader has begun to transfer its leadership in the current term.
     pub(super) fn transferring_to(&self) -> Option<u64> {
         lock(&self.transferring).filter(|(term, _)| *term == self.term()).map(|(_, to)| to)
     }
@@ -316,15 +317,17 @@ impl LeaderTracker {
     /// Waits until this member no longer regards `leader` as the leader.
     pub(super) async fn until_deposed(&self, leader: u64) {
         let mut metrics = self.raft.metrics();
-        // Not `leader()`: it may be updated only after this check, and the next change of the metrics may be long in coming.
+        // Read the metrics instead of `leader()`, which may be updated only after this check. The next change of the metrics could be far
+        // off.
         while metrics.borrow_and_update().current_leader == Some(leader) && metrics.changed().await.is_ok() {}
     }
 
     // ---- The leader's view of other members
 
-    /// The last instant at which this member is known to have led in a term: a quorum has acknowledged messages that were sent since.
+    /// The last instant at which this member is known to have been the leader in `term`, meaning that a quorum has acknowledged messages
+    /// sent at or after that instant.
     ///
-    /// openraft's own figure may be too late. It counts a reply for all pipelined appends that end at the same entry.
+    /// openraft's own timestamp may be too recent, because it credits one reply to all pipelined appends that end at the same entry.
     pub(super) fn confirmed(&self, now: &RaftMetrics<TypeConfig>, term: u64) -> Option<Instant> {
         let sent = |id: &u64| if *id == self.id { Some(Instant::now()) } else { Some(self.network.acknowledged(*id, term)?.sent) };
         newest_of_quorum(now.membership_config.membership().get_joint_config(), sent)

@@ -9,10 +9,10 @@
 //! ```
 //!
 //! # Invariants
-//! - A leader that may have been deposed renews nothing: the next leader may let the lease expire.
-//! - Leases do not age while there is no quorum: a leader that regains one postpones their expiry by the gap.
-//! - Expiries, and checkpoints of the remaining time of long leases, are applied only in the term in which the leader determined them:
-//!   another leader may have renewed the lease since.
+//! - A leader that may have been deposed renews no leases, because the next leader may let the lease expire.
+//! - Leases do not age while there is no quorum. A leader that regains its quorum postpones all expiries by the length of the outage.
+//! - Expiries, and checkpoints of the remaining time of long leases, are applied only in the term in which the leader determined them,
+//!   because another leader may have renewed the lease since.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -41,7 +41,7 @@ use crate::util::sync::lock;
 /// bytes of memory.
 const LEASES_MAX: usize = if cfg!(test) { 100 } else { 4_000_000 };
 
-/// Maximum number of leases revoked at once. Other expired leases wait for the next round.
+/// Maximum number of leases revoked per round. Other expired leases wait for the next round.
 const REVOKE_MAX: usize = 1000;
 
 /// How often a renewal polls whether an expired lease has been revoked.
@@ -67,7 +67,7 @@ pub(crate) struct LeaseKeeper {
     term: AtomicU64,
     /// When the newest message that a quorum has acknowledged in that term was sent.
     confirmed: watch::Sender<Option<Instant>>,
-    /// Starts at a random number on each startup.
+    /// The next lease id to try. It starts at a random number on each startup.
     next_id: OnceLock<AtomicU64>,
     refusals: LogLimiter,
 }
@@ -111,7 +111,8 @@ impl LeaseKeeper {
     fn restart_clocks(&self, term: u64) {
         let mut lessor = lock(&self.ctx.machine.lessor);
         if term != 0 {
-            // Even if this member led before: leaders of intervening terms, unseen here, may have renewed leases.
+            // Restart the clocks even if this member led before, because leaders of intervening terms may have renewed leases without its
+            // knowledge.
             lessor.promote(self.ctx.machine.now(), self.ctx.options.election_timeout);
             self.ctx.machine.leases_changed.notify_one();
         } else {
@@ -120,7 +121,8 @@ impl LeaseKeeper {
         self.term.store(term, Ordering::Relaxed);
     }
 
-    /// Whether this member still led half an election timeout before `asked`. A later leader adds a whole one to every lease.
+    /// Whether this member was still the leader half an election timeout before `asked`. That suffices because a later leader extends every
+    /// lease by a full election timeout.
     fn is_confirmed(&self, asked: Instant) -> bool {
         let is_recent = |confirmed: Instant| confirmed + self.ctx.options.election_timeout / 2 > asked;
         self.ctx.leadership.is_sole_voter()
@@ -171,10 +173,10 @@ impl LeaseKeeper {
         }
     }
 
-    /// Renews a lease if this member certainly leads.
+    /// Renews a lease if this member is confirmed to be the leader.
     ///
     /// # Errors
-    /// `NotLeader`; `TimeoutLeaderFail` when it may have been deposed; `LeaseNotFound`.
+    /// `NotLeader`; `TimeoutLeaderFail` if this member may have been deposed; `LeaseNotFound`.
     fn try_renew(&self, id: i64, asked: Instant) -> Result<Renewal, ApplyError> {
         let mut lessor = lock(&self.ctx.machine.lessor);
         if lessor.is_primary() && !self.is_confirmed(asked) && !environment::has_fault(environment::Fault::UnsureRenewals) {
@@ -187,7 +189,7 @@ impl LeaseKeeper {
         renewal
     }
 
-    /// Forwards a renewal to the leader. `None` means retry.
+    /// Forwards a renewal to the leader. Returns `None` if the caller should retry.
     async fn renew_at_leader(&self, id: i64) -> Option<i64> {
         let wait = self.renewals.push(id, 0, None).ok()?;
         match self.ctx.within(self.ctx.request_timeout(), wait).await.ok()?.ok()? {
@@ -233,7 +235,7 @@ impl LeaseKeeper {
         }
     }
 
-    /// Like [`remaining`](Self::remaining), but `None` unless this member certainly leads.
+    /// Like [`remaining`](Self::remaining), but returns `None` unless this member is confirmed to be the leader.
     fn remaining_here(&self, id: i64, asked: Instant) -> Option<i64> {
         let lessor = lock(&self.ctx.machine.lessor);
         let leads = lessor.is_primary() && self.is_confirmed(asked);
@@ -272,7 +274,7 @@ impl LeaseKeeper {
             return Ok(());
         }
         if let Some(unreported) = self.refusals.admit() {
-            tracing::warn!(limit = LEASES_MAX, unreported, "a lease was not granted: there are too many; revoke some, or let them expire");
+            tracing::warn!(limit = LEASES_MAX, unreported, "refused a lease grant: too many leases; revoke some, or let them expire");
         }
         Err(ApplyError::NoSpace)
     }
@@ -291,7 +293,7 @@ impl LeaseKeeper {
 
     // ---- Expiry
 
-    /// As the leader, proposes to revoke expired leases, and to store the remaining time of long ones.
+    /// As the leader, proposes to revoke expired leases, and to store the remaining time of long-lived leases.
     pub(super) async fn revoke_expired(self: Arc<Self>) {
         let machine = &self.ctx.machine;
         loop {
@@ -301,7 +303,7 @@ impl LeaseKeeper {
             };
             let wait = next.map_or(Duration::from_secs(3600), |at| at.saturating_sub(machine.now()));
             if wait.is_zero() {
-                // No timer here: each grant would restart it, and a steady flow of grants would prevent expiry.
+                // Do not use a timer here, because each grant would restart it, and a steady flow of grants would prevent expiry.
                 tokio::task::yield_now().await;
             } else if tokio::time::timeout(wait, machine.leases_changed.notified()).await.is_ok() {
                 continue;
@@ -311,7 +313,7 @@ impl LeaseKeeper {
                 tokio::time::sleep(QUARANTINE_POLL_INTERVAL).await;
                 continue;
             }
-            // Without a quorum no renewal could have arrived.
+            // Do not expire leases without a quorum, because clients could not have renewed them.
             if !self.confirm(Instant::now()).await {
                 tokio::time::sleep(EXPIRED_RETRY).await;
                 continue;
@@ -322,8 +324,8 @@ impl LeaseKeeper {
                 let expired = lessor.expired(now, REVOKE_MAX);
                 let checkpoints = lessor.checkpoints_due(now).into_iter().map(|(id, remaining_ttl)| LeaseCheckpoint { id, remaining_ttl });
                 let checkpoints: Vec<_> = checkpoints.collect();
-                // Queued before any of these leases can be renewed, because a renewal undoes the checkpoint. If the queue is full, the
-                // checkpoints are due again after another interval.
+                // The checkpoints are queued before any of these leases can be renewed, because a renewal undoes the checkpoint. If the
+                // queue is full, the checkpoints are due again after another interval.
                 let op = (!checkpoints.is_empty()).then_some(Op::LeaseCheckpoints(LeaseCheckpoints { term, checkpoints }));
                 let stored = op.and_then(|op| self.queue.try_enqueue(Command { id: 0, op: Some(op), ..Command::default() }).ok());
                 (expired, stored, term)
@@ -334,8 +336,8 @@ impl LeaseKeeper {
             {
                 tracing::warn!(error = %err, "failed to checkpoint the remaining time of leases");
             }
-            // Proposed together, so that they share one entry and one sync. They apply only in this term: a leader of another term may have
-            // renewed the leases, and a queued command may end up in a later term in which this member leads again.
+            // The expiries are proposed together, so that they share one entry and one sync. They apply only in this term: a leader of
+            // another term may have renewed the leases, and a queued command may end up in a later term in which this member leads again.
             let revoked = expired.into_iter().map(|id| {
                 let op = Some(Op::LeaseExpiry(LeaseExpiry { id, term }));
                 self.queue.propose(Command { id: 0, op, ..Command::default() }, self.ctx.deadline())
@@ -344,7 +346,7 @@ impl LeaseKeeper {
                 match result {
                     Ok(_) => self.ctx.counters().leases_expired.inc(),
                     Err(Error::Apply(ApplyError::LeaseNotFound | ApplyError::NotLeader)) => {}
-                    // The lessor reports it again.
+                    // The lessor will report the lease as expired again.
                     Err(err) => tracing::warn!(error = %err, "failed to revoke an expired lease"),
                 }
             }

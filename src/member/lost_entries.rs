@@ -1,11 +1,11 @@
-//! A member that has lost entries which it had acknowledged, as after its directory was replaced with an older copy.
+//! Handles a member that has lost entries it had acknowledged, for example because its directory was replaced with an older copy.
 //!
-//! Each heartbeat names the last entry that the member has acknowledged to that leader. If the log lacks it, the member records that in its
-//! data directory, and neither votes nor stands until its log has caught up: its vote could elect a leader without acknowledged writes. The
-//! leader sends the entries again.
+//! Each heartbeat names the last entry that the member has acknowledged to that leader. If the log lacks that entry, the member records
+//! that in its data directory, and neither votes nor stands for election until its log has caught up, because its vote could elect a leader
+//! that lacks acknowledged writes. The leader sends the entries again.
 //!
 //! # Caveats
-//! - Only the leader to which the entries were acknowledged can tell, and only once its first heartbeat has arrived.
+//! - Only the leader that received the acknowledgements can reveal the loss, and only once its first heartbeat has arrived.
 //! - Over unary calls a heartbeat looks like any append, so the member catches up without knowing of the loss.
 
 use std::sync::{Arc, Mutex};
@@ -20,7 +20,7 @@ pub(super) struct LostEntries {
     ctx: Arc<MemberContext>,
     /// The entry that the log has to reach.
     required: Mutex<Option<LogId>>,
-    /// Held while the file is changed.
+    /// Held while the file that records the loss is being updated.
     file: tokio::sync::Mutex<()>,
 }
 
@@ -40,7 +40,8 @@ impl LostEntries {
         lock(&self.required).is_some()
     }
 
-    /// Records that the log lacks an acknowledged entry. Must precede the reply, on which the leader forgets the acknowledgement.
+    /// Records that the log lacks an acknowledged entry. Call this before replying, because the reply makes the leader forget the
+    /// acknowledgement.
     pub async fn record(&self, acknowledged: LogId) -> Result<()> {
         let _file = self.file.lock().await;
         let required = {

@@ -36,14 +36,14 @@ use crate::raft::apply::BY_QUOTA;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A quota alarm is disarmed when usage is at most this percentage of the quota, and lower than when the alarm was raised: a large request
-/// may have been rejected at a usage below this percentage.
+/// may have raised the alarm while usage was already below this percentage.
 const DISARM_PERCENT: u64 = 90;
 
 /// The quota cost of a put in addition to its key and value, as in etcd.
 const PUT_OVERHEAD: u64 = 256;
 
 /// Maximum bytes of log retained for members that are receiving a snapshot. Beyond it, or when the disk is full, the log is purged anyway,
-/// and they may need another snapshot.
+/// and those members may need another snapshot.
 const LOG_KEPT_BYTES: u64 = 4 << 30;
 
 /// Log size above which fewer than `snapshot-catchup-entries` entries are kept for lagging members. An entry holds a whole batch of
@@ -61,8 +61,8 @@ pub(super) struct Maintenance {
 impl Maintenance {
     // ---- The space quota
 
-    /// Rejects a request that needs space if there is none. For the first request over the quota, returns a future that raises the alarm
-    /// and then fails.
+    /// Rejects a request that needs space if no space is available. For the first request over the quota, returns a future that raises the
+    /// alarm and then fails.
     pub fn check_space(&self, cost: u64) -> Result<Option<BoxFuture<'_, Result<Reply>>>> {
         self.ctx.check_not_corrupt()?;
         if self.ctx.machine.has_alarm(AlarmType::Nospace) || self.fitness.is_disk_full() {
@@ -96,7 +96,7 @@ impl Maintenance {
             if !self.ctx.leadership.is_leader() || !self.ctx.options.quota_bytes.is_none_or(has_room) {
                 continue;
             }
-            // Covers all members: they store the same data, and some may have been removed.
+            // Disarm the alarms of all members, because they store the same data, and a removed member cannot disarm its own alarm.
             for member_id in self.ctx.machine.freed_by_quota() {
                 let disarmed = self.propose_alarm(member_id, AlarmAction::Deactivate, None).await;
                 let member = format_args!("{member_id:x}");
@@ -119,7 +119,8 @@ impl Maintenance {
             // As in etcd, also wait for an earlier compaction that covers this one.
             let mut done = self.background.compacted();
             let wanted = revision.min(self.ctx.store().revisions().1);
-            // No time limit, because the client has its own deadline. But give up if another client's read holds back the compaction.
+            // There is no time limit, because the client has its own deadline. But give up if another client's read holds back the
+            // compaction.
             loop {
                 match self.ctx.within(self.ctx.request_timeout(), done.wait_for(|done| *done >= wanted)).await {
                     Ok(_) => break,
@@ -161,9 +162,9 @@ impl Maintenance {
 
     // ---- The log
 
-    /// Purges the log below the durable state as that advances. Nothing is purged during a snapshot transfer and for a while after it,
-    /// because the receiver will need the entries written meanwhile. Otherwise, if there are other members, the configured number of
-    /// entries is kept for lagging members, within [`LOG_LAG_BYTES`]; a member that lags further is sent a snapshot.
+    /// Purges the log below the durable state as the durable state advances. Nothing is purged during a snapshot transfer and for a while
+    /// after it, because the receiver will need the entries written meanwhile. Otherwise, if there are other members, the configured number
+    /// of entries is kept for lagging members, within [`LOG_LAG_BYTES`]; a member that lags further is sent a snapshot.
     pub async fn purge_log(self: Arc<Self>, mut durable: watch::Receiver<u64>) {
         let (ctx, raft, wal) = (&self.ctx, &self.ctx.raft, &self.ctx.wal);
         if *durable.borrow() > 0 {

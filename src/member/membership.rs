@@ -12,7 +12,7 @@
 //!
 //! # Invariants
 //! - A voter counts towards the quorum only once it has (nearly) the whole log, so a member that never starts or has wrong URLs does no
-//!   harm. etcd counts it immediately; etcd's checks are kept, because they concern the members as clients see them.
+//!   harm. etcd counts a new voter immediately. etcd's checks still apply here, to the member list that clients see.
 //! - A change that the leader rejected or never received was not made. The outcome is reported as unknown only if it really is.
 //! - Without a leader, a change waits only while [a quorum is up](quorum). Otherwise it is rejected immediately.
 
@@ -78,7 +78,7 @@ pub(crate) struct VoterContact {
 enum Appended {
     /// Applied at this log index.
     Done(u64),
-    /// Nothing was appended: the membership that it was planned for has changed, or is not committed yet.
+    /// Nothing was appended, because the membership that the change was planned for has changed or is not committed yet.
     Again,
     NotLeader,
     Unknown,
@@ -115,7 +115,7 @@ impl ClusterMembership {
         self.change(Change::Promote(id)).await.map(drop)
     }
 
-    /// Adds servers, which are [promoted](promotion) together. Returns once they are learners and this member has applied that.
+    /// Adds servers, which are [promoted](promotion) together. Returns once this member has applied the entry that adds them as learners.
     ///
     /// # Errors
     /// `Ineligible`, in which case nothing was changed, and the errors of any membership change.
@@ -123,8 +123,8 @@ impl ClusterMembership {
         self.change(Change::Enlist(servers)).await.map(drop)
     }
 
-    /// Like [`add_servers`](Self::add_servers), but only while this member leads in `term`: the next leader has its own view of which
-    /// members are dead. Returns whether this member was still that leader; if not, nothing was changed.
+    /// Like [`add_servers`](Self::add_servers), but only while this member leads in `term`, because the next leader has its own view of
+    /// which members are dead. Returns whether this member was still that leader; if not, nothing was changed.
     ///
     /// # Errors
     /// As `add_servers`.
@@ -170,7 +170,7 @@ impl ClusterMembership {
     async fn change(&self, change: Change) -> Result<u64> {
         self.ctx.check_running()?;
         self.ctx.leadership.check_voter()?;
-        // Before it adds servers, the leader waits for contact.
+        // Extend the deadline when adding servers, because the leader first waits to hear from the other members.
         let timeouts = if matches!(change, Change::Enlist(_)) { promotion::DEAD_TIMEOUTS } else { 0 };
         let (deadline, mut pause) = (self.ctx.deadline() + timeouts * self.ctx.options.election_timeout, LEADER_RETRY);
         // Adding servers has its own checks.
@@ -210,7 +210,7 @@ impl ClusterMembership {
                     self.ctx.backoff(&mut pause).await?;
                 }
                 Some(Outcome::Unknown(_)) | None => {
-                    // If this member has stopped meanwhile, that is the reason.
+                    // If this member has stopped meanwhile, report that as the cause instead.
                     self.ctx.check_running()?;
                     return Err(ApplyError::TimeoutLeaderFail.into());
                 }
@@ -218,7 +218,7 @@ impl ClusterMembership {
         }
     }
 
-    /// Makes a change as the leader, for a client of any member.
+    /// Executes a change as the leader, on behalf of a client of any member.
     pub async fn serve_change(&self, request: ChangeRequest) -> Result<ChangeResponse> {
         let change = request.change.ok_or_else(|| Error::Failed("the membership change request contains no change".into()))?;
         self.ctx.check_running()?;
@@ -305,7 +305,7 @@ impl ClusterMembership {
 
     /// The id for a new member, derived from its URLs and the current time, as in etcd.
     fn added_id(&self, view: &MembershipView, peer_urls: &[String]) -> u64 {
-        // If the id is or was in use, try that of the next second.
+        // If the id is or was in use, try the id derived from the next second.
         let ids = (environment::unix_seconds()..).map(|second| member_id(peer_urls.to_vec(), "", Some(second)));
         ids.take(ADDED_ID_TRIES).find(|id| self.is_unused(view, *id)).unwrap_or_else(|| self.unused_id(view))
     }
@@ -348,7 +348,7 @@ impl ClusterMembership {
         }
     }
 
-    /// Like `append`, with a timeout after which the change may still take effect. Returns whether it was applied.
+    /// Like `append`, with a timeout after which the change may still take effect. Returns whether the change was applied.
     async fn append_within_timeout(&self, plan: Plan, at: Option<LogId>) -> Result<bool> {
         Ok(matches!(self.ctx.within(self.ctx.request_timeout(), self.append(plan, at)).await??, Appended::Done(_)))
     }
@@ -396,7 +396,7 @@ impl ClusterMembership {
         (now.membership_config.membership().get_joint_config().clone(), is_committed)
     }
 
-    /// Waits until this member's latest membership is joint or, with `is_committed`, its committed one.
+    /// Waits until this member's latest membership is joint. If `is_committed` is set, waits for the committed membership instead.
     #[cfg(feature = "simulation")]
     pub async fn until_joint(&self, is_committed: bool) {
         let mut metrics = self.ctx.raft.metrics();

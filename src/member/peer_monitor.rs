@@ -15,7 +15,7 @@ use crate::proto::peer::MembersRequest;
 use crate::proto::stream::Lane;
 use crate::util::sync::lock;
 
-/// How often a member pings another, which also checks that it still belongs to the cluster.
+/// How often a member pings a peer. The ping also checks that the sender still belongs to the cluster.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The largest clock difference between two members that causes no warning, as in etcd.
@@ -27,8 +27,8 @@ const DRIFT_REMINDER: Duration = Duration::from_secs(60);
 /// How often the leader polls for silent members.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How long a member keeps running after applying its own removal, so that the others learn of it and its client gets a response. The same
-/// as in etcd.
+/// How long a member keeps running after applying its own removal, so that the other members learn of the removal and the client gets a
+/// response. The value is the same as in etcd.
 pub(super) const REMOVED_GRACE: Duration = Duration::from_secs(1);
 
 /// The grace period of a member that learns of its removal from the others.
@@ -40,7 +40,8 @@ pub(crate) const REMOVED: &str = "the member has been permanently removed from t
 /// Part of the message with which the peer port refuses a member whose data directory is not the one it published.
 pub(crate) const OTHER_DATA: &str = "has come back with another data directory than it had";
 
-/// Whether a refusal says that member `id` has lost its data. It may instead say so about the refusing member.
+/// Whether a refusal says that member `id` has lost its data. The id is checked because the refusal may instead be about the refusing
+/// member.
 fn is_without_data(id: u64, refusal: &str) -> bool {
     refusal.contains(OTHER_DATA) && refusal.starts_with(&format!("member {id:x} "))
 }
@@ -92,13 +93,13 @@ pub(super) async fn stop_removed(ctx: Arc<MemberContext>, grace: Duration) {
     ctx.fail(Error::Removed);
 }
 
-/// Stops this member if another one refuses it because it was removed, or has lost its data.
+/// Stops this member if a peer's refusal says that this member was removed or has lost its data.
 pub(super) fn handle_refusal(ctx: &Arc<MemberContext>, reason: &str) {
     if reason == REMOVED {
         let has_applied = lock(&ctx.machine.members).is_removed(ctx.id());
         ctx.spawn(stop_removed(ctx.clone(), if has_applied { REMOVED_GRACE } else { NOTIFIED_GRACE }));
     } else if is_without_data(ctx.id(), reason) {
-        // Stop immediately: it could vote, or be elected by members that lack the same entries.
+        // Stop immediately, because this member could otherwise vote, or be elected by members that lack the same entries.
         ctx.fail(Error::Failed(reason.to_owned()));
     }
 }
@@ -114,8 +115,8 @@ pub(super) async fn ping_members(ctx: Arc<MemberContext>) {
             ctx.leadership.peers().await;
         }
         ctx.next_tick(PING_INTERVAL).await;
-        // Uses even an uncommitted membership: a member that has bootstrapped its cluster a second time is refused, and cannot commit
-        // alone.
+        // Use the membership even if it is uncommitted, because a member that has bootstrapped its cluster a second time is refused, and
+        // cannot commit alone.
         let membership = ctx.raft.metrics().borrow_watched().membership_config.membership().clone();
         let others = || membership.nodes().filter(|(id, _)| **id != ctx.id());
         let Some((&id, member)) = others().find(|(id, _)| **id > last).or_else(|| others().next()) else {
@@ -132,7 +133,7 @@ pub(super) async fn ping_members(ctx: Arc<MemberContext>) {
         };
         last = id;
         let client = ctx.network.client(id, member);
-        // Connect first, so that the round-trip time excludes it.
+        // Connect first, so that the round-trip time excludes connection setup.
         let _ = tokio::time::timeout(PING_INTERVAL, client.link.connect(Lane::Control)).await;
         let (began, peer) = (Instant::now(), ctx.counters().peers.get(id));
         let request = MembersRequest { newest: false, ..MembersRequest::default() };

@@ -21,8 +21,8 @@ use crate::proto::internal::Command;
 use crate::raft::{Callback, Outcome, Proposal, Reply, TypeConfig};
 use crate::storage::wal::MAX_QUEUED_BYTES;
 
-/// Limits for commands waiting to be proposed or forwarded; a batch is one log entry or one message. More batches in flight would be
-/// smaller, and fewer would leave the disk idle during apply. `queue_bytes` is at least the size of the largest request.
+/// Limits for commands waiting to be proposed or forwarded; a batch is one log entry or one message. With more batches in flight, each
+/// batch would be smaller, and with fewer, the disk would be idle during apply. `queue_bytes` is at least the size of the largest request.
 pub(super) const COMMANDS: BatchLimits =
     BatchLimits { queue_len: 20_000, queue_bytes: 32 << 20, batch_len: 1024, batch_size: 2 << 20, in_flight: 2 };
 
@@ -50,7 +50,8 @@ impl ProposalQueue {
         self.commands.len()
     }
 
-    /// While a handover is expected because the state's disk has stalled, this leader buffers as much as a follower, so that writes do not pause.
+    /// Sets whether a handover is expected because the state disk has stalled. While it is, this leader buffers as much as a follower does,
+    /// so that writes do not pause.
     pub fn set_handover_expected(&self, is_expected: bool) {
         self.is_handover_expected.store(is_expected, Ordering::Relaxed);
     }

@@ -1,8 +1,8 @@
 //! Routes the commands of this member's clients into the log, whichever member leads.
 //!
-//! The leader puts them into its own [`ProposalQueue`]; a sole voter does so before the call returns its future. A follower batches them
-//! while earlier ones are in flight, and forwards each batch as one message. The leader queues them with its own, and responds once it has
-//! applied them.
+//! The leader puts the commands into its own [`ProposalQueue`]; a sole voter does so before the call returns its future. A follower batches
+//! them while earlier batches are in flight, and forwards each batch as one message. The leader queues forwarded commands with its own, and
+//! responds once it has applied them.
 //!
 //! ```text
 //! put, put, txn at b:   b --Propose [put, put, txn]--> a (leads): log, quorum, apply   --index 17, outcomes-->  b applies 17, responds
@@ -11,7 +11,7 @@
 //! # Invariants
 //! - A command is resent only if it was certainly not proposed. Otherwise the client gets a timeout: the command may have been executed,
 //!   and this member never causes it to be executed twice.
-//! - An unresponsive leader delays no command that arrives after its successor was elected.
+//! - An unresponsive leader does not delay commands that arrive after its successor was elected.
 
 use std::sync::Arc;
 
@@ -41,7 +41,7 @@ const RESPONSE_BYTES: usize = MESSAGE_BYTES_MAX / 2;
 
 /// A command that was proposed, and whose outcome is not known yet.
 pub(super) enum Pending<'a> {
-    /// Queued; the outcome is awaited until the deadline.
+    /// The command is queued, and its outcome is awaited until the deadline.
     Queued(oneshot::Receiver<Outcome>, Instant),
     /// The queue is full, or another member leads. Boxed to keep the common case small.
     Slow(BoxFuture<'a, Result<Reply>>),
@@ -52,7 +52,7 @@ pub(crate) struct Proposer {
     ctx: Arc<MemberContext>,
     leader: Arc<LeaderClient>,
     queue: Arc<ProposalQueue>,
-    /// Commands for the leader, if it is another member.
+    /// Commands to forward when another member is the leader.
     forwarded: Batcher<Command, Reply>,
 }
 
@@ -217,7 +217,7 @@ impl Proposer {
 
     /// Executes commands forwarded by another member. All are queued before the first outcome is awaited.
     pub async fn serve(&self, request: ProposeRequest) -> Result<ProposeResponse> {
-        // A quarantined member's outcomes could be wrong, and it leads only until it is replaced.
+        // Refuse if quarantined, because the outcomes could be wrong. A quarantined member leads only until it is replaced.
         if !self.ctx.leadership.is_leader() || self.ctx.is_quarantined() {
             let outcomes = request.commands.iter().map(|_| Proposed { outcome: Some(Reply::NotLeader(Nothing {})) }).collect();
             return Ok(ProposeResponse { index: 0, outcomes });
@@ -261,8 +261,8 @@ impl Proposer {
         Ok(ProposeResponse { index, outcomes })
     }
 
-    /// Validates a command again, although the sender should have: once in the log it cannot be rejected, and a command unknown to the
-    /// leader would stop all members.
+    /// Validates a command again, although the sender should already have done so. A command cannot be rejected once it is in the log, and
+    /// a command unknown to the leader would stop all members.
     fn check_forwarded(&self, command: &Command) -> Result<(), ApplyError> {
         self.check_size(command)?;
         match &command.op {
@@ -271,7 +271,7 @@ impl Proposer {
             Some(Op::Txn(txn)) => txn::check_txn(txn, self.ctx.options.max_txn_ops),
             Some(_) => Ok(()),
             None if matches!(command.users, Some(Users::Login(_) | Users::AuthChange(AuthChange { change: Some(_) }))) => Ok(()),
-            // A command from a later release, which is used only once all members run that release.
+            // This command is from a later release. It may be used only once all members run that release.
             None => Err(ApplyError::NotCapable),
         }
     }
@@ -305,7 +305,7 @@ pub(super) fn costlier_branch(txn: &TxnRequest, cost: &dyn Fn(&Request) -> usize
     branch(&txn.success).max(branch(&txn.failure))
 }
 
-/// The estimated size of one key-value pair, or of a range with an unknown number of them.
+/// The estimated size of one key-value pair, or of a range with an unknown number of pairs.
 fn pairs_bytes(range_end: &[u8], value_bytes: usize) -> usize {
     if range_end.is_empty() { value_bytes } else { RESPONSE_BYTES }
 }

@@ -1,4 +1,4 @@
-//! A leader's messages, handed to openraft: entries, heartbeats and leadership transfers.
+//! Passes the leader's messages (entries, heartbeats and leadership transfers) to openraft.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -19,13 +19,14 @@ use crate::raft::{log_id_from_proto, rpc, vote_from_proto};
 pub(crate) struct RaftService {
     ctx: Arc<MemberContext>,
     fitness: Arc<Fitness>,
-    /// The size of the unanswered appends. They are pipelined, so the log may not have seen them when the next is admitted.
+    /// The total size of unanswered appends. Appends are pipelined, so earlier ones may not have reached the log when the next is admitted.
     appending_bytes: AtomicUsize,
-    /// Held exclusively by an append that may need the next segment of the log: only then does a full disk show. It keeps their order.
+    /// Held exclusively by an append that may need a new log segment, because a full disk is detected only at that point. The lock also
+    /// keeps appends in order.
     segment_end: RwLock<()>,
 }
 
-/// Counts an append until it is answered or dropped.
+/// Counts an append in `appending_bytes` until the append is answered or dropped.
 struct Appending<'a>(&'a AtomicUsize, usize);
 
 impl Drop for Appending<'_> {
@@ -39,10 +40,11 @@ impl RaftService {
         RaftService { ctx, fitness, appending_bytes: AtomicUsize::new(0), segment_end: RwLock::default() }
     }
 
-    /// Takes entries, and answers when they are on disk.
+    /// Appends entries, and responds once they are on disk.
     ///
     /// # Errors
-    /// A disk is full or has stalled. The leader tries again; given the entries, this member would stop, or run out of memory.
+    /// Fails if a disk is full or has stalled, because accepting the entries would stop this member or exhaust its memory. The leader
+    /// retries.
     pub async fn append(&self, request: AppendRequest) -> Result<AppendResponse> {
         let len = request.encoded_len();
         let earlier = self.appending_bytes.fetch_add(len, Ordering::Relaxed);
@@ -68,13 +70,13 @@ impl RaftService {
         let request = rpc::append_from_proto(request).map_err(Error::Failed)?;
         let answer = self.ctx.raft.append_entries(request).await.map_err(Error::failed)?;
         if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
-            // Only the leader appends.
+            // Only the leader sends appends, so this counts as contact with the leader.
             self.ctx.leadership.hear_leader();
         }
         Ok(rpc::append_answer(answer))
     }
 
-    /// Takes a heartbeat, whose `previous` is an entry that this member has acknowledged.
+    /// Handles a heartbeat, whose `previous` is an entry that this member has acknowledged.
     pub async fn heartbeat(&self, request: AppendRequest) -> Result<AppendResponse> {
         let (vote, previous) = (request.vote.map(vote_from_proto), request.previous.map(log_id_from_proto));
         let is_disk_busy = request.entries.is_empty() && self.ctx.wal.waits_at().is_some();
@@ -105,7 +107,7 @@ impl RaftService {
         }
         let vote = vote_from_proto(request.vote.unwrap_or_default());
         let request = openraft::raft::TransferLeaderRequest::new(vote, request.to, request.last.map(log_id_from_proto));
-        // The successor waits until it has the leader's log, which may never come.
+        // Use a timeout, because the successor waits until it has the leader's whole log, which may never arrive.
         let answer = self.ctx.within(self.fitness.election_timeout(), self.ctx.raft.handle_transfer_leader(request)).await?;
         let answer = answer.map_err(Error::failed)?;
         Ok(TransferLeaderResponse { refused: answer.err().map_or_else(String::new, |err| err.to_string()) })

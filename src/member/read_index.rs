@@ -7,7 +7,7 @@
 //! A sole voter reads immediately, because a write is acknowledged only after it was applied there.
 //!
 //! # Invariants
-//! - A confirmation serves all reads that are waiting when it starts, and none that arrive later.
+//! - A confirmation serves all reads that are waiting when it starts, but no read that arrives later.
 
 use std::sync::Arc;
 use std::time::Duration;

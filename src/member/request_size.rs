@@ -1,4 +1,5 @@
-//! The size of a request for `max-request-bytes`: that of its entry in etcd's log, so that the same requests are rejected.
+//! Computes a request's size for `max-request-bytes`. The size is that of the entry in etcd's log, so that quorate and etcd reject the same
+//! requests.
 //!
 //! ```text
 //! etcd's entry, an InternalRaftRequest:   header { ID }        put { key, value, .. }
@@ -11,7 +12,7 @@
 use crate::proto::internal::command::Op;
 
 /// The header's size. Its ID starts with two bytes of the member id, so it takes nine bytes on half of all members and ten on the rest.
-/// Nine is used here, so that no request is rejected that some etcd accepts.
+/// Nine is used here, so that every request that some etcd member would accept is accepted.
 const HEADER_BYTES: usize = 2 + 1 + 1 + 9;
 
 /// The size of a request, in bytes.

@@ -45,7 +45,7 @@ use crate::raft::transfer::write::SnapshotStart;
 use crate::util::environment;
 use crate::util::sync::{lock, read};
 
-/// How many long reads may each buffer [`HOLD_BYTES`] until their clients consume them. Further ones buffer [`HOLD_BYTES_MIN`], and read
+/// How many long reads may each buffer [`HOLD_BYTES`] until their clients consume them. Further reads buffer [`HOLD_BYTES_MIN`], and read
 /// the rest a second time.
 pub(super) const HELD_ANSWERS_MAX: usize = 32;
 const HOLD_BYTES_MIN: usize = 64 << 10;
@@ -114,8 +114,8 @@ impl Member {
         response!(self, Txn, self.propose_reading(caller, Op::Txn(request)).await?)
     }
 
-    /// Proposes a Txn or a DeleteRange. If the response may be too large for the leader to send, this member [claims](crate::mvcc::claims)
-    /// its own copy.
+    /// Proposes a Txn or a DeleteRange. If the response may be too large for the leader to send back, this member
+    /// [claims](crate::mvcc::claims) the response that it computes when it applies the command itself.
     async fn propose_reading(&self, caller: Caller, op: Op) -> Result<Reply> {
         if self.ctx.leadership.is_sole_voter() || !may_have_large_response(&op, self.options.max_request_bytes) {
             return self.proposer.propose_as(caller, op).await;
@@ -196,7 +196,7 @@ impl Member {
         let alarm = AlarmType::try_from(request.alarm);
         if action == AlarmAction::Get || (action == AlarmAction::Deactivate && alarm.is_err()) {
             self.reads.barrier().await?;
-            // There are none of an unknown type.
+            // An unknown alarm type yields an empty list.
             let alarms = alarm.map(|alarm| self.machine.list_alarms(alarm)).unwrap_or_default();
             return Ok(AlarmResponse { header: Some(self.header_now()), alarms });
         }
@@ -222,7 +222,7 @@ impl Member {
         // Checked again after the read, because permissions may have changed meanwhile.
         let check = || self.machine.check_access(|auth| auth.check_range(caller, &request.key, &request.range_end));
         check()?;
-        // Not awaited inside the match, or the future would also need space for a `RangeAnswer`.
+        // The slow read is not awaited inside the match, or the future would also need space for a `RangeAnswer`.
         let elsewhere = match self.read_range(request)? {
             Ok(answer) => {
                 check()?;
@@ -287,8 +287,8 @@ impl Member {
         hash
     }
 
-    /// Starts a backup. By default it uses this member's local state, as in etcd, because the quorum may be lost and nothing else left to
-    /// restore. With `newest` it includes every acknowledged write, except on a learner, which cannot confirm that.
+    /// Starts a backup. By default it uses this member's local state, as in etcd, because the quorum may be lost and this state may be all
+    /// that is left to restore. With `newest` the backup includes every acknowledged write, except on a learner, which cannot confirm that.
     pub async fn start_backup(&self, newest: bool) -> Result<SnapshotStart> {
         self.ctx.check_not_quarantined()?;
         self.ctx.check_running()?;
@@ -350,7 +350,7 @@ mod tests {
         size_of::<F>()
     }
 
-    /// These are embedded in each request's future, which must fit the allocator's fast bins (1 kB).
+    /// These futures are embedded in each request's future, which must fit the allocator's fast bins (1 kB).
     #[test]
     fn futures_of_frequent_requests_are_small() {
         let put = size::<PutRequest, _>(|member, request| member.put(Caller::default(), request));

@@ -1,8 +1,8 @@
 //! Receives and installs the snapshot that a leader sends to a member which needs entries that are no longer in the log.
 //!
-//! The leader sends it in chunks, each with a checksum, an offset and the snapshot's id. The response says how many bytes are in the local
-//! file, so the leader can resume after a broken connection. When the file is complete, the leader repeats the install request until the
-//! installation has finished, which keeps each call short.
+//! The leader sends the snapshot in chunks, each with a checksum, an offset and the snapshot's id. The response says how many bytes are in
+//! the local file, so the leader can resume after a broken connection. When the file is complete, the leader repeats the install request
+//! until the installation has finished, which keeps each call short.
 //!
 //! ```text
 //! PutSnapshot {id 7, offset 0, 512 KiB}        ->  have 524288
@@ -12,7 +12,7 @@
 //! ```
 //!
 //! # Invariants
-//! - There is at most one file. A new attempt, or a leader of a later term, replaces it. No snapshot starts while another is being
+//! - There is at most one snapshot file. A new attempt, or a leader of a later term, replaces it. No snapshot starts while another is being
 //!   installed.
 //! - The current state is not touched until openraft has accepted the snapshot; see [`build`](crate::raft::transfer::build).
 //! - Disk work runs on the blocking pool in bounded steps, except for the last step, which loads the new store as at startup.
@@ -56,7 +56,7 @@ pub(crate) struct SnapshotReceiver {
 }
 
 struct IncomingSnapshot {
-    /// The sender's id for it, and the sender's term.
+    /// The id that the sender assigned to the snapshot, and the sender's term.
     id: u64,
     term: u64,
     /// Bytes written to the file so far.
@@ -68,7 +68,7 @@ struct IncomingSnapshot {
 enum Progress {
     Receiving {
         file: Arc<SnapshotFile>,
-        /// Counted as failed unless the whole snapshot arrives.
+        /// The metrics count this transfer as failed unless the whole snapshot arrives.
         transfer: Option<Transfer>,
     },
     /// `None` while the installation is in progress, then the vote or the error.
@@ -101,7 +101,7 @@ impl SnapshotReceiver {
         let mut slot = self.incoming.lock().await;
         let is_installing = slot.as_ref().is_some_and(IncomingSnapshot::is_installing);
         if self.ctx.wal.space_low() && !is_installing {
-            // Leave the remaining space to the log. The leader waits until there is more, and starts over.
+            // Leave the remaining space to the log. The leader waits until more space is free, and starts over.
             if let Some(old) = slot.take() {
                 self.ctx.blocking(move || drop(old)).await?;
             }
@@ -113,7 +113,7 @@ impl SnapshotReceiver {
                 Some(incoming) if incoming.term > request.term && request.offset == 0 => {
                     return refused(format!("the leader of term {} is already sending a snapshot", incoming.term));
                 }
-                // The transfer began before this member restarted, or was replaced by another.
+                // The transfer began before this member restarted, or was replaced by another transfer.
                 _ if request.offset > 0 => return Ok(PutSnapshotResponse::default()),
                 _ => {}
             }
@@ -217,7 +217,7 @@ impl SnapshotReceiver {
         // ignored. Otherwise openraft (0.10.0-alpha.37) moves its log position back to the snapshot, and applies no later entry until a new
         // one arrives.
         let commit = AppendEntriesRequest { vote, prev_log_id: Some(last), entries: Vec::new(), leader_commit: Some(last) };
-        // A rejected vote, or a stopped Raft, also shows in the next response.
+        // Ignore the result, because the next call also reports a rejected vote or a stopped Raft.
         let _ = self.ctx.raft.append_entries(commit).await;
         let answer = self.ctx.raft.install_full_snapshot(vote, snapshot).await;
         if machine.current.is(&store) {

@@ -1,4 +1,4 @@
-//! Serves this member's state, in chunks, to a member that has lost its own and must fetch a snapshot before it can participate.
+//! Serves this member's state, in chunks, to a member that has lost its own state and must fetch a snapshot before it can participate.
 //!
 //! A leader pushes snapshots to lagging members, whose Raft installs them. A member without a state cannot run Raft, because it can neither
 //! report its position nor apply further entries. It therefore pulls the state from any member that has one; see
@@ -14,7 +14,7 @@
 //! # Invariants
 //! - One snapshot is served at a time. Its pinned revision and history are released when no chunk was requested for [`IDLE_TIMEOUT`]; a
 //!   later request must start over.
-//! - A quarantined member serves none.
+//! - A quarantined member serves no snapshots.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,7 +39,7 @@ pub(crate) struct SnapshotServer {
 }
 
 struct ServedSnapshot {
-    /// The other member's id for it.
+    /// The id that the fetching member assigned to the snapshot.
     id: u64,
     snapshot: OutgoingSnapshot,
     last_request: Instant,

@@ -1,4 +1,4 @@
-//! The end of a leadership: a transfer on request or before a stop, and the handover of a leader that is [unfit](super::fitness).
+//! Ends this member's leadership: transfers it on request or before shutdown, and hands it over when the leader is [unfit](super::fitness).
 //!
 //! ```text
 //! verdict holds for some polls -> transfer to b -> b leads
@@ -6,8 +6,9 @@
 //! ```
 //!
 //! # Invariants
-//! - During a transfer the leader sends no heartbeats and takes no writes, so every transfer ends: at the latest by stepping down.
-//! - Leadership is not transferred to a member that was not heard from lately, or lacks much of the log.
+//! - During a transfer the leader sends no heartbeats and accepts no writes, so every transfer must end. If it times out, the leader steps
+//!   down.
+//! - Leadership is not transferred to a member that was not heard from recently, or that lacks much of the log.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,10 +22,12 @@ use super::fitness::{Fitness, POLLS, Reason, Verdict};
 use super::proposal_queue::ProposalQueue;
 use crate::error::{ApplyError, Error, Result};
 
-/// Polls in a row for which a verdict must hold. After a pause of this process, replies need a moment to arrive.
+/// The number of consecutive polls for which a verdict must hold before the leader acts. After this process was paused, replies need a
+/// moment to arrive.
 const CONFIRMING_POLLS: u32 = 3;
 
-/// The same for the number of voters that members reach: each notices a failed link at its own time.
+/// The number of consecutive polls for a [`Reason::FewerReached`] verdict. It is higher because members notice a failed link at different
+/// times.
 const CONFIRMING_POLLS_OF_REACH: u32 = 2 * POLLS;
 
 /// Transfers leadership on request, and makes an unfit leader hand over or step down.
@@ -36,7 +39,7 @@ pub(crate) struct LeadershipTransfer {
 }
 
 impl LeadershipTransfer {
-    /// Supervises each term in which this member leads others.
+    /// Supervises each term in which this member is the leader and has peers.
     pub(super) async fn run(self: Arc<Self>) {
         loop {
             self.ctx.leadership.leads().await;
@@ -93,7 +96,7 @@ impl LeadershipTransfer {
         self.ctx.raft.trigger().transfer_leader(to).await.map_err(Error::failed)
     }
 
-    /// Prepares this member's shutdown: it will not lead again, and hands over to another voter if one is ready, so that the cluster need
+    /// Prepares for shutdown. This member will not lead again, and hands over to another voter if one is ready, so that the cluster need
     /// not hold an election. Takes at most `limit`.
     pub async fn leave(&self, limit: Duration) {
         self.fitness.set_stopping();
@@ -103,14 +106,14 @@ impl LeadershipTransfer {
         }
         let Some(to) = self.fitness.leader_view(Duration::ZERO).verdict().and_then(|verdict| verdict.successor) else { return };
         if let Err(err) = self.ctx.within(limit, self.move_leader(to)).await.flatten() {
-            tracing::info!(error = %err, "the leader stops, and no other member leads yet");
+            tracing::info!(error = %err, "failed to hand over leadership before shutdown");
         }
     }
 
     /// Transfers leadership to a member, and waits until it leads.
     ///
     /// # Errors
-    /// `NotLeader`; `BadLeaderTransferee` for a member that is no voter; `TimeoutLeaderTransfer`.
+    /// `NotLeader`; `BadLeaderTransferee` for a member that is not a voter; `TimeoutLeaderTransfer`.
     pub async fn move_leader(&self, to: u64) -> Result<()> {
         self.ctx.check_running()?;
         // A leader that has lost its quorum does not count as the leader.
@@ -130,7 +133,7 @@ impl LeadershipTransfer {
         }
         let machine = &self.ctx.machine;
         if !is_ready || (machine.is_corrupt(to) && !machine.is_all_corrupt()) {
-            // Nothing is proposed during a transfer: it has to be a short one.
+            // Refuse an unready successor. Nothing is proposed during a transfer, so the transfer must be short.
             return Err(ApplyError::TimeoutLeaderTransfer.into());
         }
         tracing::info!(to = %format_args!("{to:x}"), "transferring leadership");

@@ -54,7 +54,7 @@ pub(crate) struct UserOptions {
 /// Why a caller could not be identified.
 pub(crate) enum Unidentified {
     InvalidToken,
-    /// The token has a signature that is still to be verified.
+    /// The token has a signature that has not been verified yet.
     NotVerified,
     /// This member has not applied the log up to the token's login.
     NotApplied(u64),
@@ -67,7 +67,7 @@ pub(crate) struct Users {
     reads: Arc<ReadIndex>,
     passwords: PasswordPool,
     pacer: LoginPacer,
-    /// Whether other nodes depend on requests without a user.
+    /// Whether embedded nodes depend on this member accepting requests without a user.
     serves_nodes: AtomicBool,
 }
 
@@ -138,7 +138,7 @@ impl Users {
     /// Like [`identify`](Self::identify), but first catches up with the log. `index` is the entry of the token's login.
     pub async fn identify_later(&self, token: Option<&[u8]>, certificate: Option<&str>, index: u64) -> Result<Caller> {
         // Do not wait for `index`: the log restarts after a restore, so the client would time out without learning that its token is
-        // invalid. A learner has no choice, because it cannot request a read index.
+        // invalid. A learner must wait for `index` anyway, because it cannot request a read index.
         if !self.ctx.leadership.is_learner() {
             self.reads.barrier().await?;
         } else if matches!(self.ctx.applied_upto(index, self.ctx.deadline()).await, Err(Error::Stopped)) {
@@ -183,7 +183,8 @@ impl Users {
         self.pacer.turn(|| self.ctx.store().revision()).await;
         loop {
             let revision = self.check_password(&name, &password).await?;
-            // The users changed meanwhile: the password may differ now, and a signed token would be stale. Rechecking hits the cache.
+            // Retry if the users changed meanwhile, because the password may differ now, and a signed token would be stale. Rechecking hits
+            // the cache.
             if read(&self.ctx.machine.auth).revision() != revision {
                 continue;
             }
@@ -200,13 +201,14 @@ impl Users {
             let hash = tokens::hash(&letters);
             let login = Login { user: name.clone(), token_hash: Bytes::copy_from_slice(&hash), revision };
             match self.proposer.propose_users(Caller::host(), Command::Login(login)).await {
-                // Every member that has applied this entry knows the token. If it is already gone here, the user has been changed since.
+                // Every member that has applied this entry knows the token. If the token is already gone here, the user has been changed
+                // since.
                 Ok(()) => {
                     if let Some(index) = self.ctx.machine.tokens.index(&hash) {
                         return Ok(format!("{letters}.{index}"));
                     }
                 }
-                // As above.
+                // The users changed before the login was applied, so verify the password again.
                 Err(Error::Apply(ApplyError::AuthOldRevision)) => {}
                 Err(err) => return Err(err),
             }
@@ -215,7 +217,7 @@ impl Users {
 
     // ---- Users and roles
 
-    /// Prevents authentication from being enabled from now on. For servers of the embedded mode, whose other nodes have no users and would
+    /// Prevents authentication from being enabled from now on. Embedded servers call this, because the other nodes have no users and would
     /// be locked out.
     pub fn serve_nodes(&self) {
         self.serves_nodes.store(true, Ordering::Relaxed);
@@ -230,9 +232,9 @@ impl Users {
     /// Checks a request against the local users and roles and, if that fails, again after a read barrier.
     ///
     /// # Errors
-    /// Those of the check.
+    /// Returns the error of `check`.
     pub async fn check(&self, check: impl Fn(&AuthStore) -> Result<(), ApplyError>) -> Result<()> {
-        // Not inlined into the condition, which would keep its locks held.
+        // Keep this call out of the `if` condition, so that its locks are released before the barrier.
         let known = check(&read(&self.ctx.machine.auth));
         if known.is_err() {
             self.reads.barrier().await?;
@@ -246,7 +248,7 @@ impl Users {
     /// # Errors
     /// etcd's errors; `FailedPrecondition` naming a member that does not support users or does not respond.
     pub async fn change(&self, caller: Caller, mut change: Change) -> Result<()> {
-        // Checked again in apply. This check keeps unauthorized callers from spending time on password hashing.
+        // Permissions are checked again in apply. This check keeps unauthorized callers from spending time on password hashing.
         self.check(|auth| auth.check_admin(&caller)).await?;
         if matches!(change, Change::Enable(_)) && self.serves_nodes.load(Ordering::Relaxed) {
             let message = "etcdserver: authentication cannot be enabled in the embedded mode, whose nodes have no users".into();
@@ -286,8 +288,8 @@ impl Users {
     }
 
     /// Before the first change, checks that all other members support users, and has every member mark its data directory so that earlier
-    /// releases reject it. Members that have declared support in the log need not be up. Nor need members that never started: one of an
-    /// earlier release would not get far.
+    /// releases reject the directory. Members that have declared support in the log need not be up. Members that have never started need
+    /// not be up either, because they would fail soon after starting if they ran an earlier release.
     async fn check_members(&self) -> Result<()> {
         if !read(&self.ctx.machine.auth).is_unused() {
             return Ok(());

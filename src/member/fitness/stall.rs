@@ -1,13 +1,14 @@
 //! Detection of work that makes no progress.
 //!
-//! A stall is counted in polls, not timed: a process that was itself paused has not waited for its disk.
+//! Stalls are measured by counting polls instead of reading a clock, so that a pause of the whole process is not mistaken for a disk stall.
 
 use std::time::Duration;
 
-/// A stall that has ended is forgotten at this fraction of the time that passes, so a long one is remembered for longer.
+/// After a stall ends, its remembered duration shrinks by the elapsed time divided by this value, so a long stall is remembered for longer.
 const DECAY: u32 = 4;
 
-/// Election timeouts of a stall that are remembered, so that a member whose disk is back is fit again within 20 of them.
+/// The maximum remembered stall, in election timeouts. It ensures that a member is fit again within 20 election timeouts after its disk
+/// recovers.
 const REMEMBERED_TIMEOUTS_MAX: u32 = 5;
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -18,7 +19,7 @@ pub(super) struct StallDetector {
 }
 
 impl StallDetector {
-    /// Takes the position at which the work waits, `None` if it is idle, `period` after the last poll.
+    /// Records a poll. `position` is where the work is waiting, or `None` if it is idle. `period` is the time since the previous poll.
     pub fn poll(&mut self, position: Option<u64>, period: Duration, election_timeout: Duration) {
         self.current = if position.is_some() && position == self.position { self.current + period } else { Duration::ZERO };
         self.remembered = self.remembered.saturating_sub(period / DECAY).max(self.current).min(REMEMBERED_TIMEOUTS_MAX * election_timeout);
@@ -30,7 +31,7 @@ impl StallDetector {
         self.current
     }
 
-    /// The same, or an earlier wait that is not forgotten yet.
+    /// The duration of the current stall or of a remembered earlier stall, whichever is longer.
     pub fn recent(&self) -> Duration {
         self.current.max(self.remembered)
     }

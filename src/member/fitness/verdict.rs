@@ -1,8 +1,8 @@
-//! Whether a leader should go on leading. No I/O and no clock.
+//! Decides whether a leader should keep leading. This module performs no I/O and reads no clock.
 //!
 //! A leader hands over only to a follower that is fit and reaches a quorum of fit voters, so leadership moves to a strictly better member
-//! or not at all. It does not flap when all members are equally slow or full. Only a leader without a quorum, or one that was removed,
-//! steps down without a successor.
+//! or not at all. Leadership does not flap when all members are equally slow or full. Only a leader without a quorum, or one that was
+//! removed, steps down without a successor.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,10 +11,11 @@ use super::super::leadership::is_quorum;
 use crate::proto::stream::{Condition, Problem};
 use crate::util::environment::{self, Fault};
 
-/// How many times as long as a follower's disk the leader's must have taken. The follower's report is older, and coarser.
+/// The factor by which the leader's disk delay must exceed a follower's to justify a handover. The margin is needed because the follower's
+/// report is older and less precise.
 const SLOWER_BY: u32 = 4;
 
-/// A voter that was heard from lately and has most of the log.
+/// A voter that was heard from recently and has most of the log.
 #[derive(Clone, Debug)]
 pub(in crate::member) struct Follower {
     pub id: u64,
@@ -25,13 +26,13 @@ pub(in crate::member) struct Follower {
 #[derive(Clone, Debug)]
 pub(in crate::member) struct LeaderView {
     pub id: u64,
-    /// Its removal is committed.
+    /// Whether the leader's removal from the cluster is committed.
     pub is_removed: bool,
-    /// A quorum has answered it lately (CheckQuorum).
+    /// Whether a quorum has responded to the leader recently (CheckQuorum).
     pub has_quorum: bool,
-    /// A quorum also takes its entries.
+    /// Whether a quorum also accepts the leader's entries.
     pub can_commit: bool,
-    /// How long it has been waiting for each disk.
+    /// How long the leader has been waiting for its log disk and its state disk, respectively.
     pub log_wait: Duration,
     pub state_wait: Duration,
     pub condition: Condition,
@@ -43,7 +44,7 @@ pub(in crate::member) struct LeaderView {
 pub(in crate::member) enum Reason {
     Removed,
     NoQuorum,
-    /// A quorum answers heartbeats but takes no entries, as when large packets are dropped.
+    /// A quorum answers heartbeats but accepts no entries, as when large packets are dropped.
     NoCommit,
     Unfit(Problem),
     /// Some voter is cut off from the leader, but not from the successor.
@@ -74,7 +75,7 @@ fn is_faster(follower_delay_ms: u64, leader_wait: Duration) -> bool {
 }
 
 impl LeaderView {
-    /// `None`: go on leading.
+    /// Decides whether to stop leading. Returns `None` if the leader should continue.
     pub fn verdict(&self) -> Option<Verdict> {
         if self.is_removed {
             return Some(Verdict { reason: Reason::Removed, successor: None });
@@ -95,7 +96,7 @@ impl LeaderView {
             Problem::StateStalled => self.has_faster_state_disk(follower),
             Problem::DiskFull => self.can_replace(follower) && !environment::has_fault(Fault::NoHandoverOnFullDisk),
             Problem::ApplyBacklog => self.can_replace(follower),
-            // Any member is better than none.
+            // This member must not lead, so any follower that may lead is an improvement.
             Problem::Corrupt | Problem::Stopping | Problem::LostEntries => true,
         });
         if successor.is_some() {
@@ -106,7 +107,7 @@ impl LeaderView {
         successor.map(|_| Verdict { reason: Reason::FewerReached, successor })
     }
 
-    /// Whether a follower would take over if the stall of this leader's state disk went on.
+    /// Whether a follower would take over if the stall of this leader's state disk continued.
     pub fn has_successor_for_state_stall(&self) -> bool {
         self.followers.iter().any(|follower| self.has_faster_state_disk(follower))
     }
@@ -115,14 +116,15 @@ impl LeaderView {
         is_faster(follower.condition.state_delay_ms, self.state_wait) && self.can_replace(follower)
     }
 
-    /// Whether a follower is fit, and reaches a quorum of fit voters. Its report may be older than this leader's problem.
+    /// Whether a follower is fit and reaches a quorum of fit voters. The follower's report may predate this leader's problem, so the leader
+    /// counts only if it is currently fit.
     fn can_replace(&self, follower: &Follower) -> bool {
         let reached = follower.condition.reaches.iter().copied();
         let reached = reached.filter(|id| *id != self.id || (self.can_commit && self.condition.problem() == Problem::None)).collect();
         follower.condition.problem() == Problem::None && is_quorum(&reached, &self.voter_sets)
     }
 
-    /// Of the eligible followers that may lead: a fit one, that reaches most voters, and has most of the log.
+    /// Picks the best of the eligible followers that may lead, ranked by fitness, then by the number of voters reached, then by log length.
     fn best(&self, is_eligible: impl Fn(&Follower) -> bool) -> Option<u64> {
         let eligible = self.followers.iter().filter(|follower| follower.condition.problem().may_lead() && is_eligible(follower));
         let rank = |follower: &&Follower| {
@@ -165,10 +167,10 @@ mod tests {
         let mut cut = view(Problem::None, &[1, 2]);
         cut.followers.pop();
         assert_eq!(cut.verdict(), Some(Verdict { reason: Reason::FewerReached, successor: Some(2) }));
-        // A stall that has ended is no reason by itself, and does not hide this one.
+        // A past stall does not cause a handover by itself, and does not mask the lost connectivity.
         cut.condition = condition(Problem::LogStalled, &[2]);
         assert_eq!(successor(&cut), Some(2));
-        // The third member is down for both.
+        // Neither the leader nor the follower reaches the third member.
         cut.followers[0].condition.reaches = vec![1, 2];
         assert_eq!(cut.verdict(), None);
     }

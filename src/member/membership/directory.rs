@@ -32,12 +32,12 @@ const PUBLISH_RETRY: Duration = Duration::from_millis(200);
 pub(crate) struct MemberInfo {
     pub member: Member,
     pub votes: bool,
-    /// Whether it has started at least once and published itself.
+    /// Whether the member has started at least once and published itself.
     pub published: bool,
 }
 
 impl MemberInfo {
-    /// Whether it was added as a server, and does not vote yet.
+    /// Whether the member was added as a server, and does not vote yet.
     pub fn is_being_promoted(&self) -> bool {
         self.member.enlisted != 0 && !self.votes
     }
@@ -76,7 +76,7 @@ impl ClusterMembership {
     /// Asks another member how much of the log it has applied.
     ///
     /// # Errors
-    /// The reason why it did not respond within `limit`.
+    /// Returns the reason if the member does not respond within `limit`.
     pub async fn ask_applied(&self, id: u64, limit: Duration) -> Result<ServerAnswer, String> {
         let known = self.members().1.remove(&id).ok_or("it was just removed")?;
         let client = self.ctx.network.client(id, &known.member);
@@ -94,7 +94,7 @@ impl ClusterMembership {
     /// waits for its promotion, because published members count as started.
     pub async fn publish(self: Arc<Self>, client_urls: Vec<String>) {
         let (id, machine, member_dir) = (self.ctx.id(), &self.ctx.machine, self.ctx.options.member_dir.clone());
-        // If this cannot be read, the other members ask for it directly.
+        // If the marker cannot be read, publish `false`. The other members then ask this member directly whether it supports users.
         let knows_users = self.ctx.blocking(move || dir::is_upgraded(&member_dir)).await.is_ok_and(|known| known.unwrap_or(false));
         let (name, incarnation) = (self.ctx.identity.name.clone(), self.ctx.identity.incarnation);
         let own = MemberAttributes { id, name, client_urls, incarnation, knows_users };
@@ -109,7 +109,7 @@ impl ClusterMembership {
                 }
                 continue;
             }
-            // A leader of an earlier release drops `knows_users`. The other members then ask for it directly.
+            // A leader of an earlier release drops `knows_users`. The other members then ask this member directly.
             let is_published = |known: &MemberAttributes| MemberAttributes { knows_users: own.knows_users, ..known.clone() } == own;
             if lock(&machine.members).attributes(id).is_some_and(|known| *known == own || (is_proposed && is_published(known))) {
                 tracing::info!(name = own.name, client_urls = ?own.client_urls, "published local member to cluster");

@@ -10,19 +10,20 @@ use crate::proto::peer::change_request::Change;
 use crate::raft::members::can_be_stored;
 use crate::raft::{LogId, Membership};
 
-/// Maximum lag of a learner at promotion, in addition to etcd's limit of a tenth of the log: the quorum may have to wait for these entries.
+/// Maximum lag of a learner at promotion, in addition to etcd's limit of a tenth of the log. The limit exists because the quorum may have
+/// to wait for the missing entries.
 const LAG_MAX: u64 = 1000;
 
 /// One member, as the leader sees it.
 #[derive(Clone, Debug, Default)]
 pub(super) struct MemberStatus {
-    /// It is a voter, or will be promoted automatically.
+    /// Whether the member is a voter, or will be promoted automatically.
     pub voter: bool,
-    /// It has started at least once.
+    /// Whether the member has started at least once.
     pub started: bool,
-    /// The leader has heard from it within an election timeout. Always true for the leader.
+    /// Whether the leader has heard from the member within an election timeout. Always true for the leader.
     pub active: bool,
-    /// The highest log index known to be replicated to it.
+    /// The highest log index known to be replicated to the member.
     pub matched: u64,
 }
 
@@ -329,7 +330,7 @@ pub(super) mod tests {
         assert!(view(3, &[(3, DOWN)]).plan(&Change::Remove(2), &mut || 9, false).is_ok());
     }
 
-    /// Otherwise the log would hold an entry that no member can apply.
+    /// An oversized membership must be rejected, or the log would hold an entry that no member can apply.
     #[test]
     fn oversized_membership_is_rejected() {
         let urls = |len: usize| vec![format!("http://{}:1", "a".repeat(len))];

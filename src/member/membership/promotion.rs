@@ -1,8 +1,8 @@
 //! Automatic promotion of learners: individually if they were added as voters, or as a group if they were added as servers.
 //!
 //! Servers join as learners, and are promoted in a single change once all of them have the log. A cluster thus grows from one server to
-//! three without ever having two, where the loss of either would stop it; and a replaced server leaves in the same change that promotes its
-//! replacement.
+//! three without ever having two, where the loss of either server would stop the cluster. Likewise, a replaced server leaves in the same
+//! change that promotes its replacement.
 //!
 //! ```text
 //! voters        added                        when all of them have the log
@@ -10,9 +10,9 @@
 //! [a b d]       c, in place of d             [a b d] to [a b c]; then [a b c], and d is removed
 //! ```
 //!
-//! The intent is stored in the membership: each learner records its group and the members it replaces. It is written by the entry that adds
-//! the learners, so any leader can continue after a leader change or a restart. Any leader also completes a joint membership. Only the time
-//! for which a learner has made no progress ([`StalledLearners`]) restarts with each leader.
+//! The intent is stored in the membership: each learner records its group and the members it replaces. This record is written by the entry
+//! that adds the learners, so any leader can continue after a leader change or a restart. Any leader also completes a joint membership.
+//! Only the time for which a learner has made no progress ([`StalledLearners`]) restarts with each leader.
 //!
 //! # The leader's loop
 //! [`promote_learners`](ClusterMembership::promote_learners) polls the membership, and checks in this order:
@@ -32,14 +32,15 @@
 //! ```
 //!
 //! While the joint entry is in a member's log, that member needs a majority of both sets to be elected or to commit. So if the leader fails
-//! while one of three servers is dead, or was the only server, the cluster waits for it to return, as with any change; no acknowledged
-//! write is lost. A joint membership only ever moves to its second set: added servers can be removed again only before the joint entry.
+//! while one of three servers is dead, or was the only server, the cluster waits for that leader to return, as with any change; no
+//! acknowledged write is lost. A joint membership only ever moves to its second set: added servers can be removed again only before the
+//! joint entry.
 //!
 //! # Invariants
 //! - A change is validated before anything is modified. By then the leader has led for an election timeout, and has heard from all live
 //!   members; a server that is replaced as dead has been silent for three election timeouts.
 //! - Servers are added one group at a time. They do not affect the quorum while they wait.
-//! - There are one or three voters, before and after. A learner in a group cannot be promoted in any other way.
+//! - There are one or three voters, both before and after a change. A learner in a group cannot be promoted in any other way.
 //! - A learner that makes no progress for the promotion timeout is removed with its group, which could never be promoted. Progress means
 //!   that its log grows, that it is up and has the whole log, or that it is receiving a snapshot (a stalled transfer times out by itself).
 
@@ -63,7 +64,8 @@ use crate::raft::members::can_be_stored;
 /// The allowed numbers of voting servers. Two are less safe than one, and four are no safer than three.
 const SERVERS: [usize; 2] = [1, 3];
 
-/// Election timeouts for which a server must be silent to be replaced as dead. A busy machine can be silent for one.
+/// The number of election timeouts for which a server must be silent to be replaced as dead. One is too few, because a busy machine can be
+/// silent that long.
 pub(super) const DEAD_TIMEOUTS: u32 = 3;
 
 /// The length of a node id, in bytes.
@@ -94,9 +96,9 @@ pub(crate) fn ineligible(reason: &str, what: impl Into<String>) -> Error {
 #[derive(Debug, PartialEq)]
 enum Step {
     Wait,
-    /// All of them have the log: append this joint membership.
+    /// All added servers have the log, so the leader appends this joint membership.
     Promote(Membership),
-    /// They can never be promoted, for the given reason.
+    /// The added servers can never be promoted, for the given reason.
     Remove(String),
 }
 
@@ -113,7 +115,8 @@ pub(super) fn is_changing(membership: &Membership) -> bool {
     membership.get_joint_config().len() > 1 || membership.nodes().any(will_vote)
 }
 
-/// The successor of a joint membership: its last set votes, and voters that are only in another set are removed. `None` if it is not joint.
+/// The successor of a joint membership: its last set votes, and voters that are only in another set are removed. Returns `None` if the
+/// membership is not joint.
 fn without_joint(membership: &Membership) -> Option<Membership> {
     let (last, before) = membership.get_joint_config().split_last().filter(|(_, before)| !before.is_empty())?;
     let stays = |id: &u64| last.contains(id) || !before.iter().any(|set| set.contains(id));
@@ -133,11 +136,11 @@ impl MembershipView {
         ids.iter().filter(|id| self.is_active(**id)).count()
     }
 
-    /// Checks whether these servers may be added. Returns the first one's id and the entry to append.
+    /// Checks whether these servers may be added. Returns the first server's id and the entry to append.
     pub(super) fn plan_servers(&self, servers: &Enlist, new_id: &mut dyn FnMut() -> u64) -> Result<(u64, Plan)> {
         let Enlist { members: new, replaces, even_alive } = servers;
         if new.is_empty() || new.iter().any(|server| server.node.len() != NODE_BYTES) {
-            return Err(Error::Failed("a request to add servers names none, or has a malformed node id".into()));
+            return Err(Error::Failed("the request to add servers lists no servers, or has a malformed node id".into()));
         }
         if let Some((&id, _)) = added_servers(&self.membership).first_key_value() {
             let what = format!("{} is being promoted, and does not vote yet; wait until it does, or remove it", self.name(id));
@@ -153,7 +156,7 @@ impl MembershipView {
             // A dead server may be replaced at its own address, by a node with a new disk.
             let is_there = |(id, member): &(&u64, &Member)| !replaces.contains(id) && member.peer_urls.iter().any(|url| urls.contains(url));
             if let Some((&id, _)) = members.iter().find(is_there) {
-                let what = format!("{} is the address of {}; remove that first", urls.join(", "), self.name(id));
+                let what = format!("{} is the address of {}; remove that member first", urls.join(", "), self.name(id));
                 return Err(ineligible(reason::ADDRESS_TAKEN, what));
             }
             let id = new_id();
@@ -245,8 +248,8 @@ impl StalledLearners {
 }
 
 impl ClusterMembership {
-    /// As the leader, waits long enough to hear from all live members: a new leader has heard from none, and would consider them dead.
-    /// Returns whether it still `leads`.
+    /// As the leader, waits long enough to hear from all live members. A new leader has not heard from any member yet, and would otherwise
+    /// consider them dead. Returns the final result of `leads`.
     pub(super) async fn wait_for_contact(&self, servers: &Enlist, leads: impl Fn() -> bool) -> Result<bool> {
         let timeouts = if servers.replaces.is_empty() || servers.even_alive { 1 } else { DEAD_TIMEOUTS };
         for _ in 0..timeouts {
@@ -285,7 +288,7 @@ impl ClusterMembership {
         let Some(view) = self.view() else { return Ok(()) };
         if let Some(id) = view.ready_voter() {
             if self.append_within_timeout(view.with(|voters, _| voters.extend([id]))?, view.at).await? {
-                tracing::info!(member = %format_args!("{id:x}"), "an added member has the log, and votes");
+                tracing::info!(member = %format_args!("{id:x}"), "an added member has caught up and is now a voter");
             }
             return Ok(());
         }
@@ -304,7 +307,7 @@ impl ClusterMembership {
             Step::Wait => return Ok(()),
             Step::Promote(membership) => {
                 if self.append_within_timeout(Plan::Replace(membership), view.at).await? {
-                    tracing::info!(members = hex_list(&added), "the added servers have the log, and vote");
+                    tracing::info!(members = hex_list(&added), "the added servers have caught up and are now voters");
                     self.leave_joint().await?;
                 }
                 return Ok(());
@@ -414,7 +417,7 @@ mod tests {
         assert!(matches!(alone.plan(&Change::Promote(90), &mut || 0, true), Err(Error::Apply(ApplyError::LearnerNotReady))));
     }
 
-    /// A single joint change, and only once both are up and have the log.
+    /// Servers are promoted in a single joint change, and only once both are up and have the log.
     #[test]
     fn one_server_grows_to_three_in_one_change() {
         let behind = MemberStatus { matched: 89, ..LEARNER };

@@ -1,8 +1,8 @@
 //! Checks whether a quorum of the voters is up, when a membership change finds no leader.
 //!
 //! The leader may be missing briefly, during an election, or for long, because most voters are down. The change should wait only in the
-//! first case. etcd distinguishes the two by its peer connections, and rejects the change immediately in the second. Here only the leader
-//! keeps in contact with all members, so the member asks them:
+//! first case. etcd distinguishes the two cases by its peer connections, and rejects the change immediately in the second. Here only the
+//! leader keeps in contact with all members, so this member queries the other voters:
 //!
 //! ```text
 //! c has no leader:   c --Members--> a: refused connection, b: refused connection     1 of 3 voters is up  ->  "unhealthy cluster"
@@ -35,7 +35,7 @@ impl ClusterMembership {
             let request = MembersRequest { newest: false, ..MembersRequest::default() };
             async move { client.call(request, ANSWER_TIMEOUT).await.is_ok().then_some(id) }
         });
-        // It uses timers, and the caller may be on another executor.
+        // Enter the server's runtime, because the calls use timers and the caller may be on another executor.
         let answers = TokioContext::new(join_all(answers), self.ctx.runtime.clone()).await;
         let up: BTreeSet<u64> = answers.into_iter().flatten().chain([own]).collect();
         if is_quorum(&up, membership.get_joint_config()) {
