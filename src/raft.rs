@@ -6,7 +6,7 @@
 //! |---|---|
 //! | [`log`] | stores openraft's log in the segments of the write-ahead log |
 //! | [`machine`], [`alarms`], [`members`] | the applied state |
-//! | [`apply`] | changes it, entry by entry |
+//! | [`apply`] | applies entries to the state |
 //! | [`config`] | openraft's settings |
 //! | [`network`], [`rpc`], [`replication`] | clients of the other members; Raft's messages; pipelined appends |
 //! | [`transfer`] | snapshots from one member to another |
@@ -48,7 +48,7 @@ pub(crate) mod restored;
 pub(crate) mod rpc;
 pub(crate) mod transfer;
 
-/// openraft's types, as we use them.
+/// The type parameters with which this crate instantiates openraft.
 #[derive(Debug, Clone, Copy, Default, Eq, PartialEq, Ord, PartialOrd)]
 pub(crate) struct TypeConfig {}
 
@@ -89,7 +89,7 @@ pub(crate) struct Proposal {
     pub commands: Arc<Vec<internal::Command>>,
 }
 
-// openraft prints payloads in its log lines; what clients store must not appear there.
+// openraft prints payloads in its log lines, so omit the commands to keep client data out of the logs.
 impl fmt::Debug for Proposal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} commands", self.commands.len())
@@ -110,7 +110,7 @@ pub(crate) type Outcome = Result<Reply, ApplyError>;
 pub(crate) use crate::proto::peer::proposed::Outcome as Reply;
 
 /// The empty reply to a user-related command. It reuses an existing empty variant, because a new one would break programs that match
-/// exhaustively.
+/// the enum exhaustively.
 pub(crate) const DONE: Reply = Reply::MemberAttributes(crate::proto::peer::Nothing {});
 
 /// Called once with the result of a proposal, wherever openraft completes it.
@@ -122,7 +122,7 @@ impl<T: openraft::OptionalSend + 'static> openraft::raft::responder::Responder<T
     }
 }
 
-/// First byte of an entry's payload. Frozen: logs on disk have it.
+/// First byte of an entry's payload. These values are frozen, because existing logs on disk contain them.
 mod kind {
     pub const BLANK: u8 = 0;
     pub const COMMANDS: u8 = 1;

@@ -11,16 +11,17 @@ use crate::proto::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType};
 
 use super::members::{StoredChange, member_name, parse_member};
 
-/// Metadata key prefixes. Frozen.
+/// Metadata key prefixes. They are stored on disk and must not change.
 pub(crate) const META_ALARM: &[u8] = b"alarm/";
 const META_QUOTA: &[u8] = b"alarm-by-quota/";
 
 /// The raised alarms.
 #[derive(Default)]
 pub(super) struct Alarms {
-    /// Type and member.
+    /// The type and member id of each raised alarm.
     raised: BTreeSet<(i32, u64)>,
-    /// Members whose NOSPACE alarm was raised by the space quota, with the bytes in use at the time; `None` if that was before startup.
+    /// Members whose NOSPACE alarm was raised by the space quota, with the bytes in use at the time; the usage is `None` if the alarm was
+    /// raised before startup.
     by_quota: BTreeMap<u64, Option<u64>>,
 }
 
@@ -47,7 +48,7 @@ impl Alarms {
         raised.chain(self.by_quota.keys().map(|&member| (member_name(META_QUOTA, member), Bytes::new())))
     }
 
-    /// Raised alarms of a type; all of them, for `None`.
+    /// Returns the raised alarms of a type, or all raised alarms for `AlarmType::None`.
     pub fn list(&self, alarm: AlarmType) -> Vec<AlarmMember> {
         let raised = self.raised.iter().filter(|(raised, _)| alarm == AlarmType::None || *raised == alarm as i32);
         raised.map(|&(alarm, member_id)| AlarmMember { member_id, alarm }).collect()
@@ -58,8 +59,8 @@ impl Alarms {
         self.by_quota.iter().filter(move |(_, then)| then.is_none_or(|then| in_use < then)).map(|(member, _)| *member)
     }
 
-    /// Lists, raises or disarms alarms. `by_quota` marks a request from the space quota, and `in_use` is the usage at its member. Returns
-    /// the alarms for the response and the changes to store.
+    /// Lists, raises or disarms alarms. `by_quota` marks a request from the space quota, and `in_use` is the usage on the requesting
+    /// member. Returns the alarms for the response and the changes to store.
     ///
     /// # Errors
     /// `InvalidAlarm`.
@@ -86,7 +87,7 @@ impl Alarms {
                     changes.push((member_name(META_QUOTA, id), Some(Bytes::new())));
                 }
             }
-            // A client has disarmed it meanwhile, and may have raised it again.
+            // A client has disarmed the quota's alarm meanwhile, and may have raised it again.
             AlarmAction::Deactivate if by_quota && !self.by_quota.contains_key(&id) => return Ok((Vec::new(), changes)),
             AlarmAction::Deactivate if !self.raised.remove(&(request.alarm, id)) => return Ok((Vec::new(), changes)),
             AlarmAction::Deactivate => changes.push((alarm_name(&member), None)),

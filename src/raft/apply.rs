@@ -15,7 +15,7 @@
 //! - A command's outcome depends only on the state and the command. An [`ApplyError`] is an outcome. Any other error, such as an unreadable
 //!   record, is a fault and stops the member, which would otherwise diverge. The one exception to determinism is a lease grant proposed by
 //!   a released version: see [`TTL_IS_FINAL`].
-//! - The store calls neither watchers nor the lessor. They are updated here, after the commit and before the response.
+//! - The store calls neither watchers nor the lessor. Both are updated here, after the commit and before the response.
 //! - The lessor's lock is a leaf: it is taken while the store's writer is held, never the other way round.
 
 use std::sync::Arc;
@@ -57,7 +57,7 @@ use super::{
 /// The command id that marks an alarm as raised by the space quota rather than by a client.
 pub(crate) const BY_QUOTA: u64 = 1;
 
-/// The command id of a lease grant whose proposer has already raised the TTL to its minimum. Releases up to b69908e do not set it, and
+/// The command id of a lease grant whose proposer has already raised the TTL to its minimum. Releases up to b69908e do not set this id, and
 /// raise the TTL in apply, each member to its own minimum. Their grants are still applied that way, so that their logs replay unchanged.
 pub(crate) const TTL_IS_FINAL: u64 = 2;
 
@@ -65,7 +65,7 @@ pub(crate) const TTL_IS_FINAL: u64 = 2;
 /// and have no effect, so their clients may retry. The last accepted command may exceed it by its own limit.
 const ENTRY_RESPONSE_BYTES_MAX: usize = 128 << 20;
 
-/// The corresponding limit on the cost of evaluating one entry's Txns; see `Tally::work`.
+/// Maximum total cost of evaluating one entry's Txns, enforced like [`ENTRY_RESPONSE_BYTES_MAX`]; see `Tally::work`.
 const ENTRY_WORK_MAX: u64 = 16 << 20;
 
 impl StateMachine {
@@ -80,7 +80,8 @@ impl StateMachine {
                 commands = proposal.commands.len();
                 outcomes.reserve(if wants_outcomes { commands } else { 0 });
                 let mut tally = Tally::default();
-                // Counted even if the outcomes are not wanted, so that they are the same on every member and in every replay.
+                // Count the bytes even if the outcomes are not wanted, so that the outcomes are the same on every member and in every
+                // replay.
                 let mut response_bytes = 0;
                 for command in proposal.commands.iter() {
                     let is_full = response_bytes > ENTRY_RESPONSE_BYTES_MAX || tally.work > ENTRY_WORK_MAX;
@@ -108,7 +109,7 @@ impl StateMachine {
         if took > self.slow {
             self.counters.slow_apply.inc();
             if let Some(unreported) = self.slow_log.admit() {
-                tracing::warn!(index = entry.log_id.index, commands, ?took, unreported, "an entry took long to apply");
+                tracing::warn!(index = entry.log_id.index, commands, ?took, unreported, "an entry was slow to apply");
             }
         }
         Ok(outcomes)
@@ -278,7 +279,8 @@ impl StateMachine {
                 if *left != 0 {
                     lessor.detach(*left, key);
                 }
-                // Copy the key: it is a slice of the request or the whole entry, which it would keep in memory while attached.
+                // Copy the key, because it is a slice of the request or of the whole entry, and would keep that buffer alive while
+                // attached.
                 if *joined != 0 && lessor.attach(*joined, Bytes::copy_from_slice(key)).is_err() {
                     tracing::error!(lease = *joined, "a key was attached to a lease that does not exist");
                 }
@@ -303,7 +305,7 @@ impl StateMachine {
 
     fn revoke(&self, id: i64, tally: &mut Tally) -> Result<Reply> {
         self.write(tally, |writer, _| {
-            // Under the store's lock, so that no reader sees the keys without their lease.
+            // Revoke under the store's lock, so that no reader sees the keys without their lease.
             let keys = lock(&self.lessor).revoke(id)?;
             for key in &keys {
                 writer.delete(key);
@@ -349,7 +351,7 @@ fn reads(command: &internal::Command) -> bool {
     }
 }
 
-/// A copy of a reply of the kinds that a request may [claim](crate::mvcc::claims).
+/// Returns a copy of the reply if it is of a kind that a request may [claim](crate::mvcc::claims).
 fn claimable(reply: &Reply) -> Option<Response> {
     match reply {
         Reply::Txn(response) => Some(Response::ResponseTxn(response.clone())),
@@ -395,7 +397,7 @@ pub(crate) struct Applier {
 
 /// A snapshot, as openraft passes it around.
 pub(crate) enum SnapshotHandle {
-    /// The state on disk. Free to create; it only shows openraft how much of the log is no longer needed.
+    /// The state on disk. This variant costs nothing to create, and only shows openraft how much of the log is no longer needed.
     Durable,
     /// The start of a snapshot to be sent.
     Outgoing(Box<SnapshotStart>),

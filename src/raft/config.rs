@@ -10,7 +10,7 @@ use openraft::StepDownPolicy;
 use crate::error::{Error, Result};
 use crate::util::environment::{self, Fault};
 
-/// An hour: longer than any limit of the transport.
+/// The value for openraft's unused timers: one hour, which is longer than any transport timeout.
 const UNUSED_TIMER_MS: u64 = 3_600_000;
 
 pub(crate) fn config(cluster_id: u64) -> Result<openraft::Config> {
@@ -30,8 +30,8 @@ pub(crate) fn config(cluster_id: u64) -> Result<openraft::Config> {
         // `member::maintenance` decides how much of the log is purged.
         max_in_snapshot_log_to_keep: u64::MAX,
         purge_batch_size: 1,
-        // A leader restarted in its own term would confirm reads by that term's first entry, without knowing what was committed since. It
-        // must be elected again, and commit an entry of a new term, before it serves reads.
+        // A leader restarted in its own term would confirm reads using that term's first entry as the read index, without knowing what was
+        // committed since. It must be elected again, and commit an entry of a new term, before it serves reads.
         enable_leader_restore: Some(environment::has_fault(Fault::RestoredLeader)),
         ..openraft::Config::default()
     };

@@ -49,7 +49,7 @@ struct RecentEntries {
 
 impl RecentEntries {
     fn extend(&mut self, entries: Vec<RaftEntry>, sizes: impl Iterator<Item = usize>) {
-        // After a gap, such as a snapshot leaves, the older entries are not read again.
+        // Clear the cache after a gap, such as one left by a snapshot, because the older entries will not be read again.
         if let (Some((last, _)), Some(first)) = (self.entries.back(), entries.first())
             && last.log_id.index + 1 != first.log_id.index
         {
@@ -83,7 +83,7 @@ impl RecentEntries {
     }
 }
 
-/// Adapts the log to openraft. Clones share it.
+/// Adapts the log to openraft. Clones share the same log.
 #[derive(Clone)]
 pub(crate) struct LogStore {
     wal: Arc<Wal>,
@@ -147,7 +147,7 @@ async fn durable(change: impl FnOnce(wal::WriteCallback) -> Result<()>) -> Resul
     wait.await.unwrap_or(Err(Error::Stopped))
 }
 
-/// Purges the log up to an entry, which may lie beyond its end, and waits until that is durable.
+/// Purges the log up to an entry, which may lie beyond its end, and waits until the purge is durable.
 ///
 /// # Errors
 /// As [`Wal::purge`], or a failed write.
@@ -155,7 +155,7 @@ pub(crate) async fn purge(wal: &Wal, upto: LogId) -> Result<()> {
     durable(|done| wal.purge(to_wal(upto), done)).await
 }
 
-/// Removes the entries after `index` (all of them for `None`), and waits until that is durable.
+/// Removes the entries after `index` (all of them for `None`), and waits until the truncation is durable.
 ///
 /// # Errors
 /// As [`Wal::truncate_after`], or a failed write.
@@ -180,7 +180,7 @@ pub(crate) fn newest_membership(wal: &Wal, from: u64) -> Result<Option<Membershi
     Ok(newest)
 }
 
-/// Appends a single-member membership, with that member as the leader of a new term, and waits until that is durable.
+/// Appends a single-member membership, with that member as the leader of a new term, and waits until the entry is durable.
 ///
 /// # Errors
 /// As [`Wal::append`], or a failed write.
@@ -225,7 +225,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
-        // The term and candidate are already on disk, and losing the fact that it won is harmless. Not waiting saves an election two syncs.
+        // The term and candidate are already on disk, and it is harmless to forget that the candidate won. Not waiting saves two syncs per
+        // election.
         if self.wal.vote().map(decode_vote).transpose()?.is_some_and(|saved| saved.leader_id == vote.leader_id) {
             return self.wal.save_vote(encode_vote(vote), Box::new(drop)).map_err(to_io);
         }
@@ -263,7 +264,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn purge(&mut self, upto: LogId) -> io::Result<()> {
-        // Purged entries are not read again, so it does not matter when this is on disk.
+        // Purged entries are not read again, so it does not matter when the purge becomes durable.
         self.wal.purge(to_wal(upto), Box::new(|_| ())).map_err(to_io)
     }
 }

@@ -35,7 +35,7 @@ use super::transfer::SnapshotTransfers;
 use super::transfer::write::SnapshotStart;
 use super::{LogId, SnapshotMeta, StoredMembership, log_id_from_proto, stored_membership_from_proto, stored_membership_to_proto};
 
-/// Metadata keys. Frozen.
+/// Metadata keys. They are stored on disk and must not change.
 pub(super) const META_LEASE: &[u8] = b"lease/";
 pub(super) const META_MEMBERSHIP: &[u8] = b"raft/membership";
 pub(super) const META_VERSION: &[u8] = b"cluster/version";
@@ -50,24 +50,24 @@ pub(crate) struct StateMachine {
     pub current: Arc<Current>,
     pub hub: Arc<WatchHub>,
     pub lessor: Mutex<Lessor>,
-    /// Notified of each granted lease: it may expire before all others.
+    /// Notified whenever a lease is granted, because the new lease may expire before all other leases.
     pub leases_changed: Notify,
     pub counters: Arc<Counters>,
     pub(super) alarms: Mutex<Alarms>,
     /// Notified when the alarms change.
     pub alarms_changed: Notify,
-    /// Users and roles. Changed before `applied` is.
+    /// Users and roles. They are updated before `applied` advances.
     pub auth: RwLock<AuthStore>,
     /// A copy of the enabled flag, so that requests can skip the lock while authentication is disabled.
     pub(super) is_auth_enabled: AtomicBool,
     /// The logins applied since startup.
     pub tokens: SimpleTokens,
-    /// The members' published attributes, and the removed ids. Changed before `applied` is.
+    /// The members' published attributes, and the removed ids. They are updated before `applied` advances.
     pub members: Mutex<Members>,
     /// The version that all members support, once they have agreed on one.
     pub(super) cluster_version: Mutex<Option<Bytes>>,
     clock: Clock,
-    /// An entry that takes longer to apply is logged.
+    /// An entry that takes longer than this to apply is logged.
     pub(super) slow: Duration,
     pub(super) slow_log: LogLimiter,
     /// The applied position, and the durable one.
@@ -75,12 +75,12 @@ pub(crate) struct StateMachine {
     durable: Mutex<Position>,
     /// See [`StateMachine::installed`].
     installed: Option<LogId>,
-    /// Stores that were replaced, until the last reader of each is done.
+    /// Stores that were replaced. Each is kept until its last reader is done.
     retired: Mutex<Vec<RetiredStore>>,
     pub transfers: Arc<SnapshotTransfers>,
 }
 
-/// A store that was replaced. Dropping it may take long.
+/// A store that was replaced. Dropping it may be slow.
 pub(crate) struct RetiredStore {
     store: Arc<Store>,
     _leases: Option<Lessor>,
@@ -180,7 +180,7 @@ impl StateMachine {
     /// Runs a permission check, if authentication is enabled.
     ///
     /// # Errors
-    /// Those of the check.
+    /// Returns the error of `check`.
     pub fn check_access(&self, check: impl FnOnce(&AuthStore) -> Result<(), ApplyError>) -> Result<(), ApplyError> {
         if self.is_auth_enabled() { check(&read(&self.auth)) } else { Ok(()) }
     }
@@ -200,18 +200,18 @@ impl StateMachine {
         Ok(PreparedState { store, loaded })
     }
 
-    /// Replaces the state with one of a later point of the same log. To be called between two entries.
+    /// Replaces the state with a state from a later position in the same log. Must be called between two entries.
     pub(super) fn replace(&self, prepared: PreparedState) {
         let PreparedState { store, loaded } = prepared;
         let LoadedState { lessor, alarms, auth, members, cluster_version, position, .. } = loaded;
-        // Held until the store is replaced, so that the new permissions never apply to the old keys.
+        // This lock is held until the store is replaced, so that the new permissions never apply to the old keys.
         let mut users = write(&self.auth);
         let leases = std::mem::replace(&mut *lock(&self.lessor), lessor);
         *lock(&self.alarms) = alarms;
         self.alarms_changed.notify_one();
         *users = auth;
         self.is_auth_enabled.store(users.is_enabled(), Ordering::Release);
-        // Passwords may have changed meanwhile.
+        // Revoke all tokens, because passwords may have changed in the entries that the snapshot skips.
         self.tokens.revoke(None);
         *lock(&self.members) = members;
         *lock(&self.cluster_version) = cluster_version;
@@ -219,7 +219,7 @@ impl StateMachine {
         drop(users);
         self.hub.replace(&store);
         *lock(&self.durable) = position.clone();
-        // Last, because a reader waiting for this position proceeds as soon as it is set.
+        // Set the position last, because a reader waiting for this position proceeds as soon as it is set.
         *lock(&self.applied) = position;
         lock(&self.retired).push(RetiredStore { store: old, _leases: Some(leases) });
     }
@@ -247,10 +247,10 @@ impl StateMachine {
         self.store().history().backend().close();
     }
 
-    /// Begins a snapshot of the present state, with all of the history since the last compaction. To be called between two entries.
+    /// Begins a snapshot of the present state, with all of the history since the last compaction. Must be called between two entries.
     ///
     /// # Errors
-    /// Only faults.
+    /// Fails only on an internal fault.
     pub fn begin_snapshot(&self) -> Result<SnapshotStart> {
         let store = self.store();
         let compacted = store.revisions().1;
@@ -295,12 +295,12 @@ impl StateMachine {
         Some(log_id.index)
     }
 
-    /// Raised alarms: type and member.
+    /// Returns all raised alarms, each with its type and member.
     pub fn alarms(&self) -> Vec<AlarmMember> {
         self.list_alarms(AlarmType::None)
     }
 
-    /// Raised alarms of a type; all of them, for `None`.
+    /// Returns the raised alarms of a type, or all raised alarms for `AlarmType::None`.
     pub fn list_alarms(&self, alarm: AlarmType) -> Vec<AlarmMember> {
         lock(&self.alarms).list(alarm)
     }
@@ -316,13 +316,13 @@ impl StateMachine {
         !self.list_alarms(alarm).is_empty()
     }
 
-    /// Whether a member's state is known to differ from the majority's: it serves no requests, and no member gets its state.
+    /// Whether a member's state is known to differ from the majority's. Such a member serves neither requests nor snapshots.
     pub fn is_corrupt(&self, member: u64) -> bool {
         self.list_alarms(AlarmType::Corrupt).iter().any(|alarm| alarm.member_id == member)
     }
 
-    /// Whether a state is corrupt and there is no sound majority, or it is unknown whose. All writes are then rejected, as in etcd.
-    /// Otherwise the sound members keep serving.
+    /// Whether corruption was detected and either the intact members are not a majority, or it is unknown which member is corrupt. All
+    /// writes are then rejected, as in etcd. Otherwise the intact members keep serving.
     pub fn is_all_corrupt(&self) -> bool {
         let corrupt: Vec<u64> = self.list_alarms(AlarmType::Corrupt).iter().map(|alarm| alarm.member_id).collect();
         if corrupt.is_empty() {
@@ -331,12 +331,12 @@ impl StateMachine {
         let applied = lock(&self.applied);
         let membership = applied.membership.membership();
         // The other voters are known to be correct only if they are a majority. An alarm may name a removed member, and 0 stands for an
-        // unknown one.
+        // unknown member.
         let sound = membership.voter_ids().filter(|id| !corrupt.contains(id)).count();
         corrupt.contains(&0) || sound * 2 <= membership.voter_ids().count()
     }
 
-    /// All metadata entries, by name. To be called between two entries.
+    /// All metadata entries, by name. Must be called between two entries.
     pub fn metas(&self) -> BTreeMap<Vec<u8>, Bytes> {
         let mut metas = BTreeMap::new();
         for lease in lock(&self.lessor).stored() {
@@ -413,7 +413,7 @@ impl LoadedState {
         auth.loaded();
         lessor.restore(leases);
         for (lease, key) in attached {
-            // Not fatal, because the key's value is intact. The invariant check reports it.
+            // This is not fatal, because the key's value is intact. The invariant check reports it.
             if lessor.attach(lease, key).is_err() {
                 tracing::warn!(lease, "a key is attached to a lease that does not exist");
             }

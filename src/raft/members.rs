@@ -7,8 +7,9 @@
 //!
 //! # Invariants
 //! - A removed member's id is never reused. Any process that uses it is refused, so a removed member cannot disturb the others.
-//! - A member keeps the first incarnation that it publishes until it is removed: a process with another one lacks the member's data.
-//! - Both derive only from the log, and are the same on all members at the same applied index.
+//! - A member keeps the first incarnation that it publishes until it is removed. A process with a different incarnation lacks the member's
+//!   data.
+//! - Removed ids and incarnations derive only from the log, and are the same on all members at the same applied index.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +21,7 @@ use crate::storage::history::META_BYTES_MAX;
 
 use super::Membership;
 
-/// Metadata key prefixes. Frozen.
+/// Metadata key prefixes. They are stored on disk and must not change.
 const META_ATTRIBUTES: &[u8] = b"member/attributes/";
 const META_REMOVED: &[u8] = b"member/removed/";
 
@@ -120,7 +121,7 @@ pub(super) fn member_name(prefix: &[u8], id: u64) -> Vec<u8> {
     [prefix, &id.to_be_bytes()].concat()
 }
 
-/// Parses the member id that follows the prefix of such a key.
+/// Parses the member id that follows the prefix of a key built by [`member_name`].
 pub(super) fn parse_member(bytes: &[u8]) -> Result<u64, String> {
     <[u8; 8]>::try_from(bytes).map(u64::from_be_bytes).map_err(|_| "the member id is not 8 bytes long".to_owned())
 }
@@ -164,7 +165,8 @@ mod tests {
     fn first_incarnation_is_kept() {
         let mut members = Members::default();
         let attributes = |incarnation| MemberAttributes { id: 1, incarnation, ..MemberAttributes::default() };
-        // A release or directory that predates incarnations; the first incarnation; a different one; an older release again.
+        // The cases, in order: a release or directory that predates incarnations, the first incarnation, a different incarnation, and an
+        // older release again.
         for (published, known) in [(0, None), (7, Some(7)), (8, Some(7)), (0, Some(7))] {
             members.publish(&attributes(published), &of(&[1, 2]));
             assert_eq!(members.incarnation(1), known);

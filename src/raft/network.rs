@@ -18,7 +18,7 @@ use crate::util::sync::lock;
 #[derive(Clone)]
 pub(crate) struct Network {
     pub transport: Arc<Transport>,
-    /// The applied state; `None` while a member is still fetching one.
+    /// The applied state; `None` while a member is still fetching its state.
     pub(super) machine: Option<Arc<StateMachine>>,
     pub(super) election_timeout: Duration,
     acknowledged: Arc<Mutex<BTreeMap<u64, Acknowledged>>>,
@@ -35,7 +35,7 @@ pub(crate) struct Acknowledged {
     pub entry: Option<LogId>,
 }
 
-/// Calls one member.
+/// A client for calls to one member.
 #[derive(Clone)]
 pub(crate) struct MemberClient {
     pub(super) network: Network,
@@ -55,12 +55,12 @@ impl Network {
         self.transport.follow(&membership.nodes().map(|(&id, member)| (id, member.peer_urls.clone())).collect());
     }
 
-    /// A client of a member.
+    /// Returns a client for calls to member `id`.
     pub fn client(&self, id: u64, member: &internal::Member) -> MemberClient {
         MemberClient { network: self.clone(), link: self.transport.link(id, &member.peer_urls), sends_heartbeats: false }
     }
 
-    /// When a member last showed that it follows this one in a term: by a reply, or since then by receiving a large append.
+    /// When a member last showed that it follows this leader in `term`, either by replying or, after a reply, by receiving a large append.
     pub fn last_contact(&self, id: u64, term: u64) -> Option<Instant> {
         Some(self.acknowledged(id, term)?.replied).max(self.transport.get(id).and_then(|link| link.entries_transferred()))
     }
@@ -81,7 +81,7 @@ impl Network {
 }
 
 impl MemberClient {
-    /// The id of the member that it calls.
+    /// The id of the member that this client calls.
     pub fn id(&self) -> u64 {
         self.link.id()
     }

@@ -1,10 +1,10 @@
 //! Pipelined appends to one member.
 //!
 //! openraft yields requests as fast as they are polled. They are sent without waiting for replies until [`WINDOW_BYTES`] are in flight, and
-//! the replies are yielded in the order of the requests. Unary calls may overtake each other, so they go one at a time.
+//! the replies are yielded in the order of the requests. Unary calls may overtake each other, so they are sent one at a time.
 //!
-//! The first append goes alone. openraft starts a new pipeline after each failure, and a member that keeps refusing, as with a full disk,
-//! would otherwise be sent a whole window each time.
+//! The second append is not sent until the first has been answered. openraft starts a new pipeline after each failure, and a member that
+//! keeps refusing, as with a full disk, would otherwise be sent a whole window each time.
 
 use std::collections::VecDeque;
 use std::task::{Poll, ready};
@@ -18,7 +18,7 @@ use super::TypeConfig;
 use super::rpc::append_to_proto;
 use crate::proto::peer::AppendRequest;
 
-/// The bytes and the number of appends in flight to one member. Beyond either, the next append waits for a reply.
+/// The maximum bytes and number of appends in flight to one member. Beyond either limit, the next append waits for a reply.
 const WINDOW_BYTES: usize = 8 << 20;
 const WINDOW_APPENDS: usize = 256;
 

@@ -10,7 +10,8 @@
 //!
 //! # Invariants
 //! - The backup's members are not restored: they do not belong to the new cluster, whatever their ids.
-//! - The vote of term 1 goes to the member with the lowest id, which never claims it: the first leader is elected in term 2.
+//! - The vote of term 1 goes to the member with the lowest id, which never becomes leader in that term, so the first leader is elected in
+//!   term 2.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +27,7 @@ use crate::storage::wal;
 use super::machine::{META_LEASE, META_MEMBERSHIP, META_VERSION};
 use super::{LogId, Membership, StoredMembership, Vote, log_id, log_id_to_proto, stored_membership_to_proto, vote_to_proto};
 
-/// Where the log begins.
+/// The term and index at which the log begins.
 const TERM: u64 = 1;
 const INDEX: u64 = 1;
 
@@ -43,7 +44,7 @@ impl RestoredCluster {
     /// A cluster of these members, all of which vote.
     ///
     /// # Errors
-    /// `Config` when there are none.
+    /// `Config` if `members` is empty.
     pub fn of(members: BTreeMap<u64, internal::Member>) -> Result<RestoredCluster> {
         let ids = members.keys().copied().collect();
         let least = members.keys().next().copied().ok_or_else(|| Error::Config("a cluster needs a member".into()))?;

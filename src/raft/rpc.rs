@@ -31,8 +31,8 @@ use super::{
     LogId, RaftEntry, TypeConfig, Vote, decode_payload, encode_payload, log_id_from_proto, log_id_to_proto, vote_from_proto, vote_to_proto,
 };
 
-/// Election timeouts that a member may take to answer once it has the message, as when its disk is slow. A late reply still counts; a
-/// member that is gone is detected much sooner, by the silence of its streams.
+/// The number of election timeouts that a member may take to respond after receiving a message, for example when its disk is slow. A late
+/// reply still counts; a member that is gone is detected much sooner, because its streams fall silent.
 const REPLY_TIMEOUTS: u32 = 10;
 
 type AppendReply = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
@@ -67,8 +67,8 @@ impl NetStreamAppend<TypeConfig> for MemberClient {
         Box::pin(async move {
             let method = if self.sends_heartbeats { Method::Heartbeat } else { Method::Append };
             if !self.sends_heartbeats {
-                // openraft retries a failed start without backoff. The start must still fail periodically, or the log would never be
-                // purged.
+                // Wait for a connection, because openraft retries a failed pipeline start without backoff. The start must still fail
+                // periodically, or the log would never be purged.
                 self.link.wait_until_connected(method.lane()).await;
             }
             let route = self.link.connect(method.lane()).await.map_err(|status| unreachable(self.id(), &status))?;
@@ -123,7 +123,7 @@ impl NetSnapshot<TypeConfig> for MemberClient {
         };
         let own = self.network.transport.identity().member_id;
         if self.network.machine.as_ref().is_some_and(|machine| machine.is_corrupt(own)) {
-            // A corrupt member leads until it is replaced.
+            // A corrupt member remains the leader until it is replaced, and must not spread its state meanwhile.
             return Err(failed("this member's state is corrupt, so it sends no snapshots".into()));
         }
         let sent = tokio::select! {
@@ -166,12 +166,13 @@ impl MemberClient {
             };
             let entry = result.as_ref().ok().copied().flatten();
             client.network.record_reply(id, Acknowledged { term, sent, replied: Instant::now(), entry });
-            // A heartbeat's own conflict has already notified the member about the entry that it names.
+            // If a heartbeat caused the conflict, the member already knows that it lacks the entry which that heartbeat named.
             let is_unreported = |had: &LogId| Some(*had) > previous || (Some(*had) == previous && method == Method::Append);
             if result.is_err()
                 && let Some(lost) = client.network.acknowledged(id, term).and_then(|known| known.entry).filter(is_unreported)
             {
-                // The member has lost entries. Only a heartbeat notifies it, and after this reply openraft's heartbeats will not name them.
+                // The member has lost entries. Send a heartbeat now, because only a heartbeat informs the member of the loss, and
+                // openraft's later heartbeats will no longer name the lost entries.
                 let heartbeat = AppendRequest { vote, previous: Some(log_id_to_proto(lost)), ..AppendRequest::default() };
                 let notify = client.link.call(Method::Heartbeat, heartbeat, client.reply_limit());
                 Box::pin(notify).await.map_err(|err| unreachable(id, &err.into()))?;

@@ -5,7 +5,7 @@
 //! | a member needs entries that were purged | the leader [sends](send) | `PutSnapshot`, `InstallSnapshot` | the running Raft |
 //! | a member has lost its state | that member [fetches](fetch), from any other | `GetSnapshot` | startup, before Raft runs |
 //!
-//! Both use the same chunks: about 512 KiB each, with a checksum. A chunk is produced once the previous one has arrived.
+//! Both cases use the same chunks: about 512 KiB each, with a checksum. A chunk is produced once the previous one has arrived.
 //!
 //! ```text
 //! SnapshotStart ── SnapshotWriter ──> chunks ── network ──> SnapshotFile ── StateBuilder ──> PreparedState
@@ -83,7 +83,7 @@ impl Drop for RunningTransfer {
     }
 }
 
-/// A snapshot being sent or served by this member: the latest chunk, and the writer of the next.
+/// A snapshot being sent or served by this member: the latest chunk, and the writer that produces the next chunk.
 pub(crate) struct OutgoingSnapshot {
     /// The last entry that the snapshot includes.
     pub last: Option<LogId>,
@@ -91,7 +91,7 @@ pub(crate) struct OutgoingSnapshot {
     pub piece: Bytes,
     pub offset: u64,
     pub end: bool,
-    /// `None` while a chunk is being produced, after a failure, and at the end, which releases the pinned history.
+    /// `None` while a chunk is being produced, after a failure, and after the last chunk. Dropping the writer releases the pinned history.
     writer: Option<SnapshotWriter>,
     _transfer: RunningTransfer,
 }
@@ -130,7 +130,7 @@ impl OutgoingSnapshot {
     }
 }
 
-/// The file that a snapshot is received into. Dropping it removes it.
+/// The file that a snapshot is received into. The file is removed when this value is dropped.
 pub(crate) struct SnapshotFile {
     path: PathBuf,
     file: File,

@@ -11,8 +11,8 @@
 //! # Invariants
 //! - The old store is unchanged until `CURRENT` names the new one. A file that is truncated, damaged, from another cluster, or at another
 //!   entry than its sender claims yields an error that names the file, and the new store's files are removed.
-//! - The new store is checked three times: each frame and the whole file against their checksums, the store against its own when it is read
-//!   back, and its revision against the recorded one.
+//! - The new store is checked three times: each frame and the whole file against their checksums, the store against its own checksums when
+//!   it is read back, and its revision against the recorded revision.
 //! - The new store records the snapshot's last entry ([`META_INSTALLED`]). If the log is older than that at startup, the installation was
 //!   interrupted, and startup [finishes](StateMachine::installed) the purge. In no other case may the state be ahead of the log.
 
@@ -54,7 +54,7 @@ impl StateBuilder {
     /// Opens the file and creates an empty store next to the current one. The snapshot must match `cluster_id` and `last`.
     ///
     /// # Errors
-    /// `Format` or `Corrupt` names the file; `Io`.
+    /// `Format` or `Corrupt`, naming the file; `Io`.
     pub fn begin(path: &Path, machine: &StateMachine, cluster_id: u64, last: LogId) -> Result<StateBuilder> {
         let file = File::open(path).map_err(|err| Error::io("open", path, err))?;
         let decoder = Decoder::new(BufReader::with_capacity(READ_BYTES, file), path)?;
@@ -210,7 +210,7 @@ mod tests {
         assert!(!lock(&machine.lessor).contains(7) && machine.store().get(b"leased", 0).unwrap().is_none());
     }
 
-    /// The same holds for checkpoints.
+    /// Like lease expiries, checkpoints apply only in the term in which the leader determined them.
     #[test]
     fn checkpoint_applies_only_in_its_term() {
         let dir = tempdir();
@@ -279,7 +279,7 @@ mod tests {
         assert_eq!(seen(&receiver), at_once);
         assert_eq!(receiver.durable().log_id, Some(last));
         assert!(lock(&receiver.lessor).contains(7));
-        // Existing readers can still use the old store; its files are removed after the last one.
+        // Existing readers can still use the old store; its files are removed after the last reader is done.
         assert!(reader.get(b"old", 0).unwrap().is_some() && receiver.take_unused().is_empty());
         drop(reader);
         assert_eq!(receiver.take_unused().len(), 1);

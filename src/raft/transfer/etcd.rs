@@ -13,7 +13,7 @@
 //! ```
 //!
 //! # Invariants
-//! - It has the same history as a snapshot [for a member](super::write): the records that the last compaction keeps.
+//! - The snapshot has the same history as a snapshot [for a member](super::write): the records that the last compaction keeps.
 //! - A step produces about [`STEP_BYTES`], exceeded by at most one record.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -209,7 +209,8 @@ fn beside_history(metas: &BTreeMap<Vec<u8>, Bytes>, members: &[Member]) -> std::
     for (name, value) in metas {
         if name.starts_with(META_LEASE) {
             let Lease { id, ttl, .. } = Lease::decode(value)?;
-            // No checkpoint: a default etcd never clears one, and would renew the lease by that remainder alone.
+            // Omit the checkpoint, because etcd with default settings never clears it, and would renew the lease only for the checkpointed
+            // remaining time.
             leases.push((id.to_be_bytes().to_vec(), StoredLease { id, ttl, remaining_ttl: 0 }.encode_to_vec()));
         } else if name.starts_with(META_ALARM) {
             alarms.push((value.to_vec(), Vec::new()));

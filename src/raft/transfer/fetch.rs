@@ -1,4 +1,4 @@
-//! Fetches a snapshot from another member when this one has lost its state, before Raft starts.
+//! Fetches a snapshot from another member when this member has lost its state, before Raft starts.
 
 use std::path::Path;
 use std::time::Duration;
@@ -21,7 +21,7 @@ const RETRY: Duration = Duration::from_millis(500);
 
 /// Why a snapshot was not fetched.
 pub(crate) enum FetchError {
-    /// This member cannot store it, whichever member it comes from.
+    /// This member cannot store the snapshot, so trying another source would not help.
     Local(Error),
     /// The other member is down or has no suitable snapshot. The text says why.
     Remote(String),

@@ -1,8 +1,8 @@
 //! The leader's side: sends a snapshot to a member and requests its installation.
 //!
-//! After [`STALL_TIMEOUT`] without progress the transfer is abandoned, and openraft starts another with a new snapshot. Nothing stays
-//! pinned for a member that is down, and no new snapshot is started until it responds: starting one copies all metadata, on the member's
-//! main thread.
+//! After [`STALL_TIMEOUT`] without progress the transfer is abandoned, and openraft starts a new transfer with a new snapshot. Nothing
+//! stays pinned for a member that is down, and no new snapshot is started until that member responds, because starting a snapshot copies
+//! all metadata on the leader's main thread.
 
 use std::time::Duration;
 

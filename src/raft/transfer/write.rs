@@ -55,7 +55,7 @@ pub(crate) struct SnapshotWriter {
     _floor: Pin,
     /// The next revision to write.
     next: Revision,
-    /// The latest chunk, held back because the final one ends with the checksum, which is split off into its own chunk.
+    /// The latest chunk. It is held back because the final chunk ends with the checksum, which must be split off into its own chunk.
     last: Bytes,
     finished: bool,
 }
@@ -64,7 +64,7 @@ impl SnapshotWriter {
     /// Starts a member's snapshot. `created` is Unix time in seconds.
     ///
     /// # Errors
-    /// Those of the encoder.
+    /// Returns the encoder's errors.
     pub fn new(cluster_id: u64, member_id: u64, created: u64, start: SnapshotStart) -> Result<SnapshotWriter> {
         let SnapshotStart { pin, floor, compacted, position, metas, .. } = start;
         let applied = position.log_id;
@@ -87,7 +87,8 @@ impl SnapshotWriter {
         self.finished
     }
 
-    /// Joins several steps into one transfer chunk, because each costs a round trip to the member. Empty only after the last.
+    /// Joins several steps into one transfer chunk, because each chunk costs a round trip to the member. The result is empty only after the
+    /// last chunk.
     ///
     /// # Errors
     /// As [`step`](Self::step).
@@ -99,7 +100,7 @@ impl SnapshotWriter {
         Ok(piece.into())
     }
 
-    /// Produces the next chunks, reading from disk; none if everything read was compacted.
+    /// Produces the next chunks, reading from disk. Returns no chunks if everything read was compacted.
     ///
     /// # Errors
     /// Errors from reading the history.
@@ -139,7 +140,7 @@ impl SnapshotWriter {
     }
 }
 
-/// Moves the encoder's finished chunks to `chunks`, except for the newest. Returns how many bytes there were.
+/// Moves the encoder's finished chunks to `chunks`, except for the newest. Returns the number of bytes taken from the encoder.
 fn take_chunks(encoder: &mut Encoder, last: &mut Bytes, chunks: &mut VecDeque<Bytes>) -> usize {
     let mut bytes = 0;
     while let Some(chunk) = encoder.next_chunk() {
