@@ -61,8 +61,8 @@ mod recovery;
 mod state;
 mod status;
 
-/// Threads for long reads and backup steps. Further work queues; none of it waits for a client. Password hashing gets additional threads,
-/// because it would otherwise occupy all of these while clients log in.
+/// The number of threads for long reads and backup steps. Further work is queued; no job waits for a client. Password hashing gets
+/// additional threads, because it would otherwise occupy all of these threads while clients log in.
 const BLOCKING_THREADS: usize = 4;
 
 /// How often a started member polls for a leader, to announce that it is ready.
@@ -165,8 +165,8 @@ impl Server {
         &self.running.peer_addrs
     }
 
-    /// This member's metrics, which the host can read or add to its own registry. They outlive the server; gauges that depend on it then
-    /// have the values of a member that has just started.
+    /// This member's metrics, which the host can read or add to its own registry. They outlive the server; gauges that depend on the server
+    /// then have the values of a member that has just started.
     pub fn metrics(&self) -> &Arc<Metrics> {
         &self.running.metrics
     }
@@ -216,7 +216,7 @@ impl Server {
     /// Stops the member: closes the connections, writes everything to disk, and releases ports, files, locks and threads.
     ///
     /// # Errors
-    /// A failure during shutdown, or the one that had already stopped the member. All resources are released regardless.
+    /// A failure during shutdown, or the failure that had already stopped the member. All resources are released regardless.
     pub async fn shutdown(self) -> Result<()> {
         self.shutdown_by(None).await.0
     }

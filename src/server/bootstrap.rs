@@ -29,26 +29,26 @@ use crate::peer::unary;
 use crate::proto::peer::{ListedMember, MembersResponse};
 use crate::storage::dir::Identity;
 
-/// Election timeouts for which a joining member waits for its cluster to have a leader, and the delay between attempts. After that, startup
-/// fails and can be retried.
+/// The number of election timeouts for which a joining member waits for its cluster to have a leader, and the delay between attempts. After
+/// that, startup fails and can be retried.
 const JOIN_ELECTIONS: u32 = 20;
 const JOIN_RETRY: Duration = Duration::from_millis(200);
 
 /// The source of the identity of a member without data.
 #[derive(Clone, Debug)]
 pub(crate) enum Origin {
-    /// The configuration.
+    /// The identity is derived from the configuration.
     Configured,
-    /// The decision with which the embedded mode bootstrapped the cluster.
+    /// The identity is derived from the decision with which the embedded mode bootstrapped the cluster.
     Founder,
-    /// The servers of the embedded mode, which have added it.
+    /// The identity was assigned by the embedded servers that added this member.
     Promoted(Promotion),
 }
 
 /// How the ids of initial members and of their cluster are derived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum IdScheme {
-    /// As etcd derives them, see [`member_ids`].
+    /// The scheme that etcd uses; see [`member_ids`].
     Sha1,
     /// The scheme of the first release. The embedded mode must keep it: each node derives the ids of all initial members from the bootstrap
     /// decision, at every startup. If two releases derived them differently, their nodes would not form one cluster, and an existing
@@ -59,7 +59,7 @@ pub(crate) enum IdScheme {
 /// The information that a client receives when it is promoted to a member.
 #[derive(Clone, Debug)]
 pub(crate) struct Promotion {
-    /// Its id as a member, and the id of the cluster.
+    /// The promoted node's member id, and the id of the cluster.
     pub member: u64,
     pub cluster: u64,
     /// Peer URLs at which there may be members.
@@ -82,7 +82,7 @@ impl IdScheme {
         urls.sort();
         let mut member = Sha256::new();
         for part in urls.iter().map(String::as_str).chain([token]) {
-            // Each part with its length, so that no two lists have the same digest.
+            // Prefix each part with its length, so that no two lists have the same digest.
             member.update((part.len() as u64).to_be_bytes());
             member.update(part);
         }
@@ -115,7 +115,8 @@ pub(crate) fn initial_members(config: &Config, peer_urls: &[Url], ids: IdScheme)
     Ok(members)
 }
 
-/// The initial members, under the scheme that gives one of them this id. The first start may have been interrupted under another release.
+/// Returns the initial members under the id scheme that assigns `id` to one of them. The scheme is not fixed, because an interrupted first
+/// start may have run another release.
 pub(super) fn initial_members_with(config: &Config, peer_urls: &[Url], id: u64) -> Result<Vec<(u64, String, Vec<Url>)>> {
     let members = initial_members(config, peer_urls, IdScheme::Sha1)?;
     if members.iter().any(|(other, ..)| *other == id) { Ok(members) } else { initial_members(config, peer_urls, IdScheme::Sha256) }
@@ -196,7 +197,7 @@ pub(super) async fn join_promoted(
         while let Some((url, answer)) = answers.next().await {
             match answer {
                 Ok(there) if there.cluster_id != *cluster => failures.push(format!("{url}: it belongs to cluster {:x}", there.cluster_id)),
-                // Its member list may predate the promotion.
+                // This peer's member list may predate the promotion.
                 Ok(there) if !there.newest => failures.push(format!("{url}: {NO_LEADER}")),
                 Ok(there) => match there.members.iter().find(|other| other.id == *member) {
                     None => return Err(Error::Removed),
@@ -207,10 +208,10 @@ pub(super) async fn join_promoted(
         }
         if given_up() {
             let why = failures.join("; ");
-            return Err(Error::Unavailable(format!("no member of the cluster that this node was promoted in answers: {why}")));
+            return Err(Error::Unavailable(format!("this promoted node failed to reach any member of its cluster: {why}")));
         }
         if logged.is_none_or(|logged| logged.elapsed() >= JOIN_LOG_INTERVAL) {
-            tracing::warn!(tried = failures.join("; "), "this node was promoted, and no member of its cluster answers yet; trying again");
+            tracing::warn!(tried = failures.join("; "), "this promoted node failed to reach any member of its cluster; trying again");
             logged = Some(Instant::now());
         }
         tokio::time::sleep(JOIN_RETRY).await;
@@ -224,7 +225,7 @@ async fn try_to_join(config: &Config, connector: &ChannelConnector, no_leader: &
     let mut answers = members_at_each(initial_peer_urls(config, &config.name)?, connector);
     while let Some((url, answer)) = answers.next().await {
         match answer {
-            // Its member list may predate this member's addition or last start.
+            // This peer's member list may predate this member's addition or last start.
             Ok(there) if !there.newest => {
                 *no_leader = true;
                 failures.push(format!("{url}: {NO_LEADER}"));
@@ -245,7 +246,7 @@ async fn try_to_join(config: &Config, connector: &ChannelConnector, no_leader: &
     Err(Error::Config(format!("cannot fetch cluster info from peer urls: {what}: {}", failures.join("; "))))
 }
 
-/// Finds a joining member among the cluster's: `initial-cluster` must have as many members, with the same URLs.
+/// Finds the joining member in the cluster's member list. `initial-cluster` must list the same number of members, with the same URLs.
 fn find_member(config: &Config, configured: &[(String, Vec<Url>)], there: &MembersResponse) -> Result<Identity> {
     let list = |members: &mut dyn Iterator<Item = String>| members.collect::<Vec<_>>().join(", ");
     let wrong = |what: String| {
@@ -290,17 +291,18 @@ fn joined(config: &Config, there: &MembersResponse, member: &ListedMember) -> Re
     Ok(Identity { cluster_id: there.cluster_id, member_id: member.id, name: config.name.clone(), joined: true, incarnation: 0 })
 }
 
-/// A member that has voted and acknowledged before must not run without the data that it had then.
+/// The error for a member that has run before and lost its data. It must not run again, because it has forgotten its votes and
+/// acknowledgements.
 fn bootstrapped(id: u64) -> Error {
     Error::Config(format!("member {id:x} has already been bootstrapped: remove it, and add it again"))
 }
 
-/// The identity of an initial member with an empty directory. Asks the other initial members, to check that it has not run before and lost
-/// its data; those that are down, as on the first start of the cluster, are ignored. If they already run with the ids of the first release,
-/// this member uses that scheme too.
+/// The identity of an initial member with an empty directory. Asks the other initial members, to check that this member has not run before
+/// and lost its data; members that are down, as on the first start of the cluster, are ignored. If they already run with the ids of the
+/// first release, this member uses that scheme too.
 ///
 /// # Errors
-/// `Config` if one of them shows that this member has already run in the cluster.
+/// `Config` if another member's response shows that this member has already run in the cluster.
 pub(super) async fn initial_identity(config: &Config, ids: IdScheme, connector: &ChannelConnector) -> Result<Identity> {
     let peer_urls = config.advertised_peer_urls(&config.listen_peer_urls);
     let own = bootstrap_identity(config, &peer_urls, ids)?;
@@ -314,7 +316,8 @@ pub(super) async fn initial_identity(config: &Config, ids: IdScheme, connector: 
             Some(member) if member.published => return Err(bootstrapped(ours.member_id)),
             // An initial member is listed from the beginning, unless it was removed.
             None if !there.members.is_empty() => return Err(bootstrapped(ours.member_id)),
-            // Prefer a member with a leader over one that was started by the first release and has never had a quorum.
+            // Prefer the response of a member that has a leader over that of a member started by the first release that has never had a
+            // quorum.
             _ if !has_leader => (identity, has_leader) = (ours, there.newest),
             _ => {}
         }

@@ -5,8 +5,8 @@
 //! /_etcd/registry/TOKEN/members/8e9e05c52164694d   a=http://10.0.0.1:2380    written by each member
 //! ```
 //!
-//! The first `size` members to register form the cluster. Each waits until all have registered, so that all start with the same list. Keys,
-//! values and errors are etcd's.
+//! The first `size` members to register form the cluster. Each member waits until all have registered, so that all start with the same
+//! list. Keys, values and errors are etcd's.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -12,7 +12,7 @@
 //!
 //! # Invariants
 //! - Cancelling a waiting candidate removes its key from the queue. Leadership lasts until it is resigned or its lease expires.
-//! - A candidate whose lease expires while it waits gets an error. etcd reports that it leads.
+//! - A candidate whose lease expires while it waits gets an error. etcd instead reports that candidate as the leader.
 
 use futures_util::StreamExt;
 use futures_util::stream::try_unfold;
@@ -29,7 +29,7 @@ use crate::proto::v3electionpb::{
 
 use super::lock::{lease_or_new, without_code};
 
-// etcd's texts.
+// These error texts are the same as etcd's.
 const NOT_LEADER: &str = "election: not leader";
 const NO_LEADER: &str = "election: no leader";
 const MISSING_LEADER: &str = "\"leader\" field must be provided";
@@ -46,7 +46,7 @@ pub(super) async fn campaign(client: Client, calls: QueueCalls, request: Campaig
     });
     let (lease, first) = elected.await.map_err(|err| without_code(err, NOT_LEADER))?;
     let leader = LeaderKey { name, key: first.own.key, rev: first.own.revision, lease };
-    // As in etcd, the revision at which it became a candidate.
+    // As in etcd, the header has the revision at which the caller became a candidate.
     Ok(CampaignResponse { header: client.header(first.entered_at), leader: Some(leader) })
 }
 
@@ -66,7 +66,7 @@ pub(super) async fn leader(client: Client, request: LeaderRequest) -> Result<Lea
     Ok(LeaderResponse { header: client.header(revision), kv: Some(EncodedKv::encode(&leader)) })
 }
 
-/// The current leader, each value that it announces, and each leader after it.
+/// Streams the current leader's value, each value that it proclaims later, and the values of all later leaders.
 pub(super) async fn observe(client: Client, request: LeaderRequest) -> Result<Responses<LeaderResponse>> {
     let observer = client.observe(request.name);
     let responses = try_unfold((client, observer), |(client, mut observer)| async move {

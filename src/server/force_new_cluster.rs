@@ -1,6 +1,6 @@
-//! etcd's `--force-new-cluster`: makes a member the only one of a new cluster, when the others are permanently lost.
+//! etcd's `--force-new-cluster`: makes a member the sole member of a new cluster, when the other members are permanently lost.
 //!
-//! It appends an entry that no quorum has agreed on, a membership of this member alone:
+//! The member appends an entry that no quorum has agreed on: a membership that contains only this member.
 //!
 //! ```text
 //! 41 put a=1   42 put b=2        43 membership {c}
@@ -9,10 +9,10 @@
 //!
 //! # Invariants
 //! - Every acknowledged write that this member had is kept, because it is unknown which of its last entries were committed.
-//! - The cluster gets a new id, so returning members cannot talk to this one, and clients that check the cluster id notice.
+//! - The cluster gets a new id, so returning members cannot talk to this member, and clients that check the cluster id notice.
 //! - Nothing is changed while a majority is still up.
-//! - It takes effect once. Later starts with the flag still set only warn; otherwise each would drop the members that have joined since. A
-//!   start without the flag re-arms it.
+//! - The flag takes effect once. Later starts with the flag still set only warn; otherwise each start would drop the members that have
+//!   joined since. A start without the flag re-arms it.
 
 use futures_util::StreamExt;
 
@@ -25,10 +25,11 @@ use crate::storage::dir::DataDir;
 use crate::storage::wal::Wal;
 use crate::util::environment;
 
-/// Makes this member the only one of a new cluster. `membership` is the latest in the directory. Returns whether there were other members.
+/// Makes this member the sole member of a new cluster. `membership` is the latest membership in the directory. Returns whether there were
+/// other members.
 ///
 /// # Errors
-/// `Config` if the responding members form a majority with this one; `Removed`; `Io`.
+/// `Config` if the responding members form a majority with this member; `Removed`; `Io`.
 pub(super) async fn leave_others(dir: &mut DataDir, wal: &Wal, membership: &Membership, connector: &ChannelConnector) -> Result<bool> {
     if dir.was_forced() {
         tracing::warn!("force-new-cluster has been carried out before, and has no effect now: remove the flag");
@@ -56,7 +57,7 @@ pub(super) async fn leave_others(dir: &mut DataDir, wal: &Wal, membership: &Memb
         );
         return Err(Error::Config(what));
     }
-    // Set the id first: if startup is interrupted now, the next one resumes here.
+    // Set the id first: if startup is interrupted now, the next start resumes here.
     let old = std::mem::replace(&mut identity.cluster_id, environment::random().max(1));
     dir.set_cluster(identity.cluster_id)?;
     append_forced(wal, identity.member_id, own).await?;

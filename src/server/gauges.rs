@@ -9,7 +9,7 @@ use crate::metrics::{AlarmGauges, Gauges, Histogram, SYNC_BUCKETS};
 use crate::proto::etcdserverpb::AlarmType;
 use crate::util::sync::lock;
 
-/// Returns the function that reads a member's gauges. `limits` are those of all listeners.
+/// Returns the function that reads a member's gauges. `limits` holds the limits of all listeners.
 pub(super) fn gauges(member: Arc<Member>, limits: [Arc<Limits>; 3], compacted_at: Arc<AtomicU64>) -> Arc<dyn Fn() -> Gauges + Send + Sync> {
     Arc::new(move || {
         let store = member.store();

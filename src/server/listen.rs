@@ -34,14 +34,15 @@ pub(super) struct Listeners {
     serving: Vec<Serving>,
     serving_peers: Vec<Serving>,
     metrics: Arc<Metrics>,
-    /// Keep until the member is closed: dropping this stops the threads, and waits for their pending reads.
+    /// Keep this until the member is closed, because dropping it stops the threads and waits for their pending reads.
     pub threads: Arc<ConnectionThreads>,
 }
 
 impl Listeners {
-    /// Closes the listeners, and their connections when their calls are done, or after `limit`. Returns whether any had to be cut off.
+    /// Closes the listeners. Each connection is closed when its calls are done, or after `limit`. Returns whether any connection was cut
+    /// off.
     ///
-    /// Clients come first: their requests need the other members until they are answered.
+    /// Client connections are drained first, because their pending requests still need the peer connections.
     pub async fn drain(self, limit: Duration) -> bool {
         let deadline = Instant::now() + limit;
         let mut cut = join_all(self.serving.iter().map(|serving| serving.stop(limit))).await;
@@ -88,7 +89,7 @@ impl OpenMember {
         let api = Api { member: self.member.clone(), info: Arc::new(info), stop: stop.child_token(), snapshots };
         let options = ServeOptions { max_concurrent_streams: config.max_concurrent_streams, keepalive: config.grpc_keepalive() };
         let limits = Limits::new(options.clone());
-        // Separate limits, so that peers and health checks get through however busy the clients are.
+        // Use separate limits, so that peers and health checks get through however busy the clients are.
         let options = ServeOptions { max_concurrent_streams: u32::MAX, ..options };
         let (peer_limits, metrics_limits) = (Limits::new(options.clone()), Limits::for_monitoring(options));
         let metrics = self.metrics.clone();
@@ -135,7 +136,8 @@ impl OpenMember {
             serving.push(Serving::start_on(threads.clone(), listener, limits.clone(), client.clone()));
         }
         serving.extend(https.into_iter().map(|listener| Serving::start_on(threads.clone(), listener, limits.clone(), client_http.clone())));
-        // Not on the connection threads: a scraper's connection would permanently take the slot of the first client's.
+        // Do not serve metrics on the connection threads, because a scraper's connection would permanently take the slot meant for the
+        // first client.
         serving.extend(metrics_only.into_iter().map(|listener| Serving::start(listener, metrics_limits.clone(), plain.clone())));
         self.member.publish(client_urls);
         Ok(Listeners { api, status, client_addrs, peer_addrs, serving, serving_peers, metrics, threads })
@@ -147,7 +149,7 @@ impl OpenMember {
 async fn bind_all(urls: &[Url], tls: &Option<Acceptor>, shared: bool) -> Result<Vec<Listener>> {
     let mut listeners: Vec<Listener> = Vec::new();
     for (at, url) in urls.iter().enumerate() {
-        // The configuration allows that for an `http` and an `https` URL.
+        // Two URLs may share an address if one is `http` and the other is `https`.
         if let (Some(first), Some(tls)) = (urls.iter().take(at).position(|other| other.is_same_address(url)), tls) {
             let second = listeners[first].with_either(tls)?;
             listeners.push(second);

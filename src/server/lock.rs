@@ -21,13 +21,13 @@ use crate::proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockRes
 
 use super::election;
 
-/// The TTL, in seconds, of the lease granted to a request without one, as in etcd.
+/// The TTL, in seconds, of the lease granted to a request that names no lease, as in etcd.
 const LEASE_TTL: i64 = 60;
 
 /// etcd's error text for a lease that expired while its owner waited for a lock.
 const SESSION_EXPIRED: &str = "mutex: session is expired";
 
-/// Adds the methods of the Lock and Election services to the router of a client port. Each acts with the permissions of its caller.
+/// Adds the methods of the Lock and Election services to the router of a client port. Each method acts with the permissions of its caller.
 pub(super) fn add_methods(router: Router, api: &Api) -> Router {
     const LOCK: &str = "v3lockpb.Lock";
     const ELECTION: &str = "v3electionpb.Election";
@@ -60,7 +60,7 @@ async fn unlock(client: Client, request: UnlockRequest) -> Result<UnlockResponse
     Ok(UnlockResponse { header: deleted.header })
 }
 
-/// The request's lease, or a new one if it has none. The new lease is never renewed, so it expires.
+/// Returns the request's lease, or grants a new lease if the request names none. The new lease is never renewed, so it expires.
 pub(super) async fn lease_or_new(client: &Client, lease: i64) -> Result<i64> {
     if lease == 0 { Ok(client.lease_grant(0, LEASE_TTL).await?.id) } else { Ok(lease) }
 }
@@ -69,7 +69,7 @@ pub(super) async fn lease_or_new(client: &Client, lease: i64) -> Result<i64> {
 /// the error of an internal client. `lost` is the text for a key that is gone.
 pub(super) fn without_code(err: Error, lost: &str) -> Error {
     let message = match err {
-        // etcd closes the connection.
+        // Keep this error unchanged, because etcd closes the connection in this case.
         Error::Stopped => return err,
         Error::SessionLost => lost.to_owned(),
         err => status(err).message().to_owned(),

@@ -59,7 +59,7 @@ pub(crate) struct OpenMember {
     pub metrics: Arc<Metrics>,
     pub(super) compacted_at: Arc<AtomicU64>,
     pub(super) tls: Tls,
-    // Locked until everything else is closed.
+    // The directory stays locked until everything else is closed.
     dir: Option<DataDir>,
 }
 
@@ -67,7 +67,7 @@ impl OpenMember {
     /// Opens a member's data. A new member first joins or bootstraps its cluster. May wait for other members, until `given_up` returns
     /// true.
     pub(super) async fn open(config: &Config, origin: &Origin, given_up: &(dyn Fn() -> bool + Sync)) -> Result<OpenMember> {
-        // First, because an error in the configuration must not leave anything behind.
+        // Load these first, because an error in the configuration must not leave anything behind.
         let mut tls = Tls::open(config)?;
         let tokens = Arc::new(TokenProvider::open(config)?);
         let path = config.effective_data_dir();
@@ -88,7 +88,7 @@ impl OpenMember {
         }
         let mut identity = dir.identity().cloned().ok_or_else(|| Error::Failed("the data directory has no identity".into()))?;
         if identity.incarnation == 0 {
-            // A new directory, or one of a release without incarnations.
+            // The directory is new, or was created by a release without incarnations.
             identity.incarnation = rand::random::<u64>().max(1);
             dir.set_identity(identity.clone())?;
         }
@@ -103,7 +103,7 @@ impl OpenMember {
         }
         let wal_options = WalOptions { clock: Some(clock.clone()), fsync: !config.unsafe_no_fsync, ..WalOptions::default() };
         let peers = recovery::peer_urls(&dir, config, &identity)?;
-        // Nothing is changed in the log until the state was checked to match it.
+        // The log is not modified until the state has been checked against it.
         let (wal, recovered) = Wal::read(dir.wal(), wal_options).map_err(|err| recovery::explain_lost_log(err, &peers, &identity))?;
         let wal = Arc::new(wal);
         recovery::check_log_exists(&dir, &recovered.state).map_err(|err| recovery::explain_lost_log(err, &peers, &identity))?;
@@ -129,7 +129,7 @@ impl OpenMember {
         };
         machine.store().history().backend().accept()?;
         dir.set_rebuilt()?;
-        // On a full disk it is left to the next start.
+        // If the disk is full, the next start claims the log instead.
         dir.claim_log().or_else(|err| if err.is_disk_full() { Ok(()) } else { Err(err) })?;
         let logged = newest_membership(&wal, machine.applied_log_id().map_or(0, |id| id.index + 1))?;
         let membership = logged.unwrap_or_else(|| machine.applied().membership.membership().clone());

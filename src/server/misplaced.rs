@@ -6,12 +6,12 @@
 //! ```text
 //! --name b, at b's peer URL, on a's directory                                    another member's
 //! most voters of the directory answer as members of another cluster              another cluster's: it gets no quorum
-//! initial-cluster answers as another cluster, which has a member at our URL,     another cluster's: that one waits for us
+//! initial-cluster answers as another cluster, which has a member at our URL,     another cluster's: the other cluster expects us
 //!     and the directory has us at another URL
 //! ```
 //!
-//! A member that was bootstrapped alone, is still alone, and now has others in `initial-cluster` only gets a warning: its data may be the
-//! authoritative copy.
+//! A member that was bootstrapped alone, is still alone, and now has other members in `initial-cluster` only gets a warning: its data may
+//! be the authoritative copy.
 //!
 //! # Invariants
 //! - A directory is never treated as foreign if a member of its own cluster responds, or merely because of `force-new-cluster`.
@@ -34,7 +34,7 @@ use crate::storage::dir::Identity;
 /// How long a start waits for members that neither answer nor refuse the connection.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Checks that the data directory belongs to the configured member and cluster. `membership` is the latest in the directory.
+/// Checks that the data directory belongs to the configured member and cluster. `membership` is the latest membership in the directory.
 ///
 /// # Errors
 /// `Config`, with the ids of both sides.
@@ -57,7 +57,8 @@ pub(super) async fn check(config: &Config, identity: &Identity, membership: &Mem
         return refused(format!("the flags are those of member {id:x} ({:?}): correct --data-dir", config.name));
     }
 
-    // The id distinguishes it from a cluster that has shrunk to one member, and from a `force-new-cluster` one, whose id is random.
+    // The cluster id distinguishes a cluster that began with one member from a cluster that has shrunk to one, and from a cluster created
+    // by `force-new-cluster`, whose id is random.
     let began_alone = [IdScheme::Sha1, IdScheme::Sha256].iter().any(|ids| ids.cluster_id(vec![*member_id]) == *cluster_id);
     let listed = initial_members(config, &[], IdScheme::Sha1).unwrap_or_default();
     let stays_alone = began_alone && others().next().is_none() && listed.len() > 1;
@@ -86,7 +87,7 @@ pub(super) async fn check(config: &Config, identity: &Identity, membership: &Mem
         ));
     }
     if foreign.len() < asked {
-        tracing::info!(asked, answered = foreign.len(), "starting on this data directory unconfirmed: peers do not answer");
+        tracing::info!(asked, answered = foreign.len(), "starting without verifying the data directory: peers do not answer");
     }
     if stays_alone {
         let derived = || IdScheme::Sha1.cluster_id(listed.iter().map(|(id, ..)| *id).collect());

@@ -1,7 +1,7 @@
 //! Replaces a damaged state: sets it aside, and fetches a snapshot from another member.
 //!
 //! The state is the result of applying the log. If it is lost or damaged, a single member can only refuse to start, because its log does
-//! not go back far enough. A member with peers can get a state from them:
+//! not go back far enough. A member with peers can get a state from a peer:
 //!
 //! ```text
 //! start: state damaged, log and vote intact    state -> state.damaged-1, an empty state in its place
@@ -11,20 +11,22 @@
 //! ```
 //!
 //! # Why this is safe
-//! Raft must never forget the vote or the log, and neither is touched. Raft does not run until the state is complete, so to the others the
-//! member is down: it does not vote, stand for election or acknowledge. It then starts like any member that was down for a while: with its
-//! vote, its log from some entry on, and a state that includes at least that entry. A snapshot holds only committed entries, so the log's
-//! entries up to it are either in the snapshot or were never committed (and are removed if they differ).
+//! Raft must never forget the vote or the log, and neither is touched. Raft does not run until the state is complete, so to its peers the
+//! member appears to be down: it does not vote, stand for election or acknowledge entries. It then starts like any member that was down for
+//! a while: with its vote, its log from some entry on, and a state that includes at least that entry. A snapshot holds only committed
+//! entries, so the log's entries up to the snapshot's index are either in the snapshot or were never committed (and are removed if they
+//! differ).
 //!
-//! The source need not be the leader: with one of three members down and another's state damaged, no leader can be elected until the state
-//! is replaced.
+//! The source need not be the leader: with one of three members down and another member's state damaged, no leader can be elected until the
+//! state is replaced.
 //!
 //! A damaged log or vote cannot be restored from other members: this member may have acknowledged entries that are in no other log, and
 //! voted for another member. The error explains the remedy: remove this member from the cluster, and add it as a new one.
 //!
 //! # Crashes during recovery
 //! - After the state was set aside: the next start finds an empty state that lags its log, and continues from there.
-//! - After the snapshot has replaced it: as after any [snapshot](crate::raft::transfer::build).
+//! - After the snapshot has replaced the empty state: the next start proceeds as after any
+//!   [snapshot installation](crate::raft::transfer::build).
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -56,7 +58,8 @@ const RETRY: Duration = Duration::from_millis(500);
 /// How often to log that the member is still waiting.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The other members' peer URLs, as known without a state: from the data directory, or else the configuration. Empty if there are none.
+/// Returns the other members' peer URLs without reading the state: from the data directory if it has them, otherwise from the
+/// configuration. The result is empty if there are no other members.
 pub(super) fn peer_urls(dir: &DataDir, config: &Config, identity: &Identity) -> Result<Vec<String>> {
     if let Some(peers) = dir.peers() {
         return Ok(peers.into_iter().filter(|(id, _)| *id != identity.member_id).flat_map(|(_, urls)| urls).collect());
@@ -79,10 +82,10 @@ pub(super) fn explain_lost_log(err: Error, peers: &[String], identity: &Identity
     }
 }
 
-/// Checks that a member that has had peers has a log.
+/// Checks that the log is not empty if this member has had peers before.
 ///
 /// # Errors
-/// `Corrupt`, when it has none.
+/// `Corrupt` if the log is empty.
 pub(super) fn check_log_exists(dir: &DataDir, log: &LogState) -> Result<()> {
     let had_peers = dir.peers().is_some_and(|peers| !peers.is_empty());
     if had_peers && log.vote.is_none() && log.last.is_none() {
@@ -92,11 +95,11 @@ pub(super) fn check_log_exists(dir: &DataDir, log: &LogState) -> Result<()> {
     Ok(())
 }
 
-/// Replaces a state that could not be opened. The caller then opens the new one.
+/// Replaces a state that could not be opened. The caller then opens the new state.
 ///
 /// # Errors
-/// `err` itself if this cannot help: something else is damaged, or the member is alone. `Removed`; `Unavailable` or `Stopped` if startup
-/// was cancelled.
+/// Returns `err` itself if replacing the state cannot help, because something else is damaged or the member has no peers. `Removed`;
+/// `Unavailable` or `Stopped` if startup was cancelled.
 pub(super) async fn replace_state(
     err: OpenError,
     had_state: bool,
@@ -117,12 +120,12 @@ pub(super) async fn replace_state(
         tracing::error!(error = %err, "the state cannot be opened");
         return Err(explain_lost_log(Error::Corrupt { path: dir.wal().to_owned(), offset: None, what }, peers, identity));
     }
-    // If the directory had been deleted, there is only the empty state that this start created.
+    // If the state directory had been deleted, there is nothing to set aside except the empty state that this start created.
     match if had_state { dir.set_state_aside()? } else { None } {
         Some(aside) => {
             tracing::error!(error = %err, aside = %aside.display(), "the state is damaged, and was set aside; rebuilding it");
         }
-        None => tracing::warn!("the member has no state, and its log begins later; the state is fetched from another member"),
+        None => tracing::warn!("the member has no state, and its log is too short to rebuild it; fetching it from another member"),
     }
     opener.counters.state_rebuilds.inc();
     let Some(purged) = log.purged else {
@@ -159,18 +162,18 @@ async fn fetch(
             }
         }
         if logged.is_none_or(|logged| logged.elapsed() >= LOG_INTERVAL) {
-            tracing::warn!(tried = failures.join("; "), "no member has given its state yet; trying again");
+            tracing::warn!(tried = failures.join("; "), "failed to fetch the state from any member; trying again");
             logged = Some(Instant::now());
         }
-        // Checked after an attempt, so that a caller that has cancelled gets the reasons.
+        // Check for cancellation after an attempt, so that the error can include the reasons why the attempt failed.
         if given_up() {
-            return Err(Error::Unavailable(format!("no member has given its state: {}", failures.join("; "))));
+            return Err(Error::Unavailable(format!("failed to fetch the state from any member: {}", failures.join("; "))));
         }
         tokio::time::sleep(RETRY).await;
     }
 }
 
-/// The other members, from the answers of those that are up.
+/// Returns the other members, as reported by the peers that respond.
 async fn members(peers: &[String], identity: &Identity, opener: &StateOpener<'_>, failures: &mut Vec<String>) -> BTreeMap<u64, Member> {
     let mut members = BTreeMap::new();
     let mut answers = members_at_each(peers.iter().cloned(), &opener.connector);
@@ -200,7 +203,7 @@ async fn fetch_from(
 ) -> Result<(), FetchError> {
     let (file, last) = client.fetch_snapshot(dir.member(), purged, given_up).await?;
     let (cluster, state, history) = (identity.cluster_id, opener.read()?, opener.history.clone());
-    // Blocks on the disk, for a long time if the state is large; nothing else runs here yet.
+    // This blocks on the disk, for a long time if the state is large. That is acceptable because nothing else runs on this runtime yet.
     let built = tokio::task::spawn_blocking(move || {
         let built = build(file.path(), &state, cluster, last, history);
         state.close();
@@ -218,7 +221,7 @@ async fn fetch_from(
     }
 }
 
-/// Builds a state from a snapshot's file, and replaces the empty one with it.
+/// Builds a state from a snapshot's file, and replaces the empty state with it.
 fn build(path: &Path, empty: &Arc<StateMachine>, cluster: u64, last: LogId, history: HistoryOptions) -> Result<()> {
     let mut builder = StateBuilder::begin(path, empty, cluster, last)?;
     while builder.step()? {}

@@ -1,16 +1,16 @@
-//! Opens a member's state on disk, and checks that it and the log match.
+//! Opens a member's state on disk, and checks that it matches the log.
 //!
 //! The log is purged only up to the durable state. So the state reaches at least the start of the log, and never goes beyond its end:
 //!
 //! ```text
 //! log     |  purged   | 301 302 303 ... 310 |
-//! state   300 ... 310: matches      299: the state has lost entries      311: the log has
+//! state   300 ... 310: matches      299: the state has lost entries      311: the log has lost entries
 //! ```
 //!
 //! # Invariants
-//! - A state that is opened and not returned is closed again.
-//! - An error says which of the two is damaged: a lost state is fetched from another member (see [`recovery`](super::recovery)), a lost log
-//!   cannot be replaced.
+//! - If opening fails partway, the state is closed again.
+//! - An error says whether the state or the log is damaged. A lost state is fetched from another member (see
+//!   [`recovery`](super::recovery)), but a lost log cannot be replaced.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -34,8 +34,8 @@ use crate::util::environment;
 
 /// Detects a snapshot installation that a crash interrupted: the state was replaced, but the log was not yet purged.
 ///
-/// The state must be exactly that snapshot, and the log must exist and have a vote. A state that has advanced since, beyond its log, has
-/// lost its log.
+/// The state must be exactly that snapshot, and the log must exist and have a vote. If the state has advanced past the snapshot and is
+/// still ahead of the log, then the log has lost entries.
 fn interrupted_install(machine: &StateMachine, log: &LogState) -> Option<LogId> {
     let installed = machine.installed()?;
     let done = log.purged.is_some_and(|purged| purged.index >= installed.index);
@@ -46,7 +46,7 @@ fn interrupted_install(machine: &StateMachine, log: &LogState) -> Option<LogId> 
 async fn finish_install(wal: &Wal, installed: LogId) -> Result<()> {
     tracing::info!(entry = installed.index, "finishing the interrupted installation of a snapshot: purging the log up to it");
     if wal.log_id(installed.index).is_some_and(|id| id.term != *installed.leader_id) {
-        // The log's own entry there was never committed, nor was what follows it.
+        // The log's entry at this index conflicts with the snapshot, so neither it nor any later entry was committed.
         let before = installed.index.checked_sub(1);
         crate::raft::log::truncate_after(wal, before).await?;
     }
@@ -61,7 +61,7 @@ pub(super) struct StateOpener<'a> {
     pub history: HistoryOptions,
     pub clock: Clock,
     pub counters: Arc<Counters>,
-    /// For fetching the state from another member.
+    /// Used to fetch the state from another member.
     pub connector: ChannelConnector,
 }
 
@@ -69,7 +69,7 @@ pub(super) struct StateOpener<'a> {
 pub(crate) enum OpenError {
     /// The state is damaged or incomplete. Another state can replace it, with the log unchanged.
     State(Error),
-    /// Anything else.
+    /// Any other failure, which replacing the state would not fix.
     Other(Error),
 }
 
@@ -164,7 +164,7 @@ fn check_reach(machine: &StateMachine, wal: &Wal) -> Result<(), OpenError> {
         let (path, offset) = wal.end();
         let what = format!("the log cannot be read beyond entry {last}, but the state in {} has reached entry {applied}", state.display());
         let moved = if log.vote.is_none() { "if the log was moved, set --wal-dir; otherwise " } else { "" };
-        let what = format!("{what}; {moved}`quorate inspect` says what is left");
+        let what = format!("{what}; {moved}`quorate inspect` shows which data remains");
         return Err(OpenError::Other(Error::Corrupt { path, offset, what }));
     }
     Ok(())
@@ -212,7 +212,8 @@ mod tests {
     /// The process died after the state was replaced, and before the log up to it was purged.
     #[tokio::test]
     async fn interrupted_installation_is_finished() {
-        // The log ends before, at and after the snapshot. A log that was lost with its vote must not be mistaken for one of these.
+        // The log ends before, at and after the snapshot. A log that was lost with its vote must not be mistaken for an interrupted
+        // installation.
         for (last, vote) in [(100, true), (300, true), (310, true), (100, false)] {
             let dir = tempfile::tempdir().unwrap();
             let (wal, _) = Wal::open(dir.path(), WalOptions::default()).unwrap();

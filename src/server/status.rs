@@ -18,7 +18,7 @@ pub(super) struct MemberStatus {
     metrics: Arc<Metrics>,
     role: NodeRole,
     history: History,
-    /// As of the last sample or page view.
+    /// The write access as of the last sample or page view.
     access: Mutex<Option<WriteAccess>>,
 }
 
@@ -27,7 +27,7 @@ impl MemberStatus {
         Arc::new(MemberStatus { api, metrics, role, history: History::default(), access: Mutex::default() })
     }
 
-    /// Takes samples until it is dropped.
+    /// Takes samples until the future is dropped.
     pub async fn sample(&self) {
         let member = &self.api.member;
         loop {
@@ -46,7 +46,8 @@ impl MemberStatus {
     fn observe_access(&self) -> WriteAccess {
         let refusal = self.api.member.write_refusal().map(str::to_owned);
         let own = WriteAccess::update(&mut lock(&self.access), refusal).clone();
-        // An embedded node probes twice a second, so it knows more precisely when access changed, and its host relies on that.
+        // Prefer the embedded node's result. The node probes twice a second, so it knows more precisely when access changed, and its host
+        // relies on that precision.
         self.metrics.counters.node.write_access().filter(|probed| probed.refusal.is_some() || own.refusal.is_none()).unwrap_or(own)
     }
 }
