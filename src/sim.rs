@@ -1,5 +1,5 @@
-//! A deterministic single-threaded cluster, whose time, randomness, disks and network depend only on a seed. For tests (feature
-//! `simulation`); not part of the API.
+//! A deterministic single-threaded cluster, whose time, randomness, disks and network depend only on a seed. It is meant for tests (feature
+//! `simulation`) and is not part of the API.
 //!
 //! The members are real: [`OpenMember::assemble`] connects the same components as in a server. Only their environment is simulated:
 //!
@@ -115,7 +115,7 @@ pub enum End {
 /// The conditions of a member's machine.
 #[derive(Clone, Debug)]
 pub struct HostConditions {
-    /// How fast its clock runs.
+    /// The speed of the member's clock, relative to simulated time.
     pub rate: f64,
     /// The minimum and maximum duration of a disk sync, in milliseconds.
     pub sync_ms: (u64, u64),
@@ -154,9 +154,9 @@ struct Slot {
     disk: Arc<SimDisk>,
     mem: Mem,
     disk_fault: watch::Sender<DiskFault>,
-    /// It has lost power, and was not started since.
+    /// Whether the member has lost power and has not been started since.
     is_powered_off: bool,
-    /// Known once it has been started for the first time.
+    /// The member's identity, known once it has been started for the first time.
     identity: Option<Identity>,
     starts: u64,
     running: Option<RunningMember>,
@@ -168,7 +168,7 @@ struct RunningMember {
     process: Arc<Process>,
     gone: CancellationToken,
     stepper: Option<Arc<Stepper>>,
-    /// Once it is ready.
+    /// Set once the member is ready.
     up: Option<Up>,
 }
 
@@ -190,7 +190,7 @@ struct Trace {
 
 impl Cluster {
     fn new(seed: u64, dir: &Path) -> Arc<Cluster> {
-        // A different sequence from the members' own random numbers.
+        // Use a different seed, so that this sequence differs from the members' own random numbers.
         let mut rng = StdRng::seed_from_u64(seed ^ 0x5eed);
         let net = Net::new(StdRng::from_rng(&mut rng));
         let inner = SimState {
@@ -340,7 +340,7 @@ impl Cluster {
         self.note(&format!("member {member} starts"));
         let starting = tokio::spawn(process.enter(open(self.clone(), member)));
         let cluster = self.clone();
-        // The member's supervisor.
+        // This task supervises the member.
         tokio::spawn(async move {
             let opened = tokio::select! {
                 biased;
@@ -374,7 +374,7 @@ impl Cluster {
                         slot.removed = true;
                     }
                 }
-                // No other member has answered it yet.
+                // No other member has responded to this member yet.
                 Error::Config(_) => cluster.note(&format!("member {member} cannot start yet")),
                 err => cluster.blame(format!("member {member} has stopped by itself: {err}")),
             }
@@ -529,7 +529,8 @@ impl Cluster {
         Some(self.up(member)?.0.running.membership.voter_sets())
     }
 
-    /// Waits until a member's latest membership is joint or, with `is_committed`, its committed one. `None` if the member is gone.
+    /// Waits until a member's latest membership (or its committed membership, if `is_committed` is set) is joint. Returns `None` if the
+    /// member is gone.
     pub async fn until_joint(&self, member: usize, is_committed: bool) -> Option<()> {
         self.call_at(member, move |running| async move { running.membership.until_joint(is_committed).await }).await
     }

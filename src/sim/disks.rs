@@ -28,7 +28,7 @@ impl DiskFault {
     }
 }
 
-/// Waits for a sync of the log that takes `usual` on a sound disk.
+/// Waits for a sync of the log that takes `usual` on a healthy disk.
 pub(super) async fn sync(mut faults: watch::Receiver<DiskFault>, usual: Duration) {
     let extra_ms = if let DiskFault::Slow(extra_ms) = *faults.borrow() { extra_ms } else { 0 };
     tokio::time::sleep(usual + Duration::from_millis(extra_ms)).await;

@@ -1,7 +1,7 @@
 //! The network between simulated members: links with delay and bandwidth, partitions, firewalls and name lookups.
 //!
-//! Members talk over [streams](stream) and, where one of them has no streams, by [unary] calls. A connection leads to one start of one
-//! member, as TCP's do. Bytes that are sent into a partition arrive some time after it has healed, as with TCP's retransmissions.
+//! Members talk over [streams](stream), or by [unary] calls if either side does not support streams. As with TCP, a connection is bound to
+//! one process and does not survive a restart. Bytes sent into a partition arrive some time after it has healed, like TCP retransmissions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -56,9 +56,9 @@ pub struct HostNetwork {
     pub lookup_ms: u64,
     /// Whether lookups fail.
     pub lookups_fail: bool,
-    /// Whether a firewall drops its inbound connections.
+    /// Whether a firewall drops the host's inbound connections.
     pub is_inbound_blocked: bool,
-    /// Whether streams to and from it fail, as with a release that has none.
+    /// Whether streams to and from the host fail, as with a release that does not support streams.
     pub is_unary_only: bool,
 }
 
@@ -154,7 +154,7 @@ impl Net {
         inner.links.get(&(path.from, path.to)).unwrap_or(&inner.weather).clone()
     }
 
-    /// Waits until the link has sent these bytes. Returns when they arrive, unless the path is cut.
+    /// Waits until the link has sent these bytes. Returns the time at which they will arrive if the path is not cut.
     async fn send(&self, path: Path, bytes: usize) -> Instant {
         let conditions = self.conditions(path);
         let (sent, delay_ms) = {
@@ -188,7 +188,7 @@ impl Net {
         self.arrive(path, at).await;
     }
 
-    /// Whether a connection breaks, with the probability for a call divided by `share`.
+    /// Randomly decides whether a connection breaks. The probability is the link's per-call probability divided by `share`.
     fn breaks(&self, path: Path, share: u32) -> bool {
         let broken = self.conditions(path).broken.min(1000);
         broken > 0 && lock(&self.inner).rng.random_ratio(broken, 1000 * share)
@@ -204,7 +204,7 @@ async fn reach(at: Instant) {
     if at > Instant::now() { sleep_until(at).await } else { tokio::task::yield_now().await }
 }
 
-/// The members' side of the network.
+/// The interface through which members open connections and look up names in the simulated network.
 pub(super) struct Dialer(pub Weak<Cluster>);
 
 fn member_of(process: u64) -> usize {
@@ -240,7 +240,7 @@ async fn connect(cluster: &Cluster, from: usize, url: &str) -> io::Result<(Path,
     let path = Path::dialed(from, to.ok_or_else(|| io::Error::other(format!("no member has the URL {url}")))?);
     cluster.net.travel(path, 0).await;
     if cluster.is_powered_off(path.to) {
-        // The dialer gives up before this.
+        // The dialer's own timeout expires before this sleep ends.
         sleep(Duration::from_secs(10)).await;
         return Err(io::ErrorKind::TimedOut.into());
     }

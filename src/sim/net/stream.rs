@@ -1,6 +1,6 @@
-//! Simulated streams: the bytes of the real transport, in order, in chunks that each have their delay.
+//! Simulated streams. They carry the real transport's bytes in order, in chunks that are each delayed separately.
 //!
-//! A killed member closes its connections. A member that loses power stays silent until it is back and resets them.
+//! A killed member closes its connections. A member that loses power stays silent until it restarts, and then resets its connections.
 
 use std::io;
 use std::sync::{Arc, Weak};
@@ -16,19 +16,20 @@ use crate::channel::ByteStream;
 use crate::peer::Method;
 use crate::peer::frame::{Decoder, kind};
 
-/// The buffer of a socket.
+/// The size of a socket's buffer.
 const SOCKET_BYTES: usize = 64 << 10;
 
-/// The time for which a chunk occupies its link, at most, before other connections get their turn.
+/// The maximum time for which a chunk occupies its link before other connections get their turn.
 const CHUNK_MS: u64 = 10;
 
-/// Chunks in flight in one direction. Beyond it the sender waits, as for TCP's window.
+/// The maximum number of chunks in flight in one direction. Beyond it the sender waits, as with a full TCP window.
 const CHUNKS_MAX: usize = 1024;
 
-/// A stream breaks this many times less often for a chunk than a unary connection does for a call, since it takes all its calls with it.
+/// Divides the per-call break probability to give a stream's per-chunk probability, which is lower because a broken stream fails all its
+/// calls.
 const BREAK_SHARE: u32 = 8;
 
-/// Connects to the member with the URL; `None` if either of the two has no streams.
+/// Connects to the member at `url`. Returns `None` if either member does not support streams.
 pub(super) async fn connect(cluster: Weak<Cluster>, from: usize, url: String) -> io::Result<Option<Box<dyn ByteStream>>> {
     let cluster = cluster.upgrade().ok_or(io::ErrorKind::NotConnected)?;
     let dialer_gone = cluster.gone(from).ok_or(io::ErrorKind::NotConnected)?;

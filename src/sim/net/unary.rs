@@ -16,7 +16,7 @@ use crate::api::peer;
 use crate::channel::transport::{PeerTransport, SimulatedCall, SimulatedConnection};
 use crate::peer::{MESSAGE_BYTES_MAX, Method};
 
-/// A connection from one member to one start of another.
+/// A connection from one member to one process of another member. It does not survive a restart of that member.
 struct Connection {
     cluster: Weak<Cluster>,
     path: Path,
@@ -67,7 +67,7 @@ async fn round_trip(cluster: Arc<Cluster>, path: Path, start: u64, call: Simulat
         let mut handled = tokio::spawn(process.enter(async move { peer::serve(&up.running, call).await }));
         let given_up = async {
             reply.closed().await;
-            // The other end is notified, perhaps before it is done.
+            // The receiver is notified, possibly before it has finished handling the call.
             if !cluster.net.coin() {
                 std::future::pending::<()>().await;
             }
