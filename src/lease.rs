@@ -21,8 +21,8 @@
 //! grant ──► waiting ──── expired() offers it ──► revoking ──── revoke ──► gone
 //! ```
 //!
-//! A lease that `expired` has returned, or whose expiry has passed, cannot be renewed any more: `renew` returns [`Renewal::Expired`], since
-//! the revocation may already be in the log. It returns to `waiting` only through [`promote`](Lessor::promote).
+//! A lease that `expired` has returned, or whose expiry has passed, cannot be renewed any more. `renew` then returns [`Renewal::Expired`],
+//! since the revocation may already be in the log. The lease returns to `waiting` only through [`promote`](Lessor::promote).
 //!
 //! # Example, in the commands of `tests/scripts/lease/*.txt`
 //!
@@ -52,10 +52,11 @@
 //!
 //! - `min_ttl` follows from the election timeout and may differ between members, so `grant` does not use it. The member that proposes a
 //!   grant calls [`raised_ttl`](Lessor::raised_ttl) first.
-//! - The number of leases is not limited here: the member refuses grants before it proposes them.
-//! - etcd spreads expiries on promotion where more than 750 fall into one second, because it revokes one lease per log entry. Here one
-//!   entry revokes many leases and each call of `expired` has a `max`, so the only delay after an expiry is that of the proposals.
-//! - `attach` keeps the `Bytes` that it receives; a slice of a request keeps the whole request in memory. Pass the store's own copy.
+//! - This module does not limit the number of leases. The member enforces the limit by refusing grants before it proposes them.
+//! - etcd spreads expiries on promotion if more than 750 fall into one second, because it revokes one lease per log entry. Here one entry
+//!   revokes many leases and each call of `expired` has a `max`, so an expired lease waits only for the proposals to be applied.
+//! - `attach` keeps the `Bytes` that it receives, and a slice of a request would keep the whole request in memory. Pass the store's own
+//!   copy of the key.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -76,7 +77,7 @@ pub const MAX_CHECKPOINTS: usize = 1000;
 /// The settings of a [`Lessor`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LessorOptions {
-    /// The minimum of [`Lessor::raised_ttl`], in seconds. etcd: 1.5 election timeouts, rounded up. Default 2; at least 1.
+    /// The lowest TTL that [`Lessor::raised_ttl`] returns, in seconds. etcd uses 1.5 election timeouts, rounded up. Default 2; at least 1.
     pub min_ttl: i64,
     /// How often the remaining time of a long lease is checkpointed. Leases with at most this much time left are skipped. Default 300 s;
     /// `None` or zero disables checkpoints.
@@ -91,14 +92,14 @@ impl Default for LessorOptions {
     }
 }
 
-/// The persistent part of a lease. Its keys are not stored with it: the store finds them by their lease ids.
+/// The persistent part of a lease. The attached keys are not stored with the lease, because the store finds them by their lease ids.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lease {
-    /// Never [`NO_LEASE`]; negative ids are legal.
+    /// The lease's id. It is never [`NO_LEASE`], but may be negative.
     pub id: i64,
     /// The granted TTL in seconds, from 1 to [`MAX_TTL`].
     pub ttl: i64,
-    /// The last checkpoint in seconds, from 1 to `ttl`; 0 if there is none and the full TTL applies.
+    /// The remaining time at the last checkpoint in seconds, from 1 to `ttl`; 0 if there is no checkpoint and the full TTL applies.
     pub remaining_ttl: i64,
 }
 
@@ -153,7 +154,7 @@ impl Lease {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Renewal {
     /// The lease expires `ttl` seconds from now. If `clear_checkpoint` is set, the response must wait until `set_checkpoint(id, 0)` has
-    /// been proposed and applied: until then a new leader would count from the checkpoint and expire the lease too early.
+    /// been proposed and applied, because until then a new leader would count from the checkpoint and expire the lease too early.
     Renewed { ttl: i64, clear_checkpoint: bool },
     /// The lease is past its expiry and about to be revoked. The response must wait until the revocation is applied (and is then "not
     /// found"), or until leadership is lost (the lease may then survive, and the request goes to the new leader).
@@ -165,7 +166,8 @@ pub enum Renewal {
 pub struct TimeToLive {
     /// The TTL in seconds that was granted.
     pub granted: i64,
-    /// Whole seconds until the expiry, rounded down; 0 if overdue. On a member that is not primary: the time that a promotion would give.
+    /// Whole seconds until the expiry, rounded down; 0 if overdue. On a member that is not primary, this is the time that the lease would
+    /// get on promotion.
     pub remaining: i64,
     /// The keys in order, if requested.
     pub keys: Vec<Bytes>,
@@ -175,9 +177,9 @@ pub struct TimeToLive {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Clock {
     expiry: Duration,
-    /// Set once `expired` has returned the lease: when to return it again.
+    /// When `expired` will return the lease again. Set once `expired` has returned it for the first time.
     retry: Option<Duration>,
-    /// When to checkpoint it next.
+    /// When to checkpoint the lease next.
     checkpoint: Option<Duration>,
 }
 
@@ -187,7 +189,8 @@ struct Entry {
     remaining_ttl: i64,
     /// `Some` if and only if this member is the primary.
     clock: Option<Clock>,
-    /// `checkpoints_due` has returned a checkpoint since the promotion and none has been applied since: one may still be in the log.
+    /// Whether a checkpoint may still be in the log: `checkpoints_due` has returned one since the promotion, and no checkpoint has been
+    /// applied since then.
     checkpoint_offered: bool,
     keys: BTreeSet<Bytes>,
 }
@@ -249,7 +252,7 @@ pub struct Lessor {
 }
 
 impl Lessor {
-    /// Creates an empty lessor that is not primary. Settings below their minimum are raised to it.
+    /// Creates an empty lessor that is not primary. Settings below their minimum are raised to that minimum.
     pub fn new(mut options: LessorOptions) -> Self {
         options.min_ttl = options.min_ttl.clamp(1, MAX_TTL);
         options.checkpoint_interval = options.checkpoint_interval.filter(|interval| !interval.is_zero());
@@ -262,7 +265,7 @@ impl Lessor {
         Lessor::new(self.options)
     }
 
-    /// The TTL to propose for a requested one, in seconds: at least this member's minimum.
+    /// The TTL to propose for a requested TTL, in seconds. It is at least this member's minimum.
     pub fn raised_ttl(&self, ttl: i64) -> i64 {
         ttl.max(self.options.min_ttl)
     }
@@ -273,7 +276,8 @@ impl Lessor {
     /// members must agree.
     ///
     /// # Errors
-    /// `LeaseNotFound` for id 0, `LeaseTtlTooLarge` above [`MAX_TTL`], `LeaseExists`; in this order, which is etcd's.
+    /// `LeaseNotFound` for id 0, `LeaseTtlTooLarge` for a TTL above [`MAX_TTL`], and `LeaseExists` if the id is in use. They are checked in
+    /// this order, as in etcd.
     pub fn check_grant(&self, id: i64, ttl: i64) -> Result<i64, ApplyError> {
         if id == NO_LEASE {
             return Err(ApplyError::LeaseNotFound);
@@ -290,7 +294,7 @@ impl Lessor {
     /// Creates a lease and returns its TTL in seconds; zero or a negative TTL is raised to 1. Only the primary uses `now`.
     ///
     /// # Errors
-    /// Those of [`check_grant`](Lessor::check_grant); the state is then unchanged.
+    /// The errors of [`check_grant`](Lessor::check_grant); the state is then unchanged.
     pub fn grant(&mut self, id: i64, ttl: i64, now: Duration) -> Result<i64, ApplyError> {
         let ttl = self.check_grant(id, ttl)?;
         let mut entry = Entry::new(ttl, 0);
@@ -303,11 +307,11 @@ impl Lessor {
         Ok(ttl)
     }
 
-    /// Removes a lease and returns its keys in order. The caller deletes them, and the stored lease, in one revision;
-    /// it need not `detach` them.
+    /// Removes a lease and returns its keys in order. The caller deletes them, and the stored lease, in one revision; there is no need to
+    /// `detach` the keys.
     ///
     /// # Errors
-    /// `LeaseNotFound`.
+    /// `LeaseNotFound` if the lease does not exist.
     pub fn revoke(&mut self, id: i64) -> Result<Vec<Bytes>, ApplyError> {
         let entry = self.leases.remove(&id).ok_or(ApplyError::LeaseNotFound)?;
         if let Some(clock) = entry.clock {
@@ -316,10 +320,10 @@ impl Lessor {
         Ok(entry.keys.into_iter().collect())
     }
 
-    /// Attaches `key` to this lease. A key has at most one lease, so the caller must first detach the key from its old one.
+    /// Attaches `key` to this lease. A key has at most one lease, so the caller must first detach the key from its old lease.
     ///
     /// # Errors
-    /// `LeaseNotFound`. A Txn must check with [`contains`](Lessor::contains) before it writes anything.
+    /// `LeaseNotFound` if the lease does not exist. A Txn must check with [`contains`](Lessor::contains) before it writes anything.
     pub fn attach(&mut self, id: i64, key: Bytes) -> Result<(), ApplyError> {
         self.leases.get_mut(&id).ok_or(ApplyError::LeaseNotFound)?.keys.insert(key);
         Ok(())
@@ -340,8 +344,8 @@ impl Lessor {
         Some(Lease { id, ttl: entry.ttl, remaining_ttl: entry.remaining_ttl })
     }
 
-    /// Replaces all leases by those from storage or a snapshot; the member is not primary afterwards. The store then attaches the keys one
-    /// by one, while it reads them.
+    /// Replaces all leases with the leases from storage or a snapshot; the member is not primary afterwards. The store then attaches the
+    /// keys one by one, while it reads them.
     pub fn restore(&mut self, leases: impl IntoIterator<Item = Lease>) {
         self.primary = false;
         self.queues = Queues::default();
@@ -381,8 +385,8 @@ impl Lessor {
     }
 
     /// Makes this member the primary after it has become leader. Every lease gets its full TTL, or the remaining time of its checkpoint,
-    /// plus `extend` (etcd: one election timeout, during which clients could not reach a leader). Call it once all entries of earlier terms
-    /// have been applied, so that no old checkpoint follows. Costs O(n log n), once per election.
+    /// plus `extend` (in etcd, one election timeout, during which clients could not reach a leader). Call this once all entries of earlier
+    /// terms have been applied, so that no old checkpoint is applied afterwards. Costs O(n log n), once per election.
     pub fn promote(&mut self, now: Duration, extend: Duration) {
         self.primary = true;
         let interval = self.options.checkpoint_interval;
@@ -394,7 +398,7 @@ impl Lessor {
             entry.clock = Some(clock);
             entry.checkpoint_offered = false;
         }
-        // Collecting into a set sorts once and builds it in bulk: several times faster than 100,000 insertions.
+        // Collecting into a set sorts once and builds it in bulk, which is several times faster than 100,000 insertions.
         self.queues =
             Queues { waiting: waiting.into_iter().collect(), revoking: BTreeSet::new(), checkpoints: checkpoints.into_iter().collect() };
     }
@@ -407,7 +411,7 @@ impl Lessor {
         self.queues.waiting = self.queues.waiting.iter().map(|(expiry, id)| (expiry.saturating_add(by), *id)).collect();
     }
 
-    /// Gives up the primary role after a loss of leadership: no lease expires here until the next promotion. Costs O(n).
+    /// Gives up the primary role after a loss of leadership. No lease expires on this member until the next promotion. Costs O(n).
     pub fn demote(&mut self) {
         self.primary = false;
         self.queues = Queues::default();
@@ -420,7 +424,7 @@ impl Lessor {
     /// Renews a lease for its full TTL from `now`. O(log n).
     ///
     /// # Errors
-    /// `NotLeader` if the member is not primary, `LeaseNotFound`.
+    /// `NotLeader` if the member is not primary, `LeaseNotFound` if the lease does not exist.
     pub fn renew(&mut self, id: i64, now: Duration) -> Result<Renewal, ApplyError> {
         if !self.primary {
             return Err(ApplyError::NotLeader);
@@ -430,18 +434,19 @@ impl Lessor {
         if old.retry.is_some() || now >= old.expiry {
             return Ok(Renewal::Expired);
         }
-        // Never move the expiry backwards: another renewal with a slightly later `now`, or a promotion, may have promised more.
+        // Never move the expiry backwards, because another renewal with a slightly later `now`, or a promotion, may have promised a later
+        // expiry.
         let expiry = now.saturating_add(seconds(entry.ttl)).max(old.expiry);
         let new = new_clock(self.options.checkpoint_interval, now, expiry);
         self.queues.disarm(id, old);
         self.queues.arm(id, new);
         entry.clock = Some(new);
-        // A checkpoint that is still in the log would be applied after this renewal and undo it.
+        // A checkpoint that is still in the log would be applied after this renewal and undo the renewal.
         Ok(Renewal::Renewed { ttl: entry.ttl, clear_checkpoint: entry.remaining_ttl > 0 || entry.checkpoint_offered })
     }
 
-    /// Returns up to `max` leases to revoke: those whose expiry has passed, and those that it returned at least `revoke_retry` ago and that
-    /// still exist; the longest overdue first. Empty if not primary. O(log n) each.
+    /// Returns up to `max` leases to revoke, the longest overdue first. A lease is returned when its expiry has passed, and again if it
+    /// still exists `revoke_retry` after it was last returned. The result is empty if this member is not primary. Costs O(log n) per lease.
     pub fn expired(&mut self, now: Duration, max: usize) -> Vec<i64> {
         let mut ids = Vec::new();
         let retry = now.saturating_add(self.options.revoke_retry);
@@ -460,7 +465,8 @@ impl Lessor {
         ids
     }
 
-    /// When [`expired`](Lessor::expired) will next return a lease; in the past if it would now, `None` if never.
+    /// When [`expired`](Lessor::expired) will next return a lease. The time is in the past if a lease is already due, and `None` if no
+    /// lease will be due.
     pub fn next_expiry(&self) -> Option<Duration> {
         self.queues.next().map(|(at, _)| at)
     }
@@ -563,7 +569,7 @@ impl Lessor {
 }
 
 /// The deadlines of a lease that has just received a new expiry. The checkpoint interval counts from now, so a lease that is renewed more
-/// often than that is never checkpointed, and needs no log entries at all.
+/// often than the interval is never checkpointed, and needs no log entries at all.
 fn new_clock(interval: Option<Duration>, now: Duration, expiry: Duration) -> Clock {
     let checkpoint = interval.filter(|interval| expiry.saturating_sub(now) > *interval).map(|interval| now.saturating_add(interval));
     Clock { expiry, retry: None, checkpoint }

@@ -1,10 +1,10 @@
-//! Multi-version concurrency control: the key-value store as etcd defines it, over a history of records. Pure logic: no clocks, no network,
-//! no tasks.
+//! Multi-version concurrency control: the key-value store as etcd defines it, over a history of records. This module is pure logic and uses
+//! no clocks, network or tasks.
 //!
 //! Every request that writes creates one new *main revision*; its writes are numbered within it by the *sub* revision. The store overwrites
 //! nothing: a put or a deletion adds a [`Record`] to the [`History`] and its revision to the [index](index), and a read at revision *r*
-//! sees, of each key, the last write up to *r*. [Compaction](Store::compact_step) removes the records that no read at the compacted
-//! revision or later can see.
+//! sees each key's last write up to *r*. [Compaction](Store::compact_step) removes the records that no read at the compacted revision or
+//! later can see.
 //!
 //! The store calls no other part of the member: a commit *returns* its events ([`Committed`]), and the code that applies the log passes
 //! them on to leases and watches.
@@ -26,9 +26,9 @@
 //! ```
 //!
 //! # Invariants (`check.rs`)
-//! - the index equals the one that a scan of the history builds;
+//! - the index equals the index that a scan of the history builds;
 //! - `compacted <= revision`, and neither ever decreases;
-//! - a request that writes creates exactly one main revision; any other request creates none.
+//! - a request that writes creates exactly one main revision; any other request creates no revision.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Deref;
@@ -65,24 +65,26 @@ use index::{KeyIndex, KeyState, Meta};
 use tree::{Bound, Edit, Tree};
 use txn::Tally;
 
-/// Keys that one step of a long read or of a compaction visits before it releases the lock: some tens of microseconds. A longer walk takes
-/// more steps, and other threads wait for one step at most. Tests take many small steps.
+/// The number of keys that one step of a long read or of a compaction visits before it releases the lock. A step takes some tens of
+/// microseconds. A longer walk takes more steps, so other threads wait for one step at most. Tests use a small value to exercise many
+/// steps.
 pub(crate) const STEP_KEYS: usize = if cfg!(any(test, fuzzing)) { 3 } else { 1024 };
 
-/// Revisions that a compaction collects before it marks them as dead: 16 MiB, exceeded by at most one step's or one key's revisions.
+/// The number of revisions (16 MiB) that a compaction collects before it marks them as dead. The limit may be exceeded by the revisions of
+/// one step or of one key.
 const DYING_MAX: usize = if cfg!(any(test, fuzzing)) { 20 } else { 1 << 20 };
 
-/// Keys that one step of a compaction changes, under the lock.
+/// The number of keys that one step of a compaction changes while it holds the lock.
 const COMPACT_KEYS: usize = if cfg!(any(test, fuzzing)) { 2 } else { 128 };
 
-/// Bytes of records that one step of a compaction's hash reads, exceeded by one record at most.
+/// The bytes of records that one step of a compaction's hash reads. The limit may be exceeded by one record.
 const STEP_BYTES: usize = if cfg!(any(test, fuzzing)) { 100 } else { 1 << 20 };
 
 /// Name of the stored compaction mark: the requested revision, as 8 bytes, big-endian. Reads below it are refused at once; the background
 /// tasks remove the records later, even across a restart.
 pub(crate) const META_COMPACTED: &[u8] = b"mvcc/compacted";
 
-/// An empty store is at this revision, as etcd's is.
+/// The revision of an empty store, as in etcd.
 pub(crate) const FIRST_REVISION: i64 = 1;
 
 /// The keys that a request selects by its `key` and `range_end`: one key, `[start, end)`, or all keys from `start` on.
@@ -124,7 +126,7 @@ impl KeyRange {
 pub(crate) struct Event {
     pub key: Bytes,
     pub revision: Revision,
-    /// A deletion; `kv` then has the key and the revision of the deletion and nothing else.
+    /// Whether the event is a deletion. If so, `kv` has only the key and the revision of the deletion.
     pub delete: bool,
     pub kv: EncodedKv,
 }
@@ -132,9 +134,9 @@ pub(crate) struct Event {
 /// The result of a request that wrote.
 #[derive(Debug)]
 pub(crate) struct Committed {
-    /// The main revision that it created.
+    /// The main revision that the request created.
     pub revision: i64,
-    /// Its writes, in order.
+    /// The request's writes, in order.
     pub events: Vec<Event>,
     /// Keys whose lease changed, in order: the key, the lease it left (0: none), the lease it joined (0: none).
     pub leases: Vec<(Bytes, i64, i64)>,
@@ -145,13 +147,13 @@ struct StoreState {
     index: Tree<KeyIndex>,
     /// The newest complete revision.
     revision: i64,
-    /// The revision of the last requested compaction; reads below it are refused. -1 before the first, as in etcd.
+    /// The revision of the last requested compaction; reads below it are refused. It is -1 before the first compaction, as in etcd.
     compacted: i64,
 }
 
 /// Progress of the background compaction.
 struct Compaction {
-    /// The revision of the last completed compaction; -1 before the first.
+    /// The revision of the last completed compaction; -1 before the first compaction.
     done: i64,
     /// The revision of the last compaction that was hashed, or is being hashed.
     hashed: i64,
@@ -160,9 +162,10 @@ struct Compaction {
 
 /// An unfinished pass over all keys.
 struct Pass {
-    /// The revision up to which it compacts.
+    /// The revision up to which the pass compacts.
     upto: i64,
-    /// The hash to cache, while it is being computed. This comes first, since it covers the records that the pass removes.
+    /// The hash to cache, while it is being computed. The pass computes the hash first, because the hash covers the records that the pass
+    /// removes.
     hash: Option<HashScan>,
     /// The key to continue from; `None` once the pass has visited all keys.
     from: Option<Vec<u8>>,
@@ -170,7 +173,7 @@ struct Pass {
     /// from many keys, and then marks them in revision order. A history block is thus marked once, and usually removed whole, instead of
     /// once for each key that has a record in it. Marking proceeds in steps, so that the history can be written out in between. If a crash
     /// loses some marks, the next pass finds those revisions again. Keys stay valid after the restart, since each key's revisions are
-    /// marked in ascending order: the remaining ones are a suffix of its history.
+    /// marked in ascending order: the remaining revisions are a suffix of its history.
     dying: Vec<Revision>,
     /// Whether `dying` is sorted for marking: in descending order, so that each step takes its revisions off the end.
     is_sorted: bool,
@@ -180,19 +183,19 @@ struct Pass {
 pub(crate) struct Store {
     state: RwLock<StoreState>,
     history: History,
-    /// The compaction mark found in storage at startup; -1 for none.
+    /// The compaction mark found in storage at startup; -1 if there was no mark.
     restored: i64,
     /// Revisions that long reads have pinned, each with the number of pins.
     pins: Mutex<BTreeMap<i64, usize>>,
     compaction: Mutex<Compaction>,
     /// The hashes of the last compactions.
     hashes: Mutex<VecDeque<KvHash>>,
-    /// Responses that requests at this member have asked apply to keep.
+    /// The responses that apply keeps for requests that this member has forwarded to the leader.
     pub claims: Claims,
 }
 
-/// The store that holds a member's current state. Installing a snapshot replaces it: a caller that reads in several steps keeps the store
-/// with which it began, and a caller that needs the newest state calls [`get`](Self::get) each time.
+/// The store that holds a member's current state. Installing a snapshot replaces the store. A caller that reads in several steps keeps the
+/// store with which it began, and a caller that needs the newest state calls [`get`](Self::get) each time.
 pub(crate) struct Current(RwLock<Arc<Store>>);
 
 impl Current {
@@ -281,7 +284,7 @@ impl Store {
             history,
             restored: compacted,
             pins: Mutex::new(BTreeMap::new()),
-            // A crash may have interrupted a compaction: one more pass removes the rest, if there is any.
+            // A crash may have interrupted a compaction, so run one more pass to remove any remaining records.
             compaction: Mutex::new(Compaction { done: -1, hashed: -1, pass: None }),
             hashes: Mutex::default(),
             claims: Claims::default(),
@@ -298,7 +301,7 @@ impl Store {
         read(&self.state).revision
     }
 
-    /// The newest revision, and that of the last compaction (-1: never).
+    /// The newest revision, and the revision of the last compaction (-1 if there was no compaction).
     pub fn revisions(&self) -> (i64, i64) {
         let state = read(&self.state);
         (state.revision, state.compacted)
@@ -309,7 +312,7 @@ impl Store {
         read(&self.state).index.live()
     }
 
-    /// The number of keys in a range that the index still has, deleted ones included; at most `max`.
+    /// The number of keys in a range that the index still has, deleted keys included; at most `max`.
     fn count_entries(&self, range: &KeyRange, max: usize) -> usize {
         let Some((start, end)) = range.span() else { return 1 };
         let (mut count, mut from) = (0, start.to_vec());
@@ -328,7 +331,7 @@ impl Store {
     /// later compaction starts.
     ///
     /// # Errors
-    /// A record that cannot be read.
+    /// Fails if a record cannot be read.
     pub fn is_kept(&self, at: i64, revision: Revision, record: &Record) -> Result<bool> {
         if revision.main > at {
             return Ok(true);
@@ -340,7 +343,7 @@ impl Store {
 
     /// Pins revision `at` (0: the newest) for a read in several steps.
     pub fn pin(self: &Arc<Self>, at: i64) -> Result<Pin, ApplyError> {
-        // Check and pin under one lock: either this sees a compaction's new mark, or the compaction sees this pin.
+        // Check and pin under one lock, so that either this check sees a compaction's new mark, or the compaction sees this pin.
         let state = read(&self.state);
         let at = if at <= 0 { state.revision } else { at };
         state.check(at)?;
@@ -377,7 +380,7 @@ impl Store {
         read(&self.state)
     }
 
-    /// The record at a revision that the index returned. A missing record is an error: the store is damaged.
+    /// The record at a revision that the index returned. A missing record is an error, because it means that the store is damaged.
     fn fetch(&self, revision: Revision) -> Result<Record> {
         self.history.get(revision)?.ok_or_else(|| self.history.missing(revision))
     }
@@ -387,7 +390,7 @@ impl Store {
         reader.get(revision)?.ok_or_else(|| self.history.missing(revision))
     }
 
-    /// The key as of revision `at` (0: the newest), without a pin.
+    /// Returns the key's pair as of revision `at` (0 means the newest), without pinning the revision.
     pub fn get(&self, key: &[u8], at: i64) -> Result<Option<EncodedKv>> {
         loop {
             let found = {
@@ -411,7 +414,7 @@ impl Store {
         }
     }
 
-    /// The key just before main revision `main`, for `prev_kv`; `None` if it did not exist or has been compacted.
+    /// The key's pair just before main revision `main`, for `prev_kv`; `None` if the pair did not exist or has been compacted.
     pub fn before(&self, key: &[u8], main: i64) -> Result<Option<EncodedKv>> {
         match self.get(key, main - 1) {
             Ok(kv) if main > 1 => Ok(kv),
@@ -456,10 +459,10 @@ impl Store {
     }
 
     /// Takes one bounded step of the last requested compaction. Returns how many records it removed, or `None` when there is nothing to do
-    /// now: the compaction is complete, or a [`Pin`] blocks the rest.
+    /// now: the compaction is complete, or a [`Pin`] blocks the remaining work.
     ///
     /// # Errors
-    /// A record that cannot be read.
+    /// Fails if a record cannot be read.
     pub fn compact_step(&self) -> Result<Option<usize>> {
         let mut compaction = lock(&self.compaction);
         let mut pass = match compaction.pass.take() {
@@ -471,9 +474,9 @@ impl Store {
                 if upto <= compaction.done {
                     return Ok(None);
                 }
-                // Hash up to the requested revision even if a pin stops the pass short of it: other members have no such pin, and compare
-                // this hash with theirs. After a restart, part of the history below the mark may be missing, and the cached hashes are
-                // lost.
+                // Hash up to the requested revision even if a pin stops the pass earlier, because other members have no such pin and
+                // compare this hash with their own. After a restart, part of the history below the mark may be missing, and the cached
+                // hashes are lost.
                 let is_hashed = wanted <= compaction.hashed.max(self.restored).max(0);
                 let hash = (!is_hashed).then(|| HashScan::of_compaction(wanted, compaction.done.max(self.restored)));
                 compaction.hashed = wanted;
@@ -481,7 +484,7 @@ impl Store {
             }
         };
         let step = self.pass_step(&mut pass);
-        // Keep the pass after an error, too: its revisions are no longer in the index and must still be marked as dead.
+        // Keep the pass after an error, too, because its revisions are no longer in the index and must still be marked as dead.
         if pass.hash.is_none() && pass.from.is_none() && pass.dying.is_empty() {
             compaction.done = pass.upto;
         } else {
@@ -553,7 +556,7 @@ impl Store {
     }
 }
 
-/// All keys that are attached to a lease, with its id.
+/// All keys that are attached to a lease, each with the id of its lease.
 fn leased_keys(index: &Tree<KeyIndex>) -> impl Iterator<Item = (Bytes, i64)> {
     let live = index.range(&[], Bound::Unbounded).filter_map(|(key, entry)| Some((key, entry.current()?.meta?.lease)));
     live.filter(|(_, lease)| *lease != 0).map(|(key, lease)| (key.to_vec().into(), lease))
@@ -600,7 +603,7 @@ impl Deref for LockedState<'_> {
     }
 }
 
-/// A write request in progress. It reads its own writes; others see them once it is [finished](Self::finish).
+/// A write request in progress. It reads its own writes; other requests see the writes once it is [finished](Self::finish).
 pub(crate) struct Writer<'a> {
     store: &'a Store,
     state: LockedState<'a>,
@@ -613,7 +616,7 @@ pub(crate) struct Writer<'a> {
 }
 
 impl Writer<'_> {
-    /// The revision at which this request reads: the newest, or its own once it has written.
+    /// The revision at which this request reads: the newest, or the revision that it creates once it has written.
     pub fn at(&self) -> i64 {
         if self.events.is_empty() { self.state.revision } else { self.main }
     }
@@ -623,7 +626,7 @@ impl Writer<'_> {
         self.state.index.get(key).and_then(KeyIndex::current)
     }
 
-    /// Reads the record of a result of [`current`](Self::current).
+    /// Reads the record for a key state that [`current`](Self::current) returned.
     pub fn fetch(&self, found: KeyState) -> Result<EncodedKv> {
         Ok(EncodedKv::from_encoded(self.store.fetch(found.revision)?.bytes))
     }

@@ -11,7 +11,7 @@ use crate::storage::Revision;
 use crate::util::sync::lock;
 
 impl Store {
-    /// All keys that are attached to a lease, with its id.
+    /// All keys that are attached to a lease, each with the id of its lease.
     pub fn attached(&self) -> Vec<(Bytes, i64)> {
         leased_keys(&self.state().index).collect()
     }
@@ -40,7 +40,7 @@ impl Store {
             Ok(true)
         });
         scanned.map_err(|err| err.to_string())?;
-        // An unfinished compaction has already removed these from the index.
+        // An unfinished compaction has already removed these revisions from the index.
         for revision in compaction.pass.iter().flat_map(|pass| &pass.dying) {
             if stored.remove(revision).is_none() {
                 return Err(format!("revision {revision:?} is due to be marked dead, but is missing from the history"));

@@ -1,7 +1,7 @@
 //! Responses that a member keeps from its own apply, for commands that it has forwarded to the leader.
 //!
-//! The leader cannot send a response that exceeds the size of a peer message, and reports the outcome as unknown. Every member computes
-//! the same response, however. So the proposing member claims it by the command's id, and apply leaves a copy here.
+//! The leader cannot send a response that exceeds the size of a peer message, and reports the outcome as unknown. However, every member
+//! computes the same response. So the proposing member claims the response by the command's id, and apply leaves a copy here.
 //!
 //! # Invariants
 //! - A response is kept only while its [`Claim`] exists, so the requests in flight bound the memory.

@@ -1,10 +1,10 @@
 //! HashKV: a checksum of the history that is equal on all members with the same history, and equal to etcd's.
 //!
 //! # What is hashed
-//! A CRC-32C over the bytes `key`, and then over each record up to a revision, in order: its revision as etcd encodes it in its store (main
-//! and sub as 8 bytes each, separated by `_`, and followed by `t` for a tombstone), and the record itself. Of the records at or below the
-//! last compaction, the hash includes only those that a compaction at the hashed revision would also keep, so that it does not depend on
-//! the progress of the compaction; if it would keep none, the hash includes all that exist.
+//! The hash is a CRC-32C over the bytes `key`, and then over each record up to a revision, in order: its revision as etcd encodes it in its
+//! store (main and sub as 8 bytes each, separated by `_`, and followed by `t` for a tombstone), and the record itself. Of the records at or
+//! below the last compaction, the hash includes only those that a compaction at the hashed revision would also keep, so that the hash does
+//! not depend on the progress of the compaction. If that compaction would keep no record, the hash includes all records that still exist.
 //!
 //! ```text
 //! records   2 {a}  3 {b}  4 {a}  5+ {b}      compacted at 3, hashed up to 5
@@ -12,8 +12,9 @@
 //! ```
 //!
 //! # Cached hashes
-//! A compaction at *C* caches the hash up to *C* of the history before the compaction, along with the previous compaction's revision.
-//! Members compare these hashes, which are equal no matter when each member compacts. HashKV of such a revision returns the cached hash.
+//! A compaction at *C* hashes the history up to *C* before it removes any record, and caches that hash along with the previous compaction's
+//! revision. Members compare these hashes, which are equal no matter when each member compacts. HashKV of such a revision returns the
+//! cached hash.
 //!
 //! # Source
 //! etcd's `server/storage/mvcc/hash.go`; `tests/differential.rs` compares the results with those of a running etcd.
@@ -28,7 +29,7 @@ use crate::util::sync::lock;
 use super::tree::Bound;
 use super::{Pin, STEP_KEYS, Store};
 
-/// The number of cached compaction hashes, as in etcd; beyond it the oldest is dropped.
+/// The number of cached compaction hashes, as in etcd; beyond this number the oldest hash is dropped.
 const CACHED_HASHES_MAX: usize = 10;
 
 /// Every hash begins with these bytes, the name of etcd's bucket.
@@ -49,7 +50,7 @@ pub(crate) struct KvHash {
 /// Which records at or below the compaction the hash includes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Keep {
-    /// The last one of each key up to the hashed revision, unless it is a tombstone.
+    /// The last record of each key up to the hashed revision, unless it is a tombstone.
     Live,
     /// Like `Live`, plus tombstones at the hashed revision itself.
     LiveAndLast,
@@ -77,7 +78,7 @@ impl HashScan {
         HashScan::new(upto, compacted, Keep::LiveAndLast)
     }
 
-    /// Hashes up to `max` records, or fewer once they reach `max_bytes`. Returns whether there are more. After an error the caller can
+    /// Hashes up to `max` records, or fewer once they reach `max_bytes`. Returns whether more records remain. After an error the caller can
     /// repeat the step.
     pub fn step(&mut self, store: &Store, max: usize, max_bytes: usize) -> Result<bool> {
         let (mut visited, mut bytes) = (0, 0);
@@ -136,10 +137,10 @@ pub(crate) struct Hashing {
 }
 
 impl Hashing {
-    /// Hashes records until they reach `max_bytes`. Returns whether there are more.
+    /// Hashes records until they reach `max_bytes`. Returns whether more records remain.
     ///
     /// # Errors
-    /// A record that cannot be read.
+    /// Fails if a record cannot be read.
     pub fn step(&mut self, max_bytes: usize) -> Result<bool> {
         if self.pin.is_none() { Ok(false) } else { self.scan.step(&self.store, usize::MAX, max_bytes) }
     }
@@ -154,7 +155,7 @@ impl Store {
     /// The hash of the history up to `at` (0: all), as etcd's HashKV computes it. This is slow, but does not block other requests.
     ///
     /// # Errors
-    /// `Compacted` or `FutureRevision`; or a record that cannot be read.
+    /// `Compacted` or `FutureRevision` if `at` is out of range. Also fails if a record cannot be read.
     #[cfg(any(test, fuzzing))]
     pub fn hash(self: &Arc<Self>, at: i64) -> Result<KvHash> {
         if let Some(known) = self.known_hash(at) {
@@ -170,17 +171,17 @@ impl Store {
         lock(&self.hashes).iter().find(|known| known.hashed == at).map(|known| KvHash { revision: self.revision(), ..*known })
     }
 
-    /// Starts a hash that the caller computes in steps, and pins its revision. It ignores cached hashes, which differ if the revision
-    /// deletes the last live key. Members must therefore never compare a computed hash with a cached one.
+    /// Starts a hash that the caller computes in steps, and pins its revision. This function ignores cached hashes, which differ from
+    /// computed hashes if the revision deletes the last live key. Members must therefore never compare a computed hash with a cached one.
     ///
     /// # Errors
-    /// As [`hash`](Self::hash).
+    /// The same errors as [`hash`](Self::hash).
     pub fn begin_hash(self: &Arc<Self>, at: i64) -> Result<Hashing> {
         let (newest, compacted) = self.revisions();
         if at > newest {
             return Err(ApplyError::FutureRevision.into());
         }
-        // As in etcd, only 0 means the newest revision; up to a negative one there is nothing to hash.
+        // As in etcd, only 0 means the newest revision; for a negative revision there is nothing to hash.
         if at < 0 {
             return Ok(Hashing { store: self.clone(), pin: None, newest, scan: HashScan::new(at, compacted, Keep::Live) });
         }

@@ -12,12 +12,12 @@
 //! older    2   3   5+                  (+ marks a tombstone)
 //! ```
 //!
-//! A read at revision 4 finds 3; at 5 or 6, nothing; at 1, nothing. After a compaction at 4 the entry keeps the revisions readable at 4 or
+//! A read at revision 4 finds 3; a read at 1, 5 or 6 finds nothing. After a compaction at 4 the entry keeps the revisions readable at 4 or
 //! later: `3 5+ 7`. After a compaction at 5 it keeps `5+ 7`: no read at 5 finds the key, but a watch may start there and must receive the
 //! deletion. After a compaction at 6 it keeps `7`.
 //!
 //! # Invariants (`KeyIndex::check`)
-//! - revisions of an entry ascend strictly, from the oldest in `older` to the current one;
+//! - revisions of an entry ascend strictly, from the oldest in `older` to the current revision;
 //! - a live entry has `1 <= created <= modified` and `version >= 1`; a tombstone has 0 for both, and no lease;
 //! - two tombstones never follow one another.
 
@@ -32,13 +32,14 @@ pub(crate) struct KeyIndex {
     main: i64,
     /// Revision that created the current generation; 0 if the last write was a deletion.
     created: i64,
-    /// Number of writes since the creation, which is included; 0 after a deletion.
+    /// Number of writes since the key was created, including the creation; 0 after a deletion.
     version: i64,
     /// The lease to which the key is attached; 0 for none.
     lease: i64,
     /// Sub part of the revision of the last write.
     sub: u32,
-    /// Earlier writes, oldest first. Boxed, since most keys of most stores have none: eight bytes, not 24.
+    /// Earlier writes, oldest first. The list is boxed because most keys have no earlier writes, so the field takes eight bytes instead of
+    /// 24.
     #[allow(clippy::box_collection)]
     older: Option<Box<Vec<Past>>>,
 }
@@ -62,7 +63,7 @@ impl Past {
 pub(crate) struct KeyState {
     /// The revision of the record in the history.
     pub revision: Revision,
-    /// The other fields, if this is the key's current state; for an older one they must be read from the record.
+    /// The other fields, if this is the key's current state; for an older state they must be read from the record.
     pub meta: Option<Meta>,
 }
 
@@ -95,7 +96,7 @@ impl KeyIndex {
         *self = KeyIndex::first(revision, meta);
         let mut older = older.unwrap_or_default();
         if older.len() == older.capacity() {
-            // Reserve little: most keys with earlier writes have few, and there may be millions of them.
+            // Reserve little space, because most overwritten keys have few earlier writes and there may be millions of such keys.
             let more = (older.len() / 2).clamp(1, 1024);
             older.reserve_exact(more);
         }
@@ -148,12 +149,13 @@ impl KeyIndex {
         self.older.is_some() || (self.created == 0 && self.main < at)
     }
 
-    /// Drops the revisions that cannot be read at `at` or later, adds them to `dead`, and returns whether any are left.
+    /// Drops the revisions that cannot be read at `at` or later, adds them to `dead`, and returns whether the key has any revisions left.
     ///
-    /// It keeps all writes after `at`, and the last one up to `at` if that is a put, or a deletion at `at` itself.
+    /// The entry keeps all writes after `at`. It also keeps the last write up to `at` if that write is a put, or is a deletion exactly at
+    /// `at`.
     pub fn compact(&mut self, at: i64, dead: &mut Vec<Revision>) -> bool {
         if let Some(older) = self.older.as_deref_mut() {
-            // The last write up to `at` is in `older` only if the current one is later than `at`.
+            // The last write up to `at` is in `older` only if the current write is later than `at`.
             let upto = older.partition_point(|past| past.main <= at);
             let keep_from = if self.main <= at {
                 upto

@@ -3,8 +3,8 @@
 //! # Design
 //!
 //! A range is half-open, `[start, end)`; without an end it is unbounded. The ranges are in an AVL tree, ordered by start and then by end
-//! (no end is the greatest). Each node also stores which range in its subtree, itself included, ends last ([`IntervalNode::reach`]), and
-//! which one does without the right child's subtree ([`IntervalNode::lower`]).
+//! (an unbounded end sorts last). Each node also stores which range in its subtree, itself included, ends last ([`IntervalNode::reach`]),
+//! and which range ends last if the right subtree is left out ([`IntervalNode::lower`]).
 //!
 //! A search for a key follows one path, to the key's position among the starts. All ranges to the left of the path start at or before the
 //! key, so only their ends matter: the search enters a subtree if its reach ends after the key, that is, if it contains a hit. This visits
@@ -33,23 +33,23 @@
 //! - Each node of the vector is in the tree exactly once, and ranges ascend strictly from left to right.
 //! - The heights of a node's two subtrees differ by at most one, so the height, and with it the depth of all recursion, is below 1.45
 //!   log2(n + 2): 46 for 2^32 nodes.
-//! - `reach` refers to the range that ends last among the non-empty ones of a subtree, or to none if all are empty; `lower` does the same
-//!   for the node and its left subtree.
+//! - `reach` refers to the range that ends last among the non-empty ranges of a subtree, or to no range if all are empty. `lower` is
+//!   defined likewise, but covers only the node and its left subtree.
 //!
 //! # Caveats
 //!
-//! - A range that ends at or before its start is empty: the map stores and finds it like any other, but it contains no key. `reach` ignores
-//!   empty ranges, so that not even thousands of them, with any starts, slow a search down.
-//! - The bounds of a new range are copied into one allocation: a search spends most of its time on cache misses, so both should be
-//!   adjacent; and a `Bytes` that is a slice of a large message would keep the whole message in memory.
+//! - A range that ends at or before its start is empty: the map stores and finds it like any other range, but it contains no key. `reach`
+//!   ignores empty ranges, so that even thousands of them, wherever they start, do not slow a search down.
+//! - The bounds of a new range are copied into one allocation. A search spends most of its time on cache misses, so both bounds should be
+//!   adjacent. Also, a `Bytes` that is a slice of a large message would keep the whole message in memory.
 //! - Values move within the vector when ranges are added or removed, so their addresses are valid only while the map is borrowed.
 
 use std::cmp::Ordering;
 
 use bytes::{Bytes, BytesMut};
 
-/// Means "no node" in a node's links. The map thus holds at most `u32::MAX` ranges, for which the nodes alone would take some 400 GB:
-/// callers have their own bounds far below that.
+/// Means "no node" in a node's links. The map thus holds at most `u32::MAX` ranges, for which the nodes alone would take some 400 GB.
+/// Callers enforce their own limits far below that number.
 const NIL: u32 = u32::MAX;
 
 /// Capacity that an almost empty vector may keep. A larger vector shrinks when three quarters of it are unused.
@@ -72,11 +72,11 @@ struct IntervalNode<T> {
     end: Option<Bytes>,
     value: T,
     child: [u32; 2],
-    /// The node in this subtree whose range ends last, among the non-empty ones.
+    /// The node in this subtree whose range ends last, among the non-empty ranges.
     reach: u32,
-    /// The same for this node and its left subtree.
+    /// Like `reach`, but considers only this node and its left subtree.
     lower: u32,
-    /// Nodes on the longest path to a leaf, this one included.
+    /// The number of nodes on the longest path to a leaf, including this node.
     height: u8,
 }
 
@@ -94,7 +94,7 @@ impl<T> IntervalNode<T> {
     }
 }
 
-/// Compares ends: no end is the greatest.
+/// Compares two range ends. An unbounded end (`None`) sorts last.
 fn order_ends(a: Option<&Bytes>, b: Option<&Bytes>) -> Ordering {
     match (a, b) {
         (Some(a), Some(b)) => a.cmp(b),
@@ -112,7 +112,7 @@ fn copy_bounds(start: &[u8], end: Option<&[u8]>) -> (Bytes, Option<Bytes>) {
     (first, end.map(|_| second))
 }
 
-/// The side of a node on which to continue a search, by the comparison with that node.
+/// The side of a node on which to continue a search, given the result of the comparison with that node.
 fn side(order: Ordering) -> usize {
     if order == Ordering::Greater { LEFT } else { RIGHT }
 }
@@ -200,7 +200,7 @@ impl<T> Intervals<T> {
         }
     }
 
-    /// Whether the range of a node ends after the key; false for no node.
+    /// Whether the range of a node ends after the key; false if `at` is `NIL`.
     fn ends_after(&self, at: u32, key: &[u8]) -> bool {
         at != NIL && self.node(at).ends_after(key)
     }
@@ -245,7 +245,7 @@ impl<T> Intervals<T> {
         self.balance(at)
     }
 
-    /// Removes node `gone` from the subtree of `at`, which contains it. Returns the new root of the subtree.
+    /// Removes node `removed` from the subtree of `at`, which contains it. Returns the new root of the subtree.
     fn unlink(&mut self, at: u32, removed: u32) -> u32 {
         let child = self.node(at).child;
         if at != removed {
@@ -301,8 +301,8 @@ impl<T> Intervals<T> {
         }
     }
 
-    /// Restores the invariants of a node, if those of its subtrees hold and their heights differ by at most two. Returns the new root of
-    /// the subtree.
+    /// Restores the invariants of a node, provided that the invariants of its subtrees hold and their heights differ by at most two.
+    /// Returns the new root of the subtree.
     fn balance(&mut self, at: u32) -> u32 {
         let child = self.node(at).child;
         let heights = child.map(|child| self.height(child));
@@ -328,7 +328,7 @@ impl<T> Intervals<T> {
         up
     }
 
-    /// Computes a node's height, `lower` and `reach` from its children, whose own must be correct.
+    /// Computes a node's height, `lower` and `reach` from its children, whose fields must already be correct.
     fn refresh(&mut self, at: u32) {
         let node = self.node(at);
         let [left, right] = node.child;
@@ -344,7 +344,7 @@ impl<T> Intervals<T> {
         if at == NIL { NIL } else { self.node(at).reach }
     }
 
-    /// The node whose range ends later; either may be `NIL`. On a tie, returns the first, which is nearer.
+    /// The node whose range ends later; either may be `NIL`. On a tie, returns `a`, which is the nearer node.
     fn last_to_end(&self, a: u32, b: u32) -> u32 {
         if b == NIL || (a != NIL && self.order_ends(a, b).is_ge()) { a } else { b }
     }

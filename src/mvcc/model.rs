@@ -1,10 +1,10 @@
 //! A reference model of the store, and an interpreter that runs the two side by side.
 //!
-//! The [`Model`] keeps a map of the whole store for each revision, and serves requests by scanning it: too slow for production, but easy to
-//! verify. [`run`] decodes operations from arbitrary bytes, executes them on the store and on the model, and compares every field of the
-//! results. In between it simulates a member's background activity: log entry boundaries, write-outs, syncs, garbage collection, compaction
-//! steps, a full disk and power failures. Watches run at the same time, with queues so small that they constantly fall back to reading the
-//! history.
+//! The [`Model`] keeps a map of the whole store for each revision, and serves requests by scanning the map. This is too slow for
+//! production, but easy to verify. [`run`] decodes operations from arbitrary bytes, executes them on the store and on the model, and
+//! compares every field of the results. In between it simulates a member's background activity: log entry boundaries, write-outs, syncs,
+//! garbage collection, compaction steps, a full disk and power failures. Watches run at the same time, with queues so small that they
+//! constantly fall back to reading the history.
 //!
 //! ```text
 //! bytes   03 00 05 ..    put a/b=10 lease=1      store: revision 7, created 4     model: the same, or panic
@@ -13,8 +13,8 @@
 //! ```
 //!
 //! # What is compared
-//! - after each step: revisions, number of keys, the whole newest state, an older one, and [`Store::check`]; that leases and keys refer to
-//!   each other; that the history holds all records that reads and watches may still need, and no unknown ones;
+//! - after each step: revisions, number of keys, the whole newest state, an older state, and [`Store::check`]; that leases and keys refer
+//!   to each other; that the history holds all records that reads and watches may still need, and no unknown records;
 //! - for each request: every field of the response, or the error;
 //! - for each watch: that it receives every event once, in order, complete, with the correct previous key-value pair; and that a progress
 //!   response follows all events up to its revision.
@@ -49,7 +49,7 @@ mod source;
 use both::Both;
 use source::Source;
 
-/// Maximum operations of one Txn: few, so that tests reach the bound.
+/// Maximum number of operations in one Txn. It is small so that tests reach the limit.
 const MAX_OPS: usize = 6;
 
 /// The keys in use: prefixes of each other, the lowest and the highest bytes, and the empty key, which is invalid.
@@ -74,7 +74,7 @@ enum Answer {
 
 /// The reference model: one map of all keys per revision.
 struct Model {
-    /// The store at each revision, from 1 on, at which it is empty.
+    /// The store at each revision, starting with the empty store at revision 1.
     states: Vec<State>,
     /// The changes of each of these revisions, in order.
     changes: Vec<Vec<Change>>,
@@ -117,7 +117,7 @@ fn range_over(state: &State, request: &RangeRequest) -> RangeResponse {
     let target = SortTarget::try_from(request.sort_target).unwrap();
     let bounds = [request.min_mod_revision, request.max_mod_revision, request.min_create_revision, request.max_create_revision];
     if order == SortOrder::None && bounds == [0; 4] && limit > 0 {
-        // Without an order etcd fetches one key more than the limit, and sorts those.
+        // Without an order etcd fetches one key more than the limit, and sorts only the fetched keys.
         kvs.truncate(limit.saturating_add(1));
     }
     kvs.retain(|kv| {
@@ -298,7 +298,7 @@ impl Draft<'_> {
         DeleteRangeResponse { header: header(self.at()), deleted: gone.len() as i64, prev_kvs }
     }
 
-    /// `check_ranges`: whether a Range with an invalid revision fails the Txn.
+    /// Executes a Txn. `check_ranges` selects whether a Range with an invalid revision fails the Txn.
     fn txn(&mut self, txn: &TxnRequest, before: &State, check_ranges: bool) -> Result<TxnResponse, ApplyError> {
         let succeeded = txn.compare.iter().all(|compare| holds(compare, before));
         let mut responses = Vec::new();
@@ -420,7 +420,7 @@ impl Model {
     }
 
     /// The records that must exist when everything up to revision `upto` has been compacted, and whether each is a tombstone: all later
-    /// writes, and the last earlier one of each key, unless it is a deletion below `upto`.
+    /// writes, and each key's last earlier write, unless that write is a deletion below `upto`.
     fn records(&self, upto: i64) -> BTreeMap<Revision, bool> {
         let mut records = BTreeMap::new();
         let mut last: BTreeMap<&Bytes, (Revision, bool)> = BTreeMap::new();
@@ -442,7 +442,7 @@ impl Model {
 /// Executes the operations that the bytes encode on the store and on the model.
 ///
 /// # Panics
-/// If the two differ, or an invariant is violated.
+/// If the store and the model differ, or an invariant is violated.
 pub fn run(bytes: &[u8]) {
     let mut source = Source(bytes);
     let mut both = Both::new(&mut source);

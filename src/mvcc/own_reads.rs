@@ -1,8 +1,8 @@
 //! Bounds the bytes that a Txn reads back from its own puts, before the Txn is proposed.
 //!
-//! Apply measures a response against the state before the Txn, so it misses these bytes: one put of 1 MB and 4000 ranges of its key make
-//! a response of 4 GB. Apply cannot start to count them, because released versions have accepted such Txns: replay would drop
-//! acknowledged writes, and a mixed cluster would diverge.
+//! Apply measures a response against the state before the Txn, so it misses these bytes. For example, one put of 1 MB and 4000 ranges over
+//! its key produce a response of 4 GB. Apply cannot start to count these bytes, because released versions have accepted such Txns. If it
+//! did, replay would drop acknowledged writes, and a mixed cluster would diverge.
 //!
 //! The bound depends on the request alone. It assumes the costlier branch of every Txn, and ignores revision filters.
 
@@ -15,8 +15,9 @@ use crate::proto::etcdserverpb::{RangeRequest, RequestOp, TxnRequest};
 
 use super::txn::{ANSWER_BYTES_MAX, PAIR_OVERHEAD_BYTES};
 
-/// Matches between ranges and puts that one check visits; a Txn with more has too many operations. One path through a Txn exceeds
-/// [`ANSWER_BYTES_MAX`] sooner, so only many alternative branches reach this.
+/// The maximum number of matches between ranges and puts that one check visits. A Txn with more matches is refused as having too many
+/// operations. A single path through a Txn exceeds [`ANSWER_BYTES_MAX`] first, so only a Txn with many alternative branches reaches this
+/// limit.
 const MATCHES_MAX: usize = 1 << 20;
 
 /// Refuses a Txn that may read more than [`ANSWER_BYTES_MAX`] from its own puts. No path through the Txn may put a key twice.

@@ -1,8 +1,8 @@
 //! Range: reads the keys of a range as of one revision, in steps.
 //!
 //! A Range has three phases. *Walk* over the index and collect the revision of each key's record; with a limit the walk stops as soon as it
-//! has enough keys, since at the newest revision the index counts the others without visiting them. *Choose*: filter, sort, and apply the
-//! limit, from the index alone where it has the fields. *Fetch* the values of the chosen keys.
+//! has enough keys, since at the newest revision the index counts the remaining keys without visiting them. *Choose*: filter, sort, and
+//! apply the limit, from the index alone where it has the fields. *Fetch* the values of the chosen keys.
 //!
 //! ```text
 //! range a..z limit=2 at 7      walk: a@3 c@7 d@5, stop      count: 9, by the tree
@@ -11,9 +11,9 @@
 //! ```
 //!
 //! The walk takes bounded steps, and [`RangeScan::start`] leaves long work to another thread, so that a Range over millions of keys neither
-//! holds the lock for long nor blocks an I/O thread. Until the values are fetched, it holds a [`Hit`] of 56 bytes per key. It holds at most
-//! `hold_bytes` of values: beyond that it keeps only their sizes, and they are fetched a second time when the response is written. The
-//! memory for a huge response is thus that of its list of revisions, not of its values.
+//! holds the lock for long nor blocks an I/O thread. Until the values are fetched, the scan holds a [`Hit`] of 56 bytes per key. It holds
+//! at most `hold_bytes` of values. Beyond that limit it keeps only the sizes, and the values are fetched a second time when the response is
+//! written. A huge response thus needs memory for its list of revisions, but not for all its values.
 
 use bytes::Bytes;
 use prost::Message;
@@ -41,8 +41,9 @@ const SORT_PREFIX_BYTES: usize = 64;
 /// Keys that [`RangeScan::start`] visits on the calling thread; see [`STEP_KEYS`].
 pub(crate) const INLINE_KEYS: usize = STEP_KEYS;
 
-/// Records that [`RangeScan::start`] reads from the backend, and bytes that it fetches in total. A Range that needs more continues on a
-/// thread that may block. One read takes about 0.1 ms; large values, which take up to 10 ms, are always read on that thread.
+/// The limits on how many records [`RangeScan::start`] reads from the backend, and how many bytes it fetches in total. A Range that needs
+/// more continues on a thread that may block. One read takes about 0.1 ms; large values, which take up to 10 ms, are always read on that
+/// thread.
 const INLINE_READS: usize = 2;
 const INLINE_BYTES: usize = 1 << 20;
 
@@ -60,7 +61,8 @@ impl<'a> InlineBudget<'a> {
         InlineBudget { state, reader: store.history().reader(), keys: INLINE_KEYS, reads: INLINE_READS, bytes: INLINE_BYTES }
     }
 
-    /// Charges a walk that collects `wanted` keys at revision `at`, and the records for which `is_read` holds. Returns whether they fit.
+    /// Charges the budget for a walk that collects `wanted` keys at revision `at`, and for the records for which `is_read` holds. Returns
+    /// whether the cost is within the budget.
     pub fn visit(&mut self, range: &KeyRange, at: i64, mut wanted: usize, is_read: impl Fn(KeyState) -> bool) -> bool {
         let state = self.state;
         let Some((start, end)) = range.span() else {
@@ -114,7 +116,7 @@ pub(crate) fn check(request: &RangeRequest) -> Result<(), ApplyError> {
 #[derive(Debug)]
 pub(crate) struct Hit {
     pub revision: Revision,
-    /// Known if the record is the key's current one, or once it has been read.
+    /// The key's metadata. It is known if the record is the key's current record, or once the record has been read.
     meta: Option<Meta>,
     /// The key-value pair of the response, if it is held.
     pub kv: Option<EncodedKv>,
@@ -161,7 +163,7 @@ pub(crate) struct RangeScan {
     is_newest: bool,
     limit: usize,
     sort: Option<(SortTarget, bool)>,
-    /// Whether to apply the limit before the sort: etcd does if a request has a sort target without an order.
+    /// Whether to apply the limit before the sort. etcd does so if a request has a sort target without an order.
     limit_before_sort: bool,
     filter: Filter,
     keys_only: bool,
@@ -171,7 +173,7 @@ pub(crate) struct RangeScan {
     cursor: Option<Vec<u8>>,
     hits: Vec<Hit>,
     count: i64,
-    /// The walk is not complete.
+    /// Whether the walk is still in progress.
     walking: bool,
     /// Whether `choose` is complete, and whether the limit removed any keys.
     chosen: bool,
@@ -190,13 +192,13 @@ pub(crate) struct RangeResult {
     pub more: bool,
     /// Number of keys in the range, regardless of the limit and the filters.
     pub count: i64,
-    /// Whether all `hits` hold their pairs; if not, the others must be fetched a second time.
+    /// Whether all `hits` hold their pairs; if not, the missing pairs must be fetched a second time.
     pub held: bool,
 }
 
 impl RangeResult {
     /// The fast path for the most frequent request: one key at the newest revision, whose record is in memory. Returns the result and its
-    /// revision. It takes two lookups and no pin. `None` if the request needs more.
+    /// revision. It takes two lookups and no pin. Returns `None` if the request needs the full path.
     pub fn of_one(store: &Store, request: &RangeRequest) -> Option<(RangeResult, i64)> {
         let RangeRequest { keys_only, count_only, .. } = *request;
         let filtered = request.min_mod_revision | request.max_mod_revision | request.min_create_revision | request.max_create_revision != 0;
@@ -208,7 +210,7 @@ impl RangeResult {
             (state.index.get(&request.key).and_then(KeyIndex::current), state.revision)
         };
         let Some(found) = found else { return Some((RangeResult { held: true, ..RangeResult::default() }, revision)) };
-        // A compaction may have removed the record since the first lookup: then the caller takes the full path.
+        // A compaction may have removed the record since the first lookup. In that case the caller takes the full path.
         let kv = EncodedKv::from_encoded(store.history().get_cached(found.revision)?.bytes);
         let hit = Hit { revision: found.revision, meta: found.meta, len: kv.encoded_len(), kv: Some(kv) };
         Some((RangeResult { at: revision, hits: vec![hit], more: false, count: 1, held: true }, revision))
@@ -217,7 +219,7 @@ impl RangeResult {
 
 impl RangeScan {
     /// Creates a scan at revision `at`, which the caller has checked and pinned. If the request names no revision, the scan may read a
-    /// newer one. The request must have passed [`check`].
+    /// newer revision. The request must have passed [`check`].
     pub fn new(request: &RangeRequest, at: i64, hold_bytes: usize) -> Self {
         let order = SortOrder::try_from(request.sort_order).unwrap_or_default();
         let target = SortTarget::try_from(request.sort_target).unwrap_or_default();
@@ -271,18 +273,19 @@ impl RangeScan {
         } else if self.limit == 0 || self.selects() {
             usize::MAX
         } else {
-            // One more than the limit, to find out whether there are more.
+            // Collect one key more than the limit, to find out whether more keys exist.
             self.limit.saturating_add(1)
         }
     }
 
-    /// Whether the Range stays within the budget, which is charged for it.
+    /// Charges the Range's cost to the budget, and returns whether the cost is within the budget.
     pub(super) fn fits(&self, budget: &mut InlineBudget<'_>) -> bool {
         let needs_values = !self.keys_only || matches!(self.sort, Some((SortTarget::Value, _)));
         budget.visit(&self.range, self.at, self.wanted(), |found| needs_values || found.meta.is_none())
     }
 
-    /// Visits at most `max` keys. `newest` is the revision at which the index counts. Returns whether there are more.
+    /// Visits at most `max` keys. `newest` is the only revision at which the index can count keys without visiting them. Returns whether
+    /// more keys remain.
     fn walk(&mut self, state: &StoreState, newest: i64, max: usize) -> bool {
         let Some((start, end)) = self.range.span() else {
             let key = self.range.start();
@@ -353,15 +356,15 @@ impl RangeScan {
         Ok(())
     }
 
-    /// Sorts by value and holds at most [`SORT_HOLD_BYTES`] of values: of the values beyond that it holds the first bytes only, and where
-    /// these are equal it reads the values again for each comparison, which is slow but bounded in memory.
+    /// Sorts by value while holding at most [`SORT_HOLD_BYTES`] of values. Beyond that limit, only the first bytes of each value are held.
+    /// If these prefixes are equal, the values are read again for each comparison, which is slow but bounded in memory.
     fn sort_by_value(&mut self, descending: bool, store: &Store) -> Result<()> {
         let mut held = 0;
         let mut values = Vec::with_capacity(self.hits.len());
         for hit in self.hits.drain(..) {
             let value = decode(store, hit.revision)?.value;
             let whole = held + value.len() <= SORT_HOLD_BYTES;
-            // Copy the first bytes: a slice would keep the whole value in memory.
+            // Copy the first bytes, because a slice would keep the whole value in memory.
             let known = if whole { value } else { Bytes::copy_from_slice(value.get(..SORT_PREFIX_BYTES).unwrap_or(&value)) };
             held += known.len();
             values.push((known, whole, hit));
@@ -493,8 +496,8 @@ impl RangeScan {
         Ok(RangeResult { at: self.at, hits: self.hits, more, count: self.count, held: false })
     }
 
-    /// Takes the first step on the calling thread. `Ok` is the whole result; `Err` returns the scan if it needs more, so that the caller
-    /// can [continue](Self::run) it on a thread that may block.
+    /// Takes the first step on the calling thread. `Ok` is the whole result; `Err` returns the scan if more steps are needed, so that the
+    /// caller can [continue](Self::run) it on a thread that may block.
     #[allow(clippy::result_large_err, reason = "the direct caller resumes the scan; it is never propagated")]
     pub fn start(mut self, store: &Store) -> Result<Result<RangeResult>, Self> {
         self.walking = {
@@ -555,7 +558,7 @@ fn answer_of(store: &Store, revision: Revision, record: Record, keys_only: bool)
     }
 }
 
-/// A key found in the index; with `keys_only` its pair may be complete without a read.
+/// Builds the hit for a key found in the index. With `keys_only`, the pair may be complete without reading the record.
 fn hit(key: Bytes, found: KeyState, keys_only: bool) -> Hit {
     let kv = found.meta.filter(|_| keys_only).map(|meta| {
         EncodedKv::encode(&KeyValue {

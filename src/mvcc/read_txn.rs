@@ -1,11 +1,11 @@
-//! Read-only Txns: short ones run on the calling thread, long ones in steps on a thread that may block.
+//! Read-only Txns. A short Txn runs on the calling thread, and a long Txn runs in steps on a thread that may block.
 //!
-//! [`start`] estimates the cost of a Txn under the store's shared lock. Within the inline limits of a Range it evaluates the Txn under that
-//! same lock, with the code that apply uses. Otherwise it pins the revision and returns a [`LongTxn`].
+//! [`start`] estimates the cost of a Txn under the store's shared lock. If the cost is within the inline limits of a Range, it evaluates
+//! the Txn under that same lock, with the code that apply uses. Otherwise it pins the revision and returns a [`LongTxn`].
 //!
 //! # Invariants
-//! - A long Txn holds the lock for one step of [`STEP_KEYS`] keys at a time, and reads records without it. Moving it to another thread
-//!   would not be enough: apply runs on Raft's thread, which would block on the lock.
+//! - A long Txn holds the lock for one step of [`STEP_KEYS`] keys at a time, and reads records without the lock. Moving the Txn to another
+//!   thread would not be enough, because apply runs on Raft's thread, which would block on the lock.
 //! - All compares and ranges see the revision and the compaction mark as of the call to [`start`], regardless of later writes.
 //! - A long Txn is never refused for a limit under which [`txn::txn`] would accept it.
 
@@ -73,7 +73,7 @@ pub(crate) struct LongTxn {
     /// The store's revision and compaction mark when the Txn started.
     revision: i64,
     compacted: i64,
-    /// The oldest revision that the Txn may read. It protects all later ones too.
+    /// The oldest revision that the Txn may read. The pin protects all later revisions too.
     pin: Pin,
 }
 

@@ -21,7 +21,7 @@ mod commands;
 mod interleavings;
 mod read_txns;
 
-/// Nested Txns multiply the walks: without a bound, a one-megabyte request could stall all members for minutes.
+/// Nested Txns multiply the walks. Without a bound, a one-megabyte request could stall all members for minutes.
 #[test]
 fn walks_at_old_revisions_are_counted() {
     let store = open(&Arc::new(Mem::new()));
@@ -324,7 +324,7 @@ fn put_many(store: &Store, times: usize) {
     }
 }
 
-/// Even the superseded records of a single key are marked a few at a time; after a crash the store finds the unmarked ones again.
+/// Even the superseded records of a single key are marked a few at a time; after a crash the store finds the unmarked records again.
 #[test]
 fn one_key_with_many_revisions_is_compacted_in_steps() {
     let mem = Arc::new(Mem::new());
@@ -364,7 +364,7 @@ fn one_key_with_many_revisions_is_compacted_in_steps() {
     assert_eq!((store.history().stats().live_records, store.history().pending_dead_records()), (1, 0));
 }
 
-/// A reader that pins an old revision on one member must not prevent comparing that member's hash with the others'.
+/// A reader that pins an old revision on one member must not prevent comparing that member's hash with the hashes of the other members.
 #[test]
 fn pin_does_not_change_compaction_hash() {
     let hashes = |is_pinned: bool| {
@@ -413,7 +413,7 @@ proptest! {
 
 // ---- Concurrent writes
 
-/// The number of puts: more than the queue ever holds.
+/// The number of puts. It is more than the queue ever holds.
 const PUTS: i64 = 3000;
 
 /// The watcher has its own thread, and a queue for a few events; the writer never waits for it, and another thread writes the history out
@@ -444,7 +444,7 @@ fn watch_receives_every_event_during_writes() {
             }
         });
         loop {
-            // Load this first: once the writer is done, all its events have been published.
+            // Load the flag first, because once the writer is done, all its events have been published.
             let last = done.load(Ordering::Acquire);
             while let Some(answer) = poll(&mut session) {
                 received.entry(answer.watch_id).or_default().extend(answer.batches.iter().map(|batch| batch.revision));
@@ -507,7 +507,7 @@ fn txn_work_and_response_are_bounded() {
     assert!(response.responses.iter().all(|one| matches!(&one.response, Some(Response::ResponseRange(range)) if range.count == 20_000)));
 }
 
-/// A Txn measures the pairs that a sorted range returns after the limit, not the first ones by key.
+/// A Txn measures the pairs that a sorted range returns after the limit, not the first pairs in key order.
 #[test]
 fn txn_measures_returned_pairs() {
     let store = filled(100);

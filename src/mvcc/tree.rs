@@ -10,8 +10,8 @@
 //! Nodes are in two pools and refer to each other by index; leaves also link to their neighbours, so that an iterator steps from leaf to
 //! leaf without the inner nodes.
 //!
-//! The overhead per entry, on top of the key's bytes and a 48-byte value, is about 15 bytes if keys are inserted in random order and 9 if
-//! in ascending order. It is negative where neighbours share a prefix, which is stored once per leaf.
+//! The overhead per entry, on top of the key's bytes and a 48-byte value, is about 15 bytes if keys are inserted in random order and 9
+//! bytes if they are inserted in ascending order. The overhead is negative where neighbours share a prefix, which is stored once per leaf.
 //!
 //! # Example
 //!
@@ -50,8 +50,8 @@
 //! - `live()` must depend on the value alone and change only through [`Tree::update`]; a value that changes it through a `Cell` makes the
 //!   counts wrong.
 //! - Keys are not contiguous in memory, so an iterator yields [`TreeKey`], which can be copied to a byte string.
-//! - The pool reuses the memory of removed nodes for later ones; it shrinks only when the tree becomes empty.
-//! - Leaves of few entries are merged with a neighbour only if the result is at most three quarters full, so a tree that has shrunk can
+//! - The pool reuses the memory of removed nodes for new nodes, and shrinks only when the tree becomes empty.
+//! - Leaves with few entries are merged with a neighbour only if the result is at most three quarters full, so a tree that has shrunk can
 //!   stay at a quarter of its capacity. Only the fixed part of a leaf (about 8 bytes per possible entry) is wasted then; the memory of
 //!   values and keys is released.
 
@@ -164,7 +164,7 @@ impl<V: Weighted> Tree<V> {
         leaf.values.get(i)
     }
 
-    /// Inserts a value and returns the one that it replaces.
+    /// Inserts a value and returns the value that it replaces.
     #[cfg(test)]
     pub fn insert(&mut self, key: &[u8], value: V) -> Option<V> {
         self.update(key, |found| match found {
@@ -182,8 +182,8 @@ impl<V: Weighted> Tree<V> {
         }
     }
 
-    /// Calls `edit` with the value of `key`, if there is one, to read and change, and then applies the returned [`Edit`]. It takes one
-    /// descent in any case, and updates the counts.
+    /// Calls `edit` with mutable access to the value of `key`, if the key exists, and then applies the returned [`Edit`]. This always takes
+    /// a single descent, and updates the counts.
     ///
     /// Returns the second part of the result of `edit`.
     pub fn update<R>(&mut self, key: &[u8], edit: impl FnOnce(Option<&mut V>) -> (Edit<V>, R)) -> R {
@@ -226,7 +226,7 @@ impl<V: Weighted> Tree<V> {
         range
     }
 
-    /// The position before `key`, whether it has an entry or not.
+    /// The position before `key`, whether the key has an entry or not.
     fn seek(&self, key: &[u8]) -> Gap {
         let leaf = self.leaf_for(key);
         let (Ok(at) | Err(at)) = self.leaves.at(leaf).keys.find(key);
@@ -242,7 +242,7 @@ impl<V: Weighted> Tree<V> {
         Gap { leaf: id, at: self.leaves.at(id).len() }
     }
 
-    /// The leaf that contains `key`, if any does.
+    /// The leaf that contains `key`, or that would contain it.
     #[inline]
     fn leaf_for(&self, key: &[u8]) -> u32 {
         let mut id = self.root;
@@ -267,7 +267,7 @@ impl<V: Weighted> Tree<V> {
         rank + leaf.live_before(i)
     }
 
-    /// Like `leaf_for`, also with the position in the leaf; fills `path` for a change that follows.
+    /// Like `leaf_for`, but also returns the position in the leaf, and fills `path` for a subsequent change.
     fn descend(&mut self, key: &[u8]) -> (u32, Result<usize, usize>) {
         self.path.clear();
         let mut id = self.root;
@@ -350,7 +350,7 @@ impl<V: Weighted> Tree<V> {
     }
 
     /// Inserts new siblings after the node at the end of `path`, which now has `live` live entries, and splits the nodes above as
-    /// necessary. `at_end` is true if the last of them is the last node of the tree.
+    /// necessary. `at_end` is true if the last new sibling is the last node of the tree.
     fn adopt(&mut self, mut id: u32, mut live: usize, mut added: Vec<Child>, at_end: bool) {
         while let Some(DescentStep { node, at }) = self.path.pop() {
             let inner = self.inners.at_mut(node);
@@ -393,7 +393,7 @@ impl<V: Weighted> Tree<V> {
         value
     }
 
-    /// Removes the leaf at the end of `path` if it is empty, or merges it with a neighbour if one has room.
+    /// Removes the leaf at the end of `path` if it is empty, or merges it with a neighbour that has room.
     fn join_leaf(&mut self, id: u32) {
         let Some(&DescentStep { node, at }) = self.path.last() else { return };
         if self.leaves.at(id).len() == 0 {
@@ -530,7 +530,7 @@ pub struct Range<'a, V> {
     /// The leaf of `front`.
     leaf: &'a Leaf<V>,
     front: Gap,
-    /// Where to stop in this leaf: at `back` if that is in this leaf, or else at the end.
+    /// Where to stop in this leaf: at `back` if `back` is in this leaf, or else at the end.
     stop: usize,
     back: Gap,
 }

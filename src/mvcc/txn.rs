@@ -1,8 +1,9 @@
 //! Put, DeleteRange and Txn: their checks, in etcd's order, and their execution.
 //!
-//! A request is checked in two stages. First *on its own*, before it is proposed ([`check_put`] and its siblings), so that a request that
-//! can never succeed costs no log entry. Then *against the state*, when it is applied and before it changes anything ([`txn`] walks the
-//! branches that it will take), so that a Txn is executed completely or not at all. After these checks the writes can no longer be refused.
+//! A request is checked in two stages. First it is checked *on its own*, before it is proposed ([`check_put`] and its siblings), so that a
+//! request that can never succeed costs no log entry. Then it is checked *against the state*, when it is applied and before it changes
+//! anything ([`txn`] walks the branches that it will take), so that a Txn is executed completely or not at all. After these checks the
+//! writes can no longer be refused.
 //!
 //! ```text
 //! txn  if version(a) > 0             compared with the state before the Txn, nested ones too
@@ -14,8 +15,8 @@
 //!
 //! # Caveats
 //! - Two operations may write one key in one case only: a delete up to the end of all keys (`range_end` of one zero byte), then a put of a
-//!   key of that range. etcd's check for overlaps does not detect it, so it is part of the API. The put then finds the key deleted, and
-//!   with `ignore_value` or `ignore_lease` it has no old value or lease to keep: `key not found`.
+//!   key of that range. etcd's check for overlaps does not detect this case, so the behaviour is part of the API. The put then finds the
+//!   key deleted, and with `ignore_value` or `ignore_lease` it has no old value or lease to keep, and fails with `key not found`.
 //! - Responses within a Txn have a header with the revision alone, as in etcd.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,26 +38,28 @@ use super::range::{self, INLINE_KEYS, RangeScan};
 use super::tree::Bound;
 use super::{KeyRange, Store, Writer, own_reads};
 
-/// The maximum depth of nested Txns; a deeper one is refused as having too many operations. Protobuf decoding stops at a depth of 100, each
+/// The maximum depth of nested Txns; a deeper Txn is refused as having too many operations. Protobuf decoding stops at a depth of 100, each
 /// Txn takes two levels and the enclosing log entry a few more, and every entry in the log must be decodable.
 pub(crate) const NESTING_MAX: usize = 32;
 
-/// Maximum bytes of key-value pairs in the response to one Txn or DeleteRange. They are held in memory until the response is sent, and
-/// unlike those of a Range cannot be fetched a second time; a request that needs more is refused before it has changed anything.
+/// Maximum bytes of key-value pairs in the response to one Txn or DeleteRange. The pairs are held in memory until the response is sent
+/// because, unlike the pairs of a Range, they cannot be fetched a second time. A request that needs more is refused before it has changed
+/// anything.
 pub(crate) const ANSWER_BYTES_MAX: usize = 48 << 20;
 
-/// Pairs that a response may have without being measured beforehand: each is at most as large as a request.
+/// The number of pairs that a response may have without being measured beforehand. This is safe because no pair is larger than a request.
 pub(super) const PAIRS_UNMEASURED: usize = 32;
 
-/// Memory overhead charged for each pair of a response, in addition to its encoding. Frozen: it affects the outcome of apply.
+/// Memory overhead charged for each pair of a response, in addition to its encoding. The value must not change, because it affects the
+/// outcome of apply.
 pub(super) const PAIR_OVERHEAD_BYTES: usize = 96;
 
 /// The maximum cost of evaluating one Txn: visiting a key costs 1, reading a record [`READ_COST`]. This is about a second of work; a Txn
-/// that needs more is refused as having too many operations before it has changed anything. All members evaluate it at the same log
+/// that needs more is refused as having too many operations before it has changed anything. All members evaluate the Txn at the same log
 /// position, so all of them refuse it.
 const WORK_MAX: usize = 8 << 20;
 
-/// The cost of reading a record, in addition to that of visiting its key.
+/// The cost of reading a record, in addition to the cost of visiting its key.
 pub(super) const READ_COST: usize = 8;
 
 /// The cost of a key that a range finds: `count`, `measure` and `execute` each visit it.
@@ -100,13 +103,13 @@ pub(crate) struct Tally {
     pub put_bytes: u64,
     /// The cost of evaluating Txns; see [`WORK_MAX`].
     pub work: u64,
-    /// The number of puts, deletes and ranges before the current transaction.
+    /// The number of puts, deletes and ranges before the current transaction began.
     before: u64,
 }
 
 impl Tally {
-    /// Ends a store transaction in etcd's sense. It is counted only if it had more than one operation: a Put that returns the previous pair
-    /// counts, but a Txn of one Put does not.
+    /// Ends a store transaction in etcd's sense. The transaction is counted only if it had more than one operation: a Put that returns the
+    /// previous pair counts, but a Txn of one Put does not.
     pub fn end_txn(&mut self) {
         let done = self.puts + self.deletes + self.ranges;
         self.txns += u64::from(done - self.before > 1);
@@ -188,7 +191,7 @@ fn check_ops(txn: &TxnRequest, max_ops: usize, depth: usize) -> Result<(), Apply
 #[derive(Default)]
 pub(super) struct KeySet<'a> {
     pub(super) keys: BTreeSet<&'a [u8]>,
-    /// First key, and the end, exclusive; `None` for no upper bound.
+    /// Maps the first key of each span to its exclusive end, which is `None` if the span has no upper bound.
     spans: BTreeMap<&'a [u8], Option<&'a [u8]>>,
 }
 
@@ -240,7 +243,7 @@ fn writes(ops: &[RequestOp]) -> Result<Writes<'_>, ApplyError> {
         if let Some(Request::RequestDeleteRange(delete)) = &op.request {
             match &delete.range_end[..] {
                 b"" => _ = all.deleted.keys.insert(&delete.key),
-                // In this check only, etcd takes an end of one zero byte literally, so no key is below it. See the module docs.
+                // In this check only, etcd takes an end of one zero byte literally, so no key is below that end. See the module docs.
                 end => all.deleted.add_span(&delete.key, Some(end)),
             }
         }
@@ -267,11 +270,11 @@ fn writes(ops: &[RequestOp]) -> Result<Writes<'_>, ApplyError> {
 }
 
 /// Refuses a Txn whose ranges at old revisions visit too many keys. Such a range has to visit each index entry, and apply cannot charge
-/// [work](WORK_MAX) for that: members running earlier releases would reach a different result. So this is checked before the Txn is
-/// proposed.
+/// [work](WORK_MAX) for those visits, because members running earlier releases would reach a different result. So the limit is checked
+/// before the Txn is proposed.
 ///
 /// # Errors
-/// `TooManyOps`.
+/// `TooManyOps` if the ranges visit too many keys.
 pub(crate) fn check_walks(txn: &TxnRequest, store: &Store) -> Result<(), ApplyError> {
     subtract_walks(txn, store, WORK_MAX).map(drop).ok_or(ApplyError::TooManyOps)
 }
@@ -294,7 +297,8 @@ fn is_walk(range: &RangeRequest) -> bool {
     range.revision > 0 && !range.range_end.is_empty()
 }
 
-/// Subtracts from `left` the keys that ranges at old revisions visit, in both branches. `None` if they exceed `left`.
+/// Subtracts from `left` the keys that ranges at old revisions visit, in both branches. Returns `None` if the number of keys exceeds
+/// `left`.
 pub(super) fn subtract_walks(txn: &TxnRequest, store: &Store, left: usize) -> Option<usize> {
     txn.success.iter().chain(&txn.failure).try_fold(left, |left, op| match &op.request {
         Some(Request::RequestRange(range)) if is_walk(range) => {
@@ -310,8 +314,9 @@ pub(crate) fn is_read_only(txn: &TxnRequest) -> bool {
     txn.success.iter().chain(&txn.failure).all(|op| matches!(op.request, Some(Request::RequestRange(_))))
 }
 
-/// Whether all reads of a read-only Txn are serializable, so that this member may serve them from its local state. A Txn with only compares
-/// is not, unlike in etcd: nothing in it permits a stale read. An empty Txn is, since it reads nothing.
+/// Whether all reads of a read-only Txn are serializable, so that this member may serve them from its local state. Unlike in etcd, a Txn
+/// with only compares is not serializable, because nothing in it permits a stale read. An empty Txn is serializable, since it reads
+/// nothing.
 pub(crate) fn is_serializable(txn: &TxnRequest) -> bool {
     let mut ops = txn.success.iter().chain(&txn.failure).peekable();
     let may_be_stale = txn.compare.is_empty() || ops.peek().is_some();
@@ -389,7 +394,7 @@ fn do_delete_range(writer: &mut Writer<'_>, request: &DeleteRangeRequest) -> Res
 fn range_in(writer: &mut Writer<'_>, request: &RangeRequest) -> Result<RangeResponse> {
     writer.tally.ranges += 1;
     let newest = writer.at();
-    // A revision below 0 means the newest; one below the compaction was refused before the first write.
+    // A revision below 0 means the newest. A revision below the compaction was refused before the first write.
     let at = if request.revision <= 0 { newest } else { request.revision };
     let result = RangeScan::new(request, at, usize::MAX).run_in(writer)?;
     let kvs = result.hits.into_iter().filter_map(|hit| hit.kv).collect();
@@ -435,13 +440,13 @@ fn txn_within(
 /// The branches that a Txn takes.
 #[derive(Default)]
 struct TakenBranches<'a> {
-    /// Whether the compares hold: of the Txn, and of those nested in the branches taken, in order.
+    /// Whether the compares hold, in order: first for the Txn itself, then for each Txn nested in the branches taken.
     outcomes: Vec<bool>,
     /// The operations of these branches in order, with nested Txns flattened.
     ops: Vec<&'a Request>,
 }
 
-/// Evaluates the compares of the Txn and of those nested in the branches taken, in order.
+/// Evaluates the compares of the Txn and of the Txns nested in the branches taken, in order.
 fn compare<'a>(writer: &mut Writer<'_>, txn: &'a TxnRequest, taken: &mut TakenBranches<'a>, budget: &mut Budget) -> Result<()> {
     let mut holds = true;
     for one in &txn.compare {
@@ -476,7 +481,8 @@ fn compare_one(writer: &Writer<'_>, compare: &Compare, budget: &mut Budget) -> R
     }
     let (start, end) = range.span().unwrap_or((b"", Bound::Before(b"")));
     let (mut visited, mut all_hold) = (0, true);
-    // Count live keys only: how many deleted ones the index still has depends on the progress of this member's compaction.
+    // Count live keys only, because the number of deleted keys that the index still has depends on the progress of this member's
+    // compaction.
     for found in writer.state.index.range(start, end).filter_map(|(_, entry)| entry.current()) {
         visited += 1;
         all_hold = check(found)?;
@@ -506,7 +512,7 @@ pub(super) fn holds_for_key(store: &Store, compare: &Compare, found: KeyState, b
     Ok(ordering(compare, range::decode(store, found.revision)?.value.as_ref().cmp(wanted)))
 }
 
-/// A value compare never holds for a missing key; its numeric fields are all 0.
+/// Whether a compare holds for a missing key. A value compare never holds, and the key's numeric fields all count as 0.
 pub(super) fn holds_for_missing_key(compare: &Compare) -> bool {
     let target = CompareTarget::try_from(compare.target);
     target != Ok(CompareTarget::Value) && holds(compare, target, Meta { created: 0, version: 0, lease: 0 }, 0)
@@ -568,8 +574,8 @@ fn check_puts(writer: &mut Writer<'_>, ops: &[&Request], lease_exists: &dyn Fn(i
     Ok(())
 }
 
-/// The maximum number of pairs in the responses of the branches taken, based on the state before the Txn. Neither this nor [`measure`]
-/// counts the Txn's own writes: [`own_reads`] bounds them before the Txn is proposed.
+/// The maximum number of pairs in the responses of the branches taken, based on the state before the Txn. Neither this function nor
+/// [`measure`] counts the Txn's own writes, because [`own_reads`] bounds them before the Txn is proposed.
 fn count(writer: &Writer<'_>, ops: &[&Request], budget: &mut Budget) -> Result<usize> {
     let mut pairs = 0;
     for op in ops {
@@ -591,8 +597,8 @@ fn count(writer: &Writer<'_>, ops: &[&Request], budget: &mut Budget) -> Result<u
     Ok(pairs)
 }
 
-/// Counts the keys of a range that existed at a revision, up to `limit`. Only these cost work. How many others the index still has depends
-/// on the progress of this member's compaction, and the outcome must be the same on all members.
+/// Counts the keys of a range that existed at a revision, up to `limit`. Only these keys are charged as work, because the number of other
+/// keys in the index depends on the progress of this member's compaction, and the outcome must be the same on all members.
 fn count_range(writer: &Writer<'_>, range: &KeyRange, limit: usize, at: i64, budget: &mut Budget) -> Result<usize> {
     // The bound on operations covers the cost of a single key.
     let Some((start, end)) = range.span() else { return Ok(1) };
@@ -641,7 +647,7 @@ fn execute(writer: &mut Writer<'_>, txn: &TxnRequest, path: &mut std::slice::Ite
     Ok(TxnResponse { header: Some(ResponseHeader::default()), succeeded, responses })
 }
 
-/// Checks that a Range in a Txn may read at revision `at`. Unlike a standalone Range, a Txn accepts only 0 for the newest.
+/// Checks that a Range in a Txn may read at revision `at`. Unlike a standalone Range, a Txn accepts only 0 to mean the newest revision.
 pub(super) fn check_revision(at: i64, newest: i64, compacted: i64) -> Result<(), ApplyError> {
     if at == 0 {
         Ok(())

@@ -1,7 +1,7 @@
 //! Watches: event delivery, and catch-up for watchers that fall behind.
 //!
 //! The [`WatchHub`] knows which ranges are watched. Apply [publishes](WatchHub::publish) each commit once; the hub finds the groups of
-//! watchers whose range it matches and hands each watcher a pointer to one shared [`Batch`], which is encoded once and copied into
+//! watchers whose range the commit matches and hands each watcher a pointer to one shared [`Batch`], which is encoded once and copied into
 //! each stream. A [`Session`] is the receiving side: the watches of one client stream, polled by the task that sends to the client.
 //!
 //! | file | purpose |
@@ -16,8 +16,8 @@
 //! A watch is either *synced*, and receives published events, or *behind*, and reads the history from its own `next` revision. It starts
 //! behind if its start revision is in the past, and falls behind when the session's queue is full; its queued events are then dropped,
 //! since the history has them. A slow client therefore costs the writer only the check for a full queue. The watch is synced again when,
-//! *under the hub's lock*, it has read up to the last published revision: later events will be queued and earlier ones were read, so there
-//! are no gaps or duplicates.
+//! *under the hub's lock*, it has read up to the last published revision: later events will be queued and earlier events were read, so
+//! there are no gaps or duplicates.
 //!
 //! ```text
 //! publish 7 8 9 10 11        the queue holds 7 8 and is full at 9: the watch is behind, from 7 on
@@ -26,8 +26,8 @@
 //!
 //! # Snapshots
 //! When an installed snapshot replaces the store ([`WatchHub::replace`]), every watch falls behind at its current position and continues in
-//! the new history. It receives the same events as it otherwise would, unless that history starts later, in which case it is canceled as
-//! after a compaction. A step read from the old store stays valid, since the new history continues the old one.
+//! the new history. A watch receives the same events as it otherwise would, unless the new history starts after its position, in which case
+//! the watch is canceled as after a compaction. A step read from the old store stays valid, since the new history continues the old one.
 //!
 //! # The cost of catching up
 //! Catch-up proceeds in steps. A step reads for all watches of a stream that are behind: it visits each record once, matches its key
@@ -63,25 +63,26 @@ pub(crate) use self::session::{Session, WatchAnswer, encode_answer};
 /// The bounds of queues, responses and steps.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct WatchLimits {
-    /// Bytes of events queued for one session. Beyond it, the watch that would receive the next event falls behind and its queued events
-    /// are dropped; it reads them from the history once the client resumes reading.
+    /// Maximum bytes of events queued for one session. Beyond this limit, the watch that would receive the next event falls behind and its
+    /// queued events are dropped; it reads them from the history once the client resumes reading.
     pub queue_bytes: usize,
-    /// Revisions in one response; further ones go into the next. The same bound as etcd's.
+    /// Maximum number of revisions in one response, as in etcd. Further revisions go into the next response.
     pub response_revisions: usize,
     /// Bytes of events after which a response takes no further revision. A single revision is not split at this bound.
     pub response_bytes: usize,
     /// A response with more bytes of events is split if the watch requested fragments.
     pub fragment_bytes: usize,
-    /// Records, and bytes, of the history that one step of catching up reads, whether they match a watch or not: 1 or 2 ms from a cold
-    /// disk. A single revision that is larger is a step of its own.
+    /// The maximum number of records, and of bytes, that one catch-up step reads from the history, whether they match a watch or not. Such
+    /// a step takes 1 or 2 ms from a cold disk. A single revision that exceeds these limits gets a step of its own.
     pub catch_up_records: usize,
     pub catch_up_bytes: usize,
-    /// Events that one step collects for all groups of watches together. Beyond it, or beyond `queue_bytes` of events, only one of the
-    /// matching groups finishes the current revision; the others defer it, and all later revisions, to the next step.
+    /// Maximum number of events that one step collects for all groups of watches together. Beyond this limit, or beyond `queue_bytes` of
+    /// events, only one of the matching groups finishes the current revision; the other groups defer that revision, and all later
+    /// revisions, to the next step.
     pub catch_up_events: usize,
 }
 
-/// The production limits. Tests use smaller ones.
+/// The production limits. Tests use smaller limits.
 pub(crate) const LIMITS: WatchLimits = WatchLimits {
     queue_bytes: 8 << 20,
     response_revisions: 1000,
@@ -92,7 +93,7 @@ pub(crate) const LIMITS: WatchLimits = WatchLimits {
     catch_up_events: 64 << 10,
 };
 
-/// Maximum number of watches per server. Beyond it a new watch is canceled at once, with a reason.
+/// Maximum number of watches per server. Beyond this limit a new watch is canceled at once, with a reason.
 const WATCHES_MAX: usize = 1_000_000;
 
 /// The watch id in responses that are for the whole stream.

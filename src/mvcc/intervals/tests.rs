@@ -70,7 +70,7 @@ impl<T> Intervals<T> {
         let [left, right] = node.child.map(|child| self.reach(child));
         let own = if node.is_empty() { NIL } else { at };
         for (name, found, candidates) in [("lower", node.lower, [own, left, NIL]), ("reach", node.reach, [own, left, right])] {
-            // On a tie any candidate is correct, but it must be a candidate, or it might be outside the subtree.
+            // On a tie any candidate is correct. The stored node must still be one of the candidates, or it might be outside the subtree.
             let best = candidates.into_iter().fold(NIL, |best, next| self.last_to_end(best, next));
             if !candidates.contains(&found) || self.last_to_end(found, best) != found {
                 return Err(format!("node {at} has {found} for its {name} instead of {best}"));
@@ -97,7 +97,7 @@ impl Plain {
         &mut self.0[at].2
     }
 
-    /// Sorted by start, and then by end, no end last.
+    /// Returns the ranges sorted by start and then by end, with unbounded ends last.
     fn sorted(&self) -> Vec<(Bytes, Option<Bytes>, u64)> {
         let mut all = self.0.clone();
         all.sort_by_key(|(start, end, _)| (start.clone(), end.is_none(), end.clone()));
@@ -137,7 +137,7 @@ enum Op {
     Entry(Bytes, Option<Bytes>, u64),
     Get(Bytes, Option<Bytes>),
     Remove(Bytes, Option<Bytes>),
-    /// Removes the n-th range, modulo their number.
+    /// Removes the n-th range, modulo the number of ranges.
     RemoveNth(usize),
     Stab(Bytes),
 }
@@ -293,7 +293,7 @@ fn measure() {
     const BATCHES: usize = 1000;
     let prefix = |n: u32| Bytes::from(format!("/registry/tenants/{n:08}/"));
     let prefix_end = |n: u32| Bytes::from(format!("/registry/tenants/{n:08}0"));
-    // The name, and how many prefixes each range spans.
+    // Each case has a name and the number of prefixes that each range spans.
     for (name, width) in [("disjoint", 1), ("overlapping", 4), ("all overlapping, none hit", 0)] {
         for count in [1, 1000, 100_000] {
             let mut spans: Intervals<u64> = Intervals::new();

@@ -28,8 +28,8 @@ use crate::storage::mem::{Fault, Mem};
 use crate::storage::{Backend, Revision};
 use crate::util::sync::lock;
 
-/// The expected state of a watch: it has yet to receive the events from `next` on. After a cancellation by a compaction it receives none,
-/// but its id stays in use until the client cancels it too.
+/// The expected state of a watch: it has yet to receive the events from `next` on. After a cancellation by a compaction it receives no
+/// events, but its id stays in use until the client cancels it too.
 struct Watch {
     request: WatchCreateRequest,
     next: i64,
@@ -39,7 +39,7 @@ struct Watch {
 /// One stream of watches, and its outstanding requests.
 struct Stream {
     session: Session,
-    /// Requested watches, each with its start revision, that the session has not yet confirmed.
+    /// The requested watches that the session has not yet confirmed, each with its start revision.
     requested: VecDeque<(WatchCreateRequest, i64)>,
     cancels: BTreeSet<i64>,
     progress: usize,
@@ -185,7 +185,8 @@ impl Both {
         Both { deferred, mem, store, hub, lessor, limits, model: Model::new(), log: Vec::new(), stream, long: None }
     }
 
-    /// Runs the steps that the session deferred to another thread; a later poll returns their results. Returns whether there were any.
+    /// Runs the steps that the session deferred to another thread; a later poll returns their results. Returns whether there were any such
+    /// steps.
     fn run_deferred(&self) -> bool {
         let steps = self.deferred.as_ref().map(|deferred| std::mem::take(&mut *lock(deferred))).unwrap_or_default();
         let any = !steps.is_empty();
@@ -342,7 +343,7 @@ impl Both {
         assert_eq!(answer, expected, "{request:?}");
     }
 
-    /// Completes a Range that took its first step some operations ago: later changes must not affect it.
+    /// Completes a Range that took its first step some operations ago. Later changes must not affect its result.
     fn finish_long(&mut self) {
         if let Some(Long { scan, pin, request, hold, expected }) = self.long.take() {
             let result = scan.run(&pin).expect("read the history");
@@ -434,7 +435,7 @@ impl Both {
         self.lessor.keys_point_back(attached.iter().map(|(key, lease)| (key.as_ref(), *lease))).unwrap();
         let leased = model.state(model.newest()).values().filter(|kv| kv.lease != 0).map(|kv| (kv.key.clone(), kv.lease));
         assert_eq!(attached, leased.collect::<Vec<_>>());
-        // Check one key, a different one each time, at an older revision, and all keys at the newest.
+        // Check all keys at the newest revision, and one key at an older revision. A different key is chosen each time.
         let key = KEYS[self.log.len() % KEYS.len()];
         let oldest = model.compacted.max(1);
         let at = oldest + (self.log.len() as i64 * 7) % (model.newest() - oldest + 1);
@@ -446,7 +447,7 @@ impl Both {
         }
     }
 
-    /// Checks that the history holds all records that the compaction keeps and, once the compaction is complete, no others.
+    /// Checks that the history holds all records that the compaction keeps and, once the compaction is complete, no other records.
     fn check_records(&self, compacted: bool) {
         let mut stored = BTreeMap::new();
         let to = Revision { main: i64::MAX, sub: 0 };
@@ -467,7 +468,7 @@ impl Both {
 
     // Watches.
 
-    /// The changes of a revision that match a watch: all of them, and those that no compaction removes.
+    /// Returns two lists: all changes of a revision that match a watch, and the subset that no compaction removes.
     fn wanted(&self, watch: &Watch, revision: i64) -> (Vec<&Change>, Vec<&Change>) {
         let request = &watch.request;
         let start: &[u8] = if request.key.is_empty() { b"\0" } else { &request.key };

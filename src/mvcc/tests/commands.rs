@@ -226,7 +226,7 @@ pub(super) fn show_kv(kv: &EncodedKv) -> String {
     format!("{}={}  created {create_revision}, modified {mod_revision}, version {version}{lease}", show(&kv.key), show(&kv.value))
 }
 
-/// The response to a whole request has no header; within a Txn each has one with its revision.
+/// The response to a whole request has no header; within a Txn each response has a header with its revision.
 pub(super) fn at(header: &Option<ResponseHeader>) -> String {
     header.as_ref().map_or_else(String::new, |header| format!(", revision {}", header.revision))
 }

@@ -19,7 +19,7 @@ use crate::storage::history::HistoryOptions;
 use crate::storage::mem::Mem;
 use crate::util::sync::interleavings::explore;
 
-/// More keys than one step of a range visits.
+/// The test keys. There are more of them than one step of a range visits.
 const KEYS: [&str; 4] = ["a", "b", "c", "d"];
 
 /// The initial and the final revision.
@@ -89,7 +89,7 @@ fn range_sees_a_single_revision() {
         let request = RangeRequest { key: "a".into(), range_end: "z".into(), ..RangeRequest::default() };
         for _ in 0..4 {
             let pin = running.store.pin(0).unwrap();
-            // The scan holds no values, so each is read twice.
+            // The scan holds no values, so each value is read twice.
             let hits = RangeScan::new(&request, pin.at(), 0).run(&pin).unwrap().hits;
             let seen: Vec<_> = hits.into_iter().map(|hit| written_by(&hit.fetch(Some(&pin), false).unwrap())).collect();
             assert_eq!(seen, [pin.at(); KEYS.len()]);

@@ -1,13 +1,13 @@
 //! An inner node: finds the child for a key, and stores the number of live entries below each child.
 //!
-//! Child `i` holds the keys from separator `i - 1` (included) to separator `i` (excluded); the first child has no lower limit, the last no
-//! upper limit. Separators are byte strings, as short as possible, that need not be keys.
+//! Child `i` holds the keys from separator `i - 1` (included) to separator `i` (excluded); the first child has no lower limit, and the last
+//! child has no upper limit. Separators are byte strings, as short as possible, that need not be keys.
 //!
 //! As in a leaf, a search compares integers stored in the node itself, because each separator that it reads costs a cache miss. `heads`
 //! holds the eight bytes after the prefix that all separators share. If a node has keys of several directories, these bytes are often equal
 //! too: with `/registry/pods/...` and `/registry/services/...` in one node, many separators have the head `pods/def`. So each group with
 //! the same head has its own shared length (`depth`) and the eight bytes after that (`deeper`). The search then reads one separator for the
-//! shared bytes, and almost never another:
+//! shared bytes, and almost never a second separator:
 //!
 //! ```text
 //! separators  /registry/pods/default/a7   /registry/pods/default/c   /registry/services/b
@@ -16,15 +16,15 @@
 //! deeper      "a7"                        "c"
 //! ```
 //!
-//! Invariants: separators ascend strictly, and there is one fewer than children; there is at least one child, and at most [`CHILDREN_MAX`]
-//! after a split; the fields for the search match the separators.
+//! Invariants: separators ascend strictly, and there is one separator fewer than there are children; there is at least one child, and at
+//! most [`CHILDREN_MAX`] after a split; the fields for the search match the separators.
 
 use super::keys::common;
 
-/// Maximum number of children. With one more the node is split in two.
+/// Maximum number of children. A node with more children is split in two.
 pub(super) const CHILDREN_MAX: usize = 128;
 
-/// Capacity for children: splitting a child adds up to two, before the node itself is split.
+/// The capacity for children. Splitting a child adds up to two children before the node itself is split.
 const SLOTS: usize = CHILDREN_MAX + 2;
 
 /// Bytes of the prefix that a node stores inline.
@@ -43,7 +43,7 @@ pub(super) struct Inner {
     heads: [u64; SLOTS],
     /// For separators that share their head with a neighbour: the eight bytes at `depth`.
     deeper: [u64; SLOTS],
-    /// For the same separators: the number of bytes that all separators with this head share.
+    /// For separators that share their head with a neighbour: the number of bytes that all separators with this head share.
     depth: [usize; SLOTS],
     children: [u32; SLOTS],
     live: [usize; SLOTS],
@@ -121,7 +121,7 @@ impl Inner {
         Some(rest)
     }
 
-    /// The position of the child that contains `key`, if any does: the number of separators that are at most `key`.
+    /// The position of the child that contains `key`, or would contain it. This is the number of separators that are at most `key`.
     #[inline]
     pub(super) fn route(&self, key: &[u8]) -> usize {
         let separators = &*self.separators;
@@ -136,7 +136,7 @@ impl Inner {
         if high == low + 1 {
             return low + usize::from(separators[low][self.prefix_len..] <= *rest);
         }
-        // Several separators have this head, and may share a longer prefix: compare that once, then search the `deeper` heads.
+        // Several separators have this head, and may share a longer prefix. Compare that prefix once, then search the `deeper` heads.
         let shared = &separators[low][..self.depth[low]];
         let Some(rest) = key.strip_prefix(shared) else {
             return if key < shared { low } else { high };
@@ -179,7 +179,8 @@ impl Inner {
         self.refresh();
     }
 
-    /// Keeps the children before `cut` (at least one, and not all) and returns the others, with the separator between the two parts.
+    /// Keeps the children before `cut` (at least one, and not all) and returns the remaining children, with the separator between the two
+    /// parts.
     pub(super) fn split_off(&mut self, cut: usize) -> (Box<[u8]>, Inner) {
         let len = self.len();
         let mut right = Inner::new(0, 0);
@@ -193,7 +194,7 @@ impl Inner {
         (between, right)
     }
 
-    /// Adds the children of `right`, whose keys start at `between`; together they must be at most [`CHILDREN_MAX`].
+    /// Adds the children of `right`, whose keys start at `between`. The two nodes together must have at most [`CHILDREN_MAX`] children.
     pub(super) fn append(&mut self, between: Box<[u8]>, right: Inner) {
         let (len, added) = (self.len(), right.len());
         self.children[len..len + added].copy_from_slice(&right.children[..added]);

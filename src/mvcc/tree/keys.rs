@@ -7,12 +7,12 @@
 //! heads   "a"   "b1"   "b2"              the first four bytes of each rest as a big-endian number
 //! ```
 //!
-//! A search compares the prefix once and then searches the heads, which are in an array in the node itself, for a number. It compares byte
-//! by byte only the keys whose head is equal (nearly always at most one).
+//! A search compares the prefix once, and then searches the numeric heads, which are in an array in the node itself. Only keys whose head
+//! equals that of the search key are compared byte by byte, and there is nearly always at most one such key.
 //!
-//! Invariants: the keys ascend strictly; every key starts with the prefix, which may be shorter than the longest common one (removing a key
-//! does not lengthen it); the rests together are at most [`RESTS_BYTES_MAX`] bytes. A key of any length fits an empty leaf, because the
-//! prefix of a single key is the whole key.
+//! Invariants: the keys ascend strictly; every key starts with the prefix, which may be shorter than the longest common prefix (removing a
+//! key does not lengthen the prefix); the rests together are at most [`RESTS_BYTES_MAX`] bytes. A key of any length fits an empty leaf,
+//! because the prefix of a single key is the whole key.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -21,8 +21,8 @@ use std::ops::Range;
 /// Maximum number of keys in a leaf: one for each bit of the `u64` that marks live entries. A full leaf is split.
 pub(super) const KEYS_MAX: usize = 64;
 
-/// Maximum total bytes of the rests of a leaf's keys: `starts` are 16 bits, and inserting a key moves half of these bytes on average. A
-/// leaf that would need more is split, however few keys it has.
+/// Maximum total bytes of the rests of a leaf's keys. The limit exists because `starts` are 16 bits, and inserting a key moves half of
+/// these bytes on average. A leaf that would need more is split, however few keys it has.
 pub(super) const RESTS_BYTES_MAX: usize = 16 * 1024;
 
 /// A reference to a key in the tree. It is cheap to copy, and reads nothing of the key until a method needs it.
@@ -80,7 +80,7 @@ impl<'a> Parts<'a> {
             return fronts;
         }
         let (a, b) = (self.skip(shorter), other.skip(shorter));
-        // At most one of the two has bytes of its prefix left.
+        // At most one of the two keys has bytes of its prefix left.
         let next = a.prefix.len().max(b.prefix.len());
         let (front, back) = if a.prefix.is_empty() { (b, a) } else { (a, b) };
         let middle = common(front.prefix, back.rest);
@@ -158,7 +158,7 @@ impl Keys {
         self.bytes.len() - self.prefix_len
     }
 
-    /// The start of rest `i` in `bytes`; `i == len` gives the end of the last one.
+    /// The start of rest `i` in `bytes`; `i == len` gives the end of the last rest.
     #[inline]
     fn start(&self, i: usize) -> usize {
         if i < self.len { self.prefix_len + usize::from(self.starts[i]) } else { self.bytes.len() }
@@ -183,7 +183,7 @@ impl Keys {
         self.key(self.len - 1)
     }
 
-    /// The position of `key` (`Ok`), or the one at which to insert it (`Err`).
+    /// The position of `key` (`Ok`), or the position at which to insert it (`Err`).
     #[inline]
     pub(super) fn find(&self, key: &[u8]) -> Result<usize, usize> {
         let prefix = self.prefix();
@@ -237,7 +237,7 @@ impl Keys {
         }
         let old = self.bytes.len();
         if self.bytes.capacity() - old < rest.len() {
-            // Reserve exactly: at a million keys the doubling of `Vec` would cost more memory than the rests of the keys.
+            // Reserve exactly, because at a million keys the doubling of `Vec` would cost more memory than the rests of the keys.
             self.bytes.reserve_exact(rest.len() + old / 16 + 32);
         }
         self.bytes.resize(old + rest.len(), 0);
@@ -268,9 +268,9 @@ impl Keys {
         !key.starts_with(self.prefix())
     }
 
-    /// Where to split a full leaf so that `key`, which belongs at position `i`, fits its half: near the middle, between the two neighbours
-    /// with the shortest common prefix, since both halves then keep the longest prefixes and the separator is short. `None` if one half
-    /// would still be too long.
+    /// Returns where to split a full leaf so that `key`, which belongs at position `i`, fits into its half. The cut is near the middle,
+    /// between the two neighbours with the shortest common prefix, because both halves then keep the longest prefixes and the separator is
+    /// short. Returns `None` if one half would still be too long.
     pub(super) fn cut_for(&self, i: usize, key: &[u8]) -> Option<usize> {
         let window = self.len * 3 / 8..self.len * 5 / 8 + 1;
         let cut = window.filter(|cut| (1..self.len).contains(cut)).min_by_key(|cut| {
@@ -281,7 +281,7 @@ impl Keys {
         (side + key.len() - self.prefix_len <= RESTS_BYTES_MAX).then_some(cut)
     }
 
-    /// Keeps the keys before `cut` and returns the others. Both lists must have at least one key.
+    /// Keeps the keys before `cut` and returns the remaining keys. Both lists must have at least one key.
     pub(super) fn split_off(&mut self, cut: usize) -> Keys {
         let right = self.slice(cut..self.len);
         *self = self.slice(0..cut);
@@ -294,11 +294,11 @@ impl Keys {
         Keys::pack(range.clone().map(|i| self.key(i)), prefix_len, whole - range.len() * (prefix_len - self.prefix_len))
     }
 
-    /// Merges two lists, if there is room; all keys of `right` must be after those of `self`.
+    /// Merges two lists, if there is room; all keys of `right` must be after the keys of `self`.
     pub(super) fn joined(&self, right: &Keys) -> Option<Keys> {
         let prefix_len = self.first().common(right.last());
         let side = |keys: &Keys| keys.rests_bytes().saturating_add(keys.len.saturating_mul(keys.prefix_len.saturating_sub(prefix_len)));
-        // A prefix of `self` or `right` may be shorter than the common one; then this estimate is too high, which is safe.
+        // A prefix of `self` or `right` may be shorter than the common prefix. In that case this estimate is too high, which is safe.
         let rests = side(self).saturating_add(side(right));
         if self.len + right.len > KEYS_MAX || rests > RESTS_BYTES_MAX {
             return None;

@@ -3,8 +3,8 @@
 use super::Weighted;
 use super::keys::Keys;
 
-/// The number of slots by which a leaf's value array grows when it is full. Small, because a value takes far more memory than the rest of
-/// its entry; the cost is a reallocation of at most 64 values every few insertions.
+/// The number of slots by which a leaf's value array grows when it is full. It is small because a value takes far more memory than the rest
+/// of its entry; the cost is a reallocation of at most 64 values every few insertions.
 const VALUES_STEP: usize = 4;
 
 /// Means "no leaf" in the links between leaves.
@@ -66,7 +66,7 @@ impl<V: Weighted> Leaf<V> {
         value
     }
 
-    /// Keeps the entries before `cut` and returns the others.
+    /// Keeps the entries before `cut` and returns the remaining entries.
     fn split_off(&mut self, cut: usize) -> Leaf<V> {
         let right = Leaf::new(self.keys.split_off(cut), self.values.split_off(cut), self.live >> cut);
         self.values.shrink_to(cut + VALUES_STEP);
@@ -75,7 +75,7 @@ impl<V: Weighted> Leaf<V> {
     }
 
     /// Inserts an entry into a leaf that has no room for it, by splitting the leaf in two or, around a very long key, three. `self` keeps
-    /// the first part; the result is the others, in order.
+    /// the first part; the other parts are returned in order.
     pub(super) fn insert_divided(&mut self, i: usize, key: &[u8], value: V) -> Vec<Leaf<V>> {
         // At either end of the tree the full leaf stays full, since keys that are inserted in order will continue that way. A key without
         // the leaf's prefix also gets a leaf of its own, since it would undo the savings of the prefix.

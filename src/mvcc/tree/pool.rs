@@ -44,7 +44,7 @@ impl<T> Pool<T> {
         std::mem::replace(self.at_mut(id), vacant)
     }
 
-    /// Removes all nodes but keeps the memory of the first few.
+    /// Removes all nodes but keeps the memory of the first few nodes.
     pub(super) fn clear(&mut self) {
         self.chunks.truncate(1);
         self.chunks.iter_mut().for_each(Vec::clear);

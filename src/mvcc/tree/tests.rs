@@ -111,10 +111,10 @@ impl XorShift {
 #[derive(Clone, Debug)]
 enum Op {
     Insert(Vec<u8>, bool),
-    /// Many keys `prefix` + number, `step` apart.
+    /// Inserts a run of keys of the form `prefix` + number, with the numbers `step` apart.
     InsertRun(Vec<u8>, u16, u8),
     Remove(Vec<u8>),
-    /// All entries from the first key up to the second.
+    /// Removes all entries from the first key up to the second key.
     RemoveRange(Vec<u8>, Vec<u8>),
     Flip(Vec<u8>),
     FlipRange(Vec<u8>, Vec<u8>),
@@ -163,7 +163,7 @@ proptest! {
                 Op::Insert(key, live) => both.insert(&key, live),
                 Op::InsertRun(prefix, n, step) => {
                     for i in 0..n {
-                        // Runs of long keys would only be slow.
+                        // Shorten the prefix, because runs of long keys would only slow the test down.
                         let prefix = &prefix[..prefix.len().min(300)];
                         let number = usize::from(i) * usize::from(step) % usize::from(n);
                         both.insert(&[prefix, format!("{number:04}").as_bytes()].concat(), i % 3 > 0);
@@ -255,7 +255,7 @@ fn worked_example() {
     assert_eq!(step(b"pods/a").as_deref(), Some(&b"pods/b"[..]));
 }
 
-/// Large enough for three levels, filled and emptied in every order.
+/// Builds a tree that is large enough for three levels, and fills and empties it in every order.
 #[test]
 fn grows_and_shrinks_through_all_levels() {
     let n = 12_000usize;
@@ -334,7 +334,7 @@ fn very_long_keys_work_and_are_stored_once() {
     let long = vec![b'k'; 1_500_000];
     let name = |i: u8| [&long[..], &[i]].concat();
     let mut both = Both::default();
-    // Insert more keys than fit in a leaf, differing only in the last byte; then some that would shorten the shared prefix.
+    // Insert more keys than fit in a leaf, differing only in the last byte; then insert keys that would shorten the shared prefix.
     (0..70).for_each(|i| both.insert(&name(i), true));
     both.compare();
     for other in [&b""[..], b"a", b"z", &long[..7], &long, &[&long[..1000], b"z"].concat()] {
@@ -364,7 +364,7 @@ fn iteration_continues_while_the_tree_changes() {
             break;
         }
         last = seen.last().cloned();
-        // Between the steps, remove entries before, at and after the current position, and add new ones.
+        // Between the steps, remove entries before, at and after the current position, and add new entries.
         for _ in 0..150 {
             both.remove(&name(next_victim));
             next_victim += 2;

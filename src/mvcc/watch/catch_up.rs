@@ -19,7 +19,7 @@ use crate::util::sync::lock;
 
 /// The watches that a step reads for, indexed by key range.
 pub(super) struct BehindWatches {
-    /// Their ids and serial numbers, ascending by id.
+    /// The ids and serial numbers of the watches, ascending by id.
     pub(super) watches: Vec<(i64, u64)>,
     /// The group of each watch. Watches with the same range and filters share their events.
     pub(super) groups: Vec<usize>,
@@ -66,10 +66,10 @@ pub(super) struct CatchUpStep {
     pub(super) store: Arc<Store>,
     pub(super) limits: WatchLimits,
     pub(super) watches: Vec<(i64, u64)>,
-    /// Their ranges; empty if `watches_behind` has them already.
+    /// The ranges of the watches; empty if `watches_behind` already has them.
     pub(super) ranges: Vec<(KeyRange, EventFilter, bool)>,
     pub(super) watches_behind: Option<Arc<BehindWatches>>,
-    /// The revision that each watch reads next, and the lowest of these.
+    /// The revision that each watch reads next, and the lowest of these revisions.
     pub(super) nexts: Vec<i64>,
     pub(super) from: i64,
     pub(super) upto: i64,
@@ -79,16 +79,16 @@ pub(super) struct CatchUpStep {
 pub(super) struct CatchUpResult {
     pub(super) watches_behind: Arc<BehindWatches>,
     pub(super) nexts: Vec<i64>,
-    /// By group.
+    /// The events of each group.
     pub(super) histories: Vec<GroupHistory<Arc<Batch>>>,
-    /// The revision up to which the history was read, and whether that was the newest.
+    /// The revision up to which the history was read, and whether that was the newest revision.
     pub(super) position: i64,
     pub(super) whole: bool,
 }
 
 /// The events that a step has read for one group of watches, by revision.
 pub(super) struct GroupHistory<T> {
-    /// The lowest revision that any of its watches reads next.
+    /// The lowest revision that any of the group's watches reads next.
     pub(super) from: i64,
     pub(super) batches: Vec<T>,
     /// The first revision that is deferred to the next step.
@@ -116,7 +116,7 @@ impl CatchUpStep {
         history.scan_lazy(Revision { main: from, sub: 0 }, Revision { main: upto + 1, sub: 0 }, &mut |revision, lazy| {
             let main = revision.main;
             if main != last {
-                // Stop only between two revisions, and never before the first.
+                // Stop only between two revisions, and never before the first revision.
                 let enough = records >= limits.catch_up_records
                     || read >= limits.catch_up_bytes
                     || matched >= limits.response_bytes
@@ -133,7 +133,7 @@ impl CatchUpStep {
             let key = leading_key(&head);
             let key = match key {
                 Some(key) => key,
-                // A key of 16 KiB or more, which is longer than the part read so far.
+                // The key has 16 KiB or more, so it is longer than the part of the record that has been read so far.
                 None => match lazy.read()? {
                     Some(record) => EncodedKv::from_encoded(record.bytes).decode().map_err(|_| history.missing(revision))?.key,
                     None => return Ok(true),
@@ -180,7 +180,8 @@ impl CatchUpStep {
         let mut done = Vec::with_capacity(histories.len());
         for (GroupHistory { from, batches, cut }, (_, prev_kv)) in histories.into_iter().zip(&watches_behind.options) {
             let batches: Vec<_> = batches.into_iter().map(|(main, events)| Batch::new(main, events)).collect();
-            // Encode here, not on the sending thread: that thread serves other requests, and previous key-values need random disk reads.
+            // Encode here, not on the sending thread, because that thread serves other requests, and previous key-values need random disk
+            // reads.
             for batch in &batches {
                 batch.body(*prev_kv, &store)?;
             }
@@ -195,13 +196,13 @@ pub(super) type PendingResult = Arc<Mutex<Option<Result<CatchUpResult>>>>;
 
 /// A step that a session hands to another thread.
 ///
-/// Dropping it wakes the session. If the step never ran, as when the server stops, or if it panicked, the result is an error, so that the
-/// session never waits forever.
+/// Dropping the step wakes the session. If the step never ran, as when the server stops, or if the step panicked, the result is an error,
+/// so that the session never waits forever.
 pub(crate) struct PendingStep {
     pub(super) step: Option<CatchUpStep>,
     pub(super) result: PendingResult,
     pub(super) queue: Arc<EventQueue>,
-    /// The step is overdue once the store has this revision: if it waited longer, its watches would fall further behind.
+    /// The step is overdue once the store has this revision. If the step waited longer, its watches would fall further behind.
     pub due_revision: i64,
     /// The events of the session's last step. Freeing them takes as long as sending them, so the reading thread does it.
     pub(super) delivered_events: Vec<GroupHistory<Arc<Batch>>>,
@@ -222,7 +223,7 @@ impl PendingStep {
         self.step.as_ref().is_some_and(|step| step.store.revision() >= self.due_revision)
     }
 
-    /// Whether its session has been dropped.
+    /// Whether the step's session has been dropped.
     pub fn is_abandoned(&self) -> bool {
         Arc::strong_count(&self.result) == 1
     }

@@ -17,7 +17,8 @@ pub(super) const BATCH_OVERHEAD: usize = 64;
 /// Maximum number of events with previous pairs that the sending thread encodes. Larger batches are encoded on another thread.
 const PREV_INLINE: usize = 256;
 
-/// Bytes of one revision's events after which previous pairs are omitted: deleting all keys would otherwise load the whole store.
+/// Once the events of one revision reach this many bytes, previous pairs are omitted. Deleting all keys would otherwise load the whole
+/// store.
 const PREV_BYTES_MAX: usize = 256 << 20;
 
 /// Field numbers for the hand-written encoding of `WatchResponse.events` and `Event`.
@@ -54,7 +55,7 @@ impl Batch {
         BATCH_OVERHEAD + self.events.iter().map(|event| event.kv.encoded_len()).sum::<usize>()
     }
 
-    /// The key-value that an event replaced: none for a creation, or when it has been compacted.
+    /// The key-value pair that an event replaced; `None` if the event created the key, or if the pair has been compacted.
     pub fn prev(event: &Event, store: &Store) -> Result<Option<EncodedKv>> {
         let created = |kv: &EncodedKv| kv.view().is_ok_and(|kv| kv.create_revision == kv.mod_revision);
         if !event.delete && created(&event.kv) {

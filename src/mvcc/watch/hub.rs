@@ -21,15 +21,15 @@ use crate::mvcc::intervals::Intervals;
 use crate::mvcc::{Committed, KeyRange, Store};
 use crate::util::sync::lock;
 
-/// Limit on the events of one commit collected for all matching groups together, as a multiple of the queue size. Beyond it, groups that
-/// match further events fall behind.
+/// Limit on the events of one commit collected for all matching groups together, as a multiple of the queue size. Beyond this limit, groups
+/// that match further events fall behind.
 pub(super) const COMMIT_QUEUES: usize = 8;
 
-/// Watchers of one range with the same filters: by session and watch id.
+/// The watchers that have the same range and filters, identified by session and watch id.
 #[derive(Default)]
 struct WatchGroup {
     members: BTreeMap<(u64, i64), Arc<EventQueue>>,
-    /// Its index in the list of [`MatchedEvents`] while a commit is being published.
+    /// The group's index in the list of [`MatchedEvents`] while a commit is being published.
     share: Cell<Option<usize>>,
 }
 
@@ -45,7 +45,7 @@ pub(super) struct MatchedEvents<'a> {
 
 type GroupsByFilter = BTreeMap<EventFilter, WatchGroup>;
 
-/// Tracks all watches of a server, and delivers each commit to those that it matches.
+/// Tracks all watches of a server, and delivers each commit to the matching watches.
 pub(crate) struct WatchHub {
     pub(super) registry: Mutex<Registry>,
     /// The number of store replacements. Incremented under the lock; a session that sees a new value fetches the new store.
@@ -73,7 +73,7 @@ pub(super) struct Registry {
     watches: usize,
     pub(super) sessions: BTreeMap<u64, Arc<EventQueue>>,
     pub(super) next_session: u64,
-    /// The newest store, once the first one was replaced.
+    /// The newest store, once the original store has been replaced.
     store: Option<Arc<Store>>,
 }
 
@@ -150,7 +150,7 @@ impl WatchHub {
 
     /// Delivers a commit to its watchers. Every commit is published, in the order of revisions.
     pub fn publish(&self, committed: &Committed) {
-        // Wake the sessions only after releasing the locks: on other threads they run at once.
+        // Wake the sessions only after releasing the locks, because sessions on other threads start running at once.
         self.queue(committed).into_iter().for_each(Waker::wake);
     }
 
@@ -164,7 +164,7 @@ impl WatchHub {
             return woken;
         }
         if let [event] = committed.events.as_slice() {
-            // By far the most frequent commit: one event, so one batch for all groups.
+            // This is by far the most frequent case. The commit has one event, so all groups share one batch.
             let batch = Batch::new(committed.revision, vec![event.clone()]);
             let mut deliver = |groups: &GroupsByFilter| {
                 for (filters, group) in groups {
@@ -179,7 +179,7 @@ impl WatchHub {
             registry.spans.stab(&event.key, &mut |_, groups| deliver(groups));
             return woken;
         }
-        // Several events: collect those of each group first, so that each watch gets them in one batch.
+        // The commit has several events. Collect each group's events first, so that each watch gets them in one batch.
         for share in registry.match_events(committed, self.limits) {
             if share.overflows {
                 share.group.mark_behind(committed.revision, &mut woken);
@@ -191,7 +191,7 @@ impl WatchHub {
         woken
     }
 
-    /// Switches to another store, whose history continues that of the present one. The caller publishes nothing meanwhile.
+    /// Switches to another store, whose history continues the history of the current store. The caller must not publish during this call.
     pub fn replace(&self, store: &Arc<Store>) {
         let mut registry = lock(&self.registry);
         let published = std::mem::replace(&mut registry.published, store.revision());
@@ -288,7 +288,7 @@ impl WatchGroup {
         woken.extend(self.members.iter().filter_map(|(&(_, id), queue)| queue.push(id, batch, cost)));
     }
 
-    /// Marks the watches of the group as behind: they read this revision from the history.
+    /// Marks the watches of the group as behind, so that they read this revision from the history.
     fn mark_behind(&self, revision: i64, woken: &mut Vec<Waker>) {
         woken.extend(self.members.iter().filter_map(|(&(_, id), queue)| queue.mark_behind(id, revision)));
     }

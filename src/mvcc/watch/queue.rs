@@ -28,8 +28,8 @@ pub(super) struct SessionQueueState {
     pub queued: QueuedSize,
 }
 
-/// The watches that have queued events, in FIFO order. Each has a ticket by which it can be removed without a scan, since all watches of a
-/// stalled stream may be removed at once, under the hub's lock.
+/// The watches that have queued events, in FIFO order. Each watch has a ticket by which it can be removed without a scan, since all watches
+/// of a stalled stream may be removed at once, under the hub's lock.
 #[derive(Default)]
 pub(super) struct ReadyWatches {
     by_ticket: BTreeMap<u64, i64>,
@@ -79,7 +79,7 @@ impl SessionQueueState {
         }
     }
 
-    /// Marks a watch as behind from its first queued event, or from `revision` if it has none, and drops its queued events.
+    /// Marks a watch as behind from its first queued event, or from `revision` if its queue is empty, and drops its queued events.
     pub fn mark_behind(&mut self, id: i64, revision: i64) {
         let Some(watch) = self.watches.get_mut(&id) else { return };
         let from = watch.waiting.first().map_or(revision, |first| first.revision);
@@ -107,7 +107,7 @@ pub(super) struct WatchQueue {
     /// The watch gets no events before this revision.
     pub next: i64,
     pub waiting: Vec<Arc<Batch>>,
-    /// Its last ticket in [`ReadyWatches`], or 0. Tickets are never reused.
+    /// The watch's last ticket in [`ReadyWatches`], or 0. Tickets are never reused.
     ticket: u64,
 }
 
@@ -134,7 +134,7 @@ impl EventQueue {
         self.waker.take()
     }
 
-    /// Marks a watch as behind. Returns the same as [`push`](Self::push).
+    /// Marks a watch as behind. Returns the session's waker, as [`push`](Self::push) does.
     #[must_use]
     pub fn mark_behind(&self, id: i64, revision: i64) -> Option<Waker> {
         let mut state = lock(&self.state);
@@ -145,7 +145,7 @@ impl EventQueue {
         self.waker.take()
     }
 
-    /// The next watch with queued events, and as many of them as fit into one response.
+    /// The next watch with queued events, and as many of its events as fit into one response.
     pub fn pop(&self) -> Option<(i64, Vec<Arc<Batch>>)> {
         let mut state = lock(&self.state);
         let state = &mut *state;

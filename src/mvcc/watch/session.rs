@@ -21,7 +21,8 @@ use crate::proto::etcdserverpb::watch_create_request::FilterType;
 use crate::proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use crate::util::sync::lock;
 
-/// Batch references that one catch-up step adds to the responses of all watches together. Beyond it, watches wait for the next step.
+/// Maximum number of batch references that one catch-up step adds to the responses of all watches together. Beyond this limit, watches wait
+/// for the next step.
 const DELIVERED_MAX: usize = if cfg!(test) { 3 } else { 1 << 20 };
 
 /// One response to a watching client, before it is encoded.
@@ -34,7 +35,7 @@ pub(crate) struct WatchAnswer {
     pub canceled: bool,
     pub compact_revision: i64,
     pub cancel_reason: String,
-    /// More of the same revision follows.
+    /// Whether another fragment of the same revision follows.
     pub fragment: bool,
     /// The events, in order; the in-process client takes them from here without encoding.
     pub batches: Vec<Arc<Batch>>,
@@ -60,18 +61,19 @@ impl WatchAnswer {
 }
 
 struct OpenWatch {
-    /// Distinguishes it from an earlier watch with the same id.
+    /// Distinguishes this watch from an earlier watch with the same id.
     serial: u64,
     range: KeyRange,
     filters: EventFilter,
     prev_kv: bool,
     fragment: bool,
     progress_notify: bool,
-    /// The start revision of the request; 0: now. No progress is reported before it.
+    /// The start revision of the request; 0 means now. No progress is reported before this revision.
     start: i64,
-    /// Whether it got events since the last round of progress responses.
+    /// Whether the watch has received events since the last round of progress responses.
     busy: bool,
-    /// It was canceled because its start revision was compacted. As in etcd, the id stays taken until the client cancels it, too.
+    /// Whether the watch was canceled because its start revision was compacted. As in etcd, the id stays in use until the client also
+    /// cancels the watch.
     compacted: bool,
 }
 
@@ -90,11 +92,11 @@ pub(crate) struct Session {
     executor: Option<StepExecutor>,
     /// The step in flight on another thread. Its watches stay behind until the result arrives.
     step: Option<PendingResult>,
-    /// The watches of the last step, cached because the next step usually has the same ones.
+    /// The watches of the last step, cached because the next step usually has the same watches.
     watches_behind: Option<Arc<BehindWatches>>,
-    /// How many revisions the last step has read, if it did not reach the newest.
+    /// How many revisions the last step has read, if it did not reach the newest revision.
     last_step_revisions: Option<i64>,
-    /// The events of the last step, for the next one to free.
+    /// The events of the last step, for the next step to free.
     delivered_events: Vec<GroupHistory<Arc<Batch>>>,
     /// Responses that go before all queued events: creations, cancellations, fragments.
     answers: VecDeque<WatchAnswer>,
@@ -126,7 +128,7 @@ impl Session {
             registry.sessions.insert(session, queue.clone());
             queue
         };
-        // The hub may have switched to another store since the caller read it.
+        // The hub may have switched to another store since the caller read `store`.
         let (stores, newer) = hub.store();
         Session {
             hub,
@@ -153,7 +155,7 @@ impl Session {
         self
     }
 
-    /// The number of responses waiting to be polled. The caller stops reading requests while it is high.
+    /// The number of responses waiting to be polled. The caller stops reading requests while this number is high.
     pub fn backlog(&self) -> usize {
         self.answers.len()
     }
@@ -215,7 +217,7 @@ impl Session {
         }
         let mut revision = self.store.revision();
         let start = if request.start_revision == 0 { revision + 1 } else { request.start_revision };
-        // Every watch starts as behind: whether it is synced is decided below, under the hub's lock.
+        // Every watch starts as behind. Whether it is synced is decided below, under the hub's lock.
         lock(&self.queue.state).add(id, start);
         // Watches canceled for a compaction have left the hub, but still take memory here.
         if self.watchers.len() >= WATCHES_MAX || !self.hub.add(&range, filters, &self.queue, id) {
@@ -225,9 +227,10 @@ impl Session {
         if request.watch_id == 0 {
             self.next_id += 1;
         }
-        // Sync immediately, not on the first poll: a compaction in between would cancel a watch that starts at the current revision.
+        // Sync immediately, not on the first poll, because a compaction in between would cancel a watch that starts at the current
+        // revision.
         if !self.hub.mark_synced(&self.queue, [(id, start)]) && request.start_revision == 0 {
-            // Another thread has published a commit in the meantime: start after it.
+            // Another thread has published a commit in the meantime, so start after that commit.
             loop {
                 self.refresh();
                 revision = self.store.revision();
@@ -259,7 +262,7 @@ impl Session {
         self.queue.waker.wake();
     }
 
-    /// Cancels a watch and confirms it; an unknown id is ignored.
+    /// Cancels a watch and queues the confirmation; an unknown id is ignored.
     pub fn cancel(&mut self, id: i64) {
         if self.end(id) {
             self.answers.push_back(WatchAnswer { revision: self.store.revision(), watch_id: id, canceled: true, ..WatchAnswer::default() });
@@ -288,8 +291,8 @@ impl Session {
         lock(&self.queue.state).remove(id);
     }
 
-    /// Requests one progress response for the whole stream. It is sent once every watch has received everything. As in etcd, none is sent
-    /// if a watch is behind or starts at a future revision.
+    /// Requests one progress response for the whole stream. It is sent once every watch has received everything. As in etcd, no response is
+    /// sent if a watch is behind or starts at a future revision.
     pub fn progress(&mut self) {
         self.refresh();
         // A watch that is marked as behind may have nothing left to read.
@@ -303,7 +306,8 @@ impl Session {
         }
     }
 
-    /// Periodic progress: queues a response for each synced watch that requested it and has had no events since the last call.
+    /// Queues a periodic progress response for each synced watch that requested progress notifications and has had no events since the last
+    /// call.
     pub fn notify_progress(&mut self) {
         let Some(revision) = self.hub.synced_revision(&self.queue) else { return };
         for (id, watcher) in &mut self.watchers {
@@ -318,14 +322,14 @@ impl Session {
     /// The next response.
     ///
     /// # Errors
-    /// The history cannot be read. This is a fault of the member, and closes the stream.
+    /// Fails if the history cannot be read. This is a fault of the member, and closes the stream.
     pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<WatchAnswer>> {
         self.queue.waker.register(cx.waker());
         self.refresh();
         if let Some(answer) = self.answers.pop_front() {
             return Poll::Ready(Ok(answer));
         }
-        // Watches that are behind and synced ones take turns, so that neither starves the other.
+        // Watches that are behind take turns with synced watches, so that neither kind starves the other.
         let behind = match &self.step {
             Some(step) => lock(step).is_some(),
             None => !lock(&self.queue.state).behind.is_empty(),
@@ -360,7 +364,7 @@ impl Session {
         }
     }
 
-    /// Queues a response with these events, in fragments if the watch requested them. `revision` 0 means that of the last batch.
+    /// Queues a response with these events, in fragments if the watch requested them. `revision` 0 means the revision of the last batch.
     fn answer(&mut self, id: i64, batches: Vec<Arc<Batch>>, revision: i64) -> Result<()> {
         let Some(watcher) = self.watchers.get_mut(&id) else { return Ok(()) };
         watcher.busy = true;
@@ -385,7 +389,7 @@ impl Session {
                 parts.push(part.freeze());
                 let fragments = parts.len();
                 for (number, part) in parts.into_iter().enumerate() {
-                    // The in-process client takes the events from the batches, whole; it never asks for fragments.
+                    // The in-process client takes whole events from the batches and never asks for fragments.
                     self.answers.push_back(WatchAnswer { part: Some(part), fragment: number + 1 < fragments, ..head() });
                 }
                 return Ok(());
@@ -395,7 +399,8 @@ impl Session {
         Ok(())
     }
 
-    /// Marks watches with nothing left to read as synced. Skipped while a step is in flight, whose events would be delivered twice.
+    /// Marks watches with nothing left to read as synced. Does nothing while a step is in flight, because the step's events would be
+    /// delivered twice.
     fn sync_caught_up(&mut self) {
         if self.step.is_some() {
             return;
@@ -418,7 +423,7 @@ impl Session {
         lock(&self.queue.state).behind.clone()
     }
 
-    /// Starts a bounded step of reading the history for the watches that are behind, or takes the result of the last one.
+    /// Starts a bounded step of reading the history for the watches that are behind, or takes the result of the previous step.
     fn catch_up(&mut self) -> Result<()> {
         if let Some(step) = &self.step {
             let Some(found) = lock(step).take() else { return Ok(()) };
@@ -434,8 +439,8 @@ impl Session {
         };
         let result = PendingResult::default();
         self.step = Some(result.clone());
-        // A short step, as for a watch that follows a list, is due at once. A longer one is due once half as many revisions have been
-        // written as it is expected to read.
+        // A short step, as for a watch that starts right after a client has listed the keys, is due at once. A longer step is due once half
+        // as many revisions have been written as the step is expected to read.
         let revisions = self.last_step_revisions.unwrap_or(self.hub.limits.catch_up_records as i64);
         let due_revision = if step.upto - step.from < revisions / 4 { step.upto } else { step.upto + revisions / 2 };
         executor(PendingStep { step: Some(step), result, queue: self.queue.clone(), due_revision, delivered_events });
@@ -480,7 +485,7 @@ impl Session {
         let compacted = self.store.revisions().1;
         let mut done = Vec::new();
         for ((&(id, serial), &next), &group) in watches_behind.watches.iter().zip(&nexts).zip(&watches_behind.groups) {
-            // The watch may have been canceled meanwhile, and its id taken by another one.
+            // The watch may have been canceled meanwhile, and its id taken by another watch.
             if self.watchers.get(&id).is_none_or(|watcher| watcher.serial != serial || watcher.compacted) {
                 continue;
             }

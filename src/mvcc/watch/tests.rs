@@ -72,7 +72,7 @@ fn drain(session: &mut Session) -> BTreeMap<i64, usize> {
     counts
 }
 
-/// Large values span many chunks on disk. Only the first chunk of an unwatched value is read, and only a few per step.
+/// Large values span many chunks on disk. Only the first chunk of an unwatched value is read, and each step reads only a few such values.
 #[test]
 fn unwatched_values_are_not_read_in_full() {
     let (backend, store, hub) = furnished(LIMITS);
@@ -117,7 +117,8 @@ fn polling_thread_does_not_read_history() {
     session.create(&from(2, WatchCreateRequest { watch_id: 7, ..watch("k3".to_owned(), "") }));
     assert_eq!(drain(&mut session), [(0, 0), (7, 0)].into());
     assert_eq!((backend.calls().gets - before, lock(&deferred).len()), (0, 1));
-    // While the step is in flight, one watch is recreated with another range, and all get new events both before and after it runs.
+    // While the step is in flight, one watch is recreated with another range, and all watches get new events both before and after the step
+    // runs.
     session.cancel(7);
     assert!(poll(&mut session).unwrap().canceled);
     session.create(&from(2, WatchCreateRequest { watch_id: 7, ..watch("k4".to_owned(), "") }));
@@ -172,7 +173,7 @@ fn watches_continue_after_store_is_replaced() {
         put(&old, &hub, key(number), &value);
     }
     hub.replace(&new);
-    // A session created with the old store still watches the new one.
+    // A session created with the old store still watches the new store.
     let mut later = Session::new(hub.clone(), old);
     later.create(&watch("k".to_owned(), "l"));
     put(&new, &hub, key(20), &value);
@@ -192,7 +193,8 @@ fn watches_continue_after_store_is_replaced() {
     assert!(session.behind().is_empty() && later.behind().is_empty());
 }
 
-/// With a large revision and many overlapping ranges, no step holds the revision for all ranges, yet every watch receives all of it.
+/// With a large revision and many overlapping ranges, no step holds the revision for all ranges, yet every watch receives the whole
+/// revision.
 #[test]
 fn step_is_bounded_with_overlapping_ranges() {
     const KEYS: usize = 300;
@@ -242,7 +244,7 @@ fn matched_events_of_a_commit_are_bounded() {
         // Distinct overlapping ranges that all end at the same key.
         session.create(&watch(format!("k{number:04}"), "l"));
     }
-    // Plus a range that matches only a few keys.
+    // Add a range that matches only a few keys.
     session.create(&watch("k0000".to_owned(), "k0004"));
     let mut writer = store.begin();
     for number in 0..KEYS {
@@ -272,7 +274,7 @@ fn ready_watches_keep_order_when_others_are_removed() {
     let write = |ids: &[i64]| ids.iter().for_each(|id| put(&store, &hub, [format!("k{id}")], &Bytes::new()));
     (0..4).for_each(|id| session.create(&watch(format!("k{id}"), "")));
     write(&[3, 1, 2, 0, 3]);
-    // A new watch does not inherit the turn of an earlier one with its id.
+    // A new watch does not inherit the turn of an earlier watch with the same id.
     session.cancel(1);
     session.create(&WatchCreateRequest { watch_id: 1, ..watch("k1".to_owned(), "") });
     write(&[1]);
