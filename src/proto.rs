@@ -1,4 +1,4 @@
-//! The protobuf messages: etcd's packages as Rust types, and quorate's own for the log and the peer ports.
+//! The protobuf messages: etcd's packages as Rust types, and quorate's own messages for the log and the peer ports.
 //!
 //! The submodules are generated at build time from `proto/**/*.proto` (see `proto/build.rs`). Package, message and field names, numbers and
 //! types are those of etcd v3.7. Keys and values are [`Bytes`], so a decoded request shares its input buffer instead of copying. Enum
@@ -136,7 +136,7 @@ pub struct KeyValue {
     /// Revision of the write that created this version.
     #[prost(int64, tag = "3")]
     pub mod_revision: i64,
-    /// Number of puts since the key was created, this one included.
+    /// Number of puts since the key was created, including this put.
     #[prost(int64, tag = "4")]
     pub version: i64,
     /// The value; may be empty.
@@ -182,13 +182,14 @@ pub struct EncodedKv {
     form: Form,
 }
 
-/// Bytes from the wire arrive field by field. Merging each field into an encoding would mean searching for an earlier field with the same
-/// number and shifting the rest, every time. So received fields are collected separately and encoded on demand.
+/// The representation of a pair. Bytes from the wire arrive field by field. Merging each field into an encoding would mean searching for an
+/// earlier field with the same number and shifting the rest, every time. So received fields are collected separately and encoded on demand.
 #[derive(Clone)]
 enum Form {
-    /// As stored.
+    /// The encoded bytes, as the history stores them.
     Encoded(Bytes),
-    /// As received. Boxed, so that the stored form, of which a response may hold thousands, stays at four words.
+    /// The fields as received from the wire. They are boxed so that the stored form, of which a response may hold thousands, stays at four
+    /// words.
     Received(Box<Received>),
 }
 
@@ -201,7 +202,7 @@ impl Default for Form {
 #[derive(Clone, Default)]
 struct Received {
     known: KeyValue,
-    /// Unknown fields with their keys, one after the other. Never longer than the message they came in.
+    /// Unknown fields with their keys, one after the other. The buffer is never longer than the message they came in.
     unknown: Vec<u8>,
 }
 
@@ -277,8 +278,8 @@ impl EncodedKv {
     /// Decodes the pair. Key and value share the bytes of `self`; unknown fields are dropped.
     ///
     /// # Errors
-    /// The bytes given to [`from_encoded`](Self::from_encoded) are not a valid `mvccpb.KeyValue`. A pair received from the wire never
-    /// fails.
+    /// Fails if the bytes given to [`from_encoded`](Self::from_encoded) are not a valid `mvccpb.KeyValue`. A pair received from the wire
+    /// never fails.
     pub fn decode(&self) -> Result<KeyValue, DecodeError> {
         match &self.form {
             Form::Encoded(bytes) => KeyValue::decode(bytes.clone()),
@@ -290,7 +291,7 @@ impl EncodedKv {
     /// length of the key and value.
     ///
     /// # Errors
-    /// As [`decode`](Self::decode).
+    /// The same errors as [`decode`](Self::decode).
     ///
     /// ```
     /// use quorate::proto::{EncodedKv, KeyValue};

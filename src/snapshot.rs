@@ -1,7 +1,7 @@
 //! The snapshot format: one framed, checksummed stream for Raft snapshots and for backups.
 //!
-//! This is a pure codec. The [`Encoder`] takes items one by one and returns chunks of at most [`CHUNK`] bytes; the [`Decoder`]
-//! reads any `std::io::Read` and returns the items. Both need constant memory: one frame, and one item of at most [`ITEM_MAX`].
+//! This is a pure codec. The [`Encoder`] takes items one by one and returns chunks of at most [`CHUNK`] bytes; the [`Decoder`] reads any
+//! `std::io::Read` and returns the items. Both use bounded memory, because they hold only one frame and one item of at most [`ITEM_MAX`].
 //! The same items always give the same bytes.
 //!
 //! # Layout
@@ -27,21 +27,21 @@
 //! header   offset  bytes  field
 //!               0      4  format, u32: 1
 //!               4      8  cluster id, u64
-//!              12      8  member id, u64: the member that created it
+//!              12      8  member id, u64: the member that created the snapshot
 //!              20      8  revision, i64: the main revision of the store
 //!              28      8  compact revision, i64
 //!              36     24  applied log position: term u64, node u64, index u64
 //!              60      8  created at, u64: seconds since 1970
 //!              68      1  length of the version, at most 64
-//!              69      …  version of quorate that created it, UTF-8
+//!              69      …  version of quorate that created the snapshot, UTF-8
 //!
-//! items    one or more of these, at most 64 KiB together, or a single one that is larger
+//! items    one or more metas or records of at most 64 KiB in total, or a single larger item
 //!   meta        1  tag: 1
 //!               4  length of the key, u32
 //!               4  length of the value, u32
 //!               …  key, value
 //!   record      1  tag: 2 live, 3 tombstone
-//!               8  main revision, i64: from 1 to the header's
+//!               8  main revision, i64: from 1 to the revision in the header
 //!               4  sub revision, u32
 //!               4  length of the bytes, u32
 //!               …  bytes
@@ -54,8 +54,8 @@
 //! padding  0 to 511 zero bytes
 //! ```
 //!
-//! So the total size is 32 more than a multiple of 512, with a sha256 at the end, as `etcdctl snapshot save` requires.
-//! The magic follows PNG's: its first byte is not text, and its last two do not survive a transfer in text mode.
+//! So the total size is 32 more than a multiple of 512, with a sha256 at the end, as `etcdctl snapshot save` requires. The magic is
+//! modelled on that of PNG: its first byte is not a text character, and a transfer in text mode alters its last two bytes.
 //!
 //! # Example
 //!
@@ -72,12 +72,13 @@
 //! - [`Decoder::next_item`] returns `None` only if every frame's checksum, the sequence, the order of the items, the counts, the padding
 //!   and the sha256 are valid and no data follows. A truncated stream is an error.
 //! - Encoder and decoder check the order of items with the same code, so the decoder accepts whatever the encoder accepts.
-//! - For any input, the decoder neither panics nor allocates more than about twice the bytes that it has read of one frame.
+//! - For any input, the decoder neither panics nor allocates more than about twice the number of bytes that it has read from the current
+//!   frame.
 //!
 //! # Caveats
 //!
-//! - Items are returned before the end has been verified. A restore must either write them to a store that is used only after `None` is
-//!   returned, or run [`verify`] first.
+//! - Items are returned before the end of the stream has been verified. A restore must either write them to a store that is used only after
+//!   `None` is returned, or run [`verify`] first.
 //! - Checksums detect damage, not forgery.
 //! - A record is a slice of its frame, and keeps the whole frame in memory.
 //! - The total size is not known until the end.
@@ -97,16 +98,17 @@ pub use encode::Encoder;
 #[cfg(any(test, fuzzing))]
 pub use encode::write;
 
-/// Bytes of a chunk from [`Encoder::next_chunk`]; only the last is smaller.
+/// The size in bytes of a chunk from [`Encoder::next_chunk`]. Only the last chunk may be smaller.
 pub const CHUNK: usize = 64 << 10;
 
-/// The largest meta (key and value) or record. The encoder refuses larger ones.
+/// The maximum size in bytes of a meta (key and value) or a record. The encoder refuses larger items.
 pub const ITEM_MAX: usize = 32 << 20;
 
-// Any value that a request may store must fit, with its revisions and lease: a single larger record would break all snapshots and backups.
+// Any value that a request may store must fit in an item, together with its revisions and lease, because a single larger record would break
+// all snapshots and backups.
 const _: () = assert!(crate::config::REQUEST_BYTES_MAX + 1024 <= ITEM_MAX);
 
-/// Payload bytes up to which items share a frame. An item that does not fit gets a frame of its own.
+/// Items share a frame until its payload reaches this many bytes. A larger item gets a frame of its own.
 const FRAME_MAX: usize = 64 << 10;
 
 const MAGIC: [u8; 8] = *b"\x89QSNAP\r\n";
@@ -141,9 +143,9 @@ pub struct Header {
     pub member_id: u64,
     /// The revision of the store at the time of the snapshot; not negative.
     pub revision: i64,
-    /// The revision compacted to, at most `revision`.
+    /// The revision of the last compaction; at most `revision`.
     pub compact_revision: i64,
-    /// The last applied log entry; all zero before the first one.
+    /// The last applied log entry; all zero if no entry has been applied.
     pub applied: LogPosition,
     /// Seconds since the Unix epoch, by the clock of the member that created the snapshot.
     pub created_unix_s: u64,
@@ -156,7 +158,7 @@ pub struct Header {
 pub enum Item {
     /// A small named value: a lease, an alarm, the membership. All metas come before all records, by ascending key.
     Meta { key: Bytes, value: Bytes },
-    /// One record of the revision history, by ascending (main, sub).
+    /// One record of the revision history. Records are in ascending order of (main, sub).
     Record { main: i64, sub: u32, tombstone: bool, bytes: Bytes },
 }
 
@@ -174,7 +176,7 @@ pub struct Summary {
     pub sha256: [u8; 32],
 }
 
-/// Checks the order of the items and counts them, for encoder and decoder.
+/// Checks the order of the items and counts them. The encoder and the decoder both use it.
 #[derive(Debug, Default)]
 struct ItemChecker {
     revision: i64,

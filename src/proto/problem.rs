@@ -3,7 +3,7 @@
 use super::stream::Problem;
 
 impl Problem {
-    /// The name in metrics and log fields. Frozen.
+    /// The name of the problem in metrics and log fields. These names must not change.
     pub(crate) fn label(self) -> &'static str {
         match self {
             Problem::None => "none",
@@ -33,7 +33,7 @@ impl Problem {
         }
     }
 
-    /// Whether a member with this problem may still lead if no other one does.
+    /// Whether a member with this problem may still lead if no other member does.
     pub(crate) fn may_lead(self) -> bool {
         !matches!(self, Problem::LostEntries | Problem::Corrupt | Problem::Stopping)
     }

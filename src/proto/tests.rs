@@ -61,7 +61,7 @@ fn encoding_matches_known_bytes() {
     let kv = KeyValue { key: "foo".into(), create_revision: 2, mod_revision: 300, version: 5, value: "bar".into(), lease: 0x1234 };
     let bytes = b"\x0a\x03foo\x10\x02\x18\xac\x02\x20\x05\x2a\x03bar\x30\xb4\x24";
     assert_eq!(&EncodedKv::encode(&kv).to_bytes()[..], bytes);
-    // A negative number takes ten bytes; defaults take none.
+    // A negative number takes ten bytes; default values take no bytes.
     let odd = KeyValue { version: -1, ..Default::default() };
     assert_eq!(&EncodedKv::encode(&odd).to_bytes()[..], b"\x20\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01");
     assert!(EncodedKv::encode(&KeyValue::default()).to_bytes().is_empty());
@@ -69,7 +69,7 @@ fn encoding_matches_known_bytes() {
 
 #[test]
 fn stored_bytes_are_sent_unchanged() {
-    // Out of order, an explicit default and a repeated field: not canonical, but passed through unchanged.
+    // These bytes have fields out of order, an explicit default and a repeated field. They are not canonical, but pass through unchanged.
     let bytes = Bytes::from_static(b"\x20\x00\x0a\x01b\x0a\x01a\x7a\x01x");
     let kv = EncodedKv::from_encoded(bytes.clone());
     assert_eq!(PutResponse { header: None, prev_kv: Some(kv.clone()) }.encode_to_vec(), [b"\x12\x0b", &bytes[..]].concat());
@@ -168,7 +168,7 @@ prop_compose! {
     }
 }
 
-/// A well-formed field with any number: 1 to 6 have their `KeyValue` types, others any wire type.
+/// A well-formed field with any number: 1 to 6 have their `KeyValue` types, other numbers have any wire type.
 fn some_field() -> impl Strategy<Value = (u32, Vec<u8>)> {
     let number = |tag, number: i64| {
         let mut field = Vec::new();
@@ -206,7 +206,7 @@ fn some_field() -> impl Strategy<Value = (u32, Vec<u8>)> {
     ]
 }
 
-/// For any bytes, the three ways to decode a pair agree, and none panics.
+/// For any bytes, the three ways to decode a pair agree, and none of them panics.
 fn check_any(bytes: &[u8], cut: usize) {
     let stored = EncodedKv::from_encoded(Bytes::copy_from_slice(bytes));
     let plain = KeyValue::decode(bytes).ok();

@@ -33,10 +33,11 @@ enum DecoderState {
 }
 
 impl<R: Read> Decoder<R> {
-    /// Reads the header. `path` is named in errors. The decoder reads frame by frame: give it a buffered reader.
+    /// Reads the header. `path` is named in errors. The decoder reads frame by frame, so give it a buffered reader.
     ///
     /// # Errors
-    /// `Error::Format` if it is not a snapshot, or one of a newer format; `Error::Corrupt` or `Error::Io`.
+    /// `Error::Format` if the source is not a snapshot or has a newer format, `Error::Corrupt` if it is damaged, and `Error::Io` if a read
+    /// fails.
     pub fn new(source: R, path: &Path) -> Result<Self> {
         let mut frames = FrameReader { source, path: path.to_owned(), offset: 0, sequence: 0, sha: Sha256::new() };
         let mut magic = [0; MAGIC.len()];
@@ -86,10 +87,10 @@ impl<R: Read> Decoder<R> {
         }
     }
 
-    /// Reads and verifies the rest.
+    /// Reads and verifies the rest of the snapshot.
     ///
     /// # Errors
-    /// As [`next_item`](Decoder::next_item).
+    /// The same errors as [`next_item`](Decoder::next_item).
     pub fn finish(&mut self) -> Result<Summary> {
         while self.next_item()?.is_some() {}
         self.summary().cloned().ok_or_else(|| self.frames.corrupt(self.frames.offset, "the snapshot has no end frame"))
@@ -152,7 +153,7 @@ impl<R: Read> Decoder<R> {
 /// Verifies a whole snapshot file.
 ///
 /// # Errors
-/// Those of [`Decoder::new`] and [`Decoder::next_item`].
+/// The errors of [`Decoder::new`] and [`Decoder::next_item`].
 pub fn verify(path: &Path) -> Result<Summary> {
     let file = File::open(path).map_err(|e| Error::io("open", path, e))?;
     Decoder::new(std::io::BufReader::with_capacity(FRAME_MAX, file), path)?.finish()
@@ -176,7 +177,7 @@ impl<R: Read> FrameReader<R> {
         self.fill(&mut head)?;
         let mut fields = &head[..];
         let (len, kind, sequence) = (fields.get_u32_le() as usize, fields.get_u8(), fields.get_u64_le());
-        // The checksum can only be verified with the payload, so first reject a length that such a frame cannot have.
+        // The checksum can only be verified after reading the payload, so first reject a length that is impossible for this kind of frame.
         let possible = match kind {
             kind::HEADER => (HEADER_FIXED..=HEADER_FIXED + VERSION_MAX).contains(&len),
             kind::ITEMS => (META_HEAD..=RECORD_HEAD + ITEM_MAX).contains(&len),
@@ -210,7 +211,7 @@ impl<R: Read> FrameReader<R> {
         Ok(())
     }
 
-    /// Reads `len` bytes, or fewer at the end. The buffer grows with the bytes that arrive, not with the stated `len`.
+    /// Reads `len` bytes, or fewer at the end of the stream. The buffer grows with the bytes that arrive, not with the stated `len`.
     pub(super) fn read_up_to(&mut self, len: usize) -> Result<Vec<u8>> {
         let mut found = Vec::with_capacity(len.min(FRAME_MAX));
         (&mut self.source).take(len as u64).read_to_end(&mut found).map_err(|e| Error::io("read", &self.path, e))?;
@@ -230,7 +231,7 @@ fn parse_item(frame: &mut Bytes) -> Option<Item> {
     match frame.try_get_u8().ok()? {
         tag::META => {
             let (key, value) = (frame.try_get_u32_le().ok()? as usize, frame.try_get_u32_le().ok()? as usize);
-            // Copied, because metas are often kept, and each would keep its frame in memory.
+            // Copy the bytes, because callers often keep metas, and a slice would keep the whole frame in memory.
             let (key, value) = (split(key, frame)?, split(value, frame)?);
             Some(Item::Meta { key: Bytes::copy_from_slice(&key), value: Bytes::copy_from_slice(&value) })
         }

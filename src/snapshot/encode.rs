@@ -28,7 +28,8 @@ pub struct Encoder {
     /// The payload of the items frame that is not full yet.
     frame: Vec<u8>,
     frame_max: usize,
-    /// Complete frames that were not taken yet: less than [`CHUNK`] before each item, so never more than a chunk, a frame and an item.
+    /// Complete frames that the caller has not taken yet. The buffer holds less than [`CHUNK`] bytes before each item is added, so it never
+    /// exceeds one chunk, one frame and one item.
     out: BytesMut,
     sequence: u64,
     size: u64,
@@ -66,8 +67,8 @@ impl Encoder {
     /// Adds an item.
     ///
     /// # Errors
-    /// `Error::Failed`, and nothing is added, if the item is too large or out of order, if full chunks were not taken, or if
-    /// the snapshot is finished. All but the first are bugs of the caller.
+    /// `Error::Failed` if the item is too large or out of order, if the caller has not taken all full chunks, or if the snapshot is
+    /// finished. The item is then not added. Every cause except an oversized item is a bug in the caller.
     pub fn push(&mut self, item: &Item) -> Result<()> {
         if self.summary.is_some() || self.out.len() >= CHUNK {
             return Err(refused("an item was pushed after the end, or before all chunks were taken".into()));
@@ -80,7 +81,7 @@ impl Encoder {
         if self.frame.len() + len > self.frame_max {
             self.close_frame();
         }
-        // The lengths fit: they were checked to be at most ITEM_MAX.
+        // The lengths fit in a `u32`, because they were checked to be at most ITEM_MAX.
         match item {
             Item::Meta { key, value } => {
                 self.frame.put_u8(tag::META);
@@ -103,7 +104,7 @@ impl Encoder {
         Ok(())
     }
 
-    /// Adds the end; the remaining chunks can be taken afterwards. Calling it again has no effect.
+    /// Ends the snapshot; the remaining chunks can be taken afterwards. Calling it again has no effect.
     pub fn finish(&mut self) -> Summary {
         if let Some(summary) = &self.summary {
             return summary.clone();
@@ -123,7 +124,7 @@ impl Encoder {
         self.summary.insert(summary).clone()
     }
 
-    /// The next [`CHUNK`] bytes, if available. After [`finish`](Encoder::finish), also the final partial chunk.
+    /// The next [`CHUNK`] bytes, if available. After [`finish`](Encoder::finish), this also returns the final partial chunk.
     pub fn next_chunk(&mut self) -> Option<Bytes> {
         let ready = if self.summary.is_some() { self.out.len().min(CHUNK) } else { CHUNK };
         (ready > 0 && self.out.len() >= ready).then(|| self.out.split_to(ready).freeze())
@@ -134,7 +135,7 @@ impl Encoder {
             let mut frame = std::mem::take(&mut self.frame);
             self.emit_frame(kind::ITEMS, &frame);
             frame.clear();
-            frame.shrink_to(self.frame_max); // after a large item
+            frame.shrink_to(self.frame_max); // release the extra capacity left by a large item
             self.frame = frame;
         }
     }
@@ -153,7 +154,7 @@ impl Encoder {
     }
 }
 
-/// Zero bytes from `size` to the next multiple of the block.
+/// The number of zero bytes that pad `size` to the next multiple of the block size.
 fn padding(size: u64) -> usize {
     (size.next_multiple_of(BLOCK) - size) as usize
 }

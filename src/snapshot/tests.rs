@@ -83,7 +83,7 @@ fn read_all(bytes: &[u8]) -> Result<(Vec<Item>, Summary)> {
     }
 }
 
-/// The error for a stream that must be rejected. Checks that it names the file.
+/// Returns the error for a stream that must be rejected, after checking that the error names the file.
 fn error(bytes: &[u8]) -> String {
     match read_all(bytes).unwrap_err() {
         Error::Corrupt { path, offset: Some(offset), what } => {
@@ -146,7 +146,7 @@ fn snapshot_round_trips() {
     assert_eq!((items, summary.records, summary.header), (vec![], 0, Header::default()));
 }
 
-/// The format is frozen: the file holds a snapshot byte for byte, with comments.
+/// The format is frozen. The golden file holds a snapshot byte for byte, with comments.
 #[test]
 fn frozen_format() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/scripts/snapshot/format_1.txt");
