@@ -1,4 +1,4 @@
-//! Per-server Prometheus metrics, under etcd's names.
+//! Per-server Prometheus metrics, with the same names as in etcd.
 //!
 //! A [`Metrics`] belongs to one server and is passed to the components that record values. Nothing here is global, so one process can run
 //! many servers, and a host can add a server's metrics to its own registry ([`Metrics::register`]).
@@ -69,7 +69,7 @@ pub struct Metrics {
 
 /// All metrics, in a form that can be added to any registry.
 struct Catalogue {
-    /// etcd's version and the cluster's; `None` if this process has no server.
+    /// The etcd version and the cluster version; `None` if this process has no server.
     versions: Option<(&'static str, &'static str)>,
     counters: Arc<Counters>,
     health_checks: HealthChecks,
@@ -118,8 +118,8 @@ impl Metrics {
         &self.catalogue.health_checks
     }
 
-    /// Sets or removes the source of the gauges. It is called on each scrape, on the scraper's thread, and must not block. Anything that it
-    /// captures lives as long as these metrics, or until the source is removed.
+    /// Sets or removes the source of the gauges. The source is called on each scrape, on the scraper's thread, and must not block. Anything
+    /// that it captures lives as long as these metrics, or until the source is removed.
     pub fn set_source(&self, source: Option<GaugeSource>) {
         // The old source may own arbitrary values, so drop it outside the lock.
         let old = std::mem::replace(&mut *lock(&self.catalogue.source), source);

@@ -7,8 +7,8 @@
 //! ```
 //!
 //! # Invariants
-//! - A status needs no quorum, and waits at most [`SERVER_TIMEOUT`] for any server, since it is read during outages.
-//! - It contains no keys, values or user names.
+//! - A status needs no quorum, and waits at most [`SERVER_TIMEOUT`] for any server, because operators read the page during outages.
+//! - A status contains no keys, values or user names.
 //! - However often the page is requested, the servers are queried at most once per [`CACHE_TTL`].
 
 use std::sync::Arc;
@@ -48,7 +48,7 @@ pub(crate) struct Status {
     pub role: NodeRole,
     pub access: WriteAccess,
     pub servers: Vec<ServerStatus>,
-    /// The store status from one server: this node, or else the leader, or else any server that responds.
+    /// The store status from one server: this node, or else the leader, or else any other server that responds.
     pub store: Option<StatusResponse>,
     pub backups: Option<BackupState>,
     pub history: Vec<history::Sample>,
@@ -74,18 +74,18 @@ pub(crate) enum NodeRole {
 pub(crate) struct ServerStatus {
     /// For a server that is in no member list, only the client URL is set.
     pub member: Member,
-    /// The server's response, or the reason why there is none.
+    /// The server's response, or the reason why the server did not respond.
     pub answer: Result<ServerAnswer, String>,
 }
 
 /// A server's response to a status query.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ServerAnswer {
-    /// `None` for this node itself.
+    /// The round-trip time of the query; `None` if the server is this node.
     pub round_trip: Option<Duration>,
-    /// The newest log entry that it has applied. The first release does not report this to its peers.
+    /// The newest log entry that the server has applied. A server running quorate's first release does not report this to its peers.
     pub applied: Option<u64>,
-    /// Why it is unfit, if this node knows it to be.
+    /// Why the server is unfit to lead, if this node knows of a reason.
     pub problem: Option<Problem>,
 }
 
@@ -94,7 +94,7 @@ impl ServerStatus {
         self.member.client_urls.iter().chain(&self.member.peer_urls).next().map_or("", String::as_str)
     }
 
-    /// A member has no name before its first start.
+    /// The name to display for the server. A member has no name before its first start.
     fn name(&self) -> &str {
         if self.member.name.is_empty() { self.address() } else { &self.member.name }
     }
@@ -122,7 +122,7 @@ impl Status {
         }
     }
 
-    /// The number of log entries by which a server trails the most advanced one.
+    /// The number of log entries by which a server trails the most advanced server.
     fn lag_of(&self, server: &ServerStatus) -> Option<u64> {
         Some(self.servers.iter().filter_map(ServerStatus::applied).max()? - server.applied()?)
     }
@@ -130,7 +130,7 @@ impl Status {
     /// The bytes that count against the quota, and the quota if one is known.
     fn space(&self) -> Option<(u64, Option<u64>)> {
         let store = self.store.as_ref()?;
-        // etcd counts its whole file, quorate only the space in use.
+        // etcd counts its whole file, whereas quorate counts only the space in use.
         let used = if self.role == NodeRole::EtcdClient { store.db_size } else { store.db_size_in_use };
         Some((used.unsigned_abs(), u64::try_from(store.db_size_quota).ok().filter(|quota| *quota > 0)))
     }

@@ -10,7 +10,7 @@ use croner::Cron;
 use super::Counter;
 use crate::util::sync::lock;
 
-/// How long a scheduled backup may take before it counts as missed, unless the next one is due sooner.
+/// How long a scheduled backup may take before it counts as missed, unless the next backup is due sooner.
 const GRACE: Duration = Duration::from_secs(3600);
 
 /// The state of backups, for the status page.
@@ -33,7 +33,7 @@ pub struct Backups {
     /// When backups were enabled.
     since: AtomicU64,
     newest: AtomicU64,
-    /// The schedule, and the maximum delay until a scheduled backup has started and is visible here.
+    /// The schedule, and the maximum delay until a scheduled backup has started and is visible to this node.
     expected: Mutex<Option<(Cron, Duration)>>,
     failure: Mutex<Option<(SystemTime, String)>>,
 }
@@ -47,7 +47,7 @@ impl Backups {
         }
     }
 
-    /// Records a successful backup. It becomes the newest, even if the clock was ahead before.
+    /// Records a successful backup. The backup counts as the newest even if an earlier backup has a later timestamp.
     pub(crate) fn note(&self, made: SystemTime) {
         self.newest.store(seconds(made), Ordering::Relaxed);
         *lock(&self.failure) = None;
@@ -59,12 +59,12 @@ impl Backups {
         *lock(&self.failure) = Some((now, error));
     }
 
-    /// Sets the schedule by which backups are due on any node. Each becomes visible here at most `delay` later.
+    /// Sets the schedule by which backups are due on any node. A backup becomes visible to this node at most `delay` after it is due.
     pub(crate) fn expect(&self, schedule: Option<Cron>, delay: Duration) {
         *lock(&self.expected) = schedule.map(|schedule| (schedule, delay));
     }
 
-    /// `None` if backups are not enabled.
+    /// Returns the state for the status page, or `None` if backups are not enabled.
     pub(crate) fn state(&self, now: SystemTime) -> Option<BackupState> {
         let time = |seconds: u64| DateTime::<Utc>::from_timestamp(seconds.try_into().ok()?, 0).filter(|_| seconds > 0);
         let (since, newest) = (time(self.since.load(Ordering::Relaxed))?, time(self.newest()));
@@ -78,7 +78,7 @@ impl Backups {
         Some(BackupState { newest, missed, failure })
     }
 
-    /// Records the newest backup found in the store; other members may have made it, or removed older ones.
+    /// Records the newest backup found in the store. Other members may have made that backup, or removed older backups.
     pub(crate) fn see(&self, newest: Option<SystemTime>) {
         self.newest.store(newest.map_or(0, seconds), Ordering::Relaxed);
     }
@@ -88,8 +88,8 @@ impl Backups {
         self.newest.load(Ordering::Relaxed)
     }
 
-    /// The age of the newest backup in seconds. If there is none, this is the time since backups were enabled, so that one alert covers
-    /// both a stale backup and a missing one. 0 if backups are not enabled.
+    /// The age of the newest backup in seconds. If there is no backup, this is the time since backups were enabled, so that one alert
+    /// covers both a stale backup and a missing one. Returns 0 if backups are not enabled.
     pub fn age(&self, now: SystemTime) -> u64 {
         let newest = self.newest();
         let from = if newest == 0 { self.since.load(Ordering::Relaxed) } else { newest };

@@ -35,7 +35,7 @@ const CODES: [&str; 17] = [
     "Unauthenticated",
 ];
 
-/// Which sides of a method stream, as in `grpc_type`.
+/// Whether a method's requests, responses, or both are streams, as reported in the label `grpc_type`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs)]
 pub enum MethodKind {
@@ -85,7 +85,7 @@ impl MethodMetrics {
         [("grpc_method", self.method), ("grpc_service", self.service), ("grpc_type", self.kind.name())]
     }
 
-    /// Starts a call. It counts as canceled unless [`InFlight::finish`] is called before the guard is dropped.
+    /// Starts a call. The call counts as canceled unless [`InFlight::finish`] is called before the guard is dropped.
     pub fn start(self: &Arc<Self>) -> InFlight {
         self.started.inc();
         InFlight { metrics: self.clone(), began: Instant::now(), finished: AtomicBool::new(false) }
@@ -142,7 +142,7 @@ impl Drop for InFlight {
     }
 }
 
-/// Writes the families of all methods.
+/// Writes the metric families of all methods.
 pub(super) fn encode(page: &mut Page<'_>, mut methods: Vec<Arc<MethodMetrics>>) -> fmt::Result {
     methods.sort_unstable_by_key(|method| (method.service, method.method));
     let mut counters = |name: &str, help: &str, counter: fn(&MethodMetrics) -> &Counter| {

@@ -31,7 +31,7 @@ impl HealthChecks {
     }
 }
 
-/// Writes the families, if a check has run.
+/// Writes the health check metrics, if any check has run.
 pub(super) fn encode(page: &mut Page<'_>, checks: &HealthChecks) -> fmt::Result {
     let checks = lock(&checks.0);
     if checks.is_empty() {

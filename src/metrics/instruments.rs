@@ -38,7 +38,7 @@ impl Counter {
 #[derive(Debug)]
 pub struct Latency {
     bounds: &'static [f64],
-    /// One per bound, plus one for durations above the last bound.
+    /// One counter per bound, plus one counter for durations above the last bound.
     buckets: Box<[AtomicU64]>,
     nanos: AtomicU64,
 }

@@ -24,18 +24,18 @@ use crate::util::sync::lock;
 pub struct EndpointFigures {
     /// Whether the server responded to the last probe.
     pub is_up: bool,
-    /// The latency of its last response.
+    /// The latency of the server's last response.
     pub latency: Option<Duration>,
-    /// The 99th percentile of its latency.
+    /// The 99th percentile of the server's latency.
     pub p99: Option<Duration>,
 }
 
 /// Automatic replacements of dead servers by this server, while it was the leader. See `embed::replacement`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReplacementFigures {
-    /// Replacements started: a client was promoted in a server's place.
+    /// Replacements started, meaning that a client was promoted in a server's place.
     pub begun: u64,
-    /// Replacements that failed: the client was demoted before it became a voter.
+    /// Replacements that failed, meaning that the client was demoted before it became a voter.
     pub failed: u64,
     /// Whether a server needs to be replaced now, but no client can take its place.
     pub is_wanting: bool,
@@ -100,7 +100,7 @@ impl NodeFigures {
     }
 }
 
-/// Writes the families of a node, if there is one.
+/// Writes the metrics of the embedded node, if this process is such a node.
 pub(super) fn encode(page: &mut Page<'_>, node: &NodeFigures) -> fmt::Result {
     if let Some(waiting) = *lock(&node.is_bootstrapping) {
         page.gauge("quorate_node_bootstrapping", "Whether this node is still waiting for other nodes to start", i64::from(waiting))?;
@@ -177,7 +177,7 @@ mod tests {
         }
     }
 
-    /// With server metrics, alerts would mistake a client for a server that has lost its leader.
+    /// If a client exported server metrics, alerts would mistake it for a server that has lost its leader.
     #[test]
     fn client_exports_no_server_metrics() {
         let text = Metrics::of_client().text();

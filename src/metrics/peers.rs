@@ -1,13 +1,13 @@
 //! Per-peer metrics, under etcd's names and labeled with the peer's member id.
 //!
 //! ```text
-//! follow([b, c])                       the membership: series of b and c, from 0
+//! follow([b, c])                       creates series for the members b and c, starting at 0
 //! get(b)?.sent_bytes.add(300)          etcd_network_peer_sent_bytes_total{To="b"} 300
-//! follow([b])                          c was removed, and so are its series
+//! follow([b])                          c was removed, so its series are removed too
 //! ```
 //!
 //! # Invariants
-//! - Only members have series: traffic from other callers creates none.
+//! - Only members have series. Traffic from other callers does not create a series.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -45,7 +45,7 @@ impl Default for Transfers {
     }
 }
 
-/// A guard for a snapshot transfer in flight. It counts as failed unless [`done`](Self::done) is called.
+/// A guard for a snapshot transfer in flight. The transfer counts as failed unless [`done`](Self::done) is called.
 #[derive(Debug)]
 pub struct Transfer {
     peer: Arc<PeerMetrics>,
@@ -144,12 +144,12 @@ impl PeerMetrics {
 #[derive(Debug, Default)]
 pub struct Peers {
     members: Mutex<BTreeMap<u64, Arc<PeerMetrics>>>,
-    /// The unfit members, including this one, each with the cause.
+    /// The members that are unfit to lead, each with the cause. The list may include this member.
     unfit: Mutex<Vec<(u64, &'static str)>>,
 }
 
 impl Peers {
-    /// Sets the other members. Those that remain keep their metrics.
+    /// Sets the other members. Members that remain keep their metrics.
     pub fn follow(&self, ids: impl IntoIterator<Item = u64>) {
         let mut known = lock(&self.members);
         *known = ids.into_iter().map(|id| (id, known.get(&id).cloned().unwrap_or_default())).collect();
@@ -165,7 +165,7 @@ impl Peers {
     }
 }
 
-/// Writes the families, if there are other members.
+/// Writes the per-peer metrics, if there are other members.
 pub(super) fn encode(page: &mut Page<'_>, peers: &Peers, local: u64) -> fmt::Result {
     let all: Vec<(String, Arc<PeerMetrics>)> = lock(&peers.members).iter().map(|(id, peer)| (format!("{id:x}"), peer.clone())).collect();
     if all.is_empty() {

@@ -12,7 +12,8 @@ const TICKS: f64 = 100.0;
 
 pub(super) fn encode(page: &mut Page<'_>) -> fmt::Result {
     let read = |path| std::fs::read_to_string(path).unwrap_or_default();
-    // The second field, the program name in parentheses, may contain anything, so split after it. The first field after it is number 3.
+    // The second field is the program name in parentheses and may contain any character, so split after the name. The next field is number
+    // 3.
     let stat = read("/proc/self/stat");
     let fields: Vec<&str> = stat.rsplit_once(')').map(|(_, rest)| rest.split_whitespace().collect()).unwrap_or_default();
     let field = |number: usize| fields.get(number - 3)?.parse::<f64>().ok();
@@ -24,7 +25,7 @@ pub(super) fn encode(page: &mut Page<'_>) -> fmt::Result {
     let boot = read("/proc/stat").lines().find_map(|line| line.strip_prefix("btime ")?.trim().parse::<f64>().ok());
     let status = read("/proc/self/status");
     let resident_kib = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.trim().strip_suffix("kB")?.trim().parse::<f64>().ok());
-    // Subtract one: the directory itself is open while it is read.
+    // Subtract one, because the directory itself is open while it is read.
     let open_files = std::fs::read_dir("/proc/self/fd").ok().map(|files| files.count().saturating_sub(1) as f64);
     let max_files = rustix::process::getrlimit(rustix::process::Resource::Nofile).current.map(|files| files as f64);
     let started = boot.zip(field(22)).map(|(boot, started)| boot + started / TICKS);

@@ -1,4 +1,4 @@
-//! The metrics of a server: each is declared in one line, with the field that holds it, its name and its help text.
+//! The metrics of a server. Each metric is declared in one line, with the field that holds it, its name and its help text.
 
 use std::fmt;
 use std::time::SystemTime;
@@ -9,14 +9,14 @@ use super::node::NodeFigures;
 use super::peers::Peers;
 use super::text::Page;
 
-/// Declares [`Counters`]. Names omit the `_total` suffix that most of them get.
+/// Declares [`Counters`]. Names omit the `_total` suffix that most counters get.
 macro_rules! counters {
     ($($field:ident = $name:literal, $help:literal;)*) => {
         /// The counters and histograms of one server, updated as events occur.
         #[derive(Debug)]
         pub struct Counters {
             $(#[doc = $help] pub $field: Counter,)*
-            /// Keys and values of all puts, in bytes.
+            /// The total size of the keys and values of all puts, in bytes.
             pub put_bytes: Counter,
             /// How long the background writer's commits take.
             pub backend_commit: Latency,
@@ -95,7 +95,7 @@ counters! {
 /// Declares [`Gauges`].
 macro_rules! gauges {
     ($($field:ident: $type:ty = $name:literal, $help:literal;)*) => {
-        /// The server's state at the time of a scrape. `Default` is a member that has just started.
+        /// The server's state at the time of a scrape. `Default` describes a member that has just started.
         #[derive(Clone, Debug, Default, PartialEq)]
         pub struct Gauges {
             /// This member's id.
@@ -150,7 +150,7 @@ gauges! {
     streams: u64 = "quorate_client_streams", "Open client requests and streams";
 }
 
-/// Writes all families that belong to the server itself.
+/// Writes all metric families that belong to the server itself.
 pub(super) fn encode(page: &mut Page<'_>, counters: &Counters, gauges: &Gauges) -> fmt::Result {
     encode_counters(page, counters)?;
     encode_gauges(page, gauges)?;
@@ -172,7 +172,8 @@ pub(super) fn encode(page: &mut Page<'_>, counters: &Counters, gauges: &Gauges) 
     Ok(())
 }
 
-/// Conditions that block writes even with a leader. Separate from [`Gauges`], which programs may construct field by field.
+/// Conditions that block writes even with a leader. They are separate from [`Gauges`] because programs may construct that struct field by
+/// field.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct AlarmGauges {
     pub nospace: bool,
@@ -186,7 +187,7 @@ pub(super) fn encode_alarms(page: &mut Page<'_>, alarms: AlarmGauges) -> fmt::Re
     page.gauge("quorate_disk_full", "Whether this member refuses writes because its disk is full", i64::from(alarms.disk_full))
 }
 
-/// Writes the families of backups.
+/// Writes the backup metrics.
 pub(super) fn encode_backups(page: &mut Page<'_>, backups: &Backups) -> fmt::Result {
     page.counter("quorate_backups_made", "Backups made and verified", backups.made.get())?;
     page.counter("quorate_backups_failed", "Backups that failed", backups.failed.get())?;

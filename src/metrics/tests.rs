@@ -47,8 +47,8 @@ fn sample_metrics() -> Arc<Metrics> {
     metrics
 }
 
-/// Compares with the output of etcd 3.5.30: each family without the `quorate_` prefix exists there with the same type, and with the same
-/// series where the label values are known in advance.
+/// Compares with the output of etcd 3.5.30. Each family without the `quorate_` prefix must exist in etcd with the same type, and with the
+/// same series where the label values are known in advance.
 #[test]
 fn names_types_and_series_match_etcd() {
     let ours = parse(&sample_metrics().text());

@@ -1,8 +1,8 @@
 //! The text format of `/metrics`.
 //!
-//! `prometheus_client` writes OpenMetrics, in which a counter `x_total` belongs to a family `x` and the text ends with `# EOF`. etcd
-//! serves the older format 0.0.4, where the family has the name of its samples, and so does quorate: [`plain`] translates. Some of
-//! etcd's counters do not end in `_total` at all ([`BARE_COUNTERS`]).
+//! `prometheus_client` writes OpenMetrics, in which a counter `x_total` belongs to a family `x` and the text ends with `# EOF`. etcd serves
+//! the older format 0.0.4, where the family has the name of its samples. quorate serves that format too, and [`plain`] translates to it.
+//! Some of etcd's counters do not end in `_total` at all ([`BARE_COUNTERS`]).
 
 use std::fmt;
 
@@ -30,7 +30,7 @@ impl Page<'_> {
         self.0.encode_descriptor(name, help, None, kind)
     }
 
-    /// `name` omits the `_total` suffix.
+    /// Writes a counter. `name` omits the `_total` suffix.
     pub fn counter(&mut self, name: &str, help: &str, value: u64) -> fmt::Result {
         self.family(name, help, MetricType::Counter)?.encode_counter::<NoLabelSet, u64, u64>(&value, None)
     }
@@ -39,7 +39,7 @@ impl Page<'_> {
         self.family(name, help, MetricType::Gauge)?.encode_gauge(&value)
     }
 
-    /// A gauge that is always 1, whose label has the information.
+    /// Writes a gauge that is always 1 and carries its information in a label.
     pub fn info(&mut self, name: &str, help: &str, label: &str, value: &str) -> fmt::Result {
         self.family(name, help, MetricType::Gauge)?.encode_family(&[(label, value)])?.encode_gauge(&1i64)
     }

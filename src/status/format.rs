@@ -10,12 +10,12 @@ pub(crate) fn unix_ms(time: SystemTime) -> u64 {
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// `2026-01-02 03:04:05 UTC`
+/// Formats a time like `2026-01-02 03:04:05 UTC`.
 pub(super) fn time(time: SystemTime) -> String {
     DateTime::from_timestamp((unix_ms(time) / 1000).cast_signed(), 0).unwrap_or_default().to_string()
 }
 
-/// `2026-01-02 03:04:05 UTC (3 minutes ago)`
+/// Formats a past time like `2026-01-02 03:04:05 UTC (3 minutes ago)`.
 pub(super) fn past(then: SystemTime, now: SystemTime) -> String {
     format!("{} ({} ago)", time(then), duration(now.duration_since(then).unwrap_or_default()))
 }
@@ -29,13 +29,13 @@ pub(super) fn duration(duration: Duration) -> String {
     format!("{} {unit}", seconds / size)
 }
 
-/// `1.5 GiB`
+/// Formats a size like `1.5 GiB`.
 pub(super) fn bytes(bytes: u64) -> String {
     let (shift, unit) = [(30, "GiB"), (20, "MiB")].into_iter().find(|(shift, _)| bytes >> shift > 0).unwrap_or((10, "KiB"));
     format!("{} {unit}", number(bytes as f64 / f64::from(1 << shift)))
 }
 
-/// Formats a number with two decimals below 1, one below 10, and none otherwise.
+/// Formats a number with two decimals if it is below 1, with one decimal if it is below 10, and otherwise without decimals.
 pub(super) fn number(value: f64) -> String {
     match value {
         0.0 | 10.0.. => format!("{value:.0}"),

@@ -20,7 +20,7 @@ pub(crate) const INTERVAL: Duration = Duration::from_secs(10);
 /// How long a sample is kept. Together with the interval, this limits the number of samples to 360.
 pub(super) const WINDOW: Duration = Duration::from_secs(3600);
 
-/// The key in JSON, the title and the unit of each of a sample's values.
+/// The JSON key, the title and the unit of each value in a sample.
 pub(super) const SERIES: [(&str, &str, &str); 4] = [
     ("writesPerSecond", "Writes to the cluster", "/s"),
     ("readsPerSecond", "Reads at this server", "/s"),
@@ -57,7 +57,7 @@ impl Timed {
 /// The values of the [`SERIES`] in one interval.
 type Values = [Option<f32>; SERIES.len()];
 
-/// One interval, and how long ago it ended.
+/// The values of one interval, and how long ago the interval ended.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Sample {
     pub age: Duration,
@@ -90,7 +90,7 @@ impl History {
         recorded.last = Some((now, totals));
     }
 
-    /// Oldest first.
+    /// Returns the samples, oldest first.
     pub fn samples(&self) -> Vec<Sample> {
         let recorded = lock(&self.0);
         recorded.samples.iter().map(|&(at, values)| Sample { age: at.elapsed(), values }).filter(|sample| sample.age <= WINDOW).collect()

@@ -2,7 +2,7 @@
 //!
 //! # Invariants
 //! - The page has no scripts and loads no external resources. No state is shown by colour alone.
-//! - Names and errors come from other machines: each goes through [`escape`].
+//! - Names and errors come from other machines, so they all go through [`escape`].
 
 use super::format::{bytes, number, past, percent, time};
 use super::history::{INTERVAL, SERIES};

@@ -5,10 +5,10 @@ use std::time::Duration;
 use super::format::{duration, number};
 use super::history::{SERIES, Sample, WINDOW};
 
-/// The time axis spans the first of these that covers all samples, or else the whole window.
+/// The time axis spans the first of these durations that covers all samples, or else the whole window.
 const SPANS: [Duration; 2] = [Duration::from_secs(120), Duration::from_secs(900)];
 
-/// The plot of the series with this index, if it has a value.
+/// Plots the series with this index. Returns `None` if the series has no values.
 pub(super) fn plot(samples: &[Sample], series: usize) -> Option<String> {
     let (_, title, unit) = SERIES.get(series)?;
     let value = |sample: &Sample| sample.values.get(series).copied().flatten().map(f64::from);
@@ -16,7 +16,7 @@ pub(super) fn plot(samples: &[Sample], series: usize) -> Option<String> {
     let oldest = samples.first()?.age;
     let span = SPANS.into_iter().find(|span| oldest <= *span).unwrap_or(WINDOW);
     let mut path = String::new();
-    // An interval without a value is a gap. `h0` makes a value between two gaps a dot.
+    // An interval without a value is a gap. The path command `h0` draws a value between two gaps as a dot.
     for run in samples.split(|sample| value(sample).is_none()) {
         for (at, sample) in run.iter().enumerate() {
             let x = 100.0 - 100.0 * sample.age.div_duration_f64(span);

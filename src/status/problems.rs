@@ -1,6 +1,7 @@
 //! Detects problems and suggests remedies. Text between backquotes is a command or a setting.
 //!
-//! A cause is reported instead of its effects: without a quorum there is one problem, not one for each server and another for the writes.
+//! A cause is reported instead of its effects. For example, a lost quorum is reported as one problem, not as one problem per server and
+//! another for the failing writes.
 
 use super::format::{bytes, past, percent};
 use super::{NodeRole, ServerStatus, Status};
@@ -9,10 +10,11 @@ use crate::proto::stream::Problem as Cause;
 /// The quota usage, in percent, at which the page shows a warning.
 pub(super) const SPACE_WARNING_PERCENT: u64 = 80;
 
-/// Log entries by which a server may lag. Servers respond at slightly different times, so under load there is always some lag.
+/// The number of log entries by which a server may lag before the page reports a problem. Servers respond at slightly different times, so
+/// under load there is always some lag.
 pub(super) const LAG_MAX: u64 = 1000;
 
-/// Worst first.
+/// The severity of a problem. The variants are ordered from worst to mildest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Severity {
     Critical,
@@ -47,7 +49,7 @@ fn critical(id: &'static str, title: impl Into<String>, detail: impl Into<String
 }
 
 impl Status {
-    /// Worst first.
+    /// Returns the current problems, worst first.
     pub(super) fn problems(&self) -> Vec<Problem> {
         let mut problems = match self.no_cluster() {
             Some(problem) => vec![problem],
@@ -138,7 +140,7 @@ impl Status {
         ))
     }
 
-    /// etcd's status lists alarms as text.
+    /// Whether the named alarm is raised. etcd's status response lists alarms as text.
     fn has_alarm(&self, name: &str) -> bool {
         self.store.iter().flat_map(|store| &store.errors).any(|error| error.contains(name))
     }
