@@ -9,7 +9,7 @@
 //! let mut config = Config::default(); // a single member, as `etcd` without flags
 //! config.name = "node-1".into();
 //! config.listen_client_urls = vec!["http://127.0.0.1:0".parse()?]; // port 0: chosen by the system
-//! config.listen_peer_urls.clear(); // no peers, no socket for them
+//! config.listen_peer_urls.clear(); // a member without peers needs no peer socket
 //! config.validate()?;
 //!
 //! config.heartbeat_interval_ms = 500;
@@ -21,8 +21,8 @@
 //! # Invariants
 //! - A validated `Config` needs no further checks: no zero value can cause a division by zero or a stall, and every `https` URL has a
 //!   certificate.
-//! - Empty settings are derived on use, not stored: the data directory from the name, the advertised URLs from the bound addresses. So
-//!   changing a name or port needs no second change, and port 0 works.
+//! - Empty settings are derived on use, not stored. The data directory is derived from the name, and the advertised URLs from the bound
+//!   addresses. So changing a name or port requires no other change, and port 0 works.
 //!
 //! # Caveats
 //! - The lists of listen URLs may be empty: an embedded server then opens no socket at all.
@@ -69,23 +69,24 @@ pub(crate) const STORAGE_VERSION: &str = "3.7.0";
 /// The space quota if `quota_backend_bytes` is 0: 2 GiB.
 pub const DEFAULT_QUOTA_BYTES: u64 = 2 * 1024 * 1024 * 1024;
 
-/// Maximum election timeout in milliseconds. [`Config::validate`] rejects a longer one: a cluster would have no leader for a minute.
+/// Maximum election timeout in milliseconds. [`Config::validate`] rejects a longer timeout, because it could leave a cluster without a
+/// leader for a minute.
 pub const ELECTION_TIMEOUT_MS_MAX: u64 = 50_000;
 
-/// Maximum of `max_request_bytes`. [`Config::validate`] rejects a larger one: a request is one log entry, which is limited to 32 MiB
-/// including its framing.
+/// Maximum of `max_request_bytes`. [`Config::validate`] rejects a larger value, because a request is one log entry, which is limited to 32
+/// MiB including its framing.
 pub const REQUEST_BYTES_MAX: usize = 31 << 20;
 
-/// Minimum interval between progress notifications of an idle watch. [`Config::validate`] rejects a shorter one.
+/// Minimum interval between progress notifications of an idle watch. [`Config::validate`] rejects a shorter interval.
 pub const WATCH_PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
-/// Minimum interval between keepalive pings to a client; a shorter one is raised to this.
+/// Minimum interval between keepalive pings to a client; a shorter interval is raised to this value.
 pub const KEEPALIVE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
-/// Maximum of `threads`. [`Config::validate`] rejects a larger one.
+/// Maximum of `threads`. [`Config::validate`] rejects a larger value.
 pub const THREADS_MAX: usize = 256;
 
-/// Minimum size of the value cache: 1 MiB, enough for a few blocks. [`Config::validate`] rejects a smaller one.
+/// Minimum size of the value cache: 1 MiB, enough for a few blocks. [`Config::validate`] rejects a smaller size.
 pub const VALUE_CACHE_BYTES_MIN: usize = 1024 * 1024;
 
 /// The configuration of a server. See the [module docs](self) for how its fields are named and validated.
@@ -96,32 +97,33 @@ pub struct Config {
     pub name: String,
     /// The data directory. `None`: `<name>.etcd` in the working directory.
     pub data_dir: Option<PathBuf>,
-    /// A separate directory for the write-ahead log. On a second disk it makes writes faster. `None`: inside the data directory.
+    /// A separate directory for the write-ahead log. Placing the log on a second disk makes writes faster. `None`: inside the data
+    /// directory.
     pub wal_dir: Option<PathBuf>,
 
-    /// The URLs to listen on for clients, gRPC and HTTP. Empty: none. Default: `http://localhost:2379`.
+    /// The URLs to listen on for clients' gRPC and HTTP requests. If empty, no such listener is opened. Default: `http://localhost:2379`.
     pub listen_client_urls: Vec<Url>,
-    /// The URLs to listen on for peers. Empty: none. Default: `http://localhost:2380`.
+    /// The URLs to listen on for peers. If empty, no peer listener is opened. Default: `http://localhost:2380`.
     pub listen_peer_urls: Vec<Url>,
-    /// The URLs to listen on for clients' HTTP only; unless empty, `listen_client_urls` serve gRPC only.
+    /// The URLs to listen on for clients' HTTP requests only. If any are set, `listen_client_urls` serve only gRPC.
     pub listen_client_http_urls: Vec<Url>,
     /// Additional URLs that serve `/metrics` and `/health`.
     pub listen_metrics_urls: Vec<Url>,
-    /// The client URLs to advertise. Empty: the bound ones, see [`Config::advertised_client_urls`].
+    /// The client URLs to advertise. If empty, the bound URLs are advertised; see [`Config::advertised_client_urls`].
     pub advertise_client_urls: Vec<Url>,
-    /// The peer URLs to advertise. Empty: derived, see [`Config::advertised_peer_urls`].
+    /// The peer URLs to advertise. If empty, they are derived from other settings; see [`Config::advertised_peer_urls`].
     pub initial_advertise_peer_urls: Vec<Url>,
 
-    /// TLS of the client listeners.
+    /// The TLS settings of the client listeners.
     pub client_transport_security: TransportSecurity,
-    /// TLS of the peer listeners, and of connections to other members.
+    /// The TLS settings of the peer listeners, and of connections to other members.
     pub peer_transport_security: TransportSecurity,
     /// The minimum TLS version. Default: 1.2.
     pub tls_min_version: TlsVersion,
     /// The maximum TLS version. `None`: the newest supported.
     pub tls_max_version: Option<TlsVersion>,
-    /// The allowed TLS 1.2 cipher suites. All names that etcd accepts are valid; those that are not in [`CIPHER_SUITES`] are never used. Empty:
-    /// all that are supported.
+    /// The allowed TLS 1.2 cipher suites. All names that etcd accepts are valid; suites that are not in [`CIPHER_SUITES`] are never used.
+    /// If empty, all supported suites are allowed.
     pub cipher_suites: Vec<String>,
     /// Validity of generated certificates, in years; see [`TransportSecurity::auto_tls`]. Default: 1.
     pub self_signed_cert_validity: u32,
@@ -132,7 +134,7 @@ pub struct Config {
     pub discovery: Discovery,
     /// Whether to bootstrap a cluster or to join one. Ignored once the member has data.
     pub initial_cluster_state: ClusterState,
-    /// Gives clusters with the same members different IDs. Default: `etcd-cluster`.
+    /// A token that gives clusters with the same members different IDs. Default: `etcd-cluster`.
     pub initial_cluster_token: String,
     /// Reject membership changes that could lose the quorum.
     pub strict_reconfig_check: bool,
@@ -145,14 +147,14 @@ pub struct Config {
     pub heartbeat_interval_ms: u64,
     /// Milliseconds without a heartbeat after which a follower starts an election. Default: 1000.
     pub election_timeout_ms: u64,
-    /// Log entries between two snapshots. No effect: the log is truncated as soon as the state is stored. Default: 10,000.
+    /// Log entries between two snapshots. This has no effect, because the log is truncated as soon as the state is stored. Default: 10,000.
     pub snapshot_count: u64,
     /// Log entries retained for slow followers; a follower that lags further receives a snapshot. No effect in a single-member cluster.
     /// Default: 5,000.
     pub snapshot_catchup_entries: u64,
 
-    /// Maximum size of the stored data in bytes; beyond it writes are rejected. 0: [`DEFAULT_QUOTA_BYTES`]; negative: no quota. See
-    /// [`Config::quota`].
+    /// Maximum size of the stored data in bytes; writes beyond this size are rejected. 0 selects [`DEFAULT_QUOTA_BYTES`], and a negative
+    /// value disables the quota. See [`Config::quota`].
     pub quota_backend_bytes: i64,
     /// Maximum number of compares, or of operations, in a transaction. Default: 128.
     pub max_txn_ops: usize,
@@ -161,8 +163,8 @@ pub struct Config {
     /// Maximum number of concurrent streams of a client connection; never more than 16,384, which is also the default.
     pub max_concurrent_streams: u32,
 
-    /// The type of authentication token: `simple`, or `jwt` with options, as in `jwt,pub-key=app.rsa.pub,sign-method=RS256`. Empty: no
-    /// tokens; users authenticate by certificate only.
+    /// The type of authentication token: `simple`, or `jwt` with options, as in `jwt,pub-key=app.rsa.pub,sign-method=RS256`. If empty, no
+    /// tokens are issued and users authenticate by certificate only.
     pub auth_token: String,
     /// How long a simple token is valid after its last use. Default: 5 min.
     pub auth_token_ttl: Duration,
@@ -171,40 +173,44 @@ pub struct Config {
 
     /// Serve the JSON gateway, `/v3/…`, on the client URLs. Default: true.
     pub enable_grpc_gateway: bool,
-    /// The origins whose web pages may send requests, such as `https://example.org`. `*` or none: all, the default.
+    /// The origins whose web pages may send requests, such as `https://example.org`. `*` or an empty list allows all origins, which is the
+    /// default.
     pub cors: Vec<String>,
-    /// The host names by which HTTP clients may address this server without TLS. `*` or none: all, the default.
+    /// The host names by which HTTP clients may address this server without TLS. `*` or an empty list allows all names, which is the
+    /// default.
     pub host_whitelist: Vec<String>,
     /// Let other processes of this user listen on the same ports (`SO_REUSEPORT`).
     pub socket_reuse_port: bool,
 
     /// In etcd, clients that ping more often than this are disconnected. No effect here. Default: 5 s.
     pub grpc_keepalive_min_time: Duration,
-    /// How often an idle connection is pinged; zero: never. See [`Config::grpc_keepalive`]. Default: 2 h.
+    /// How often an idle connection is pinged; zero disables pings. See [`Config::grpc_keepalive`]. Default: 2 h.
     pub grpc_keepalive_interval: Duration,
-    /// How long to wait for a ping response before closing the connection; zero: no limit. Default: 20 s.
+    /// How long to wait for a ping response before closing the connection; zero means no limit. Default: 20 s.
     pub grpc_keepalive_timeout: Duration,
 
     /// The unit of `auto_compaction_retention`.
     pub auto_compaction_mode: AutoCompactionMode,
-    /// How much history to retain: `5m`, `5` for five hours, or a number of revisions; `0`: everything. See [`Config::auto_compaction`].
+    /// How much history to retain: `5m`, `5` for five hours, or a number of revisions; `0` retains everything. See
+    /// [`Config::auto_compaction`].
     pub auto_compaction_retention: String,
-    /// Revisions per compaction step. No effect: steps are always short. Default: 1,000.
+    /// Revisions per compaction step. This has no effect, because steps are always short. Default: 1,000.
     pub compaction_batch_limit: usize,
-    /// Pause between compaction steps. No effect: compaction throttles itself. Default: 10 ms.
+    /// Pause between compaction steps. This has no effect, because compaction throttles itself. Default: 10 ms.
     pub compaction_sleep_interval: Duration,
 
-    /// Compare this member's data with its peers' before serving, and refuse to start if it differs from the majority. This hashes the
-    /// whole history on every member, for at most five seconds. Default: true; etcd's is false.
+    /// Compare this member's data with its peers' data before serving, and refuse to start if it differs from the majority. The check
+    /// hashes the whole history on every member, for at most five seconds. Default: true (false in etcd).
     pub initial_corrupt_check: bool,
     /// Connect to peers from the first advertised peer address that is neither loopback nor unspecified. Peers may need this to verify this
     /// member's certificate. Default: the system chooses the address.
     pub set_member_local_addr: bool,
-    /// How often the leader compares all members' whole history; zero: never. Default: zero, because it reads everything.
+    /// How often the leader compares the whole history of all members; zero disables the check. Default: zero, because the check reads all
+    /// data.
     pub corrupt_check_time: Duration,
-    /// Whether the leader compares the hashes that members compute during compaction. Default: true; etcd's is false.
+    /// Whether the leader compares the hashes that members compute during compaction. Default: true (false in etcd).
     pub compact_hash_check: bool,
-    /// The interval between those comparisons. Default: 1 min.
+    /// The interval between the comparisons that `compact_hash_check` enables. Default: 1 min.
     pub compact_hash_check_time: Duration,
 
     /// How often an idle watch receives a progress notification, if it requested them. Default: 10 min.
@@ -214,13 +220,14 @@ pub struct Config {
     /// Log a warning, at most one a second, if a unary request takes longer than this. Default: 300 ms.
     pub warning_unary_request_duration: Duration,
 
-    /// The number of threads that serve clients. 1: the member's own thread, which also runs Raft; more: that many additional threads; 0:
-    /// [based on the CPU count](Config::threads()). Not an etcd setting. Default: 1, and 0 on the command line.
+    /// The number of threads that serve clients. With 1, the member's own thread serves them and also runs Raft. A larger value starts that
+    /// many additional threads. With 0, the number is [based on the CPU count](Config::threads()). Not an etcd setting. Default: 1, and 0
+    /// on the command line.
     pub threads: usize,
     /// Maximum size of the in-memory cache of stored values, in bytes. Not an etcd setting. Default: see [`Config::value_cache`].
     pub value_cache_bytes: Option<usize>,
-    /// Disable fsync. A crash of the machine then loses acknowledged writes, or all data; a crash of the process does not. For tests only; a
-    /// warning is logged at the start.
+    /// Disable fsync. A crash of the machine then loses acknowledged writes, or all data; a crash of the process alone loses nothing. For
+    /// tests only; a warning is logged at the start.
     pub unsafe_no_fsync: bool,
     /// Start a new one-member cluster from all of this member's data. Use it after a majority of members is permanently lost; startup fails
     /// while a majority still responds.
@@ -293,7 +300,7 @@ impl Default for Config {
 /// Whether to bootstrap a cluster or to join one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClusterState {
-    /// The members of `initial_cluster` bootstrap it.
+    /// The members of `initial_cluster` bootstrap a new cluster.
     New,
     /// The cluster already exists; join it.
     Existing,
@@ -351,8 +358,8 @@ impl Config {
     /// The maximum size of the value cache in bytes: [`value_cache_bytes`](Config::value_cache_bytes), or else half of the quota, but at
     /// most a quarter of the memory that the machine and cgroup allow. Memory is used only as values fill the cache.
     ///
-    /// Reading a value costs some 100 us of CPU time if it is not cached, and 1 us if it is. Even with all values cached, a member uses less
-    /// memory than etcd, whose memory grows with its whole file.
+    /// Reading a value costs about 100 us of CPU time if it is not cached, and 1 us if it is. Even with all values cached, a member uses
+    /// less memory than etcd, whose memory use grows with the size of its database file.
     pub fn value_cache(&self) -> usize {
         self.value_cache_bytes.unwrap_or_else(|| {
             let bytes = (self.quota().unwrap_or(u64::MAX) / 2).min(memory::allowed() / 4);
@@ -360,8 +367,8 @@ impl Config {
         })
     }
 
-    /// The number of threads that serve clients: as configured, or else the CPUs that the cgroup quota and CPU set allow, minus one for
-    /// Raft and the disk writers.
+    /// The number of threads that serve clients. Unless configured, this is the number of CPUs that the cgroup quota and CPU set allow,
+    /// minus one CPU for Raft and the disk writers.
     pub fn threads(&self) -> usize {
         let allowed = || std::thread::available_parallelism().map_or(1, usize::from);
         if self.threads == 0 { (allowed() - 1).clamp(1, THREADS_MAX) } else { self.threads }
@@ -384,9 +391,9 @@ impl Config {
     /// The retention of automatic compaction; `None` if it is off.
     ///
     /// # Errors
-    /// [`Error::Config`](crate::Error::Config) if the retention does not fit the mode.
+    /// [`Error::Config`](crate::Error::Config) if the retention is not valid for `auto_compaction_mode`.
     pub fn auto_compaction(&self) -> Result<Option<AutoCompaction>> {
-        // As in etcd, empty is 0.
+        // As in etcd, an empty value means 0.
         let text = Some(self.auto_compaction_retention.trim()).filter(|text| !text.is_empty()).unwrap_or("0");
         let wrong = |expected: &str| validate::invalid("auto-compaction-retention", format!("{text:?}"), expected);
         match self.auto_compaction_mode {
@@ -427,10 +434,10 @@ impl Config {
         addresses.filter(|_| self.set_member_local_addr).find(|ip| !ip.is_loopback() && !ip.is_unspecified())
     }
 
-    /// The peer URLs to advertise: the configured ones, or those of this member in `initial_cluster`, or the bound ones.
+    /// The peer URLs to advertise: the configured URLs, or else this member's URLs in `initial_cluster`, or else the bound URLs.
     ///
-    /// As in etcd, an unspecified address such as 0.0.0.0 is replaced with the source address of the default route, or `localhost` if there
-    /// is none.
+    /// As in etcd, an unspecified address such as 0.0.0.0 is replaced with the source address of the default route, or with `localhost` if
+    /// there is no default route.
     pub fn advertised_peer_urls(&self, listening: &[Url]) -> Vec<Url> {
         if !self.initial_advertise_peer_urls.is_empty() {
             return self.initial_advertise_peer_urls.clone();

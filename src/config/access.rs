@@ -11,7 +11,7 @@ impl Config {
     /// Parses `auth-token`.
     ///
     /// # Errors
-    /// `Config`.
+    /// `Config` if the setting is invalid.
     pub(crate) fn token_setting(&self) -> Result<TokenSetting<'_>> {
         TokenSetting::parse(&self.auth_token).map_err(|why| invalid("auth-token", format!("{:?}", self.auth_token), why))
     }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! /mnt/backups              a directory
-//! file:///mnt/backups       the same one
+//! file:///mnt/backups       the same directory
 //! s3://bucket/prefix        an object store: also gs://, az:// (cargo feature `object-store`)
 //! ```
 
@@ -17,11 +17,11 @@ use croner::Cron;
 use super::{Config, Url, without_user};
 use crate::error::{Error, Result};
 
-/// Maximum random delay of a scheduled backup: a day. [`BackupConfig::validate`] rejects a longer one.
+/// Maximum random delay of a scheduled backup: a day. [`BackupConfig::validate`] rejects a longer delay.
 pub const JITTER_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// The default revision bump of a restore: more than any cluster writes between a backup and a failure. etcd's documentation recommends the
-/// same value.
+/// The default revision bump of a restore. It exceeds the number of revisions that any cluster writes between a backup and a failure.
+/// etcd's documentation recommends the same value.
 pub const BUMP_REVISION: u64 = 1_000_000_000;
 
 /// Where backups are stored, when they are made, and which are retained.
@@ -43,19 +43,20 @@ pub const BUMP_REVISION: u64 = 1_000_000_000;
 pub struct BackupConfig {
     /// The backup directory, created if necessary. It is exclusive to one member: a second process fails to open it.
     ///
-    /// Or the URL of an object store such as `s3://bucket/prefix`, with the cargo feature `object-store`; see [`crate::backup`]. It is not locked:
-    /// several members may store backups there.
+    /// With the cargo feature `object-store`, this may also be the URL of an object store such as `s3://bucket/prefix`; see
+    /// [`crate::backup`]. An object store is not locked, so several members may store backups there.
     pub dir: PathBuf,
     /// Object store options, which override the environment variables. Ignored for a directory.
     pub store_options: StoreOptions,
-    /// When to make backups automatically: a cron expression of five fields (minute, hour, day, month, weekday), of six with seconds first,
-    /// or a name such as `@daily`. In UTC. `None`: only on demand. Default: `None`.
+    /// When to make backups automatically: a cron expression of five fields (minute, hour, day, month, weekday), one of six fields with
+    /// seconds first, or a name such as `@daily`. Times are in UTC. With `None`, backups are made only on demand. Default: `None`.
     pub schedule: Option<String>,
     /// Maximum random delay of a scheduled backup, so that not all members read their disks at once; at most [`JITTER_MAX`]. Default: 5 s.
     pub jitter: Duration,
-    /// The number of backups to keep; 0 keeps all. Older ones are removed once a new one has been verified. Default: 5.
+    /// The number of backups to keep; 0 keeps all. Older backups are removed once a new backup has been verified. Default: 5.
     pub keep: usize,
-    /// Maximum age of a backup; older ones are removed as above, except for the newest. `None`: no limit. Default: `None`.
+    /// Maximum age of a backup. Older backups, except the newest, are removed once a new backup has been verified. Default: `None` (no
+    /// limit).
     pub keep_for: Option<Duration>,
 }
 
@@ -70,7 +71,7 @@ impl fmt::Debug for BackupConfig {
 }
 
 impl BackupConfig {
-    /// Backups in this directory, on demand only.
+    /// Creates a configuration that stores backups in `dir` and makes them only on demand.
     pub fn new(dir: impl Into<PathBuf>) -> Self {
         let store_options = StoreOptions::default();
         BackupConfig { dir: dir.into(), store_options, schedule: None, jitter: Duration::from_secs(5), keep: 5, keep_for: None }
@@ -122,7 +123,7 @@ impl StoreOptions {
         StoreOptions(options.into_iter().map(|(name, value)| (name.into().to_ascii_lowercase(), value.into())).collect())
     }
 
-    /// The names and the values.
+    /// Returns the names with their values, which may be secret.
     #[cfg(feature = "object-store")]
     pub(crate) fn reveal(&self) -> impl Iterator<Item = (&str, &str)> {
         self.0.iter().map(|(name, value)| (name.as_str(), value.as_str()))
@@ -158,7 +159,7 @@ impl BackupLocation {
     /// Parses a directory or URL.
     ///
     /// # Errors
-    /// `Config`, without credentials that the URL may contain.
+    /// `Config` if the location is invalid. The message omits any credentials in the URL.
     pub fn parse(location: &Path) -> Result<BackupLocation> {
         let wrong = |expected| Error::Config(format!("the location of backups is {:?}; {expected}", redacted_location(location)));
         Self::parse_text(location).map_err(wrong)
@@ -198,7 +199,7 @@ impl BackupLocation {
     }
 }
 
-/// A location for an error message, without credentials that the URL may contain.
+/// Formats a location for an error message, omitting any credentials in the URL.
 pub(crate) fn redacted_location(location: &Path) -> String {
     let text = location.to_string_lossy();
     if !text.contains("://") {
@@ -229,17 +230,18 @@ fn percent_decoded(path: &str) -> Option<String> {
     String::from_utf8(bytes).ok()
 }
 
-/// The member to restore a backup to. The names are those of `etcdutl snapshot restore`.
+/// The settings of the member that a backup is restored to. The field names follow the flags of `etcdutl snapshot restore`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RestoreOptions {
-    /// Its data directory. A member that it contains is [moved aside](crate::backup::Restored::aside).
+    /// The member's data directory. Existing member data in this directory is [moved aside](crate::backup::Restored::aside).
     pub data_dir: PathBuf,
-    /// Its name. Default: `default`.
+    /// The member's name. Default: `default`.
     pub name: String,
-    /// All members of the new cluster as `name=url,name=url`; each is restored with the same file and the same list. Empty: only this member.
+    /// All members of the new cluster as `name=url,name=url`. Restore every member with the same file and the same list. If empty, the
+    /// cluster has only this member.
     pub initial_cluster: String,
-    /// Its peer URLs. Empty: those in the list, or `http://localhost:2380`.
+    /// The member's peer URLs. If empty, its URLs in `initial_cluster` are used, or else `http://localhost:2380`.
     pub initial_advertise_peer_urls: Vec<Url>,
     /// Distinguishes the new cluster from others with the same members. Default: `etcd-cluster`.
     pub initial_cluster_token: String,
@@ -252,9 +254,9 @@ pub struct RestoreOptions {
     pub store_options: StoreOptions,
     /// Whether to accept an etcd database with a missing or wrong checksum, such as a copied `member/snap/db`. Default: false.
     pub skip_hash_check: bool,
-    /// Its WAL directory, as in [`Config::wal_dir`]; it must not contain a log yet. `None`: inside the data directory.
+    /// The member's WAL directory, as in [`Config::wal_dir`]; it must not contain a log yet. `None`: inside the data directory.
     pub wal_dir: Option<PathBuf>,
-    /// For an import, etcd's `--wal-dir`, if it was set.
+    /// When importing from etcd, the value of etcd's `--wal-dir` flag, if it was set.
     pub etcd_wal_dir: Option<PathBuf>,
 }
 
@@ -277,7 +279,7 @@ impl RestoreOptions {
         }
     }
 
-    /// The validated configuration to bootstrap such a member with.
+    /// Returns the validated configuration for bootstrapping the restored member.
     ///
     /// # Errors
     /// [`Error::Config`], as for [`Config::validate_bootstrap`], or if `mark_compacted` is inconsistent with `bump_revision`.
@@ -289,7 +291,7 @@ impl RestoreOptions {
         config.initial_cluster.clone_from(&self.initial_cluster);
         config.initial_advertise_peer_urls.clone_from(&self.initial_advertise_peer_urls);
         config.initial_cluster_token.clone_from(&self.initial_cluster_token);
-        // A restore connects to no peer, and so needs no certificates for their https URLs.
+        // A restore connects to no peer, so it needs no certificates even if the peer URLs use https.
         config.validate_names_and_urls()?;
         config.validate_bootstrap()?;
         match (self.bump_revision > 0, self.mark_compacted) {
@@ -306,14 +308,14 @@ impl RestoreOptions {
 pub struct InspectOptions {
     /// The data directory of a member, or of an embedded node.
     pub data_dir: PathBuf,
-    /// Its WAL directory. `None`: the one used at the last start.
+    /// The member's WAL directory. If `None`, the directory used at the last start is inspected.
     pub wal_dir: Option<PathBuf>,
-    /// A new file to save the recoverable data to, as a backup. `None`: report only.
+    /// A new file to save the recoverable data to, as a backup. If `None`, the inspection only produces a report.
     pub save: Option<PathBuf>,
 }
 
 impl InspectOptions {
-    /// Reports on this directory, and saves nothing.
+    /// Creates options that report on `data_dir` and save nothing.
     pub fn new(data_dir: impl Into<PathBuf>) -> Self {
         InspectOptions { data_dir: data_dir.into(), wal_dir: None, save: None }
     }

@@ -18,13 +18,13 @@ use crate::error::{Error, Result};
 #[derive(Clone, PartialEq)]
 #[non_exhaustive]
 pub struct Discovery {
-    /// The token of the new cluster, known to its members alone. Default: none.
+    /// The token of the new cluster, which only its members should know. Default: none.
     pub token: String,
     /// Client URLs of the running cluster. Default: none.
     pub endpoints: Vec<Url>,
-    /// The files for `https` endpoints.
+    /// The TLS files for `https` endpoints.
     pub tls: TlsFiles,
-    /// Whether to accept endpoints whose certificates cannot be verified: for tests only.
+    /// Whether to accept endpoints whose certificates cannot be verified. For tests only.
     pub insecure_skip_tls_verify: bool,
     /// The user to log in as, and the password. Default: none.
     pub user: String,

@@ -15,7 +15,7 @@ pub(crate) fn parse_duration(text: &str) -> std::result::Result<Duration, String
         ("m", 60 * 1_000_000_000),
         ("h", 3_600 * 1_000_000_000),
     ];
-    // Further digits are below a nanosecond even for hours, and are ignored.
+    // Further digits are ignored, because they amount to less than a nanosecond even if the unit is hours.
     const FRACTION_DIGITS_MAX: usize = 18;
     let wrong = || "it must be a duration such as 5m30s, 1.5h or 100ms".to_owned();
 

@@ -1,4 +1,4 @@
-//! The memory available to this process: the machine's total, or the lower limit of its cgroup or an ancestor.
+//! The memory available to this process: the machine's total, or the limit of the process's cgroup or an ancestor cgroup if that is lower.
 
 use std::fs;
 use std::path::Path;
@@ -11,7 +11,8 @@ pub(super) fn allowed() -> u64 {
     cgroup_limit(&groups, Path::new("/sys/fs/cgroup")).map_or(machine, |limit| limit.min(machine))
 }
 
-/// The lowest limit of these cgroups (v1 or v2). A container may see its own cgroup mounted as the root, without the ancestors' names.
+/// The lowest memory limit of the cgroups (v1 or v2) in `groups` and their ancestors. A container may see its own cgroup mounted as the
+/// root, without the ancestors' names.
 fn cgroup_limit(groups: &str, root: &Path) -> Option<u64> {
     let limits = groups.lines().filter_map(|line| {
         let (controllers, group) = line.split_once(':')?.1.split_once(":/")?;

@@ -166,7 +166,7 @@ fn advertised_urls() {
     assert_eq!(config.advertised_peer_urls(&listening), [url("http://node:2380")]);
     config.initial_advertise_peer_urls = vec![url("http://10.0.0.1:2380")];
     assert_eq!(config.advertised_peer_urls(&listening), [url("http://10.0.0.1:2380")]);
-    // The host name may resolve to that address.
+    // The host name may resolve to the advertised address.
     config.validate_bootstrap().unwrap();
 }
 
@@ -189,7 +189,7 @@ fn bootstrap_settings() {
         ("default=http://127.0.0.1:1", &["https://127.0.0.1:1"]),
     ] {
         let config = config_of(cluster, urls);
-        config.validate().unwrap(); // fine on a restart
+        config.validate().unwrap(); // the same settings are valid on a restart
         assert!(config.validate_bootstrap().is_err(), "{cluster} {urls:?}");
     }
     let joining = Config { initial_cluster_state: ClusterState::Existing, ..Config::default() };

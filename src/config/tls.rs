@@ -32,27 +32,27 @@ use crate::error::Result;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TransportSecurity {
-    /// The server's certificate in PEM, followed by the intermediate ones. Needed for an `https` listener.
+    /// The server's certificate in PEM, followed by the intermediate certificates. Needed for an `https` listener.
     pub cert_file: Option<PathBuf>,
     /// The private key of `cert_file` in PEM.
     pub key_file: Option<PathBuf>,
-    /// Require a client certificate. Needs `trusted_ca_file`, which implies it, as in etcd.
+    /// Require a client certificate. This needs `trusted_ca_file`. As in etcd, setting `trusted_ca_file` also implies this option.
     pub client_cert_auth: bool,
-    /// The CA certificates in PEM to verify clients with; for peers, both ends of a connection.
+    /// The CA certificates in PEM to verify clients with. In the peer settings, they verify both ends of a connection.
     pub trusted_ca_file: Option<PathBuf>,
-    /// A verified certificate must have one of these common names. Empty: any.
+    /// A verified certificate must have one of these common names. If empty, any common name is accepted.
     pub allowed_cn: Vec<String>,
-    /// A verified certificate must be valid for one of these host names or addresses. Empty: any.
+    /// A verified certificate must be valid for one of these host names or addresses. If empty, any host is accepted.
     pub allowed_hostname: Vec<String>,
-    /// For peers, the certificate for connections to other members. `None`: `cert_file`. No effect for clients; etcd uses it to connect its
-    /// JSON gateway to the gRPC port.
+    /// In the peer settings, the certificate for connections to other members; if `None`, `cert_file` is used. It has no effect in the
+    /// client settings, where etcd uses it to connect its JSON gateway to the gRPC port.
     pub client_cert_file: Option<PathBuf>,
     /// The private key of `client_cert_file`.
     pub client_key_file: Option<PathBuf>,
     /// Peers only: do not check that a certificate is valid for the address that its owner connects from.
     pub skip_client_san_verification: bool,
-    /// Generate a certificate in the data directory, unless `cert_file` is set. Clients need a copy to verify it, and members do not verify
-    /// each other's, so this only protects against eavesdropping.
+    /// Generate a certificate in the data directory, unless `cert_file` is set. Clients need a copy of the certificate to verify it, and
+    /// members do not verify each other's certificates, so this only protects against eavesdropping.
     pub auto_tls: bool,
     /// Certificate revocation lists, in PEM or DER. A client whose certificate's serial number is listed is rejected.
     pub crl_file: Option<PathBuf>,
@@ -63,10 +63,10 @@ pub struct TransportSecurity {
 /// TLS is used for the endpoints whose URLs begin with `https://`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TlsFiles {
-    /// The CA certificates to verify servers with, whose certificates must be valid for the host in the URL. Needed for `https`; the operating
-    /// system's CAs are not used unless their file is named here.
+    /// The CA certificates to verify servers with. A server's certificate must be valid for the host in the URL. This file is required for
+    /// `https`; the operating system's CAs are not used unless their file is named here.
     pub ca: Option<PathBuf>,
-    /// The client certificate, followed by the intermediate ones.
+    /// The client certificate, followed by the intermediate certificates.
     pub cert: Option<PathBuf>,
     /// The private key of `cert`.
     pub key: Option<PathBuf>,
@@ -88,7 +88,7 @@ pub(crate) struct FileNames {
     pub key: &'static str,
 }
 
-/// A version of TLS. Older ones are not supported.
+/// A version of TLS. Versions before 1.2 are not supported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TlsVersion {
     /// TLS 1.2.
@@ -97,7 +97,7 @@ pub enum TlsVersion {
     V1_3,
 }
 
-/// The supported cipher suites, by their IANA names. Those of TLS 1.3 are always enabled with it.
+/// The supported cipher suites, by their IANA names. The TLS 1.3 suites are always enabled when TLS 1.3 is.
 pub const CIPHER_SUITES: [&str; 9] = [
     "TLS_AES_128_GCM_SHA256",
     "TLS_AES_256_GCM_SHA384",
@@ -133,7 +133,7 @@ const OTHER_SUITES: [&str; 16] = [
 /// Longest validity of a generated certificate, in years.
 const VALIDITY_YEARS_MAX: u32 = 1000;
 
-/// The IANA name of a supported cipher suite. Go, and so etcd, has shorter names for two of them as well.
+/// The IANA name of a supported cipher suite. Go, and therefore etcd, also accepts shorter names for two of the suites.
 pub(crate) fn cipher_suite(name: &str) -> Option<&'static str> {
     let is_go_name = |known: &str| known.contains("CHACHA20") && known.strip_suffix("_SHA256") == Some(name);
     CIPHER_SUITES.into_iter().find(|known| *known == name || is_go_name(known))
@@ -159,7 +159,7 @@ impl TransportSecurity {
         }
     }
 
-    /// Validates the settings against their listeners. `prefix` is that of their flag names.
+    /// Validates the settings against their listeners. `prefix` is the prefix of the settings' flag names.
     fn validate_flag_combinations(&self, prefix: &str, listeners: &[&Url]) -> Result<()> {
         let named = |name: &str| format!("{prefix}{name}");
         // Some flags of the client settings have a prefix, too.
@@ -195,7 +195,7 @@ impl TransportSecurity {
             }
         } else if self.is_generated() && !prefix.is_empty() {
             let expected = format!(
-                "no CA has signed certificates that members generate: set {}, too, or unset {}",
+                "generated certificates are not signed by any CA; set {}, too, or unset {}",
                 named("cert-file"),
                 named("trusted-ca-file")
             );
@@ -205,7 +205,7 @@ impl TransportSecurity {
             let expected = format!("{} is set as well, and they are mutually exclusive", prefixed("cert-allowed-hostname"));
             return Err(invalid(&prefixed("cert-allowed-cn"), self.allowed_cn.join(","), expected));
         }
-        // etcd only logs a warning, and accepts every client.
+        // In this case etcd only logs a warning and accepts every client; quorate rejects the configuration.
         if self.client_cert_auth
             && let Some(url) = listeners.first()
             && !listeners.iter().any(|url| url.is_tls())
@@ -284,7 +284,7 @@ impl Config {
             _ => (&self.client_transport_security, "--cert-file, --key-file"),
         };
         if files.cert_file.is_none() && !files.is_generated() {
-            // etcd's wording, in part.
+            // The messages partly follow etcd's wording.
             let why = match setting {
                 "listen-metrics-urls" => format!("client TLS key/cert ({flags}) must be provided for metrics secure url"),
                 _ => format!("TLS key/cert ({flags}) must be provided for a URL with the HTTPS scheme"),
@@ -296,7 +296,7 @@ impl Config {
 }
 
 impl TlsVersion {
-    /// As written in flags.
+    /// The version as it is written in flags.
     pub fn as_str(self) -> &'static str {
         match self {
             TlsVersion::V1_2 => "TLS1.2",
@@ -394,7 +394,7 @@ mod tests {
                     (c.peer_transport_security.cert_file, c.peer_transport_security.key_file) = (None, None);
                     c.peer_transport_security.auto_tls = true;
                 },
-                "peer-auto-tls is true; no CA has signed",
+                "peer-auto-tls is true; generated certificates are not signed by any CA",
             ),
             (
                 |c| {

@@ -30,7 +30,7 @@ impl Scheme {
         matches!(self, Scheme::Unix | Scheme::Unixs)
     }
 
-    /// As written in a URL.
+    /// The scheme as it is written in a URL.
     pub fn as_str(self) -> &'static str {
         match self {
             Scheme::Http => "http",
@@ -56,24 +56,24 @@ impl Scheme {
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Url {
     scheme: Scheme,
-    /// Without brackets; for a Unix socket its path.
+    /// The host without brackets, or the path of a Unix socket.
     host: String,
     /// 0 for a Unix socket.
     port: u16,
 }
 
 impl Url {
-    /// `http://host:port`, unchecked.
+    /// Creates `http://host:port` without validating the host.
     pub(crate) fn http(host: &str, port: u16) -> Self {
         Url { scheme: Scheme::Http, host: host.into(), port }
     }
 
-    /// Its scheme.
+    /// The URL's scheme.
     pub fn scheme(&self) -> Scheme {
         self.scheme
     }
 
-    /// Whether connections to it use TLS.
+    /// Whether connections to this URL use TLS.
     pub fn is_tls(&self) -> bool {
         matches!(self.scheme, Scheme::Https | Scheme::Unixs)
     }
@@ -93,7 +93,7 @@ impl Url {
         (!self.is_socket()).then_some(self.port)
     }
 
-    /// The same URL with another port, such as the one that the system chose for port 0. A Unix socket is unchanged.
+    /// The same URL with another port, such as the port that the system chose for port 0. A Unix socket is unchanged.
     pub fn with_port(&self, port: u16) -> Url {
         Url { port: if self.is_socket() { 0 } else { port }, ..self.clone() }
     }
@@ -115,7 +115,7 @@ impl Url {
         self.scheme.is_socket()
     }
 
-    /// This URL, with an unspecified address such as 0.0.0.0 replaced by a reachable one.
+    /// This URL, with an unspecified address such as 0.0.0.0 replaced by a reachable address.
     pub(super) fn reachable(&self) -> Url {
         match self.listen_ip() {
             Some(ip) if ip.is_unspecified() => {
@@ -135,8 +135,8 @@ impl Url {
         }
     }
 
-    /// Whether two lists can be the URLs of the same member: each URL has to have a counterpart in the other list. Host names are not resolved,
-    /// so a host name may be any address.
+    /// Whether two lists can be the URLs of the same member: each URL has to have a counterpart in the other list. Host names are not
+    /// resolved, so a host name is assumed to match any address.
     pub(crate) fn may_be_same_set(a: &[Url], b: &[Url]) -> bool {
         let all_in = |some: &[Url], others: &[Url]| some.iter().all(|url| others.iter().any(|other| url.may_be_same_address(other)));
         all_in(a, b) && all_in(b, a)
@@ -188,7 +188,7 @@ pub(crate) fn without_user(text: &str) -> Cow<'_, str> {
     format!("{scheme}...@{rest}").into()
 }
 
-/// Like [`Url::from_str`], but returns a bare message so that the caller can add the setting.
+/// Like [`Url::from_str`], but returns a bare message so that the caller can add the name of the setting.
 pub(crate) fn parse_url(text: &str) -> std::result::Result<Url, String> {
     let text = text.trim();
     let wrong = |why: &str| Err(format!("{:?} {why}", without_user(text)));
@@ -229,7 +229,7 @@ pub(crate) fn parse_url(text: &str) -> std::result::Result<Url, String> {
     }
 }
 
-/// The URLs as on the command line.
+/// Joins the URLs with commas, as on the command line.
 pub(super) fn comma_separated(urls: &[Url]) -> String {
     urls.iter().map(Url::to_string).collect::<Vec<_>>().join(",")
 }

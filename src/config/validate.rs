@@ -9,10 +9,10 @@ use super::{
 };
 use crate::error::{Error, Result};
 
-/// Maximum length of a member's name. Every member stores it.
+/// Maximum length of a member's name. The length is limited because every member stores the name.
 const NAME_BYTES_MAX: usize = 1024;
 
-/// Maximum total length of a member's advertised client URLs. Every member stores them.
+/// Maximum total length of a member's advertised client URLs. The length is limited because every member stores them.
 const ADVERTISED_BYTES_MAX: usize = 4096;
 
 /// The error for a setting: its name, its value, and what is valid.
@@ -21,7 +21,7 @@ pub(super) fn invalid(setting: &str, value: impl Display, expected: impl Display
 }
 
 impl Config {
-    /// Checks every setting by itself and against the others.
+    /// Checks every setting by itself and against the other settings.
     ///
     /// # Errors
     /// [`Error::Config`] for the first invalid setting.
@@ -90,7 +90,7 @@ impl Config {
         }
         let bytes: usize = self.advertise_client_urls.iter().map(|url| url.to_string().len()).sum();
         if bytes > ADVERTISED_BYTES_MAX {
-            let expected = format!("all members store them: they must have at most {ADVERTISED_BYTES_MAX} bytes");
+            let expected = format!("the URLs must total at most {ADVERTISED_BYTES_MAX} bytes, because every member stores them");
             return Err(invalid("advertise-client-urls", format!("{bytes} bytes long"), expected));
         }
         Ok(())
