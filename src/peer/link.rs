@@ -340,14 +340,19 @@ impl Link {
         lanes.into_iter().flat_map(of_lane).filter(|stream| stream.is_quiet() && !stream.is_new()).for_each(|stream| self.replace(&stream));
     }
 
-    /// Whether bytes arrive on a stream that was dialed by the other side than this one was.
-    pub(super) fn hears_other_origin(&self, stream: &Stream) -> bool {
+    /// Replaces all streams of one origin if they are silent while a stream of the other origin works. One of them has waited `overdue`
+    /// longer than a ping should take, which has to exceed the time for a retransmission.
+    pub(super) fn replace_origin_if_blocked(&self, is_outbound: bool, overdue: Duration) {
         let streams = lock(&self.state).streams.clone();
-        streams.iter().any(|other| other.is_outbound != stream.is_outbound && !other.is_quiet())
+        let (suspects, others): (Vec<_>, Vec<_>) = streams.iter().partition(|stream| stream.is_outbound == is_outbound);
+        let round_trip = streams.iter().map(|stream| stream.round_trip()).max().unwrap_or_default();
+        if overdue > 2 * round_trip && suspects.iter().all(|stream| stream.is_quiet()) && others.iter().any(|stream| !stream.is_quiet()) {
+            suspects.into_iter().for_each(|stream| self.replace(stream));
+        }
     }
 
     /// Gives up a stream that seems to have failed, so that its lane is dialed again.
-    pub(super) fn replace(&self, stream: &Stream) {
+    fn replace(&self, stream: &Stream) {
         self.retire(stream, Status::unavailable("the stream is closing"));
         // Appends can be repeated on a new stream; forwarded writes wait for their outcome.
         if stream.lane() != Lane::Bulk {

@@ -445,10 +445,10 @@ impl Driver<'_> {
         if state.waited > limit {
             return Err(io::Error::new(io::ErrorKind::TimedOut, "the member is silent"));
         }
-        let is_overdue = state.waited > QUIET_INTERVALS && state.goodbye.is_none();
+        let overdue = if state.goodbye.is_none() { state.waited.saturating_sub(QUIET_INTERVALS) } else { 0 };
         drop(state);
-        if is_overdue && self.link.hears_other_origin(self.stream) {
-            self.link.replace(self.stream);
+        if overdue > 0 {
+            self.link.replace_origin_if_blocked(self.stream.is_outbound, overdue * self.link.local.ping_interval);
         }
         Ok(())
     }

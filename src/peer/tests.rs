@@ -169,10 +169,19 @@ async fn blocked_lane_is_replaced_soon_while_the_other_origin_works() {
     pair.links[0].until_rerouted(Lane::Bulk).await;
     sleep(Duration::from_millis(10)).await;
     assert!(began.elapsed() < Duration::from_millis(1600), "{:?}", began.elapsed());
-    assert!(pair.links[1].missing_lanes().contains(&Lane::Bulk), "the member that can dial knows that it has to");
+    assert!(pair.links.iter().all(|link| link.missing_lanes() == [Lane::Log, Lane::Bulk]), "the idle lane is replaced too");
     pair.open(Lane::Bulk, 1, &Arc::default());
     assert_eq!(start(&pair.links[0], 2, 0).await.await.unwrap(), 2);
     assert!(matches!(stuck.await, Err(CallError::Failed(_))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn silent_lane_is_kept_while_its_origin_works() {
+    let pair = pair();
+    pair.open(Lane::Control, 1, &Arc::default());
+    pair.open(Lane::Bulk, 0, &Arc::new(AtomicBool::new(true)));
+    assert!(start(&pair.links[0], 1, 0).await.await.is_err());
+    assert_eq!(pair.links[0].missing_lanes(), []);
 }
 
 #[tokio::test(start_paused = true)]
