@@ -183,15 +183,20 @@ impl Fitness {
         let in_contact = |voter: &u64| self.ctx.leadership.contact(&now, *voter).ago.unwrap_or(tenure) < self.election_timeout_of(*voter);
         let in_contact: BTreeSet<u64> = membership.voter_ids().filter(in_contact).collect();
         let (Disks { log, state }, timeout) = (*lock(&self.disks), self.ctx.options.election_timeout);
-        let takes_entries =
-            |voter: &u64| *voter == id || !matches!(self.problem_of(*voter), Some(Problem::NotReplicating | Problem::DiskFull));
+        // A new leader may still have its predecessor's list of the members that do not replicate.
+        let has_own_list = tenure >= REPLICATION_TIMEOUTS * timeout;
+        let takes_entries = |voter: &u64| match self.problem_of(*voter).filter(|_| *voter != id) {
+            Some(Problem::DiskFull) => false,
+            Some(Problem::NotReplicating) => !has_own_list,
+            _ => true,
+        };
         let can_commit = is_quorum(&in_contact.iter().copied().filter(takes_entries).collect(), membership.get_joint_config());
         let has_quorum = is_quorum(&in_contact, membership.get_joint_config());
         let is_blocked =
             !can_commit || own.problem() == Problem::DiskFull || log.current().max(state.current()) >= STALL_TIMEOUTS * timeout;
         let may_guess = has_quorum && is_blocked && tenure >= GUESS_TIMEOUTS * timeout;
         let followers = membership.voter_ids().filter(|voter| *voter != id && self.is_ready(&now, *voter)).map(|voter| {
-            let condition = self.reported(voter).unwrap_or_else(|| self.assumed_condition(voter, membership, may_guess));
+            let condition = self.reported(voter).unwrap_or_else(|| self.assumed_condition(membership, may_guess));
             Follower { id: voter, matched: matched(&now, voter), condition }
         });
         let followers = followers.filter(|follower| !self.ctx.machine.is_corrupt(follower.id)).collect();
@@ -211,12 +216,10 @@ impl Fitness {
 
     /// The condition of a follower without streams, which reports none. It is taken to be no better than this leader, unless this leader
     /// cannot serve and `may_guess` that the follower reaches all voters that are not known to be unfit.
-    fn assumed_condition(&self, id: u64, membership: &Membership, may_guess: bool) -> Condition {
-        Condition {
-            problem: self.problem_of(id).unwrap_or(Problem::None).into(),
-            reaches: membership.voter_ids().filter(|voter| may_guess && self.problem_of(*voter).is_none()).collect(),
-            ..Condition::default()
-        }
+    fn assumed_condition(&self, membership: &Membership, may_guess: bool) -> Condition {
+        // A failure to replicate may be this leader's own.
+        let may_be_fit = |voter: &u64| self.problem_of(*voter).is_none_or(|problem| problem == Problem::NotReplicating);
+        Condition { reaches: membership.voter_ids().filter(|voter| may_guess && may_be_fit(voter)).collect(), ..Condition::default() }
     }
 
     /// Whether a follower was heard from lately, and has most of the log.
