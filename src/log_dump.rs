@@ -84,11 +84,8 @@ fn attempt(wal_dir: &Path, next: &mut u64, is_begun: &mut bool, json: bool, out:
     let committed = state.committed.as_ref().and_then(|bytes| internal::LogId::decode(bytes.as_ref()).ok()).map_or(0, |id| id.index);
     let mut line = String::new();
     if !json && !*is_begun {
-        let range = if state.first < state.next() {
-            format!("entries {} to {}", state.first, state.next() - 1)
-        } else {
-            "no entries".into()
-        };
+        let range =
+            if state.first < state.next() { format!("entries {} to {}", state.first, state.next() - 1) } else { "no entries".into() };
         line = format!("# {range}; known to be committed up to index {committed}\n");
     }
     *is_begun = true;

@@ -192,7 +192,9 @@ impl Backup {
             if let Some(chunk) = self.ready.pop_front() {
                 return Ok(Some(chunk));
             }
-            let Some(mut writer) = self.writer.take() else { return Err(Error::Failed("the backup cannot continue because a previous step was cancelled".into())) };
+            let Some(mut writer) = self.writer.take() else {
+                return Err(Error::Failed("the backup cannot continue because a previous step was cancelled".into()));
+            };
             if writer.is_finished() {
                 self.writer = Some(writer);
                 return Ok(None);

@@ -91,8 +91,9 @@ impl EtcdSnapshot {
             |name: &str| Error::Format { path: path.to_owned(), what: format!("not an etcd database: it has no bucket {name:?}") };
         let records = file.bucket(b"key")?.ok_or_else(|| missing("key"))?;
         let newest = file.bucket(b"key")?.map(Cursor::last).transpose()?.flatten();
-        let newest =
-            newest.map(|key| revision(&key).ok_or_else(|| corrupt(path, &in_entry("key", &key, "the key is not a revision")))).transpose()?;
+        let newest = newest
+            .map(|key| revision(&key).ok_or_else(|| corrupt(path, &in_entry("key", &key, "the key is not a revision"))))
+            .transpose()?;
         let compacted = compacted(&file)?;
         let mut metas = BTreeMap::new();
         if compacted > 0 {

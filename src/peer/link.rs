@@ -344,14 +344,19 @@ impl Link {
         lanes.into_iter().flat_map(of_lane).filter(|stream| stream.is_quiet() && !stream.is_new()).for_each(|stream| self.replace(&stream));
     }
 
-    /// Whether any stream that was dialed in the opposite direction to `stream` has received bytes recently.
-    pub(super) fn hears_other_origin(&self, stream: &Stream) -> bool {
+    /// Replaces all streams that one side has dialed if they are silent while a stream dialed by the other side works. `overdue` is the
+    /// time by which a ping is late; it must exceed two round trips, which a retransmission may take.
+    pub(super) fn replace_origin_if_blocked(&self, is_outbound: bool, overdue: Duration) {
         let streams = lock(&self.state).streams.clone();
-        streams.iter().any(|other| other.is_outbound != stream.is_outbound && !other.is_quiet())
+        let (suspects, others): (Vec<_>, Vec<_>) = streams.iter().partition(|stream| stream.is_outbound == is_outbound);
+        let round_trip = streams.iter().map(|stream| stream.round_trip()).max().unwrap_or_default();
+        if overdue > 2 * round_trip && suspects.iter().all(|stream| stream.is_quiet()) && others.iter().any(|stream| !stream.is_quiet()) {
+            suspects.into_iter().for_each(|stream| self.replace(stream));
+        }
     }
 
     /// Abandons a stream that seems to have failed, so that its lane is dialed again.
-    pub(super) fn replace(&self, stream: &Stream) {
+    fn replace(&self, stream: &Stream) {
         self.retire(stream, Status::unavailable("the stream is closing"));
         // Appends can be retried on a new stream. A bulk stream stays open, because forwarded writes are waiting for their outcome.
         if stream.lane() != Lane::Bulk {
