@@ -45,6 +45,7 @@ const FAILED_BEFORE: &[(u64, &str)] = &[
     (1762, "a member that was removed before it received anything kept running forever"),
     (3014, "a leader without streams kept its role with a full disk"),
     (3140, "a leader without streams kept its role while too few followers accepted entries"),
+    (100_373, "a leader without streams kept its role behind slow links"),
     (2_000_016_774, "a snapshot was installed over a longer log that had its last entry"),
     (3_000_002_557, "the checker read at a member whose removal took effect late"),
 ];

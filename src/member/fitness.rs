@@ -192,8 +192,10 @@ impl Fitness {
         };
         let can_commit = is_quorum(&in_contact.iter().copied().filter(takes_entries).collect(), membership.get_joint_config());
         let has_quorum = is_quorum(&in_contact, membership.get_joint_config());
-        let is_blocked =
-            !can_commit || own.problem() == Problem::DiskFull || log.current().max(state.current()) >= STALL_TIMEOUTS * timeout;
+        let is_near = |voter: &u64| !self.ctx.network.transport.get(*voter).is_some_and(|link| link.is_slower_than(timeout / 2));
+        let is_distant = !is_quorum(&in_contact.iter().copied().filter(is_near).collect(), membership.get_joint_config());
+        let has_stalled = log.current().max(state.current()) >= STALL_TIMEOUTS * timeout;
+        let is_blocked = !can_commit || is_distant || has_stalled || own.problem() == Problem::DiskFull;
         let may_guess = has_quorum && is_blocked && tenure >= GUESS_TIMEOUTS * timeout;
         let followers = membership.voter_ids().filter(|voter| *voter != id && self.is_ready(&now, *voter)).map(|voter| {
             let condition = self.reported(voter).unwrap_or_else(|| self.assumed_condition(membership, may_guess));

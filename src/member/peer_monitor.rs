@@ -139,6 +139,7 @@ pub(super) async fn ping_members(ctx: Arc<MemberContext>) {
         let request = MembersRequest { newest: false, ..MembersRequest::default() };
         let asked = wall_clock_ms();
         let answer = client.call(request, PING_INTERVAL).await;
+        client.link.record_probe(began.elapsed());
         let theirs = answer.as_ref().ok().and_then(|answer| answer.unix_ms);
         if let (Some(asked), Some(theirs), Some(answered)) = (asked, theirs, wall_clock_ms()) {
             drift_warnings.report(id, drift_ms(asked, theirs, answered));

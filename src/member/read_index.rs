@@ -103,7 +103,8 @@ impl ReadIndex {
         if self.ctx.leadership.is_leader() {
             return self.confirm_as_leader().await;
         }
-        let limit = 2 * self.ctx.options.election_timeout;
+        // The leader may take two election timeouts, and its response must still count on a slow link.
+        let limit = 4 * self.ctx.options.election_timeout;
         let sending = self.leader.send(ReadIndexRequest {}, limit);
         self.leader.response(sending).await.filter(|response| !response.not_leader).map(|response| response.index)
     }

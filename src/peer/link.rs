@@ -37,6 +37,9 @@ const DIAL_PAUSE: Duration = Duration::from_millis(20);
 /// by itself, so it does not wait for the retry.
 const UPGRADE_RETRY: Duration = Duration::from_secs(5);
 
+/// Probes that must all be slow before a link without streams counts as slow.
+const PROBE_SAMPLES: usize = 3;
+
 /// The streams to one member, redialed in the background when they are missing.
 pub(crate) struct Link {
     id: u64,
@@ -68,6 +71,8 @@ struct State {
     is_suspect: bool,
     lost: Option<Instant>,
     condition: Option<Condition>,
+    /// The round trips of the latest [probes](Link::record_probe).
+    probes: [Duration; PROBE_SAMPLES],
 }
 
 impl State {
@@ -177,9 +182,18 @@ impl Link {
     /// Whether recent ping round trips took at least `limit`, and no large transfer explains the delay.
     pub fn is_slower_than(&self, limit: Duration) -> bool {
         let state = lock(&self.state);
-        let Some(round_trip) = state.stream(Lane::Control).map(|stream| stream.round_trip()) else { return false };
+        let Some(round_trip) = state.stream(Lane::Control).map(|stream| stream.round_trip()) else {
+            return state.probes.iter().all(|round_trip| *round_trip >= limit);
+        };
         let is_recent = |transferred: Instant| transferred.elapsed() < 2 * round_trip;
         round_trip >= limit && !state.streams.iter().filter_map(|stream| stream.transferred()).any(is_recent)
+    }
+
+    /// Records the round trip of a small call. Without streams there are no pings, so these calls show whether the link is slow.
+    pub fn record_probe(&self, round_trip: Duration) {
+        let mut state = lock(&self.state);
+        state.probes.rotate_right(1);
+        state.probes[0] = round_trip;
     }
 
     /// When the member was lost; `None` if it has been connected since.
