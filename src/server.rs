@@ -384,7 +384,7 @@ async fn run(
     }
     if left(Duration::MAX).is_zero() {
         opened.skip_final_write();
-        cut.push("writing the state out, which the log has");
+        cut.push("the final write of the state (the log has the data)");
     }
     if matches!(failed, Err(Error::Removed)) {
         opened.record_removal();

@@ -195,7 +195,7 @@ impl Cluster {
         let any = rng.random_range(0..MEMBERS);
         let leader = if rng.random_ratio(2, 3) { self.leader_or_any(rng).await } else { any };
         let duration_ms = rng.random_range(200..3 * ELECTION_MS);
-        self.record.note(&format!("{fault:?}: any is {any}, the leader or any {leader}, for {duration_ms} ms"));
+        self.record.note(&format!("{fault:?}: random member {any}, leader (or fallback) {leader}, for {duration_ms} ms"));
         let pause = || tokio::time::sleep(Duration::from_millis(duration_ms));
         match fault {
             Fault::Kill => {
@@ -602,7 +602,7 @@ impl Cluster {
             };
             while !self.record.send(number, at, &mut client, again(&request), ATTEMPT_TIMEOUT).await.0 {
                 if began.elapsed() > TIMEOUT {
-                    return Err(format!("member {at} does not answer {request:?}within {TIMEOUT:?} after all is healed"));
+                    return Err(format!("member {at} did not respond to {request:?} within {TIMEOUT:?} after all faults were healed"));
                 }
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }

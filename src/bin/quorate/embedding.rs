@@ -26,8 +26,8 @@ const RETRY: Duration = Duration::from_secs(1);
 /// The output of `quorate embed --help`.
 pub const HELP: &str = "Usage:\n\n  quorate embed\n    Run a node of the embedded mode. It is configured by environment variables.\n\n\
   JOIN             the nodes that may bootstrap the cluster: host[:port],... The same on all nodes.\n\
-  ADVERTISE_IP     the address of this node. Default: the one from which it reaches the others.\n\
-  HOSTNAME         its name. Default: node\n\
+  ADVERTISE_IP     the address of this node. Default: the local address of the route to the other nodes.\n\
+  HOSTNAME         the name of this node. Default: node\n\
   KV_SERVERS       how many servers: 1, 3 or auto. Default: auto, three if JOIN has three entries or more\n\
   KV_CLIENT_PORT   Default: 5706\n\
   KV_PEER_PORT     Default: 5707\n\
@@ -35,20 +35,20 @@ pub const HELP: &str = "Usage:\n\n  quorate embed\n    Run a node of the embedde
   KV_WAL_DIR       A directory on another disk for a server's log. Default: in KV_DATA_DIR\n\
   KV_TOKEN, KV_TOKEN_FILE   a secret that all nodes share, or its file\n\
   KV_TLS_CA, KV_TLS_CERT, KV_TLS_KEY   PEM files: the trusted CA, this node's certificate, its key. Read again when they change\n\
-  KV_PEER_TLS_CA, KV_PEER_TLS_CERT, KV_PEER_TLS_KEY   others for the peer port. Default: the same\n\
+  KV_PEER_TLS_CA, KV_PEER_TLS_CERT, KV_PEER_TLS_KEY   separate PEM files for the peer port. Default: the KV_TLS_* files\n\
   KV_PLAINTEXT     true: allow traffic in plain text. Required without certificates, except on loopback\n\
-  KV_START_TIMEOUT how long one attempt to start may take. Default: 1m; it is repeated\n\
+  KV_START_TIMEOUT how long one attempt to start may take. Failed attempts are retried. Default: 1m\n\
   KV_QUOTA_BYTES   bytes of live data until writes are refused. Default: 2147483648\n\
   KV_THREADS       threads that serve clients, at most 256. Default: 1\n\
   KV_HEALTH_PORT   serves /status, /health, /livez, /readyz, /metrics and /v1/health. Default: none\n\
   KV_BACKUP_STORE  a directory for backups, which the nodes may share, or a URL such as s3://bucket/prefix. Default: none\n\
   KV_BACKUP_SCHEDULE   when the leader makes backups: cron, in UTC, such as 0 */12 * * *\n\
-  KV_BACKUP_KEEP, KV_BACKUP_JITTER   how many are kept, and the largest random delay. Default: 5, 5s\n\
+  KV_BACKUP_KEEP, KV_BACKUP_JITTER   the number of backups to keep (0 keeps all), and the maximum random delay. Default: 5, 5s\n\
   KV_PROMOTE_TIMEOUT   how long a node that was promoted to server may make no progress before it is a client again. Default: 5m\n\
   KV_REPLACE_AFTER how long a server may be silent before a client replaces it: seconds, or a time such as 3m. Default: never\n\
   KV_BACKEND       embedded, or etcd with KV_ADDR=host[:port],... Default: embedded\n\
   TLS_ETCD_CA, TLS_ETCD_CLIENT_CERT, TLS_ETCD_CLIENT_KEY   PEM files for an etcd at https:// URLs\n\
-  ETCD_USERNAME, ETCD_PASSWORD   the user at an etcd\n\
+  ETCD_USERNAME, ETCD_PASSWORD   credentials for an external etcd\n\
   ETCD_NAMESPACE   a prefix for every key. Default: none\n\
   KV_CONFIG_FILE   a YAML file with the same settings, such as join: and kv-data-dir:\n\
   LOG_LEVEL        debug, info, warn or error. Default: info\n\
@@ -58,9 +58,9 @@ pub const HELP: &str = "Usage:\n\n  quorate embed\n    Run a node of the embedde
 /// The output of `quorate node --help`.
 pub const NODE_HELP: &str = "Usage:\n\n  quorate node grow NODE...\n    Promote clients to servers, so that there are three.\n\
   \n  quorate node replace SERVER NODE [--even-alive]\n    Promote a client in the place of a dead server, or of any server with --even-alive.\n\
-  \n  quorate node remove SERVER\n    Remove a server. If two are left, neither may fail: prefer to replace it.\n\n\
-  A NODE is the host[:port] of its peer port, a SERVER the same, or its name or its id. A promoted node is a server once it has restarted, which\n\
-  `quorate embed` does by itself.\n\
+  \n  quorate node remove SERVER\n    Remove a server. Two servers tolerate no failure, so prefer `replace`.\n\n\
+  NODE is a node's peer address, host[:port]. SERVER is a server's peer address, name or id.\n\
+  A promoted node becomes a server when it restarts; `quorate embed` restarts automatically.\n\
   The command reaches the cluster through JOIN, with the KV_TOKEN* and KV_TLS_* variables of `quorate embed`.\n";
 
 /// Parses the arguments of `quorate node`.
