@@ -230,7 +230,7 @@ fn error_log_level_suppresses_warnings() {
     let args = ["--data-dir=taken/data", "--log-level=error", "--log-format=console", "--memory-mlock"];
     let (code, _, stderr) = outcome(quorate(dir.path(), &args).output().unwrap());
     assert_eq!((code, stderr.lines().count()), (1, 1), "{stderr}");
-    assert!(stderr.contains("\terror\tmain.rs:"), "{stderr}");
+    assert!(stderr.contains("\terror\tquorate/main.rs:"), "{stderr}");
 }
 
 #[test]

@@ -271,13 +271,13 @@ mod tests {
             got,
             [
                 format!(
-                    "{{\"level\":\"info\",\"ts\":\"2026-01-02T03:04:05.678901Z\",\"caller\":\"logging.rs:LINE\",\"msg\":\"a \\\"message\\\"\\nof two lines\",{fields}}}\n"
+                    "{{\"level\":\"info\",\"ts\":\"2026-01-02T03:04:05.678901Z\",\"caller\":\"quorate/logging.rs:LINE\",\"msg\":\"a \\\"message\\\"\\nof two lines\",{fields}}}\n"
                 ),
-                format!("2026-01-02T03:04:05.678901Z\tinfo\tlogging.rs:LINE\ta \"message\"\\nof two lines\t{{{fields}}}\n"),
-                "{\"level\":\"error\",\"ts\":\"2026-01-02T03:04:05.678901Z\",\"caller\":\"logging.rs:LINE\",\"msg\":\"\",\"field.msg\":\"x\"}\n".to_owned(),
-                "2026-01-02T03:04:05.678901Z\terror\tlogging.rs:LINE\t\t{\"field.msg\":\"x\"}\n".to_owned(),
-                "{\"level\":\"debug\",\"ts\":\"2026-01-02T03:04:05.678901Z\",\"caller\":\"logging.rs:LINE\",\"msg\":\"quiet\"}\n".to_owned(),
-                "2026-01-02T03:04:05.678901Z\tdebug\tlogging.rs:LINE\tquiet\n".to_owned(),
+                format!("2026-01-02T03:04:05.678901Z\tinfo\tquorate/logging.rs:LINE\ta \"message\"\\nof two lines\t{{{fields}}}\n"),
+                "{\"level\":\"error\",\"ts\":\"2026-01-02T03:04:05.678901Z\",\"caller\":\"quorate/logging.rs:LINE\",\"msg\":\"\",\"field.msg\":\"x\"}\n".to_owned(),
+                "2026-01-02T03:04:05.678901Z\terror\tquorate/logging.rs:LINE\t\t{\"field.msg\":\"x\"}\n".to_owned(),
+                "{\"level\":\"debug\",\"ts\":\"2026-01-02T03:04:05.678901Z\",\"caller\":\"quorate/logging.rs:LINE\",\"msg\":\"quiet\"}\n".to_owned(),
+                "2026-01-02T03:04:05.678901Z\tdebug\tquorate/logging.rs:LINE\tquiet\n".to_owned(),
             ]
         );
         for line in got.iter().step_by(2) {
