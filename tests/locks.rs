@@ -209,7 +209,8 @@ async fn elections_match_etcd() {
             note!(out, "proclaimed: {}", s.proclaim(key_of("e", 7, rev), value).await);
         }
         for _ in ["b", "c", "d", "e"] {
-            note!(out, "observed: {}", render_leader(&observed.message().await.unwrap().unwrap()));
+            // The header's revision depends on how the watch has batched these events.
+            note!(out, "observed: {:?}", observed.message().await.unwrap().unwrap().kv.as_ref().map(kv));
         }
         note!(out, "proclaimed by an earlier leader: {}", s.proclaim(key_of("e", 7, 1), "x").await);
         let lost = LeaderKey { lease: 99, ..key_of("e", 7, rev).unwrap() };
