@@ -346,7 +346,7 @@ async fn binary_saves_lists_and_restores_with_a_store() {
         (code, why)
     };
     let (code, _, why) = quorate(&store, &["restore", "s3://bucket", "--data-dir", another.to_str().unwrap()]);
-    assert!(code == 1 && why.contains("s3://bucket has no name of a backup"), "{why}");
+    assert!(code == 1 && why.contains("s3://bucket does not name a backup"), "{why}");
     assert!(listing.0 == 1 && listing.1.contains("without a user") && !listing.1.contains("hunter2"), "{listing:?}");
     store.set(Fault::Away);
     let (code, _, why) = quorate(&store, &["backup", "save", &url, "--endpoints", &at]);

@@ -286,7 +286,7 @@ async fn chunks_are_accepted_once_and_in_order() {
     assert_eq!(put(5, 9, 0, b"", 0).await, (6, false), "a query of the received length");
     assert_eq!(put(6, 8, 0, b"old", sum(b"old")).await, (0, true), "a chunk from an old leader");
     assert!(install(6, 3).await.contains("no such snapshot"));
-    assert!(install(5, 7).await.contains("6 of its 7 bytes are here"));
+    assert!(install(5, 7).await.contains("received only 6 of 7 snapshot bytes"));
     let reason = install(5, 6).await;
     assert!(reason.contains("incoming-0000000000000005"), "{reason}");
     assert_eq!(put(7, 9, 0, b"new", sum(b"new")).await, (3, false), "a new attempt");
