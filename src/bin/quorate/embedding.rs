@@ -35,7 +35,7 @@ pub const HELP: &str = "Usage:\n\n  quorate embed\n    Run a node of the embedde
   KV_WAL_DIR       A directory on another disk for a server's log. Default: in KV_DATA_DIR\n\
   KV_TOKEN, KV_TOKEN_FILE   a secret that all nodes share, or its file\n\
   KV_TLS_CA, KV_TLS_CERT, KV_TLS_KEY   PEM files: the trusted CA, this node's certificate, its key. Read again when they change\n\
-  KV_PEER_TLS_CA, KV_PEER_TLS_CERT, KV_PEER_TLS_KEY   separate PEM files for the peer port. Default: the KV_TLS_* files\n\
+  KV_PEER_TLS_CA, KV_PEER_TLS_CERT, KV_PEER_TLS_KEY   separate PEM files for the peer port. Default: the files of the client port\n\
   KV_PLAINTEXT     true: allow traffic in plain text. Required without certificates, except on loopback\n\
   KV_START_TIMEOUT how long one attempt to start may take. Failed attempts are retried. Default: 1m\n\
   KV_QUOTA_BYTES   bytes of live data until writes are refused. Default: 2147483648\n\
