@@ -88,7 +88,7 @@ const BUILT_IN_BUGS: [(Fault, &str); 7] = [
 ];
 
 /// The number of seeds within which a bug must be found. It is several times the number that is normally needed.
-const DETECTION_SEEDS_MAX: u64 = 100;
+const DETECTION_SEEDS_MAX: u64 = 20;
 
 /// How long new seeds run by default.
 const SECONDS: u64 = 20;
