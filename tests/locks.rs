@@ -209,8 +209,12 @@ async fn elections_match_etcd() {
             note!(out, "proclaimed: {}", s.proclaim(key_of("e", 7, rev), value).await);
         }
         for _ in ["b", "c", "d", "e"] {
-            // The header's revision depends on how the watch has batched these events.
-            note!(out, "observed: {:?}", observed.message().await.unwrap().unwrap().kv.as_ref().map(kv));
+            let mut leader = observed.message().await.unwrap().unwrap();
+            // The header's revision depends on how the watch has batched these events, so only its lower bound is checked.
+            let (header, modified) = (leader.header.as_mut().unwrap(), kv(leader.kv.as_ref().unwrap()).mod_revision);
+            assert!(header.revision >= modified, "the header's revision {} is before the value's, {modified}", header.revision);
+            header.revision = modified;
+            note!(out, "observed: {}", render_leader(&leader));
         }
         note!(out, "proclaimed by an earlier leader: {}", s.proclaim(key_of("e", 7, 1), "x").await);
         let lost = LeaderKey { lease: 99, ..key_of("e", 7, rev).unwrap() };
