@@ -30,8 +30,7 @@ fn modules_use_only_lower_layers() {
         let text = fs::read_to_string(&file).unwrap();
         for (number, line) in text.lines().enumerate() {
             let code = line.split("//").next().unwrap();
-            // In the binary, `crate` is the binary itself.
-            for used in uses(code).into_iter().filter(|_| own != "bin") {
+            for used in uses(code) {
                 match rank.get(used.as_str()) {
                     Some(&used_rank) if used == own || used_rank < own_rank => {}
                     Some(_) => wrong.push(format!("{}:{} uses `{used}`, which is not below `{own}`", relative.display(), number + 1)),
