@@ -94,7 +94,7 @@ pub enum Error {
     SessionLost,
 }
 
-/// What an [`Error`] means to the caller. The kinds are stable, and the same for in-process clients, remote clients and clients of etcd.
+/// The category of an [`Error`]. The kinds are stable, and the same for in-process clients, remote clients and clients of etcd.
 ///
 /// ```
 /// use quorate::{ApplyError, Error, ErrorKind};

@@ -28,7 +28,7 @@ pub(super) enum ValueKind {
     Any,
 }
 
-/// What a flag does with its value; `T` is the settings type.
+/// The effect of a flag on the settings; `T` is the settings type.
 pub(super) enum FlagEffect<T> {
     /// The flag is an instruction rather than a setting: help, version or config-file.
     Command,
