@@ -51,6 +51,7 @@ mod handshake;
 mod link;
 mod method;
 mod resolver;
+mod round_trips;
 mod stream;
 #[cfg(test)]
 mod tests;

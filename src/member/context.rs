@@ -41,8 +41,8 @@ const LEADER_RETRY_MAX: Duration = Duration::from_millis(160);
 /// The request timeout is this plus two election timeouts, as in etcd.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Space in the current log segment that is reserved for Raft's own entries while the disk is full.
-const LOG_RESERVE_BYTES: u64 = 256 << 10;
+/// How often a request polls while storage is backlogged.
+pub(super) const BACKLOG_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The configuration settings that a member's components use.
 #[derive(Clone, Debug)]
@@ -241,11 +241,6 @@ impl MemberContext {
     pub fn check_not_corrupt(&self) -> Result<()> {
         self.check_not_quarantined()?;
         if self.machine.is_all_corrupt() { Err(ApplyError::Corrupt.into()) } else { Ok(()) }
-    }
-
-    /// Whether the log can take `bytes` more, even on a full disk. An append that runs out of space would stop the member.
-    pub fn has_log_room(&self, bytes: usize) -> bool {
-        !self.wal.space_low() || self.wal.room_bytes() >= LOG_RESERVE_BYTES + 2 * bytes as u64
     }
 
     // ---- Time

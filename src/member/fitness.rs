@@ -66,6 +66,16 @@ struct Disks {
     state: StallDetector,
 }
 
+/// The state of a leader's quorum.
+struct Quorums {
+    /// A quorum has responded recently.
+    has_quorum: bool,
+    /// Such a quorum also accepts entries.
+    can_commit: bool,
+    /// Such a quorum is reached without slow links.
+    is_near: bool,
+}
+
 impl Fitness {
     pub(super) fn new(ctx: Arc<MemberContext>, background: Arc<BackgroundWriter>) -> Arc<Fitness> {
         let (lost_entries, is_stopping) = (LostEntries::new(ctx.clone()), AtomicBool::new(false));
@@ -143,7 +153,7 @@ impl Fitness {
         let (problem, Disks { log, state }) = (self.problem(), *lock(&self.disks));
         let voters: Vec<u64> = self.ctx.raft.metrics().borrow_watched().membership_config.voter_ids().collect();
         let is_reached = |id: &u64| match self.ctx.network.transport.get(*id) {
-            Some(link) if link.is_slower_than(self.ctx.options.election_timeout / 2) => false,
+            Some(_) if self.has_slow_link(*id) => false,
             Some(link) => link.is_connected() && link.condition().is_none_or(|condition| condition.problem() == Problem::None),
             None => *id == self.ctx.id() && problem == Problem::None,
         };
@@ -169,6 +179,11 @@ impl Fitness {
         self.ctx.network.transport.get(id)?.condition()
     }
 
+    /// Whether the link to a member is too slow for this member to lead over it.
+    fn has_slow_link(&self, id: u64) -> bool {
+        self.ctx.network.transport.get(id).is_some_and(|link| link.is_slower_than(self.ctx.options.election_timeout / 2))
+    }
+
     /// The problem of any member, as of the last poll.
     pub fn problem_of(&self, id: u64) -> Option<Problem> {
         lock(&self.problems).get(&id).copied()
@@ -180,22 +195,10 @@ impl Fitness {
         let metrics = self.ctx.raft.metrics();
         let now = metrics.borrow_watched();
         let (id, membership) = (self.ctx.id(), now.membership_config.membership());
-        let in_contact = |voter: &u64| self.ctx.leadership.contact(&now, *voter).ago.unwrap_or(tenure) < self.election_timeout_of(*voter);
-        let in_contact: BTreeSet<u64> = membership.voter_ids().filter(in_contact).collect();
+        let Quorums { has_quorum, can_commit, is_near } = self.quorums(&now, tenure);
         let (Disks { log, state }, timeout) = (*lock(&self.disks), self.ctx.options.election_timeout);
-        // A new leader may still have its predecessor's list of the members that do not replicate.
-        let has_own_list = tenure >= REPLICATION_TIMEOUTS * timeout;
-        let takes_entries = |voter: &u64| match self.problem_of(*voter).filter(|_| *voter != id) {
-            Some(Problem::DiskFull) => false,
-            Some(Problem::NotReplicating) => !has_own_list,
-            _ => true,
-        };
-        let can_commit = is_quorum(&in_contact.iter().copied().filter(takes_entries).collect(), membership.get_joint_config());
-        let has_quorum = is_quorum(&in_contact, membership.get_joint_config());
-        let is_near = |voter: &u64| !self.ctx.network.transport.get(*voter).is_some_and(|link| link.is_slower_than(timeout / 2));
-        let is_distant = !is_quorum(&in_contact.iter().copied().filter(is_near).collect(), membership.get_joint_config());
         let has_stalled = log.current().max(state.current()) >= STALL_TIMEOUTS * timeout;
-        let is_blocked = !can_commit || is_distant || has_stalled || own.problem() == Problem::DiskFull;
+        let is_blocked = !can_commit || !is_near || has_stalled || own.problem() == Problem::DiskFull;
         let may_guess = has_quorum && is_blocked && tenure >= GUESS_TIMEOUTS * timeout;
         let followers = membership.voter_ids().filter(|voter| *voter != id && self.is_ready(&now, *voter)).map(|voter| {
             let condition = self.reported(voter).unwrap_or_else(|| self.assumed_condition(membership, may_guess));
@@ -213,6 +216,26 @@ impl Fitness {
             condition: own,
             followers,
             voter_sets: membership.get_joint_config().clone(),
+        }
+    }
+
+    fn quorums(&self, now: &RaftMetrics<TypeConfig>, tenure: Duration) -> Quorums {
+        let membership = now.membership_config.membership();
+        let in_contact = |voter: &u64| self.ctx.leadership.contact(now, *voter).ago.unwrap_or(tenure) < self.election_timeout_of(*voter);
+        let in_contact: BTreeSet<u64> = membership.voter_ids().filter(in_contact).collect();
+        let is_quorum_of =
+            |keep: &dyn Fn(&u64) -> bool| is_quorum(&in_contact.iter().copied().filter(keep).collect(), membership.get_joint_config());
+        // A new leader may still have its predecessor's list of the members that do not replicate.
+        let has_own_list = tenure >= REPLICATION_TIMEOUTS * self.ctx.options.election_timeout;
+        let takes_entries = |voter: &u64| match self.problem_of(*voter).filter(|_| *voter != self.ctx.id()) {
+            Some(Problem::DiskFull) => false,
+            Some(Problem::NotReplicating) => !has_own_list,
+            _ => true,
+        };
+        Quorums {
+            has_quorum: is_quorum_of(&|_| true),
+            can_commit: is_quorum_of(&takes_entries),
+            is_near: is_quorum_of(&|voter| !self.has_slow_link(*voter)),
         }
     }
 

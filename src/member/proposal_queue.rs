@@ -5,7 +5,6 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use openraft::errors::ClientWriteError;
 use openraft::raft::ClientWriteResult;
@@ -14,12 +13,12 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::Instant;
 
 use super::batcher::{BatchLimits, Batcher, answer_all};
-use super::context::MemberContext;
+use super::context::{BACKLOG_POLL_INTERVAL, MemberContext};
 use crate::background::BackgroundWriter;
 use crate::error::{ApplyError, Error, Result};
 use crate::proto::internal::Command;
 use crate::raft::{Callback, Outcome, Proposal, Reply, TypeConfig};
-use crate::storage::wal::MAX_QUEUED_BYTES;
+use crate::storage::wal::{MAX_QUEUED_BYTES, Room};
 
 /// Limits for commands waiting to be proposed or forwarded; a batch is one log entry or one message. With more batches in flight, each
 /// batch would be smaller, and with fewer, the disk would be idle during apply. `queue_bytes` is at least the size of the largest request.
@@ -29,9 +28,6 @@ pub(super) const COMMANDS: BatchLimits =
 /// Proposals pause while more than this many bytes are queued for the log's disk: half of the log's own limit. This happens when only the
 /// leader's disk stalls.
 const LOG_QUEUED_BYTES: u64 = MAX_QUEUED_BYTES / 2;
-
-/// How often a request polls while storage is backlogged.
-const BACKLOG_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 pub(super) struct ProposalQueue {
     ctx: Arc<MemberContext>,
@@ -67,13 +63,13 @@ impl ProposalQueue {
 
     /// Reserves capacity for a command without waiting. `None` if the queue is full or the disk is backlogged.
     pub fn try_reserve(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
-        if self.is_disk_backlogged() { None } else { self.commands.try_reserve(bytes) }
+        if self.is_disk_backlogged(bytes, self.commands.bytes()) { None } else { self.commands.try_reserve(bytes) }
     }
 
     /// Queues a command for which capacity has been reserved.
     pub fn push(&self, command: Command, bytes: usize, reserved: OwnedSemaphorePermit) -> Result<oneshot::Receiver<Outcome>> {
-        // Everything queued or in flight will be written before this command.
-        if !self.ctx.has_log_room(self.commands.bytes()) {
+        // The queue's bytes include this command's.
+        if self.ctx.wal.room_for(0, self.commands.bytes()) == Room::Exhausted {
             return Err(ApplyError::NoSpace.into());
         }
         Ok(self.commands.push(command, bytes, Some(reserved))?)
@@ -99,20 +95,20 @@ impl ProposalQueue {
         self.push(command, bytes, reserved)
     }
 
-    /// Whether writes of the state or the log are backlogged. The log's queue could overflow, because with other voters, commits do not
-    /// wait for this member's log.
-    fn is_disk_backlogged(&self) -> bool {
+    /// Whether a command of `bytes` has to wait for a disk, given the `pending` bytes of the commands before it. The log's queue could
+    /// overflow, because with other voters, commits do not wait for this member's log.
+    fn is_disk_backlogged(&self, bytes: usize, pending: usize) -> bool {
         let store = self.ctx.store();
         let history = store.history();
         let is_state_full = if self.is_handover_expected.load(Ordering::Relaxed) { history.is_far_behind() } else { history.is_behind() };
-        is_state_full || self.ctx.wal.queued_bytes() > LOG_QUEUED_BYTES
+        is_state_full || self.ctx.wal.queued_bytes() > LOG_QUEUED_BYTES || self.ctx.wal.room_for(bytes, pending) == Room::Pending
     }
 
     /// Waits until the storage has caught up and the queue has room.
     async fn reserve(&self, bytes: usize, deadline: Instant) -> Result<OwnedSemaphorePermit> {
         let reserved = self.ctx.by(deadline, async {
             loop {
-                while self.is_disk_backlogged() {
+                while self.is_disk_backlogged(bytes, self.commands.bytes()) {
                     if !self.ctx.leadership.is_leader() {
                         return Err(ApplyError::NotLeader.into());
                     }
@@ -122,7 +118,7 @@ impl ProposalQueue {
                 }
                 let reserved = self.commands.reserve(bytes).await.map_err(|_| Error::Stopped)?;
                 // A backlog may have built up while waiting for capacity.
-                if !self.is_disk_backlogged() {
+                if !self.is_disk_backlogged(bytes, self.commands.bytes().saturating_sub(bytes)) {
                     return Ok(reserved);
                 }
             }

@@ -6,24 +6,24 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use openraft::raft::AppendEntriesResponse;
 use prost::Message;
-use tokio::sync::RwLock;
+use tokio::sync::Mutex;
 use tonic::Code;
 
-use super::context::MemberContext;
+use super::context::{BACKLOG_POLL_INTERVAL, MemberContext};
 use super::fitness::Fitness;
 use crate::error::{ApplyError, Error, Result};
 use crate::proto::peer::append_response::Outcome;
 use crate::proto::peer::{AppendRequest, AppendResponse, TransferLeaderRequest, TransferLeaderResponse};
 use crate::raft::{log_id_from_proto, rpc, vote_from_proto};
+use crate::storage::wal::Room;
 
 pub(crate) struct RaftService {
     ctx: Arc<MemberContext>,
     fitness: Arc<Fitness>,
-    /// The total size of unanswered appends. Appends are pipelined, so earlier ones may not have reached the log when the next is admitted.
+    /// The total size of the appends that were admitted and are not answered yet. They may not have reached the log.
     appending_bytes: AtomicUsize,
-    /// Held exclusively by an append that may need a new log segment, because a full disk is detected only at that point. The lock also
-    /// keeps appends in order.
-    segment_end: RwLock<()>,
+    /// Keeps appends in order while one of them waits for room in the log.
+    admission: Mutex<()>,
 }
 
 /// Counts an append in `appending_bytes` until the append is answered or dropped.
@@ -37,7 +37,7 @@ impl Drop for Appending<'_> {
 
 impl RaftService {
     pub(super) fn new(ctx: Arc<MemberContext>, fitness: Arc<Fitness>) -> RaftService {
-        RaftService { ctx, fitness, appending_bytes: AtomicUsize::new(0), segment_end: RwLock::default() }
+        RaftService { ctx, fitness, appending_bytes: AtomicUsize::new(0), admission: Mutex::default() }
     }
 
     /// Appends entries, and responds once they are on disk.
@@ -46,27 +46,29 @@ impl RaftService {
     /// Fails if a disk is full or has stalled, because accepting the entries would stop this member or exhaust its memory. The leader
     /// retries.
     pub async fn append(&self, request: AppendRequest) -> Result<AppendResponse> {
-        let len = request.encoded_len();
-        let earlier = self.appending_bytes.fetch_add(len, Ordering::Relaxed);
-        let _appending = Appending(&self.appending_bytes, len);
-        let (_shared, _exclusive);
-        if self.ctx.wal.room_bytes() >= 2 * (earlier + len) as u64 {
-            _shared = self.segment_end.read().await;
-        } else {
-            _exclusive = self.segment_end.write().await;
-        }
-        self.admit_and_append(request).await
+        let _appending = self.admit(&request).await?;
+        self.pass_to_raft(request).await
     }
 
-    async fn admit_and_append(&self, request: AppendRequest) -> Result<AppendResponse> {
-        if !request.entries.is_empty() {
-            if !self.ctx.has_log_room(request.encoded_len()) {
-                return Err(ApplyError::NoSpace.into());
-            }
+    /// Waits until the log has room for the request's entries.
+    async fn admit(&self, request: &AppendRequest) -> Result<Appending<'_>> {
+        let _turn = self.admission.lock().await;
+        let len = if request.entries.is_empty() { 0 } else { request.encoded_len() };
+        while !request.entries.is_empty() {
             if let Some(problem) = self.fitness.backlog() {
                 return Err(Error::Refused { code: Code::ResourceExhausted as i32, message: problem.description().into() });
             }
+            match self.ctx.wal.room_for(len, self.appending_bytes.load(Ordering::Relaxed)) {
+                Room::Available => break,
+                Room::Pending => self.ctx.pause(BACKLOG_POLL_INTERVAL).await?,
+                Room::Exhausted => return Err(ApplyError::NoSpace.into()),
+            }
         }
+        self.appending_bytes.fetch_add(len, Ordering::Relaxed);
+        Ok(Appending(&self.appending_bytes, len))
+    }
+
+    async fn pass_to_raft(&self, request: AppendRequest) -> Result<AppendResponse> {
         let request = rpc::append_from_proto(request).map_err(Error::Failed)?;
         let answer = self.ctx.raft.append_entries(request).await.map_err(Error::failed)?;
         if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
@@ -78,9 +80,12 @@ impl RaftService {
 
     /// Handles a heartbeat, whose `previous` is an entry that this member has acknowledged.
     pub async fn heartbeat(&self, request: AppendRequest) -> Result<AppendResponse> {
+        if !request.entries.is_empty() {
+            return self.append(request).await;
+        }
         let (vote, previous) = (request.vote.map(vote_from_proto), request.previous.map(log_id_from_proto));
-        let is_disk_busy = request.entries.is_empty() && self.ctx.wal.waits_at().is_some();
-        let mut answer = pin!(self.admit_and_append(request));
+        let is_disk_busy = self.ctx.wal.waits_at().is_some();
+        let mut answer = pin!(self.pass_to_raft(request));
         // openraft answers only when all earlier entries are on disk. A heartbeat confirms no more than the vote, so it need not wait.
         let accepted = self.ctx.raft.with_raft_state(move |state| {
             Some(*state.vote_ref()) == vote && previous.is_none_or(|previous| state.log_ids.get(previous.index) == Some(previous))

@@ -19,6 +19,7 @@ use tonic::{Code, Status};
 use super::address::Addresses;
 use super::handshake::{self, DialError, Opened};
 use super::resolver::Resolver;
+use super::round_trips::RoundTrips;
 use super::stream::{self, Stream};
 use super::{CallError, Local, Method, Request, stopping, unary};
 use crate::channel::peer::PeerChannel;
@@ -72,7 +73,7 @@ struct State {
     lost: Option<Instant>,
     condition: Option<Condition>,
     /// The round trips of the latest [probes](Link::record_probe).
-    probes: [Duration; PROBE_SAMPLES],
+    probes: RoundTrips<PROBE_SAMPLES>,
 }
 
 impl State {
@@ -183,7 +184,7 @@ impl Link {
     pub fn is_slower_than(&self, limit: Duration) -> bool {
         let state = lock(&self.state);
         let Some(round_trip) = state.stream(Lane::Control).map(|stream| stream.round_trip()) else {
-            return state.probes.iter().all(|round_trip| *round_trip >= limit);
+            return state.probes.shortest() >= limit;
         };
         let is_recent = |transferred: Instant| transferred.elapsed() < 2 * round_trip;
         round_trip >= limit && !state.streams.iter().filter_map(|stream| stream.transferred()).any(is_recent)
@@ -191,9 +192,7 @@ impl Link {
 
     /// Records the round trip of a small call. Without streams there are no pings, so these calls show whether the link is slow.
     pub fn record_probe(&self, round_trip: Duration) {
-        let mut state = lock(&self.state);
-        state.probes.rotate_right(1);
-        state.probes[0] = round_trip;
+        lock(&self.state).probes.record(round_trip);
     }
 
     /// When the member was lost; `None` if it has been connected since.

@@ -33,6 +33,7 @@ use tonic::Status;
 
 use super::frame::{self, Decoder, Header, kind};
 use super::handshake::Opened;
+use super::round_trips::RoundTrips;
 use super::{CallError, Link, MESSAGE_BYTES_MAX, Method, stopping};
 use crate::proto::stream::{Failure, Hello, Lane, Ping};
 use crate::util::sync::lock;
@@ -51,7 +52,7 @@ const BULK_SILENCE_INTERVALS: u32 = 14;
 /// Ping intervals without a received byte after which a stream counts as quiet. A working stream that pings never reaches this limit.
 const QUIET_INTERVALS: u32 = 2;
 
-/// The number of ping round trips that are remembered, so that one lost packet does not make a link look slow.
+/// The number of ping round trips that are remembered.
 const ROUND_TRIP_SAMPLES: usize = 4;
 
 /// Maximum calls that one stream serves concurrently. Further calls are refused.
@@ -99,7 +100,7 @@ struct State {
     transferred: Option<Instant>,
     /// The clock value in the peer's last ping, and the time at which that ping arrived.
     last_ping: Option<(u64, Instant)>,
-    round_trips: [Duration; ROUND_TRIP_SAMPLES],
+    round_trips: RoundTrips<ROUND_TRIP_SAMPLES>,
 }
 
 impl State {
@@ -196,7 +197,7 @@ impl Stream {
 
     /// The shortest recent round trip of pings; zero while the stream is new.
     pub(super) fn round_trip(&self) -> Duration {
-        lock(&self.state).round_trips.into_iter().min().unwrap_or_default()
+        lock(&self.state).round_trips.shortest()
     }
 
     /// Whether nothing has been received for at least [`QUIET_INTERVALS`] ping intervals.
@@ -313,8 +314,7 @@ impl Driver<'_> {
         let mut state = lock(&self.stream.state);
         state.last_ping = Some((ping.clock_ms, Instant::now()));
         if let Some(echo_ms) = ping.echo_ms {
-            state.round_trips.rotate_right(1);
-            state.round_trips[0] = self.link.local.epoch.elapsed().saturating_sub(Duration::from_millis(echo_ms));
+            state.round_trips.record(self.link.local.epoch.elapsed().saturating_sub(Duration::from_millis(echo_ms)));
         }
         if ping.receiving {
             state.transferred = Some(Instant::now());

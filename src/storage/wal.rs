@@ -122,10 +122,22 @@ const MAX_SPARES: usize = 2;
 /// Bytes at the end of each segment that are reserved for votes, truncations and purges. Small segments reserve an eighth of their size
 /// instead.
 const CONTROL_BYTES: u64 = 16 << 10;
+/// Bytes that [`Wal::room_for`] leaves free for the entries that Raft appends by itself. Small segments leave a quarter of their size.
+const HEADROOM_BYTES: u64 = 256 << 10;
 /// Bytes at the end of each segment that are reserved for a mark.
 const MARK_BYTES: u64 = (frame::FRAME_HEADER_LEN + frame::RECORD_HEADER_LEN + MAX_OPAQUE_BYTES).next_multiple_of(frame::ALIGN) as u64;
 /// The maximum overhead of a frame with a single record, in bytes.
 const FRAME_OVERHEAD: u64 = (frame::FRAME_HEADER_LEN + frame::ALIGN) as u64;
+
+/// The result of [`Wal::room_for`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Room {
+    Available,
+    /// Not known until earlier entries are written or the next segment is prepared. Ask again shortly.
+    Pending,
+    /// The disk is full.
+    Exhausted,
+}
 
 /// Upper bounds, in seconds, of the buckets of [`WalMetrics::fsync_buckets`]; the last bucket has no upper bound.
 pub const FSYNC_BUCKETS_SECONDS: [f64; 14] =
@@ -563,10 +575,23 @@ impl Wal {
         self.shared.lock().low.is_some()
     }
 
-    /// The approximate free bytes in the current segment, which is all the remaining space while [`space_low`](Self::space_low).
-    pub fn room_bytes(&self) -> u64 {
-        let state = self.shared.lock();
-        state.room.saturating_sub(state.queued_bytes)
+    /// Whether `bytes` of entries may be accepted, after `pending` bytes that the caller has accepted but not appended yet.
+    ///
+    /// Only space that is already reserved on the disk counts. Raft cannot recover from a refused write, so a caller that asks first never
+    /// accepts more than a disk that is about to fill up can hold.
+    pub fn room_for(&self, bytes: usize, pending: usize) -> Room {
+        let (state, segment_bytes) = (self.shared.lock(), self.shared.options.segment_bytes);
+        // The factor allows for the overhead of frames.
+        let needed = state.queued_bytes + 2 * (bytes + pending) as u64 + HEADROOM_BYTES.min(segment_bytes / 4);
+        if needed <= state.room + state.next.as_ref().map_or(0, |next| next.capacity) {
+            return Room::Available;
+        }
+        if state.low.is_some() {
+            return Room::Exhausted;
+        }
+        let is_preparing = state.next.is_none() && !space::expects_spare(&state, segment_bytes);
+        // An entry that is larger than a segment gets a segment of its own, once it is the only one.
+        if is_preparing || state.queued_bytes + pending as u64 > 0 { Room::Pending } else { Room::Available }
     }
 
     /// The size of the requests that are not durable yet, in bytes on disk; see [`MAX_QUEUED_BYTES`].

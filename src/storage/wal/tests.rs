@@ -210,6 +210,36 @@ fn full_disk_refuses_appends_and_recovers() {
 }
 
 #[test]
+fn room_counts_only_reserved_space() {
+    const SEGMENT: usize = 64 << 10;
+    let disk = SimDisk::new(5);
+    disk.set_free(3 * SEGMENT as u64);
+    let (wal, _) = open(&disk, options(SEGMENT as u64)).unwrap();
+    let answers = Answers::new();
+    wait_for_next_segment(&wal);
+    assert_eq!(wal.room_for(1000, SEGMENT / 2), Room::Available);
+    assert_eq!(wal.room_for(1000, SEGMENT), Room::Pending, "earlier entries must be written first");
+    assert_eq!(wal.room_for(4 * SEGMENT, 0), Room::Available, "a single entry may exceed a segment");
+    // Fill the second segment while the outcome of preparing the third is unknown.
+    disk.hold_creates(true);
+    let mut index = 0;
+    while wal.room_for(1000, 0) == Room::Available {
+        append(&wal, &answers, index..index + 1, 1000);
+        index += 1;
+    }
+    assert_eq!((wal.room_for(1000, 0), wal.shared.lock().segments.len()), (Room::Pending, 2));
+    disk.set_free(0);
+    disk.hold_creates(false);
+    while !wal.space_low() {
+        std::thread::yield_now();
+    }
+    assert_eq!(wal.room_for(1000, 0), Room::Exhausted);
+    // An election still fits: a vote, and the new leader's first entry.
+    durable(|done| wal.save_vote("vote".into(), done)).unwrap();
+    durable(|done| wal.append(vec![entry(2, index, Bytes::new())], done)).unwrap();
+}
+
+#[test]
 fn purge_overtakes_entries_waiting_for_space() {
     let disk = SimDisk::new(4);
     disk.set_free(2 * 8192);
