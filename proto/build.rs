@@ -25,7 +25,8 @@ const PUBLIC: [&str; 6] = [
 ];
 
 /// The peer protocol and on-disk messages.
-const PRIVATE: [&str; 4] = ["quorate/internal.proto", "quorate/peer.proto", "quorate/stream.proto", "quorate/founding.proto"];
+const PRIVATE: [&str; 5] =
+    ["quorate/internal.proto", "quorate/peer.proto", "quorate/stream.proto", "quorate/founding.proto", "quorate/node.proto"];
 
 fn main() -> Result<(), Box<dyn Error>> {
     let root = Path::new(&env::var("CARGO_MANIFEST_DIR")?).join("proto");

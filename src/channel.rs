@@ -95,6 +95,16 @@ impl ChannelConnector {
         }
     }
 
+    /// A connector that accepts only this member, if certificates name members.
+    pub fn to_member(&self, id: u64) -> ChannelConnector {
+        ChannelConnector { tls: self.tls.as_ref().map(|tls| tls.to_member(id)), ..self.clone() }
+    }
+
+    /// The TLS connector for a URL; `None` for plain text.
+    fn tls_for(&self, url: &Url) -> Option<&Connector> {
+        self.tls.as_ref().filter(|tls| url.is_tls() || tls.is_required())
+    }
+
     /// Checks that this connector has the settings needed to connect to `url`.
     ///
     /// # Errors
@@ -157,7 +167,7 @@ impl ChannelConnector {
     pub async fn connect_http1(&self, url: &Url, resolver: impl Resolve) -> io::Result<Box<dyn ByteStream>> {
         self.check(url).map_err(io::Error::other)?;
         let socket = connect_socket(self.tcp_connector(resolver), url).await?;
-        Ok(match self.tls.as_ref().filter(|_| url.is_tls()) {
+        Ok(match self.tls_for(url) {
             Some(tls) => Box::new(tls.shake_http1(url.server_name(), socket).await?),
             None => Box::new(socket),
         })
@@ -173,7 +183,7 @@ impl ChannelConnector {
     }
 
     fn stream_connector(&self, url: &Url, greeted: watch::Sender<Greeting>) -> StreamConnector {
-        let (tcp, tls) = (self.tcp_connector(GaiResolver::new()), self.tls.clone().filter(|_| url.is_tls()));
+        let (tcp, tls) = (self.tcp_connector(GaiResolver::new()), self.tls_for(url).cloned());
         StreamConnector { tcp, tls, url: url.clone(), tls_hint: self.tls_hint, greeted: Arc::new(greeted) }
     }
 }

@@ -71,15 +71,17 @@ mod lock;
 mod namespace;
 mod queue;
 mod remote;
+mod router;
 mod runtime;
 mod session;
 mod swap;
 mod watch;
 
-use backend::ClientBackend;
+use backend::{ClientBackend, Target};
 use in_process::{Identity, InProcess, InProcessWatch};
 use namespace::Namespace;
-use watch::{WatchSource, decode};
+use router::RoutedWatch;
+use watch::{AnyWatch, WatchSource, decode};
 
 pub use crate::config::TlsFiles;
 pub use election::{Election, Leadership, Observer};
@@ -88,6 +90,7 @@ pub use lock::Lock;
 pub(crate) use queue::QueueCalls;
 pub(crate) use remote::{AuthChannel, AuthConnector, ConnectionFault, TokenVersion};
 pub use remote::{Endpoints, RemoteOptions, Secret};
+pub(crate) use router::Router;
 pub(crate) use runtime::RuntimeShutdown;
 pub use session::Session;
 pub use swap::Swap;
@@ -132,9 +135,9 @@ impl WriteGate {
 impl std::fmt::Debug for Client {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let mut f = f.debug_struct("Client");
-        match &self.backend {
-            ClientBackend::InProcess(local) => f.field("member", &local.member.identity),
-            ClientBackend::Remote(remote) => f.field("endpoint", &remote.endpoint()),
+        match self.backend.target() {
+            Target::InProcess(local) => f.field("member", &local.member.identity),
+            Target::Remote(remote) => f.field("endpoint", &remote.endpoint()),
         };
         f.finish_non_exhaustive()
     }
@@ -200,13 +203,13 @@ impl Client {
     /// # Errors
     /// `Config` for a remote client, which logs in with [`RemoteOptions`], and for an empty name.
     pub fn as_user(&self, name: &str) -> Result<Client> {
-        match &self.backend {
-            ClientBackend::InProcess(member) if !name.is_empty() => {
+        match self.backend.nearest() {
+            Target::InProcess(member) if !name.is_empty() => {
                 let member = InProcess { identity: Identity::User(name.into()), ..member.clone() };
                 Ok(Client { backend: ClientBackend::InProcess(member), ..self.clone() })
             }
-            ClientBackend::InProcess(_) => Err(Error::Config("the user name is empty".into())),
-            ClientBackend::Remote(_) => Err(Error::Config(format!("a remote client cannot switch to user {name:?}; use RemoteOptions"))),
+            Target::InProcess(_) => Err(Error::Config("the user name is empty".into())),
+            Target::Remote(_) => Err(Error::Config(format!("a remote client cannot switch to user {name:?}; use RemoteOptions"))),
         }
     }
 
@@ -237,6 +240,11 @@ impl Client {
     /// Returns this client with a gate that can reject its writes. Lease renewals and revocations bypass the gate.
     pub(crate) fn gated(self, gate: Arc<WriteGate>) -> Client {
         Client { write_gate: Some(gate), ..self }
+    }
+
+    /// Sleeps on the timers of the client's runtime, whichever executor polls the future.
+    pub(crate) async fn sleep(&self, duration: std::time::Duration) -> Result<()> {
+        self.backend.sleep(duration).await
     }
 
     async fn check_writable(&self) -> Result<()> {
@@ -278,9 +286,9 @@ impl Client {
 
     /// Returns the endpoint of the current connection, or `None` if the client is in process or is not connected.
     pub fn endpoint(&self) -> Option<Url> {
-        match &self.backend {
-            ClientBackend::InProcess(_) => None,
-            ClientBackend::Remote(remote) => remote.endpoint(),
+        match self.backend.target() {
+            Target::InProcess(_) => None,
+            Target::Remote(remote) => remote.endpoint(),
         }
     }
 
@@ -390,8 +398,9 @@ impl Client {
             None => request,
         };
         let source = match &self.backend {
-            ClientBackend::InProcess(member) => WatchSource::InProcess(Box::new(InProcessWatch::new(member, request))),
-            ClientBackend::Remote(remote) => WatchSource::Remote(remote.watch(request)),
+            ClientBackend::InProcess(member) => AnyWatch::Direct(WatchSource::InProcess(Box::new(InProcessWatch::new(member, request)))),
+            ClientBackend::Remote(remote) => AnyWatch::Direct(WatchSource::Remote(remote.watch(request))),
+            ClientBackend::Routed(router) => AnyWatch::Routed(Box::new(RoutedWatch::new(router.clone(), request))),
         };
         Ok(Watcher::new(source, self.namespace.clone()))
     }
@@ -501,36 +510,36 @@ impl Client {
     /// Returns this member's current alarms without making a request. A remote client returns the last result of
     /// [`alarm_list`](Self::alarm_list), or an empty list before the first such call.
     pub fn last_alarms(&self) -> Vec<AlarmMember> {
-        match &self.backend {
-            ClientBackend::InProcess(local) => local.member.machine.alarms(),
-            ClientBackend::Remote(remote) => remote.last_known().alarms,
+        match self.backend.nearest() {
+            Target::InProcess(local) => local.member.machine.alarms(),
+            Target::Remote(remote) => remote.last_known().alarms,
         }
     }
 
     /// Returns the cluster's members as this member currently knows them, without making a request. A remote client returns the last result
     /// of [`member_list`](Self::member_list), or an empty list before the first such call.
     pub fn last_members(&self) -> Vec<Member> {
-        match &self.backend {
-            ClientBackend::InProcess(member) => member.api.members(),
-            ClientBackend::Remote(remote) => remote.last_known().members,
+        match self.backend.nearest() {
+            Target::InProcess(member) => member.api.members(),
+            Target::Remote(remote) => remote.last_known().members,
         }
     }
 
     /// Returns this member's status without making a request. A remote client returns the last result of
     /// [`member_status`](Self::member_status), or an empty status before the first such call.
     pub fn last_status(&self) -> StatusResponse {
-        match &self.backend {
-            ClientBackend::InProcess(member) => member.api.status_now(),
-            ClientBackend::Remote(remote) => remote.last_known().status,
+        match self.backend.nearest() {
+            Target::InProcess(member) => member.api.status_now(),
+            Target::Remote(remote) => remote.last_known().status,
         }
     }
 
     /// Returns the newest known revision without making a request. An in-process client returns the revision that its member has applied. A
     /// remote client returns the highest revision seen in a response, or 0 before the first response.
     pub fn revision(&self) -> i64 {
-        match &self.backend {
-            ClientBackend::InProcess(local) => local.member.store().revision(),
-            ClientBackend::Remote(remote) => remote.revision(),
+        match self.backend.target() {
+            Target::InProcess(local) => local.member.store().revision(),
+            Target::Remote(remote) => remote.revision(),
         }
     }
 
@@ -550,9 +559,9 @@ impl Client {
     /// # Errors
     /// As [`get`](Self::get).
     pub async fn backup(&self) -> Result<Backup> {
-        Ok(Backup(match &self.backend {
-            ClientBackend::InProcess(member) => BackupChunks::InProcess(Box::new(member.backup().await?)),
-            ClientBackend::Remote(remote) => BackupChunks::Remote(Box::new(Box::pin(remote.backup()).await?)),
+        Ok(Backup(match self.backend.target() {
+            Target::InProcess(member) => BackupChunks::InProcess(Box::new(member.backup().await?)),
+            Target::Remote(remote) => BackupChunks::Remote(Box::new(Box::pin(remote.backup()).await?)),
         }))
     }
 

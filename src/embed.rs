@@ -1,6 +1,6 @@
 //! Embedded mode: gives a platform a metadata store, by running the same few lines of code in each of its nodes.
 //!
-//! No node is special. All nodes are given the same list of addresses, `JOIN`. The first one or three of the listed nodes that are up
+//! No node is special. All nodes are given the same list of addresses, `JOIN`. One, three or five of the listed nodes
 //! bootstrap the cluster and hold the data; all other nodes are their clients. The host (the program that embeds the node) gets a
 //! [client](Node::client), its [role](Node::role), and one signal for whether metadata can be written,
 //! [`availability`](Node::availability).
@@ -16,8 +16,9 @@
 //! // In production: EmbedConfig::from_env()?
 //! # let vars = [("JOIN", format!("127.0.0.1:{peer}")), ("KV_PEER_PORT", peer.to_string()), ("KV_CLIENT_PORT", client.to_string())];
 //! # let data_dir = ("KV_DATA_DIR".to_owned(), dir.path().join("data").to_string_lossy().into_owned());
-//! # let config = EmbedConfig::from_vars(vars.map(|(name, value)| (name.to_owned(), value)).into_iter().chain([data_dir]))?;
-//! let node = Node::start(config).await?;
+//! # let no_delay = ("KV_BOOTSTRAP_DELAY".to_owned(), "0s".to_owned());
+//! # let config = EmbedConfig::from_vars(vars.map(|(name, value)| (name.to_owned(), value)).into_iter().chain([data_dir, no_delay]))?;
+//! let node = Node::supervise(config).await?;
 //! assert_eq!(node.role(), Role::Server); // it is the only node in JOIN
 //! let mut availability = node.availability();
 //! availability.wait_for(|now| now.access == Access::ReadWrite).await?;
@@ -30,18 +31,19 @@
 //!
 //! | module | |
 //! |---|---|
-//! | [`config`], `security`, `advertise` | the configuration, certificates, the node's own address |
+//! | [`config`], `advertise`, `backend_switch` | the configuration, the node's own address, a switched backend |
 //! | [`bootstrap`] | how the nodes agree on a cluster and its servers |
-//! | `lifecycle`, `member` | how a node starts and stops, and runs its server |
+//! | `lifecycle`, `member` | how a node starts, changes its role and stops, and runs its server |
+//! | `context`, `exchange`, `roster`, `record` | the state of a running node, and the messages by which nodes share theirs |
+//! | `security`, `certificates` | TLS from files, or from the cluster's own CA |
 //! | `probe`, [`availability`] | probes of the store, the servers and other nodes |
-//! | [`membership`], `replacement` | changing which nodes are servers, by request or automatically |
+//! | [`membership`], [`admin`], `replacement`, `placement` | changing which nodes are servers, by request or automatically |
 //! | `health`, `backups`, `restore` | the health page and metrics, backups, and a cluster from a backup |
 //!
 //! # Invariants
-//! - A node's role and cluster are on disk before it acts in that role, and do not change while it runs; [`bootstrap`] decides them. A
-//!   client may be promoted to a [server](membership), and runs as a server from its next start on; role and cluster never change in any
-//!   other way.
-//! - A restart with data needs no network. A server that was removed remembers that, and refuses to start.
+//! - A node's role and cluster are on disk before it acts in that role. [`bootstrap`] decides them, and [`membership`] changes the role. A
+//!   [supervised](Node::supervise) node follows such a change by itself; after [`Node::start`] the role changes with the next start.
+//! - A restart with data needs no network. A node that an operator has removed remembers that, and refuses to start.
 //! - [`Node::start`] waits for other nodes no longer than the configured time, and can be retried; after an error nothing is left running
 //!   or open. The time for the node's own work, such as reading its data, is not limited. Everything runs on the node's own threads: the
 //!   host's runtime is neither used nor blocked, and the process is never terminated. DNS lookups do not block anything either, but a
@@ -59,34 +61,43 @@
 //! addresses in `JOIN`.
 //!
 //! # TLS
-//! Nodes with certificates require a client certificate on every port. Without certificates, plain text must be allowed explicitly, except
-//! on loopback (`security`). An external etcd has certificates and users of its own.
+//! With a token the cluster has its own CA, which issues and renews the nodes' certificates; or the certificates come from files. Either
+//! way every port requires a client certificate. Plain text must be allowed explicitly, except on loopback (`security`). An external etcd
+//! has certificates and users of its own.
 //!
 //! # Caveats
-//! - A cluster cannot switch between TLS and plain text after bootstrap.
+//! - A running cluster can move from plain text to its own CA, but not to or from certificate files.
 //! - With certificates, a request for `/health` or `/metrics` at a server's port also needs a client certificate.
 //! - A node finds servers that have moved only if its `JOIN` contains one of their new addresses, or if it knows another node whose `JOIN`
 //!   does.
 
+pub mod admin;
 mod advertise;
 pub mod availability;
+mod backend_switch;
 mod backups;
 pub mod bootstrap;
+mod certificates;
 pub mod config;
+mod context;
+mod exchange;
 mod health;
 mod lifecycle;
 mod member;
 pub mod membership;
 mod node;
+mod placement;
 mod probe;
+mod record;
 mod replacement;
 mod restore;
+mod roster;
 mod security;
 
 pub use self::availability::{Access, Availability};
 pub use self::bootstrap::paxos::Role;
 pub use self::bootstrap::token::Token;
-pub use self::config::{Backend, EmbedConfig, Servers};
+pub use self::config::{Backend, EmbedConfig, Servers, TlsMode};
 pub use self::node::Node;
 pub use self::probe::Peer;
 pub use self::restore::{RestoredNode, restore, restore_with};

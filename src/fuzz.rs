@@ -7,7 +7,7 @@ pub use crate::api::transport::fuzz::grpc_frames;
 pub use crate::auth::fuzz::token_parse;
 pub use crate::storage::history::fuzz::block_decode;
 
-use crate::embed::bootstrap::node_dir;
+use crate::embed::bootstrap::state_file;
 use crate::embed::config::EmbedConfig;
 use crate::lease::Lease;
 use crate::proto::{EncodedKv, leading_key};
@@ -18,7 +18,8 @@ use crate::storage::sled::log_check;
 
 /// Fuzzes the parsers that are too small for their own target. The first byte selects the parser.
 pub fn small_parsers(input: &[u8]) {
-    const PARSERS: [fn(&[u8]); 8] = [dir::fuzz, node_dir::fuzz, EmbedConfig::fuzz, log_check::fuzz, payload, key_value, lease, storage_key];
+    const PARSERS: [fn(&[u8]); 8] =
+        [dir::fuzz, state_file::fuzz, EmbedConfig::fuzz, log_check::fuzz, payload, key_value, lease, storage_key];
     if let Some((choice, input)) = input.split_first() {
         PARSERS[usize::from(*choice) % PARSERS.len()](input);
     }

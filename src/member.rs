@@ -55,6 +55,7 @@ use leadership::LeaderTracker;
 use leases::LeaseKeeper;
 use maintenance::Maintenance;
 use membership::ClusterMembership;
+use node_controls::NodeControls;
 use proposal_queue::ProposalQueue;
 use proposer::Proposer;
 use raft_service::RaftService;
@@ -85,6 +86,7 @@ mod login_pacer;
 mod lost_entries;
 mod maintenance;
 pub(crate) mod membership;
+mod node_controls;
 mod peer_monitor;
 mod peer_store;
 mod proposal_queue;
@@ -316,6 +318,10 @@ impl Member {
             (self.is_disk_full(), "this member's disk is full"),
         ];
         causes.into_iter().find_map(|(holds, cause)| holds.then_some(cause))
+    }
+
+    pub fn controls(&self) -> &NodeControls {
+        &self.ctx.controls
     }
 
     /// The newest entry that is known to be committed.

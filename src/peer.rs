@@ -38,6 +38,7 @@ use crate::channel::{ByteStream, ChannelConnector};
 use crate::metrics::Counters;
 use crate::proto::stream::{Condition, Hello, Lane};
 use crate::storage::dir::Identity;
+use crate::tls::ClientCertificate;
 use crate::util::environment;
 use crate::util::sync::lock;
 
@@ -87,6 +88,11 @@ impl From<CallError> for Status {
 pub(crate) trait Handler: Send + Sync + 'static {
     /// Checks that the sender may call this member. Called for each call, since membership can change while a stream is open.
     fn admit(&self, hello: &Hello) -> Result<(), Status>;
+
+    /// Checks that the certificate of a new stream is valid for its sender.
+    fn check_certificate(&self, hello: &Hello, certificate: &ClientCertificate) -> Result<(), Status> {
+        certificate.check_member(hello.from).map_err(Status::permission_denied)
+    }
 
     /// The incarnation that another member has published.
     fn incarnation(&self, id: u64) -> Option<u64>;
@@ -237,13 +243,15 @@ impl Transport {
     }
 
     /// Serves a connection that another member has dialed and upgraded, until the connection closes.
-    pub async fn accept(&self, socket: Box<dyn ByteStream>) {
+    pub async fn accept(&self, socket: Box<dyn ByteStream>, certificate: Option<&ClientCertificate>) {
         let serve = async {
             let admit = |hello: &Hello| {
                 if self.local.draining.is_cancelled() {
                     return Err(stopping());
                 }
-                self.local.handler()?.admit(hello)?;
+                let handler = self.local.handler()?;
+                certificate.map_or(Ok(()), |certificate| handler.check_certificate(hello, certificate))?;
+                handler.admit(hello)?;
                 self.caller_link(hello.from)
             };
             match handshake::accept(socket, &self.local, admit).await {

@@ -107,6 +107,12 @@ pub(crate) mod stream {
     tonic::include_proto!("quorate.stream");
 }
 
+/// The data that nodes of the embedded mode attach to their messages.
+#[allow(clippy::all, clippy::pedantic)]
+pub(crate) mod node {
+    tonic::include_proto!("quorate.node");
+}
+
 mod problem;
 
 #[doc(inline)]

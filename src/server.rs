@@ -37,7 +37,8 @@ use crate::config::Config;
 use crate::error::{Error, Result};
 use crate::member::{Health, Member};
 use crate::metrics::Metrics;
-use crate::status::StatusSource;
+use crate::status::{NotesSource, StatusSource};
+use crate::tls::Tls;
 use crate::util::sync::lock;
 
 pub(crate) use bootstrap::{IdScheme, Origin, Promotion, bootstrap_identity, initial_members};
@@ -107,6 +108,15 @@ struct Running {
     deadline: Mutex<Option<Instant>>,
 }
 
+/// The additions of an embedded node to its server.
+pub(crate) struct NodeHooks {
+    /// Serves other nodes' messages on the peer port.
+    pub handler: BootstrapHandler,
+    /// Replaces the certificate files, if the cluster has its own CA. `http` listeners then accept TLS too.
+    pub tls: Option<Tls>,
+    pub notes: NotesSource,
+}
+
 /// The result of a shutdown, and the steps that it cut short to meet its deadline.
 type Shutdown = (Result<()>, Vec<&'static str>);
 
@@ -122,19 +132,14 @@ impl Server {
         Server::start_with(config, None, CancellationToken::new(), Origin::Configured).await
     }
 
-    /// Like [`start`](Self::start), with a handler for bootstrap messages on the peer port, and the `origin` of the member if its directory
+    /// Like [`start`](Self::start), with the hooks of an embedded node, and the `origin` of the member if its directory
     /// is empty. Once `cancel` is cancelled, startup stops waiting for other members and fails with `Stopped` or `Unavailable`; local work
     /// is still completed.
-    pub(crate) async fn start_with(
-        config: Config,
-        bootstrap: Option<BootstrapHandler>,
-        cancel: CancellationToken,
-        origin: Origin,
-    ) -> Result<Server> {
+    pub(crate) async fn start_with(config: Config, node: Option<NodeHooks>, cancel: CancellationToken, origin: Origin) -> Result<Server> {
         config.validate()?;
         let (started, wait) = oneshot::channel();
         let (finished, done) = oneshot::channel();
-        let thread = spawn(config, bootstrap, cancel, origin, started, finished);
+        let thread = spawn(config, node, cancel, origin, started, finished);
         let thread = thread.map_err(|err| Error::io("start the thread of", "the server", err))?;
         let running = match wait.await {
             Ok(Ok(running)) => running,
@@ -259,7 +264,7 @@ impl std::fmt::Debug for Server {
 #[inline(never)]
 fn spawn(
     config: Config,
-    bootstrap: Option<BootstrapHandler>,
+    node: Option<NodeHooks>,
     cancel: CancellationToken,
     origin: Origin,
     started: oneshot::Sender<Result<Arc<Running>>>,
@@ -275,7 +280,7 @@ fn spawn(
         let mut started = Some(started);
         // The runtime is dropped before the result is sent, so that the receiver only has to wait for the thread to exit.
         let ended = match runtime {
-            Ok(runtime) => runtime.block_on(run(config, bootstrap, &cancel, &origin, &mut started)),
+            Ok(runtime) => runtime.block_on(run(config, node, &cancel, &origin, &mut started)),
             Err(err) => Err(Error::io("create the runtime of", &name, err)),
         };
         // The receivers may be gone.
@@ -295,7 +300,7 @@ fn join(thread: JoinHandle<()>) {
 /// Runs a member until it stops. Takes and signals `started` once it serves; an earlier error is returned instead.
 async fn run(
     config: Config,
-    bootstrap: Option<BootstrapHandler>,
+    node: Option<NodeHooks>,
     cancel: &CancellationToken,
     origin: &Origin,
     started: &mut Option<oneshot::Sender<Result<Arc<Running>>>>,
@@ -314,9 +319,9 @@ async fn run(
         "auto-compaction-retention" = config.auto_compaction_retention,
         "starting"
     );
-    let opened = OpenMember::open(&config, origin, &given_up).await?;
+    let opened = OpenMember::open(&config, node.as_ref().and_then(|node| node.tls.clone()), origin, &given_up).await?;
     let stop = CancellationToken::new();
-    let listeners = match opened.listen(&config, bootstrap.as_ref(), &stop).await {
+    let listeners = match opened.listen(&config, node.as_ref(), &stop).await {
         Ok(listeners) => listeners,
         Err(err) => {
             let _ = opened.close().await;

@@ -27,12 +27,14 @@ mod format;
 pub(crate) mod history;
 mod html;
 mod json;
+mod notes;
 mod plot;
 mod problems;
 #[cfg(test)]
 mod tests;
 
 pub(crate) use format::unix_ms;
+pub(crate) use notes::{NodeNotes, NodeWarning, NotesSource};
 
 /// How long a server may take to report its state. After this the page shows it as not answering.
 pub(crate) const SERVER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -52,8 +54,7 @@ pub(crate) struct Status {
     pub store: Option<StatusResponse>,
     pub backups: Option<BackupState>,
     pub history: Vec<history::Sample>,
-    /// Addresses in `JOIN` that belong to another cluster.
-    pub foreign_nodes: Vec<String>,
+    pub notes: NodeNotes,
 }
 
 /// The role of a node, which determines the commands that the page recommends.
@@ -109,7 +110,12 @@ impl Status {
         self.store.as_ref().map(|store| store.leader).filter(|leader| *leader != 0)
     }
 
+    /// The id on which the nodes have agreed, in the embedded mode; otherwise the id in etcd's responses.
     fn cluster_id(&self) -> Option<String> {
+        self.notes.cluster.map(|cluster| format!("{cluster:032x}")).or_else(|| self.etcd_cluster_id())
+    }
+
+    fn etcd_cluster_id(&self) -> Option<String> {
         Some(format!("{:x}", self.store.as_ref()?.header.as_ref()?.cluster_id))
     }
 

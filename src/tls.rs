@@ -23,11 +23,14 @@
 //! - Without TLS no connection touches this module.
 //!
 //! # Users
-//! The common name of a client's certificate is its user name: [`Acceptor::common_name`].
+//! The common name of a client's certificate is its user name: [`Acceptor::client_certificate`].
 //!
 //! # Generated certificates
 //! With `auto-tls` and `peer-auto-tls`, a member generates its own certificates ([`generated`]). Members then accept any peer certificate,
 //! which provides encryption but no authentication.
+//!
+//! # A cluster's own CA
+//! Nodes of the embedded mode may use a CA of their cluster instead of files: see [`node`].
 //!
 //! # Caveats
 //! - rustls is stricter than Go: it does not accept a certificate without subject alternative names for any host.
@@ -40,6 +43,8 @@ mod certificate;
 mod connect;
 mod files;
 mod generated;
+mod identity;
+mod node;
 mod reason;
 mod revocation;
 mod settings;
@@ -56,6 +61,8 @@ use crate::error::Result;
 pub(crate) use accept::{Acceptor, ServerStream, written};
 pub(crate) use connect::Connector;
 pub(crate) use files::read_up_to;
+pub(crate) use identity::{ClientCertificate, NodeIdentity, Subject, Trust};
+pub(crate) use node::{NodeKey, NodeTls, certificate_pem, create_authority, is_derived, issue};
 use settings::Settings;
 
 /// Creates a client's connector. `names` are the names of its file settings, for errors.
@@ -86,6 +93,7 @@ pub(crate) fn peers(names: FileNames, config: &Config) -> Result<(Acceptor, Conn
 }
 
 /// A member's acceptors and connector. Each is `None` if unused.
+#[derive(Clone)]
 pub(crate) struct Tls {
     /// The acceptor for client listeners with `https` URLs.
     pub client: Option<Acceptor>,

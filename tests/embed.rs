@@ -226,9 +226,10 @@ async fn start_times_out_waiting_for_snapshot() {
     stop_all(nodes).await;
 }
 
-/// A removed server reports its removal, keeps its host running, and never bootstraps or joins a cluster again.
+/// A server whose member is removed reports that, keeps its host running, and is a client from its next start on. A node that an operator
+/// removes never bootstraps or joins a cluster again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn removed_server_leaves_tombstone() {
+async fn removed_node_leaves_tombstone() {
     let dir = tempfile::tempdir().unwrap();
     let places = places(3);
     let configs: Vec<_> = (0..3).map(|at| config(dir.path(), at, places[at], join(&places))).collect();
@@ -248,6 +249,12 @@ async fn removed_server_leaves_tombstone() {
     let why = tokio::time::timeout(PATIENCE, removed.stopped()).await.unwrap();
     assert!(matches!(why, Err(Error::Removed)), "{why:?}");
     let _ = removed.shutdown().await;
+    let client = Node::start(configs[2].clone()).await.unwrap();
+    assert_eq!(client.role(), Role::Client);
+    let id = client.health_json()["node"].as_str().unwrap().to_owned();
+    nodes::until("the client is removed", async || nodes[0].remove(&id).await.is_ok()).await;
+    assert!(matches!(tokio::time::timeout(PATIENCE, client.stopped()).await, Ok(Err(Error::Removed))));
+    let _ = client.shutdown().await;
     let again = Node::start(configs[2].clone()).await;
     assert!(matches!(again, Err(Error::Removed)), "{again:?}");
     // A removed node in its own process logs the reason and exits with code 1.
@@ -258,9 +265,9 @@ async fn removed_server_leaves_tombstone() {
     nodes.pop().unwrap().shutdown().await.unwrap();
     let mut child = Process(binary.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap());
     until_access(&nodes[0], Access::ReadWrite).await;
-    let members = nodes[0].local().unwrap().last_members();
-    let gone = members.iter().find(|member| member.name == "node-1").unwrap().id;
-    remove(&mut cluster, gone).await;
+    let is_gone =
+        |removed| matches!(removed, Ok(()) | Err(Error::Ineligible { .. })) && nodes[0].local().unwrap().last_members().len() == 1;
+    nodes::until("the server is removed", async || is_gone(nodes[0].remove("node-1").await)).await;
     let began = Instant::now();
     let ended = loop {
         if let Some(ended) = child.0.try_wait().unwrap() {

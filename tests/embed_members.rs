@@ -17,7 +17,7 @@ use quorate::{Client, Error};
 mod nodes;
 #[path = "common/ports.rs"]
 mod ports;
-use nodes::{PATIENCE, get, places, put, start, start_all, until, until_access};
+use nodes::{PATIENCE, get, places, put, start, start_all, start_replaced, until, until_access};
 use ports::free_port;
 
 fn config(dir: &Path, name: &str, join: &[String]) -> EmbedConfig {
@@ -325,20 +325,10 @@ async fn dead_server_is_replaced() {
     }
     assert_eq!(get(nodes[2].local().unwrap(), "before").await.as_deref(), Some("1"));
 
-    // The old server learns that it was replaced, and its host can start it again as a new node.
-    let back = start(&configs[2]).await;
-    if let Ok(back) = back {
-        let why = tokio::time::timeout(PATIENCE, back.stopped()).await.unwrap();
-        assert!(matches!(why, Err(Error::Removed)), "{why:?}");
-        let _ = back.shutdown().await;
-    }
-    let again = start(&configs[2]).await;
-    assert!(matches!(again, Err(Error::Removed)), "{again:?}");
-    std::fs::remove_dir_all(&configs[2].data_dir).unwrap();
-    let fresh = start(&configs[2]).await.unwrap();
-    assert_eq!(fresh.role(), Role::Client);
+    // The old server learns that it was replaced, and is a client from its next start on.
+    let fresh = start_replaced(&configs[2]).await;
     assert_eq!(get(fresh.client(), "before").await.as_deref(), Some("1"));
-    // The new node replaces a live server, because the operator explicitly requests that.
+    // It replaces a live server, because the operator explicitly requests that.
     until_accepted(async || fresh.replace_alive("n3", &at(&configs[2])).await).await;
     until_promoted(&fresh, true).await;
     fresh.shutdown().await.unwrap();
@@ -510,15 +500,7 @@ async fn dead_server_is_replaced_automatically() {
     }
     assert_eq!(get(nodes[second].local().unwrap(), "before").await.as_deref(), Some("2"));
 
-    let back = start(&long_timeouts[2]).await;
-    if let Ok(back) = back {
-        let why = tokio::time::timeout(PATIENCE, back.stopped()).await.unwrap();
-        assert!(matches!(why, Err(Error::Removed)), "{why:?}");
-        let _ = back.shutdown().await;
-    }
-    std::fs::remove_dir_all(&long_timeouts[2].data_dir).unwrap();
-    let fresh = start(&long_timeouts[2]).await.unwrap();
-    assert_eq!(fresh.role(), Role::Client);
+    let fresh = start_replaced(&long_timeouts[2]).await;
     assert_eq!(get(fresh.client(), "before").await.as_deref(), Some("2"));
     fresh.shutdown().await.unwrap();
     shut_down(nodes).await;
@@ -543,8 +525,8 @@ async fn server_is_removed() {
     until_accepted(async || nodes[2].replace("n2", &client).await).await;
     until_promoted(&nodes[2], true).await;
     refused("QuorumAtRisk", async || nodes[2].remove("n1").await).await;
-    // That replacement is cancelled, and the dead server may be removed, also at the request of a program that is not a node and knows only a
-    // client's address.
+    // That replacement is cancelled, and the dead server may be removed, also at the request of a program that is not a node and knows only
+    // a client's address.
     until_accepted(async || nodes[2].remove(&client).await).await;
     let (done, output) = command(&configs[3], &["remove", "n9"]);
     assert!(!done && output.contains("NotAServer: \"n9\" is not a server"), "{output}");

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use certificates::{Ca, replace};
 use common::ports::{self, free_port};
 use common::{Kind, Process};
-use nodes::{PATIENCE, Place, config, get, join, places, put, start, start_all, stop_all, until_available};
+use nodes::{PATIENCE, Place, config, get, join, places, put, start, start_all, start_replaced, stop_all, until_available};
 use quorate::client::{RemoteOptions, TlsFiles};
 use quorate::embed::{Access, Availability, EmbedConfig, Node, Role, Token};
 use quorate::{Client, Error, ErrorKind};
@@ -321,12 +321,7 @@ async fn clients_are_promoted_with_tls() {
     for key in ["before", "with three"] {
         assert!(get(nodes[2].local().unwrap(), key).await.is_some(), "{key}");
     }
-    let back = start(&config(1)).await;
-    if let Ok(back) = back {
-        let why = tokio::time::timeout(PATIENCE, back.stopped()).await.unwrap();
-        assert!(matches!(why, Err(Error::Removed)), "{why:?}");
-        let _ = back.shutdown().await;
-    }
+    nodes.push(start_replaced(&config(1)).await);
     stop_all(nodes).await;
 }
 

@@ -48,6 +48,7 @@ use crate::auth::Caller;
 use crate::error::Error;
 use crate::metrics::{MethodKind, MethodMetrics, Metrics};
 use crate::spans;
+use crate::tls::ClientCertificate;
 use crate::util::log_limiter::LogLimiter;
 
 mod call;
@@ -86,7 +87,7 @@ pub(crate) struct CallInfo {
     pub headers: HeaderMap,
     /// The caller, as identified by the [guard](Router::guard).
     pub caller: Caller,
-    certificate: Option<Arc<str>>,
+    pub certificate: Option<Arc<ClientCertificate>>,
     admitted: Option<Box<Admitted>>,
 }
 
@@ -120,22 +121,26 @@ struct Admitted {
     path: Option<PathAndQuery>,
 }
 
-/// A client's credentials: a token, and the name in its connection's certificate. A stream keeps its credentials, because the access they
+/// A client's credentials: a token, and its connection's certificate. A stream keeps its credentials, because the access they
 /// grant may change while the stream is open.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Credentials {
     pub token: Option<HeaderValue>,
-    pub certificate: Option<Arc<str>>,
+    pub certificate: Option<Arc<ClientCertificate>>,
     /// Whether the credentials were invalid when the stream opened. If so, they need not be rechecked for each message.
     pub is_refused: bool,
 }
 
 impl Credentials {
-    pub fn new(headers: &HeaderMap, certificate: Option<&Arc<str>>) -> Self {
+    pub fn new(headers: &HeaderMap, certificate: Option<&Arc<ClientCertificate>>) -> Self {
         let token = headers.get("token").or_else(|| headers.get("authorization")).cloned();
         // A gateway in front of the server has its own certificate, which must not authenticate its clients.
         let certificate = certificate.filter(|_| !headers.contains_key("grpcgateway-accept")).cloned();
         Credentials { token, certificate, is_refused: false }
+    }
+
+    pub fn common_name(&self) -> Option<&str> {
+        self.certificate.as_ref().map(|certificate| certificate.name.as_str())
     }
 }
 
@@ -157,8 +162,8 @@ pub(crate) struct Router {
     slow: Arc<SlowRequests>,
 }
 
-/// Checks a call's path, headers and client certificate name before any other processing.
-type Guard = Arc<dyn Fn(&str, &HeaderMap, Option<&Arc<str>>) -> Result<Admission, Status> + Send + Sync>;
+/// Checks a call's path, headers and client certificate before any other processing.
+type Guard = Arc<dyn Fn(&str, &HeaderMap, Option<&Arc<ClientCertificate>>) -> Result<Admission, Status> + Send + Sync>;
 
 /// Given a call's headers, returns a future that resolves to an error when the stream must be closed.
 type StreamEnd = Arc<dyn Fn(&HeaderMap) -> BoxFuture<'static, Error> + Send + Sync>;
@@ -267,7 +272,10 @@ impl Router {
     }
 
     /// Sets the guard, which runs first on every call and either rejects it or identifies the caller.
-    pub fn guard(self, guard: impl Fn(&str, &HeaderMap, Option<&Arc<str>>) -> Result<Admission, Status> + Send + Sync + 'static) -> Self {
+    pub fn guard(
+        self,
+        guard: impl Fn(&str, &HeaderMap, Option<&Arc<ClientCertificate>>) -> Result<Admission, Status> + Send + Sync + 'static,
+    ) -> Self {
         Router { guard: Some(Arc::new(guard)), ..self }
     }
 

@@ -184,7 +184,12 @@ impl Http {
         is_tls: bool,
         usage: &Arc<ConnectionUsage>,
     ) -> Response<ResponseBody> {
-        if let Some(response) = self.transport.as_ref().and_then(|transport| upgrade::to_peer_stream(transport, &mut request)) {
+        let certificate = usage.certificate();
+        if certificate.is_some_and(|certificate| !certificate.is_certified()) {
+            return plain_text(StatusCode::FORBIDDEN, "a certificate from the cluster's CA is required\n").map(ResponseBody::whole);
+        }
+        if let Some(response) = self.transport.as_ref().and_then(|transport| upgrade::to_peer_stream(transport, &mut request, certificate))
+        {
             return response;
         }
         if !is_tls && let Some(host) = self.access.foreign_host(&request) {
@@ -196,7 +201,10 @@ impl Http {
         let mut response = match gateway.and_then(|gateway| Some((gateway, Gateway::path(request.uri().path())?.into_owned()))) {
             // The gateway does not pass the client's certificate on to its calls. A client that relies on its certificate therefore gets an
             // error, rather than being treated as anonymous.
-            Some(_) if usage.certificate().is_some_and(|name| !name.is_empty()) && self.checks.knows_users_by_certificate() => {
+            Some(_)
+                if usage.certificate().is_some_and(|certificate| !certificate.name.is_empty())
+                    && self.checks.knows_users_by_certificate() =>
+            {
                 let text = "CommonName of client sending a request against gateway will be ignored and not used as expected\n";
                 plain_text(StatusCode::BAD_REQUEST, text).map(ResponseBody::whole)
             }

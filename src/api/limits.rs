@@ -18,6 +18,8 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
 use tonic::Status;
 
+use crate::tls::ClientCertificate;
+
 /// Maximum concurrent connections per [`Limits`], unless the open file limit allows fewer. Further connections are closed immediately, so
 /// that their clients try another member.
 const CONNECTIONS_MAX: usize = 50_000;
@@ -124,7 +126,7 @@ pub(super) struct ConnectionUsage {
     /// Notified whenever `held` falls.
     released: Notify,
     partial: AtomicUsize,
-    certificate: OnceLock<Arc<str>>,
+    certificate: OnceLock<Arc<ClientCertificate>>,
 }
 
 impl ConnectionUsage {
@@ -141,13 +143,13 @@ impl ConnectionUsage {
         })
     }
 
-    /// Records the common name of the client's verified certificate.
-    pub fn set_certificate(&self, name: Arc<str>) {
-        let _ = self.certificate.set(name);
+    /// Records the certificate that the client has presented.
+    pub fn set_certificate(&self, certificate: Arc<ClientCertificate>) {
+        let _ = self.certificate.set(certificate);
     }
 
-    /// The common name in the client's certificate, if it has one.
-    pub fn certificate(&self) -> Option<&Arc<str>> {
+    /// The client's certificate, if it has one.
+    pub fn certificate(&self) -> Option<&Arc<ClientCertificate>> {
         self.certificate.get()
     }
 

@@ -9,7 +9,7 @@ use http::HeaderMap;
 use prost::Message;
 use tonic::Status;
 
-use super::grpc::{Admission, Router, undecodable};
+use super::grpc::{Admission, CallInfo, Router, undecodable};
 use crate::auth::Caller;
 use crate::error::Error;
 use crate::member::{Member, REMOVED};
@@ -18,13 +18,15 @@ use crate::metrics::peers::PeerMetrics;
 use crate::peer::{Handler, MESSAGE_BYTES_MAX, Method, unary};
 use crate::proto::founding::Envelope;
 use crate::proto::stream::Hello;
+use crate::tls::{ClientCertificate, NodeIdentity};
 use crate::util::log_limiter::LogLimiter;
 use crate::util::sync::lock;
 
 mod admission;
 
 /// Handles the messages that nodes exchange to bootstrap or discover a cluster; see `proto/quorate/founding.proto`.
-pub(crate) type BootstrapHandler = Arc<dyn Fn(Envelope) -> BoxFuture<'static, Result<Envelope, Status>> + Send + Sync>;
+pub(crate) type BootstrapHandler =
+    Arc<dyn Fn(Envelope, Option<NodeIdentity>) -> BoxFuture<'static, Result<Envelope, Status>> + Send + Sync>;
 
 /// Maximum size of a bootstrap message. Larger ones are refused.
 const BOOTSTRAP_BYTES_MAX: usize = 256 << 10;
@@ -59,14 +61,17 @@ pub(crate) fn bootstrap_router(handler: &BootstrapHandler, slow: Duration, metri
 }
 
 fn add_bootstrap(router: Router, handler: &BootstrapHandler) -> Router {
-    router.unary(BOOTSTRAP, "Say", handler, |handler: BootstrapHandler, _, envelope| handler(envelope))
+    router.unary(BOOTSTRAP, "Say", handler, |handler: BootstrapHandler, call: CallInfo, envelope| {
+        handler(envelope, call.certificate.and_then(|certificate| certificate.node.clone()))
+    })
 }
 
 /// The router of a member's peer port. Requests that take longer than `slow` are logged.
 pub(crate) fn router(member: &Arc<Member>, bootstrap: Option<&BootstrapHandler>, slow: Duration, metrics: &Arc<Metrics>) -> Router {
     let (called, log) = (member.clone(), LogLimiter::default());
-    let router = Router::new(MESSAGE_BYTES_MAX, slow, metrics.clone()).guard(move |path, headers, _| {
-        let checked = admission::check_headers(&called.identity, path, headers, &lock(&called.machine.members));
+    let router = Router::new(MESSAGE_BYTES_MAX, slow, metrics.clone()).guard(move |path, headers, certificate| {
+        let checked = admission::check_certificate(path, headers, certificate.map(AsRef::as_ref))
+            .and_then(|()| admission::check_headers(&called.identity, path, headers, &lock(&called.machine.members)));
         if let Err(status) = &checked
             && let Some(unreported) = log.admit()
         {
@@ -133,6 +138,13 @@ impl Handler for StreamHandler {
             }
         }
         checked
+    }
+
+    fn check_certificate(&self, hello: &Hello, certificate: &ClientCertificate) -> Result<(), Status> {
+        certificate.check_member(hello.from).map_err(|error| {
+            self.refusing.admit().inspect(|unreported| tracing::warn!(error, unreported, "refused a call on the peer port"));
+            Status::permission_denied(error)
+        })
     }
 
     fn incarnation(&self, id: u64) -> Option<u64> {

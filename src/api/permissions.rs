@@ -23,12 +23,18 @@ use crate::util::sync::lock;
 
 use super::grpc::{Admission, Credentials};
 use super::{Api, status};
+use crate::tls::ClientCertificate;
 
 /// The login method. It ignores credentials, because a client may still send its old token.
 const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
 
 /// Identifies the caller. An invalid token is rejected only by methods that require a token.
-pub(super) fn admit(member: &Arc<Member>, path: &str, headers: &HeaderMap, certificate: Option<&Arc<str>>) -> Result<Admission, Status> {
+pub(super) fn admit(
+    member: &Arc<Member>,
+    path: &str,
+    headers: &HeaderMap,
+    certificate: Option<&Arc<ClientCertificate>>,
+) -> Result<Admission, Status> {
     let is_enabled = member.machine.is_auth_enabled();
     if (!is_enabled && member.leadership.is_sole_voter()) || path == AUTHENTICATE || path.starts_with("/grpc.") {
         return Ok(Admission::Admitted(Caller::default()));
@@ -67,7 +73,7 @@ pub(super) async fn identify(member: &Arc<Member>, credentials: Credentials) -> 
         }
         Err(Unidentified::NotApplied(index)) => {
             let token = credentials.token.as_ref().map(|token| token.as_bytes());
-            member.users.identify_later(token, credentials.certificate.as_deref(), index).await
+            member.users.identify_later(token, credentials.common_name(), index).await
         }
     }
 }
@@ -81,7 +87,7 @@ impl Credentials {
     }
 
     fn identify(&self, member: &Member, can_wait: bool) -> Result<Caller, Unidentified> {
-        member.users.identify(self.token.as_ref().map(|token| token.as_bytes()), self.certificate.as_deref(), can_wait)
+        member.users.identify(self.token.as_ref().map(|token| token.as_bytes()), self.common_name(), can_wait)
     }
 
     /// The current caller, for a request on a stream. The token was verified when the stream opened, and the result is cached.

@@ -185,6 +185,14 @@ impl Listener {
         }
     }
 
+    /// Lets the clients of this TCP listener choose between TLS and plain text.
+    pub fn with_optional_tls(self, tls: Acceptor) -> Self {
+        match self {
+            Listener::Tcp(listener, _) => Listener::Tcp(listener, Security::Either(tls)),
+            unix => unix.with_tls(tls),
+        }
+    }
+
     /// Makes this listener accept both TLS and plaintext connections. Returns a second such listener on the same address.
     ///
     /// # Errors
@@ -380,8 +388,8 @@ async fn connection(stream: SocketStream, security: Security, usage: Arc<Connect
             };
             // The handshake's future is boxed, so that connections without TLS need no room for it.
             let Some(stream) = stop.run_until_cancelled(Box::pin(tls.accept(socket))).await.flatten() else { return };
-            if let Some(name) = Acceptor::common_name(&stream) {
-                usage.set_certificate(name);
+            if let Some(certificate) = Acceptor::client_certificate(&stream) {
+                usage.set_certificate(certificate);
             }
             SocketStream::Tls(stream)
         }

@@ -40,7 +40,7 @@ pub(super) fn all() -> Vec<Command> {
         command("inspect", "--data-dir DIR", inspect::FLAGS, "Verify a stopped member's data directory, and report what is recoverable."),
         command("log", "--data-dir DIR", log::FLAGS, "Print the requests in a member's write-ahead log."),
         command("embed", "", none, "Run a node of a cluster in embedded mode. It is configured by environment variables."),
-        command("node", "grow|replace|remove ...", none, "Change which nodes of a cluster in embedded mode are servers."),
+        command("node", "list|drain|grow|replace|remove|credentials|rotate-ca|resume ...", none, "Manage the nodes of a cluster in embedded mode."),
         command("completions", "bash|zsh|fish", none, "Print the completions for a shell."),
         command("man", "", none, "Print the manual page, for `man -l -`."),
     ]

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use tokio::time::{Interval, MissedTickBehavior, interval_at};
 
 use super::watch::{EventKind, WatchEvent, WatchMessage, cancelled, decode};
@@ -195,6 +196,7 @@ pub(super) struct InProcessWatch {
     start: Option<i64>,
     requested_start: i64,
     has_ended: bool,
+    failure: Option<Error>,
 }
 
 impl InProcessWatch {
@@ -210,11 +212,17 @@ impl InProcessWatch {
         });
         let requested_start = request.start_revision;
         member.create_watch(&mut session, Ok(local.caller()), &WatchCreateRequest { watch_id: 0, fragment: false, ..request });
-        InProcessWatch { session, member, progress_ticks, start: None, requested_start, has_ended: false }
+        InProcessWatch { session, member, progress_ticks, start: None, requested_start, has_ended: false, failure: None }
+    }
+
+    /// The first revision, if the watch has been created. A failure is left for the next call to report.
+    pub fn start_revision(&mut self) -> Option<i64> {
+        tokio::task::unconstrained(self.started()).now_or_never()?.map_err(|err| self.failure = Some(err)).ok()
     }
 
     /// As [`Watcher::started`](super::Watcher::started).
     pub async fn started(&mut self) -> Result<i64> {
+        self.failure.take().map_or(Ok(()), Err)?;
         loop {
             if let Some(start) = self.start {
                 return Ok(start);

@@ -352,7 +352,7 @@ impl Client {
     pub(crate) fn header(&self, revision: i64) -> Option<ResponseHeader> {
         match &self.backend {
             ClientBackend::InProcess(local) => Some(local.member.header(revision)),
-            ClientBackend::Remote(_) => None,
+            ClientBackend::Remote(_) | ClientBackend::Routed(_) => None,
         }
     }
 }

@@ -167,6 +167,10 @@ impl RemoteBackend {
         self.shared.connections.current().map(|connection| connection.url)
     }
 
+    pub fn has_endpoints(&self) -> bool {
+        !self.shared.connections.endpoints().is_empty()
+    }
+
     pub fn revision(&self) -> i64 {
         self.shared.revision.load(Ordering::Relaxed)
     }

@@ -10,6 +10,7 @@
 use crate::client::in_process::InProcessWatch;
 use crate::client::namespace::Namespace;
 use crate::client::remote::watch::RemoteWatch;
+use crate::client::router::RoutedWatch;
 use crate::error::{ApplyError, Error, Result};
 use crate::proto::{EncodedKv, KeyValue};
 
@@ -74,8 +75,13 @@ const CANCELLED: i32 = 1;
 
 /// A stream of changes to a key or range. Dropping it cancels the watch.
 pub struct Watcher {
-    source: WatchSource,
+    source: AnyWatch,
     namespace: Option<Namespace>,
+}
+
+pub(super) enum AnyWatch {
+    Direct(WatchSource),
+    Routed(Box<RoutedWatch>),
 }
 
 pub(super) enum WatchSource {
@@ -83,18 +89,50 @@ pub(super) enum WatchSource {
     Remote(RemoteWatch),
 }
 
+impl WatchSource {
+    /// The first revision, if the watch has been created.
+    pub fn start(&mut self) -> Option<i64> {
+        match self {
+            WatchSource::InProcess(watch) => watch.start_revision(),
+            WatchSource::Remote(watch) => watch.start_revision(),
+        }
+    }
+
+    pub async fn started(&mut self) -> Result<i64> {
+        match self {
+            WatchSource::InProcess(watch) => watch.started().await,
+            WatchSource::Remote(watch) => watch.started().await,
+        }
+    }
+
+    pub async fn next(&mut self) -> Result<Option<WatchMessage>> {
+        match self {
+            WatchSource::InProcess(watch) => watch.next().await,
+            WatchSource::Remote(watch) => watch.next().await,
+        }
+    }
+
+    pub fn request_progress(&mut self) {
+        match self {
+            WatchSource::InProcess(watch) => watch.request_progress(),
+            WatchSource::Remote(watch) => watch.request_progress(),
+        }
+    }
+}
+
 impl std::fmt::Debug for Watcher {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let source = match self.source {
-            WatchSource::InProcess(_) => "in process",
-            WatchSource::Remote(_) => "remote",
+            AnyWatch::Direct(WatchSource::InProcess(_)) => "in process",
+            AnyWatch::Direct(WatchSource::Remote(_)) => "remote",
+            AnyWatch::Routed(_) => "node",
         };
         f.debug_struct("Watcher").field("source", &source).finish_non_exhaustive()
     }
 }
 
 impl Watcher {
-    pub(super) fn new(source: WatchSource, namespace: Option<Namespace>) -> Self {
+    pub(super) fn new(source: AnyWatch, namespace: Option<Namespace>) -> Self {
         Watcher { source, namespace }
     }
 
@@ -107,8 +145,8 @@ impl Watcher {
     /// As [`next`](Self::next).
     pub async fn started(&mut self) -> Result<i64> {
         match &mut self.source {
-            WatchSource::InProcess(watch) => watch.started().await,
-            WatchSource::Remote(watch) => watch.started().await,
+            AnyWatch::Direct(watch) => watch.started().await,
+            AnyWatch::Routed(watch) => watch.started().await,
         }
     }
 
@@ -124,8 +162,8 @@ impl Watcher {
     /// every call, if the in-process member, or the node that owns the client, has stopped.
     pub async fn next(&mut self) -> Result<Option<WatchMessage>> {
         let message = match &mut self.source {
-            WatchSource::InProcess(watch) => watch.next().await?,
-            WatchSource::Remote(watch) => watch.next().await?,
+            AnyWatch::Direct(watch) => watch.next().await?,
+            AnyWatch::Routed(watch) => watch.next().await?,
         };
         Ok(match &self.namespace {
             Some(namespace) => message.map(|message| namespace.strip_message(message)),
@@ -137,8 +175,8 @@ impl Watcher {
     /// watch is catching up; in that case request it again.
     pub fn request_progress(&mut self) {
         match &mut self.source {
-            WatchSource::InProcess(watch) => watch.request_progress(),
-            WatchSource::Remote(watch) => watch.request_progress(),
+            AnyWatch::Direct(watch) => watch.request_progress(),
+            AnyWatch::Routed(watch) => watch.request_progress(),
         }
     }
 }

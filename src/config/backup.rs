@@ -104,8 +104,8 @@ impl BackupConfig {
     }
 }
 
-/// Options of an object store, by the names in the documentation of the crate `object_store`, such as `aws_access_key_id` or `aws_endpoint`.
-/// `Debug` hides their values.
+/// Options of an object store, by the names in the documentation of the crate `object_store`, such as `aws_access_key_id` or
+/// `aws_endpoint`. `Debug` hides their values.
 ///
 /// ```
 /// use quorate::backup::{BackupConfig, StoreOptions};
@@ -258,6 +258,8 @@ pub struct RestoreOptions {
     pub wal_dir: Option<PathBuf>,
     /// When importing from etcd, the value of etcd's `--wal-dir` flag, if it was set.
     pub etcd_wal_dir: Option<PathBuf>,
+    /// When restoring a node: whether the nodes of the lost cluster may set their data aside and join the restored one. Default: false.
+    pub rejoin: bool,
 }
 
 impl RestoreOptions {
@@ -276,6 +278,7 @@ impl RestoreOptions {
             skip_hash_check: false,
             wal_dir: None,
             etcd_wal_dir: None,
+            rejoin: false,
         }
     }
 

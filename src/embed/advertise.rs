@@ -14,7 +14,8 @@
 //! # Invariants
 //! - A node that already has data does not wait for DNS resolution: it tries each name only once.
 
-use std::net::{IpAddr, SocketAddr};
+use std::io;
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
@@ -35,6 +36,9 @@ const RETRY: Duration = Duration::from_secs(1);
 /// # Errors
 /// `Founding` if the address was not detected in time; `Config` if the address conflicts with `JOIN` or the certificates.
 pub(super) async fn detect(config: &mut EmbedConfig, state: &NodeState, node: NodeId, late: &CancellationToken) -> Result<()> {
+    if config.advertise_name.is_some() {
+        return Ok(());
+    }
     let ip = match config.advertised_ip() {
         Ok(ip) => ip,
         Err(_) => {
@@ -51,6 +55,20 @@ pub(super) async fn detect(config: &mut EmbedConfig, state: &NodeState, node: No
     config.check_ip(ip)?;
     config.advertise_ip = Some(ip);
     Ok(())
+}
+
+/// Checks that this machine has the address that the node is to listen on.
+///
+/// # Errors
+/// `Io`, naming the setting.
+pub(super) fn check_local(config: &EmbedConfig) -> Result<()> {
+    let ip = config.listening_ip()?;
+    let Some(err) = UdpSocket::bind((ip, 0)).err().filter(|err| err.kind() == io::ErrorKind::AddrNotAvailable) else { return Ok(()) };
+    let hint = match config.listen_ip {
+        Some(_) => "KV_LISTEN_IP must be an address of this machine",
+        None => "ADVERTISE_IP must be an address of this machine, unless KV_LISTEN_IP names the one to listen on",
+    };
+    Err(Error::io("listen on", ip.to_string(), io::Error::new(err.kind(), format!("{err}; {hint}"))))
 }
 
 /// Returns the source address for reaching the first usable name. `before` is the node's previous address.

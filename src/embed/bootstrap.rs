@@ -1,15 +1,15 @@
 //! Bootstrap: how nodes that know nothing but one list of addresses become one cluster.
 //!
-//! Every node is started with the same `JOIN` list. The first one or three nodes that are up become the cluster's servers, and all other
+//! Every node is started with the same `JOIN` list. One, three or five of the listed nodes become the cluster's servers, and all other
 //! nodes become its clients. No node is special, none is chosen in advance, and they may start in any order, be partitioned, and crash.
 //!
 //! | file | |
 //! |---|---|
 //! | [`paxos`] | the consensus: a state machine without clock, disk and network, which the tests exercise |
 //! | `driver` | runs the consensus: the timer, the messages, the disk, and log lines that name the missing nodes (`report`) |
-//! | `node_dir`, `saver` | the node's directory, its state in `kv-state.json`, and the thread that writes it |
+//! | `node_dir`, `state_file`, `saver` | the node's directory, its state in `kv-state.json`, and the thread that writes it |
 //! | `client`, `wire`, `token` | requests to other nodes, their messages, and the seal by which nodes with a shared token authenticate each other |
-//! | `admin`, `announcements` | other requests to a server: membership changes, and the addresses of other nodes |
+//! | `admin` | the queue of membership changes, and the tickets for operators' requests |
 //!
 //! # Guarantees
 //! *Never two clusters from one JOIN list*, whatever is lost, delayed, duplicated or partitioned, whichever nodes crash at whatever point,
@@ -29,20 +29,23 @@
 //! *Bootstrap terminates* within a few seconds once enough of the listed nodes can reach each other. And *every node of a cluster responds
 //! with that cluster*: one running node is enough for any other node to join, whatever that node's list. If nodes of two clusters respond,
 //! the new node joins neither cluster and reports both with their entries, even after a restart while one of the clusters is unreachable. A
-//! node that has joined cannot forget its cluster; the table applies only until then.
+//! node that has joined cannot forget its cluster, even when it leaves the servers.
 //!
-//! A node's role never changes while it runs, and is stored with the cluster. A client may be [promoted](paxos::PromotionGrant), which
+//! *After the bootstrap* any number of listed nodes may lose their disks. The cluster's nodes announce it at every entry of the list, and
+//! an empty node listens for `KV_BOOTSTRAP_DELAY` before it proposes or promises. The model in `tests/founding/life.rs` covers growth,
+//! replacement, removal and wiped disks.
+//!
+//! A node's role is stored with the cluster. A client may be [promoted](paxos::PromotionGrant), which
 //! makes it a server from its next start on. Promotion neither bootstraps nor joins a cluster, so a node without a cluster cannot be
 //! promoted. A directory without a state file is a new node, even at an old address; it never takes the place of the node that was there.
 //!
 //! # Limitations
 //! - Two lists may make two clusters. Nodes with different lists take no part in each other's bootstrap (the log says so), but each list
 //!   has its own quorum. Give all nodes one list.
-//! - A list with one entry relies on that node's disk: if the disk is lost, the node bootstraps another cluster. The first cluster is lost
-//!   with the disk, unless it has grown to more servers. In that case, give the node a list that includes the other servers before removing
-//!   its directory.
-//! - If more disks are wiped than the table allows, before their nodes have learned of the cluster again, there may be a second cluster.
-//!   Copying a node's directory to another node counts as a wipe. While both nodes are up, the copy is detected and neither node proposes.
+//! - If enough listed nodes lose their disks while no node of the cluster can reach them, they cannot tell that from a first start, and
+//!   bootstrap a second cluster. `KV_BOOTSTRAP=false` rules that out. Otherwise the younger cluster becomes read-only when it meets the
+//!   older.
+//! - Copying a node's directory to another node counts as a wipe. While both nodes are up, the copy is detected and neither node proposes.
 //! - Bootstrap with three entries needs all three up. That is the price of tolerating a wiped disk.
 //! - A founder (an initial server) that loses its disk before starting its server counts as dead from the start, and the other two
 //!   continue. If it was the only server, the cluster never comes up.
@@ -54,12 +57,12 @@
 //! so the node keeps the old list until it is bound, and logs that it does so.
 
 pub(crate) mod admin;
-pub(crate) mod announcements;
 pub(crate) mod client;
 pub(crate) mod driver;
 pub(crate) mod node_dir;
 pub mod paxos;
 mod report;
-mod saver;
+pub(crate) mod saver;
+pub(crate) mod state_file;
 pub(crate) mod token;
 pub(crate) mod wire;

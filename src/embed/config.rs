@@ -22,20 +22,29 @@
 //! | `KV_BACKEND` | `embedded` | or `etcd`: the store is an external etcd, and this node its client |
 //! | `KV_ADDR` | | with `etcd`: its endpoints, `host[:port],...` or `https://host[:port],...`, port 2379 by default |
 //! | `JOIN` | | with `embedded`: the nodes that may bootstrap the cluster, `host[:port],...`; the same on all nodes |
-//! | `KV_SERVERS` | `auto` | `1`, `3`, or `auto`: three if `JOIN` has three entries or more, otherwise one |
-//! | `ADVERTISE_IP` | detected | the address at which the other nodes reach this one, and on which it listens |
+//! | `KV_SERVERS` | `auto` | `1`, `3`, `5`, or `auto`: three if `JOIN` has three entries or more, otherwise one |
+//! | `KV_BOOTSTRAP` | `true` | `false`: the node only joins an existing cluster |
+//! | `KV_BOOTSTRAP_DELAY` | `4s` | how long an empty node listens for an existing cluster before it bootstraps one |
+//! | `KV_ZONE` | | the node's failure domain; servers are spread over zones |
+//! | `KV_ELIGIBLE` | `true` | `false`: the node does not become a server |
+//! | `KV_LEADER_PRIORITY` | 1 | the fit server with the highest priority leads; with 0 a server leads only if no other can |
+//! | `ADVERTISE_IP` | detected | the IP address or DNS name at which the other nodes reach this one |
+//! | `KV_LISTEN_IP` | `ADVERTISE_IP` | the address on which the node listens; `0.0.0.0` if `ADVERTISE_IP` is a name |
 //! | `KV_CLIENT_PORT`, `KV_PEER_PORT` | 5706, 5707 | |
-//! | `HOSTNAME` | `node` | the node's name, for display; without commas, equals signs and surrounding whitespace |
+//! | `HOSTNAME` | the machine's name | the node's name, for display; without commas, equals signs and surrounding whitespace |
 //! | `KV_DATA_DIR` | `/var/lib/quorate` | the node's state, and a server's data |
 //! | `KV_WAL_DIR` | none | a directory on another disk for a server's log |
-//! | `KV_TOKEN`, `KV_TOKEN_FILE` | | a secret that all nodes share, or its file; it authenticates the messages of bootstrap. Surrounding whitespace is ignored |
+//! | `KV_TOKEN`, `KV_TOKEN_FILE` | | a secret that all nodes share, or its file. Without certificates and `KV_PLAINTEXT`, the nodes get TLS from it; it then needs 24 bytes. Surrounding whitespace is ignored |
+//! | `KV_PREVIOUS_TOKEN`, `KV_PREVIOUS_TOKEN_FILE` | | the token that other nodes still have during a rotation |
+//! | `KV_TLS_MODE` | `auto` | TLS from the token. `auto`: beyond loopback; `required`: on loopback too; `prepare`: the first step from plain text to TLS |
+//! | `KV_CERT_LIFETIME` | `168h` | the lifetime of the certificates that this node issues as a server; `1m` or more |
 //! | `KV_TLS_CA`, `KV_TLS_CERT`, `KV_TLS_KEY` | | PEM files: the CA that the nodes and their clients trust, this node's certificate, and its key. Read again when they change |
 //! | `KV_PEER_TLS_CA`, `KV_PEER_TLS_CERT`, `KV_PEER_TLS_KEY` | the `KV_TLS_*` files | separate files for the peer port; the CA may be set alone |
-//! | `KV_PLAINTEXT` | `false` | `true` allows traffic in plain text. Required without certificates, except on loopback |
+//! | `KV_PLAINTEXT` | `false` | `true` allows traffic in plain text. Required without certificates and token, except on loopback |
 //! | `KV_START_TIMEOUT` | `1m` | how long a start may take; it can be retried |
 //! | `KV_QUOTA_BYTES` | 2 GiB | bytes of live data until writes are refused; -1: no quota |
 //! | `KV_THREADS` | 1 | how many threads of this node's server serve clients; see [`Config::threads`](crate::Config) |
-//! | `KV_HEALTH_PORT` | | serves `/health`, `/livez`, `/readyz`, `/metrics` and `/v1/health` at `ADVERTISE_IP`, in plain HTTP; with an external etcd and no such address, on all addresses |
+//! | `KV_HEALTH_PORT` | | serves `/health`, `/livez`, `/readyz`, `/metrics` and `/v1/health` at `KV_LISTEN_IP`, in plain HTTP; with an external etcd and no such address, on all addresses |
 //! | `KV_BACKUP_STORE` | | a directory for backups, on a shared file system or of this node alone; or `s3://bucket/prefix`, `gs://`, `az://` (cargo feature `object-store`), with the variables of the object store, such as `AWS_ACCESS_KEY_ID` |
 //! | `KV_BACKUP_SCHEDULE` | | when the leader makes backups: a cron expression in UTC, such as `0 */12 * * *` |
 //! | `KV_BACKUP_KEEP`, `KV_BACKUP_JITTER` | 5, `5s` | how many backups are kept (0: all), and the largest random delay of a scheduled one |
@@ -49,8 +58,8 @@
 //! - Every error names the setting, its value, and what it must be. The value of a secret never appears in errors or in `Debug` output.
 //! - A validated configuration has a `JOIN` list of distinct `host:port`, which are loopback addresses if and only if this node's address
 //!   is.
-//! - A node with a known address has certificates, or `KV_PLAINTEXT`, or is on loopback; `security.rs` has the rules for certificates. A
-//!   node that detects its address when it starts is checked then.
+//! - A node with a known address has certificates, a token or `KV_PLAINTEXT`, or is on loopback; `security.rs` has the rules for
+//!   certificates. A node that detects its address when it starts is checked then.
 //! - Nothing here uses the network: the node resolves the names in `JOIN` once it runs.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -64,11 +73,12 @@ mod tests;
 pub(super) mod tls;
 
 pub(super) use self::host::address;
-use self::host::host_and_port;
+use self::host::{host_and_port, is_loopback};
 use super::bootstrap::client::node_url;
 use super::bootstrap::paxos::JOIN_MAX;
 use super::bootstrap::token::Token;
 use super::bootstrap::wire::is_name;
+use super::placement::DEFAULT_PRIORITY;
 use crate::client::{Secret, TlsFiles};
 use crate::config::{AutoCompactionMode, BackupConfig, BackupLocation, Config, Url, redacted_location, source_ip, without_user};
 use crate::error::{Error, Result};
@@ -82,10 +92,19 @@ pub const PEER_PORT: u16 = 5707;
 const REVISIONS_KEPT: &str = "1000";
 
 /// The default of [`EmbedConfig::promote_timeout`].
-const PROMOTE_TIMEOUT: Duration = Duration::from_secs(300);
+pub(super) const PROMOTE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The shortest [`EmbedConfig::replace_after`] that a file or the environment may set. A server and its machine must have time to restart.
 pub const REPLACE_AFTER_MIN: Duration = Duration::from_secs(30);
+
+/// The default of [`EmbedConfig::bootstrap_delay`]: enough for a server to notice a dead connection, and to poll the new node.
+const BOOTSTRAP_DELAY: Duration = Duration::from_secs(4);
+
+/// The default of [`EmbedConfig::cert_lifetime`].
+const CERT_LIFETIME: Duration = Duration::from_secs(7 * 24 * 3600);
+
+/// Maximum bytes in the name of a zone.
+const ZONE_BYTES_MAX: usize = 200;
 
 /// Where the data is stored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -109,6 +128,20 @@ pub enum Servers {
     Three,
 }
 
+/// Whether nodes without certificate files get certificates from the cluster's own CA. That takes a [token](EmbedConfig::token).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum TlsMode {
+    /// As `Required` if there is a token, unless plain text is allowed or all nodes are on loopback.
+    #[default]
+    Auto,
+    /// The node gets a certificate and accepts TLS, but still accepts and uses plain text. Every node of a running cluster passes through
+    /// this mode on the way to TLS.
+    Prepare,
+    /// The node uses and accepts only TLS.
+    Required,
+}
+
 /// The configuration of a node. The [module docs](self) list the variables; a program may also set the fields directly.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
@@ -121,6 +154,23 @@ pub struct EmbedConfig {
     pub join: Vec<String>,
     /// How many servers the cluster is to have.
     pub servers: Servers,
+    /// The number of servers: 1, 3 or 5. If set, it overrides `servers`.
+    pub server_count: Option<usize>,
+    /// Whether the node may take part in bootstrapping a cluster. Otherwise it waits for an existing one.
+    pub bootstrap: bool,
+    /// How long a node with an empty directory listens for an existing cluster before it bootstraps one.
+    /// [`Node::start`](super::Node::start) listens for at most half of `start_timeout`. Zero is only for tests.
+    pub bootstrap_delay: Duration,
+    /// This node's failure domain; empty if it has none.
+    pub zone: String,
+    /// Whether this node may become a server.
+    pub eligible: bool,
+    /// The fit server with the highest priority leads. With 0 a server leads only while no other can.
+    pub leader_priority: u32,
+    /// The DNS name at which other nodes reach this one. If set, it is advertised instead of `advertise_ip`.
+    pub advertise_name: Option<String>,
+    /// The address to listen on. If `None`, it is the advertised address, or `0.0.0.0` for an advertised name.
+    pub listen_ip: Option<IpAddr>,
     /// The address of this node. If `None`, the node detects at startup the source address from which it reaches the other nodes.
     pub advertise_ip: Option<IpAddr>,
     /// The port for clients of this node's server.
@@ -136,6 +186,12 @@ pub struct EmbedConfig {
     pub wal_dir: Option<PathBuf>,
     /// The secret that all nodes share.
     pub token: Token,
+    /// The secret that other nodes may still have while the token is rotated. It is accepted, and tried if `token` is refused.
+    pub previous_token: Token,
+    /// Whether the nodes get certificates from the cluster's own CA.
+    pub tls_mode: TlsMode,
+    /// The lifetime of the certificates that this node issues as a server. Nodes renew theirs at half of it.
+    pub cert_lifetime: Duration,
     /// How long [`Node::start`](super::Node::start) may wait for other nodes.
     pub start_timeout: Duration,
     /// How long a node that was promoted to server may take to start as one, or make no progress, before it is a client again; see
@@ -149,11 +205,11 @@ pub struct EmbedConfig {
     /// if it is listed in `JOIN`. Three minutes is a good value. Less than [`REPLACE_AFTER_MIN`] is only for tests, because a server that
     /// restarts would be replaced.
     pub replace_after: Option<Duration>,
-    /// The certificates of the nodes and their clients. If no files are set, the nodes use plain text.
+    /// The certificates of the nodes and their clients. If no files are set, `tls_mode` applies.
     pub tls: TlsFiles,
     /// The certificates for the peer port, if they differ from `tls`.
     pub peer_tls: TlsFiles,
-    /// Allows traffic in plain text: required without certificates, except on loopback.
+    /// Allows traffic in plain text: required without certificates and token, except on loopback.
     pub plaintext: bool,
     /// The certificates for an external etcd at `https` URLs.
     pub etcd_tls: TlsFiles,
@@ -181,6 +237,14 @@ impl Default for EmbedConfig {
             addr: Vec::new(),
             join: Vec::new(),
             servers: Servers::Auto,
+            server_count: None,
+            bootstrap: true,
+            bootstrap_delay: BOOTSTRAP_DELAY,
+            zone: String::new(),
+            eligible: true,
+            leader_priority: DEFAULT_PRIORITY,
+            advertise_name: None,
+            listen_ip: None,
             advertise_ip: None,
             client_port: CLIENT_PORT,
             peer_port: PEER_PORT,
@@ -188,6 +252,9 @@ impl Default for EmbedConfig {
             data_dir: "/var/lib/quorate".into(),
             wal_dir: None,
             token: Token::default(),
+            previous_token: Token::default(),
+            tls_mode: TlsMode::Auto,
+            cert_lifetime: CERT_LIFETIME,
             start_timeout: Duration::from_secs(60),
             promote_timeout: PROMOTE_TIMEOUT,
             enlist_timeout: PROMOTE_TIMEOUT,
@@ -248,6 +315,13 @@ impl EmbedConfig {
             let hint = "it must be a name without commas, equals signs and surrounding whitespace";
             return invalid(format!("HOSTNAME is {:?}; {hint}", self.hostname));
         }
+        if self.zone.len() > ZONE_BYTES_MAX || self.zone.chars().any(char::is_control) {
+            return invalid(format!("KV_ZONE is {:?}; it must have at most {ZONE_BYTES_MAX} bytes, and no control characters", self.zone));
+        }
+        if let Some(name) = &self.advertise_name {
+            let checked = host::name(name).map_err(|why| Error::Config(format!("ADVERTISE_IP is {name:?}; {why}")))?;
+            self.advertise_name = Some(checked);
+        }
         if self.client_port == self.peer_port {
             return invalid(format!("KV_CLIENT_PORT and KV_PEER_PORT are both {}; change one of them", self.peer_port));
         }
@@ -295,26 +369,34 @@ impl EmbedConfig {
             join.push(one);
         }
         self.join = join;
-        if self.servers == Servers::Three && self.join.len() < 3 {
-            return invalid(format!("KV_SERVERS is 3, but JOIN has {} entries; name three or more", self.join.len()));
+        match self.founders() {
+            servers if ![1, 3, 5].contains(&servers) => return invalid(format!("KV_SERVERS is {servers}; it must be 1, 3, 5 or auto")),
+            servers if servers > self.join.len() => {
+                return invalid(format!("KV_SERVERS is {servers}, but JOIN has {} entries; name {servers} or more", self.join.len()));
+            }
+            _ => {}
         }
-        match self.known_ip() {
-            Some(own) => self.check_ip(own),
+        match (&self.advertise_name, self.known_ip()) {
+            (Some(name), _) => self.check_host(name),
+            (None, Some(own)) => self.check_ip(own),
             // The address is checked later, when the node has detected it.
-            None => Ok(()),
+            (None, None) => Ok(()),
         }
     }
 
     /// Checks this node's address against the JOIN list and the certificates.
     pub(super) fn check_ip(&self, own: IpAddr) -> Result<()> {
         if own.is_unspecified() {
-            return invalid(format!("ADVERTISE_IP is {own}; it must be the one address at which others reach this node"));
+            let hint = "it must be the one address at which others reach this node; KV_LISTEN_IP sets the address to listen on";
+            return invalid(format!("ADVERTISE_IP is {own}; {hint}"));
         }
+        self.check_host(&own.to_string())
+    }
+
+    fn check_host(&self, own: &str) -> Result<()> {
         for entry in &self.join {
-            let host = entry.rsplit_once(':').map_or(entry.as_str(), |(host, _)| host).trim_matches(['[', ']']);
-            let is_loopback = host.eq_ignore_ascii_case("localhost") || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
-            if is_loopback != own.is_loopback() {
-                let (named, why) = if is_loopback {
+            if is_loopback(entry) != is_loopback(own) {
+                let (named, why) = if is_loopback(entry) {
                     (entry.as_str(), "every node would reach itself there, and bootstrap a cluster of its own")
                 } else {
                     ("ADVERTISE_IP", "no other node can reach it")
@@ -323,11 +405,18 @@ impl EmbedConfig {
                 return invalid(format!("JOIN has {entry} and ADVERTISE_IP is {own}: {named} is a loopback address, and {why}; {hint}"));
             }
         }
-        if !own.is_loopback() && !self.is_tls() && !self.plaintext {
-            let hint = "set KV_TLS_CA, KV_TLS_CERT and KV_TLS_KEY, or KV_PLAINTEXT=true if the network is trusted";
+        if !self.is_on_loopback() && !self.is_tls() && !self.uses_own_ca() && !self.plaintext {
+            let own = self.listen_ip.filter(|_| is_loopback(own)).map_or_else(|| own.to_owned(), |ip| ip.to_string());
+            let hint =
+                "set KV_TOKEN to a long secret, or KV_TLS_CA, KV_TLS_CERT and KV_TLS_KEY, or KV_PLAINTEXT=true if the network is trusted";
             return invalid(format!("the nodes would use plain text: KV_TLS_CA is not set, and this node's address is {own}; {hint}"));
         }
         Ok(())
+    }
+
+    /// Whether only this machine can reach the nodes.
+    pub(super) fn is_on_loopback(&self) -> bool {
+        self.join.iter().all(|entry| is_loopback(entry)) && self.listen_ip.is_none_or(|ip| ip.is_loopback())
     }
 
     /// The settings of this node's server, without the settings that the node sets.
@@ -365,16 +454,22 @@ impl EmbedConfig {
 
     /// Whether this node uses TLS with other nodes, and its server with its clients.
     pub fn is_tls(&self) -> bool {
-        !self.tls.is_empty()
+        !self.tls.is_empty() || self.uses_own_ca() && self.tls_mode != TlsMode::Prepare
+    }
+
+    /// Whether this node gets its certificate from the cluster's own CA.
+    pub(super) fn uses_own_ca(&self) -> bool {
+        let is_wanted = self.tls_mode != TlsMode::Auto || !self.plaintext && !self.is_on_loopback();
+        self.backend == Backend::Embedded && self.tls.is_empty() && self.token.is_set() && is_wanted
     }
 
     /// How many servers the cluster is to have.
     pub fn founders(&self) -> usize {
-        match self.servers {
+        self.server_count.unwrap_or(match self.servers {
             Servers::One => 1,
             Servers::Auto if self.join.len() < 3 => 1,
             Servers::Three | Servers::Auto => 3,
-        }
+        })
     }
 
     /// Returns this node's configured address, or else the source address from which the node would send to the first address in the JOIN
@@ -413,7 +508,24 @@ impl EmbedConfig {
     }
 
     fn url(&self, port: u16) -> Result<Url> {
-        node_url(&SocketAddr::new(self.advertised_ip()?, port).to_string(), self.is_tls()).parse()
+        let address = match &self.advertise_name {
+            Some(name) => format!("{name}:{port}"),
+            None => SocketAddr::new(self.advertised_ip()?, port).to_string(),
+        };
+        node_url(&address, self.is_tls()).parse()
+    }
+
+    /// The address on which the node's ports listen.
+    pub(super) fn listening_ip(&self) -> Result<IpAddr> {
+        match (self.listen_ip, &self.advertise_name) {
+            (Some(ip), _) => Ok(ip),
+            (None, Some(name)) => Ok(if is_loopback(name) { Ipv4Addr::LOCALHOST } else { Ipv4Addr::UNSPECIFIED }.into()),
+            (None, None) => self.advertised_ip(),
+        }
+    }
+
+    pub(super) fn listen_url(&self, port: u16) -> Result<Url> {
+        node_url(&SocketAddr::new(self.listening_ip()?, port).to_string(), self.is_tls()).parse()
     }
 
     /// The peer URLs of the JOIN list.

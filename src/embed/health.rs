@@ -3,7 +3,7 @@
 //! | path | |
 //! |---|---|
 //! | `/livez` | whether the node answers; on a server, whether it can read its own data. It does not depend on a quorum |
-//! | `/readyz` | whether the store can be used from here. A server checks as etcd does; a client reports whether a write would have succeeded a moment ago |
+//! | `/readyz` | whether the store can be used from here. A server checks as etcd does; a client, or a server whose client uses the others, reports whether a write would have succeeded a moment ago |
 //! | `/health` | the same check as `/readyz`, in the format of etcd's older check |
 //! | `/v1/health` | everything, as JSON: [`Node::health_json`](super::Node::health_json). Always 200 |
 //! | `/status`, `/status.json` | the [status page](crate::status) |
@@ -12,18 +12,19 @@
 //! On a server, the health port is served by the same code as the client port. The port opens as soon as the node has its directory and
 //! knows its own address, even while the node is still waiting for other nodes. During that wait the node is alive but not ready, and
 //! `/readyz` and `bootstrap` in `/v1/health` say which nodes are missing and why. The port is closed while the node stops, and between a
-//! failed start and the next attempt.
+//! failed [`Node::start`](super::Node::start) and the next attempt.
 //!
 //! # Caveats
 //! - The port serves plain HTTP without authentication, even if everything else uses TLS. It exposes addresses, but no keys. It is disabled
 //!   by default.
 
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::SystemTime;
 
 use futures_util::future::BoxFuture;
 use http::HeaderValue;
+use serde_json::json;
 use tokio::sync::watch;
 
 use super::availability::Availability;
@@ -31,22 +32,26 @@ use super::backups::NodeBackups;
 use super::bootstrap::driver::BootstrapProgress;
 use super::bootstrap::paxos::Role;
 use super::config::EmbedConfig;
+use super::context::NodeContext;
+use super::member::raft_cluster_id;
 use super::probe::Peer;
 use super::probe::foreign::ForeignCluster;
 use super::probe::status::ClientStatus;
 use super::replacement::ReplacementStatus;
 use crate::api::http::{Checks, ExtraPaths, Http, StatusPage, Versions};
 use crate::api::{App, Limits, Listener, ServeOptions, Serving};
+use crate::client::Router;
 use crate::config::{Config, ETCD_VERSION, STORAGE_VERSION};
 use crate::error::{Error, Result};
 use crate::metrics::node::WriteAccess;
 use crate::metrics::{Metrics, TEXT_TYPE};
-use crate::status::{NodeRole, Status, StatusSource};
+use crate::status::{NodeNotes, NodeRole, NodeWarning, Status, StatusSource, unix_ms};
 use crate::util::sync::lock;
 
 /// The state of a node.
 pub(super) struct Report {
     name: String,
+    zone: String,
     availability: watch::Receiver<Availability>,
     peers: watch::Receiver<Vec<Peer>>,
     foreign_clusters: watch::Receiver<Vec<ForeignCluster>>,
@@ -70,14 +75,20 @@ pub(super) struct NodeFacts {
     pub backups: Option<Arc<NodeBackups>>,
     /// The progress of the bootstrap, once it has begun.
     pub progress: Option<watch::Receiver<BootstrapProgress>>,
+    pub node: Weak<NodeContext>,
+    pub router: Option<Arc<Router>>,
+    /// The warning about a switched backend.
+    pub backend_switch: Option<String>,
+    /// The error with which the server of a supervised node last failed, until it runs again.
+    pub server_failure: Option<String>,
 }
 
 impl Default for NodeFacts {
     fn default() -> Self {
         let metrics = Metrics::of_client();
         metrics.counters.node.set_bootstrapping(true);
-        let (status, backups, progress) = Default::default();
-        NodeFacts { role: None, cluster: None, promoted: None, checks: None, status, metrics, backups, progress }
+        let (role, cluster, promoted, checks, status, backups, progress, node, router, backend_switch, server_failure) = Default::default();
+        NodeFacts { role, cluster, promoted, checks, status, metrics, backups, progress, node, router, backend_switch, server_failure }
     }
 }
 
@@ -90,6 +101,7 @@ impl Report {
     ) -> Arc<Report> {
         Arc::new(Report {
             name: config.hostname.clone(),
+            zone: config.zone.clone(),
             availability,
             peers,
             foreign_clusters,
@@ -114,11 +126,21 @@ impl Report {
 
     pub fn to_json(&self) -> serde_json::Value {
         let mut health = self.availability.borrow().to_json();
-        let NodeFacts { role, cluster, promoted, backups, .. } = self.facts();
+        let NodeFacts { role, cluster, promoted, backups, node, router, .. } = self.facts();
+        let node = node.upgrade();
+        let etcd_cluster = node.as_ref().and_then(|node| raft_cluster_id(&node.known()?.decision));
+        let expiry = node.as_ref().and_then(|node| node.certificates.as_ref()?.expiry(&node.record));
+        let warnings = self.notes().warnings;
         if let Some(health) = health.as_object_mut() {
             let mut insert = |key: &str, value: serde_json::Value| health.insert(key.into(), value);
             insert("role", role.map(|role| role.to_string()).into());
             insert("cluster", cluster.map(|cluster| format!("{cluster:032x}")).into());
+            insert("etcdClusterId", etcd_cluster.map(|cluster| format!("{cluster:x}")).into());
+            insert("node", node.map(|node| node.me().node.to_string()).into());
+            insert("zone", Some(self.zone.as_str()).filter(|zone| !zone.is_empty()).into());
+            insert("route", router.map(|router| if router.uses_member() { "local" } else { "remote" }).into());
+            insert("certificateExpiresAt", expiry.map(unix_ms).into());
+            insert("warnings", warnings.iter().map(NodeWarning::parts).map(|(id, text)| json!({ "id": id, "message": text })).collect());
             insert("servers", self.peers.borrow().iter().map(Peer::to_json).collect());
             insert("backups", backups.map(|backups| backups.to_json()).into());
             insert("replacement", self.replacement.to_json());
@@ -136,6 +158,25 @@ impl Report {
         health
     }
 
+    /// The node's additions to the status page.
+    pub fn notes(&self) -> NodeNotes {
+        let NodeFacts { cluster, node, backend_switch, server_failure, .. } = self.facts();
+        let node = node.upgrade();
+        let older = node.as_ref().and_then(|node| node.record.get(|record| record.read_only_reason()));
+        let warnings = [
+            older.map(NodeWarning::OlderCluster),
+            backend_switch.map(NodeWarning::BackendSwitched),
+            server_failure.map(NodeWarning::ServerFailed),
+        ];
+        let reports = node.iter().flat_map(|node| node.server_reports());
+        NodeNotes {
+            cluster,
+            foreign_nodes: self.foreign_clusters.borrow().iter().map(|foreign| foreign.address.clone()).collect(),
+            zones: reports.map(|(member, report)| (member, report.zone)).filter(|(_, zone)| !zone.is_empty()).collect(),
+            warnings: warnings.into_iter().flatten().collect(),
+        }
+    }
+
     /// Describes which nodes are missing, and why, while this node belongs to no cluster.
     fn waiting_for(&self) -> Option<String> {
         let progress = lock(&self.facts).progress.clone()?;
@@ -146,7 +187,9 @@ impl Report {
     }
 
     fn checks(&self) -> Option<Arc<dyn Checks>> {
-        lock(&self.facts).checks.clone()
+        // While the node's client uses the other servers, the node is as healthy as a client.
+        let facts = lock(&self.facts);
+        facts.checks.clone().filter(|_| facts.router.as_ref().is_none_or(|router| router.uses_member()))
     }
 }
 
@@ -183,13 +226,13 @@ impl StatusSource for Report {
     fn status(&self) -> BoxFuture<'_, Status> {
         Box::pin(async {
             let NodeFacts { role, cluster, status, metrics, .. } = self.facts();
-            let foreign_nodes = self.foreign_clusters.borrow().iter().map(|foreign| foreign.address.clone()).collect();
             if let Some(server) = status {
-                return Status { foreign_nodes, ..server.status().await };
+                return server.status().await;
             }
             let role = match (role, cluster) {
                 (None, _) => NodeRole::Starting,
                 (_, None) => NodeRole::EtcdClient,
+                (Some(Role::Server), _) => NodeRole::Server,
                 _ => NodeRole::Client,
             };
             let (servers, store) = self.client_status.ask().await;
@@ -199,7 +242,7 @@ impl StatusSource for Report {
             });
             let (at, history) = (SystemTime::now(), self.client_status.history.samples());
             let backups = metrics.counters.backups.state(at);
-            Status { at, name: self.name.clone(), role, access, servers, store, backups, history, foreign_nodes }
+            Status { at, name: self.name.clone(), role, access, servers, store, backups, history, notes: self.notes() }
         })
     }
 }

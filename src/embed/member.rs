@@ -67,6 +67,13 @@ pub(super) fn promotion(config: &EmbedConfig, grant: &PromotionGrant, known: &Cl
     Promotion { member: grant.member, cluster: grant.cluster, peer_urls }
 }
 
+/// The member id of a node whose role is server; `None` if it was promoted and its data is unreadable.
+pub(super) fn member_id(dir: &NodeDir, promotion: Option<&PromotionGrant>, decision: &Decision) -> Option<u64> {
+    let stored = || identity_in(&dir.server().join("member")).ok().flatten().map(|found| found.member_id);
+    let as_founder = || founder_id(decision, decision.founders.iter().find(|founder| founder.node == dir.node())?);
+    promotion.map(|grant| grant.member).or_else(stored).or_else(as_founder)
+}
+
 /// The configuration of the node's server.
 ///
 /// # Errors
@@ -83,7 +90,9 @@ pub(super) fn server_config(
     let others: Vec<&NodeInfo> = known.servers.iter().filter(|server| server.node != me.node).collect();
     // A single founder without its data would bootstrap the cluster again, although the other servers have the data.
     let needs_data = known.decision.founders.len() == 1 && !others.is_empty() && promotion.is_none();
-    match (identity_in(&dir.server().join("member")), raft_cluster_id(&known.decision)) {
+    let stored = identity_in(&dir.server().join("member"));
+    let joined_as = stored.as_ref().ok().and_then(Option::as_ref).filter(|found| found.joined).map(|found| found.name.clone());
+    match (stored, raft_cluster_id(&known.decision)) {
         (Ok(Some(found)), Some(cluster)) if found.cluster_id != cluster => {
             return wrong(format!(
                 "its data belongs to cluster {:x}, but the node belongs to {cluster:x}: one of them was restored or copied without the \
@@ -100,16 +109,18 @@ pub(super) fn server_config(
         // The server itself reports any other unreadable data.
         _ => {}
     }
-    let (peer_url, client_url) = (config.peer_url()?, config.client_url()?);
+    let peer_url = config.peer_url()?;
     let mut member = config.member();
     member.data_dir = Some(dir.server());
     member.wal_dir = config.log_dir(me.node);
-    member.listen_client_urls = vec![client_url.clone()];
-    member.advertise_client_urls = vec![client_url];
-    member.listen_peer_urls = vec![peer_url.clone()];
+    member.listen_client_urls = vec![config.listen_url(config.client_port)?];
+    member.advertise_client_urls = vec![config.client_url()?];
+    member.listen_peer_urls = vec![config.listen_url(config.peer_port)?];
     member.initial_cluster_token = token(&known.decision);
     let initial_cluster;
-    if let Some((own, name)) = names.iter().find(|(founder, _)| founder.node == me.node) {
+    // A founder that was replaced may have been promoted since.
+    let is_promoted = promotion.is_some() || joined_as.is_some();
+    if let Some((own, name)) = names.iter().find(|(founder, _)| founder.node == me.node && !is_promoted) {
         member.name.clone_from(name);
         // Use the address from the decision. A node that has moved since changes its address in the membership once it runs.
         member.initial_advertise_peer_urls = vec![own.peer_url.parse()?];
@@ -118,7 +129,7 @@ pub(super) fn server_config(
     } else {
         // The node was promoted, so it does not bootstrap. It takes its id from the promotion or from its data, and uses the other servers'
         // addresses only if its data is damaged.
-        member.name = if others.iter().any(|other| other.name == me.name) { with_id(me) } else { me.name.clone() };
+        member.name = joined_as.unwrap_or_else(|| me.name.clone());
         let others = others.iter().map(|server| format!("{}={}", server.node, server.peer_url));
         initial_cluster = others.chain([format!("{}={peer_url}", member.name)]).collect();
         member.initial_advertise_peer_urls = vec![peer_url];

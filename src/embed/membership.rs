@@ -1,4 +1,4 @@
-//! Changing which nodes are servers: growing from one server to three, replacing a dead server, and removing a server.
+//! Changing which nodes are servers: growing to three or five, replacing a server, and removing a node.
 //!
 //! ```no_run
 //! # async fn change(node: &quorate::embed::Node) -> Result<(), quorate::Error> {
@@ -19,17 +19,15 @@
 //!               a, b, c vote, in one change servers; all other nodes learn of them
 //! ```
 //!
-//! A node's role does not change while it runs, so *the host restarts a promoted node*: [`Node::promoted`](super::Node::promoted) signals
-//! when, as do the health report and a warning in the log. A node that does not start as a server, or makes no progress, within
-//! [`EmbedConfig::promote_timeout`](super::EmbedConfig::promote_timeout) is removed again, along with any nodes promoted in the same
-//! change. It discovers the removal when it next starts, and then runs as a client.
+//! A [supervised](super::Node::supervise) node changes its role by itself. With [`Node::start`](super::Node::start) *the host restarts a
+//! promoted node*: [`Node::promoted`](super::Node::promoted) signals when, as do the health report and a warning in the log. A node that
+//! does not start as a server, or makes no progress, within [`EmbedConfig::promote_timeout`](super::EmbedConfig::promote_timeout) is
+//! removed again, along with any nodes promoted in the same change, and remains a client.
 //!
-//! # Automatic replacement
-//! With [`EmbedConfig::replace_after`](super::EmbedConfig::replace_after) the leader makes such a change itself, once one of three servers
-//! has been silent for that long. The silent server is replaced by an eligible client that responds. For the host this is like any other
-//! promotion: the client's [`Node::promoted`](super::Node::promoted) turns true, *and the host restarts that node*. Otherwise the node is
-//! removed again after `promote_timeout`, and other clients are tried before it. `replacement.rs` has the rules; by default servers are
-//! replaced only by operators.
+//! # Automatic changes
+//! With [`EmbedConfig::replace_after`](super::EmbedConfig::replace_after) the leader makes such a change itself, once one of three or five
+//! servers has been silent for that long; `replacement.rs` has the rules. It also moves supervised servers to spread them over zones; see
+//! `placement.rs`.
 //!
 //! # Which nodes are eligible
 //! Eligibility is checked before anything is changed. A refusal is an [`Error::Ineligible`] with one of these reasons:
@@ -38,11 +36,15 @@
 //! |---|---|
 //! | `Unreachable` | a node that is to be promoted does not answer the server that checks |
 //! | `NoCluster`, `OtherCluster` | the node belongs to no cluster yet, or to another cluster |
-//! | `NotAClient` | the node is a server, or is a removed server |
+//! | `NotAClient` | the node is a server, or was removed |
+//! | `NotEligible` | the node has `KV_ELIGIBLE=false`, or was drained |
+//! | `NoClient` | no eligible client is up to take a drained server's place |
+//! | `NotANode` | no node has this name |
+//! | `NoOwnCa` | the request concerns certificates from `KV_TOKEN`, and the cluster has none |
 //! | `SameNode`, `AlreadyMember`, `AddressTaken` | two addresses lead to one node; the node was already promoted; another server has the node's address |
 //! | `NotAServer`, `Ambiguous` | no server has this name; or several servers have it, so use the address, or the id |
 //! | `StillAlive` | a server that is to be replaced is alive; [`replace_alive`](super::Node::replace_alive) replaces it anyway |
-//! | `ServerCount` | the change would result in a number of servers other than one or three |
+//! | `ServerCount` | the change would result in a number of servers other than one, three or five |
 //! | `QuorumAtRisk` | the remaining live servers would not form a quorum |
 //! | `Busy` | another change is not done yet |
 //! | `NotEmbedded` | the store is an external etcd |
@@ -51,73 +53,95 @@
 //! # Invariants
 //! - Growing from one server to three never passes through two voters, and replacing a dead server never passes through four.
 //! - Promotion bootstraps nothing: see [`bootstrap`](super::bootstrap).
-//! - A server that was replaced or removed discovers its removal when it comes back, and refuses to start; its host may remove its data
-//!   directory, and start it as a client.
+//! - A server that was replaced sets its data aside, and goes on as a client. A node that an operator has removed refuses to start, and its
+//!   certificate is refused; it can join again with an empty directory.
 //!
 //! # Caveats
 //! - Removing one server of three leaves two, and neither of them may fail; the log warns of it. Replacing the server is better.
 //! - Once a client is promoted in its place, a server is replaced even if it comes back; [`remove`](super::Node::remove) on that client
 //!   cancels the replacement, until the client votes.
-//! - The first start of a promoted node as a server needs the other servers, and waits for them; later starts do not. The node's own client
-//!   cannot read until the node votes, so restart all promoted nodes soon, and together.
-//! - A JOIN list with one entry relies on that node's disk, even after the cluster has grown to three servers: if the node's directory is
-//!   removed, the node bootstraps another cluster. Before removing it, give all nodes a `JOIN` that includes the other servers.
+//! - The first start of a promoted node as a server needs the other servers, and waits for them; later starts do not.
 
-use std::collections::{BTreeSet, VecDeque};
-use std::time::Duration;
+use std::convert::Infallible;
+use std::sync::Arc;
 
 use tokio::sync::{mpsc, oneshot};
 
-use super::bootstrap::client::NodeClient;
-use super::bootstrap::driver::Driver;
+use super::admin::Admin;
 pub use super::bootstrap::paxos::MembershipChange;
-use super::bootstrap::paxos::{NodeRequest, NodeResponse, NodeStanding, Refusal};
-use super::config::{Backend, EmbedConfig};
-use super::probe::nodes::ADDRESSES_MAX;
-use super::security::Security;
-use crate::error::{Error, Result};
+use super::bootstrap::paxos::Refusal;
+use super::config::EmbedConfig;
+use super::context::NodeContext;
+use crate::error::{Error, ErrorKind, Result};
 use crate::member::membership::promotion::{ineligible, reason};
 
+pub(super) mod commands;
 pub(super) mod promote;
 pub(super) mod requests;
 pub(super) mod sync;
-
-/// How long a client waits for a server to apply a change; longer than the change itself may take.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Maximum queued changes from the host. When full, the host waits.
 pub(super) const REQUESTS_MAX: usize = 4;
 
 /// Refusal reasons specific to nodes, in addition to those in [`reason`]; see the module docs.
-const UNREACHABLE: &str = "Unreachable";
+pub(super) const UNREACHABLE: &str = "Unreachable";
 const NO_CLUSTER: &str = "NoCluster";
 const OTHER_CLUSTER: &str = "OtherCluster";
 const NOT_A_CLIENT: &str = "NotAClient";
 const SAME_NODE: &str = "SameNode";
-const AMBIGUOUS: &str = "Ambiguous";
+pub(super) const AMBIGUOUS: &str = "Ambiguous";
+const NOT_ELIGIBLE: &str = "NotEligible";
+const NO_CLIENT: &str = "NoClient";
+pub(super) const NOT_A_NODE: &str = "NotANode";
+pub(super) const NO_OWN_CA: &str = "NoOwnCa";
 const FAILED: &str = "Failed";
 const NOT_EMBEDDED: &str = "NotEmbedded";
 
-/// A change requested by the host, and the channel for its outcome.
-pub(super) type HostRequest = (MembershipChange, oneshot::Sender<Result<()>>);
+/// A request of the host.
+pub(super) enum HostChange {
+    Servers(MembershipChange),
+    Drain,
+}
+
+/// A request of the host, and the channel for its outcome.
+pub(super) type HostRequest = (HostChange, oneshot::Sender<Result<()>>);
 
 /// The error of a node whose store is an external etcd.
 pub(super) fn not_embedded() -> Error {
     ineligible(NOT_EMBEDDED, "the store is an external etcd, which manages its own members")
 }
 
-/// Forwards the changes that this node's host requests to a server.
-pub(super) async fn forward_requests(driver: &Driver, host: &mut mpsc::Receiver<HostRequest>) {
-    while let Some((change, answer)) = host.recv().await {
-        let _ = answer.send(forward(driver, change).await);
+/// Converts an error into the form that is sent to another node.
+pub(super) fn refusal(err: Error) -> Refusal {
+    match err {
+        Error::Ineligible { reason, what } => Refusal { reason, what },
+        err if err.kind() == ErrorKind::OutcomeUnknown => Refusal { reason: String::new(), what: err.to_string() },
+        err => Refusal { reason: FAILED.into(), what: err.to_string() },
+    }
+}
+
+/// Executes the host's requests in turn, each with the node's `current` context. A request outlives a change of role that it causes.
+pub(super) async fn serve_host(current: impl Fn() -> Option<Arc<NodeContext>>, mut host: mpsc::Receiver<HostRequest>) -> Infallible {
+    while let Some((request, answer)) = host.recv().await {
+        // The host may have given up waiting.
+        let _ = answer.send(match (current(), request) {
+            (Some(node), HostChange::Servers(change)) => execute_or_forward(&node, change).await,
+            (Some(node), HostChange::Drain) => commands::drain(&node).await,
+            (None, _) => Err(Error::Stopped),
+        });
     }
     std::future::pending().await
 }
 
-async fn forward(driver: &Driver, change: MembershipChange) -> Result<()> {
-    let known = driver.known().ok_or(Error::Stopped)?;
-    let servers = known.servers.into_iter().map(|server| server.peer_url);
-    send_to_server(|url| driver.client(url), servers.collect(), Some(known.decision.cluster), &change).await
+/// Has this node's server execute a change, or another server if this one cannot.
+async fn execute_or_forward(node: &NodeContext, change: MembershipChange) -> Result<()> {
+    match node.admin.submit(change.clone()).await {
+        Err(Error::Ineligible { reason, .. }) if reason == reason::NOT_READY => {}
+        outcome => return outcome,
+    }
+    let known = node.known().ok_or(Error::Stopped)?;
+    let servers = known.servers.into_iter().map(|server| server.peer_url).collect();
+    Admin::with(node.dialer.clone(), servers, Some(known.decision.cluster)).change(&change).await
 }
 
 /// Changes the servers without running a node, as `quorate node` does. The servers are located by asking the nodes in the configuration's
@@ -126,57 +150,5 @@ async fn forward(driver: &Driver, change: MembershipChange) -> Result<()> {
 /// # Errors
 /// As [`Node::grow`](super::Node::grow).
 pub async fn change_servers(config: &EmbedConfig, change: &MembershipChange) -> Result<()> {
-    if config.backend == Backend::Etcd {
-        return Err(not_embedded());
-    }
-    let (token, security) = (&config.token, Security::open(config)?);
-    let client = |url| NodeClient::new(url, token.clone(), &security.peers);
-    send_to_server(client, config.join_urls(), None, change).await
-}
-
-/// Finds a server at these addresses, or at the addresses that their nodes report, and sends it the change.
-async fn send_to_server(
-    client: impl Fn(String) -> NodeClient,
-    addresses: Vec<String>,
-    mut cluster: Option<u128>,
-    change: &MembershipChange,
-) -> Result<()> {
-    let mut tried = Vec::new();
-    let mut next = VecDeque::from(addresses);
-    let mut seen: BTreeSet<String> = next.iter().cloned().collect();
-    while let Some(url) = next.pop_front() {
-        let mut client = client(url.clone());
-        let found = match client.request(None, &NodeRequest::Present { from: None }).await {
-            Ok(NodeResponse::Present { known, .. }) if *cluster.get_or_insert(known.decision.cluster) != known.decision.cluster => {
-                Err("it belongs to another cluster".to_owned())
-            }
-            Ok(NodeResponse::Present { who, standing: NodeStanding::Server, ticket, .. }) => Ok((who.node, ticket)),
-            Ok(NodeResponse::Present { known, .. }) => {
-                let servers = known.servers.into_iter().map(|server| server.peer_url);
-                next.extend(servers.filter(|server| seen.len() < ADDRESSES_MAX && seen.insert(server.clone())));
-                Err("it is a client".to_owned())
-            }
-            Ok(_) => Err("it belongs to no cluster".to_owned()),
-            Err(status) => Err(status.message().to_owned()),
-        };
-        let (who, ticket) = match found {
-            Ok(server) => server,
-            Err(why) => {
-                tried.push(format!("{url}: {why}"));
-                continue;
-            }
-        };
-        let request = NodeRequest::Order { ticket, order: change.clone() };
-        match client.request_within(CHANGE_TIMEOUT, Some(who), &request).await {
-            Ok(NodeResponse::Ordered { outcome: Ok(()), .. }) => return Ok(()),
-            Ok(NodeResponse::Ordered { outcome: Err(Refusal { reason, what }), .. }) => match reason.as_str() {
-                reason::NOT_READY => tried.push(format!("{url}: {what}")),
-                "" => return Err(Error::OutcomeUnknown(what)),
-                _ => return Err(Error::Ineligible { reason, what }),
-            },
-            Ok(_) => tried.push(format!("{url}: it is no longer a server")),
-            Err(status) => return Err(Error::OutcomeUnknown(format!("{url}: {}", status.message()))),
-        }
-    }
-    Err(Error::Unavailable(tried.join("; ")))
+    Admin::new(config)?.change(change).await
 }

@@ -6,14 +6,13 @@ use std::time::Duration;
 
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
 use super::availability::Availability;
 use super::backups::{self, NodeBackups};
 use super::bootstrap::paxos::Role;
 use super::config::EmbedConfig;
-use super::lifecycle::{self, RunningNode};
-use super::membership::{MembershipChange, not_embedded};
+use super::lifecycle::{self, Control, RunningNode};
+use super::membership::{HostChange, MembershipChange, not_embedded};
 use super::probe::Peer;
 use crate::backup::{self, BackupInfo};
 use crate::client::Client;
@@ -28,9 +27,8 @@ const BLOCKING_THREADS: usize = 4;
 /// A running node. Dropping it stops it without waiting; [`shutdown`](Self::shutdown) waits. See the [module](super).
 pub struct Node {
     running: RunningNode,
-    stop: CancellationToken,
-    /// When shutdown stops waiting for other nodes, open connections and backups.
-    deadline: Arc<Mutex<Option<Instant>>>,
+    control: Arc<Control>,
+    drain_timeout: Duration,
     thread: Mutex<Option<JoinHandle<()>>>,
     done: Mutex<Option<oneshot::Receiver<Result<()>>>>,
 }
@@ -42,7 +40,21 @@ impl std::fmt::Debug for Node {
 }
 
 impl Node {
-    /// Starts a node, and returns when its role is known and, if it is a server, the server is serving.
+    /// Starts a node that supervises itself, and returns when it has a role.
+    ///
+    /// The node waits for its cluster for as long as it takes; drop the future to give up. From then on it becomes a server or a client as
+    /// the cluster decides, and restarts its server if that fails. Its [`client`](Self::client), with all watches and sessions, keeps
+    /// working through these changes. [`stopped`](Self::stopped) reports the few failures that need an operator.
+    ///
+    /// # Errors
+    /// `Config`; `Removed` for a node that an operator has removed; `Locked`, `Format` or `Corrupt` for the data directory; `Io`. After an
+    /// error nothing is left running or open.
+    pub async fn supervise(config: EmbedConfig) -> Result<Node> {
+        Node::start_boxed(config, true).await
+    }
+
+    /// Starts a node in one role, and returns when that is known and, if it is a server, the server is serving. The host restarts the
+    /// node to change its role; [`supervise`](Self::supervise) needs no such code.
     ///
     /// The call waits for other nodes no longer than [`EmbedConfig::start_timeout`]. It may wait for an existing cluster, for enough nodes
     /// to bootstrap a cluster, or, on a server that has lost its state, for another server to send its state. After the timeout it gives up
@@ -50,34 +62,33 @@ impl Node {
     ///
     /// # Errors
     /// `Config`; `Founding`, which names the missing nodes, if no cluster was found in time; `Unavailable` if no other server has sent its
-    /// state (both can be retried); `Removed` for a server that was removed from its cluster; `Locked`, `Format` or `Corrupt` for the data
+    /// state (both can be retried); `Removed` for a node that an operator has removed; `Locked`, `Format` or `Corrupt` for the data
     /// directory; `Io`. After an error nothing is left running or open.
     pub async fn start(config: EmbedConfig) -> Result<Node> {
-        Node::start_boxed(config).await
+        Node::start_boxed(config, false).await
     }
 
     /// The body of an `async fn` is compiled again in each crate that awaits it, with all that it calls; a boxed future is compiled once.
     #[inline(never)]
-    fn start_boxed(config: EmbedConfig) -> futures_util::future::BoxFuture<'static, Result<Node>> {
-        Box::pin(Node::start_thread(config))
+    fn start_boxed(config: EmbedConfig, is_supervised: bool) -> futures_util::future::BoxFuture<'static, Result<Node>> {
+        Box::pin(Node::start_thread(config, is_supervised))
     }
 
-    async fn start_thread(mut config: EmbedConfig) -> Result<Node> {
+    async fn start_thread(mut config: EmbedConfig, is_supervised: bool) -> Result<Node> {
         config.validate()?;
-        let stop = CancellationToken::new();
+        let control = Arc::new(Control { is_supervised, ..Control::default() });
         // Dropping this future cancels the start.
-        let guard = stop.clone().drop_guard();
+        let guard = control.stop.clone().drop_guard();
         let (started, wait) = oneshot::channel();
         let (finished, done) = oneshot::channel();
-        let (theirs, deadline) = (stop.clone(), Arc::<Mutex<Option<Instant>>>::default());
-        let shared = deadline.clone();
+        let (shared, drain_timeout) = (control.clone(), config.promotion_limit());
         let thread = std::thread::Builder::new().name(format!("quorate-embed-{}", config.hostname)).spawn(move || {
             let mut started = Some(started);
             let threads = BLOCKING_THREADS + backups::THREADS;
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().max_blocking_threads(threads).build();
             let ended = match runtime {
                 Ok(runtime) => {
-                    let ended = runtime.block_on(lifecycle::run(config, theirs, &shared, &mut started));
+                    let ended = runtime.block_on(lifecycle::run(config, &shared, &mut started));
                     // Shut down before sending the result, so that the receiver waits only for the thread to exit. Name lookups and
                     // accesses to an unresponsive backup store are not awaited, because they hold no resources.
                     runtime.shutdown_background();
@@ -100,26 +111,32 @@ impl Node {
             }
         };
         let _ = guard.disarm();
-        Ok(Node { running, stop, deadline, thread: Mutex::new(Some(thread)), done: Mutex::new(Some(done)) })
+        Ok(Node { running, control, drain_timeout, thread: Mutex::new(Some(thread)), done: Mutex::new(Some(done)) })
     }
 
-    /// The role of this node, which does not change while it runs. A server keeps its role for the life of its data directory; a client may
-    /// be [`promoted`](Self::promoted).
+    /// The role of this node. It changes only if the node is [supervised](Self::supervise).
     pub fn role(&self) -> Role {
-        self.running.role
+        *self.running.role.borrow()
+    }
+
+    /// The [`role`](Self::role), as it changes.
+    pub fn roles(&self) -> watch::Receiver<Role> {
+        self.running.role.clone()
     }
 
     /// The id of the cluster that the nodes have agreed on, or `None` with an external etcd.
     pub fn cluster_id(&self) -> Option<String> {
-        self.running.cluster.map(|cluster| format!("{cluster:032x}"))
+        self.running.report.facts().cluster.map(|cluster| format!("{cluster:032x}"))
     }
 
-    /// The client of the store. It calls the server in this process, the current servers, or an external etcd.
+    /// The client of the store. It calls the server in this process while that is well, and otherwise the other servers or an external
+    /// etcd.
     pub fn client(&self) -> &Client {
         &self.running.client
     }
 
-    /// The client of the server in this process, if there is one. Its calls involve no socket and no encoding.
+    /// The client of the server in this process, if there is one. Its calls involve no socket and no encoding. Always `None` on a
+    /// [supervised](Self::supervise) node, whose server comes and goes.
     pub fn local(&self) -> Option<&Client> {
         self.running.local.as_ref()
     }
@@ -138,7 +155,11 @@ impl Node {
     ///
     /// | key | |
     /// |---|---|
-    /// | `role`, `cluster` | of this node |
+    /// | `role`, `cluster`, `node`, `zone` | of this node |
+    /// | `etcdClusterId` | the id in the headers of etcd's responses |
+    /// | `route` | `local` while the [client](Self::client) uses the server in this process, otherwise `remote` |
+    /// | `certificateExpiresAt` | in milliseconds since 1970, for a certificate from the cluster's own CA |
+    /// | `warnings` | each with `id` and `message`: `older-cluster`, `backend-switched`, `server-failed` |
     /// | `promoted` | whether this client is a server from its next start on; formerly `enlisted` |
     /// | `bootstrap` | before there is a cluster: which nodes are missing, and why; formerly `founding` |
     /// | `servers` | as [`peers`](Self::peers) |
@@ -155,7 +176,8 @@ impl Node {
         self.running.report.servers()
     }
 
-    /// The metrics of this node's server, or of the client if it has none, to be read or added to the host's own registry.
+    /// The metrics of this node's server, or of the client if it has none, to be read or added to the host's own registry. On a
+    /// supervised node they are replaced when its server starts or stops, so ask for them at each scrape.
     pub fn metrics(&self) -> Arc<Metrics> {
         self.running.report.facts().metrics
     }
@@ -179,13 +201,13 @@ impl Node {
         self.node_backups()?.status().await
     }
 
-    fn node_backups(&self) -> Result<&Arc<NodeBackups>> {
+    fn node_backups(&self) -> Result<Arc<NodeBackups>> {
         let unset = || Error::Config("KV_BACKUP_STORE is not set; name a directory for backups, or the URL of an object store".into());
-        self.running.backups.as_ref().ok_or_else(unset)
+        self.running.report.facts().backups.ok_or_else(unset)
     }
 
     /// Whether this client was promoted to a server. The node runs as a server from its next start on, so the host must [shut it
-    /// down](Self::shutdown) and start it again.
+    /// down](Self::shutdown) and start it again. Always false on a [supervised](Self::supervise) node.
     pub fn promoted(&self) -> watch::Receiver<bool> {
         self.running.promoted.clone()
     }
@@ -196,8 +218,8 @@ impl Node {
         self.promoted()
     }
 
-    /// Promotes clients to servers, so that there are three: see [`membership`](super::membership). The clients are named by address,
-    /// `host[:port]`.
+    /// Promotes clients to servers, so that there are three or five: see [`membership`](super::membership). The clients are named by
+    /// address, `host[:port]`.
     ///
     /// Returns when the change is in the servers' log. The nodes are servers once they have restarted, and vote when all of them have the
     /// data.
@@ -225,7 +247,8 @@ impl Node {
         self.change_servers(MembershipChange::Replace { server: server.to_owned(), by: by.to_owned(), even_alive: true }).await
     }
 
-    /// Removes a server, or a promoted node that does not vote yet.
+    /// Removes a server or a client for good: the node stops, and its certificate is refused. For a promoted node that does not vote yet,
+    /// cancels the promotion instead.
     ///
     /// # Errors
     /// As [`grow`](Self::grow).
@@ -233,26 +256,54 @@ impl Node {
         self.change_servers(MembershipChange::Remove { server: server.to_owned() }).await
     }
 
+    /// Moves this node's vote to the best eligible client, before maintenance or removal, and returns when the node is no longer a server.
+    /// A supervised node goes on as a client; any other node then reports [`Error::Removed`] in [`stopped`](Self::stopped), and is a client
+    /// from its next start on. A drained node is not promoted until its host starts it again.
+    ///
+    /// # Errors
+    /// As [`grow`](Self::grow); `OutcomeUnknown` if the node is still a server after [`EmbedConfig::promote_timeout`].
+    pub async fn drain(&self) -> Result<()> {
+        self.request(HostChange::Drain).await?;
+        let mut roles = self.roles();
+        tokio::select! {
+            biased;
+            Ok(_) = roles.wait_for(|role| *role == Role::Client) => Ok(()),
+            stopped = self.stopped() => match stopped {
+                Err(Error::Removed) => Ok(()),
+                stopped => stopped.and(Err(Error::Stopped)),
+            },
+            slept = self.client().sleep(self.drain_timeout) => {
+                slept.and(Err(Error::OutcomeUnknown(format!("this node is still a server after {:?}", self.drain_timeout))))
+            }
+        }
+    }
+
     async fn change_servers(&self, change: MembershipChange) -> Result<()> {
-        if self.running.cluster.is_none() {
+        self.request(HostChange::Servers(change)).await
+    }
+
+    async fn request(&self, request: HostChange) -> Result<()> {
+        if self.cluster_id().is_none() {
             return Err(not_embedded());
         }
         let (answer, wait) = oneshot::channel();
-        self.running.requests.send((change, answer)).await.map_err(|_| Error::Stopped)?;
+        self.running.requests.send((request, answer)).await.map_err(|_| Error::Stopped)?;
         wait.await.unwrap_or(Err(Error::Stopped))
     }
 
     /// As [`Server::ping`](crate::Server::ping), for the node's own thread and that of its server.
     pub async fn ping(&self) {
-        for runtime in &self.running.runtimes {
+        let member = self.running.report.facts().node.upgrade().and_then(|node| node.member());
+        for runtime in member.map(|member| member.runtime().clone()).iter().chain([&self.running.runtime]) {
             let _ = runtime.spawn(async {}).await;
         }
     }
 
-    /// Returns when the node's server has stopped on its own, or the node was shut down. A client node has no server that could stop.
+    /// Returns when the node has stopped on its own, or was shut down. It stops when an operator removes it, and when its server stops; but
+    /// a [supervised](Self::supervise) node goes on without its server if there are others.
     ///
     /// # Errors
-    /// The error with which the server stopped; [`Error::Removed`] among others. The [availability](Self::availability) shows it, too. The
+    /// The error with which the node stopped; [`Error::Removed`] among others. The [availability](Self::availability) shows it, too. The
     /// node is no longer usable: call [`shutdown`](Self::shutdown), which releases what is left.
     pub async fn stopped(&self) -> Result<()> {
         let mut failed = self.running.failed.clone();
@@ -262,7 +313,7 @@ impl Node {
                 Ok(Some(why)) => Err(why),
                 _ => Ok(()),
             },
-            () = self.stop.cancelled() => Ok(()),
+            () = self.control.stop.cancelled() => Ok(()),
         }
     }
 
@@ -285,8 +336,8 @@ impl Node {
     }
 
     async fn shutdown_by(self, deadline: Option<Instant>) -> Result<()> {
-        *lock(&self.deadline) = deadline;
-        self.stop.cancel();
+        *lock(&self.control.deadline) = deadline;
+        self.control.stop.cancel();
         let done = lock(&self.done).take();
         let result = match done {
             Some(done) => done.await.unwrap_or_else(|_| Err(Error::Failed("the node's thread exited unexpectedly".into()))),
@@ -308,6 +359,6 @@ fn join(thread: JoinHandle<()>) {
 
 impl Drop for Node {
     fn drop(&mut self) {
-        self.stop.cancel();
+        self.control.stop.cancel();
     }
 }

@@ -5,7 +5,7 @@
 //! | port | asked | what is derived |
 //! |---|---|---|
 //! | client port of the servers | `store`: a linearizable read twice a second, a serializable one every other second | [availability](super::availability), latencies |
-//! | peer port of all nodes | `nodes`: `Present`, every ten seconds, and more often while something is wrong | who the servers are, foreign clusters, where servers have moved, who can replace a dead one |
+//! | peer port of all nodes | `nodes`: an [exchange](super::exchange) of reports, every one to ten seconds | who the servers are and where, foreign clusters, certificates, who can replace a dead server |
 //!
 //! Each prober is one task, with one connection to each address.
 
@@ -13,7 +13,7 @@ mod connection;
 pub(super) mod foreign;
 mod latency;
 pub(super) mod nodes;
-mod rediscovery;
+pub(super) mod rediscovery;
 pub(super) mod status;
 pub(super) mod store;
 

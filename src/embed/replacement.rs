@@ -1,7 +1,7 @@
 //! Automatic replacement of a dead server, after [`EmbedConfig::replace_after`]; it is off by default.
 //!
 //! The leader measures how long each other server has been silent. Once a server has been silent for `replace_after`, the leader queries
-//! the nodes that it knows, starting with the entries of its `JOIN`, and promotes the first eligible client, as
+//! the nodes that it knows, and promotes the eligible client with the best [placement](super::placement), as
 //! [`Node::replace`](super::Node::replace) does:
 //!
 //! ```text
@@ -11,11 +11,10 @@
 //! or n5 never starts        it is removed after promote_timeout; n3 is a server as before, and others are tried before n5
 //! ```
 //!
-//! A client that is not in the servers' `JOIN` announces itself to each server periodically, if the client also has `replace_after` set. A
-//! server that has restarted knows only the entries of its `JOIN` until the next announcement.
+//! A client that is not in the servers' `JOIN` is considered if it is supervised, or also has `replace_after` set.
 //!
 //! # Invariants
-//! - [`decide`] starts a replacement only if the cluster has three servers, of which the leader and one other server are alive at that
+//! - [`decide`] starts a replacement only if the cluster has three or five servers, of which a majority is alive at that
 //!   moment; no membership change is in progress; and at least `replace_after` has passed since the previous replacement.
 //! - Silence is measured by one leader, in one term, without interruption. If the leader loses contact with a quorum or is suspended, it
 //!   stops counting and starts over afterwards, because it may itself be the partitioned server.
@@ -30,7 +29,8 @@
 //!   again.
 //! - A server that comes back after a client was promoted in its place is still replaced if that client starts. Until then the old server
 //!   keeps voting.
-//! - Clients are ordered by their addresses as text. This order is the same on every server, and has no other meaning.
+//! - Equally placed clients are ordered by their addresses as text, those in `JOIN` first. This order is the same on every server, and has
+//!   no other meaning.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -41,26 +41,27 @@ use futures_util::FutureExt;
 use futures_util::future::{Fuse, FusedFuture};
 use tokio::time::Instant;
 
-use super::bootstrap::client::{is_tls, node_url};
-use super::bootstrap::driver::Driver;
-use super::bootstrap::paxos::{NodeId, NodeInfo};
+use super::bootstrap::client::host_port;
+use super::bootstrap::paxos::{JOIN_MAX, NodeId, NodeInfo};
 use super::config::EmbedConfig;
-use super::member::{nodes_of, promoted_node};
+use super::context::NodeContext;
+use super::member::promoted_node;
 use super::membership::requests::{eligible, promotion};
+use super::placement::Placement;
 use super::probe::nodes::NodeProber;
 use crate::error::{Error, Result};
-use crate::member::MemberInfo;
 use crate::member::membership::promotion::reason;
+use crate::member::{Contact, MemberInfo};
 use crate::metrics::node::ReplacementFigures;
 use crate::server::Server;
 use crate::util::sync::lock;
 
 use self::decide::{
     ClientAnswer, FailedPromotions, Idle, LastPromotion, LeadershipTimer, PromotionEvent, ReplacementDecision, ReplacementFacts,
-    candidate_addresses, decide, host_port,
+    candidate_addresses, decide,
 };
 
-mod decide;
+pub(super) mod decide;
 #[cfg(test)]
 mod tests;
 
@@ -112,7 +113,7 @@ impl ReplacementStatus {
 }
 
 /// Replaces dead servers while this server leads, until the future is dropped.
-pub(super) async fn run(server: &Server, driver: &Driver, config: &EmbedConfig, prober: &NodeProber, status: &ReplacementStatus) {
+pub(super) async fn run(server: &Server, node: &NodeContext, config: &EmbedConfig, prober: &NodeProber, status: &ReplacementStatus) {
     let Some(after) = config.replace_after else { return std::future::pending().await };
     status.update(server, |_| {});
     let (mut timer, mut failures, mut attempt) = (LeadershipTimer::default(), FailedPromotions::default(), LastPromotion::default());
@@ -143,7 +144,7 @@ pub(super) async fn run(server: &Server, driver: &Driver, config: &EmbedConfig, 
             match done {
                 Ok(true) => {
                     (last, attempt) = (Some(now), LastPromotion(Some((who.node, false))));
-                    tracing::warn!(server = name, by = %who.peer_url, "a server was silent for {after:?}: a client was promoted in its place, and has to be restarted");
+                    tracing::warn!(server = name, by = %who.peer_url, "a server was silent for {after:?}: a client was promoted in its place");
                 }
                 // Another server leads.
                 Ok(false) => {}
@@ -171,10 +172,10 @@ pub(super) async fn run(server: &Server, driver: &Driver, config: &EmbedConfig, 
         let record = |node| failures.record(now, node);
         let mut decision = decide(facts, record);
         let mut clients = Vec::new();
-        if let ReplacementDecision::Ask(replaced) = decision
+        if let ReplacementDecision::Ask(_) = decision
             && promoting.is_terminated()
             && ago(tried_at).is_none_or(|ago| ago >= TRY_INTERVAL)
-            && let Some(answers) = ask_clients(driver, prober, candidates(driver, &config.join, &listed, replaced))
+            && let Some(answers) = ask_clients(node, prober, &config.join, &listed, &voters)
         {
             tried_at = Some(now);
             clients = answers;
@@ -212,31 +213,36 @@ fn member_name(server: &Server, id: u64) -> String {
     format!("{name} ({id:x})")
 }
 
-/// The addresses of the nodes that may replace a server.
-fn candidates(driver: &Driver, join: &[String], listed: &BTreeMap<u64, MemberInfo>, replaced: u64) -> Vec<String> {
-    let Some(known) = driver.known() else { return Vec::new() };
-    let others = listed.iter().filter(|(id, _)| **id != replaced);
-    let urls = others.flat_map(|(_, listed)| &listed.member.peer_urls).chain([&driver.me.peer_url]);
+/// The prober's responses from the nodes that may replace a server, best placed first, once all are available.
+fn ask_clients(
+    node: &NodeContext,
+    prober: &NodeProber,
+    join: &[String],
+    listed: &BTreeMap<u64, MemberInfo>,
+    voters: &BTreeMap<u64, Contact>,
+) -> Option<Vec<ClientAnswer>> {
+    let is_up = |id: &u64| voters.get(id).is_some_and(|voter| voter.recent);
+    let staying: Vec<Placement> = node.server_reports().iter().filter(|(id, _)| is_up(id)).map(|(_, report)| report.into()).collect();
+    let rank =
+        |who: &NodeInfo| node.roster.get(who.node).map(|contact| Placement::from(&contact.report)).unwrap_or_default().rank(&staying);
+    let willing = node.clients().into_iter().filter(|client| client.report.accepts_promotion && !client.report.is_ineligible);
+    let mut announced: Vec<NodeInfo> = willing.map(|client| client.who).filter(|who| node.dialer.can_dial(&who.peer_url)).collect();
+    announced.sort_by_cached_key(rank);
+    announced.truncate(JOIN_MAX);
+    let urls = listed.iter().filter(|(id, _)| is_up(id)).flat_map(|(_, listed)| &listed.member.peer_urls).chain([&node.me().peer_url]);
     let taken = urls.map(|url| host_port(url).to_owned()).collect();
-    let nodes = nodes_of(&known.decision, listed);
-    let members = listed.keys().filter_map(|id| nodes.get(id).copied()).collect();
-    let mut announced = driver.announcements.of(known.decision.cluster);
-    announced.retain(|who| is_tls(&who.peer_url) == driver.is_tls());
-    candidate_addresses(join, &announced, driver.me.node, &taken, &members)
-}
-
-/// The prober's responses from the nodes at these addresses, once all are available.
-fn ask_clients(driver: &Driver, prober: &NodeProber, addresses: Vec<String>) -> Option<Vec<ClientAnswer>> {
-    let urls: Vec<String> = addresses.iter().map(|address| node_url(address, driver.is_tls())).collect();
-    let answers = prober.ask(&urls)?;
+    let addresses = candidate_addresses(join, &announced, node.me().node, &taken, &node.member_nodes().into_values().collect());
+    let answers = prober.ask(&addresses.iter().map(|address| node.dialer.url(address)).collect::<Vec<_>>())?;
     let clients = addresses.into_iter().zip(answers).map(|(address, answer)| {
-        let found = eligible(driver, &address, answer).map_err(|err| match err {
+        let found = eligible(node, &address, answer).map_err(|err| match err {
             Error::Ineligible { reason, what } => format!("{reason}: {what}"),
             err => format!("{address}: {err}"),
         });
         ClientAnswer { address, found }
     });
-    Some(clients.collect())
+    let mut clients: Vec<ClientAnswer> = clients.collect();
+    clients.sort_by_cached_key(|client| client.found.as_ref().ok().map(rank));
+    Some(clients)
 }
 
 async fn promote(server: &Server, who: NodeInfo, replaced: u64, term: u64) -> (NodeInfo, u64, Result<bool>) {

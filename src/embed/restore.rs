@@ -17,7 +17,8 @@
 //! The new cluster and this node both have new ids, so nodes that remember the old cluster are not part of the new cluster. Their requests
 //! name the cluster that they are for, and are refused. Such a node reports a foreign cluster, and is read-only until its directory is
 //! removed; and its server, if it has one, is refused at the peer port. However, a quorum of old servers keeps running as the old cluster.
-//! The new revision is far above the backup's, as [`crate::backup::restore()`] explains.
+//! With [`RestoreOptions::rejoin`] the old cluster's nodes need no operator: each sets its data aside and joins when it meets the new
+//! cluster. The new revision is far above the backup's, as [`crate::backup::restore()`] explains.
 //!
 //! # Invariants
 //! - A restore fails while a node runs in the directory, and vice versa.
@@ -32,20 +33,24 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
-use super::bootstrap::node_dir;
-use super::bootstrap::paxos::{ClusterView, Decision, NodeId, NodeInfo, NodeState, Role};
+use super::bootstrap::paxos::{ClusterView, Decision, NodeInfo, NodeState, Role};
+use super::bootstrap::{node_dir, state_file};
 use super::config::{Backend, EmbedConfig};
-use super::member::token;
+use super::member::{raft_cluster_id, token};
+use super::{backend_switch, record};
 use crate::backup::{RestoreOptions, Restored, free_names, restore_as};
 use crate::error::{Error, Result};
-use crate::storage::files::{if_existing, lock_dir, sync_dir};
+use crate::proto::node::{Origin, Record, RecordFile};
+use crate::status::unix_ms;
+use crate::storage::files::{if_existing, lock_dir, make_dir, sync_dir};
 
 /// The staging directory for the new content.
 const RESTORING: &str = "restoring";
 
 /// The content of a node's directory, in the order in which it is moved aside; the new content is moved into place in reverse order.
-const PARTS: [&str; 2] = [node_dir::FILE, node_dir::SERVER];
+const PARTS: [&str; 5] = [state_file::FILE, node_dir::SERVER, record::FILE, node_dir::KEY, backend_switch::MARKER];
 
 /// The result of a restore.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -69,8 +74,8 @@ pub fn restore(file: impl AsRef<Path>, config: &EmbedConfig, bump_revision: u64)
     restore_with(file, config, &RestoreOptions { bump_revision, ..RestoreOptions::new("") })
 }
 
-/// As [`restore()`], with the options `bump_revision`, `skip_hash_check` and `etcd_wal_dir`. The other options follow from the node's
-/// configuration.
+/// As [`restore()`], with the options `bump_revision`, `skip_hash_check`, `rejoin` and `etcd_wal_dir`. The other options follow from the
+/// node's configuration.
 ///
 /// # Errors
 /// As [`restore()`].
@@ -91,20 +96,26 @@ pub fn restore_with(file: impl AsRef<Path>, config: &EmbedConfig, options: &Rest
     if_existing(fs::remove_dir_all(&working)).map_err(|err| Error::io("remove", &working, err))?;
 
     let (peer, client) = (peer_url.to_string(), client_url.to_string());
-    let founder = NodeInfo { node: NodeId(rand::random()), name: name.clone(), peer_url: peer.clone(), client_url: client };
-    let decision = Decision { cluster: rand::random(), founders: vec![founder.clone()] };
+    let cluster = rand::random();
     let made = || -> Result<(Restored, Option<PathBuf>)> {
+        make_dir(&working)?;
+        let node = node_dir::create_id(&working, config.uses_own_ca())?;
+        let decision =
+            Decision { cluster, founders: vec![NodeInfo { node, name: name.clone(), peer_url: peer.clone(), client_url: client }] };
         let mut options = RestoreOptions { data_dir: working.join(node_dir::SERVER), ..options.clone() };
         options.initial_cluster = format!("{name}={peer}");
         options.name = name;
-        options.wal_dir = config.log_dir(founder.node);
+        options.wal_dir = config.log_dir(node);
         options.initial_advertise_peer_urls = vec![peer_url];
         options.initial_cluster_token = token(&decision);
         options.mark_compacted = options.bump_revision > 0;
         options.store_options = config.backup.as_ref().map(|backup| backup.store_options.clone()).unwrap_or_default();
         let restored = restore_as(file.as_ref(), &options, true)?;
         let known = ClusterView { servers: decision.founders.clone(), decision: decision.clone(), as_of: 0 };
-        node_dir::write(&working, founder.node, &NodeState::Bound { role: Role::Server, known })?;
+        let adopts = if options.rejoin { lost_clusters(data_dir, &restored)? } else { Vec::new() };
+        let origin = Some(Origin { created_ms: unix_ms(SystemTime::now()), is_restored: true, adopts });
+        record::write(&working, &RecordFile { record: Some(Record { origin, ..Record::default() }), ..RecordFile::default() })?;
+        state_file::write(&working, node, &NodeState::Bound { role: Role::Server, known })?;
         Ok((restored, swap_in(data_dir, &working)?))
     };
     let (mut server, aside) = made().inspect_err(|_| {
@@ -118,7 +129,18 @@ pub fn restore_with(file: impl AsRef<Path>, config: &EmbedConfig, options: &Rest
     server.aside = aside;
     // The staging directory is empty by now.
     let _ = fs::remove_dir_all(&working);
-    Ok(RestoredNode { cluster: token(&decision), server })
+    Ok(RestoredNode { cluster: format!("{cluster:032x}"), server })
+}
+
+/// The Raft ids of the clusters that a restore replaces: the backup's, and that of the node which was in the directory.
+fn lost_clusters(data_dir: &Path, restored: &Restored) -> Result<Vec<u64>> {
+    let former = state_file::read(data_dir).ok().flatten().and_then(|(_, state)| raft_cluster_id(&state.known()?.decision));
+    let lost: Vec<u64> = former.into_iter().chain([restored.from_cluster_id]).filter(|id| *id != 0).collect();
+    if lost.is_empty() {
+        let hint = "restore in the directory of one of its nodes, or start the other nodes with empty directories";
+        return Err(Error::Config(format!("--rejoin is set, but a snapshot in etcd's format does not name the lost cluster; {hint}")));
+    }
+    Ok(lost)
 }
 
 /// Replaces the old content with the new content. Returns the directory that now holds the old content.
@@ -129,7 +151,8 @@ fn swap_in(data_dir: &Path, working: &Path) -> Result<Option<PathBuf>> {
         fs::create_dir(aside).map_err(|err| Error::io("create directory", aside, err))?;
     }
     let away = aside.iter().flat_map(|aside| there.iter().map(|part| (data_dir.join(part), aside.join(part))));
-    let into = PARTS.into_iter().rev().map(|part| (working.join(part), data_dir.join(part)));
+    let is_due = |part: &&str| [state_file::FILE, node_dir::SERVER].contains(part) || working.join(part).exists();
+    let into = PARTS.into_iter().rev().filter(is_due).map(|part| (working.join(part), data_dir.join(part)));
     let mut done: Vec<(PathBuf, PathBuf)> = Vec::new();
     for (from, to) in away.chain(into) {
         // Each step is on disk before the next, so that a power cut leaves the directory in the state after a complete step.
@@ -166,7 +189,7 @@ fn roll_back(done: &[(PathBuf, PathBuf)], data_dir: &Path, why: &Error) -> Resul
 
 #[cfg(test)]
 mod tests {
-    use super::super::bootstrap::node_dir::NodeDir;
+    use super::super::bootstrap::node_dir::{DirOptions, NodeDir};
     use super::*;
     use crate::snapshot;
     use crate::storage::dir::identity_in;
@@ -197,13 +220,14 @@ mod tests {
         let (file, data_dir) = (backup(dir.path()), dir.path().join("data"));
         let first = restore(&file, &config(&data_dir), 100).unwrap();
         assert_eq!((first.server.backup_revision, first.server.revision, first.server.from_cluster_id), (1, 101, 7));
-        assert_eq!((first.server.aside.clone(), names(&data_dir)), (None, vec!["LOCK".into(), "kv-state.json".into(), "server".into()]));
-        let (held, state) = NodeDir::open(&data_dir).unwrap();
+        assert_eq!(first.server.aside, None);
+        assert_eq!(names(&data_dir), ["LOCK", "cluster-record", "kv-state.json", "server"]);
+        let (held, state) = NodeDir::open(&data_dir, &DirOptions::default()).unwrap();
         let NodeState::Bound { role: Role::Server, known } = &state else { panic!("{state:?}") };
         assert_eq!((token(&known.decision), known.servers.len()), (first.cluster.clone(), 1));
         assert_eq!((known.servers[0].node, known.servers[0].peer_url.as_str()), (held.node(), "http://127.0.0.1:5707"));
         let identity = identity_in(&data_dir.join("server/member")).unwrap().unwrap();
-        assert_eq!(super::super::member::raft_cluster_id(&known.decision), Some(identity.cluster_id));
+        assert_eq!(raft_cluster_id(&known.decision), Some(identity.cluster_id));
         assert_eq!((identity.cluster_id, identity.member_id), (first.server.cluster_id, first.server.member_id));
         // While a node runs nothing is changed.
         assert!(matches!(restore(&file, &config(&data_dir), 100), Err(Error::Locked { .. })));
@@ -212,9 +236,9 @@ mod tests {
         let second = restore(&file, &config(&data_dir), 0).unwrap();
         assert!(second.cluster != first.cluster && second.server.cluster_id != first.server.cluster_id);
         let aside = second.server.aside.unwrap();
-        assert_eq!(names(&aside), ["kv-state.json", "server"]);
+        assert_eq!(names(&aside), ["cluster-record", "kv-state.json", "server"]);
         // The old content is still a node's directory.
-        let (old, state) = NodeDir::open(&aside).unwrap();
+        let (old, state) = NodeDir::open(&aside, &DirOptions::default()).unwrap();
         assert!(old.node() == node && matches!(state, NodeState::Bound { known, .. } if token(&known.decision) == first.cluster));
     }
 
@@ -229,7 +253,7 @@ mod tests {
             let first = restore(&file, &config(&data_dir), 0).unwrap();
             // The steps: the state file is moved aside; so is the data; the new data is in place.
             fs::create_dir(&aside).unwrap();
-            fs::rename(data_dir.join(node_dir::FILE), aside.join(node_dir::FILE)).unwrap();
+            fs::rename(data_dir.join(state_file::FILE), aside.join(state_file::FILE)).unwrap();
             if cut_off >= 2 {
                 fs::rename(data_dir.join(node_dir::SERVER), aside.join(node_dir::SERVER)).unwrap();
             }
@@ -237,12 +261,12 @@ mod tests {
             if cut_off == 3 {
                 fs::create_dir(data_dir.join(node_dir::SERVER)).unwrap();
             }
-            let opened = NodeDir::open(&data_dir);
+            let opened = NodeDir::open(&data_dir, &DirOptions::default());
             assert!(matches!(&opened, Err(Error::Format { what, .. }) if what.contains("restore")), "{cut_off}: {opened:?}");
             let again = restore(&file, &config(&data_dir), 0).unwrap();
             assert!(again.cluster != first.cluster && !data_dir.join(RESTORING).exists());
-            NodeDir::open(&data_dir).unwrap();
-            assert!(aside.join(node_dir::FILE).exists());
+            NodeDir::open(&data_dir, &DirOptions::default()).unwrap();
+            assert!(aside.join(state_file::FILE).exists());
         }
     }
 
@@ -263,7 +287,7 @@ mod tests {
         let working = data_dir.join(RESTORING);
         fs::create_dir(&working).unwrap();
         assert!(matches!(swap_in(&data_dir, &working), Err(Error::Io { .. })));
-        let (_, state) = NodeDir::open(&data_dir).unwrap();
+        let (_, state) = NodeDir::open(&data_dir, &DirOptions::default()).unwrap();
         assert!(matches!(state, NodeState::Bound { known, .. } if token(&known.decision) == first.cluster));
         assert!(!names(&data_dir).iter().any(|name| name.starts_with("old-")), "{:?}", names(&data_dir));
     }

@@ -3,37 +3,39 @@
 //! ```text
 //! KV_TLS_CA, KV_TLS_CERT, KV_TLS_KEY     every port of the node is https; clients must present a certificate, and so must the node itself
 //! KV_PEER_TLS_CA, ..._CERT, ..._KEY      separate files for the peer port (bootstrap and replication); default: the files above
+//! KV_TOKEN, without these files          the cluster has its own CA; see `certificates`
 //! KV_PLAINTEXT=true                      no certificates, on a trusted network
 //! none of them                           loopback only
 //!
 //! TLS_ETCD_CA, ETCD_USERNAME, ...        for an external etcd, and only for that
 //! ```
 //!
-//! A certificate names the addresses at which its node is called: `ADVERTISE_IP`, by which the nodes know each other, and the names and
-//! addresses of the node in `JOIN`, each as a subject alternative name. On the peer port a client's certificate has to match its address,
-//! too, unless it is for a wildcard name or has no name. A node acts as TLS server and client, so its certificate must allow both usages.
+//! A certificate from a file names the addresses at which its node is called: `ADVERTISE_IP`, by which the nodes know each other, and the
+//! names and addresses of the node in `JOIN`, each as a subject alternative name. On the peer port a client's certificate has to match its
+//! address, too, unless it is for a wildcard name or has no name. A node acts as TLS server and client, so its certificate must allow both
+//! usages.
 //!
 //! # Invariants
-//! - A node with certificates never talks to another node in plain text, and a node without certificates never uses TLS. A cluster cannot
-//!   switch between TLS and plain text after bootstrap.
+//! - A node with certificates never talks to another node in plain text, except with `KV_TLS_MODE=prepare`. That mode is the only way for a
+//!   running cluster to change its kind of transport.
 //! - The files are read when the node starts, before anything else, and again when they change. Errors name the variable.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::bootstrap::client::{CONNECT_TIMEOUT, is_tls};
-use super::bootstrap::paxos::NodeState;
+use super::bootstrap::client::{CONNECT_TIMEOUT, Dialer, is_tls};
+use super::bootstrap::paxos::{NodeId, NodeState, Role};
 use super::config::tls::{ETCD, NODES, PEERS};
 use super::config::{Backend, EmbedConfig};
 use crate::channel::ChannelConnector;
-use crate::client::{AuthConnector, RemoteOptions};
+use crate::client::RemoteOptions;
 use crate::config::Url;
 use crate::config::tls::FileNames;
 use crate::error::{Error, Result};
-use crate::tls::{self, Acceptor};
+use crate::tls::{self, Acceptor, NodeKey, NodeTls};
 
 /// The advice given when the other nodes use TLS and this one does not.
-const HINT: &str = "this node needs KV_TLS_CA, KV_TLS_CERT and KV_TLS_KEY, too";
+const HINT: &str = "this node needs KV_TLS_CA, KV_TLS_CERT and KV_TLS_KEY, too, or the cluster's KV_TOKEN without KV_PLAINTEXT";
 
 /// Timeout for the TCP handshake with another node's peer port. The rest of [`CONNECT_TIMEOUT`] is for TLS on a busy machine.
 const TCP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -41,12 +43,13 @@ const TCP_TIMEOUT: Duration = Duration::from_secs(1);
 /// How a node connects and accepts connections, with its certificates.
 pub(super) struct Security {
     /// Connects to the peer ports of other nodes.
-    pub peers: ChannelConnector,
+    pub dialer: Dialer,
     /// Accepts connections on the node's own peer port, while it runs no server.
     pub acceptor: Option<Acceptor>,
-    /// The options for clients of the store, and the connector for connections to individual servers.
+    /// The options for clients of the store.
     pub options: RemoteOptions,
-    pub store: AuthConnector,
+    /// The node whose key is in use, if the cluster has its own CA.
+    pub node: Option<NodeId>,
 }
 
 impl Security {
@@ -71,11 +74,11 @@ impl Security {
                 ETCD
             }
         };
-        // The client opens the files again later. Opening them here produces errors that name the variables.
+        // Opening the files here produces errors that name the variables.
         let connector = if options.tls.is_empty() { None } else { Some(tls::connector(names, &options.tls)?) };
-        let store = AuthConnector::with(connector, &options);
+        options.connector = connector;
         let (acceptor, connector) = match config.backend {
-            Backend::Embedded if config.is_tls() => {
+            Backend::Embedded if !config.tls.is_empty() => {
                 let name = |own: &Option<PathBuf>, peer, node| if own.is_some() { peer } else { node };
                 let own = &config.peer_tls;
                 let ca = name(&own.ca, PEERS.ca, NODES.ca);
@@ -85,7 +88,7 @@ impl Security {
             }
             _ => (None, None),
         };
-        let peers = ChannelConnector {
+        let connector = ChannelConnector {
             local_address: None,
             tls: connector,
             tcp_timeout: TCP_TIMEOUT,
@@ -94,39 +97,59 @@ impl Security {
             ca_setting: NODES.ca,
             tls_hint: HINT,
         };
-        Ok(Security { peers, acceptor, options, store })
+        let dialer = Dialer { token: config.token.clone(), previous_token: config.previous_token.clone(), connector, tls: None };
+        Ok(Security { dialer, acceptor, options, node: None })
     }
 
-    /// Whether the nodes use TLS with each other.
-    pub fn is_tls(&self) -> bool {
-        self.acceptor.is_some()
-    }
-
-    /// Checks that the node's cluster was bootstrapped with TLS if this node uses it, and without if it does not.
+    /// Connects and accepts with this node's key, and with certificates from the cluster's own CA.
     ///
     /// # Errors
-    /// `Config` if none of the servers that the node knows has a URL with the matching scheme.
-    pub fn check(&self, state: &NodeState) -> Result<()> {
-        let servers = match state {
-            NodeState::Bound { known, .. } | NodeState::Enlisted { known, .. } => &known.servers,
-            NodeState::Unbound(unbound) => match &unbound.accepted {
-                Some((_, decision)) => &decision.founders,
-                None => return Ok(()),
-            },
-            NodeState::Removed { .. } => return Ok(()),
-        };
-        let differs = servers.iter().all(|server| is_tls(&server.peer_url) != self.is_tls());
-        let Some(url) = servers.first().map(|server| &server.peer_url).filter(|_| differs) else { return Ok(()) };
-        Err(Error::Config(if self.is_tls() {
-            format!(
-                "KV_TLS_CA is set, but this node's cluster was bootstrapped in plain text ({url}), and cannot switch; unset \
-                 KV_TLS_CA, KV_TLS_CERT and KV_TLS_KEY, or bootstrap another cluster in empty directories"
-            )
-        } else {
-            format!(
-                "KV_TLS_CA is not set, but this node's cluster was bootstrapped in TLS ({url}), and cannot switch; set KV_TLS_CA, \
-                 KV_TLS_CERT and KV_TLS_KEY"
-            )
-        }))
+    /// `Failed` if the key cannot be used.
+    pub fn use_own_ca(&mut self, config: &EmbedConfig, node: NodeId, key: NodeKey) -> Result<()> {
+        let tls = NodeTls::new(node.0, key, config.is_tls())?;
+        let connector = tls.server_connector()?;
+        (self.options.connector, self.dialer.connector.tls) = (Some(connector.clone()), Some(connector));
+        (self.acceptor, self.dialer.tls, self.node) = (Some(tls.peer_acceptor()?), Some(tls), Some(node));
+        Ok(())
     }
+}
+
+/// Checks that the configuration fits the transport of the node's cluster. `has_key` means that the node has used the cluster's own CA.
+///
+/// # Errors
+/// `Config` if the node could not reach any of the servers that it knows.
+pub(super) fn check_transport(config: &EmbedConfig, state: &NodeState, has_key: bool) -> Result<()> {
+    let servers = match state {
+        NodeState::Bound { known, .. } | NodeState::Enlisted { known, .. } => &known.servers,
+        NodeState::Unbound(unbound) => match &unbound.accepted {
+            Some((_, decision)) => &decision.founders,
+            None => return Ok(()),
+        },
+        NodeState::Removed { .. } => return Ok(()),
+    };
+    let Some(url) = servers.first().map(|server| &server.peer_url) else { return Ok(()) };
+    if servers.iter().any(|server| is_tls(&server.peer_url) != is_tls(url)) {
+        return Ok(());
+    }
+    let is_client = matches!(state, NodeState::Bound { role: Role::Client, .. });
+    let has_files = !config.tls.is_empty();
+    Err(Error::Config(match (is_tls(url), has_key) {
+        (false, _) if has_files => format!(
+            "KV_TLS_CA is set, but this node's cluster was bootstrapped in plain text ({url}), and cannot switch to certificate files; unset \
+             KV_TLS_CA, KV_TLS_CERT and KV_TLS_KEY, or bootstrap another cluster in empty directories"
+        ),
+        (false, false) if config.is_tls() && !is_client => format!(
+            "this node's cluster uses plain text ({url}), and KV_TOKEN without KV_PLAINTEXT asks for TLS; restart every node with \
+             KV_TLS_MODE=prepare first, or set KV_PLAINTEXT=true"
+        ),
+        (true, false) if !has_files => format!(
+            "KV_TLS_CA is not set, but this node's cluster was bootstrapped in TLS ({url}), and cannot switch; set KV_TLS_CA, \
+             KV_TLS_CERT and KV_TLS_KEY"
+        ),
+        (true, true) if !config.uses_own_ca() => format!(
+            "this node's cluster uses TLS with its own CA ({url}); set KV_TOKEN, and unset KV_PLAINTEXT and KV_TLS_CA. On loopback, also \
+             set KV_TLS_MODE=required"
+        ),
+        _ => return Ok(()),
+    }))
 }

@@ -21,6 +21,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::leadership::LeaderTracker;
+use super::node_controls::NodeControls;
 use super::users::UserOptions;
 use crate::config::AutoCompaction;
 use crate::error::{ApplyError, Error, Result};
@@ -124,6 +125,7 @@ pub(super) struct MemberContext {
     ended: watch::Receiver<Health>,
     /// Whether this member's state is known to be corrupt, in which case it serves no clients.
     pub quarantined: AtomicBool,
+    pub controls: NodeControls,
     tasks: TaskTracker,
     stop: CancellationToken,
 }
@@ -158,6 +160,7 @@ impl MemberContext {
             health,
             ended,
             quarantined,
+            controls: NodeControls::default(),
             tasks,
             stop,
         })
@@ -237,8 +240,9 @@ impl MemberContext {
         if self.is_quarantined() { Err(ApplyError::Corrupt.into()) } else { Ok(()) }
     }
 
-    /// Rejects writes if this member's state is corrupt, or it is unknown which members have the correct state.
-    pub fn check_not_corrupt(&self) -> Result<()> {
+    /// Rejects writes if this member's state is corrupt, it is unknown which members have the correct state, or its node is read-only.
+    pub fn check_writable(&self) -> Result<()> {
+        self.controls.check_writable()?;
         self.check_not_quarantined()?;
         if self.machine.is_all_corrupt() { Err(ApplyError::Corrupt.into()) } else { Ok(()) }
     }

@@ -139,7 +139,12 @@ impl Election {
             // Use a shorter wait after startup, because the cluster may have no leader yet.
             None => heard.max(voted).map_or(started + timeout * 3 / 8 + spread, |last| last + wait),
         };
-        let penalty = if problem == Problem::None || is_alone { Duration::ZERO } else { UNFIT_TIMEOUTS * timeout };
+        let penalty = match problem {
+            _ if is_alone => Duration::ZERO,
+            Problem::None if self.ctx.controls.avoids_leading() => timeout,
+            Problem::None => Duration::ZERO,
+            _ => UNFIT_TIMEOUTS * timeout,
+        };
         Some(due + penalty).max(yields_until)
     }
 

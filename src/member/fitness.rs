@@ -253,6 +253,16 @@ impl Fitness {
         self.ctx.leadership.contact(now, id).recent && matched(now, id) + LAG_MAX >= now.last_log_index.unwrap_or(0)
     }
 
+    /// Whether a follower would lead as well as this leader does.
+    pub fn is_equally_fit(&self, id: u64) -> bool {
+        let LeaderView { condition: own, followers, .. } = self.leader_view(Duration::ZERO);
+        let delay_max_ms = own.log_delay_ms.max((self.ctx.options.election_timeout / POLLS).as_millis() as u64);
+        followers.iter().any(|Follower { id: other, condition, .. }| {
+            let reaches_all = own.reaches.iter().all(|voter| condition.reaches.contains(voter));
+            *other == id && condition.problem() == Problem::None && reaches_all && condition.log_delay_ms <= delay_max_ms
+        })
+    }
+
     // ---- Polling
 
     /// Polls this member's disks and links for as long as the cluster has other members.

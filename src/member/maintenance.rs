@@ -64,7 +64,7 @@ impl Maintenance {
     /// Rejects a request that needs space if no space is available. For the first request over the quota, returns a future that raises the
     /// alarm and then fails.
     pub fn check_space(&self, cost: u64) -> Result<Option<BoxFuture<'_, Result<Reply>>>> {
-        self.ctx.check_not_corrupt()?;
+        self.ctx.check_writable()?;
         if self.ctx.machine.has_alarm(AlarmType::Nospace) || self.fitness.is_disk_full() {
             return Err(ApplyError::NoSpace.into());
         }
@@ -111,7 +111,7 @@ impl Maintenance {
     // ---- Compaction
 
     pub async fn compact(&self, request: CompactionRequest) -> Result<Reply> {
-        self.ctx.check_not_corrupt()?;
+        self.ctx.check_writable()?;
         let CompactionRequest { physical, revision, .. } = request;
         let outcome = self.proposer.propose(Op::Compaction(request)).await;
         self.background.wake();

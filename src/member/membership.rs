@@ -381,6 +381,7 @@ impl ClusterMembership {
             last: now.last_log_index.unwrap_or(0),
             members: members.collect(),
             max_learners: self.ctx.options.max_learners,
+            allows_shared_urls: self.ctx.controls.is_embedded(),
             membership: membership.clone(),
         })
     }

@@ -87,7 +87,7 @@ impl Member {
 
     pub async fn delete_range(&self, caller: Caller, request: DeleteRangeRequest) -> Result<DeleteRangeResponse> {
         txn::check_delete(&request)?;
-        self.ctx.check_not_corrupt()?;
+        self.ctx.check_writable()?;
         response!(self, DeleteRange, self.propose_reading(caller, Op::DeleteRange(request)).await?)
     }
 
@@ -96,7 +96,7 @@ impl Member {
             return self.read_only_txn(&caller, &request).await;
         }
         txn::check_txn(&request, self.options.max_txn_ops)?;
-        self.ctx.check_not_corrupt()?;
+        self.ctx.check_writable()?;
         if txn::has_walks(&request) {
             // Counting keys is expensive, so check permissions first.
             self.users.check(|auth| auth.check_txn(&caller, &request, &lock(&self.machine.lessor))).await?;
@@ -186,7 +186,7 @@ impl Member {
     }
 
     pub async fn lease_revoke(&self, caller: Caller, request: LeaseRevokeRequest) -> Result<LeaseRevokeResponse> {
-        self.ctx.check_not_corrupt()?;
+        self.ctx.check_writable()?;
         response!(self, LeaseRevoke, self.proposer.propose_as(caller, Op::LeaseRevoke(request)).await?)
     }
 

@@ -10,7 +10,6 @@
 //! - The first change to users is rejected until all members support users: a member of an earlier release would stop at that entry.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
 use base64::Engine as _;
@@ -67,8 +66,6 @@ pub(crate) struct Users {
     reads: Arc<ReadIndex>,
     passwords: PasswordPool,
     pacer: LoginPacer,
-    /// Whether embedded nodes depend on this member accepting requests without a user.
-    serves_nodes: AtomicBool,
 }
 
 impl Users {
@@ -78,7 +75,7 @@ impl Users {
         }
         let runtime = ctx.runtime.clone();
         let passwords = PasswordPool::new(move |work| environment::spawn_blocking(&runtime, work));
-        Arc::new(Users { ctx, proposer, reads, passwords, pacer: LoginPacer::default(), serves_nodes: AtomicBool::new(false) })
+        Arc::new(Users { ctx, proposer, reads, passwords, pacer: LoginPacer::default() })
     }
 
     // ---- Identifying callers
@@ -217,12 +214,6 @@ impl Users {
 
     // ---- Users and roles
 
-    /// Prevents authentication from being enabled from now on. Embedded servers call this, because the other nodes have no users and would
-    /// be locked out.
-    pub fn serve_nodes(&self) {
-        self.serves_nodes.store(true, Ordering::Relaxed);
-    }
-
     /// Reads the users and roles linearizably.
     pub async fn get<T>(&self, read_out: impl FnOnce(&AuthStore) -> Result<T, ApplyError>) -> Result<T> {
         self.reads.barrier().await?;
@@ -250,7 +241,7 @@ impl Users {
     pub async fn change(&self, caller: Caller, mut change: Change) -> Result<()> {
         // Permissions are checked again in apply. This check keeps unauthorized callers from spending time on password hashing.
         self.check(|auth| auth.check_admin(&caller)).await?;
-        if matches!(change, Change::Enable(_)) && self.serves_nodes.load(Ordering::Relaxed) {
+        if matches!(change, Change::Enable(_)) && self.ctx.controls.is_embedded() {
             let message = "etcdserver: authentication cannot be enabled in the embedded mode, whose nodes have no users".into();
             return Err(Error::Refused { code: Code::FailedPrecondition as i32, message });
         }

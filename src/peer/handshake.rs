@@ -52,7 +52,7 @@ pub(super) async fn dial(local: &Local, resolver: &Resolver, url: &str, to: u64,
     let failed = |reason: &dyn std::fmt::Display| DialError::Failed(Status::unavailable(format!("{url}: {reason}")));
     let dialing = async {
         let parsed: Url = url.parse().map_err(|err| failed(&err))?;
-        let socket = connect(local, resolver, &parsed).await.map_err(|err| failed(&err))?;
+        let socket = connect(local, resolver, &parsed, to).await.map_err(|err| failed(&err))?;
         let (mut socket, mut decoder) = (socket.ok_or(DialError::NoUpgrade)?, Decoder::default());
         send(&mut socket, kind::HELLO, &local.hello(to, lane)).await.map_err(|err| failed(&err))?;
         let hello = receive_hello(&mut socket, &mut decoder).await.map_err(|err| failed(&err))?.map_err(DialError::Failed)?;
@@ -67,13 +67,13 @@ pub(super) async fn dial(local: &Local, resolver: &Resolver, url: &str, to: u64,
 }
 
 /// Connects and upgrades; `None` if the upgrade fails.
-async fn connect(local: &Local, resolver: &Resolver, url: &Url) -> io::Result<Option<Box<dyn ByteStream>>> {
+async fn connect(local: &Local, resolver: &Resolver, url: &Url, to: u64) -> io::Result<Option<Box<dyn ByteStream>>> {
     #[cfg(feature = "simulation")]
     if crate::util::environment::is_simulated() {
         let addresses = resolver.resolve(url.server_name()).await?;
         return timeout(local.connector.tcp_timeout, crate::channel::transport::simulated_stream(addresses)).await?;
     }
-    let socket = local.connector.connect_http1(url, resolver.clone()).await?;
+    let socket = local.connector.to_member(to).connect_http1(url, resolver.clone()).await?;
     let upgraded = upgrade(socket, url).await;
     Ok(upgraded.inspect_err(|err| tracing::debug!(%url, error = error_chain(&**err), "failed to upgrade a peer connection")).ok())
 }

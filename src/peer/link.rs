@@ -103,7 +103,7 @@ enum Carrier {
 
 impl Link {
     pub(super) fn start(id: u64, local: Arc<Local>) -> Arc<Link> {
-        let unary = (!local.has_streams).then(|| LANES.map(|_| PeerChannel::new(local.connector.clone())));
+        let unary = (!local.has_streams).then(|| LANES.map(|_| PeerChannel::new(local.connector.to_member(id))));
         let link = Arc::new(Link {
             id,
             resolver: Resolver::new(local.clone()),
@@ -486,9 +486,13 @@ impl Link {
         }
     }
 
+    fn channel(&self) -> PeerChannel {
+        PeerChannel::new(self.local.connector.to_member(self.id))
+    }
+
     /// Makes one unary call on a new connection.
     async fn probe(&self, url: String) -> Result<PeerChannel, Status> {
-        let mut channel = PeerChannel::new(self.local.connector.clone());
+        let mut channel = self.channel();
         channel.connect(|| Ok(url)).await?;
         let (hello, limit) = (self.local.hello(self.id, Lane::Control), self.local.connector.connect_timeout);
         unary::call(&mut channel, Some(&hello), Method::Members, MembersRequest::default(), limit).await?;
@@ -502,7 +506,7 @@ impl Link {
         (state.is_suspect, state.lost, state.failed) = (false, None, None);
         if state.unary.is_none() {
             tracing::info!(peer = %format_args!("{:x}", self.id), "a member accepts no streams; falling back to unary calls");
-            state.unary = Some([channel, PeerChannel::new(self.local.connector.clone()), PeerChannel::new(self.local.connector.clone())]);
+            state.unary = Some([channel, self.channel(), self.channel()]);
             self.local.changes.send_replace(());
         }
         Ok(())

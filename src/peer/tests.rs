@@ -237,7 +237,7 @@ async fn bad_handshakes_end_without_a_link() {
     for bytes in [vec![], vec![0xff; 100], frame(kind::CALL, b""), frame(kind::HELLO, b"\xff"), frame(kind::HELLO, &unknown_lane)] {
         let (mut ours, theirs) = duplex(1000);
         ours.write_all(&bytes).await.unwrap();
-        transport.accept(Box::new(theirs)).await;
+        transport.accept(Box::new(theirs), None).await;
         assert!(lock(&transport.links).is_empty(), "{bytes:?}");
     }
 }

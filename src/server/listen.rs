@@ -11,10 +11,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::gauges::{alarms, gauges};
 use super::status::MemberStatus;
-use super::{DRAIN, OpenMember, lock};
+use super::{DRAIN, NodeHooks, OpenMember, lock};
 use crate::api::http::{Access, Checks, Http, StatusPage, Versions};
 use crate::api::maintenance::SNAPSHOTS_MAX;
-use crate::api::peer::BootstrapHandler;
 use crate::api::services::router;
 use crate::api::{self, Api, App, ConnectionThreads, Limits, Listener, ServeOptions, Serving};
 use crate::config::{Config, ETCD_VERSION, STORAGE_VERSION, Url};
@@ -22,7 +21,6 @@ use crate::error::{Error, Result};
 use crate::member::Member;
 use crate::metrics::Metrics;
 use crate::proto::stream::Problem;
-use crate::status::NodeRole;
 use crate::tls::Acceptor;
 
 /// The open listeners of a member.
@@ -57,20 +55,16 @@ impl Listeners {
 
 impl OpenMember {
     /// Opens the listeners and begins to serve.
-    pub(super) async fn listen(
-        &self,
-        config: &Config,
-        bootstrap: Option<&BootstrapHandler>,
-        stop: &CancellationToken,
-    ) -> Result<Listeners> {
+    pub(super) async fn listen(&self, config: &Config, node: Option<&NodeHooks>, stop: &CancellationToken) -> Result<Listeners> {
         let shared = config.socket_reuse_port;
         let threads = Arc::new(ConnectionThreads::start(&config.name, config.threads())?);
-        if bootstrap.is_some() {
-            self.member.users.serve_nodes();
+        if node.is_some() {
+            self.member.controls().set_embedded();
         }
-        let bind = async |urls, tls, setting| bind_all(urls, tls, shared).await.map_err(|error| error.of_setting(setting));
+        let offers_tls = node.is_some_and(|node| node.tls.is_some());
+        let bind = async |urls, tls, setting| bind_all(urls, tls, shared, offers_tls).await.map_err(|error| error.of_setting(setting));
         let (for_clients, for_peers) =
-            if bootstrap.is_some() { ("KV_CLIENT_PORT", "KV_PEER_PORT") } else { ("listen-client-urls", "listen-peer-urls") };
+            if node.is_some() { ("KV_CLIENT_PORT", "KV_PEER_PORT") } else { ("listen-client-urls", "listen-peer-urls") };
         let clients = bind(&config.listen_client_urls, &self.tls.client, for_clients).await?;
         let https = bind(&config.listen_client_http_urls, &self.tls.client, "listen-client-http-urls").await?;
         let metrics_only = bind(&config.listen_metrics_urls, &self.tls.client, "listen-metrics-urls").await?;
@@ -110,14 +104,15 @@ impl OpenMember {
         let gateway = config.enable_grpc_gateway.then(|| api::gateway::Gateway::new(grpc.clone(), config.max_request_bytes)).transpose()?;
         #[cfg(not(feature = "gateway"))]
         let gateway = None;
-        let status = MemberStatus::new(api.clone(), metrics.clone(), if bootstrap.is_some() { NodeRole::Server } else { NodeRole::Member });
+        let status = MemberStatus::new(api.clone(), metrics.clone(), node.map(|node| node.notes.clone()));
         let for_users = StatusPage::new(status.clone(), Some(self.member.clone()));
         let client_http =
             App { grpc: None, http: Some(Arc::new(http(&config.host_whitelist).with_gateway(gateway).with_status(for_users))) };
         // With a separate HTTP port, the client port serves only gRPC, as in etcd.
         let client = App { grpc: Some(grpc), http: client_http.http.clone().filter(|_| config.listen_client_http_urls.is_empty()) };
         let plain = App { grpc: None, http: Some(Arc::new(http(&[]).with_status(StatusPage::new(status.clone(), None)))) };
-        let router = Arc::new(api::peer::router(&self.member, bootstrap, config.warning_unary_request_duration, &metrics));
+        let router =
+            Arc::new(api::peer::router(&self.member, node.map(|node| &node.handler), config.warning_unary_request_duration, &metrics));
         let peer = App { grpc: Some(router), http: Some(Arc::new(http(&[]).with_streams(self.member.transport().clone()))) };
         let serving_peers: Vec<_> = peers.into_iter().map(|listener| Serving::start(listener, peer_limits.clone(), peer.clone())).collect();
         // Check before serving any client: this member's state may be corrupt.
@@ -145,8 +140,8 @@ impl OpenMember {
 }
 
 /// Binds all URLs. `https` URLs use TLS, and an address with both an `http` and an `https` URL accepts both. With `shared`, other processes
-/// may listen on the same ports.
-async fn bind_all(urls: &[Url], tls: &Option<Acceptor>, shared: bool) -> Result<Vec<Listener>> {
+/// may listen on the same ports. With `offers_tls`, every `http` URL accepts TLS too.
+async fn bind_all(urls: &[Url], tls: &Option<Acceptor>, shared: bool, offers_tls: bool) -> Result<Vec<Listener>> {
     let mut listeners: Vec<Listener> = Vec::new();
     for (at, url) in urls.iter().enumerate() {
         // Two URLs may share an address if one is `http` and the other is `https`.
@@ -161,6 +156,7 @@ async fn bind_all(urls: &[Url], tls: &Option<Acceptor>, shared: bool) -> Result<
             _ => return Err(Error::Config(format!("{url} cannot be listened on: it has no address"))),
         };
         listeners.push(match (url.is_tls(), tls) {
+            (false, Some(tls)) if offers_tls => listener.with_optional_tls(tls.clone()),
             (false, _) => listener,
             (true, Some(tls)) => listener.with_tls(tls.clone()),
             // Validation rejects this earlier; this arm ensures that the URL is never served in plain text.

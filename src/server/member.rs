@@ -65,14 +65,22 @@ pub(crate) struct OpenMember {
 
 impl OpenMember {
     /// Opens a member's data. A new member first joins or bootstraps its cluster. May wait for other members, until `given_up` returns
-    /// true.
-    pub(super) async fn open(config: &Config, origin: &Origin, given_up: &(dyn Fn() -> bool + Sync)) -> Result<OpenMember> {
+    /// true. `node_tls` replaces the configured certificates.
+    pub(super) async fn open(
+        config: &Config,
+        node_tls: Option<Tls>,
+        origin: &Origin,
+        given_up: &(dyn Fn() -> bool + Sync),
+    ) -> Result<OpenMember> {
         // Load these first, because an error in the configuration must not leave anything behind.
-        let mut tls = Tls::open(config)?;
+        let uses_files = node_tls.is_none();
+        let mut tls = node_tls.map_or_else(|| Tls::open(config), Ok)?;
         let tokens = Arc::new(TokenProvider::open(config)?);
         let path = config.effective_data_dir();
         let mut dir = DataDir::open(&path, config.wal_dir.as_deref())?;
-        tls.open_generated(config)?;
+        if uses_files {
+            tls.open_generated(config)?;
+        }
         let connector = ChannelConnector::for_peers(tls.connector.clone(), config.member_address());
         let mut discovered = None;
         if dir.identity().is_none() {

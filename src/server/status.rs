@@ -9,22 +9,23 @@ use crate::api::Api;
 use crate::metrics::Metrics;
 use crate::metrics::node::WriteAccess;
 use crate::status::history::{History, INTERVAL, Timed, Totals};
-use crate::status::{NodeRole, SERVER_TIMEOUT, ServerAnswer, ServerStatus, Status, StatusSource};
+use crate::status::{NodeRole, NotesSource, SERVER_TIMEOUT, ServerAnswer, ServerStatus, Status, StatusSource};
 use crate::util::sync::lock;
 
 /// Collects a member's status and samples its history.
 pub(super) struct MemberStatus {
     api: Api,
     metrics: Arc<Metrics>,
-    role: NodeRole,
+    /// Set if the member is a node's server.
+    notes: Option<NotesSource>,
     history: History,
     /// The write access as of the last sample or page view.
     access: Mutex<Option<WriteAccess>>,
 }
 
 impl MemberStatus {
-    pub fn new(api: Api, metrics: Arc<Metrics>, role: NodeRole) -> Arc<MemberStatus> {
-        Arc::new(MemberStatus { api, metrics, role, history: History::default(), access: Mutex::default() })
+    pub fn new(api: Api, metrics: Arc<Metrics>, notes: Option<NotesSource>) -> Arc<MemberStatus> {
+        Arc::new(MemberStatus { api, metrics, notes, history: History::default(), access: Mutex::default() })
     }
 
     /// Takes samples until the future is dropped.
@@ -72,13 +73,13 @@ impl StatusSource for MemberStatus {
             Status {
                 at,
                 name: local.identity.name.clone(),
-                role: self.role,
+                role: if self.notes.is_some() { NodeRole::Server } else { NodeRole::Member },
                 access: self.observe_access(),
                 servers,
                 store: Some(self.api.status_now()),
                 backups: self.metrics.counters.backups.state(at),
                 history: self.history.samples(),
-                foreign_nodes: Vec::new(),
+                notes: self.notes.as_ref().map(|notes| notes()).unwrap_or_default(),
             }
         })
     }

@@ -65,7 +65,8 @@ impl Status {
         }
         let head = ["Name", "Role", "State"].map(|title| format!(r#"<th scope="col">{title}</th>"#)).concat();
         let rows: String = self.servers.iter().map(|server| self.server_html(server)).collect();
-        format!("<table><thead><tr>{head}</tr></thead><tbody>{rows}</tbody></table>")
+        let zones = self.zone_summary().map(|summary| format!("<p>{}</p>", escape(&summary))).unwrap_or_default();
+        format!("<table><thead><tr>{head}</tr></thead><tbody>{rows}</tbody></table>{zones}")
     }
 
     fn server_html(&self, server: &ServerStatus) -> String {
@@ -84,8 +85,9 @@ impl Status {
             Err(why) => escape(why),
         };
         let (name, address, role) = (escape(server.name()), escape(server.address()), self.role_of(server));
+        let zone = self.zone_of(server).map(|zone| format!(" · zone {}", escape(zone))).unwrap_or_default();
         format!(
-            r#"<tr><th scope="row">{name}<br><small>{address}</small></th><td class="role {role}">{role}</td>
+            r#"<tr><th scope="row">{name}<br><small>{address}{zone}</small></th><td class="role {role}">{role}</td>
 <td><b class="state {class}">{state}</b><br><small>{note}</small></td></tr>"#
         )
     }

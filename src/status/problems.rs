@@ -4,7 +4,7 @@
 //! another for the failing writes.
 
 use super::format::{bytes, past, percent};
-use super::{NodeRole, ServerStatus, Status};
+use super::{NodeRole, NodeWarning, ServerStatus, Status};
 use crate::proto::stream::Problem as Cause;
 
 /// The quota usage, in percent, at which the page shows a warning.
@@ -48,6 +48,23 @@ fn critical(id: &'static str, title: impl Into<String>, detail: impl Into<String
     Problem { severity: Severity::Critical, ..warning(id, title, detail, action) }
 }
 
+fn node_problem(found: &NodeWarning) -> Problem {
+    let (id, text) = found.parts();
+    let detail = format!("Reason: {text}.");
+    match found {
+        NodeWarning::OlderCluster(_) => {
+            critical(id, "This cluster is read-only: there is an older one", detail, "Decide which has the right data (docs/embedding.md).")
+        }
+        NodeWarning::BackendSwitched(_) => {
+            warning(id, "The backend was switched", detail, "Migrate the keys, or switch `KV_BACKEND` back.")
+        }
+        NodeWarning::ServerFailed(_) => {
+            let action = "The node uses the other servers, and retries. Remove the cause, or run `quorate node replace`.";
+            warning(id, "This node's server does not run", detail, action)
+        }
+    }
+}
+
 impl Status {
     /// Returns the current problems, worst first.
     pub(super) fn problems(&self) -> Vec<Problem> {
@@ -56,6 +73,7 @@ impl Status {
             None => self.servers.iter().filter_map(|server| self.server_problem(server)).collect(),
         };
         problems.extend([self.corruption(), self.space_problem(), self.backup_problem(), self.foreign_cluster()].into_iter().flatten());
+        problems.extend(self.notes.warnings.iter().map(node_problem));
         if let Some(reason) = self.access.refusal.as_ref().filter(|_| problems.iter().all(|found| found.severity != Severity::Critical)) {
             let action = "An election finishes within seconds: refresh this page. If this persists, read the servers' logs, and check \
                           the free space on their disks and the network between them (docs/recovery.md).";
@@ -185,9 +203,9 @@ impl Status {
     }
 
     fn foreign_cluster(&self) -> Option<Problem> {
-        let detail = format!("These entries of `JOIN` belong to it: {}. New nodes join neither.", self.foreign_nodes.join(", "));
+        let detail = format!("These entries of `JOIN` belong to it: {}. New nodes join neither.", self.notes.foreign_nodes.join(", "));
         let action =
             "Decide which cluster has the right data. Stop the other cluster's nodes, move their data directories aside, and restart them.";
-        (!self.foreign_nodes.is_empty()).then(|| warning("foreign-cluster", "There is a second cluster", detail, action))
+        (!self.notes.foreign_nodes.is_empty()).then(|| warning("foreign-cluster", "There is a second cluster", detail, action))
     }
 }

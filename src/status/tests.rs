@@ -20,7 +20,7 @@ fn healthy() -> Status {
         store: Some(store),
         backups: None,
         history: Vec::new(),
-        foreign_nodes: Vec::new(),
+        notes: NodeNotes::default(),
     }
 }
 
@@ -39,7 +39,7 @@ fn problems_begin_at_their_thresholds() {
     assert_eq!(problems(|status| status.store.as_mut().unwrap().db_size_in_use = 800), ["low-space"]);
     assert_eq!(problems(|status| status.role = NodeRole::EtcdClient), ["low-space"], "etcd counts its whole file");
     assert!(problems(|status| status.store.as_mut().unwrap().db_size_quota = -1).is_empty());
-    assert_eq!(problems(|status| status.foreign_nodes.push("a:1".into())), ["foreign-cluster"]);
+    assert_eq!(problems(|status| status.notes.foreign_nodes.push("a:1".into())), ["foreign-cluster"]);
 }
 
 #[test]
@@ -74,7 +74,7 @@ fn untrusted_text_is_escaped() {
     let member = Member { name: text.clone(), client_urls: vec![text.clone()], ..Member::default() };
     status.servers[2] = ServerStatus { member, answer: Err(text.clone()) };
     status.backups = Some(BackupState { newest: None, missed: None, failure: Some(text.clone()) });
-    (status.name, status.access.refusal, status.foreign_nodes) = (text.clone(), Some(text.clone()), vec![text]);
+    (status.name, status.access.refusal, status.notes.foreign_nodes) = (text.clone(), Some(text.clone()), vec![text]);
     let page = status.to_html(false);
     assert!(!page.contains("<script") && page.matches("&lt;script&gt;").count() >= 8, "{page}");
 }
@@ -114,4 +114,19 @@ async fn concurrent_readers_share_one_query() {
         assert_eq!(source.0.load(Ordering::Relaxed), round);
         tokio::time::advance(CACHE_TTL).await;
     }
+}
+
+#[test]
+fn page_names_the_zones_whose_loss_stops_writes() {
+    let summary = |zones: &[&str], down: usize| {
+        let mut status = healthy();
+        status.notes.zones = (1..).zip(zones.iter().map(|zone| (*zone).to_owned())).collect();
+        status.servers.iter_mut().take(down).for_each(|server| server.answer = Err("refused".into()));
+        assert_eq!(status.to_json()["criticalZones"].is_null(), status.zone_summary().is_none());
+        status.zone_summary().unwrap_or_default()
+    };
+    assert_eq!(summary(&["a", "b", "c"], 0), "Writes continue if any one zone is lost.");
+    assert_eq!(summary(&["a", "b", "a"], 0), "The loss of zone a would stop writes.");
+    assert_eq!(summary(&["a", "b", "c"], 1), "The loss of zone b or c would stop writes.");
+    assert_eq!(summary(&["a", "b"], 0), "");
 }

@@ -70,7 +70,7 @@ fn lock(file: File, path: &Path, shown: &Path) -> Result<DirLock> {
 }
 
 /// Creates a directory and its missing parents (mode 0700), durably.
-pub(super) fn make_dir(dir: &Path) -> Result<()> {
+pub(crate) fn make_dir(dir: &Path) -> Result<()> {
     let missing: Vec<_> = dir.ancestors().take_while(|dir| !dir.as_os_str().is_empty() && !dir.exists()).collect();
     DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(|err| Error::io("create the directory", dir, err))?;
     for made in missing {
@@ -154,7 +154,7 @@ pub(crate) fn if_existing(removed: io::Result<()>) -> io::Result<()> {
 }
 
 /// The entries of a directory whose names begin with `prefix`, with the rest of their names.
-pub(super) fn list_with_prefix(dir: &Path, prefix: &str) -> Result<Vec<(String, PathBuf)>> {
+pub(crate) fn list_with_prefix(dir: &Path, prefix: &str) -> Result<Vec<(String, PathBuf)>> {
     let list = || -> io::Result<Vec<_>> {
         let paths = fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<PathBuf>>>()?;
         let rest = |path: &Path| Some(path.file_name()?.to_str()?.strip_prefix(prefix)?.to_owned());

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -24,8 +25,8 @@ use tokio_util::either::Either;
 
 use super::certificate::{self, Hosts};
 use super::files::Watched;
-use super::reason;
 use super::settings::Settings;
+use super::{ClientCertificate, NodeTls, reason};
 use crate::error::Result;
 use crate::util::log_limiter::LogLimiter;
 use crate::util::sync::lock;
@@ -54,6 +55,8 @@ struct AcceptorState {
     handshakes: Mutex<Handshakes>,
     /// Whether a client's certificate has to be issued for the address that it connects from.
     check_address: bool,
+    /// Set if the cluster has its own CA.
+    node: Option<NodeTls>,
     /// Names are resolved one at a time, so that lookups occupy at most one blocking thread.
     lookup: Arc<Semaphore>,
     refused: LogLimiter,
@@ -94,20 +97,21 @@ fn begin(all: &Mutex<Handshakes>) -> (Handshake<'_>, oneshot::Receiver<()>) {
 impl Acceptor {
     pub(super) fn open(plane: &'static str, settings: Settings, check_address: bool) -> Result<Acceptor> {
         let config = Watched::open(settings.server_files(), move || settings.server())?;
-        Ok(Acceptor(Arc::new(AcceptorState {
-            plane,
-            config,
-            handshakes: Mutex::default(),
-            check_address,
-            lookup: Arc::new(Semaphore::new(1)),
-            refused: LogLimiter::default(),
-        })))
+        Ok(Acceptor::new(plane, config, check_address, None))
     }
 
-    /// The common name of the client's verified certificate; `None` if it presented none, empty if the certificate has no common name.
-    pub fn common_name(stream: &ServerStream) -> Option<Arc<str>> {
-        let presented = stream.get_ref().1.peer_certificates()?.first()?;
-        Some(certificate::common_name(presented).unwrap_or_default().into())
+    pub(super) fn of_node(plane: &'static str, config: ServerConfig, node: NodeTls) -> Acceptor {
+        Acceptor::new(plane, Watched::fixed(config), false, Some(node))
+    }
+
+    fn new(plane: &'static str, config: Arc<Watched<ServerConfig>>, check_address: bool, node: Option<NodeTls>) -> Acceptor {
+        let (handshakes, lookup, refused) = (Mutex::default(), Arc::new(Semaphore::new(1)), LogLimiter::default());
+        Acceptor(Arc::new(AcceptorState { plane, config, handshakes, check_address, node, lookup, refused }))
+    }
+
+    /// The certificate that the client has presented, if any.
+    pub fn client_certificate(stream: &ServerStream) -> Option<Arc<ClientCertificate>> {
+        stream.get_ref().0.certificate.clone()
     }
 
     /// Performs the handshake. On failure, logs the error and returns `None`.
@@ -142,12 +146,18 @@ impl Acceptor {
         remote: Option<SocketAddr>,
     ) -> std::result::Result<ServerStream, String> {
         let config = self.0.config.current().await;
-        let stream = TlsAcceptor::from(config).accept(CountingSocket { stream, written: 0 }).await;
-        let stream = stream.map_err(|err| describe(&err))?;
+        let stream = TlsAcceptor::from(config).accept(CountingSocket { stream, written: 0, certificate: None, is_revoked: None }).await;
+        let mut stream = stream.map_err(|err| describe(&err))?;
         let presented = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
         if let (true, Some(presented), Some(remote)) = (self.0.check_address, presented, remote) {
             let hosts = certificate::hosts(presented).ok_or("failed to parse the client's certificate")?;
             self.check_address(hosts, remote.ip().to_canonical()).await?;
+        }
+        if let Some(presented) = presented {
+            let admitted = self.0.node.as_ref().map(|node| node.admit(presented)).transpose().map_err(|err| err.to_string())?;
+            let (name, (node, is_revoked)) = (certificate::common_name(presented).unwrap_or_default(), admitted.unzip());
+            let socket = stream.get_mut().0;
+            (socket.certificate, socket.is_revoked) = (Some(Arc::new(ClientCertificate { name, node })), is_revoked.flatten());
         }
         Ok(Box::new(stream))
     }
@@ -195,10 +205,23 @@ fn describe(err: &io::Error) -> String {
 pub(crate) struct CountingSocket {
     stream: Either<TcpStream, UnixStream>,
     written: u64,
+    certificate: Option<Arc<ClientCertificate>>,
+    /// Set when the client is removed from the cluster. All reads and writes then fail.
+    is_revoked: Option<Arc<AtomicBool>>,
+}
+
+impl CountingSocket {
+    fn check_not_revoked(&self) -> io::Result<()> {
+        if self.is_revoked.as_ref().is_some_and(|is_revoked| is_revoked.load(Ordering::Relaxed)) {
+            return Err(io::Error::new(io::ErrorKind::PermissionDenied, "the client was removed from the cluster"));
+        }
+        Ok(())
+    }
 }
 
 impl AsyncRead for CountingSocket {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        self.check_not_revoked()?;
         Pin::new(&mut self.stream).poll_read(cx, buf)
     }
 }
@@ -209,6 +232,7 @@ impl AsyncWrite for CountingSocket {
     }
 
     fn poll_write_vectored(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bufs: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
+        self.check_not_revoked()?;
         // Call `try_write` first, because `poll_write` may also be pending when the task has used up its budget, which does not mean that
         // the socket is full.
         let tried = match &self.stream {

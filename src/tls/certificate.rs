@@ -10,6 +10,7 @@ use x509_cert::ext::pkix::{BasicConstraints, ExtendedKeyUsage, SubjectAltName};
 use x509_cert::{Certificate, Version};
 
 const COMMON_NAME: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.4.3");
+const ORGANIZATIONAL_UNIT: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.4.11");
 
 /// Extended key usages.
 pub(super) const SERVER_AUTH: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.6.1.5.5.7.3.1");
@@ -18,9 +19,26 @@ const ANY_PURPOSE: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.29.37.0"
 
 /// The subject's common name. If there are several common names, returns the last, as Go does.
 pub(super) fn common_name(der: &[u8]) -> Option<String> {
+    subject_field(&Certificate::from_der(der).ok()?, COMMON_NAME)
+}
+
+/// The node id, the member id and the public key in a [node's certificate](super::node).
+pub(super) fn node_fields(der: &[u8]) -> Option<(u128, Option<u64>, Vec<u8>)> {
     let certificate = Certificate::from_der(der).ok()?;
+    let node = u128::from_str_radix(&subject_field(&certificate, COMMON_NAME)?, 16).ok()?;
+    let member = subject_field(&certificate, ORGANIZATIONAL_UNIT).and_then(|unit| u64::from_str_radix(&unit, 16).ok());
+    Some((node, member, certificate.tbs_certificate.subject_public_key_info.subject_public_key.as_bytes()?.to_vec()))
+}
+
+/// Whether a certificate names the subject of `authority` as its issuer. The signature is not checked.
+pub(super) fn names_issuer(der: &[u8], authority: &[u8]) -> bool {
+    let both = Certificate::from_der(der).ok().zip(Certificate::from_der(authority).ok());
+    both.is_some_and(|(certificate, authority)| certificate.tbs_certificate.issuer == authority.tbs_certificate.subject)
+}
+
+fn subject_field(certificate: &Certificate, field: ObjectIdentifier) -> Option<String> {
     let attributes = certificate.tbs_certificate.subject.0.iter().flat_map(|part| part.0.iter());
-    let names = attributes.filter(|attribute| attribute.oid == COMMON_NAME).map(|attribute| &attribute.value);
+    let names = attributes.filter(|attribute| attribute.oid == field).map(|attribute| &attribute.value);
     let texts = names.filter(|value| matches!(value.tag(), Tag::Utf8String | Tag::PrintableString | Tag::Ia5String | Tag::TeletexString));
     texts.filter_map(|value| std::str::from_utf8(value.value()).ok()).next_back().map(str::to_owned)
 }

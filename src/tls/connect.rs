@@ -3,7 +3,7 @@
 use std::fmt;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 
 use rustls::ClientConfig;
@@ -13,17 +13,49 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use super::files::Watched;
+use super::node::Expected;
 use super::reason::reason;
 use super::settings::Settings;
+use super::{NodeIdentity, NodeTls};
 use crate::error::Result;
 
 /// Opens TLS connections. Clones share the certificates.
 #[derive(Clone)]
-pub(crate) struct Connector(Arc<Watched<ClientConfig>>);
+pub(crate) struct Connector {
+    config: Arc<Watched<ClientConfig>>,
+    /// Set if the cluster has its own CA.
+    node: Option<NodeTls>,
+}
 
 impl Connector {
     pub(super) fn open(settings: Settings) -> Result<Connector> {
-        Watched::open(settings.client_files(), move || settings.client()).map(Connector)
+        Watched::open(settings.client_files(), move || settings.client()).map(|config| Connector { config, node: None })
+    }
+
+    pub(super) fn of_node(config: ClientConfig, node: NodeTls) -> Connector {
+        Connector { config: Watched::fixed(config), node: Some(node) }
+    }
+
+    /// Whether `http` URLs are dialed with TLS too.
+    pub fn is_required(&self) -> bool {
+        self.node.as_ref().is_some_and(NodeTls::is_required)
+    }
+
+    /// A connector that accepts only this member, if certificates name members.
+    pub fn to_member(&self, id: u64) -> Connector {
+        self.expecting(Expected::Member(id))
+    }
+
+    /// A connector that accepts any node and stores its identity in `seen`, if certificates name nodes.
+    pub fn to_any_node(&self, seen: Arc<Mutex<Option<NodeIdentity>>>) -> Connector {
+        self.expecting(Expected::AnyNode(Some(seen)))
+    }
+
+    fn expecting(&self, expected: Expected) -> Connector {
+        let Some(node) = &self.node else { return self.clone() };
+        let mut config = ClientConfig::clone(&self.config.last());
+        config.dangerous().set_certificate_verifier(node.verifier(expected));
+        Connector::of_node(config, node.clone())
     }
 
     /// Performs the handshake with `host` over `stream`. The caller is responsible for a timeout.
@@ -31,12 +63,12 @@ impl Connector {
     /// # Errors
     /// I/O errors, an invalid server certificate, or the server's rejection of the client certificate.
     pub async fn shake<S: AsyncRead + AsyncWrite + Unpin>(&self, host: &str, stream: S) -> io::Result<ClientStream<S>> {
-        handshake(self.0.current().await, host, stream).await
+        handshake(self.config.current().await, host, stream).await
     }
 
     /// As [`shake`](Self::shake), for a connection that speaks HTTP/1.1 instead of HTTP/2.
     pub async fn shake_http1<S: AsyncRead + AsyncWrite + Unpin>(&self, host: &str, stream: S) -> io::Result<ClientStream<S>> {
-        let mut config = ClientConfig::clone(&*self.0.current().await);
+        let mut config = ClientConfig::clone(&*self.config.current().await);
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
         handshake(Arc::new(config), host, stream).await
     }

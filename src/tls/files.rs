@@ -41,7 +41,7 @@ type Make<T> = Box<dyn Fn() -> Result<T> + Send + Sync>;
 /// A value that is built from files, and rebuilt when they change.
 pub(super) struct Watched<T> {
     files: Vec<PathBuf>,
-    make: Make<T>,
+    make: Option<Make<T>>,
     state: Mutex<Checked<T>>,
 }
 
@@ -65,14 +65,25 @@ impl<T: Send + Sync + 'static> Watched<T> {
         // Take the stamps before reading, so that the next check detects changes in between.
         let stamps = stamps(&files);
         let state = Checked { made: Arc::new(make()?), last: Instant::now(), running: false, stamps, failed: false };
-        Ok(Arc::new(Watched { files, make: Box::new(make), state: Mutex::new(state) }))
+        Ok(Arc::new(Watched { files, make: Some(Box::new(make)), state: Mutex::new(state) }))
+    }
+
+    /// A value that no file changes.
+    pub fn fixed(value: T) -> Arc<Self> {
+        let state = Checked { made: Arc::new(value), last: Instant::now(), running: false, stamps: Vec::new(), failed: false };
+        Arc::new(Watched { files: Vec::new(), make: None, state: Mutex::new(state) })
+    }
+
+    /// The value as of the last check.
+    pub fn last(&self) -> Arc<T> {
+        lock(&self.state).made.clone()
     }
 
     /// The current value, reloaded first if a check is due and the files have changed.
     pub async fn current(self: &Arc<Self>) -> Arc<T> {
         {
             let mut state = lock(&self.state);
-            if state.running || state.last.elapsed() < CHECK_INTERVAL {
+            if self.make.is_none() || state.running || state.last.elapsed() < CHECK_INTERVAL {
                 return state.made.clone();
             }
             (state.running, state.last) = (true, Instant::now());
@@ -81,7 +92,7 @@ impl<T: Send + Sync + 'static> Watched<T> {
         let check = tokio::task::spawn_blocking(move || running.0.check());
         // On timeout or runtime shutdown, the old value is used.
         let _ = tokio::time::timeout(CHECK_TIMEOUT, check).await;
-        lock(&self.state).made.clone()
+        self.last()
     }
 
     fn check(&self) {
@@ -90,10 +101,8 @@ impl<T: Send + Sync + 'static> Watched<T> {
             let state = lock(&self.state);
             (state.stamps != stamps, state.failed)
         };
-        if !changed && !failed {
-            return;
-        }
-        let made = (self.make)();
+        let Some(make) = self.make.as_ref().filter(|_| changed || failed) else { return };
+        let made = make();
         let mut state = lock(&self.state);
         state.stamps = stamps;
         state.failed = made.is_err();

@@ -1,7 +1,8 @@
 //! Stub for builds without the feature `tls`. No acceptor or connector can be created: a configuration that requires TLS is rejected.
 
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, SystemTime};
 
 use tokio::net::{TcpStream, UnixStream};
 use tokio_util::either::Either;
@@ -9,6 +10,10 @@ use tokio_util::either::Either;
 use crate::config::tls::FileNames;
 use crate::config::{Config, TlsFiles};
 use crate::error::{Error, Result};
+
+pub(crate) use identity::{ClientCertificate, NodeIdentity, Subject, Trust};
+
+mod identity;
 
 /// Placeholder: this build has no TLS connections.
 pub(crate) type ServerStream = tokio::io::Empty;
@@ -29,7 +34,7 @@ pub(crate) fn peers(names: FileNames, _: &Config) -> Result<(Acceptor, Connector
     connector(names, &TlsFiles::default()).map(|connector| match connector {})
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct Tls {
     pub client: Option<Acceptor>,
     pub peer: Option<Acceptor>,
@@ -54,7 +59,7 @@ impl Acceptor {
         match *self {}
     }
 
-    pub fn common_name(_: &ServerStream) -> Option<Arc<str>> {
+    pub fn client_certificate(_: &ServerStream) -> Option<Arc<ClientCertificate>> {
         None
     }
 }
@@ -64,6 +69,18 @@ impl Acceptor {
 pub(crate) enum Connector {}
 
 impl Connector {
+    pub fn is_required(&self) -> bool {
+        match *self {}
+    }
+
+    pub fn to_member(&self, _: u64) -> Connector {
+        match *self {}
+    }
+
+    pub fn to_any_node(&self, _: Arc<Mutex<Option<NodeIdentity>>>) -> Connector {
+        match *self {}
+    }
+
     /// # Errors
     /// None.
     pub async fn shake<S>(&self, _: &str, _: S) -> io::Result<S> {
@@ -74,5 +91,73 @@ impl Connector {
     /// None.
     pub async fn shake_http1<S>(&self, _: &str, _: S) -> io::Result<S> {
         match *self {}
+    }
+}
+
+fn unsupported<T>() -> Result<T> {
+    Err(Error::Config("certificates from KV_TOKEN need the cargo feature `tls`".into()))
+}
+
+pub(crate) fn create_authority() -> Result<(Vec<u8>, Vec<u8>)> {
+    unsupported()
+}
+
+pub(crate) fn issue(_: &[u8], _: &Subject, _: SystemTime, _: Duration) -> Result<Vec<u8>> {
+    unsupported()
+}
+
+pub(crate) fn certificate_pem(_: &[u8]) -> String {
+    String::new()
+}
+
+pub(crate) fn is_derived(_: u128) -> bool {
+    false
+}
+
+/// Defines an uninhabited type with these methods.
+macro_rules! uninhabited {
+    ($name:ident { $(fn $method:ident($($type:ty),*) -> $output:ty;)* }) => {
+        #[derive(Clone)]
+        pub(crate) enum $name {}
+
+        impl $name {
+            $(pub fn $method(&self, $(_: $type),*) -> $output {
+                match *self {}
+            })*
+        }
+    };
+}
+
+uninhabited!(NodeKey {
+    fn to_pem() -> String;
+    fn public() -> &[u8];
+    fn derived_id() -> u128;
+});
+
+uninhabited!(NodeTls {
+    fn key() -> &NodeKey;
+    fn is_required() -> bool;
+    fn set_trust(Trust) -> ();
+    fn set_members(std::collections::BTreeMap<u64, u128>) -> ();
+    fn set_certificate(Vec<u8>) -> Result<()>;
+    fn expiry(&[u8]) -> Option<SystemTime>;
+    fn for_server() -> Result<Tls>;
+    fn peer_acceptor() -> Result<Acceptor>;
+    fn server_connector() -> Result<Connector>;
+});
+
+impl NodeKey {
+    pub fn generate() -> Result<NodeKey> {
+        unsupported()
+    }
+
+    pub fn from_pem(_: &str) -> Result<NodeKey, String> {
+        unsupported().map_err(|err| err.to_string())
+    }
+}
+
+impl NodeTls {
+    pub fn new(_: u128, key: NodeKey, _: bool) -> Result<NodeTls> {
+        match key {}
     }
 }

@@ -28,7 +28,7 @@ pub(super) const FILE_BYTES_MAX: u64 = 1 << 20;
 const CRL_BYTES_MAX: u64 = 16 << 20;
 
 /// The protocols that listeners accept. Connections to members offer only `h2`.
-const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
+pub(super) const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
 
 /// The TLS settings of one plane. Cloning is fairly cheap.
 #[derive(Clone)]

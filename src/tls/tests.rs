@@ -60,13 +60,13 @@ async fn common_name_comes_from_the_client_certificate() {
     let acceptor = Tls::open(&config).unwrap().client.unwrap();
     for (name, want) in [("alice", Some("alice")), ("", Some(""))] {
         let (stream, _) = shake(&acceptor, &client_of(dir.path(), &ca_file, Some(&ca.sign(name, &[])))).await;
-        assert_eq!(Acceptor::common_name(&stream.unwrap()).as_deref(), want);
+        assert_eq!(Acceptor::client_certificate(&stream.unwrap()).map(|certificate| certificate.name.clone()).as_deref(), want);
     }
     // If the server requests no certificate, it has no common name for the client.
     config.client_transport_security.trusted_ca_file = None;
     let open = Tls::open(&config).unwrap().client.unwrap();
     let (stream, _) = shake(&open, &client_of(dir.path(), &ca_file, Some(&ca.sign("alice", &[])))).await;
-    assert_eq!(Acceptor::common_name(&stream.unwrap()), None);
+    assert_eq!(Acceptor::client_certificate(&stream.unwrap()).map(|certificate| certificate.name.clone()), None);
 }
 
 /// A self-signed certificate in the CA file is accepted, for its own host and purpose.

@@ -9,7 +9,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use quorate::embed::{Access, Availability, EmbedConfig, Node, Token};
+use quorate::embed::{Access, Availability, EmbedConfig, Node, Role, Token};
 use quorate::{Client, Error};
 
 use crate::ports::free_port;
@@ -38,6 +38,7 @@ pub fn config(dir: &Path, at: usize, place: Place, join: Vec<String>) -> EmbedCo
     config.data_dir = dir.join(format!("node-{at}"));
     config.token = Token::new("a secret");
     config.start_timeout = PATIENCE;
+    config.bootstrap_delay = Duration::ZERO;
     config
 }
 
@@ -52,6 +53,20 @@ pub async fn start(config: &EmbedConfig) -> Result<Node, Error> {
             started => return started,
         }
     }
+}
+
+/// Starts a server that was replaced while it was down, and returns it as a client. If it learns of its replacement only after the start,
+/// it stops and is started again.
+pub async fn start_replaced(config: &EmbedConfig) -> Node {
+    let mut node = start(config).await.unwrap();
+    if node.role() == Role::Server {
+        let why = tokio::time::timeout(PATIENCE, node.stopped()).await.unwrap();
+        assert!(matches!(why, Err(Error::Removed)), "{why:?}");
+        let _ = node.shutdown().await;
+        node = start(config).await.unwrap();
+    }
+    assert_eq!(node.role(), Role::Client);
+    node
 }
 
 /// Starts nodes concurrently. They are then in one cluster, but may not accept writes yet.

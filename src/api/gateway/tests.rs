@@ -278,7 +278,9 @@ async fn client_certificate_login_is_rejected() {
     let limits = Limits::new(ServeOptions { max_concurrent_streams: 10, keepalive: None });
     for (certificate, path, code) in [(None, "/v3/kv/put", 200), (Some("root"), "/v3/kv/put", 400), (Some("root"), "/health", 405)] {
         let usage = ConnectionUsage::new(limits.clone());
-        certificate.into_iter().for_each(|name| usage.set_certificate(name.into()));
+        certificate
+            .into_iter()
+            .for_each(|name| usage.set_certificate(Arc::new(crate::tls::ClientCertificate { name: name.into(), node: None })));
         let body = Full::new(Bytes::from_static(b"{\"key\":\"aw==\"}")).map_err(Into::into).boxed_unsync();
         let response = http.serve(Request::post(path).body(body).unwrap(), true, &usage).await;
         assert_eq!(response.status(), code, "{certificate:?} {path}");

@@ -18,6 +18,7 @@ use crate::api::{Credentials, permissions};
 use crate::error::{ApplyError, Error, Result};
 use crate::member::Member;
 use crate::status::{StatusCache, StatusSource};
+use crate::tls::ClientCertificate;
 
 const HTML: HeaderValue = HeaderValue::from_static("text/html; charset=utf-8");
 
@@ -40,7 +41,7 @@ impl StatusPage {
         matches!(request.uri.path(), "/status" | "/status.json") && request.method != Method::OPTIONS
     }
 
-    pub(super) async fn answer(&self, request: &Parts, certificate: Option<&Arc<str>>) -> Response<Bytes> {
+    pub(super) async fn answer(&self, request: &Parts, certificate: Option<&Arc<ClientCertificate>>) -> Response<Bytes> {
         if request.method != Method::GET && request.method != Method::HEAD {
             return only_get();
         }
@@ -63,7 +64,7 @@ impl StatusPage {
         response.map(|body| if request.method == Method::HEAD { Bytes::new() } else { body })
     }
 
-    async fn admit(&self, headers: &HeaderMap, certificate: Option<&Arc<str>>) -> Result<()> {
+    async fn admit(&self, headers: &HeaderMap, certificate: Option<&Arc<ClientCertificate>>) -> Result<()> {
         let Some(member) = self.users_of.as_ref().filter(|member| member.machine.is_auth_enabled()) else { return Ok(()) };
         if let Some((name, password)) = basic_login(headers) {
             return member.users.check_password(&name, &password).await.map(drop);

@@ -10,6 +10,7 @@ use hyper_util::rt::TokioIo;
 
 use super::body::ResponseBody;
 use crate::peer::{Transport, UPGRADE_PATH, UPGRADE_PROTOCOL};
+use crate::tls::ClientCertificate;
 use crate::util::sync::lock;
 
 /// The future that serves a connection after its upgrade. The response's extensions carry it to the connection's task.
@@ -36,16 +37,20 @@ pub(in crate::api) fn switching_to(protocol: &'static str) -> Response<ResponseB
 }
 
 /// Handles a member's request for a stream; returns `None` for any other request.
-pub(super) fn to_peer_stream<B>(transport: &Arc<Transport>, request: &mut Request<B>) -> Option<Response<ResponseBody>> {
+pub(super) fn to_peer_stream<B>(
+    transport: &Arc<Transport>,
+    request: &mut Request<B>,
+    certificate: Option<&Arc<ClientCertificate>>,
+) -> Option<Response<ResponseBody>> {
     let protocol = request.headers().get(UPGRADE)?;
     if request.method() != Method::GET || request.uri().path() != UPGRADE_PATH || protocol != UPGRADE_PROTOCOL {
         return None;
     }
-    let (transport, upgraded) = (transport.clone(), hyper::upgrade::on(request));
+    let (transport, certificate, upgraded) = (transport.clone(), certificate.cloned(), hyper::upgrade::on(request));
     let mut response = switching_to(UPGRADE_PROTOCOL);
     response.extensions_mut().insert(Session::new(Box::pin(async move {
         if let Ok(upgraded) = upgraded.await {
-            transport.accept(Box::new(TokioIo::new(upgraded))).await;
+            transport.accept(Box::new(TokioIo::new(upgraded)), certificate.as_deref()).await;
         }
     })));
     Some(response)

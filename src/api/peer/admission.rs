@@ -19,9 +19,20 @@ use crate::peer::unary;
 use crate::proto::stream::Hello;
 use crate::raft::members::Members;
 use crate::storage::dir::Identity;
+use crate::tls::ClientCertificate;
 
 const SAY: &str = "/quorate.founding.Founding/Say";
 const MEMBERS: &str = "/quorate.peer.Peer/Members";
+
+/// Checks that the certificate of a unary call permits it. Any certificate permits a sealed message.
+pub(super) fn check_certificate(path: &str, headers: &HeaderMap, certificate: Option<&ClientCertificate>) -> Result<(), Status> {
+    let Some(certificate) = certificate.filter(|_| path != SAY) else { return Ok(()) };
+    match unary::from_headers(headers)? {
+        Some(hello) => certificate.check_member(hello.from).map_err(Status::permission_denied),
+        None if certificate.is_certified() => Ok(()),
+        None => Err(Status::permission_denied("a certificate from the cluster's CA is required")),
+    }
+}
 
 /// Checks a unary call.
 pub(super) fn check_headers(ours: &Identity, path: &str, headers: &HeaderMap, members: &Members) -> Result<(), Status> {

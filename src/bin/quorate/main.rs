@@ -1,15 +1,17 @@
 //! The binary: it starts a [`Server`] as configured by flags, environment variables or a file, or runs one of its commands.
 //!
-//! `quorate backup`, `restore`, `import` and `inspect` are in `backups.rs`, `quorate embed` and `quorate node` in `embedding.rs`.
+//! `quorate backup`, `restore`, `import` and `inspect` are in `backups.rs`, `quorate embed` in `embedding.rs`, `quorate node` in
+//! `nodes.rs`.
 //!
-//! Exit codes: 0 after help, version, a shutdown requested by SIGTERM or SIGINT, or the removal of the member from its cluster; 1 if the server
-//! failed to start or failed later; 2 if the configuration is invalid, before anything was changed. A second signal exits immediately with
-//! 128 plus its number; all acknowledged writes are on disk.
+//! Exit codes: 0 after help, version, a shutdown requested by SIGTERM or SIGINT, or the removal of the member from its cluster; 1 if the
+//! server failed to start or failed later; 2 if the configuration is invalid, before anything was changed. A second signal exits
+//! immediately with 128 plus its number; all acknowledged writes are on disk.
 #![forbid(unsafe_code)]
 
 mod backups;
 mod embedding;
 mod logging;
+mod nodes;
 mod systemd;
 
 use std::io::Write;
@@ -18,7 +20,6 @@ use std::time::{Duration, SystemTime};
 
 use quorate::cli::{self, Action, PrintLog, Run};
 use quorate::embed::EmbedConfig;
-use quorate::embed::membership::{self, MembershipChange};
 use quorate::{Error, Server};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::runtime::{Builder, Runtime};
@@ -50,7 +51,7 @@ fn main() -> ExitCode {
     let mut args = std::env::args_os().skip(1);
     let first = args.next();
     if first.as_ref().is_some_and(|first| first == "node") {
-        return node(&args.map(|arg| arg.to_string_lossy().into_owned()).collect::<Vec<_>>());
+        return nodes::run(&args.map(|arg| arg.to_string_lossy().into_owned()).collect::<Vec<_>>());
     }
     if first.is_some_and(|first| first == "embed") {
         return match args.next() {
@@ -75,34 +76,6 @@ fn main() -> ExitCode {
         Ok(Action::Backup(command)) => backups::backup(command),
         Ok(Action::Restore(command)) => backups::restore(&command),
         Err(error) => usage(&error, "quorate --help"),
-    }
-}
-
-/// The condition under which a promoted node starts serving.
-const RESTART: &str = "once restarted; `quorate embed` restarts by itself";
-
-/// Changes which nodes of a cluster in embedded mode are servers.
-fn node(args: &[String]) -> ExitCode {
-    if args.iter().any(|arg| arg == "--help" || arg == "-h") {
-        let _ = std::io::stdout().write_all(embedding::NODE_HELP.as_bytes());
-        return ExitCode::SUCCESS;
-    }
-    let (change, config) = match embedding::parse_change(args).and_then(|change| Ok((change, EmbedConfig::from_env()?))) {
-        Ok(both) => both,
-        Err(error) => return usage(&error, "quorate node --help"),
-    };
-    let changed = new_runtime("the main thread").and_then(|runtime| runtime.block_on(membership::change_servers(&config, &change)));
-    match changed {
-        Ok(()) => {
-            let done = match &change {
-                MembershipChange::Grow { nodes } => format!("{} will be servers {RESTART}", nodes.join(" and ")),
-                MembershipChange::Replace { by, .. } => format!("{by} will be a server {RESTART}"),
-                MembershipChange::Remove { server } => format!("{server} is no longer a server"),
-            };
-            let _ = writeln!(std::io::stdout(), "{done}");
-            ExitCode::SUCCESS
-        }
-        Err(error) => failure(&error),
     }
 }
 

@@ -17,7 +17,7 @@ use crate::channel::ChannelConnector;
 use crate::config::Url;
 use crate::error::Result;
 use crate::peer::unary::CLUSTER;
-use crate::tls::{self, Connector};
+use crate::tls;
 
 /// The header with a user's token.
 const TOKEN: HeaderName = HeaderName::from_static("token");
@@ -47,15 +47,11 @@ impl AuthConnector {
     pub fn new(options: &RemoteOptions) -> Result<AuthConnector> {
         options.validate()?;
         let tls = match options {
+            RemoteOptions { connector: Some(connector), .. } => Some(connector.clone()),
             RemoteOptions { skip_verify: true, .. } => Some(tls::connector_without_verification(FILE_NAMES, &options.tls)?),
             _ if options.tls.is_empty() => None,
             _ => Some(tls::connector(FILE_NAMES, &options.tls)?),
         };
-        Ok(AuthConnector::with(tls, options))
-    }
-
-    /// Uses an existing TLS connector instead of reading the files named in the options.
-    pub fn with(tls: Option<Connector>, options: &RemoteOptions) -> AuthConnector {
         let connector = ChannelConnector {
             local_address: None,
             tls,
@@ -66,19 +62,14 @@ impl AuthConnector {
             tls_hint: "use an https:// URL",
         };
         let credentials = Credentials::new(&options.username, &options.password);
-        AuthConnector { connector, credentials, cluster: None }.of_cluster(options.cluster)
+        let cluster = options.cluster.and_then(|cluster| HeaderValue::try_from(format!("{cluster:016x}")).ok());
+        Ok(AuthConnector { connector, credentials, cluster })
     }
 
     /// Sets the timeouts for the TCP handshake and for the whole connection setup.
     pub fn limited(mut self, tcp_timeout: Duration, connect_timeout: Duration) -> AuthConnector {
         (self.connector.tcp_timeout, self.connector.connect_timeout) = (tcp_timeout, connect_timeout);
         self
-    }
-
-    /// Restricts calls to one cluster: members of another cluster reject them.
-    pub fn of_cluster(self, cluster: Option<u64>) -> AuthConnector {
-        let cluster = cluster.and_then(|cluster| HeaderValue::try_from(format!("{cluster:016x}")).ok());
-        AuthConnector { cluster, ..self }
     }
 
     /// As [`ChannelConnector::check`].

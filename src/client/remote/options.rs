@@ -103,6 +103,8 @@ pub struct RemoteOptions {
     pub(crate) skip_verify: bool,
     /// The ID of the expected cluster, if known. Members of any other cluster reject the calls.
     pub(crate) cluster: Option<u64>,
+    /// Used instead of `tls`.
+    pub(crate) connector: Option<crate::tls::Connector>,
 }
 
 /// The names of the files in error messages.
@@ -137,6 +139,7 @@ impl Default for RemoteOptions {
             password: Secret::default(),
             skip_verify: false,
             cluster: None,
+            connector: None,
         }
     }
 }

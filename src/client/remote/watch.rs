@@ -58,6 +58,11 @@ impl RemoteWatch {
         watch
     }
 
+    /// The first revision, if the watch has been created.
+    pub fn start_revision(&self) -> Option<i64> {
+        *self.started.borrow()
+    }
+
     pub async fn started(&mut self) -> Result<i64> {
         if let Ok(start) = self.started.wait_for(Option::is_some).await {
             return start.ok_or(Error::Stopped);
@@ -273,7 +278,7 @@ impl WatchTask {
                 self.next = revision + 1;
             }
             let next = self.next;
-            self.started.send_if_modified(|started| started.replace(next).is_none());
+            self.started.send_if_modified(|started| started.is_none() && started.replace(next).is_none());
             if self.wants_progress {
                 request_progress(requests);
             }

@@ -1,24 +1,30 @@
 //! Requests to another node's peer port.
 
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tonic::Status;
+use bytes::Bytes;
+use tonic::{Code, Status};
 
 use super::paxos::{NodeId, NodeRequest, NodeResponse};
-use super::token::Token;
+use super::token::{Kind, Token};
 use super::wire;
 use crate::channel::ChannelConnector;
 use crate::channel::peer::PeerChannel;
+use crate::proto::founding::Envelope;
 use crate::proto::founding::founding_client::FoundingClient;
+use crate::proto::node::Extension;
+use crate::tls::{NodeIdentity, NodeTls};
+use crate::util::sync::lock;
 
 /// Timeout for connecting, including TLS and the peer's first byte. After that the attempt is abandoned and retried.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Timeout for a request over an open connection. After that the request counts as lost and is resent.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Maximum message size. Larger messages are rejected; a decision takes only a few hundred bytes.
-const MESSAGE_BYTES_MAX: usize = 256 << 10;
+/// Maximum size of a response. Larger ones are rejected; the largest is the list of a full roster.
+const MESSAGE_BYTES_MAX: usize = 16 << 20;
 
 /// The URL of a node's port, `host:port`.
 pub(crate) fn node_url(address: &str, is_tls: bool) -> String {
@@ -26,26 +32,77 @@ pub(crate) fn node_url(address: &str, is_tls: bool) -> String {
     format!("{scheme}://{address}")
 }
 
-/// Whether a URL uses TLS. Either all nodes of a cluster use TLS or none of them does.
+/// The `host:port` of a URL.
+pub(crate) fn host_port(url: &str) -> &str {
+    url.split_once("://").map_or(url, |(_, address)| address)
+}
+
+/// Whether a URL uses TLS.
 pub(crate) fn is_tls(url: &str) -> bool {
     url.starts_with("https://")
+}
+
+/// The credentials with which a node reaches others.
+#[derive(Clone)]
+pub(crate) struct Dialer {
+    pub token: Token,
+    /// The token that other nodes may still have during a rotation.
+    pub previous_token: Token,
+    pub connector: ChannelConnector,
+    /// Set if the cluster has its own CA.
+    pub tls: Option<NodeTls>,
+}
+
+impl Dialer {
+    /// A client of the node at a peer URL.
+    pub fn client(&self, url: String) -> NodeClient {
+        let seen = Arc::default();
+        let tls = self.connector.tls.as_ref().map(|tls| tls.to_any_node(Arc::clone(&seen)));
+        let channel = PeerChannel::new(ChannelConnector { tls, ..self.connector.clone() });
+        NodeClient { url, dialer: self.clone(), channel, seen, is_identified: false, uses_previous_token: false }
+    }
+
+    /// The URL of another node's port, `host:port`.
+    pub fn url(&self, address: &str) -> String {
+        node_url(address, self.connector.tls.is_some())
+    }
+
+    /// Whether this node can dial a URL. Only nodes with the cluster's own CA mix TLS and plain text, while the cluster moves to TLS.
+    pub fn can_dial(&self, url: &str) -> bool {
+        self.tls.is_some() || is_tls(url) == self.connector.tls.is_some()
+    }
+
+    /// This node's public key; empty unless the cluster has its own CA.
+    pub fn key(&self) -> Bytes {
+        self.tls.as_ref().map_or_else(Bytes::new, |tls| Bytes::copy_from_slice(tls.key().public()))
+    }
+
+    /// The token with which a request is verified and answered.
+    pub fn token_of(&self, request: &Envelope) -> &Token {
+        let is_previous = self.previous_token.is_set() && self.previous_token.verify(Kind::Request, request).is_ok();
+        if is_previous { &self.previous_token } else { &self.token }
+    }
+}
+
+/// A response with its extension, which is empty if the node's release has none.
+pub(crate) struct Reply {
+    pub response: NodeResponse,
+    pub extension: Extension,
 }
 
 /// A client of one node. Clones share the connection, if there is one.
 #[derive(Clone)]
 pub(crate) struct NodeClient {
     url: String,
-    token: Token,
-    /// Whether this node uses TLS with all other nodes.
-    is_tls: bool,
+    dialer: Dialer,
     channel: PeerChannel,
+    /// The identity from the last TLS handshake, and whether it applies to the current connection.
+    seen: Arc<Mutex<Option<NodeIdentity>>>,
+    is_identified: bool,
+    uses_previous_token: bool,
 }
 
 impl NodeClient {
-    pub fn new(url: String, token: Token, connector: &ChannelConnector) -> NodeClient {
-        NodeClient { url, token, is_tls: connector.tls.is_some(), channel: PeerChannel::new(connector.clone()) }
-    }
-
     pub fn url(&self) -> &str {
         &self.url
     }
@@ -54,25 +111,64 @@ impl NodeClient {
     ///
     /// # Errors
     /// Fails if the node does not respond, or if its response cannot be trusted.
-    pub async fn request(&mut self, to: Option<NodeId>, request: &NodeRequest) -> Result<NodeResponse, Status> {
-        self.request_within(REQUEST_TIMEOUT, to, request).await
+    pub async fn request(&mut self, to: Option<NodeId>, request: &NodeRequest) -> Result<Reply, Status> {
+        self.exchange(REQUEST_TIMEOUT, to, request, Extension::default()).await
     }
 
-    /// As [`request`](Self::request), with a custom timeout. Connecting has a separate timeout.
+    /// As [`request`](Self::request), with an extension and a custom timeout. Connecting has a separate timeout.
     ///
     /// # Errors
     /// As [`request`](Self::request).
-    pub async fn request_within(&mut self, limit: Duration, to: Option<NodeId>, request: &NodeRequest) -> Result<NodeResponse, Status> {
-        if is_tls(&self.url) != self.is_tls {
-            let ours = if self.is_tls { "TLS" } else { "plain text" };
-            return Err(Status::unavailable(format!("the peer's URL is {}, but this node uses {ours} with all peers", self.url)));
+    pub async fn exchange(
+        &mut self,
+        limit: Duration,
+        to: Option<NodeId>,
+        request: &NodeRequest,
+        extension: Extension,
+    ) -> Result<Reply, Status> {
+        let extension = Extension { key: self.dialer.key(), ..extension };
+        match self.call(limit, to, request, &extension).await {
+            Err(status) if status.code() == Code::Unauthenticated && self.dialer.previous_token.is_set() => {
+                self.uses_previous_token = !self.uses_previous_token;
+                self.call(limit, to, request, &extension).await
+            }
+            reply => reply,
         }
-        self.channel.connect(|| Ok(self.url.clone())).await?;
-        let envelope = wire::request(&self.token, to, request);
+    }
+
+    async fn call(&mut self, limit: Duration, to: Option<NodeId>, request: &NodeRequest, extension: &Extension) -> Result<Reply, Status> {
+        self.connect().await?;
+        let token = if self.uses_previous_token { &self.dialer.previous_token } else { &self.dialer.token };
+        let envelope = wire::request(token, to, request, extension);
         let sent = envelope.clone();
         let response = self.channel.call(limit, |transport| async move {
             FoundingClient::new(transport).max_decoding_message_size(MESSAGE_BYTES_MAX).say(sent).await
         });
-        wire::open_response(&self.token, &envelope, &response.await?)
+        let (response, extension) = wire::open_response(token, &envelope, &response.await?)?;
+        let is_sender = |identity: &NodeIdentity| identity.node == response.who().0 && identity.key == extension.key;
+        if self.is_identified && !lock(&self.seen).as_ref().is_some_and(is_sender) {
+            return Err(Status::permission_denied(format!("the response of node {} came with another node's certificate", response.who())));
+        }
+        Ok(Reply { response, extension })
+    }
+
+    async fn connect(&mut self) -> Result<(), Status> {
+        if self.channel.is_open() {
+            return Ok(());
+        }
+        if !self.dialer.can_dial(&self.url) {
+            let ours = if self.dialer.connector.tls.is_some() { "TLS" } else { "plain text" };
+            return Err(Status::unavailable(format!("the peer's URL is {}, but this node uses {ours} with all peers", self.url)));
+        }
+        let address = host_port(&self.url);
+        self.is_identified = self.dialer.tls.is_some();
+        match self.channel.connect(|| Ok(self.dialer.url(address))).await {
+            // While the cluster is prepared for TLS, the other node may not be yet.
+            Err(_) if self.dialer.tls.as_ref().is_some_and(|tls| !tls.is_required()) => {
+                self.is_identified = false;
+                self.channel.connect(|| Ok(node_url(address, false))).await
+            }
+            connected => connected,
+        }
     }
 }

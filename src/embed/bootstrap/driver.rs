@@ -2,11 +2,11 @@
 //!
 //! One task owns the `PaxosNode` and carries out its effects in order: it saves the state, waits for the disk, and only then sends or
 //! responds. When the disk fails the driver exits with the error, because the state in memory may be ahead of the disk and must no longer
-//! be used.
+//! be used. Only a newer view of the node's own cluster is used although it could not be saved.
 //!
 //! The driver keeps running once the node is bound, to respond to nodes that are searching for the cluster.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -18,23 +18,15 @@ use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
-use super::admin::AdminRequests;
-use super::announcements::Announcements;
-use super::client::{NodeClient, node_url};
-use super::node_dir::NodeDir;
+use super::client::{Dialer, NodeClient, Reply};
 use super::paxos::{ClusterView, Effect, NodeId, NodeInfo, NodeRequest, NodeResponse, NodeState, PaxosNode, PromotionGrant, Role};
 use super::report::{conflict, waiting_for};
-use super::saver::{Saver, SaverThread};
-use super::token::Token;
-use super::wire;
-use crate::api::peer::BootstrapHandler;
-use crate::channel::ChannelConnector;
+use super::saver::Saver;
 use crate::error::{Error, Result};
-use crate::proto::founding::Envelope;
 use crate::util::sync::lock;
 
 /// The time between two ticks of Paxos.
-const TICK: Duration = Duration::from_millis(100);
+pub(crate) const TICK: Duration = Duration::from_millis(100);
 
 /// Maximum inputs queued for the driver. When full, requests from other nodes are rejected.
 const INPUTS_MAX: usize = 64;
@@ -72,8 +64,9 @@ impl BootstrapProgress {
 enum Input {
     Request(NodeRequest, oneshot::Sender<NodeResponse>),
     Learn(ClusterView),
-    Votes,
-    Removed(oneshot::Sender<()>),
+    Announced(ClusterView),
+    /// A change of this node's role, and the channel that signals that it is on disk.
+    Change(fn(&mut PaxosNode) -> Vec<Effect>, oneshot::Sender<()>),
 }
 
 /// A running driver. Its task exits when the driver is [stopped](Self::stop) or dropped.
@@ -85,35 +78,20 @@ pub(crate) struct Driver {
     pub promotion: Option<PromotionGrant>,
     /// This node's identity and addresses, as sent to other nodes.
     pub me: NodeInfo,
-    token: Token,
-    connector: ChannelConnector,
-    /// Membership changes that other nodes request from this server.
-    pub admin: Arc<AdminRequests>,
-    /// The nodes that have announced their addresses.
-    pub announcements: Arc<Announcements>,
     stop: CancellationToken,
-    running: Mutex<Option<(JoinHandle<()>, SaverThread)>>,
+    task: Mutex<Option<JoinHandle<()>>>,
 }
 
 impl Driver {
-    /// Starts the driver on the current runtime. It connects to other nodes with `connector`.
-    ///
-    /// # Errors
-    /// `Io` if the writer thread cannot be started.
-    pub fn start(dir: Arc<NodeDir>, paxos: PaxosNode, token: Token, connector: ChannelConnector) -> Result<Driver> {
-        let (saver, thread) = Saver::start(dir)?;
+    /// Starts the driver on the current runtime.
+    pub fn start(paxos: PaxosNode, saver: Saver, dialer: &Dialer) -> Driver {
         let (inputs, queue) = mpsc::channel(INPUTS_MAX);
         let first = BootstrapProgress::of(paxos.state(), paxos.serves())
             .unwrap_or_else(|| BootstrapProgress::Waiting("the node has just started".into()));
         let (progress_sender, progress) = watch::channel(first);
         let (promoted_sender, promoted) = watch::channel(false);
         let (me, promotion) = (paxos.me().clone(), paxos.promotion().cloned());
-        let entry = |entry: &String| JoinEntry {
-            client: NodeClient::new(node_url(entry, connector.tls.is_some()), token.clone(), &connector),
-            who: None,
-            pending: 0,
-            error: None,
-        };
+        let entry = |entry: &String| JoinEntry { client: dialer.client(dialer.url(entry)), who: None, pending: 0, error: None };
         let core = Core {
             entries: paxos.list().entries.iter().map(entry).collect(),
             paxos,
@@ -132,23 +110,12 @@ impl Driver {
                 () = core.run(queue) => {}
             }
         });
-        let (admin, announcements, running) = (Arc::default(), Arc::default(), Mutex::new(Some((task, thread))));
-        Ok(Driver { inputs, progress, promoted, promotion, me, token, connector, admin, announcements, stop, running })
+        Driver { inputs, progress, promoted, promotion, me, stop, task: Mutex::new(Some(task)) }
     }
 
     /// Whether the node was promoted while it runs, and so will be a server from its next start on.
     pub fn promoted(&self) -> watch::Receiver<bool> {
         self.promoted.clone()
-    }
-
-    /// Whether the nodes use TLS with each other.
-    pub fn is_tls(&self) -> bool {
-        self.connector.tls.is_some()
-    }
-
-    /// A client of the node at a peer URL.
-    pub fn client(&self, url: String) -> NodeClient {
-        NodeClient::new(url, self.token.clone(), &self.connector)
     }
 
     /// The progress of the bootstrap, as it changes.
@@ -164,33 +131,20 @@ impl Driver {
         }
     }
 
-    /// The handler for requests of other nodes.
-    pub fn handler(&self) -> BootstrapHandler {
-        let (inputs, token, node) = (self.inputs.clone(), self.token.clone(), self.me.node);
-        let (admin, announcements) = (self.admin.clone(), self.announcements.clone());
-        Arc::new(move |envelope: Envelope| {
-            let (inputs, token, admin, announcements) = (inputs.clone(), token.clone(), admin.clone(), announcements.clone());
-            async move {
-                let response = match wire::open_request(&token, node, &envelope)? {
-                    NodeRequest::Order { ticket, order } => NodeResponse::Ordered { who: node, outcome: admin.submit(ticket, order).await },
-                    request => {
-                        if let NodeRequest::Present { from: Some((cluster, who)) } = &request {
-                            announcements.note(*cluster, who.clone());
-                        }
-                        let gone = || Status::unavailable("the node is not ready to answer");
-                        let (answer, wait) = oneshot::channel();
-                        inputs.try_send(Input::Request(request, answer)).map_err(|_| gone())?;
-                        let mut response = wait.await.map_err(|_| gone())?;
-                        if let NodeResponse::Present { ticket, .. } = &mut response {
-                            *ticket = admin.ticket();
-                        }
-                        response
-                    }
-                };
-                Ok(wire::response(&token, &envelope, &response))
-            }
-            .boxed()
-        })
+    /// Handles another node's request.
+    ///
+    /// # Errors
+    /// `Unavailable` if the driver is overloaded, or has exited.
+    pub async fn request(&self, request: NodeRequest) -> Result<NodeResponse, Status> {
+        let gone = || Status::unavailable("the node is not ready to answer");
+        let (answer, wait) = oneshot::channel();
+        self.inputs.try_send(Input::Request(request, answer)).map_err(|_| gone())?;
+        wait.await.map_err(|_| gone())
+    }
+
+    /// Reports a cluster that has announced itself to this unbound node.
+    pub async fn announced(&self, known: ClusterView) {
+        let _ = self.inputs.send(Input::Announced(known)).await;
     }
 
     /// Reports a newer view of the node's cluster.
@@ -201,25 +155,48 @@ impl Driver {
 
     /// Reports that this node's server has become a voter after its promotion.
     pub async fn votes(&self) {
-        let _ = self.inputs.send(Input::Votes).await;
+        let _ = self.change(PaxosNode::votes).await;
     }
 
-    /// Reports that this node was removed from the cluster's servers; returns once the removal is on disk.
-    pub async fn removed(&self) {
+    /// Makes this server a client, and returns once that is on disk.
+    ///
+    /// # Errors
+    /// The state could not be saved.
+    pub async fn demote(&self) -> Result<()> {
+        self.change(PaxosNode::demote).await
+    }
+
+    /// Records that an operator has removed this node, and returns once that is on disk.
+    ///
+    /// # Errors
+    /// As [`demote`](Self::demote).
+    pub async fn evict(&self) -> Result<()> {
+        // A promoted node is a client after the first removal.
+        self.change(|paxos| [paxos.removed(), paxos.removed()].concat()).await
+    }
+
+    async fn change(&self, change: fn(&mut PaxosNode) -> Vec<Effect>) -> Result<()> {
         let (done, wait) = oneshot::channel();
-        if self.inputs.send(Input::Removed(done)).await.is_ok() {
-            let _ = wait.await;
+        let _ = self.inputs.send(Input::Change(change, done)).await;
+        match wait.await {
+            Ok(()) => Ok(()),
+            Err(_) => Err(self.failed().await),
         }
     }
 
-    /// Stops the driver, and returns when the last state is written and the directory unlocked.
+    /// Waits until the driver has exited, and returns the reason.
+    pub async fn failed(&self) -> Error {
+        let mut progress = self.progress();
+        let failed = progress.wait_for(|progress| matches!(progress, BootstrapProgress::Failed(_))).await;
+        if let Ok(BootstrapProgress::Failed(err)) = failed.as_deref() { err.clone() } else { Error::Stopped }
+    }
+
+    /// Stops the driver. A write that it has begun still completes.
     pub async fn stop(&self) {
         self.stop.cancel();
-        let running = lock(&self.running).take();
-        if let Some((task, thread)) = running {
-            // The thread exits after the task, which sends it the states to write.
+        let task = lock(&self.task).take();
+        if let Some(task) = task {
             let _ = task.await;
-            thread.join().await;
         }
     }
 }
@@ -241,7 +218,7 @@ struct JoinEntry {
 }
 
 /// The outcome of a request to the entry with this index, and the client with its connection.
-type EntryResponse = (usize, NodeClient, Result<NodeResponse, Status>);
+type EntryResponse = (usize, NodeClient, Result<Reply, Status>);
 
 /// The task that owns the [`PaxosNode`].
 struct Core {
@@ -294,14 +271,21 @@ impl Core {
                 let effects = self.paxos.handle_request(&request);
                 return self.carry_out(effects, Some(answer)).await;
             }
-            Input::Removed(done) => {
-                let effects = self.paxos.removed();
+            Input::Change(change, done) => {
+                let effects = change(&mut self.paxos);
                 self.carry_out(effects, None).await?;
                 let _ = done.send(());
                 return Ok(());
             }
-            Input::Learn(known) => self.paxos.learn(known),
-            Input::Votes => self.paxos.votes(),
+            Input::Learn(known) => {
+                let effects = self.paxos.learn(known);
+                if let Err(err) = self.carry_out(effects, None).await {
+                    tracing::warn!(error = %err, "failed to save the list of servers");
+                    self.publish(self.paxos.state());
+                }
+                return Ok(());
+            }
+            Input::Announced(known) => self.paxos.announced(known),
         };
         self.carry_out(effects, None).await
     }
@@ -329,7 +313,8 @@ impl Core {
         let Some(entry) = self.entries.get_mut(at) else { return Ok(()) };
         (entry.client, entry.pending) = (client, entry.pending - 1);
         match response {
-            Ok(response) => {
+            Ok(Reply { response, extension }) => {
+                self.paxos.set_placement(at, extension.report.as_ref().map(Into::into).unwrap_or_default());
                 (entry.who, entry.error) = (Some(response.who()), None);
                 let effects = self.paxos.handle_response(at, response);
                 self.carry_out(effects, None).await
@@ -350,7 +335,8 @@ impl Core {
             match effect {
                 Effect::Save(state) => {
                     tracing::debug!(?state, "bootstrap: saving the node's state");
-                    self.saver.save(state.clone()).await?;
+                    let saved = state.clone();
+                    self.saver.run(move |dir| dir.save(&saved)).await?;
                     self.publish(&state);
                 }
                 Effect::Answer(response) => {
@@ -416,44 +402,5 @@ impl Core {
             }
             _ => false,
         });
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::super::paxos::{Ballot, JoinList, node_info};
-    use super::*;
-
-    /// A stopped driver has written the last state and unlocked the directory, at whatever moment it is stopped.
-    #[tokio::test]
-    async fn stopped_driver_unlocks_directory() {
-        let dir = tempfile::tempdir().unwrap();
-        let limit = Duration::from_secs(1);
-        let connector = ChannelConnector {
-            local_address: None,
-            tls: None,
-            tcp_timeout: limit,
-            connect_timeout: limit,
-            keep_alive: None,
-            ca_setting: "KV_TLS_CA",
-            tls_hint: "",
-        };
-        for round in 0..20 {
-            let (held, state) = NodeDir::open(dir.path()).unwrap();
-            let me = NodeInfo { node: held.node(), ..node_info(1) };
-            let held = Arc::new(held);
-            let list = JoinList::new(vec!["127.0.0.1:1".into()], 1);
-            let prepare = NodeRequest::Prepare { list: list.id, ballot: Ballot { round: round + 1, by: NodeId(7) } };
-            let driver = Driver::start(held.clone(), PaxosNode::new(me, list, state), Token::default(), connector.clone()).unwrap();
-            let (answer, _wait) = oneshot::channel();
-            driver.inputs.try_send(Input::Request(prepare, answer)).map_err(|_| "full").unwrap();
-            // Stop sometimes before the write, and sometimes during it.
-            for _ in 0..round {
-                tokio::task::yield_now().await;
-            }
-            driver.stop().await;
-            drop((driver, held));
-        }
-        NodeDir::open(dir.path()).unwrap();
     }
 }

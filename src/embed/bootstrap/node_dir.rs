@@ -1,46 +1,52 @@
-//! A node's data directory, and the file in it that holds the node's state: `kv-state.json`.
+//! A node's data directory.
 //!
-//! ```json
-//! {
-//!   "crc32c": "5d1b3f0a",
-//!   "format": 1,
-//!   "node": "6f0c...",
-//!   "state": { "bound": { "role": "server", "cluster": "91ab...", "founders": [...], "servers": [...], "as_of": 0 } }
-//! }
+//! ```text
+//! kv-state.json        the node's id and state; see `state_file`
+//! cluster-record       see `record`
+//! node.key             the node's private key, if the cluster has its own CA
+//! server/              a server's data
+//! removed-<time>/      data that the node has set aside: of its former server, or everything of its former cluster
 //! ```
 //!
-//! A promoted node has `"format": 2`, and `"enlisted": { "member": "...", "of": "...", "since": 9, "cluster": ... }` in place of `bound`.
-//! Everything that the first release understands is still written in format 1. A node that has encountered two clusters has `"met"` in its
-//! `unbound` object, which maps entries of JOIN to their clusters. The first release ignores that field.
-//!
-//! The checksum covers the file without the checksum's own line. The file stays human-readable, and a change to any byte is detected.
-//!
 //! # Invariants
-//! - The file is replaced atomically: written to a temporary file, synced, renamed, and the directory synced. After a crash the file holds
-//!   either the old state or the new state.
-//! - Each change that a message relies on is on disk before the message is sent; see [`paxos`](super::paxos).
-//! - A file that is damaged or has a newer format is rejected and left unchanged. So is a directory that has server data but no state file.
+//! - The state file is written last, so a directory that has one is complete. Server data without a state file is rejected.
+//! - Data is set aside by renaming it, and an interrupted move is completed at the next start. Only copies beyond [`ASIDE_MAX`] are
+//!   deleted.
 
-use std::collections::BTreeMap;
 use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
-use serde_json::{Map, Value, json};
+use chrono::{DateTime, Utc};
 
-use super::paxos::{Ballot, ClusterView, Decision, NodeId, NodeInfo, NodeState, PromotionGrant, Role, Unbound};
+use super::paxos::{NodeId, NodeState, Role, Unbound};
+use super::state_file::{self, FILE};
+use super::wire::from_id;
+use crate::embed::record;
 use crate::error::{Error, Result};
+use crate::proto::node::RecordFile;
 use crate::storage::dir::identity_in;
-use crate::storage::files::{DirLock, lock_dir, read_existing, remove_tree, sync_dir, write_whole};
-
-/// The file with the node's state.
-pub(crate) const FILE: &str = "kv-state.json";
-
-/// Version of the format. A release reads its own version and older versions, and writes the oldest version that can represent the state.
-const FORMAT: u64 = 2;
+use crate::storage::files::{DirLock, list_with_prefix, lock_dir, make_dir, read_existing, remove_tree, sync_dir, write_whole};
+use crate::tls::{self, NodeKey};
 
 /// The directory of a server's data, below the node's directory.
 pub(crate) const SERVER: &str = "server";
+
+/// The file with the node's private key.
+pub(crate) const KEY: &str = "node.key";
+
+/// The prefix of the directories with data that was set aside, and their maximum number. The oldest is deleted first.
+const ASIDE: &str = "removed-";
+const ASIDE_MAX: usize = 3;
+
+/// The settings that affect a node's directory.
+#[derive(Default)]
+pub(crate) struct DirOptions {
+    /// Whether a new node gets a key, from which its id is derived.
+    pub with_key: bool,
+    /// The parent of the server's log directory, if the log is stored elsewhere.
+    pub wal_dir: Option<PathBuf>,
+}
 
 /// A node's directory, locked by this node until it is dropped.
 #[derive(Debug)]
@@ -51,29 +57,28 @@ pub(crate) struct NodeDir {
 }
 
 impl NodeDir {
-    /// Locks a directory and reads the node's state. A missing directory is created, with a new node id, which is on disk on return.
+    /// Locks a directory and reads the node's state. A missing directory is created, with a new node id, which is on disk on return. Data
+    /// that the node no longer uses is set aside.
     ///
     /// # Errors
-    /// `Locked` if the directory is in use; `Corrupt` or `Format` if the state file is invalid; `Io`.
-    pub fn open(path: &Path) -> Result<(NodeDir, NodeState)> {
+    /// `Removed` if an operator has removed the node; `Locked` if the directory is in use; `Corrupt` or `Format` for an invalid file; `Io`.
+    pub fn open(path: &Path, options: &DirOptions) -> Result<(NodeDir, NodeState)> {
         let hold = lock_dir(path)?;
-        let file = path.join(FILE);
-        if let Some(bytes) = read_existing(&file).map_err(|err| Error::io("read", &file, err))? {
-            let (node, state) = decode(&file, &bytes)?;
-            return Ok((NodeDir { path: path.to_owned(), node, _hold: hold }, state));
-        }
-        // An interrupted restore leaves "restoring" and no state file.
-        if let Some(foreign) = [SERVER, "member", "restoring"].into_iter().find(|name| path.join(name).exists()) {
-            let what = format!(
-                "it has {foreign}, but no {FILE}: either this is not a node's data directory, or the file was lost, or a restore was \
-                 interrupted and has to be repeated"
-            );
-            return Err(Error::Format { path: path.to_owned(), what });
-        }
-        let dir = NodeDir { path: path.to_owned(), node: NodeId(rand::random()), _hold: hold };
-        let state = NodeState::Unbound(Unbound::default());
-        dir.save(&state)?;
-        Ok((dir, state))
+        let (node, state) = match state_file::read(path)? {
+            Some((node, state)) => resume(path, node, state, options)?,
+            None => {
+                // An interrupted restore leaves "restoring" and no state file.
+                if let Some(foreign) = [SERVER, "member", "restoring"].into_iter().find(|name| path.join(name).exists()) {
+                    let what = format!(
+                        "it has {foreign}, but no {FILE}: either this is not a node's data directory, or the file was lost, or a restore \
+                         was interrupted and has to be repeated"
+                    );
+                    return Err(Error::Format { path: path.to_owned(), what });
+                }
+                create(path, &RecordFile::default(), options)?
+            }
+        };
+        Ok((NodeDir { path: path.to_owned(), node, _hold: hold }, state))
     }
 
     /// This node's id.
@@ -81,303 +86,206 @@ impl NodeDir {
         self.node
     }
 
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
     /// The directory of the server's data.
     pub fn server(&self) -> PathBuf {
         self.path.join(SERVER)
     }
 
-    /// Removes the server data of a node that was promoted, and then removed before it voted. A founder's data is never removed. `log` is
-    /// the directory of the server's log, if the log is stored elsewhere.
+    /// Whether the node has used the cluster's own CA.
+    pub fn has_key(&self) -> bool {
+        tls::is_derived(self.node.0) || self.path.join(KEY).exists()
+    }
+
+    /// Reads the node's key. A node that began without one gets a new key.
     ///
     /// # Errors
-    /// `Io`, or any error from reading the server's identity.
-    pub fn remove_server_data(&self, log: Option<&Path>) -> Result<()> {
-        let server = self.server();
-        if identity_in(&server.join("member"))?.is_some_and(|identity| !identity.joined) {
-            tracing::warn!(path = %server.display(), "this node is a client, but has the data of an initial server: keeping the data");
-            return Ok(());
+    /// `Corrupt` if the key is damaged, missing, or another node's; `Io`.
+    pub fn key(&self) -> Result<NodeKey> {
+        if !self.has_key() {
+            return create_key(&self.path);
         }
-        log.map_or(Ok(()), remove_tree)?;
-        match fs::remove_dir_all(&server) {
-            Ok(()) => tracing::info!(path = %server.display(), "removed the data of this node's former server"),
-            Err(err) if err.kind() == io::ErrorKind::NotFound => return Ok(()),
-            Err(err) => return Err(Error::io("remove", &server, err)),
+        let path = self.path.join(KEY);
+        let damaged = |why: String| {
+            let what = format!("{why}; restore the file, or start the node with an empty directory");
+            Error::Corrupt { path: path.clone(), offset: None, what }
+        };
+        let pem = read_existing(&path).map_err(|err| Error::io("read", &path, err))?.ok_or_else(|| damaged("the key is missing".into()))?;
+        match NodeKey::from_pem(&String::from_utf8_lossy(&pem)).map_err(damaged)? {
+            key if tls::is_derived(self.node.0) && key.derived_id() != self.node.0 => {
+                Err(damaged(format!("this is not the key of node {}, which {FILE} names", self.node)))
+            }
+            key => Ok(key),
         }
-        sync_dir(&self.path)
     }
 
     /// Replaces the state on disk.
     ///
     /// # Errors
-    /// `Io`. After an error the disk holds either the old state or the new state; read the file again to find out which.
+    /// As [`state_file::write`].
     pub fn save(&self, state: &NodeState) -> Result<()> {
-        write(&self.path, self.node, state)
+        state_file::write(&self.path, self.node, state)
     }
 }
 
-/// Writes a node's state into a directory.
+fn create_key(path: &Path) -> Result<NodeKey> {
+    let key = NodeKey::generate()?;
+    write_whole(path, KEY, key.to_pem().as_bytes()).map(|()| key)
+}
+
+/// Chooses the id of a new node, and writes its key if it is to have one.
 ///
 /// # Errors
-/// As [`NodeDir::save`].
-pub(crate) fn write(path: &Path, node: NodeId, state: &NodeState) -> Result<()> {
-    write_whole(path, FILE, encode(node, state).as_bytes())
-}
-
-fn encode(node: NodeId, state: &NodeState) -> String {
-    let mut whole = Map::new();
-    let format = if matches!(state, NodeState::Enlisted { .. }) { FORMAT } else { 1 };
-    whole.insert("format".into(), format.into());
-    whole.insert("node".into(), hex(node.0));
-    whole.insert("state".into(), state_to_json(state));
-    seal(whole)
-}
-
-/// Returns the file's text, including a checksum that is computed over the text without the checksum field.
-fn seal(mut whole: Map<String, Value>) -> String {
-    let crc = crc32c::crc32c(text(&whole).as_bytes());
-    whole.insert("crc32c".into(), format!("{crc:08x}").into());
-    text(&whole)
-}
-
-fn text(whole: &Map<String, Value>) -> String {
-    // The map sorts its keys, so equal values have equal texts.
-    format!("{:#}\n", Value::Object(whole.clone()))
-}
-
-fn decode(path: &Path, bytes: &[u8]) -> Result<(NodeId, NodeState)> {
-    let damaged = |what: &str| Error::Corrupt { path: path.to_owned(), offset: None, what: what.to_owned() };
-    let whole: Value = serde_json::from_slice(bytes).map_err(|err| damaged(&format!("the file is not JSON: {err}")))?;
-    let Value::Object(mut whole) = whole else { return Err(damaged("the file is not a JSON object")) };
-    whole.remove("crc32c");
-    if seal(whole.clone()).as_bytes() != bytes {
-        return Err(damaged("the checksum does not match: the file is damaged or was edited"));
+/// `Io`, `Failed`.
+pub(crate) fn create_id(path: &Path, with_key: bool) -> Result<NodeId> {
+    if with_key {
+        return Ok(NodeId(create_key(path)?.derived_id()));
     }
-    // The version is checked before the other fields, because another version may have changed their layout.
-    let format = whole.get("format").and_then(Value::as_u64).ok_or_else(|| damaged("the format version is missing"))?;
-    if format > FORMAT {
-        let what = format!("format version {format} is newer than this release's, {FORMAT}");
-        return Err(Error::Format { path: path.to_owned(), what });
-    }
-    let read = || Some((NodeId(from_hex(whole.get("node")?)?), state_from_json(whole.get("state")?)?));
-    read().ok_or_else(|| damaged("a field is missing, or has a wrong value"))
+    Ok(NodeId(std::iter::repeat_with(rand::random).find(|id| !tls::is_derived(*id)).unwrap_or_default()))
 }
 
-fn hex(number: u128) -> Value {
-    format!("{number:032x}").into()
+fn create(path: &Path, record: &RecordFile, options: &DirOptions) -> Result<(NodeId, NodeState)> {
+    let (node, state) = (create_id(path, options.with_key)?, NodeState::Unbound(Unbound::default()));
+    record::write(path, record)?;
+    state_file::write(path, node, &state)?;
+    Ok((node, state))
 }
 
-fn from_hex(value: &Value) -> Option<u128> {
-    u128::from_str_radix(value.as_str()?, 16).ok()
-}
-
-fn state_to_json(state: &NodeState) -> Value {
-    match state {
-        NodeState::Unbound(Unbound { list, entries, promised, accepted, met }) => {
-            let mut unbound = json!({
-                "list": hex(*list),
-                "join": entries,
-                "promised": promised.as_ref().map(ballot_to_json),
-                "accepted": accepted.as_ref().map(|(ballot, decision)| json!({
-                    "ballot": ballot_to_json(ballot),
-                    "cluster": hex(decision.cluster),
-                    "founders": nodes_to_json(&decision.founders),
-                })),
-            });
-            // The field is omitted if it is empty, which is nearly always the case.
-            if let Some(unbound) = unbound.as_object_mut().filter(|_| !met.is_empty()) {
-                unbound.insert("met".into(), met.iter().map(|(entry, cluster)| (entry.clone(), hex(*cluster))).collect());
-            }
-            json!({ "unbound": unbound })
+/// Sets aside the data that an existing node no longer uses. Returns the node's id and state, which are new if it has left its cluster.
+fn resume(path: &Path, node: NodeId, state: NodeState, options: &DirOptions) -> Result<(NodeId, NodeState)> {
+    let file = record::read(path)?.unwrap_or_default();
+    let is_superseded = state.known().zip(from_id(&file.successor)).is_some_and(|(known, next)| known.decision.cluster != next);
+    let has_former_server = match &state {
+        NodeState::Removed { cluster } if file.record.as_ref().is_some_and(|record| record.is_removed(node)) => {
+            let cluster = format_args!("{cluster:032x}");
+            tracing::warn!(%cluster, "an operator has removed this node from the cluster; it can join again with an empty data directory");
+            return Err(Error::Removed);
         }
-        NodeState::Bound { role, known } => json!({ "bound": known_to_json(known, [("role", role.to_string().into())]) }),
-        NodeState::Enlisted { known, grant } => {
-            // The ids are stored as text, because many JSON readers lose precision in large numbers.
-            let id = |id: u64| format!("{id:016x}").into();
-            let grant = [("member", id(grant.member)), ("of", id(grant.cluster)), ("since", grant.since.into())];
-            json!({ "enlisted": known_to_json(known, grant) })
+        // Releases up to 0.1.1 left a replaced server without a view of its cluster.
+        NodeState::Removed { .. } => return start_over(path, node, &state, file, options),
+        _ if is_superseded => return start_over(path, node, &state, file, options),
+        NodeState::Bound { role: Role::Client, .. } => path.join(SERVER).exists(),
+        NodeState::Enlisted { grant, .. } => {
+            matches!(identity_in(&path.join(SERVER).join("member")), Ok(Some(found)) if found.member_id != grant.member)
         }
-        NodeState::Removed { cluster } => json!({ "removed": { "cluster": hex(*cluster) } }),
-    }
-}
-
-fn known_to_json<const N: usize>(known: &ClusterView, more: [(&str, Value); N]) -> Value {
-    let of_cluster = [
-        ("cluster", hex(known.decision.cluster)),
-        ("founders", nodes_to_json(&known.decision.founders)),
-        ("servers", nodes_to_json(&known.servers)),
-        ("as_of", known.as_of.into()),
-    ];
-    Value::Object(of_cluster.into_iter().chain(more).map(|(name, value)| (name.to_owned(), value)).collect())
-}
-
-fn state_from_json(value: &Value) -> Option<NodeState> {
-    let (kind, of) = value.as_object()?.iter().next()?;
-    let decision = |of: &Value| Some(Decision { cluster: from_hex(of.get("cluster")?)?, founders: nodes_from_json(of.get("founders")?)? });
-    let known = |of: &Value| {
-        let servers = nodes_from_json(of.get("servers")?)?;
-        Some(ClusterView { decision: decision(of)?, servers, as_of: of.get("as_of")?.as_u64()? })
+        NodeState::Bound { role: Role::Server, .. } | NodeState::Unbound(_) => false,
     };
-    match kind.as_str() {
-        "unbound" => {
-            let entries = of.get("join")?.as_array()?.iter().map(|entry| entry.as_str().map(str::to_owned)).collect::<Option<_>>()?;
-            let promised = match of.get("promised")? {
-                Value::Null => None,
-                ballot => Some(ballot_from_json(ballot)?),
-            };
-            let accepted = match of.get("accepted")? {
-                Value::Null => None,
-                accepted => Some((ballot_from_json(accepted.get("ballot")?)?, decision(accepted)?)),
-            };
-            let met = match of.get("met") {
-                None => BTreeMap::new(),
-                Some(met) => met.as_object()?.iter().map(|(entry, of)| Some((entry.clone(), from_hex(of)?))).collect::<Option<_>>()?,
-            };
-            Some(NodeState::Unbound(Unbound { list: from_hex(of.get("list")?)?, entries, promised, accepted, met }))
-        }
-        "bound" => {
-            let role = match of.get("role")?.as_str()? {
-                "server" => Role::Server,
-                "client" => Role::Client,
-                _ => return None,
-            };
-            Some(NodeState::Bound { role, known: known(of)? })
-        }
-        "enlisted" => {
-            let id = |name: &str| u64::from_str_radix(of.get(name)?.as_str()?, 16).ok();
-            let grant = PromotionGrant { member: id("member")?, cluster: id("of")?, since: of.get("since")?.as_u64()? };
-            Some(NodeState::Enlisted { known: known(of)?, grant })
-        }
-        "removed" => Some(NodeState::Removed { cluster: from_hex(of.get("cluster")?)? }),
-        _ => None,
+    if has_former_server {
+        let aside = set_aside(path, node, &[SERVER], options)?;
+        tracing::warn!(path = %aside.display(), "this node's server is no longer a member: its data was set aside");
     }
+    Ok((node, state))
 }
 
-fn ballot_to_json(ballot: &Ballot) -> Value {
-    json!({ "round": ballot.round, "by": hex(ballot.by.0) })
+/// Sets everything aside, and makes the directory that of a new node, which does not bootstrap.
+fn start_over(path: &Path, node: NodeId, state: &NodeState, file: RecordFile, options: &DirOptions) -> Result<(NodeId, NodeState)> {
+    let aside = set_aside(path, node, &[SERVER, KEY], options)?;
+    record::write(&aside, &RecordFile { record: file.record, ..RecordFile::default() })?;
+    state_file::write(&aside, node, state)?;
+    tracing::warn!(path = %aside.display(), "this node joins as a new client: its data was set aside");
+    create(path, &RecordFile { has_joined: true, successor: file.successor, ..RecordFile::default() }, options)
 }
 
-fn ballot_from_json(value: &Value) -> Option<Ballot> {
-    Some(Ballot { round: value.get("round")?.as_u64()?, by: NodeId(from_hex(value.get("by")?)?) })
-}
-
-fn nodes_to_json(nodes: &[NodeInfo]) -> Value {
-    let all = nodes.iter().map(|NodeInfo { node, name, peer_url, client_url }| {
-        json!({ "node": hex(node.0), "name": name, "peer_url": peer_url, "client_url": client_url })
-    });
-    all.collect()
-}
-
-fn nodes_from_json(value: &Value) -> Option<Vec<NodeInfo>> {
-    let text = |of: &Value, name: &str| of.get(name)?.as_str().map(str::to_owned);
-    let one = |of: &Value| {
-        let node = NodeId(from_hex(of.get("node")?)?);
-        Some(NodeInfo { node, name: text(of, "name")?, peer_url: text(of, "peer_url")?, client_url: text(of, "client_url")? })
-    };
-    value.as_array()?.iter().map(one).collect()
-}
-
-/// Any object with a valid checksum is refused, or round-trips. The input replaces a part of a valid state.
-#[cfg(fuzzing)]
-pub(crate) fn fuzz(input: &[u8]) {
-    let [kind, at, replaced, input @ ..] = input else { return };
-    let (nodes, ballot) = (json!([{ "node": "1", "name": "a", "peer_url": "b", "client_url": "c" }]), json!({ "round": 1, "by": "2" }));
-    let fields = json!({
-        "cluster": "1", "founders": nodes, "servers": nodes, "as_of": 1, "role": "server", "member": "1", "of": "2", "since": 3,
-        "list": "1", "join": ["a"], "promised": ballot, "accepted": { "ballot": ballot, "cluster": "1", "founders": [] }, "met": { "a": "1" },
-    });
-    let kind = ["unbound", "bound", "enlisted", "removed"][usize::from(*kind) % 4];
-    let mut text = json!({ "format": 1, "node": "1", "state": { kind: fields } }).to_string().into_bytes();
-    let at = usize::from(*at) * text.len() / 256;
-    text.splice(at..text.len().min(at + usize::from(*replaced)), input.iter().copied());
-    let (path, Ok(Value::Object(whole))) = (Path::new(FILE), serde_json::from_slice(&text)) else { return };
-    if let Ok((node, state)) = decode(path, seal(whole).as_bytes()) {
-        assert_eq!(decode(path, encode(node, &state).as_bytes()).ok(), Some((node, state)));
+/// Moves the server's log, and these entries of the node's directory, into new directories next to them. Returns the one for the entries.
+fn set_aside(path: &Path, node: NodeId, names: &[&str], options: &DirOptions) -> Result<PathBuf> {
+    let name = format!("{ASIDE}{}", DateTime::<Utc>::from(SystemTime::now()).format("%Y%m%dT%H%M%S%.3fZ"));
+    let log = node.to_string();
+    if let Some(logs) = options.wal_dir.as_deref().filter(|logs| logs.join(&log).exists()) {
+        move_into(logs, &name, &[&log])?;
     }
+    move_into(path, &name, names)
+}
+
+fn move_into(dir: &Path, name: &str, entries: &[&str]) -> Result<PathBuf> {
+    let mut older: Vec<PathBuf> = list_with_prefix(dir, ASIDE)?.into_iter().map(|(_, path)| path).collect();
+    older.sort();
+    let aside = dir.join(name);
+    make_dir(&aside)?;
+    for entry in entries.iter().filter(|entry| dir.join(entry).exists()) {
+        fs::rename(dir.join(entry), aside.join(entry)).map_err(|err| Error::io("rename", dir.join(entry), err))?;
+    }
+    sync_dir(&aside).and_then(|()| sync_dir(dir))?;
+    older.iter().rev().skip(ASIDE_MAX - 1).try_for_each(|path| remove_tree(path))?;
+    Ok(aside)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::paxos::node_info;
+    use super::super::paxos::{ClusterView, Decision, node_info};
+    use super::super::wire::id;
     use super::*;
+    use crate::proto::node::Record;
 
-    fn states() -> Vec<NodeState> {
-        let node_info = |id: u128| NodeInfo { name: format!("node \"{id}\""), ..node_info(id) };
-        let decision = Decision { cluster: u128::MAX, founders: vec![node_info(1), node_info(2), node_info(3)] };
-        let ballot = Ballot { round: u64::MAX, by: NodeId(1) };
-        let unbound = Unbound { list: 5, entries: vec!["a:1".into(), "b:2".into()], ..Unbound::default() };
-        let met = BTreeMap::from([("a:1".to_owned(), 7), ("b:2".to_owned(), u128::MAX)]);
-        let known = ClusterView { decision: decision.clone(), servers: vec![node_info(4)], as_of: u64::MAX };
-        vec![
-            NodeState::Unbound(unbound.clone()),
-            NodeState::Unbound(Unbound { promised: Some(ballot), ..unbound.clone() }),
-            NodeState::Unbound(Unbound { met, ..unbound.clone() }),
-            NodeState::Unbound(Unbound { promised: Some(ballot), accepted: Some((ballot, decision)), ..unbound }),
-            NodeState::Bound { role: Role::Server, known: known.clone() },
-            NodeState::Bound { role: Role::Client, known: known.clone() },
-            NodeState::Enlisted { known, grant: PromotionGrant { member: u64::MAX, cluster: 1, since: u64::MAX } },
-            NodeState::Removed { cluster: 7 },
-        ]
+    fn bound(role: Role) -> NodeState {
+        let servers = vec![node_info(1)];
+        NodeState::Bound { role, known: ClusterView { decision: Decision { cluster: 7, founders: servers.clone() }, servers, as_of: 0 } }
     }
 
-    /// The file as the first release wrote it.
-    #[test]
-    fn reads_first_release_file() {
-        let old = Map::from_iter([
-            ("format".to_owned(), 1.into()),
-            ("node".to_owned(), hex(9)),
-            ("state".to_owned(), json!({ "bound": { "role": "client", "cluster": hex(3), "founders": [], "servers": [], "as_of": 5 } })),
-        ]);
-        let known = ClusterView { decision: Decision { cluster: 3, founders: Vec::new() }, servers: Vec::new(), as_of: 5 };
-        let state = NodeState::Bound { role: Role::Client, known };
-        let text = seal(old);
-        assert!(matches!(decode(Path::new(FILE), text.as_bytes()), Ok((NodeId(9), read)) if read == state));
-        // The state is still written in the same form.
-        assert_eq!(encode(NodeId(9), &state), text);
-    }
-
-    #[test]
-    fn saved_state_round_trips() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("data");
-        let (first, state) = NodeDir::open(&path).unwrap();
-        assert!(matches!(state, NodeState::Unbound(Unbound { promised: None, accepted: None, .. })));
-        assert!(matches!(NodeDir::open(&path), Err(Error::Locked { .. })));
-        let node = first.node();
-        for state in states() {
-            first.save(&state).unwrap();
-            assert_eq!(decode(&path, &fs::read(path.join(FILE)).unwrap()).unwrap(), (node, state));
+    /// Leaves a node in this state, with a server's data that is marked with `mark`.
+    fn leave(path: &Path, options: &DirOptions, state: &NodeState, mark: &str) -> NodeId {
+        let (dir, _) = NodeDir::open(path, options).unwrap();
+        dir.save(state).unwrap();
+        for data in options.wal_dir.iter().map(|logs| logs.join(dir.node().to_string())).chain([dir.server()]) {
+            fs::create_dir_all(&data).unwrap();
+            fs::write(data.join("mark"), mark).unwrap();
         }
-        drop(first);
-        let (again, state) = NodeDir::open(&path).unwrap();
-        assert_eq!((again.node(), state), (node, NodeState::Removed { cluster: 7 }));
-        use std::os::unix::fs::PermissionsExt;
-        assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o700);
+        dir.node()
+    }
+
+    fn marks_aside(dir: &Path, entry: &str) -> Vec<String> {
+        let copies = list_with_prefix(dir, ASIDE).unwrap().into_iter();
+        let mut marks: Vec<String> = copies.map(|(_, copy)| fs::read_to_string(copy.join(entry).join("mark")).unwrap()).collect();
+        marks.sort();
+        marks
     }
 
     #[test]
-    fn detects_every_bit_flip() {
-        for state in states() {
-            let good = encode(NodeId(9), &state).into_bytes();
-            assert!(matches!(decode(Path::new(FILE), &good), Ok((NodeId(9), read)) if read == state));
-            for at in 0..good.len() {
-                for bit in 0..8 {
-                    let mut bad = good.clone();
-                    bad[at] ^= 1 << bit;
-                    assert!(matches!(decode(Path::new(FILE), &bad), Err(Error::Corrupt { .. })), "byte {at}, bit {bit}");
-                }
-                assert!(matches!(decode(Path::new(FILE), &good[..at]), Err(Error::Corrupt { .. })), "truncated at {at}");
-            }
+    fn client_keeps_the_newest_copies_of_its_former_servers() {
+        let root = tempfile::tempdir().unwrap();
+        let (path, logs) = (root.path().join("data"), root.path().join("logs"));
+        let options = DirOptions { wal_dir: Some(logs.clone()), ..DirOptions::default() };
+        for mark in ["1", "2", "3", "4", "5"] {
+            leave(&path, &options, &bound(Role::Client), mark);
+            // Copies are named by the millisecond.
+            std::thread::sleep(std::time::Duration::from_millis(2));
         }
+        let (dir, state) = NodeDir::open(&path, &options).unwrap();
+        assert!(state == bound(Role::Client) && !dir.server().exists());
+        assert_eq!(marks_aside(&path, SERVER), ["3", "4", "5"]);
+        assert_eq!(marks_aside(&logs, &dir.node().to_string()), ["3", "4", "5"]);
     }
 
     #[test]
-    fn foreign_and_newer_directories_are_refused() {
-        let dir = tempfile::tempdir().unwrap();
-        fs::create_dir_all(dir.path().join(SERVER)).unwrap();
-        assert!(matches!(NodeDir::open(dir.path()), Err(Error::Format { .. })));
-        let newer = seal(Map::from_iter([("format".to_owned(), (FORMAT + 1).into())]));
-        fs::write(dir.path().join(FILE), newer).unwrap();
-        let error = NodeDir::open(dir.path()).unwrap_err();
-        assert!(matches!(&error, Error::Format { what, .. } if what.contains("newer")), "{error}");
+    fn node_starts_over_unless_an_operator_has_removed_it() {
+        let options = DirOptions::default();
+        for (state, successor) in [(NodeState::Removed { cluster: 7 }, None), (bound(Role::Server), Some(8))] {
+            let root = tempfile::tempdir().unwrap();
+            let before = leave(root.path(), &options, &state, "old");
+            record::write(root.path(), &RecordFile { successor: successor.map(id).unwrap_or_default(), ..RecordFile::default() }).unwrap();
+            let (dir, state) = NodeDir::open(root.path(), &options).unwrap();
+            assert!(dir.node() != before && matches!(state, NodeState::Unbound(_)));
+            let file = record::read(root.path()).unwrap().unwrap();
+            assert!(file.has_joined && from_id(&file.successor) == successor);
+            assert_eq!(marks_aside(root.path(), SERVER), ["old"]);
+        }
+        let root = tempfile::tempdir().unwrap();
+        let mut record = Record::default();
+        record.remove_node(leave(root.path(), &options, &NodeState::Removed { cluster: 7 }, "old"), SystemTime::now());
+        record::write(root.path(), &RecordFile { record: Some(record), ..RecordFile::default() }).unwrap();
+        assert!(matches!(NodeDir::open(root.path(), &options), Err(Error::Removed)) && root.path().join(SERVER).exists());
+    }
+
+    #[cfg(feature = "tls")]
+    #[test]
+    fn key_of_another_node_is_refused() {
+        let (own, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let options = DirOptions { with_key: true, ..DirOptions::default() };
+        let [(dir, _), _other] = [&own, &other].map(|root| NodeDir::open(root.path(), &options).unwrap());
+        assert_eq!(dir.key().unwrap().derived_id(), dir.node().0);
+        fs::copy(other.path().join(KEY), own.path().join(KEY)).unwrap();
+        assert!(matches!(dir.key(), Err(Error::Corrupt { what, .. }) if what.contains("not the key of node")));
     }
 }

@@ -28,6 +28,7 @@
 //! | `message` | requests and responses |
 //! | `acceptor`, `proposer` | the two roles of Paxos |
 //! | `join` | joining a cluster that exists |
+//! | `policy` | when a node may take part in a bootstrap, and which nodes it prefers as servers |
 //! | `promotion` | making a client of the cluster a server, later |
 //!
 //! [`handle_request`]: PaxosNode::handle_request
@@ -39,6 +40,7 @@ use std::collections::BTreeMap;
 mod acceptor;
 mod join;
 mod message;
+mod policy;
 mod promotion;
 mod proposer;
 mod types;
@@ -46,6 +48,7 @@ mod types;
 pub use self::join::JOIN_TICKS;
 use self::join::KnownClusters;
 pub use self::message::{NodeRequest, NodeResponse};
+use self::policy::BootstrapPolicy;
 pub use self::promotion::{MembershipChange, NodeStanding, PromotionGrant, Refusal};
 use self::proposer::ClusterProposal;
 pub use self::proposer::{ATTEMPT_TICKS, RANK_TICKS};
@@ -83,6 +86,7 @@ pub struct PaxosNode {
     own_twice: bool,
     entries: BTreeMap<usize, EntryAnswer>,
     clusters: KnownClusters,
+    policy: BootstrapPolicy,
     proposal: Option<ClusterProposal>,
     failed_proposals: u32,
     /// The highest round seen.
@@ -122,6 +126,7 @@ impl PaxosNode {
             own_twice: false,
             entries: BTreeMap::new(),
             clusters: KnownClusters::default(),
+            policy: BootstrapPolicy::default(),
             proposal: None,
             failed_proposals: 0,
             round: 0,
@@ -183,7 +188,7 @@ impl PaxosNode {
     /// step at all times.
     #[doc(hidden)]
     pub fn essence(&self) -> impl std::hash::Hash + '_ {
-        (&self.me.node, &self.state, self.own, self.round, &self.proposal, self.serves, self.clusters.essence())
+        (&self.me.node, &self.state, self.own, self.round, &self.proposal, self.serves, self.clusters.essence(), self.may_bootstrap())
     }
 
     fn is_fresh(&self, entry: &EntryAnswer) -> bool {
@@ -268,7 +273,7 @@ impl PaxosNode {
             effects.extend(self.others().map(|at| Effect::Ask { at, ask: NodeRequest::Hello }));
             effects.extend(self.unanswered());
         }
-        if self.clusters.is_empty() {
+        if self.may_bootstrap() {
             effects.extend(self.tick_proposer());
         } else {
             // Joining takes precedence over bootstrapping.
@@ -306,6 +311,15 @@ impl PaxosNode {
         self.proposal = None;
         self.clusters = KnownClusters::default();
         vec![Effect::Save(self.state.clone()), Effect::Bound]
+    }
+
+    /// Makes a server a client of its cluster, after its member was removed.
+    #[doc(hidden)]
+    pub fn demote(&mut self) -> Vec<Effect> {
+        let Some((Role::Server, known)) = self.bound() else { return Vec::new() };
+        self.state = NodeState::Bound { role: Role::Client, known: known.clone() };
+        self.serves = false;
+        vec![Effect::Save(self.state.clone())]
     }
 
     /// Handles the removal of this node from the cluster's servers. A promoted node that has never voted becomes a client again.

@@ -35,6 +35,14 @@ pub(super) fn waiting_for(paxos: &PaxosNode, errors: &[Option<&str>]) -> String 
         });
     }
     let mut text = format!("{ready} of {} nodes are ready to bootstrap a cluster", paxos.needed());
+    let eligible = (0..list.entries.len()).filter(|at| paxos.is_eligible(*at)).count();
+    if paxos.is_forbidden() {
+        text = "no node of an existing cluster has answered, and this node may not bootstrap one (KV_BOOTSTRAP is false, or it has left a cluster)".into();
+    } else if eligible < list.servers {
+        text += &format!(", but only {eligible} of the listed nodes may be servers (KV_ELIGIBLE), and {} are needed", list.servers);
+    } else if paxos.is_listening() {
+        text += ", once this node has listened for an existing cluster (KV_BOOTSTRAP_DELAY)";
+    }
     if !missing.is_empty() {
         text = format!("{text}; {}", missing.join(", "));
     }
@@ -55,7 +63,8 @@ pub(super) fn conflict(paxos: &PaxosNode) -> Option<String> {
     }
     let entries = &paxos.list().entries;
     let at = |places: &[usize]| places.iter().filter_map(|at| entries.get(*at)).map(String::as_str).collect::<Vec<_>>().join(", ");
-    let each: Vec<_> = clusters.iter().map(|(cluster, places)| format!("{cluster:032x} at {}", at(places))).collect();
+    let source = |places: &[usize]| if places.is_empty() { "by its announcement".into() } else { format!("at {}", at(places)) };
+    let each: Vec<_> = clusters.iter().map(|(cluster, places)| format!("{cluster:032x} {}", source(places))).collect();
     Some(format!(
         "nodes of different clusters have answered at the entries of JOIN: {}. This node joins none of them: keep the entries of only \
          one cluster in JOIN, or have the other clusters' nodes join it with empty directories, and restart this node",

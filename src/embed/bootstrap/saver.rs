@@ -1,27 +1,26 @@
-//! Writes a node's state to its directory. It uses a dedicated thread, because all of the runtime's blocking threads may be waiting for
-//! DNS.
+//! Writes a node's files. It uses a dedicated thread, because all of the runtime's blocking threads may be waiting for DNS.
 
 use std::sync::Arc;
-use std::sync::mpsc as blocking;
 use std::thread::JoinHandle;
 
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot};
 
 use super::node_dir::NodeDir;
-use super::paxos::NodeState;
 use crate::error::{Error, Result};
 
-/// Maximum queued states. There is never more than one, because the driver waits for each save.
-const SAVES_MAX: usize = 1;
+/// Maximum queued writes. When full, the caller waits.
+const WRITES_MAX: usize = 2;
 
-/// A state, and the channel for the result.
-type Save = (NodeState, oneshot::Sender<Result<()>>);
+/// A write; `None` ends the thread.
+type Write = Option<Box<dyn FnOnce(&NodeDir) + Send>>;
 
-/// Sends states to the thread, which exits when the `Saver` is dropped.
-pub(super) struct Saver(blocking::SyncSender<Save>);
+/// Sends writes to the thread.
+#[derive(Clone)]
+pub(crate) struct Saver(mpsc::Sender<Write>);
 
-/// The writer thread. It holds the directory until it exits.
-pub(super) struct SaverThread {
+/// The writer thread. It holds the directory until it exits: when it is stopped, or all savers are dropped.
+pub(crate) struct SaverThread {
+    saver: Saver,
     thread: JoinHandle<()>,
     /// No value is ever sent. The channel closes when the thread has dropped the directory.
     ended: oneshot::Receiver<()>,
@@ -31,37 +30,63 @@ impl Saver {
     /// # Errors
     /// `Io` if the thread cannot be started.
     pub fn start(dir: Arc<NodeDir>) -> Result<(Saver, SaverThread)> {
-        let (saves, queue) = blocking::sync_channel::<Save>(SAVES_MAX);
+        let (writes, mut queue) = mpsc::channel::<Write>(WRITES_MAX);
         let (alive, ended) = oneshot::channel();
-        let write = move || {
-            while let Ok((state, done)) = queue.recv() {
-                // The driver may have been stopped since.
-                let _ = done.send(dir.save(&state));
+        let run = move || {
+            while let Some(Some(write)) = queue.blocking_recv() {
+                write(&dir);
             }
             drop(dir);
             drop::<oneshot::Sender<()>>(alive);
         };
-        let thread = std::thread::Builder::new().name("quorate-embed-save".into()).spawn(write);
+        let thread = std::thread::Builder::new().name("quorate-embed-save".into()).spawn(run);
         let thread = thread.map_err(|err| Error::io("start the thread that writes", "the node's state", err))?;
-        Ok((Saver(saves), SaverThread { thread, ended }))
+        Ok((Saver(writes.clone()), SaverThread { saver: Saver(writes), thread, ended }))
     }
 
-    /// Returns when the state is on disk.
-    pub async fn save(&self, state: NodeState) -> Result<()> {
+    /// Runs a write on the thread, and returns its result.
+    pub async fn run(&self, write: impl FnOnce(&NodeDir) -> Result<()> + Send + 'static) -> Result<()> {
         let gone = || Error::Failed("the thread that writes the node's state has exited".into());
-        let (done, saved) = oneshot::channel();
-        // This does not block, because the previous save has completed.
-        self.0.send((state, done)).map_err(|_| gone())?;
-        saved.await.unwrap_or_else(|_| Err(gone()))
+        let (done, written) = oneshot::channel();
+        // The caller may have been cancelled since.
+        self.0.send(Some(Box::new(move |dir| drop(done.send(write(dir)))))).await.map_err(|_| gone())?;
+        written.await.unwrap_or_else(|_| Err(gone()))
     }
 }
 
 impl SaverThread {
-    /// Returns when the last state is written, and the directory is unlocked.
-    pub async fn join(self) {
+    /// Returns when the queued writes are done, and the thread has released the directory. Later writes fail.
+    pub async fn stop(self) {
+        let _ = self.saver.0.send(None).await;
         let _ = self.ended.await;
         if self.thread.join().is_err() {
             tracing::error!("the thread that writes the node's state has panicked");
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::node_dir::DirOptions;
+    use super::super::paxos::{NodeState, Unbound};
+    use super::*;
+
+    /// A stopped thread has unlocked the directory, at whatever moment it is stopped, and although savers remain.
+    #[tokio::test]
+    async fn stopped_thread_unlocks_directory() {
+        let dir = tempfile::tempdir().unwrap();
+        for round in 0..20 {
+            let (held, _) = NodeDir::open(dir.path(), &DirOptions::default()).unwrap();
+            let (saver, thread) = Saver::start(Arc::new(held)).unwrap();
+            let writer = saver.clone();
+            tokio::spawn(async move { writer.run(|dir| dir.save(&NodeState::Unbound(Unbound::default()))).await });
+            // Stop sometimes before the write, and sometimes during it.
+            for _ in 0..round {
+                tokio::task::yield_now().await;
+            }
+            thread.stop().await;
+            assert!(saver.run(|_| Ok(())).await.is_err());
+        }
+        NodeDir::open(dir.path(), &DirOptions::default()).unwrap();
     }
 }

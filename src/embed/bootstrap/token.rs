@@ -26,6 +26,10 @@ impl Token {
         !self.0.is_empty()
     }
 
+    pub(crate) fn len(&self) -> usize {
+        self.0.len()
+    }
+
     fn mac(&self, kind: Kind, envelope: &Envelope) -> Option<Hmac<Sha256>> {
         let mut mac = Hmac::<Sha256>::new_from_slice(&self.0).ok().filter(|_| self.is_set())?;
         mac.update(&envelope.version.to_be_bytes());

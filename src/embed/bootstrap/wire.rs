@@ -21,19 +21,23 @@ use crate::proto::founding as proto;
 use crate::proto::founding::order::Order as ProtoChange;
 use crate::proto::founding::question::Question as ProtoRequest;
 use crate::proto::founding::reply::Reply as ProtoResponse;
+use crate::proto::node::Extension;
 
 /// Version of the messages.
 const VERSION: u32 = 1;
 
-/// Maximum servers in a message. A cluster has three servers, and a few more during a membership change. A message that exceeds the limit
-/// is rejected.
-const SERVERS_MAX: usize = 32;
+/// Maximum servers in a message. A cluster has up to five servers, and a few more during a membership change. A message that exceeds the
+/// limit is rejected.
+pub(crate) const SERVERS_MAX: usize = 32;
 
 /// Maximum bytes in a URL, or in a server's name. A message with a longer string is refused.
 const TEXT_MAX: usize = 1024;
 
 /// Maximum bytes in a node's name. A longer name is refused, in the configuration and in a message.
 const NAME_MAX: usize = 200;
+
+/// Maximum bytes in a node's report, which the receiver keeps. A message with a larger one is refused.
+const REPORT_BYTES_MAX: usize = 4096;
 
 /// Whether a node may have this name. The founders are passed to the server as `name=url,name=url`, whose parts are trimmed. If parsing
 /// that string altered a name, no founder could start its server.
@@ -53,8 +57,14 @@ fn malformed() -> Status {
     Status::invalid_argument("a field of the message is missing, or has a wrong value")
 }
 
+fn extension_from(bytes: Bytes) -> Result<Extension, Status> {
+    // Copying keeps a stored report from holding on to the whole message.
+    let extension = Extension::decode(&bytes[..]).map_err(|err| Status::invalid_argument(err.to_string()))?;
+    if extension.report.as_ref().is_some_and(|report| report.encoded_len() > REPORT_BYTES_MAX) { Err(malformed()) } else { Ok(extension) }
+}
+
 /// Puts a request into an envelope. `to` is the recipient, if the request is for a specific node.
-pub(crate) fn request(token: &Token, to: Option<NodeId>, request: &NodeRequest) -> proto::Envelope {
+pub(crate) fn request(token: &Token, to: Option<NodeId>, request: &NodeRequest, extension: &Extension) -> proto::Envelope {
     let request = match request {
         NodeRequest::Hello => ProtoRequest::Hello(proto::Hello {}),
         NodeRequest::Prepare { list, ballot } => ProtoRequest::Prepare(proto::Prepare { list: id(*list), ballot: Some(ballot_to(ballot)) }),
@@ -71,7 +81,7 @@ pub(crate) fn request(token: &Token, to: Option<NodeId>, request: &NodeRequest) 
         }
         NodeRequest::Order { ticket, order } => ProtoRequest::Order(proto::Order { ticket: id(*ticket), order: Some(change_to(order)) }),
     };
-    let body = proto::Question { question: Some(request) }.encode_to_vec().into();
+    let body = proto::Question { question: Some(request), extension: extension.encode_to_vec().into() }.encode_to_vec().into();
     let nonce = Bytes::copy_from_slice(&rand::random::<[u8; 16]>());
     let to = to.map_or_else(Bytes::new, |to| id(to.0));
     let mut envelope = proto::Envelope { version: VERSION, to, body, nonce, seal: Bytes::new() };
@@ -83,10 +93,11 @@ pub(crate) fn request(token: &Token, to: Option<NodeId>, request: &NodeRequest) 
 ///
 /// # Errors
 /// The seal is missing or wrong, the request is for another node, or it cannot be read.
-pub(crate) fn open_request(token: &Token, own: NodeId, envelope: &proto::Envelope) -> Result<NodeRequest, Status> {
+pub(crate) fn open_request(token: &Token, own: NodeId, envelope: &proto::Envelope) -> Result<(NodeRequest, Extension), Status> {
     check_version(envelope)?;
     token.verify(Kind::Request, envelope)?;
-    let request = proto::Question::decode(envelope.body.clone()).map_err(|err| Status::invalid_argument(err.to_string()))?.question;
+    let proto::Question { question: request, extension } =
+        proto::Question::decode(envelope.body.clone()).map_err(|err| Status::invalid_argument(err.to_string()))?;
     let is_for_all = matches!(request, Some(ProtoRequest::Hello(_) | ProtoRequest::Present(_)));
     if !is_for_all && from_id(&envelope.to) != Some(own.0) {
         return Err(Status::failed_precondition(format!("this is node {own}, and the message is for another node")));
@@ -110,11 +121,11 @@ pub(crate) fn open_request(token: &Token, own: NodeId, envelope: &proto::Envelop
             ProtoRequest::Order(order) => NodeRequest::Order { ticket: from_id(&order.ticket)?, order: change_from(order.order?)? },
         })
     };
-    read().ok_or_else(malformed)
+    Ok((read().ok_or_else(malformed)?, extension_from(extension)?))
 }
 
 /// Puts the response to a request into an envelope.
-pub(crate) fn response(token: &Token, request: &proto::Envelope, response: &NodeResponse) -> proto::Envelope {
+pub(crate) fn response(token: &Token, request: &proto::Envelope, response: &NodeResponse, extension: &Extension) -> proto::Envelope {
     let message = match response {
         NodeResponse::Unbound { who, list, listed, servers } => {
             let (listed, servers) = (u32::try_from(*listed).unwrap_or(u32::MAX), u32::try_from(*servers).unwrap_or(u32::MAX));
@@ -147,7 +158,9 @@ pub(crate) fn response(token: &Token, request: &proto::Envelope, response: &Node
             ProtoResponse::Ordered(proto::Ordered { failure })
         }
     };
-    let body = proto::Reply { who: id(response.who().0), reply: Some(message) }.encode_to_vec().into();
+    let body = proto::Reply { who: id(response.who().0), reply: Some(message), extension: extension.encode_to_vec().into() }
+        .encode_to_vec()
+        .into();
     let mut envelope = proto::Envelope { version: VERSION, to: Bytes::new(), body, nonce: request.nonce.clone(), seal: Bytes::new() };
     envelope.seal = token.seal(Kind::Response, &envelope);
     envelope
@@ -157,13 +170,18 @@ pub(crate) fn response(token: &Token, request: &proto::Envelope, response: &Node
 ///
 /// # Errors
 /// As [`open_request`].
-pub(crate) fn open_response(token: &Token, request: &proto::Envelope, envelope: &proto::Envelope) -> Result<NodeResponse, Status> {
+pub(crate) fn open_response(
+    token: &Token,
+    request: &proto::Envelope,
+    envelope: &proto::Envelope,
+) -> Result<(NodeResponse, Extension), Status> {
     check_version(envelope)?;
     token.verify(Kind::Response, envelope)?;
     if envelope.nonce != request.nonce {
         return Err(Status::unauthenticated("the response belongs to another request"));
     }
     let response = proto::Reply::decode(envelope.body.clone()).map_err(|err| Status::invalid_argument(err.to_string()))?;
+    let extension = response.extension;
     let read = || {
         let who = NodeId(from_id(&response.who)?);
         let message = match response.reply? {
@@ -209,14 +227,14 @@ pub(crate) fn open_response(token: &Token, request: &proto::Envelope, envelope: 
         };
         (message.who() == who).then_some(message)
     };
-    read().ok_or_else(malformed)
+    Ok((read().ok_or_else(malformed)?, extension_from(extension)?))
 }
 
-fn id(id: u128) -> Bytes {
+pub(crate) fn id(id: u128) -> Bytes {
     Bytes::copy_from_slice(&id.to_be_bytes())
 }
 
-fn from_id(bytes: &[u8]) -> Option<u128> {
+pub(crate) fn from_id(bytes: &[u8]) -> Option<u128> {
     bytes.try_into().ok().map(u128::from_be_bytes)
 }
 
@@ -230,7 +248,7 @@ fn ballot_from(ballot: proto::Ballot) -> Option<Ballot> {
     (ballot.round < u64::MAX / 2).then_some(Ballot { round: ballot.round, by: NodeId(from_id(&ballot.by)?) })
 }
 
-fn node_to(candidate: &NodeInfo) -> proto::Candidate {
+pub(crate) fn node_to(candidate: &NodeInfo) -> proto::Candidate {
     let NodeInfo { node, name, peer_url, client_url } = candidate.clone();
     proto::Candidate { node: id(node.0), name, peer_url, client_url }
 }
@@ -270,7 +288,7 @@ fn proposal_from(proposal: proto::Proposal) -> Option<(Ballot, Decision)> {
     Some((ballot_from(proposal.ballot?)?, decision_from(proposal.decision?)?))
 }
 
-fn known_to(known: &ClusterView) -> proto::Known {
+pub(crate) fn known_to(known: &ClusterView) -> proto::Known {
     proto::Known { decision: Some(decision_to(&known.decision)), servers: known.servers.iter().map(node_to).collect(), as_of: known.as_of }
 }
 
@@ -296,7 +314,7 @@ fn change_from(change: ProtoChange) -> Option<MembershipChange> {
     }
 }
 
-fn known_from(known: proto::Known) -> Option<ClusterView> {
+pub(crate) fn known_from(known: proto::Known) -> Option<ClusterView> {
     Some(ClusterView { decision: decision_from(known.decision?)?, servers: all_from(known.servers, server_from)?, as_of: known.as_of })
 }
 
@@ -304,6 +322,18 @@ fn known_from(known: proto::Known) -> Option<ClusterView> {
 mod tests {
     use super::super::paxos::node_info;
     use super::*;
+
+    fn extension() -> Extension {
+        Extension { wants_certificate: true, ..Extension::default() }
+    }
+
+    fn request(token: &Token, to: Option<NodeId>, request: &NodeRequest) -> proto::Envelope {
+        super::request(token, to, request, &extension())
+    }
+
+    fn response(token: &Token, request: &proto::Envelope, response: &NodeResponse) -> proto::Envelope {
+        super::response(token, request, response, &extension())
+    }
 
     fn decision() -> Decision {
         Decision { cluster: 77, founders: vec![node_info(1), node_info(2), node_info(3)] }
@@ -352,10 +382,10 @@ mod tests {
         for token in [Token::default(), Token::new("secret")] {
             for asked in requests() {
                 let envelope = request(&token, Some(NodeId(2)), &asked);
-                assert_eq!(open_request(&token, NodeId(2), &envelope).unwrap(), asked);
+                assert_eq!(open_request(&token, NodeId(2), &envelope).unwrap(), (asked, extension()));
                 for answer in responses() {
                     let sealed = response(&token, &envelope, &answer);
-                    assert_eq!(open_response(&token, &envelope, &sealed).unwrap(), answer);
+                    assert_eq!(open_response(&token, &envelope, &sealed).unwrap(), (answer, extension()));
                 }
             }
         }

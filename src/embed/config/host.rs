@@ -2,10 +2,35 @@
 
 use std::net::{IpAddr, Ipv6Addr};
 
+use crate::config::without_user;
+
 /// Normalizes the address of a node, so that equal addresses compare equal as strings.
 pub(in crate::embed) fn address(text: &str, default_port: u16) -> Result<String, String> {
-    let (host, port) = host_and_port(text, default_port)?;
+    let (host, port) = host_and_port(split_scheme(text)?.1, default_port)?;
     Ok(if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") })
+}
+
+/// Splits `http://` or `https://`, in any case, and a trailing slash from an address. Returns whether the scheme is `https`.
+pub(super) fn split_scheme(text: &str) -> Result<(bool, &str), String> {
+    let Some((scheme, rest)) = text.trim().split_once("://") else { return Ok((false, text)) };
+    match scheme.to_ascii_lowercase().as_str() {
+        known @ ("http" | "https") => Ok((known == "https", rest.strip_suffix('/').unwrap_or(rest))),
+        _ => Err(format!("{}:// is not supported; use http:// or https://", without_user(scheme))),
+    }
+}
+
+/// Normalizes a DNS name.
+pub(super) fn name(text: &str) -> Result<String, String> {
+    // A name that ends in a number is a mistyped IP address.
+    let is_name = |host: &String| !host.contains(':') && host.rsplit('.').next().is_some_and(|last| last.parse::<u32>().is_err());
+    let host = host_and_port(text, 0).ok().filter(|(_, port)| *port == 0).map(|(host, _)| host);
+    host.filter(is_name).ok_or_else(|| "it must be an IP address or a DNS name, without a port".into())
+}
+
+/// Whether an address, with or without a port, is on loopback.
+pub(super) fn is_loopback(address: &str) -> bool {
+    let host = split_scheme(address).and_then(|(_, rest)| host_and_port(rest, 0));
+    host.is_ok_and(|(host, _)| host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback()))
 }
 
 /// Splits `host`, `host:port`, `[v6]`, `[v6]:port`, or a bare IPv6 address. Names are lowercased, and IP addresses are returned in their

@@ -1,13 +1,15 @@
 //! Reads an [`EmbedConfig`] from variables and files. Both sources use the same table of settings.
 
+use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use super::host::{host_and_port, port};
-use super::{Backend, EmbedConfig, REPLACE_AFTER_MIN, Servers};
+use super::host::{self, host_and_port, port, split_scheme};
+use super::{Backend, EmbedConfig, REPLACE_AFTER_MIN, Servers, TlsMode};
 use crate::client::Secret;
 use crate::config::{BackupConfig, Url, parse_duration, parse_url, without_user};
 use crate::embed::bootstrap::token::Token;
+use crate::embed::bootstrap::wire::is_name;
 use crate::error::{Error, Result};
 
 /// The variable that names the file.
@@ -18,6 +20,9 @@ const ETCD_PORT: u16 = 2379;
 
 /// Maximum size of a token file. A larger file is rejected, because it is probably the wrong file.
 const TOKEN_BYTES_MAX: u64 = 4096;
+
+/// The shortest certificate lifetime that a file or the environment may set. A node must have time for several attempts to renew.
+const CERT_LIFETIME_MIN: Duration = Duration::from_secs(60);
 
 /// The result of parsing a value. The error describes the expected value.
 type Read<T> = std::result::Result<T, String>;
@@ -38,25 +43,43 @@ const fn alias(name: &'static str, alias: &'static str, read: fn(&mut EmbedConfi
 }
 
 /// Settings whose value is never shown.
-const SECRETS: [&str; 2] = ["KV_TOKEN", "ETCD_PASSWORD"];
+const SECRETS: [&str; 3] = ["KV_TOKEN", "KV_PREVIOUS_TOKEN", "ETCD_PASSWORD"];
 
 #[rustfmt::skip]
 #[allow(deprecated, reason = "the old name of a setting fills the old field")]
 const SETTINGS: &[Setting] = &[
-    setting("KV_BACKEND", |config, text| put(&mut config.backend, match text {
+    setting("KV_BACKEND", |config, text| put(&mut config.backend, match keyword(text).as_str() {
         "embedded" => Ok(Backend::Embedded),
         "etcd" => Ok(Backend::Etcd),
         _ => Err("it must be embedded or etcd".into()),
     })),
-    alias("KV_ADDR", "ETCD_ENDPOINTS", |config, text| put(&mut config.addr, text.split(',').map(|part| etcd_url(part.trim())).collect())),
-    setting("JOIN", |config, text| put(&mut config.join, Ok(text.split(',').map(|part| part.trim().to_owned()).collect()))),
-    setting("KV_SERVERS", |config, text| put(&mut config.servers, match text {
-        "auto" => Ok(Servers::Auto),
-        "1" => Ok(Servers::One),
-        "3" => Ok(Servers::Three),
-        _ => Err("it must be 1, 3 or auto".into()),
-    })),
-    setting("ADVERTISE_IP", |config, text| put(&mut config.advertise_ip, text.parse().map(Some).map_err(|_| "it must be an IP address".into()))),
+    alias("KV_ADDR", "ETCD_ENDPOINTS", |config, text| put(&mut config.addr, entries(text).map(etcd_url).collect())),
+    setting("JOIN", |config, text| put(&mut config.join, Ok(entries(text).map(str::to_owned).collect()))),
+    setting("KV_SERVERS", |config, text| {
+        (config.servers, config.server_count) = match keyword(text).as_str() {
+            "auto" => (Servers::Auto, None),
+            "1" => (Servers::One, None),
+            "3" => (Servers::Three, None),
+            "5" => (Servers::Auto, Some(5)),
+            _ => return Err("it must be 1, 3, 5 or auto".into()),
+        };
+        Ok(())
+    }),
+    setting("KV_BOOTSTRAP", |config, text| put(&mut config.bootstrap, boolean(text))),
+    setting("KV_BOOTSTRAP_DELAY", |config, text| put(&mut config.bootstrap_delay, parse_duration(text.trim()))),
+    setting("KV_ZONE", |config, text| put(&mut config.zone, Ok(text.trim().into()))),
+    setting("KV_ELIGIBLE", |config, text| put(&mut config.eligible, boolean(text))),
+    setting("KV_LEADER_PRIORITY", |config, text| {
+        put(&mut config.leader_priority, text.trim().parse().map_err(|_| "it must be a number, 0 or more".into()))
+    }),
+    setting("ADVERTISE_IP", |config, text| {
+        (config.advertise_ip, config.advertise_name) = match ip(text) {
+            Ok(ip) => (Some(ip), None),
+            Err(_) => (None, Some(host::name(text)?)),
+        };
+        Ok(())
+    }),
+    setting("KV_LISTEN_IP", |config, text| put(&mut config.listen_ip, ip(text).map(Some))),
     setting("KV_CLIENT_PORT", |config, text| put(&mut config.client_port, port(text))),
     setting("KV_PEER_PORT", |config, text| put(&mut config.peer_port, port(text))),
     setting("HOSTNAME", |config, text| put(&mut config.hostname, Ok(text.into()))),
@@ -64,6 +87,18 @@ const SETTINGS: &[Setting] = &[
     setting("KV_WAL_DIR", |config, text| put(&mut config.wal_dir, Ok(Some(text.into())))),
     setting("KV_TOKEN", |config, text| put(&mut config.token, token(text.as_bytes()))),
     setting("KV_TOKEN_FILE", |config, text| put(&mut config.token, token_file(Path::new(text)))),
+    setting("KV_PREVIOUS_TOKEN", |config, text| put(&mut config.previous_token, token(text.as_bytes()))),
+    setting("KV_PREVIOUS_TOKEN_FILE", |config, text| put(&mut config.previous_token, token_file(Path::new(text)))),
+    setting("KV_TLS_MODE", |config, text| put(&mut config.tls_mode, match keyword(text).as_str() {
+        "auto" => Ok(TlsMode::Auto),
+        "prepare" => Ok(TlsMode::Prepare),
+        "required" => Ok(TlsMode::Required),
+        _ => Err("it must be auto, prepare or required".into()),
+    })),
+    setting("KV_CERT_LIFETIME", |config, text| put(&mut config.cert_lifetime, match parse_duration(text.trim())? {
+        lifetime if lifetime < CERT_LIFETIME_MIN => Err("it must be 1m or more".into()),
+        lifetime => Ok(lifetime),
+    })),
     setting("KV_START_TIMEOUT", |config, text| put(&mut config.start_timeout, parse_duration(text))),
     setting("KV_PROMOTE_TIMEOUT", |config, text| put(&mut config.promote_timeout, parse_duration(text))),
     setting("KV_ENLIST_TIMEOUT", |config, text| put(&mut config.enlist_timeout, parse_duration(text))),
@@ -74,7 +109,7 @@ const SETTINGS: &[Setting] = &[
     setting("KV_PEER_TLS_CA", |config, text| put(&mut config.peer_tls.ca, Ok(Some(text.into())))),
     setting("KV_PEER_TLS_CERT", |config, text| put(&mut config.peer_tls.cert, Ok(Some(text.into())))),
     setting("KV_PEER_TLS_KEY", |config, text| put(&mut config.peer_tls.key, Ok(Some(text.into())))),
-    setting("KV_PLAINTEXT", |config, text| put(&mut config.plaintext, text.parse().map_err(|_| "it must be true or false".into()))),
+    setting("KV_PLAINTEXT", |config, text| put(&mut config.plaintext, boolean(text))),
     alias("TLS_ETCD_CA", "ETCD_TLS_CLIENT_CA", |config, text| put(&mut config.etcd_tls.ca, Ok(Some(text.into())))),
     alias("TLS_ETCD_CLIENT_CERT", "ETCD_TLS_CLIENT_CERT", |config, text| put(&mut config.etcd_tls.cert, Ok(Some(text.into())))),
     alias("TLS_ETCD_CLIENT_KEY", "ETCD_TLS_CLIENT_KEY", |config, text| put(&mut config.etcd_tls.key, Ok(Some(text.into())))),
@@ -101,6 +136,28 @@ fn put<T>(field: &mut T, value: Read<T>) -> Read<()> {
     Ok(())
 }
 
+fn keyword(text: &str) -> String {
+    text.trim().to_ascii_lowercase()
+}
+
+fn boolean(text: &str) -> Read<bool> {
+    match keyword(text).as_str() {
+        "true" | "t" | "1" | "yes" | "on" => Ok(true),
+        "false" | "f" | "0" | "no" | "off" => Ok(false),
+        _ => Err("it must be true or false".into()),
+    }
+}
+
+/// The entries of a list. Templates leave empty entries, and separate entries by spaces or line breaks as well as commas.
+fn entries(text: &str) -> impl Iterator<Item = &str> {
+    text.split(|c: char| c == ',' || c.is_whitespace()).filter(|entry| !entry.is_empty())
+}
+
+fn ip(text: &str) -> Read<IpAddr> {
+    let text = text.trim();
+    text.strip_prefix('[').and_then(|text| text.strip_suffix(']')).unwrap_or(text).parse().map_err(|_| "it must be an IP address".into())
+}
+
 fn find(name: &str) -> Option<&'static Setting> {
     SETTINGS.iter().find(|setting| setting.name == name || setting.alias == Some(name))
 }
@@ -116,7 +173,10 @@ impl EmbedConfig {
             let name = name.into_string().ok()?;
             (name == CONFIG_FILE || find(&name).is_some()).then(|| (name, value.to_string_lossy().into_owned()))
         });
-        EmbedConfig::from_vars(ours)
+        // Shells and systemd do not export HOSTNAME.
+        let machine = rustix::system::uname().nodename().to_str().ok().filter(|name| is_name(name)).map(str::to_owned);
+        let defaults = EmbedConfig::default();
+        EmbedConfig { hostname: machine.unwrap_or(defaults.hostname), ..defaults }.with_vars(ours)
     }
 
     /// Reads the given variables. See [`from_env`](Self::from_env).
@@ -124,10 +184,14 @@ impl EmbedConfig {
     /// # Errors
     /// [`Error::Config`] for the first invalid setting.
     pub fn from_vars(vars: impl IntoIterator<Item = (String, String)>) -> Result<EmbedConfig> {
+        EmbedConfig::default().with_vars(vars)
+    }
+
+    fn with_vars(self, vars: impl IntoIterator<Item = (String, String)>) -> Result<EmbedConfig> {
         let mut vars: Vec<(String, String)> = vars.into_iter().filter(|(_, value)| !value.is_empty()).collect();
         // Aliases first, so that a setting's own name wins.
         vars.sort_by_key(|(name, _)| find(name).is_some_and(|setting| setting.name == name));
-        let mut config = EmbedConfig::default();
+        let mut config = self;
         if let Some((_, path)) = vars.iter().find(|(name, _)| name == CONFIG_FILE) {
             config.read_file(Path::new(path))?;
         }
@@ -215,11 +279,8 @@ fn replace_after(text: &str) -> Read<Option<Duration>> {
 }
 
 fn etcd_url(text: &str) -> Read<Url> {
-    let (scheme, rest) = match text.split_once("://") {
-        Some((scheme @ ("http" | "https"), rest)) => (scheme, rest.strip_suffix('/').unwrap_or(rest)),
-        Some((scheme, _)) => return Err(format!("{}:// is not supported; use http:// or https://", without_user(scheme))),
-        None => ("http", text),
-    };
+    let (is_tls, rest) = split_scheme(text)?;
+    let scheme = if is_tls { "https" } else { "http" };
     let (host, port) = host_and_port(rest, ETCD_PORT)?;
     let host = if host.contains(':') { format!("[{host}]") } else { host };
     parse_url(&format!("{scheme}://{host}:{port}"))
@@ -227,11 +288,12 @@ fn etcd_url(text: &str) -> Read<Url> {
 
 /// Refuses two sources for the token, because one of them would be ignored.
 fn check_tokens<'a>(given: impl Iterator<Item = &'a str>) -> Result<()> {
-    let sources: std::collections::BTreeSet<&str> = given.filter(|name| ["KV_TOKEN", "KV_TOKEN_FILE"].contains(name)).collect();
-    if sources.len() > 1 {
-        return Err(Error::Config("KV_TOKEN and KV_TOKEN_FILE are both set; unset one".into()));
+    let given: Vec<&str> = given.collect();
+    let is_twice = |name: &&str| given.contains(name) && given.contains(&&*format!("{name}_FILE"));
+    match ["KV_TOKEN", "KV_PREVIOUS_TOKEN"].into_iter().find(is_twice) {
+        Some(name) => Err(Error::Config(format!("{name} and {name}_FILE are both set; unset one"))),
+        None => Ok(()),
     }
-    Ok(())
 }
 
 fn token_file(path: &Path) -> Read<Token> {

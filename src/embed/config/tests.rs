@@ -14,25 +14,33 @@ fn errors_name_the_invalid_setting() {
     for (vars, want) in [
         (&[][..], "JOIN is blank"),
         (&[("JOIN", " , ")], "JOIN is blank"),
-        (&[("JOIN", "10.0.0.1,,10.0.0.2"), here], "JOIN has \"\""),
+        (&[("JOIN", "ftp://10.0.0.1"), here], "JOIN has \"ftp://10.0.0.1\"; ftp:// is not supported"),
         (&[("JOIN", "10.0.0.1,10.0.0.1:5707"), here], "JOIN has 10.0.0.1:5707 twice"),
         (&[("JOIN", "a/b"), here], "JOIN has \"a/b\""),
         (&[("JOIN", "a:0"), here], "JOIN has \"a:0\""),
         (&[("JOIN", "10.0.0.1,localhost"), here], "JOIN has localhost:5707 and ADVERTISE_IP is 10.0.0.1"),
         (&[("JOIN", "127.0.0.1"), here], "JOIN has 127.0.0.1:5707"),
         (&[("JOIN", "10.0.0.1"), ("ADVERTISE_IP", "127.0.0.1")], "ADVERTISE_IP is a loopback address"),
-        (&[("JOIN", "10.0.0.1"), ("ADVERTISE_IP", "node")], "ADVERTISE_IP is \"node\""),
+        (&[("JOIN", "10.0.0.1"), ("ADVERTISE_IP", "10.0.0.256")], "ADVERTISE_IP is \"10.0.0.256\""),
+        (&[("JOIN", "10.0.0.1"), ("ADVERTISE_IP", "node:5707")], "it must be an IP address or a DNS name, without a port"),
+        (&[("JOIN", "127.0.0.1"), ("KV_LISTEN_IP", "0.0.0.0")], "the nodes would use plain text"),
+        (&[("JOIN", "a,b,c,d"), here, ("KV_SERVERS", "5")], "KV_SERVERS is 5, but JOIN has 4 entries"),
+        (&[("JOIN", "10.0.0.1"), here, ("KV_ZONE", "a\nb")], "KV_ZONE is"),
+        (&[("JOIN", "10.0.0.1"), here, ("KV_LEADER_PRIORITY", "-1")], "KV_LEADER_PRIORITY is \"-1\""),
+        (&[("JOIN", "10.0.0.1"), here, ("KV_CERT_LIFETIME", "59s")], "KV_CERT_LIFETIME is \"59s\"; it must be 1m or more"),
+        (&[("JOIN", "10.0.0.1"), here, ("KV_PREVIOUS_TOKEN", "hunter2")], "KV_PREVIOUS_TOKEN is set, and KV_TOKEN is not"),
+        (&[("JOIN", "10.0.0.1"), here, ("KV_TLS_MODE", "prepare")], "KV_TLS_MODE is set, and KV_TOKEN is not"),
         (&[("JOIN", "10.0.0.1"), ("ADVERTISE_IP", "0.0.0.0")], "ADVERTISE_IP is 0.0.0.0"),
         (&[("JOIN", "10.0.0.1"), here, ("KV_SERVERS", "2")], "KV_SERVERS is \"2\""),
         (&[("JOIN", "10.0.0.1,b"), here, ("KV_SERVERS", "3")], "KV_SERVERS is 3, but JOIN has 2 entries"),
-        (&[("KV_BACKEND", "Etcd")], "KV_BACKEND is \"Etcd\""),
+        (&[("KV_BACKEND", "consul")], "KV_BACKEND is \"consul\""),
         (&[("KV_BACKEND", "etcd")], "KV_ADDR is not set"),
         (&[("JOIN", "10.0.0.1"), here, ("KV_ADDR", "e")], "KV_ADDR is set, but KV_BACKEND is embedded"),
         (&[("KV_BACKEND", "etcd"), ("KV_ADDR", "ftp://e")], "KV_ADDR is \"ftp://e\"; ftp:// is not supported"),
         // Plain text over a network has to be allowed.
-        (&[("JOIN", "10.0.0.1"), here], "address is 10.0.0.1; set KV_TLS_CA, KV_TLS_CERT and KV_TLS_KEY, or KV_PLAINTEXT=true"),
+        (&[("JOIN", "10.0.0.1"), here], "address is 10.0.0.1; set KV_TOKEN to a long secret, or KV_TLS_CA, KV_TLS_CERT"),
         (&[("JOIN", "10.0.0.1"), here, ("KV_PLAINTEXT", "false")], "the nodes would use plain text"),
-        (&[("JOIN", "10.0.0.1"), here, ("KV_PLAINTEXT", "yes")], "KV_PLAINTEXT is \"yes\"; it must be true or false"),
+        (&[("JOIN", "10.0.0.1"), here, ("KV_PLAINTEXT", "maybe")], "KV_PLAINTEXT is \"maybe\"; it must be true or false"),
         // An external etcd.
         (&[("KV_BACKEND", "etcd"), ("KV_ADDR", "e"), ("ETCD_PASSWORD", "hunter2")], "ETCD_PASSWORD is set, and ETCD_USERNAME is not"),
         (&[("KV_BACKEND", "etcd"), ("KV_ADDR", "e"), ("ETCD_USERNAME", "root")], "ETCD_USERNAME is set, and ETCD_PASSWORD is not"),
@@ -97,6 +105,8 @@ fn errors_name_the_invalid_tls_setting() {
         (&[join, here, ca, key], "KV_TLS_CA is set, and KV_TLS_CERT is not"),
         (&[("JOIN", "127.0.0.1"), key], "KV_TLS_KEY is set, and KV_TLS_CA is not"),
         (&[join, here, ca, cert, key, ("KV_PLAINTEXT", "true")], "KV_TLS_CA is set, and KV_PLAINTEXT is true; unset one"),
+        (&[join, here, ("KV_TOKEN", "a secret of 23 bytes...")], "KV_TOKEN is too short for TLS"),
+        (&[join, here, ca, cert, key, ("KV_TLS_MODE", "required")], "KV_TLS_MODE is for certificates from KV_TOKEN"),
         (&[join, here, ("KV_PEER_TLS_CA", "x")], "KV_PEER_TLS_CA is set, and KV_TLS_CA is not"),
         (&[join, here, ca, cert, key, ("KV_PEER_TLS_CERT", "x")], "KV_PEER_TLS_CERT is set, and KV_PEER_TLS_KEY is not"),
         (&[join, here, ca, cert, key, ("KV_PEER_TLS_KEY", "x")], "KV_PEER_TLS_KEY is set, and KV_PEER_TLS_CERT is not"),
@@ -135,6 +145,40 @@ fn errors_name_the_invalid_tls_setting() {
     let vars = [etcd, ("KV_ADDR", "https://e"), ("TLS_ETCD_CA", "c"), ("ETCD_USERNAME", "root"), ("ETCD_PASSWORD", "hunter2")];
     let config = from(&vars).unwrap();
     assert_eq!((config.username.as_str(), config.password.reveal(), config.is_tls()), ("root", "hunter2", false));
+}
+
+#[test]
+#[cfg(feature = "tls")]
+fn token_gives_tls_unless_plain_text_is_allowed_or_local() {
+    for (more, uses_own_ca, is_tls) in [
+        (&[("JOIN", "a")][..], true, true),
+        (&[("JOIN", "a"), ("KV_PLAINTEXT", "true")], false, false),
+        (&[("JOIN", "a"), ("KV_PLAINTEXT", "true"), ("KV_TLS_MODE", "prepare")], true, false),
+        (&[("JOIN", "localhost")], false, false),
+        (&[("JOIN", "localhost"), ("KV_TLS_MODE", "required")], true, true),
+    ] {
+        let config = from(&[&[("KV_TOKEN", "a secret of 24 bytes....")], more].concat()).unwrap();
+        assert_eq!((config.uses_own_ca(), config.is_tls()), (uses_own_ca, is_tls), "{more:?}");
+    }
+}
+
+#[test]
+fn obvious_spellings_are_accepted() {
+    let rest = [
+        ("ADVERTISE_IP", " Node-1 "),
+        ("KV_PLAINTEXT", " True"),
+        ("KV_BACKEND", "Embedded"),
+        ("KV_ELIGIBLE", "no"),
+        ("KV_SERVERS", "AUTO"),
+    ];
+    for join in ["a,b:1,", ",a,,b:1", "HTTP://a/, https://B:1", "a b:1\n"] {
+        let config = from(&[&[("JOIN", join)][..], &rest].concat()).unwrap();
+        assert_eq!(config.join, ["a:5707", "b:1"]);
+        assert_eq!((config.peer_url().unwrap().to_string(), config.eligible), ("http://node-1:5707".into(), false));
+        assert!(config.listening_ip().unwrap().is_unspecified());
+    }
+    let addr = from(&[("KV_BACKEND", "ETCD"), ("KV_ADDR", "HTTP://e/,")]).unwrap().addr;
+    assert_eq!(addr.iter().map(Url::to_string).collect::<Vec<_>>(), ["http://e:2379"]);
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use super::{Backend, EmbedConfig, invalid};
+use super::{Backend, EmbedConfig, TlsMode, invalid};
 use crate::client::TlsFiles;
 use crate::config::TransportSecurity;
 use crate::config::tls::FileNames;
@@ -11,6 +11,9 @@ use crate::error::Result;
 pub(in crate::embed) const NODES: FileNames = FileNames { ca: "KV_TLS_CA", cert: "KV_TLS_CERT", key: "KV_TLS_KEY" };
 pub(in crate::embed) const PEERS: FileNames = FileNames { ca: "KV_PEER_TLS_CA", cert: "KV_PEER_TLS_CERT", key: "KV_PEER_TLS_KEY" };
 pub(in crate::embed) const ETCD: FileNames = FileNames { ca: "TLS_ETCD_CA", cert: "TLS_ETCD_CLIENT_CERT", key: "TLS_ETCD_CLIENT_KEY" };
+
+/// The shortest token from which nodes get certificates. Anyone who reaches a node can test guesses against a recorded message.
+const TOKEN_BYTES_MIN: usize = 24;
 
 /// The files that are set, with their variables.
 fn set(names: FileNames, files: &TlsFiles) -> impl Iterator<Item = (&'static str, &PathBuf)> {
@@ -97,7 +100,37 @@ fn validate_nodes(config: &EmbedConfig) -> Result<()> {
         let hint = "set KV_TLS_CA, KV_TLS_CERT and KV_TLS_KEY, too: they are for clients, and for peers where nothing else is set";
         return invalid(format!("{name} is set, and KV_TLS_CA is not; {hint}"));
     }
-    check_pair(PEERS, &config.peer_tls)
+    check_pair(PEERS, &config.peer_tls)?;
+    validate_token(config)
+}
+
+fn validate_token(config: &EmbedConfig) -> Result<()> {
+    if config.previous_token.is_set() && !config.token.is_set() {
+        return invalid("KV_PREVIOUS_TOKEN is set, and KV_TOKEN is not; set both");
+    }
+    match config.tls_mode {
+        TlsMode::Auto => {}
+        _ if !config.tls.is_empty() => {
+            return invalid("KV_TLS_MODE is for certificates from KV_TOKEN, and KV_TLS_CA is set; unset one of them");
+        }
+        _ if !config.token.is_set() => return invalid("KV_TLS_MODE is set, and KV_TOKEN is not; set it to a long secret"),
+        TlsMode::Required if config.plaintext => return invalid("KV_TLS_MODE is required, and KV_PLAINTEXT is true; unset one of them"),
+        TlsMode::Prepare | TlsMode::Required => {}
+    }
+    if !config.uses_own_ca() {
+        return Ok(());
+    }
+    if !cfg!(feature = "tls") {
+        return invalid("certificates from KV_TOKEN need the cargo feature `tls`; set KV_PLAINTEXT=true if the network is trusted");
+    }
+    if config.token.len() < TOKEN_BYTES_MIN {
+        let hint = "use the output of `openssl rand -hex 32`, or set KV_PLAINTEXT=true if the network is trusted";
+        return invalid(format!("KV_TOKEN is too short for TLS, which needs {TOKEN_BYTES_MIN} bytes or more; {hint}"));
+    }
+    if config.cert_lifetime.is_zero() {
+        return invalid("KV_CERT_LIFETIME is 0s; a certificate needs some lifetime, such as 168h");
+    }
+    Ok(())
 }
 
 /// The TLS settings of the client port and the peer port of the node's server. The node sets only the files; the rest comes from the host.
@@ -109,6 +142,8 @@ pub(super) fn planes(config: &EmbedConfig) -> (TransportSecurity, TransportSecur
         trusted_ca_file: files.ca,
         client_cert_file: None,
         client_key_file: None,
+        // The node supplies the certificates, so the server needs no files for its `https` URLs.
+        auto_tls: config.uses_own_ca() || set.auto_tls,
         ..set.clone()
     };
     let (nodes, peers, server) = (config.tls.clone(), config.peer_tls.clone(), &config.server);

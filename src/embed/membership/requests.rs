@@ -1,63 +1,45 @@
 //! Executes membership changes on a server, for its own host and for other nodes.
 
+use std::time::SystemTime;
+
 use bytes::Bytes;
 use futures_util::future::join_all;
-use tokio::sync::mpsc;
 
-use super::{
-    AMBIGUOUS, FAILED, HostRequest, MembershipChange, NO_CLUSTER, NOT_A_CLIENT, OTHER_CLUSTER, SAME_NODE, UNREACHABLE, forward, promote,
-};
-use crate::embed::bootstrap::client::{is_tls, node_url};
-use crate::embed::bootstrap::driver::Driver;
-use crate::embed::bootstrap::paxos::{NodeInfo, NodeRequest, NodeResponse, NodeStanding, Refusal};
+use super::commands::change_record;
+use super::{AMBIGUOUS, MembershipChange, NO_CLUSTER, NOT_A_CLIENT, NOT_ELIGIBLE, OTHER_CLUSTER, SAME_NODE, UNREACHABLE, promote};
+use crate::embed::bootstrap::client::{REQUEST_TIMEOUT, host_port};
+use crate::embed::bootstrap::paxos::{NodeId, NodeInfo, NodeResponse, NodeStanding};
 use crate::embed::config::address;
+use crate::embed::context::NodeContext;
 use crate::embed::probe::nodes::PeerAnswer;
-use crate::error::{ApplyError, Error, ErrorKind, Result};
+use crate::error::{ApplyError, Error, Result};
 use crate::member::membership::promotion::{ineligible, reason};
 use crate::proto::etcdserverpb::Member;
 use crate::proto::peer::{Enlist, Enlisted};
 use crate::server::Server;
 
 /// Executes changes until the future is dropped. `port` is the default port for addresses.
-pub(in crate::embed) async fn serve(server: &Server, driver: &Driver, port: u16, host: &mut mpsc::Receiver<HostRequest>) {
-    let mut others = driver.admin.open();
-    // Either sender may have given up waiting for the outcome.
-    loop {
-        tokio::select! {
-            Some((change, answer)) = host.recv() => {
-                let is_learner = server.member().leadership.is_learner();
-                let done = if is_learner { forward(driver, change).await } else { carry_out(server, driver, port, &change).await };
-                let _ = answer.send(done);
-            }
-            Some((change, answer)) = others.recv() => {
-                let _ = answer.send(carry_out(server, driver, port, &change).await.map_err(refusal));
-            }
-            else => std::future::pending().await,
-        }
+pub(in crate::embed) async fn serve(server: &Server, node: &NodeContext, port: u16) {
+    let mut requests = node.admin.open();
+    while let Some((change, answer)) = requests.recv().await {
+        // The sender may have given up waiting for the outcome.
+        let _ = answer.send(carry_out(server, node, port, &change).await);
     }
+    std::future::pending().await
 }
 
-/// Converts an error into the form that is sent to another node.
-fn refusal(err: Error) -> Refusal {
-    match err {
-        Error::Ineligible { reason, what } => Refusal { reason, what },
-        err if err.kind() == ErrorKind::OutcomeUnknown => Refusal { reason: String::new(), what: err.to_string() },
-        err => Refusal { reason: FAILED.into(), what: err.to_string() },
-    }
-}
-
-async fn carry_out(server: &Server, driver: &Driver, port: u16, change: &MembershipChange) -> Result<()> {
+async fn carry_out(server: &Server, node: &NodeContext, port: u16, change: &MembershipChange) -> Result<()> {
     if server.member().leadership.is_learner() {
         return Err(ineligible(reason::NOT_READY, "this server does not vote yet"));
     }
     tracing::info!(?change, "changing the servers");
     let done = match change {
-        MembershipChange::Grow { nodes } => promote_nodes(server, driver, port, nodes, Vec::new(), false).await,
+        MembershipChange::Grow { nodes } => promote_nodes(server, node, port, nodes, Vec::new(), false).await,
         MembershipChange::Replace { server: replaced, by, even_alive } => {
-            let replaced = find(server, port, replaced)?;
-            promote_nodes(server, driver, port, std::slice::from_ref(by), vec![replaced], *even_alive).await
+            let replaced = find(server, node, port, replaced)?;
+            promote_nodes(server, node, port, std::slice::from_ref(by), vec![replaced], *even_alive).await
         }
-        MembershipChange::Remove { server: removed } => remove(server, port, removed).await,
+        MembershipChange::Remove { server: removed } => remove(server, node, port, removed).await,
     };
     match &done {
         Ok(()) => tracing::info!(?change, "the membership change is in the log"),
@@ -66,13 +48,16 @@ async fn carry_out(server: &Server, driver: &Driver, port: u16, change: &Members
     done
 }
 
-/// The member with this name, address or id.
-fn find(server: &Server, port: u16, name: &str) -> Result<u64> {
+/// The member with this name, address, member id or node id.
+fn find(server: &Server, node: &NodeContext, port: u16, name: &str) -> Result<u64> {
     let members = server.client().last_members();
     let address = address(name, port).unwrap_or_default();
+    let nodes = node.member_nodes();
     let is_meant = |member: &&Member| {
-        let mut addresses = member.peer_urls.iter().filter_map(|url| url.split_once("://"));
-        member.name == name || format!("{:x}", member.id) == name || addresses.any(|(_, other)| other == address)
+        // Releases up to 0.1.1 appended the start of the node's id to some names.
+        let is_node = |node: &NodeId| node.to_string() == name || member.name == format!("{name}-{:.8}", node.to_string());
+        let is_at_address = member.peer_urls.iter().any(|url| host_port(url) == address);
+        member.name == name || format!("{:x}", member.id) == name || is_at_address || nodes.get(&member.id).is_some_and(is_node)
     };
     let found: Vec<u64> = members.iter().filter(is_meant).map(|member| member.id).collect();
     match found[..] {
@@ -87,8 +72,21 @@ fn find(server: &Server, port: u16, name: &str) -> Result<u64> {
     }
 }
 
-async fn remove(server: &Server, port: u16, name: &str) -> Result<()> {
-    let id = find(server, port, name)?;
+/// Removes a server or a client for good, or cancels a promotion.
+async fn remove(server: &Server, node: &NodeContext, port: u16, name: &str) -> Result<()> {
+    let ban = async |removed: NodeId| change_record(node, |record| record.remove_node(removed, SystemTime::now())).await;
+    let id = match find(server, node, port, name) {
+        Err(Error::Ineligible { reason, what }) if reason == reason::NOT_A_SERVER => {
+            return ban(find_other(node, port, name)?.ok_or(Error::Ineligible { reason, what })?).await;
+        }
+        found => found?,
+    };
+    let members = server.member().membership.members().1;
+    if id == server.member_id() && members.iter().any(|(other, listed)| *other != id && listed.votes) {
+        // This server would stop before it has recorded the removal of its node.
+        return Err(ineligible(reason::NOT_READY, "another server has to remove this one"));
+    }
+    let removed = node.member_nodes().get(&id).copied().filter(|_| members.get(&id).is_some_and(|listed| listed.votes));
     server.member().membership.remove(id).await.map_err(|err| match err {
         Error::Apply(ApplyError::UnhealthyCluster | ApplyError::NotEnoughStarted) => {
             ineligible(reason::QUORUM_AT_RISK, format!("without {name} too few live servers are left"))
@@ -99,22 +97,47 @@ async fn remove(server: &Server, port: u16, name: &str) -> Result<()> {
     if server.member().membership.members().1.values().filter(|listed| listed.votes).count() == 2 {
         tracing::warn!("two servers are left, and neither may fail: promote another node");
     }
-    Ok(())
+    match removed {
+        Some(removed) => ban(removed).await,
+        None => Ok(()),
+    }
 }
 
-async fn promote_nodes(server: &Server, driver: &Driver, port: u16, nodes: &[String], replaces: Vec<u64>, even_alive: bool) -> Result<()> {
-    let asked = join_all(nodes.iter().map(|node| find_client(driver, port, node))).await;
+/// The client with this name or address, or the owner of this id, which may be that of an operator's credentials.
+fn find_other(node: &NodeContext, port: u16, name: &str) -> Result<Option<NodeId>> {
+    if let Some(id) = u128::from_str_radix(name, 16).ok().map(NodeId).filter(|id| id.to_string() == name) {
+        return Ok(Some(id));
+    }
+    let address = address(name, port).unwrap_or_default();
+    let is_meant = |who: &NodeInfo| (who.name == name || host_port(&who.peer_url) == address) && !node.is_removed(who.node);
+    let mut clients = node.roster.select(|contact| contact.report.member == 0 && is_meant(&contact.who));
+    clients.retain(|client| !node.is_server(client.who.node));
+    match &clients[..] {
+        [] | [_] => Ok(clients.first().map(|client| client.who.node)),
+        _ => Err(ineligible(AMBIGUOUS, format!("{} nodes have the name {name:?}; use the id from `quorate node list`", clients.len()))),
+    }
+}
+
+async fn promote_nodes(
+    server: &Server,
+    node: &NodeContext,
+    port: u16,
+    nodes: &[String],
+    replaces: Vec<u64>,
+    even_alive: bool,
+) -> Result<()> {
+    let asked = join_all(nodes.iter().map(|address| find_client(node, port, address))).await;
     let mut new: Vec<NodeInfo> = Vec::new();
-    for (node, who) in nodes.iter().zip(asked) {
+    for (address, who) in nodes.iter().zip(asked) {
         let who = who?;
         if let Some(twice) = new.iter().find(|other| other.node == who.node) {
-            return Err(ineligible(SAME_NODE, format!("{node} is the same node as the one at {}", twice.peer_url)));
+            return Err(ineligible(SAME_NODE, format!("{address} is the same node as the one at {}", twice.peer_url)));
         }
         new.push(who);
     }
     server.member().membership.add_servers(promotion(new, replaces, even_alive)).await?;
     // The leader will later inform any node that does not answer now.
-    promote::inform(server, driver, &mut Default::default()).await;
+    promote::inform(server, node, &mut Default::default()).await;
     Ok(())
 }
 
@@ -125,15 +148,19 @@ pub(in crate::embed) fn promotion(new: Vec<NodeInfo>, replaces: Vec<u64>, even_a
 }
 
 /// The client at an address, if it can be promoted.
-async fn find_client(driver: &Driver, port: u16, node: &str) -> Result<NodeInfo> {
-    let address = address(node, port).map_err(|why| ineligible(UNREACHABLE, format!("{node:?} is not a node address: {why}")))?;
-    let answer = driver.client(node_url(&address, driver.is_tls())).request(None, &NodeRequest::Present { from: None }).await;
-    eligible(driver, &address, answer.map_err(|status| status.message().to_owned()))
+pub(in crate::embed) async fn find_client(node: &NodeContext, port: u16, text: &str) -> Result<NodeInfo> {
+    let address = address(text, port).map_err(|why| ineligible(UNREACHABLE, format!("{text:?} is not a node address: {why}")))?;
+    let (request, extension) = node.announcement(&node.known().ok_or(Error::Stopped)?);
+    let reply = node.client(node.dialer.url(&address)).exchange(REQUEST_TIMEOUT, None, &request, extension).await;
+    if let Ok(reply) = &reply {
+        node.absorb(reply).await;
+    }
+    eligible(node, &address, reply.map(|reply| reply.response).map_err(|status| status.message().to_owned()))
 }
 
 /// Returns the node that sent this response to `Present`, if the node can be promoted.
-pub(in crate::embed) fn eligible(driver: &Driver, address: &str, answer: PeerAnswer) -> Result<NodeInfo> {
-    let ours = driver.known().ok_or(Error::Stopped)?.decision.cluster;
+pub(in crate::embed) fn eligible(node: &NodeContext, address: &str, answer: PeerAnswer) -> Result<NodeInfo> {
+    let ours = node.known().ok_or(Error::Stopped)?.decision.cluster;
     let refuse = |reason, what: std::fmt::Arguments<'_>| Err(ineligible(reason, format!("the node at {address} {what}")));
     match answer {
         Err(why) => Err(ineligible(UNREACHABLE, format!("no node answers at {address}: {why}"))),
@@ -142,8 +169,14 @@ pub(in crate::embed) fn eligible(driver: &Driver, address: &str, answer: PeerAns
             refuse(OTHER_CLUSTER, format_args!("belongs to the cluster {theirs:032x}, not to this one, {ours:032x}"))
         }
         Ok(NodeResponse::Present { standing: NodeStanding::Server, .. }) => refuse(NOT_A_CLIENT, format_args!("is a server already")),
-        Ok(NodeResponse::Present { who, .. }) if is_tls(&who.peer_url) != driver.is_tls() => {
+        Ok(NodeResponse::Present { who, .. }) if !node.dialer.can_dial(&who.peer_url) => {
             refuse(UNREACHABLE, format_args!("says that its address is {}: either all nodes use TLS, or none", who.peer_url))
+        }
+        Ok(NodeResponse::Present { who, .. }) if node.is_removed(who.node) => {
+            refuse(NOT_A_CLIENT, format_args!("was removed; start it with an empty data directory first"))
+        }
+        Ok(NodeResponse::Present { who, .. }) if node.roster.get(who.node).is_some_and(|contact| contact.report.is_ineligible) => {
+            refuse(NOT_ELIGIBLE, format_args!("may not become a server: it has KV_ELIGIBLE=false, or was drained and not restarted since"))
         }
         Ok(NodeResponse::Present { who, .. }) => Ok(who),
         Ok(NodeResponse::Removed { .. }) => refuse(

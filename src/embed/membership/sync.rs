@@ -11,13 +11,14 @@ use crate::server::Server;
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Synchronizes until the future is dropped.
-pub(in crate::embed) async fn run(server: &Server, driver: &Driver, mut known: ClusterView) {
+pub(in crate::embed) async fn run(server: &Server, driver: &Driver) {
     let client = server.client();
     let own = &driver.me.peer_url;
     let mut ticks = tokio::time::interval(INTERVAL);
     let mut votes = driver.promotion.is_none();
     loop {
         ticks.tick().await;
+        let Some(known) = driver.known() else { continue };
         // Read the applied index first, so that the view's index is never newer than its member list.
         let applied = server.applied();
         let members = client.last_members();
@@ -47,11 +48,12 @@ pub(in crate::embed) async fn run(server: &Server, driver: &Driver, mut known: C
         };
         // The membership of a server that has yet to catch up may be older than the view.
         if !servers.is_empty() && applied >= known.as_of && addresses(&servers) != addresses(&known.servers) {
-            known = ClusterView { decision: known.decision.clone(), servers, as_of: applied.max(known.as_of.saturating_add(1)) };
-            driver.learn(known.clone()).await;
+            driver
+                .learn(ClusterView { decision: known.decision.clone(), servers, as_of: applied.max(known.as_of.saturating_add(1)) })
+                .await;
         }
         let moved = members.iter().find(|member| member.id == server.member_id() && !member.is_learner && !member.peer_urls.contains(own));
-        if let Some(member) = moved {
+        if let Some(member) = moved.filter(|_| server.member().leadership.has_leader()) {
             let before = &member.peer_urls;
             match server.member().membership.update(member.id, std::slice::from_ref(own)).await {
                 Ok(()) => tracing::info!(?before, now = %own, "this server has moved, and updated its address in the membership"),

@@ -1,18 +1,14 @@
 //! Polls the other nodes' peer ports for their identity and their cluster's servers.
 //!
-//! Every node runs this prober. It keeps the last answer of each address in a [`PeerTable`], from which the rest is derived:
-//!
-//! | | derived | |
-//! |---|---|---|
-//! | clients | who the servers are | the newest view of the cluster that any of its nodes has |
-//! | all | [foreign clusters](super::foreign) | logged, and shown in the health |
-//! | servers | [where other servers have moved](super::rediscovery) | while there is no leader |
-//! | the leader | [who can replace a dead server](crate::embed::replacement) | if automatic replacement is enabled |
+//! Every node runs this prober. Each poll is an [exchange](crate::embed::exchange), so it also announces the node and its cluster. The last
+//! answer of each address is kept in a [`PeerTable`], which yields the [foreign clusters](super::foreign), and the nodes that can
+//! [replace](crate::embed::replacement) a dead server.
 //!
 //! # Schedule
 //! The addresses are the entries of JOIN, the servers, and every address that a node of the cluster has reported. Each is polled every ten
-//! seconds. A client follows one server, which it polls more often, for as long as that server answers. While no server answers a client,
-//! or a server knows no leader, all addresses are polled every second:
+//! seconds. A server polls the entries of JOIN and the other servers every second, so that an empty node there hears of the cluster before
+//! it bootstraps. A client follows one server, which it polls more often, for as long as that server answers. While no server answers a
+//! client, or a server knows no leader, all addresses are polled every second:
 //!
 //! ```text
 //! servers s1 s2 s3, JOIN s1 s2 s3 d e      asked: s1 every 2 s, the others every 10 s
@@ -32,12 +28,10 @@ use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use super::foreign::{ForeignCluster, ForeignClusterLog};
-use super::rediscovery;
-use crate::embed::bootstrap::client::NodeClient;
-use crate::embed::bootstrap::driver::Driver;
-use crate::embed::bootstrap::paxos::{ClusterView, JOIN_MAX, NodeId, NodeInfo, NodeRequest, NodeResponse, NodeStanding};
+use crate::embed::bootstrap::client::{NodeClient, REQUEST_TIMEOUT, Reply};
+use crate::embed::bootstrap::paxos::{ClusterView, JOIN_MAX, NodeId, NodeInfo, NodeResponse, NodeStanding, Role};
 use crate::embed::config::EmbedConfig;
-use crate::server::Server;
+use crate::embed::context::NodeContext;
 use crate::util::sync::lock;
 
 /// How often the schedule is checked.
@@ -49,7 +43,7 @@ const INTERVAL: Duration = Duration::from_secs(10);
 /// The poll interval for the server that a client follows.
 const FOLLOW_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The poll interval for all addresses, while a client reaches no server, or a server knows no leader.
+/// The poll interval for all addresses, while a client reaches no server or has no certificate, or a server knows no leader.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The poll interval for nodes that may replace a dead server.
@@ -63,19 +57,23 @@ const ANSWER_AGE_MAX: Duration = Duration::from_secs(15);
 /// leader has heard of it in time, even if a message is lost; but never more often than this interval.
 const ANNOUNCE_INTERVAL_MIN: Duration = Duration::from_secs(2);
 
-/// Maximum addresses polled; any more are ignored. This allows for a full JOIN list, as many announced clients, and a few servers.
-pub(in crate::embed) const ADDRESSES_MAX: usize = 2 * JOIN_MAX + 32;
+/// Maximum addresses polled; any more are ignored. This allows for a full JOIN list, as many candidates for a replacement, and servers
+/// at old and new addresses.
+pub(in crate::embed) const ADDRESSES_MAX: usize = 3 * JOIN_MAX + 32;
 
 /// The outcome of a request.
 pub(in crate::embed) type PeerAnswer = Result<NodeResponse, String>;
 
 /// How often each address is polled.
+#[derive(Default)]
 struct ProbeSchedule {
     /// The server that this node follows, if it is a client.
     followed: Option<String>,
     /// Whether this node knows no leader. Always true for a client.
     is_leaderless: bool,
-    /// The nodes that may replace a dead server; without a leader, the nodes that have announced themselves.
+    /// On a server: the entries of JOIN, and the other servers.
+    frequent: BTreeSet<String>,
+    /// The nodes that may replace a dead server.
     candidates: BTreeSet<String>,
     /// The poll interval for all other addresses.
     interval: Duration,
@@ -86,6 +84,7 @@ impl ProbeSchedule {
         match &self.followed {
             Some(followed) if followed == url => FOLLOW_INTERVAL,
             None if self.is_leaderless => SEARCH_INTERVAL,
+            _ if self.frequent.contains(url) => SEARCH_INTERVAL,
             _ if self.candidates.contains(url) => CANDIDATE_INTERVAL,
             _ => self.interval,
         }
@@ -104,6 +103,8 @@ struct PeerEntry {
     answer: Option<(Instant, PeerAnswer)>,
     /// The time since which the address has answered every request.
     alive_since: Option<Instant>,
+    /// The peer URLs at which the node has recently heard from servers.
+    servers: Vec<String>,
 }
 
 /// A node that belongs to a cluster, as described by its response to `Present`.
@@ -113,15 +114,21 @@ struct Presented<'a> {
     is_server: bool,
     known: &'a ClusterView,
     since: Option<Instant>,
+    servers: &'a [String],
 }
 
 impl PeerTable {
     /// All nodes that have answered that they belong to a cluster, except this one.
     fn presented(&self, own: NodeId) -> impl Iterator<Item = Presented<'_>> {
         self.0.iter().filter_map(move |(address, entry)| match &entry.answer {
-            Some((_, Ok(NodeResponse::Present { who, standing, known, .. }))) if who.node != own => {
-                Some(Presented { address, who, is_server: *standing == NodeStanding::Server, known, since: entry.alive_since })
-            }
+            Some((_, Ok(NodeResponse::Present { who, standing, known, .. }))) if who.node != own => Some(Presented {
+                address,
+                who,
+                is_server: *standing == NodeStanding::Server,
+                known,
+                since: entry.alive_since,
+                servers: &entry.servers,
+            }),
             _ => None,
         })
     }
@@ -136,12 +143,6 @@ impl PeerTable {
         foreign.map(|(address, cluster)| ForeignCluster { address: address.to_owned(), cluster }).collect()
     }
 
-    /// The newest view of the cluster, if another node has a view newer than `known`.
-    fn newer_view(&self, known: &ClusterView, own: NodeId) -> Option<ClusterView> {
-        let views = self.of_cluster(known.decision.cluster, own).map(|one| one.known);
-        views.max_by_key(|view| view.as_of).filter(|view| view.as_of > known.as_of).cloned()
-    }
-
     /// The server that a client follows: the one that has answered for the longest.
     fn followed(&self, known: &ClusterView, own: NodeId) -> Option<String> {
         let is_server = |one: &Presented<'_>| one.is_server && known.servers.iter().any(|server| server.peer_url == one.address);
@@ -151,8 +152,12 @@ impl PeerTable {
 
     /// The addresses to poll.
     fn addresses(&self, join: &[String], known: &ClusterView, own: &NodeInfo, candidates: &BTreeSet<String>) -> BTreeSet<String> {
-        let named = self.of_cluster(known.decision.cluster, own.node).flat_map(|one| [one.who].into_iter().chain(&one.known.servers));
-        let servers = known.servers.iter().chain(named).map(|server| &server.peer_url);
+        // A listed node that answers is not polled again at its own URL, unless it is a server.
+        let named = self.of_cluster(known.decision.cluster, own.node).flat_map(|one| {
+            let nodes = one.is_server.then_some(one.who).into_iter().chain(&one.known.servers);
+            nodes.map(|server| &server.peer_url).chain(one.servers)
+        });
+        let servers = known.servers.iter().map(|server| &server.peer_url).chain(named);
         let mut addresses = BTreeSet::new();
         for url in join.iter().chain(candidates).chain(servers).filter(|url| **url != own.peer_url) {
             if addresses.len() < ADDRESSES_MAX {
@@ -176,8 +181,11 @@ impl PeerTable {
         addresses.into_iter().filter(is_due).collect()
     }
 
-    fn note(&mut self, url: &str, answer: PeerAnswer, now: Instant) {
+    fn note(&mut self, url: &str, reply: Result<Reply, String>, now: Instant) {
         let Some(entry) = self.0.get_mut(url) else { return };
+        entry.servers =
+            reply.iter().flat_map(|reply| &reply.extension.servers).take(JOIN_MAX).map(|server| server.peer_url.clone()).collect();
+        let answer = reply.map(|reply| reply.response);
         entry.is_pending = false;
         entry.alive_since = answer.is_ok().then(|| entry.alive_since.unwrap_or(now));
         entry.answer = Some((now, answer));
@@ -204,17 +212,9 @@ impl NodeProber {
         addresses.iter().map(answer).collect()
     }
 
-    /// Probes until the future is dropped. `server` is this node's server, if it runs one.
-    pub async fn run(
-        &self,
-        driver: &Driver,
-        server: Option<&Server>,
-        config: &EmbedConfig,
-        foreign_clusters: &watch::Sender<Vec<ForeignCluster>>,
-    ) {
-        let (me, join) = (&driver.me, config.join_urls());
-        let may_replace = config.replace_after.filter(|_| server.is_none());
-        let interval = may_replace.map_or(INTERVAL, |after| (after / 3).clamp(ANNOUNCE_INTERVAL_MIN, INTERVAL));
+    /// Probes until the future is dropped.
+    pub async fn run(&self, node: &NodeContext, config: &EmbedConfig, foreign_clusters: &watch::Sender<Vec<ForeignCluster>>) {
+        let (me, join) = (node.me(), config.join_urls());
         let mut clients: BTreeMap<String, NodeClient> = BTreeMap::new();
         let mut requests = FuturesUnordered::new();
         let mut log = ForeignClusterLog::default();
@@ -222,54 +222,48 @@ impl NodeProber {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
-                _ = ticks.tick() => {}
-                Some((client, answer)) = requests.next() => {
-                    let client: NodeClient = client;
-                    lock(&self.table).note(client.url(), answer, Instant::now());
+                _ = ticks.tick() => node.apply_record(),
+                Some((client, reply)) = requests.next() => {
+                    let (client, reply): (NodeClient, Result<Reply, String>) = (client, reply);
+                    if let Ok(reply) = &reply {
+                        node.absorb(reply).await;
+                    }
+                    lock(&self.table).note(client.url(), reply, Instant::now());
                     clients.insert(client.url().to_owned(), client);
                 }
             }
-            let Some(known) = driver.known() else { continue };
+            let Some(known) = node.known() else { continue };
             let (cluster, now) = (known.decision.cluster, Instant::now());
-            let is_leaderless = server.is_none_or(|server| !server.member().leadership.has_leader());
-            let (newer, foreign, due, mut found) = {
+            let (foreign, due) = {
                 let mut table = lock(&self.table);
-                let followed = table.followed(&known, me.node).filter(|_| server.is_none());
-                let mut candidates = lock(&self.candidates).clone();
-                if server.is_some() && is_leaderless {
-                    candidates.extend(driver.announcements.of(cluster).into_iter().map(|who| who.peer_url));
-                }
-                let schedule = ProbeSchedule { followed, is_leaderless, candidates, interval };
-                let addresses = table.addresses(&join, &known, me, &schedule.candidates);
+                let schedule = self.schedule(node, config, &known, &table);
+                let addresses = table.addresses(&join, &known, me, &(&schedule.candidates | &schedule.frequent));
                 clients.retain(|url, _| addresses.contains(url));
-                let due = table.due(addresses, now, &schedule);
-                let servers = table.of_cluster(cluster, me.node).filter(|one| one.is_server && is_leaderless);
-                let found: Vec<NodeInfo> = servers.map(|one| one.who.clone()).collect();
-                (table.newer_view(&known, me.node), table.foreign_clusters(cluster, me.node), due, found)
+                (table.foreign_clusters(cluster, me.node), table.due(addresses, now, &schedule))
             };
-            let from = (may_replace.is_some() || server.is_some() && is_leaderless).then(|| (cluster, me.clone()));
             for url in due {
-                let mut client = clients.remove(&url).unwrap_or_else(|| driver.client(url));
-                let request = NodeRequest::Present { from: from.clone() };
+                let mut client = clients.remove(&url).unwrap_or_else(|| node.client(url));
+                let (request, extension) = node.announcement(&known);
                 requests.push(async move {
-                    let answer = client.request(None, &request).await.map_err(|status| status.message().to_owned());
-                    (client, answer)
+                    let reply = client.exchange(REQUEST_TIMEOUT, None, &request, extension).await;
+                    (client, reply.map_err(|status| status.message().to_owned()))
                 });
             }
             log.warn(cluster, &foreign, now);
             foreign_clusters.send_replace(foreign);
-            match server {
-                Some(server) => {
-                    found.extend(driver.announcements.take_new(cluster));
-                    rediscovery::hint(server, driver, &known, found);
-                }
-                None => {
-                    if let Some(newer) = newer {
-                        driver.learn(newer).await;
-                    }
-                }
-            }
         }
+    }
+
+    fn schedule(&self, node: &NodeContext, config: &EmbedConfig, known: &ClusterView, table: &PeerTable) -> ProbeSchedule {
+        if node.role() == Role::Client {
+            let interval = config.replace_after.map_or(INTERVAL, |after| (after / 3).clamp(ANNOUNCE_INTERVAL_MIN, INTERVAL));
+            let followed = table.followed(known, node.me().node).filter(|_| node.has_certificate());
+            return ProbeSchedule { followed, is_leaderless: true, interval, ..ProbeSchedule::default() };
+        }
+        let is_leaderless = node.member().is_none_or(|member| !member.leadership.has_leader());
+        let heard = node.roster.select(|contact| contact.report.member != 0 && contact.is_recent()).into_iter().map(|contact| contact.who);
+        let frequent = known.servers.iter().cloned().chain(heard).map(|server| server.peer_url).chain(config.join_urls()).collect();
+        ProbeSchedule { followed: None, is_leaderless, frequent, candidates: lock(&self.candidates).clone(), interval: INTERVAL }
     }
 }
 
@@ -311,14 +305,15 @@ mod tests {
                 self.seconds += 1;
                 let now = self.start + Duration::from_secs(self.seconds);
                 let followed = self.table.followed(&self.known, me.node);
-                let schedule = ProbeSchedule { followed, is_leaderless: true, candidates: BTreeSet::new(), interval: INTERVAL };
+                let schedule = ProbeSchedule { followed, is_leaderless: true, interval: INTERVAL, ..ProbeSchedule::default() };
                 let addresses = self.table.addresses(&join, &self.known, &me, &schedule.candidates);
                 for url in self.table.due(addresses, now, &schedule) {
                     *asked.entry(url.clone()).or_default() += 1;
                     let response = answer(&url).map(|(node, known)| {
                         let is_server = known.servers.iter().any(|server| server.node.0 == node);
                         let standing = if is_server { NodeStanding::Server } else { NodeStanding::Client };
-                        NodeResponse::Present { who: node_info(node), standing, known, ticket: 0 }
+                        let response = NodeResponse::Present { who: node_info(node), standing, known, ticket: 0 };
+                        Reply { response, extension: Default::default() }
                     });
                     self.table.note(&url, response.ok_or_else(|| "it is silent".to_owned()), now);
                 }
@@ -357,8 +352,7 @@ mod tests {
     /// The client follows none of these and keeps polling all addresses, so that it finds the servers when they come back.
     #[test]
     fn client_follows_only_servers() {
-        let ours = view(7, &[1, 2, 3], 0);
-        let mut client = Client::new(ours.clone());
+        let mut client = Client::new(view(7, &[1, 2, 3], 0));
         let asked = client.run(20, |url| match url {
             url if url == at(5) => Some((5, view(7, &[1, 2, 3], 9))),
             url if url == at(2) => Some((2, view(8, &[1, 2, 3], 99))),
@@ -369,7 +363,6 @@ mod tests {
         for url in [at(1), at(2), at(3), at(5), OWN_NAME.to_owned()] {
             assert_eq!(asked[&url], 20, "{url}");
         }
-        assert_eq!(client.table.newer_view(&ours, NodeId(4)).map(|view| view.as_of), Some(9));
         let foreign = client.table.foreign_clusters(7, NodeId(4));
         assert_eq!(foreign, [ForeignCluster { address: at(2), cluster: 8 }]);
     }

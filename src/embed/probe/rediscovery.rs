@@ -1,12 +1,12 @@
-//! How servers find each other again after they have moved while there was no leader, for example because all of them moved at once.
+//! How servers find each other again after they have moved, even if all have moved at once or have exchanged their addresses.
 //!
-//! A server that moves alone changes its address in the membership ([`sync`](crate::embed::membership::sync)), which takes a quorum.
-//! Without a leader that is impossible. Then each server announces its new address to every node that it finds, and learns the addresses of
-//! the others:
+//! A server that moves changes its address in the membership ([`sync`](crate::embed::membership::sync)), which takes a quorum. Until then
+//! the servers learn each other's addresses from their polls of the entries of `JOIN`, and from the clients there:
 //!
 //! ```text
-//! a, b, c are restarted at a', b', c', with JOIN a' b' c'
-//! a' asks b'   "I am a, at a'"  ->  "I am b, at b'"       each tries the other there
+//! a, b, c are restarted at a', b', c'; JOIN has d, a client
+//! a' asks d   "I am a, at a'"  ->  "I have heard from b at b'"
+//! a' asks b'  "I am a, at a'"  ->  "I am b, at b'"       each tries the other there
 //! one is elected; each changes its address in the membership, and the hints are dropped
 //! ```
 //!
@@ -15,30 +15,16 @@
 //!   address changes.
 //! - Hints are accepted only from nodes of the same cluster, in messages that are sealed with the shared token if there is one; and a node
 //!   found at an address has to be the expected member, as on every connection between members.
-//! - Servers announce themselves only while they know no leader. But all servers listen, so that a leader can hear from a partitioned
-//!   server.
-//!
-//! # Caveat
-//! Two servers that have swapped their addresses cannot change the membership, because each finds its own address taken.
 
-use crate::embed::bootstrap::client::is_tls;
-use crate::embed::bootstrap::driver::Driver;
-use crate::embed::bootstrap::paxos::{ClusterView, NodeInfo};
-use crate::embed::member::nodes_of;
-use crate::server::Server;
+use crate::embed::bootstrap::paxos::NodeInfo;
+use crate::embed::context::NodeContext;
+use crate::member::Member;
 
-/// Passes the addresses at which nodes were found to the server, for those nodes that are members.
-pub(super) fn hint(server: &Server, driver: &Driver, known: &ClusterView, mut found: Vec<NodeInfo>) {
-    // Either all nodes of a cluster use TLS or none does.
-    found.retain(|who| is_tls(&who.peer_url) == driver.is_tls() && who.node != driver.me.node);
-    if found.is_empty() {
-        return;
-    }
-    for (id, node) in nodes_of(&known.decision, &server.member().membership.members().1) {
-        for who in found.iter().filter(|who| who.node == node) {
-            if server.member().hint(id, &who.peer_url) {
-                tracing::info!(member = %format_args!("{id:x}"), name = %who.name, url = %who.peer_url, "a server was found at another address");
-            }
+/// Passes the address of a node to this node's member, if that node is a member too.
+pub(in crate::embed) fn hint(member: &Member, node: &NodeContext, who: &NodeInfo) {
+    for (id, _) in node.member_nodes().into_iter().filter(|(_, other)| *other == who.node) {
+        if node.dialer.can_dial(&who.peer_url) && member.hint(id, &who.peer_url) {
+            tracing::info!(member = %format_args!("{id:x}"), name = %who.name, url = %who.peer_url, "a server was found at another address");
         }
     }
 }

@@ -5,26 +5,30 @@
 //! every 2 s     a serializable read of every server                                                 -> ServerTable -> health, metrics, log
 //! ```
 //!
-//! The server in this process is probed without a socket.
+//! The server in this process is probed without a socket. While it is not well, the others are probed too, and the node's client is
+//! [routed](Router) to them if they answer. It returns after [`RECOVERED`] good probes of its own server.
 
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use futures_util::FutureExt;
-use futures_util::future::{BoxFuture, Fuse, FusedFuture, join_all};
+use futures_util::future::{BoxFuture, Fuse, FusedFuture, OptionFuture, join, join_all};
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, timeout};
 
 use super::connection::{ProbeFailure, ReadAnswer, StoreConnection, read_request};
 use super::latency::{Latencies, Peer, ServerTable};
 use super::status::ClientStatus;
-use crate::client::{AuthConnector, Client, WriteGate};
-use crate::embed::availability::{Access, Availability, PROBE_INTERVAL, PROBE_TIMEOUT, Probe, Tracker};
+use crate::client::{AuthConnector, Client, Router, WriteGate};
+use crate::embed::availability::{Access, Availability, PROBE_INTERVAL, PROBE_TIMEOUT, Probe, RECOVERED, Tracker};
 use crate::embed::bootstrap::client::CONNECT_TIMEOUT;
+use crate::embed::context::NodeContext;
+use crate::member::Member;
 use crate::metrics::Counters;
 use crate::metrics::node::EndpointFigures;
 use crate::proto::etcdserverpb::{AlarmMember, AlarmType};
+use crate::util::sync::lock;
 
 /// How often the latency of each server is measured.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(2);
@@ -45,14 +49,16 @@ const ALARMS_EVERY: u32 = 10;
 pub(in crate::embed) struct AvailabilityPublisher {
     pub availability: watch::Sender<Availability>,
     pub gate: Arc<WriteGate>,
-    pub counters: Arc<Counters>,
+    /// The counters of the node's current role.
+    pub counters: Mutex<Arc<Counters>>,
 }
 
 impl AvailabilityPublisher {
     /// Publishes the state. While the store `is_lost`, the client's writes fail at once.
     pub fn set(&self, access: Access, reason: &str, kv: bool, kv_write: bool, is_lost: bool) {
-        self.counters.node.set_access(kv, kv_write);
-        self.counters.node.set_write_refusal(matches!(access, Access::Starting | Access::ReadOnly).then_some(reason));
+        let counters = lock(&self.counters).clone();
+        counters.node.set_access(kv, kv_write);
+        counters.node.set_write_refusal(matches!(access, Access::Starting | Access::ReadOnly).then_some(reason));
         self.gate.set(is_lost.then_some(reason));
         self.availability.send_if_modified(|now| {
             if now.access != access {
@@ -74,17 +80,51 @@ struct ProbeOutcome {
     can_read: bool,
 }
 
+impl ProbeOutcome {
+    fn failed(why: String) -> ProbeOutcome {
+        ProbeOutcome { found: Err(Probe::Bad(why)), can_read: false }
+    }
+}
+
+/// The outcomes for the server in this process and for the others, as far as they were probed.
+type ProbeOutcomes = (Option<ProbeOutcome>, Option<ProbeOutcome>);
+
+/// The servers that a node probes in its current role.
+#[derive(Clone)]
+pub(in crate::embed) struct ProbeTargets {
+    /// The client of the server in this process, if one runs.
+    pub local: Option<Client>,
+    /// `None` with an external etcd.
+    pub node: Option<Arc<NodeContext>>,
+    /// The endpoints of the other servers.
+    pub endpoints: watch::Receiver<Vec<String>>,
+    pub connector: AuthConnector,
+    pub router: Arc<Router>,
+    /// Set until the node's first start is complete.
+    pub is_paused: bool,
+}
+
+/// The state of the probes that outlives a change of role.
+pub(in crate::embed) struct ProbeHistory {
+    began: Instant,
+    tracker: Tracker,
+    kv: bool,
+    kv_write: bool,
+}
+
+impl Default for ProbeHistory {
+    fn default() -> Self {
+        ProbeHistory { began: Instant::now(), tracker: Tracker::new(Duration::ZERO), kv: false, kv_write: false }
+    }
+}
+
 /// Probes the servers' client ports, and publishes the availability and the latencies.
 pub(in crate::embed) struct StoreProber {
-    /// The server in this process, if there is one.
-    local: Option<Client>,
-    /// The endpoint of the server in this process.
-    own: Option<String>,
-    endpoints: watch::Receiver<Vec<String>>,
-    connector: AuthConnector,
+    targets: ProbeTargets,
     connections: Vec<Arc<StoreConnection>>,
-    is_external: bool,
     probes: u32,
+    /// The number of probes in a row at which the server in this process was well.
+    well_for: u32,
     /// The endpoint that has answered the last probe.
     last: Option<String>,
     /// The refusal caused by the most recently seen alarms, if they block writes.
@@ -92,25 +132,30 @@ pub(in crate::embed) struct StoreProber {
 }
 
 impl StoreProber {
-    /// `local` is the client of the server in this process, with its endpoint; `endpoints` are all servers; `is_external` is true for an
-    /// external etcd.
-    pub fn new(
-        local: Option<(Client, String)>,
-        endpoints: watch::Receiver<Vec<String>>,
-        connector: AuthConnector,
-        is_external: bool,
-    ) -> StoreProber {
+    pub fn new(targets: ProbeTargets) -> StoreProber {
         // TCP shows soon whether a server is up; TLS and the login may take longer.
-        let connector = connector.limited(FIRST_TIMEOUT + OTHERS_TIMEOUT, CONNECT_TIMEOUT);
-        let (local, own) = local.unzip();
-        StoreProber { local, own, endpoints, connector, connections: Vec::new(), is_external, probes: 0, last: None, alarms: None }
+        let connector = targets.connector.limited(FIRST_TIMEOUT + OTHERS_TIMEOUT, CONNECT_TIMEOUT);
+        let well_for = u32::from(targets.router.uses_member());
+        StoreProber {
+            targets: ProbeTargets { connector, ..targets },
+            connections: Vec::new(),
+            probes: 0,
+            well_for,
+            last: None,
+            alarms: None,
+        }
     }
 
     /// Probes until the future is dropped.
-    pub async fn run(mut self, publisher: &AvailabilityPublisher, peers: &watch::Sender<Vec<Peer>>, status: &ClientStatus) {
-        let began = Instant::now();
-        let (mut tracker, mut latencies, mut servers) = (Tracker::new(Duration::ZERO), Latencies::default(), ServerTable::default());
-        let (mut kv, mut kv_write) = (false, false);
+    pub async fn run(
+        mut self,
+        history: &mut ProbeHistory,
+        publisher: &AvailabilityPublisher,
+        peers: &watch::Sender<Vec<Peer>>,
+        status: &ClientStatus,
+    ) {
+        let ProbeHistory { began, tracker, kv, kv_write } = history;
+        let (mut latencies, mut servers) = (Latencies::default(), ServerTable::default());
         let interval = |period| {
             let mut ticks = tokio::time::interval(period);
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -133,13 +178,13 @@ impl StoreProber {
                 answers = &mut measurement => {
                     let measured = servers.update(began.elapsed(), answers);
                     let figures = |peer: &Peer| EndpointFigures { is_up: peer.is_alive, latency: peer.latency, p99: peer.p99 };
-                    publisher.counters.node.follow(measured.iter().map(|peer| (peer.endpoint.clone(), figures(peer))).collect());
+                    lock(&publisher.counters).node.follow(measured.iter().map(|peer| (peer.endpoint.clone(), figures(peer))).collect());
                     peers.send_replace(measured);
                     continue;
                 }
                 answer = &mut probe => {
-                    let ProbeOutcome { found, can_read } = answer;
-                    if self.local.is_none() {
+                    let ProbeOutcome { found, can_read } = self.route(answer);
+                    if self.targets.local.is_none() {
                         status.probed(&self.connections, found.as_ref().ok().map(|(_, (took, _))| *took));
                     }
                     let outcome = match found {
@@ -151,55 +196,88 @@ impl StoreProber {
                                 self.alarms = refusal(&alarms);
                             }
                             self.last = Some(endpoint);
-                            self.alarms.clone().unwrap_or(Probe::Good)
+                            let fence = self.targets.node.as_ref().and_then(|node| node.record.get(|record| record.read_only_reason()));
+                            fence.map(Probe::Refused).or_else(|| self.alarms.clone()).unwrap_or(Probe::Good)
                         }
                         Err(failure) => failure,
                     };
-                    (kv, kv_write) = (can_read, outcome == Probe::Good);
+                    (*kv, *kv_write) = (can_read, outcome == Probe::Good);
                     tracker.probed(began.elapsed(), outcome);
                 }
                 () = tokio::time::sleep(UPDATE_INTERVAL), if !probe.is_terminated() => tracker.passed(began.elapsed()),
             }
-            publisher.set(tracker.access, &tracker.reason, kv, kv_write, tracker.is_lost(began.elapsed()));
+            publisher.set(tracker.access, &tracker.reason, *kv, *kv_write, tracker.is_lost(began.elapsed()));
         }
     }
 
-    /// Connections to all servers, in the order of their endpoints. Connections to former servers are closed.
+    /// Connections to the other servers, in the order of their endpoints. Connections to former servers are closed.
     fn connect(&mut self) -> Vec<Arc<StoreConnection>> {
         let before = std::mem::take(&mut self.connections);
         let connection = |endpoint: &String| {
             let known = before.iter().find(|connection| connection.endpoint == *endpoint).cloned();
-            known.unwrap_or_else(|| Arc::new(StoreConnection::new(endpoint.clone(), self.connector.clone())))
+            known.unwrap_or_else(|| Arc::new(StoreConnection::new(endpoint.clone(), self.targets.connector.clone())))
         };
-        self.connections = self.endpoints.borrow().iter().map(connection).collect();
+        self.connections = self.targets.endpoints.borrow().iter().map(connection).collect();
         self.connections.clone()
     }
 
-    fn probe(&mut self) -> BoxFuture<'static, ProbeOutcome> {
-        let probe = match self.local.clone() {
-            Some(client) => probe_local(client).boxed(),
-            None => {
-                self.probes = self.probes.wrapping_add(1);
-                let with_alarms = !self.is_external || self.probes % ALARMS_EVERY == 1;
-                let mut servers = self.connect();
-                if let Some(last) = servers.iter().position(|server| Some(&server.endpoint) == self.last.as_ref()) {
-                    servers.swap(0, last);
-                }
-                probe_servers(servers, with_alarms).boxed()
+    fn probe(&mut self) -> BoxFuture<'static, ProbeOutcomes> {
+        let local = self.targets.local.clone().map(|client| in_time(probe_local(client)));
+        let remote = (local.is_none() || self.well_for == 0 || !self.targets.router.uses_member()).then(|| {
+            self.probes = self.probes.wrapping_add(1);
+            let with_alarms = self.targets.node.is_some() || self.probes % ALARMS_EVERY == 1;
+            let mut servers = self.connect();
+            if let Some(last) = servers.iter().position(|server| Some(&server.endpoint) == self.last.as_ref()) {
+                servers.swap(0, last);
             }
+            in_time(probe_servers(servers, with_alarms))
+        });
+        join(OptionFuture::from(local), OptionFuture::from(remote)).boxed()
+    }
+
+    /// Routes the node's client by the outcomes, and returns the outcome for that route.
+    fn route(&mut self, outcomes: ProbeOutcomes) -> ProbeOutcome {
+        let (local, remote) = match outcomes {
+            (Some(local), remote) => (local, remote),
+            (None, remote) => return remote.unwrap_or_else(|| ProbeOutcome::failed("no server was probed".into())),
         };
-        let late = |_| ProbeOutcome { found: Err(Probe::Bad(format!("no answer within {PROBE_TIMEOUT:?}"))), can_read: false };
-        timeout(PROBE_TIMEOUT, probe).map(move |answer| answer.unwrap_or_else(late)).boxed()
+        let member = self.targets.node.as_ref().and_then(|node| node.member());
+        let fault = match &local.found {
+            Ok(_) => member.and_then(|member| reason_to_avoid(&member)),
+            Err(_) => Some("it does not reach a quorum"),
+        };
+        self.well_for = if fault.is_none() { self.well_for.saturating_add(1) } else { 0 };
+        let router = &self.targets.router;
+        let is_healed = fault.is_none() && (router.uses_member() || self.well_for >= RECOVERED);
+        // Without any quorum the member is used, because it still serves serializable reads.
+        let remote = remote.filter(|remote| !is_healed && (remote.found.is_ok() || remote.can_read && !local.can_read));
+        if router.uses_member() != remote.is_none() {
+            router.use_member(remote.is_none());
+            match remote {
+                Some(_) => tracing::warn!(reason = fault, "this node's client uses the other servers instead of its own"),
+                None => tracing::info!("this node's client uses its own server"),
+            }
+        }
+        remote.unwrap_or(local)
     }
 
     /// Measures the latency of each server except the one in this process.
     fn measure(&mut self) -> BoxFuture<'static, Vec<(String, Result<Duration, String>)>> {
         let until = Instant::now() + PROBE_TIMEOUT;
-        let own = self.own.clone();
-        let others = self.connect().into_iter().filter(|server| Some(&server.endpoint) != own.as_ref());
-        let asked = others.map(|server| async move { (server.endpoint.clone(), server.latency(until).await) });
+        let asked = self.connect().into_iter().map(|server| async move { (server.endpoint.clone(), server.latency(until).await) });
         join_all(asked.collect::<Vec<_>>()).boxed()
     }
+}
+
+/// The reason that a member which answers should not serve its node's client.
+fn reason_to_avoid(member: &Member) -> Option<&'static str> {
+    let own = member.identity.member_id;
+    let is_leaving = member.membership.members().1.values().any(|other| other.member.replaces.contains(&own));
+    member.fitness.serious_problem().map(|problem| problem.description()).or(is_leaving.then_some("it is being replaced"))
+}
+
+async fn in_time(probe: impl Future<Output = ProbeOutcome>) -> ProbeOutcome {
+    timeout(PROBE_TIMEOUT, probe).await.unwrap_or_else(|_| ProbeOutcome::failed(format!("no answer within {PROBE_TIMEOUT:?}")))
 }
 
 /// Returns the refusal that these alarms cause, if they block writes.
@@ -226,7 +304,7 @@ async fn probe_local(client: Client) -> ProbeOutcome {
 /// Asks the first server, and the others as well if it fails or takes long.
 async fn probe_servers(servers: Vec<Arc<StoreConnection>>, with_alarms: bool) -> ProbeOutcome {
     let Some((first, others)) = servers.split_first() else {
-        return ProbeOutcome { found: Err(Probe::Bad("no server is known".into())), can_read: false };
+        return ProbeOutcome::failed("no server is known".into());
     };
     let until = Instant::now() + FIRST_TIMEOUT + OTHERS_TIMEOUT;
     let mut first_probe = pin!(first.probe(with_alarms, until));

@@ -5,12 +5,13 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::embed::bootstrap::client::host_port;
 use crate::embed::bootstrap::paxos::{NodeId, NodeInfo};
 use crate::member::Contact;
 use crate::member::membership::VoterContact;
 
-/// The cluster size at which servers are replaced: a single server cannot replace itself, and other sizes are left to operators.
-const SERVERS: usize = 3;
+/// The cluster sizes at which servers are replaced: a single server cannot replace itself, and other sizes are left to operators.
+const SERVERS: [usize; 2] = [3, 5];
 
 /// A longer gap between two checks restarts the count, because this process was stalled, and may have missed messages from the other
 /// servers.
@@ -50,7 +51,7 @@ pub(super) struct ClientAnswer {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Idle {
     NotLeading,
-    NotThree,
+    OtherSize,
     AllAlive,
     NoQuorum,
     Changing,
@@ -76,7 +77,7 @@ pub(super) enum ReplacementDecision {
 
 /// How often the promotion of a client has failed, and for how long the client is not tried again.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct FailureRecord {
+pub(in crate::embed) struct FailureRecord {
     pub times: u32,
     pub left: Duration,
 }
@@ -86,8 +87,8 @@ pub(super) fn decide(facts: ReplacementFacts<'_>, record: impl Fn(NodeId) -> Fai
     let ReplacementFacts { after, counted, is_changing, last, voters, clients } = facts;
     let idle = ReplacementDecision::Idle;
     let Some(counted) = counted else { return idle(Idle::NotLeading) };
-    if voters.len() != SERVERS {
-        return idle(Idle::NotThree);
+    if !SERVERS.contains(&voters.len()) {
+        return idle(Idle::OtherSize);
     }
     let silent = |heard: &Contact| heard.ago.map_or(counted, |ago| ago.min(counted));
     let overdue = voters.iter().filter(|(_, heard)| !heard.recent && silent(heard) >= after);
@@ -128,7 +129,7 @@ fn has_quorum(voters: &BTreeMap<u64, Contact>) -> bool {
 
 /// Measures for how long this server has led, in contact with a quorum, without a break.
 #[derive(Default)]
-pub(super) struct LeadershipTimer {
+pub(in crate::embed) struct LeadershipTimer {
     /// The term, the start of the count, and the time of the last check.
     current: Option<(u64, Instant, Instant)>,
 }
@@ -150,7 +151,7 @@ impl LeadershipTimer {
 
 /// The clients whose promotion has failed.
 #[derive(Default)]
-pub(super) struct FailedPromotions {
+pub(in crate::embed) struct FailedPromotions {
     /// The clients that are currently promoted but do not vote yet.
     waiting: BTreeSet<NodeId>,
     /// How often each client has failed in a row, and until when it is not tried again.
@@ -232,9 +233,4 @@ pub(super) fn candidate_addresses(
     let others: BTreeSet<String> = others.filter(|at| !taken.contains(*at)).map(str::to_owned).collect();
     let others = others.into_iter().filter(|address| !listed.contains(address)).collect::<Vec<_>>();
     listed.into_iter().chain(others).collect()
-}
-
-/// The `host:port` of a URL.
-pub(super) fn host_port(url: &str) -> &str {
-    url.split_once("://").map_or(url, |(_, address)| address)
 }

@@ -60,10 +60,11 @@ fn replaces_server_only_when_certainly_dead() {
         (&[heard(0), dead], long, false, Some(AFTER), ask.clone()),
         (&[heard(0), dead], long, true, Some(seconds(500)), idle(Changing)),
         // Clusters of other sizes are left to operators.
-        (&[], long, false, None, idle(NotThree)),
-        (&[dead], long, false, None, idle(NotThree)),
-        (&[heard(0), heard(0), dead], long, false, None, idle(NotThree)),
-        (&[heard(0), heard(0), dead, dead], long, false, None, idle(NotThree)),
+        (&[], long, false, None, idle(OtherSize)),
+        (&[dead], long, false, None, idle(OtherSize)),
+        (&[heard(0), heard(0), dead], long, false, None, idle(OtherSize)),
+        (&[heard(0), heard(0), heard(0), dead, dead], long, false, None, idle(OtherSize)),
+        (&[heard(0), dead, dead, dead], long, false, None, idle(NoQuorum)),
     ] {
         let voters = voters(others);
         let facts = ReplacementFacts { after: AFTER, counted, is_changing, last, voters: &voters, clients: None };

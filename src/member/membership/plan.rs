@@ -36,6 +36,8 @@ pub(super) struct MembershipView {
     pub last: u64,
     pub members: BTreeMap<u64, MemberStatus>,
     pub max_learners: usize,
+    /// Whether a member may move to another member's URL, as nodes do that have exchanged their addresses.
+    pub allows_shared_urls: bool,
 }
 
 /// The membership entry to append.
@@ -130,7 +132,7 @@ impl MembershipView {
             }
             Change::Update(update) => {
                 let mut member = self.member(update.id)?.clone();
-                if self.has_peer_url(&update.peer_urls, update.id) {
+                if !self.allows_shared_urls && self.has_peer_url(&update.peer_urls, update.id) {
                     return Err(ApplyError::PeerUrlExists.into());
                 }
                 member.peer_urls = update.peer_urls.clone();
@@ -249,6 +251,7 @@ pub(super) mod tests {
             last: 100,
             members,
             max_learners: 1,
+            allows_shared_urls: false,
         }
     }
 

@@ -40,7 +40,7 @@
 //! - A change is validated before anything is modified. By then the leader has led for an election timeout, and has heard from all live
 //!   members; a server that is replaced as dead has been silent for three election timeouts.
 //! - Servers are added one group at a time. They do not affect the quorum while they wait.
-//! - There are one or three voters, both before and after a change. A learner in a group cannot be promoted in any other way.
+//! - There are one, three or five voters, both before and after a change. A learner in a group cannot be promoted in any other way.
 //! - A learner that makes no progress for the promotion timeout is removed with its group, which could never be promoted. Progress means
 //!   that its log grows, that it is up and has the whole log, or that it is receiving a snapshot (a stalled transfer times out by itself).
 
@@ -61,8 +61,8 @@ use crate::proto::peer::{Enlist, Enlisted};
 use crate::raft::Membership;
 use crate::raft::members::can_be_stored;
 
-/// The allowed numbers of voting servers. Two are less safe than one, and four are no safer than three.
-const SERVERS: [usize; 2] = [1, 3];
+/// The allowed numbers of voting servers. An even number is no safer than the odd number below it.
+const SERVERS: [usize; 3] = [1, 3, 5];
 
 /// The number of election timeouts for which a server must be silent to be replaced as dead. One is too few, because a busy machine can be
 /// silent that long.
@@ -153,8 +153,9 @@ impl MembershipView {
             if let Some((&id, _)) = members.iter().find(|(_, member)| member.node == *node) {
                 return Err(ineligible(reason::ALREADY_MEMBER, format!("the node at {} is {}", urls.join(", "), self.name(id))));
             }
-            // A dead server may be replaced at its own address, by a node with a new disk.
-            let is_there = |(id, member): &(&u64, &Member)| !replaces.contains(id) && member.peer_urls.iter().any(|url| urls.contains(url));
+            // The address of a dead server may have gone to another node, or to the same machine with a new disk.
+            let is_dead = |id: &u64| replaces.contains(id) || self.members.contains_key(id) && !self.is_active(*id);
+            let is_there = |(id, member): &(&u64, &Member)| !is_dead(id) && member.peer_urls.iter().any(|url| urls.contains(url));
             if let Some((&id, _)) = members.iter().find(is_there) {
                 let what = format!("{} is the address of {}; remove that member first", urls.join(", "), self.name(id));
                 return Err(ineligible(reason::ADDRESS_TAKEN, what));
@@ -178,7 +179,7 @@ impl MembershipView {
         let stay: BTreeSet<u64> = voters.iter().copied().filter(|id| !replaces.contains(id)).collect();
         let after = stay.len() + new.len();
         if !SERVERS.contains(&after) {
-            let what = format!("there are {} servers, and there would be {after}; a cluster has one or three", voters.len());
+            let what = format!("there are {} servers, and there would be {after}; a cluster has one, three or five", voters.len());
             return Err(ineligible(reason::SERVER_COUNT, what));
         }
         let (active, needed) = (self.count_active(&stay), quorum(voters.len()));
@@ -395,7 +396,10 @@ mod tests {
             (1, &[], servers(&[9, 9], &[]), Some(ALREADY_MEMBER)),
             (2, &[], servers(&[9], &[]), None),
             (2, &[(2, DOWN)], servers(&[9], &[]), Some(QUORUM_AT_RISK)),
-            (3, &[], servers(&[8, 9], &[]), Some(SERVER_COUNT)),
+            (3, &[], servers(&[8, 9], &[]), None),
+            (3, &[], servers(&[9], &[]), Some(SERVER_COUNT)),
+            (5, &[], servers(&[8, 9], &[]), Some(SERVER_COUNT)),
+            (5, &[(4, DOWN), (5, DOWN)], servers(&[4], &[5]), None),
             (3, &[], servers(&[9], &[3]), Some(STILL_ALIVE)),
             (3, &[], alive.clone(), None),
             (3, &[(2, DOWN)], alive, Some(QUORUM_AT_RISK)),

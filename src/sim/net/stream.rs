@@ -40,7 +40,7 @@ pub(super) async fn connect(cluster: Weak<Cluster>, from: usize, url: String) ->
     }
     cluster.note(&format!("{from}->{} stream", path.to));
     let ((dialer, near), (listener, far)) = (tokio::io::duplex(SOCKET_BYTES), tokio::io::duplex(SOCKET_BYTES));
-    tokio::spawn(process.enter(async move { up.running.transport().accept(Box::new(listener)).await }));
+    tokio::spawn(process.enter(async move { up.running.transport().accept(Box::new(listener), None).await }));
     tokio::spawn(carry(cluster, path, (near, dialer_gone), (far, gone)));
     Ok(Some(Box::new(dialer)))
 }

@@ -17,7 +17,7 @@ use quorate::proto::etcdserverpb::{
     CompactionRequest, LeaseGrantRequest, LeaseKeepAliveRequest, MemberRemoveRequest, PutRequest, RangeRequest, StatusRequest,
     StatusResponse,
 };
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Response, Status};
@@ -102,16 +102,20 @@ impl Client {
 
     /// The HTTP status code of `GET /health`.
     pub async fn health(&self) -> io::Result<u16> {
-        let request = async {
-            let mut stream = connect(&self.host, self.address).await?;
-            stream.write_all(format!("GET /health HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n\r\n", self.address).as_bytes()).await?;
-            let mut line = String::new();
-            BufReader::new(stream).read_line(&mut line).await?;
-            let code = line.split(' ').nth(1).and_then(|code| code.parse().ok());
-            code.ok_or_else(|| io::Error::other(format!("invalid status line {line:?}")))
-        };
-        tokio::time::timeout(REQUEST_TIMEOUT, request).await?
+        http_get(&self.host, self.address, "/health").await.map(|(code, _)| code)
     }
+}
+
+/// Returns the status code and the body.
+pub(crate) async fn http_get(host: &Host, address: SocketAddr, path: &str) -> io::Result<(u16, String)> {
+    let request = async {
+        let (mut stream, mut response) = (connect(host, address).await?, String::new());
+        stream.write_all(format!("GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n").as_bytes()).await?;
+        stream.read_to_string(&mut response).await?;
+        let parse = || Some((response.split(' ').nth(1)?.parse().ok()?, response.split_once("\r\n\r\n")?.1.to_owned()));
+        parse().ok_or_else(|| io::Error::other(format!("invalid response {response:?}")))
+    };
+    tokio::time::timeout(REQUEST_TIMEOUT, request).await?
 }
 
 async fn connect(host: &Host, address: SocketAddr) -> io::Result<TcpStream> {

@@ -18,7 +18,7 @@
 //! | slow or failing DNS | [`Cluster::set_dns`] | `peer_names` | as `isolated` |
 //! | full disk | [`Member::fill_disk`] | `volumes` | as `isolated` |
 //!
-//! Members are started through `setpriv`, from util-linux.
+//! A [`Fleet`] runs nodes of the embedded mode on isolated hosts. Members and nodes are started through `setpriv`, from util-linux.
 //!
 //! # Invariants
 //!
@@ -33,6 +33,7 @@ mod client;
 mod cluster;
 mod dns;
 mod eventually;
+mod fleet;
 mod host;
 mod lease;
 pub mod load;
@@ -48,6 +49,7 @@ pub use client::Client;
 pub use cluster::{Builder, Cluster};
 pub use dns::Dns;
 pub use eventually::eventually;
+pub use fleet::Fleet;
 pub use lease::RenewedLease;
 pub use member::Member;
 pub use network::{Link, Network};

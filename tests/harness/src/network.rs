@@ -31,6 +31,8 @@ pub struct Link {
     pub loss: f64,
     /// Drops larger packets silently, as a path with a wrong MTU does.
     pub packet_bytes_max: Option<usize>,
+    /// Drops the packets to this TCP port.
+    pub blocked_port: Option<u16>,
     /// Drops all packets.
     pub cut: bool,
 }
@@ -38,12 +40,11 @@ pub struct Link {
 struct Faults {
     /// All links, indexed by source, then by destination.
     links: Vec<Vec<Link>>,
-    peer_port_blocked: Vec<bool>,
 }
 
 impl Faults {
     fn none(members: usize) -> Faults {
-        Faults { links: vec![vec![Link::default(); members]; members], peer_port_blocked: vec![false; members] }
+        Faults { links: vec![vec![Link::default(); members]; members] }
     }
 }
 
@@ -83,7 +84,7 @@ impl Network {
 
     /// Drops all packets to the member's peer port, as a stateless firewall does. Connections that the member dials still work.
     pub fn block_peer_port(&self, member: usize) {
-        self.faults.lock().unwrap().peer_port_blocked[member] = true;
+        self.faults.lock().unwrap().links.iter_mut().for_each(|from| from[member].blocked_port = Some(PEER_PORT));
     }
 
     /// Removes all faults.

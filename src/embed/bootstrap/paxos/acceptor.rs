@@ -28,13 +28,12 @@ impl PaxosNode {
                 NodeRequest::Hello | NodeRequest::Present { .. } | NodeRequest::Enlist { .. } | NodeRequest::Order { .. } => {
                     vec![self.present_unbound()]
                 }
-                NodeRequest::Prepare { list, .. } | NodeRequest::Accept { list, .. }
-                    if *list != self.list.id || !self.clusters.is_empty() =>
-                {
+                NodeRequest::Prepare { list, .. } | NodeRequest::Accept { list, .. } if *list != self.list.id || !self.may_bootstrap() => {
                     vec![self.present_unbound()]
                 }
                 NodeRequest::Prepare { ballot, .. } => self.prepare(*ballot),
                 NodeRequest::Accept { ballot, decision, .. } => self.accept(*ballot, decision),
+                NodeRequest::Decided { decision } if !self.may_join(decision.cluster) => vec![self.present_unbound()],
                 // If this node has accepted the announced decision, it joins that cluster even if it knows of other clusters.
                 NodeRequest::Decided { decision }
                     if !unbound.has_accepted(decision) && self.clusters().keys().any(|heard| *heard != decision.cluster) =>

@@ -14,6 +14,8 @@
 //!   its entry is removed from JOIN.
 //! - A conflict between clusters is persisted, so that the next start does not choose arbitrarily either. A single discovered cluster is
 //!   not persisted, because it either responds again or is of no use.
+//! - A cluster that has announced itself is joined only if no entry belongs to a cluster. After a restore, clients of the lost cluster
+//!   still announce it.
 //! - A node that has accepted a decision, and learns that it was chosen, joins that cluster immediately.
 
 use std::collections::BTreeMap;
@@ -24,12 +26,16 @@ use super::{ClusterView, Effect, FRESH_TICKS, NodeState, PaxosNode};
 /// open connection. A node that cannot be connected to in that time is not waited for.
 pub const JOIN_TICKS: u64 = 2 * FRESH_TICKS;
 
-/// The clusters that nodes at the entries of the list belong to.
+/// Maximum announced clusters that are remembered. Further ones are ignored: two are enough to keep the node from joining.
+const ANNOUNCED_MAX: usize = 4;
+
+/// The clusters that nodes at the entries of the list belong to, and those that have announced themselves.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct KnownClusters {
     by_entry: BTreeMap<usize, ClusterView>,
     /// The conflicting clusters that were stored before this start, keyed by entry. An entry is removed once it answers again.
     stored: BTreeMap<usize, u128>,
+    announced: BTreeMap<u128, ClusterView>,
     /// When the first cluster was discovered.
     since: u64,
     /// When each entry last responded.
@@ -38,12 +44,12 @@ pub(super) struct KnownClusters {
 
 impl KnownClusters {
     pub fn is_empty(&self) -> bool {
-        self.by_entry.is_empty() && self.stored.is_empty()
+        self.by_entry.is_empty() && self.stored.is_empty() && self.announced.is_empty()
     }
 
     /// The state that the outcome can depend on.
     pub fn essence(&self) -> impl std::hash::Hash + '_ {
-        (&self.by_entry, &self.stored)
+        (&self.by_entry, &self.stored, &self.announced)
     }
 
     /// The cluster that the node at an entry belongs to.
@@ -68,6 +74,9 @@ impl PaxosNode {
         let by_entry = self.clusters.by_entry.iter().map(|(entry, known)| (*entry, known.decision.cluster));
         for (entry, cluster) in by_entry.chain(self.clusters.stored.iter().map(|(entry, cluster)| (*entry, *cluster))) {
             clusters.entry(cluster).or_default().push(entry);
+        }
+        if clusters.is_empty() {
+            clusters.extend(self.clusters.announced.keys().map(|cluster| (*cluster, Vec::new())));
         }
         clusters
     }
@@ -107,6 +116,9 @@ impl PaxosNode {
     /// Handles a response that the node at an entry belongs to a cluster.
     pub(super) fn found_cluster(&mut self, entry: usize, known: ClusterView) -> Vec<Effect> {
         let NodeState::Unbound(unbound) = &self.state else { return self.learn(known) };
+        if !self.may_join(known.decision.cluster) {
+            return Vec::new();
+        }
         if unbound.has_accepted(&known.decision) {
             return self.bind(known);
         }
@@ -114,6 +126,28 @@ impl PaxosNode {
             self.clusters.since = self.now;
         }
         self.clusters.by_entry.insert(entry, known);
+        self.proposal = None;
+        Vec::new()
+    }
+
+    /// Handles the announcement of a cluster by one of its nodes.
+    #[doc(hidden)]
+    pub fn announced(&mut self, known: ClusterView) -> Vec<Effect> {
+        let cluster = known.decision.cluster;
+        let NodeState::Unbound(unbound) = &self.state else { return Vec::new() };
+        if !self.may_join(cluster) {
+            return Vec::new();
+        }
+        if unbound.has_accepted(&known.decision) {
+            return self.bind(known);
+        }
+        if self.clusters.is_empty() {
+            self.clusters.since = self.now;
+        }
+        let announced = &mut self.clusters.announced;
+        if announced.get(&cluster).map_or(announced.len() < ANNOUNCED_MAX, |before| before.as_of < known.as_of) {
+            announced.insert(cluster, known);
+        }
         self.proposal = None;
         Vec::new()
     }
@@ -128,10 +162,12 @@ impl PaxosNode {
     /// Joins the discovered cluster, if there is only one. [`tick`](Self::tick) calls this when the other entries have answered, or have
     /// timed out.
     pub fn join_only_cluster(&mut self) -> Vec<Effect> {
-        if self.clusters().len() > 1 {
+        let clusters = self.clusters();
+        if clusters.len() > 1 {
             return Vec::new();
         }
-        let newest = self.clusters.by_entry.values().max_by_key(|known| known.as_of).cloned();
+        let views = self.clusters.by_entry.values().chain(self.clusters.announced.values());
+        let newest = views.filter(|known| clusters.contains_key(&known.decision.cluster)).max_by_key(|known| known.as_of).cloned();
         newest.map_or_else(Vec::new, |newest| self.bind(newest))
     }
 }

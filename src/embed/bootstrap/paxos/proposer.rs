@@ -53,7 +53,8 @@ impl PaxosNode {
         let is_ready =
             |at: &usize| self.entries.get(at).is_some_and(|entry| self.is_fresh(entry) && matches!(entry.status, EntryStatus::Ready(_)));
         let ready: Vec<usize> = self.others().filter(is_ready).collect();
-        (ready.len() + 1 >= self.needed()).then(|| ready.iter().filter(|at| **at < own).count() as u64)
+        let eligible = ready.iter().chain([&own]).filter(|at| self.is_eligible(**at)).count();
+        (ready.len() + 1 >= self.needed() && eligible >= self.list.servers).then(|| ready.iter().filter(|at| **at < own).count() as u64)
     }
 
     /// Returns the effects that resend the proposal's current request to the nodes that have not answered it.
@@ -86,7 +87,7 @@ impl PaxosNode {
     /// Starts a proposal. [`tick`](Self::tick) does so when enough nodes are ready; calling it at any other time is harmless.
     pub fn propose(&mut self) -> Vec<Effect> {
         let (me, round, began) = (self.me.clone(), self.round, self.now);
-        let Some(own) = self.own.filter(|_| !self.own_twice) else { return Vec::new() };
+        let Some(own) = self.own.filter(|_| !self.own_twice && self.may_bootstrap()) else { return Vec::new() };
         let Some(unbound) = self.unbound() else { return Vec::new() };
         let round = unbound.promised.map_or(0, |promised| promised.round).max(round).saturating_add(1);
         let ballot = Ballot { round, by: me.node };
@@ -149,21 +150,17 @@ impl PaxosNode {
         effects
     }
 
-    /// Chooses the founders if no acceptor has accepted a decision yet: the nodes that have promised, ordered by when they were first seen,
-    /// then by their position in the list.
+    /// Chooses the founders if no acceptor has accepted a decision yet. Among equally placed nodes it prefers those that have promised,
+    /// then those that were seen first, then the order of the list.
     fn choose(&self, ballot: Ballot, promises: &BTreeMap<usize, (NodeInfo, Accepted)>) -> Option<Decision> {
         let first = |at: &usize| if self.own == Some(*at) { 0 } else { self.entries.get(at).map_or(u64::MAX, |entry| entry.first) };
-        let mut order: Vec<(u64, usize, &NodeInfo)> = promises.iter().map(|(at, (who, _))| (first(at), *at, who)).collect();
-        order.sort();
-        let mut founders: Vec<NodeInfo> = Vec::new();
-        for (_, _, who) in order {
-            // Two nodes with the same address cannot both be servers.
-            if founders.len() < self.list.servers && !founders.iter().any(|other| other.peer_url == who.peer_url) {
-                founders.push(who.clone());
-            }
-        }
-        founders.sort();
-        (founders.len() == self.list.servers).then(|| Decision { cluster: cluster_of(ballot), founders })
+        let ready = self.entries.iter().filter_map(|(at, entry)| match &entry.status {
+            EntryStatus::Ready(who) if self.is_fresh(entry) && !promises.contains_key(at) => Some((*at, who)),
+            _ => None,
+        });
+        let mut candidates: Vec<(usize, &NodeInfo)> = promises.iter().map(|(at, (who, _))| (*at, who)).chain(ready).collect();
+        candidates.sort_by_key(|(at, _)| (!promises.contains_key(at), first(at), *at));
+        Some(Decision { cluster: cluster_of(ballot), founders: self.pick_founders(candidates)? })
     }
 
     pub(super) fn accepted(&mut self, at: usize, who: NodeId, ballot: Ballot) -> Vec<Effect> {

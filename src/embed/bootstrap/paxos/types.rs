@@ -11,7 +11,7 @@ use super::message::{NodeRequest, NodeResponse};
 /// Maximum entries in a JOIN list. Longer lists are rejected, because every entry is polled continuously.
 pub const JOIN_MAX: usize = 64;
 
-/// The id of a node's data directory, drawn at random when the directory is created: a node whose disk was wiped is a new node.
+/// The id of a node's data directory, chosen when the directory is created: a node whose disk was wiped is a new node.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeId(pub u128);
 
@@ -48,7 +48,7 @@ pub struct NodeInfo {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Decision {
     pub cluster: u128,
-    /// The initial servers: one or three, depending on `KV_SERVERS` and the length of the list.
+    /// The initial servers: one, three or five, depending on `KV_SERVERS` and the length of the list.
     pub founders: Vec<NodeInfo>,
 }
 
@@ -101,7 +101,7 @@ pub enum NodeState {
         known: ClusterView,
         grant: PromotionGrant,
     },
-    /// A server that was removed. It no longer participates.
+    /// A node that an operator has removed. It no longer participates.
     Removed {
         cluster: u128,
     },

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tun_rs::SyncDevice;
 
-use super::{Faults, MTU, PEER_PORT, SUBNET};
+use super::{Faults, MTU, SUBNET};
 
 /// The maximum queue length of a bandwidth-limited link, expressed as the time to drain the queue. Further packets are dropped.
 const BACKLOG_MAX: Duration = Duration::from_millis(500);
@@ -65,7 +65,7 @@ impl Router {
     fn route(&mut self, from: usize, packet: &[u8], faults: &Faults) {
         let Some(to) = destination(packet).filter(|&to| to < self.devices.len()) else { return };
         let link = faults.links[from][to];
-        let is_blocked = faults.peer_port_blocked[to] && tcp_destination_port(packet) == Some(PEER_PORT);
+        let is_blocked = link.blocked_port.is_some() && tcp_destination_port(packet) == link.blocked_port;
         let is_too_large = link.packet_bytes_max.is_some_and(|max| packet.len() > max);
         if link.cut || is_blocked || is_too_large || (link.loss > 0.0 && rand::random_bool(link.loss)) {
             return;

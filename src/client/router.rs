@@ -1,0 +1,233 @@
+//! The backend of an embedded node's client: the member in this process while it is well, and the other servers otherwise.
+//!
+//! The node replaces the [`Route`] when its member falls ill or recovers, and when its role changes.
+//!
+//! # Invariants
+//! - A read in flight is repeated on the new route. A write in flight is not, because it may have been executed.
+//! - A watch continues on the new route after its last delivered revision. Timers and tasks belong to the node, not to its member, so
+//!   sessions survive too.
+
+use std::sync::{Arc, RwLock};
+use std::time::Duration;
+
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use super::Client;
+use super::backend::ClientBackend;
+use super::in_process::{InProcess, InProcessWatch};
+use super::remote::RemoteBackend;
+use super::runtime::Timers;
+use super::watch::{WatchMessage, WatchSource};
+use crate::error::{ApplyError, Error, Result};
+use crate::proto::etcdserverpb::WatchCreateRequest;
+use crate::util::sync::{read, write};
+
+/// How often a quiet watch asks for its progress, so that it can move to another route without falling behind compaction.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Chooses the destination of a client's calls.
+pub(crate) struct Router {
+    route: RwLock<Arc<Route>>,
+    pub(super) timers: Timers,
+    /// Whether a member that has stopped will be started again.
+    restarts_member: bool,
+}
+
+pub(super) struct Route {
+    pub member: Option<InProcess>,
+    uses_member: bool,
+    pub remote: RemoteBackend,
+    pub replaced: CancellationToken,
+}
+
+impl Route {
+    /// The member in this process, if calls go to it.
+    pub fn local(&self) -> Option<&InProcess> {
+        self.member.as_ref().filter(|_| self.uses_member)
+    }
+}
+
+impl Router {
+    /// Routes calls to a remote client, whose runtime also runs the timers. Returns `None` for any other client.
+    pub fn new(remote: &Client, restarts_member: bool) -> Option<Arc<Router>> {
+        let ClientBackend::Remote(remote) = &remote.backend else { return None };
+        let route = Route { member: None, uses_member: false, remote: remote.clone(), replaced: CancellationToken::new() };
+        Some(Arc::new(Router { route: RwLock::new(Arc::new(route)), timers: remote.timers.clone(), restarts_member }))
+    }
+
+    pub fn client(self: &Arc<Self>) -> Client {
+        Client { backend: ClientBackend::Routed(self.clone()), namespace: None, write_gate: None }
+    }
+
+    /// Replaces the remote client.
+    pub fn set_remote(&self, client: &Client) {
+        let ClientBackend::Remote(remote) = &client.backend else { return };
+        self.replace(|route| route.remote = remote.clone());
+    }
+
+    /// Sets the in-process client, and whether calls go to it.
+    pub fn set_member(&self, client: Option<&Client>, is_used: bool) {
+        let member =
+            client.and_then(|client| if let ClientBackend::InProcess(member) = &client.backend { Some(member.clone()) } else { None });
+        self.replace(|route| (route.uses_member, route.member) = (is_used && member.is_some(), member));
+    }
+
+    pub fn use_member(&self, is_used: bool) {
+        self.replace(|route| route.uses_member = is_used && route.member.is_some());
+    }
+
+    pub fn uses_member(&self) -> bool {
+        read(&self.route).uses_member
+    }
+
+    fn replace(&self, change: impl FnOnce(&mut Route)) {
+        let mut current = write(&self.route);
+        let Route { member, uses_member, remote, .. } = &**current;
+        let mut next =
+            Route { member: member.clone(), uses_member: *uses_member, remote: remote.clone(), replaced: CancellationToken::new() };
+        change(&mut next);
+        std::mem::replace(&mut *current, Arc::new(next)).replaced.cancel();
+    }
+
+    pub(super) fn route(&self) -> Arc<Route> {
+        read(&self.route).clone()
+    }
+
+    /// Whether a call that a stopped member has refused can succeed elsewhere, or later.
+    pub(super) fn can_fall_back(&self, route: &Route) -> bool {
+        self.timers.check().is_ok() && (self.restarts_member || route.remote.has_endpoints())
+    }
+}
+
+/// A watch that follows its client's route.
+pub(super) struct RoutedWatch {
+    router: Arc<Router>,
+    route: Arc<Route>,
+    /// `start_revision` is the first revision that was not delivered, or 0 until the watch is created.
+    request: WatchCreateRequest,
+    source: WatchSource,
+    /// The first revision, once the watch is created.
+    start: Option<i64>,
+    /// Whether the caller has asked for a progress notification that it has not received.
+    wants_progress: bool,
+    progress_due: Instant,
+    has_ended: bool,
+}
+
+impl RoutedWatch {
+    pub fn new(router: Arc<Router>, request: WatchCreateRequest) -> RoutedWatch {
+        let route = router.route();
+        let source = open(route.local(), &route, &request);
+        let progress_due = Instant::now() + PROGRESS_INTERVAL;
+        let mut watch = RoutedWatch { router, route, request, source, start: None, wants_progress: false, progress_due, has_ended: false };
+        watch.poll_start();
+        watch
+    }
+
+    /// Records the first revision if the source knows it, so that a later source starts there too.
+    fn poll_start(&mut self) {
+        if self.start.is_none()
+            && let Some(start) = self.source.start()
+        {
+            (self.start, self.request.start_revision) = (Some(start), start);
+        }
+    }
+
+    /// Moves to the current route. If `avoids_member` is set and the route is the same, moves to the other servers.
+    fn reopen(&mut self, avoids_member: bool) {
+        self.poll_start();
+        let route = self.router.route();
+        let local = route.local().filter(|_| !avoids_member || !Arc::ptr_eq(&route, &self.route));
+        self.source = open(local, &route, &self.request);
+        self.route = route;
+        self.poll_start();
+        if self.wants_progress {
+            self.source.request_progress();
+        }
+    }
+
+    fn can_recover_from(&self, err: &Error) -> bool {
+        let is_local = matches!(self.source, WatchSource::InProcess(_));
+        is_local && matches!(err, Error::Stopped | Error::Apply(ApplyError::Corrupt)) && self.router.can_fall_back(&self.route)
+    }
+
+    pub async fn started(&mut self) -> Result<i64> {
+        loop {
+            if let Some(start) = self.start {
+                return Ok(start);
+            }
+            tokio::select! {
+                biased;
+                started = self.source.started() => match started {
+                    Ok(start) => (self.start, self.request.start_revision) = (Some(start), start),
+                    Err(err) if self.can_recover_from(&err) => self.reopen(true),
+                    Err(err) => {
+                        self.has_ended = !matches!(err, Error::Stopped);
+                        return Err(err);
+                    }
+                },
+                () = self.route.replaced.cancelled() => self.reopen(false),
+            }
+        }
+    }
+
+    pub async fn next(&mut self) -> Result<Option<WatchMessage>> {
+        while !self.has_ended {
+            self.started().await?;
+            if self.route.replaced.is_cancelled() {
+                self.reopen(false);
+            }
+            let until_due = self.progress_due.saturating_duration_since(Instant::now());
+            let message = tokio::select! {
+                biased;
+                message = self.source.next() => message,
+                () = self.route.replaced.cancelled() => continue,
+                slept = self.router.timers.sleep(until_due) => {
+                    slept?;
+                    self.progress_due = Instant::now() + PROGRESS_INTERVAL;
+                    self.source.request_progress();
+                    continue;
+                }
+            };
+            match message {
+                Ok(Some(message)) if !self.record(&message) => {}
+                Err(err) if self.can_recover_from(&err) => self.reopen(true),
+                message => {
+                    self.has_ended =
+                        !matches!(message, Ok(Some(WatchMessage::Events(_) | WatchMessage::Progress { .. })) | Err(Error::Stopped));
+                    return message;
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    /// Advances past a message. Returns whether the caller gets it.
+    fn record(&mut self, message: &WatchMessage) -> bool {
+        let next = &mut self.request.start_revision;
+        match message {
+            WatchMessage::Events(events) => *next = events.last().map_or(*next, |last| last.kv.mod_revision + 1),
+            // The new source has not caught up with the old one.
+            WatchMessage::Progress { revision } if revision + 1 < *next && Some(*next) != self.start => return false,
+            WatchMessage::Progress { revision } => {
+                *next = (revision + 1).max(*next);
+                return std::mem::take(&mut self.wants_progress) || self.request.progress_notify;
+            }
+            WatchMessage::Compacted { .. } => {}
+        }
+        true
+    }
+
+    pub fn request_progress(&mut self) {
+        self.wants_progress = true;
+        self.source.request_progress();
+    }
+}
+
+fn open(local: Option<&InProcess>, route: &Route, request: &WatchCreateRequest) -> WatchSource {
+    match local {
+        Some(member) => WatchSource::InProcess(Box::new(InProcessWatch::new(member, request.clone()))),
+        None => WatchSource::Remote(route.remote.watch(request.clone())),
+    }
+}

@@ -1,0 +1,263 @@
+//! Administration of a cluster from any program that has the nodes' configuration, as `quorate node` does it.
+//!
+//! ```no_run
+//! # async fn list() -> Result<(), quorate::Error> {
+//! use quorate::embed::{EmbedConfig, admin::Admin};
+//!
+//! let admin = Admin::new(&EmbedConfig::from_env()?)?;
+//! for node in admin.nodes().await? {
+//!     println!("{} in {}: {}", node.name, node.zone, node.role);
+//! }
+//! admin.drain("node-3").await?;
+//! # Ok(())
+//! # }
+//! ```
+
+use std::collections::{BTreeSet, VecDeque};
+use std::path::Path;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use super::bootstrap::client::{Dialer, NodeClient, Reply, host_port};
+use super::bootstrap::paxos::{MembershipChange, NodeId, NodeRequest, NodeResponse, NodeStanding, Refusal, Role};
+use super::bootstrap::wire;
+use super::config::{Backend, EmbedConfig, PEER_PORT, PROMOTE_TIMEOUT, address};
+use super::membership::{AMBIGUOUS, NO_OWN_CA, NOT_A_NODE, UNREACHABLE, not_embedded};
+use super::probe::nodes::ADDRESSES_MAX;
+use super::security::Security;
+use crate::error::{Error, Result};
+use crate::member::membership::promotion::{ineligible, reason};
+use crate::proto::founding::{Hello, OrderFailure};
+use crate::proto::node::command::Kind;
+use crate::proto::node::{Command, Extension, ListedNode, Outcome};
+use crate::storage::files::{make_dir, write_whole};
+use crate::tls::{NodeKey, certificate_pem};
+
+/// How long a server may take to execute a request; longer than a change itself may take.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How often a drain checks whether the server has handed over its vote.
+const DRAIN_POLL: Duration = Duration::from_millis(250);
+
+/// One node of the cluster, as a server sees it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct NodeSummary {
+    /// The node's id, in hexadecimal.
+    pub id: String,
+    /// Its `HOSTNAME`.
+    pub name: String,
+    /// A node counts as a server from its promotion on.
+    pub role: Role,
+    /// Whether the node votes; false for a server that is still fetching the data.
+    pub votes: bool,
+    /// Whether the node's server leads.
+    pub is_leader: bool,
+    /// False if the node is configured not to be a server, or was drained.
+    pub is_eligible: bool,
+    /// Its `KV_ZONE`; empty if it has none, or that is unknown.
+    pub zone: String,
+    /// The `host:port` of its peer port.
+    pub address: String,
+    /// Its release; empty if unknown, as for releases up to 0.1.1.
+    pub version: String,
+    /// The time since the server has heard from the node; `None` if it has not since its own start.
+    pub last_contact: Option<Duration>,
+}
+
+impl NodeSummary {
+    fn new(listed: ListedNode) -> Option<NodeSummary> {
+        let (who, report) = (listed.who?, listed.report.unwrap_or_default());
+        Some(NodeSummary {
+            id: NodeId(wire::from_id(&who.node)?).to_string(),
+            name: who.name,
+            role: if listed.is_member { Role::Server } else { Role::Client },
+            votes: listed.votes,
+            is_leader: listed.is_leader,
+            is_eligible: !report.is_ineligible,
+            zone: report.zone,
+            address: host_port(&who.peer_url).to_owned(),
+            version: report.version,
+            last_contact: listed.last_contact_ms_ago.map(Duration::from_millis),
+        })
+    }
+}
+
+/// A request to a node.
+#[derive(Clone)]
+enum Request {
+    Change(MembershipChange),
+    Command(Kind),
+}
+
+/// A client for operators' requests. It finds a server through the nodes in `JOIN`.
+///
+/// All calls fail with `Unavailable` if no server answers, and with `Ineligible` if the request is refused: see
+/// [`membership`](super::membership) for the reasons.
+pub struct Admin {
+    dialer: Dialer,
+    addresses: Vec<String>,
+    /// The expected cluster; if `None`, that of the first node that answers.
+    cluster: Option<u128>,
+    peer_port: u16,
+    drain_timeout: Duration,
+}
+
+impl std::fmt::Debug for Admin {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Admin").field("addresses", &self.addresses).finish_non_exhaustive()
+    }
+}
+
+impl Admin {
+    /// Uses the configuration's `JOIN`, token and certificates. No node is contacted yet.
+    ///
+    /// # Errors
+    /// `Config` for a file that cannot be used; `Ineligible` with an external etcd.
+    pub fn new(config: &EmbedConfig) -> Result<Admin> {
+        if config.backend == Backend::Etcd {
+            return Err(not_embedded());
+        }
+        let mut security = Security::open(config)?;
+        if config.uses_own_ca() {
+            let key = NodeKey::generate()?;
+            security.use_own_ca(config, NodeId(key.derived_id()), key)?;
+        }
+        let admin = Admin::with(security.dialer, config.join_urls(), None);
+        Ok(Admin { peer_port: config.peer_port, drain_timeout: config.promotion_limit(), ..admin })
+    }
+
+    pub(super) fn with(dialer: Dialer, addresses: Vec<String>, cluster: Option<u128>) -> Admin {
+        Admin { dialer, addresses, cluster, peer_port: PEER_PORT, drain_timeout: PROMOTE_TIMEOUT }
+    }
+
+    /// Changes the servers, or removes a node.
+    ///
+    /// # Errors
+    /// As [`Node::grow`](super::Node::grow).
+    pub async fn change(&self, change: &MembershipChange) -> Result<()> {
+        self.send_to_server(&Request::Change(change.clone())).await.map(drop)
+    }
+
+    /// Lists the servers, and all clients that a server has heard from since its start. Servers come first. Needs no quorum.
+    ///
+    /// # Errors
+    /// See [`Admin`].
+    pub async fn nodes(&self) -> Result<Vec<NodeSummary>> {
+        let listed = self.send_to_server(&Request::Command(Kind::List(Hello {}))).await?.nodes;
+        let mut nodes: Vec<NodeSummary> = listed.into_iter().filter_map(NodeSummary::new).collect();
+        nodes.sort_by(|a, b| (a.role == Role::Client, &a.name, &a.address).cmp(&(b.role == Role::Client, &b.name, &b.address)));
+        Ok(nodes)
+    }
+
+    /// Drains the node with this name, address or id, as [`Node::drain`](super::Node::drain) does, and waits until it is a client.
+    ///
+    /// # Errors
+    /// As [`Node::drain`](super::Node::drain).
+    pub async fn drain(&self, name: &str) -> Result<()> {
+        let address = address(name, self.peer_port).unwrap_or_default();
+        let mut nodes = self.nodes().await?;
+        nodes.retain(|node| node.name == name || node.id == name || node.address == address);
+        let node = match &nodes[..] {
+            [node] => node,
+            [] => return Err(ineligible(NOT_A_NODE, format!("no node is named {name:?}; see `quorate node list`"))),
+            _ => return Err(ineligible(AMBIGUOUS, format!("{} nodes have the name {name:?}; use the address, or the id", nodes.len()))),
+        };
+        let mut client = self.dialer.client(self.dialer.url(&node.address));
+        let (who, ticket) = match client.request(None, &NodeRequest::Present { from: None }).await.map(|reply| reply.response) {
+            Ok(NodeResponse::Present { who, ticket, .. }) if who.node.to_string() == node.id => (who.node, ticket),
+            _ => return Err(ineligible(UNREACHABLE, format!("{name} does not answer at {}; replace a server that is down", node.address))),
+        };
+        send(&mut client, who, ticket, &Request::Command(Kind::Drain(Hello {}))).await?;
+        let deadline = Instant::now() + self.drain_timeout;
+        // The drained server may be the one that answers, or fails to.
+        while !self.nodes().await.is_ok_and(|nodes| nodes.iter().all(|other| other.id != node.id || other.role == Role::Client)) {
+            if Instant::now() >= deadline {
+                return Err(Error::OutcomeUnknown(format!("{name} is still a server after {:?}", self.drain_timeout)));
+            }
+            sleep(DRAIN_POLL).await;
+        }
+        Ok(())
+    }
+
+    /// Writes `ca.crt`, `client.crt` and `client.key` for etcd's clients into a directory. They are valid for a year, or until the CA is
+    /// rotated. Returns the id by which a removal revokes them.
+    ///
+    /// # Errors
+    /// See [`Admin`]; `Io`.
+    pub async fn write_credentials(&self, dir: &Path) -> Result<String> {
+        let no_ca = || ineligible(NO_OWN_CA, "credentials exist only with certificates from KV_TOKEN");
+        let key = self.dialer.tls.as_ref().ok_or_else(no_ca)?.key();
+        let Outcome { certificate, authorities, .. } = self.send_to_server(&Request::Command(Kind::Credentials(Hello {}))).await?;
+        let authorities: String = authorities.iter().map(|der| certificate_pem(der)).collect();
+        make_dir(dir)?;
+        for (name, content) in [("ca.crt", authorities), ("client.key", key.to_pem()), ("client.crt", certificate_pem(&certificate))] {
+            write_whole(dir, name, content.as_bytes())?;
+        }
+        Ok(NodeId(key.derived_id()).to_string())
+    }
+
+    /// Replaces the cluster's CA. Within a minute all running nodes have certificates from the new one, and the old one is not trusted.
+    ///
+    /// # Errors
+    /// See [`Admin`].
+    pub async fn rotate_ca(&self) -> Result<()> {
+        self.send_to_server(&Request::Command(Kind::RotateCa(Hello {}))).await.map(drop)
+    }
+
+    /// Lets a cluster accept writes again that became read-only when it met an older cluster with the same `JOIN` list.
+    ///
+    /// # Errors
+    /// See [`Admin`].
+    pub async fn resume(&self) -> Result<()> {
+        self.send_to_server(&Request::Command(Kind::Resume(Hello {}))).await.map(drop)
+    }
+
+    /// Finds a server at the addresses, or at the addresses that their nodes report, and sends it the request.
+    async fn send_to_server(&self, request: &Request) -> Result<Outcome> {
+        let (mut tried, mut cluster) = (Vec::new(), self.cluster);
+        let mut next = VecDeque::from(self.addresses.clone());
+        let mut seen: BTreeSet<String> = next.iter().cloned().collect();
+        while let Some(url) = next.pop_front() {
+            let mut client = self.dialer.client(url.clone());
+            let failure = match client.request(None, &NodeRequest::Present { from: None }).await.map(|reply| reply.response) {
+                Ok(NodeResponse::Present { known, .. }) if *cluster.get_or_insert(known.decision.cluster) != known.decision.cluster => {
+                    "it belongs to another cluster".to_owned()
+                }
+                Ok(NodeResponse::Present { who, standing, known, ticket }) => {
+                    let servers = known.servers.into_iter().map(|server| server.peer_url);
+                    next.extend(servers.filter(|server| seen.len() < ADDRESSES_MAX && seen.insert(server.clone())));
+                    match standing {
+                        NodeStanding::Server => match send(&mut client, who.node, ticket, request).await {
+                            Err(Error::Ineligible { reason, what }) if reason == reason::NOT_READY => what,
+                            outcome => return outcome,
+                        },
+                        NodeStanding::Client | NodeStanding::Enlisted => "it is a client".to_owned(),
+                    }
+                }
+                Ok(_) => "it belongs to no cluster".to_owned(),
+                Err(status) => status.message().to_owned(),
+            };
+            tried.push(format!("{url}: {failure}"));
+        }
+        Err(Error::Unavailable(tried.join("; ")))
+    }
+}
+
+async fn send(client: &mut NodeClient, to: NodeId, ticket: u128, request: &Request) -> Result<Outcome> {
+    let (request, command) = match request.clone() {
+        Request::Change(order) => (NodeRequest::Order { ticket, order }, None),
+        Request::Command(kind) => (NodeRequest::Present { from: None }, Some(Command { ticket: wire::id(ticket), kind: Some(kind) })),
+    };
+    let reply = client.exchange(REQUEST_TIMEOUT, Some(to), &request, Extension { command, ..Extension::default() }).await;
+    let Reply { response, extension } = reply.map_err(|status| Error::OutcomeUnknown(format!("{}: {}", client.url(), status.message())))?;
+    let (reason, what) = match (response, extension.outcome) {
+        (NodeResponse::Ordered { outcome: Ok(()), .. }, _) => return Ok(Outcome::default()),
+        (NodeResponse::Ordered { outcome: Err(Refusal { reason, what }), .. }, _)
+        | (_, Some(Outcome { failure: Some(OrderFailure { reason, what }), .. })) => (reason, what),
+        (_, Some(outcome)) => return Ok(outcome),
+        (_, None) => (reason::NOT_READY.into(), "its release does not support the request".into()),
+    };
+    Err(if reason.is_empty() { Error::OutcomeUnknown(what) } else { Error::Ineligible { reason, what } })
+}

@@ -1,0 +1,48 @@
+//! Notices that `KV_BACKEND` was switched. The two backends are different stores, so the node then serves other data than before.
+//!
+//! The embedded store leaves `kv-state.json` in the data directory, and a client of an external etcd leaves the file [`MARKER`].
+
+use std::path::Path;
+
+use super::bootstrap::state_file;
+use super::config::{Backend, EmbedConfig};
+use crate::storage::files::{make_dir, write_whole};
+
+/// The file that records a start with an external etcd.
+pub(super) const MARKER: &str = "external-etcd";
+
+/// Records the backend. If the data directory was used with the other one, logs a warning and returns its text.
+pub(super) fn check(config: &EmbedConfig) -> Option<String> {
+    let dir = &config.data_dir;
+    let warning = match config.backend {
+        Backend::Etcd => {
+            mark(dir);
+            dir.join(state_file::FILE).exists().then(|| {
+                format!(
+                    "KV_BACKEND is etcd, but this node has used the embedded store, whose keys are not in etcd. To migrate them, restore \
+                     etcd from `etcdctl snapshot save` at an embedded server (docs/migration.md). Then move `{}` away",
+                    dir.display()
+                )
+            })
+        }
+        Backend::Embedded => dir.join(MARKER).exists().then(|| {
+            format!(
+                "KV_BACKEND is embedded, but this node has used an external etcd, whose keys are not in the embedded store. To migrate \
+                 them, run `quorate restore SNAPSHOT --node` with a snapshot of etcd (docs/migration.md). Then remove `{}`",
+                dir.join(MARKER).display()
+            )
+        }),
+    };
+    warning.inspect(|warning| tracing::warn!("the backend was switched: {warning}"))
+}
+
+/// Writes the marker if possible. A client of etcd needs no directory, so the default one is not created.
+fn mark(dir: &Path) {
+    let is_wanted = dir.exists() || *dir != EmbedConfig::default().data_dir;
+    if is_wanted
+        && !dir.join(MARKER).exists()
+        && let Err(err) = make_dir(dir).and_then(|()| write_whole(dir, MARKER, b"This node has run with KV_BACKEND=etcd.\n"))
+    {
+        tracing::debug!(error = %err, "failed to record the backend in the data directory");
+    }
+}

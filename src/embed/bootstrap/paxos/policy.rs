@@ -1,0 +1,98 @@
+//! Restrictions on a node's part in a bootstrap, and the choice of the founders.
+//!
+//! To a proposer, a node that may not take part looks like a node whose messages are lost. So no restriction affects safety.
+
+use std::collections::BTreeMap;
+
+use super::{NodeInfo, PaxosNode};
+use crate::embed::placement::Placement;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct BootstrapPolicy {
+    /// The tick before which the node only listens for an existing cluster.
+    listens_until: u64,
+    is_forbidden: bool,
+    /// The only cluster that the node may join.
+    pub only: Option<u128>,
+    /// The placement of the node at each entry of the list.
+    placements: BTreeMap<usize, Placement>,
+}
+
+impl PaxosNode {
+    /// Keeps the node from proposing, promising and accepting for a number of ticks, in which an existing cluster can announce itself.
+    #[doc(hidden)]
+    pub fn listen_for(&mut self, ticks: u64) {
+        self.policy.listens_until = self.now.saturating_add(ticks);
+    }
+
+    /// Lets the node only join a cluster; with `only`, no other than that one.
+    #[doc(hidden)]
+    pub fn forbid_bootstrap(&mut self, only: Option<u128>) {
+        (self.policy.is_forbidden, self.policy.only) = (true, only);
+    }
+
+    pub(crate) fn is_forbidden(&self) -> bool {
+        self.policy.is_forbidden
+    }
+
+    pub(crate) fn is_listening(&self) -> bool {
+        self.now < self.policy.listens_until
+    }
+
+    pub(super) fn may_bootstrap(&self) -> bool {
+        self.clusters.is_empty() && !self.is_forbidden() && !self.is_listening()
+    }
+
+    pub(super) fn may_join(&self, cluster: u128) -> bool {
+        self.policy.only.is_none_or(|only| only == cluster)
+    }
+
+    /// Records the placement that the node at an entry has reported.
+    pub(crate) fn set_placement(&mut self, at: usize, placement: Placement) {
+        self.policy.placements.insert(at, placement);
+    }
+
+    pub(crate) fn is_eligible(&self, at: usize) -> bool {
+        self.policy.placements.get(&at).is_none_or(|placement| placement.is_eligible)
+    }
+
+    /// Picks the founders from the nodes at these entries, spread over zones. Earlier candidates win ties. `None` if too few are eligible.
+    pub(super) fn pick_founders(&self, mut candidates: Vec<(usize, &NodeInfo)>) -> Option<Vec<NodeInfo>> {
+        let placement = |at: usize| self.policy.placements.get(&at).cloned().unwrap_or_default();
+        candidates.retain(|(at, _)| self.is_eligible(*at));
+        let (mut founders, mut placements) = (Vec::new(), Vec::new());
+        while founders.len() < self.list.servers {
+            let (at, who) = *candidates.iter().min_by_key(|(at, _)| placement(*at).rank(&placements))?;
+            // Two nodes with the same address cannot both be servers.
+            candidates.retain(|(_, other)| other.peer_url != who.peer_url && other.node != who.node);
+            founders.push(who.clone());
+            placements.push(placement(at));
+        }
+        founders.sort();
+        Some(founders)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::{JoinList, NodeState, Unbound, node_info};
+    use super::*;
+
+    #[test]
+    fn founders_are_eligible_and_spread_over_zones() {
+        let nodes: Vec<NodeInfo> = (0..6).map(node_info).collect();
+        let founders = |zones: &str| {
+            let list = JoinList::new(nodes.iter().map(|node| node.peer_url.clone()).collect(), 3);
+            let mut paxos = PaxosNode::new(node_info(0), list, NodeState::Unbound(Unbound::default()));
+            for (at, zone) in zones.chars().enumerate() {
+                paxos.set_placement(at, Placement { zone: zone.into(), is_eligible: zone != '-', ..Placement::default() });
+            }
+            let founders = paxos.pick_founders(nodes.iter().enumerate().collect())?;
+            Some(founders.iter().map(|founder| founder.node.0).collect::<Vec<_>>())
+        };
+        assert_eq!(founders(""), Some(vec![0, 1, 2]));
+        assert_eq!(founders("aabbcc"), Some(vec![0, 2, 4]));
+        assert_eq!(founders("-aaaab"), Some(vec![1, 2, 5]));
+        assert_eq!(founders("--a-b-"), None);
+    }
+}

@@ -1,0 +1,318 @@
+//! The file that holds a node's state: `kv-state.json`.
+//!
+//! ```json
+//! {
+//!   "crc32c": "5d1b3f0a",
+//!   "format": 1,
+//!   "node": "6f0c...",
+//!   "state": { "bound": { "role": "server", "cluster": "91ab...", "founders": [...], "servers": [...], "as_of": 0 } }
+//! }
+//! ```
+//!
+//! A promoted node has `"format": 2`, and `"enlisted": { "member": "...", "of": "...", "since": 9, "cluster": ... }` in place of `bound`.
+//! Everything that the first release understands is still written in format 1. A node that has encountered two clusters has `"met"` in its
+//! `unbound` object, which maps entries of JOIN to their clusters. The first release ignores that field.
+//!
+//! The checksum covers the file without the checksum's own line. The file stays human-readable, and a change to any byte is detected.
+//!
+//! # Invariants
+//! - The file is replaced atomically: written to a temporary file, synced, renamed, and the directory synced. After a crash the file holds
+//!   either the old state or the new state.
+//! - Each change that a message relies on is on disk before the message is sent; see [`paxos`](super::paxos).
+//! - A file that is damaged or has a newer format is rejected and left unchanged.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use serde_json::{Map, Value, json};
+
+use super::paxos::{Ballot, ClusterView, Decision, NodeId, NodeInfo, NodeState, PromotionGrant, Role, Unbound};
+use crate::error::{Error, Result};
+use crate::storage::files::{read_existing, write_whole};
+
+/// The file with the node's state.
+pub(crate) const FILE: &str = "kv-state.json";
+
+/// Version of the format. A release reads its own version and older versions, and writes the oldest version that can represent the state.
+const FORMAT: u64 = 2;
+
+/// Reads the node's id and state from a directory; `None` if there is no state file.
+///
+/// # Errors
+/// `Corrupt` or `Format` if the file is invalid; `Io`.
+pub(crate) fn read(dir: &Path) -> Result<Option<(NodeId, NodeState)>> {
+    let file = dir.join(FILE);
+    read_existing(&file).map_err(|err| Error::io("read", &file, err))?.map(|bytes| decode(&file, &bytes)).transpose()
+}
+
+/// Writes a node's state into a directory.
+///
+/// # Errors
+/// `Io`. The disk then holds either the old state or the new state.
+pub(crate) fn write(path: &Path, node: NodeId, state: &NodeState) -> Result<()> {
+    write_whole(path, FILE, encode(node, state).as_bytes())
+}
+
+fn encode(node: NodeId, state: &NodeState) -> String {
+    let mut whole = Map::new();
+    let format = if matches!(state, NodeState::Enlisted { .. }) { FORMAT } else { 1 };
+    whole.insert("format".into(), format.into());
+    whole.insert("node".into(), hex(node.0));
+    whole.insert("state".into(), state_to_json(state));
+    seal(whole)
+}
+
+/// Returns the file's text, including a checksum that is computed over the text without the checksum field.
+fn seal(mut whole: Map<String, Value>) -> String {
+    let crc = crc32c::crc32c(text(&whole).as_bytes());
+    whole.insert("crc32c".into(), format!("{crc:08x}").into());
+    text(&whole)
+}
+
+fn text(whole: &Map<String, Value>) -> String {
+    // The map sorts its keys, so equal values have equal texts.
+    format!("{:#}\n", Value::Object(whole.clone()))
+}
+
+fn decode(path: &Path, bytes: &[u8]) -> Result<(NodeId, NodeState)> {
+    let damaged = |what: &str| Error::Corrupt { path: path.to_owned(), offset: None, what: what.to_owned() };
+    let whole: Value = serde_json::from_slice(bytes).map_err(|err| damaged(&format!("the file is not JSON: {err}")))?;
+    let Value::Object(mut whole) = whole else { return Err(damaged("the file is not a JSON object")) };
+    whole.remove("crc32c");
+    if seal(whole.clone()).as_bytes() != bytes {
+        return Err(damaged("the checksum does not match: the file is damaged or was edited"));
+    }
+    // The version is checked before the other fields, because another version may have changed their layout.
+    let format = whole.get("format").and_then(Value::as_u64).ok_or_else(|| damaged("the format version is missing"))?;
+    if format > FORMAT {
+        let what = format!("format version {format} is newer than this release's, {FORMAT}");
+        return Err(Error::Format { path: path.to_owned(), what });
+    }
+    let read = || Some((NodeId(from_hex(whole.get("node")?)?), state_from_json(whole.get("state")?)?));
+    read().ok_or_else(|| damaged("a field is missing, or has a wrong value"))
+}
+
+fn hex(number: u128) -> Value {
+    format!("{number:032x}").into()
+}
+
+fn from_hex(value: &Value) -> Option<u128> {
+    u128::from_str_radix(value.as_str()?, 16).ok()
+}
+
+fn state_to_json(state: &NodeState) -> Value {
+    match state {
+        NodeState::Unbound(Unbound { list, entries, promised, accepted, met }) => {
+            let mut unbound = json!({
+                "list": hex(*list),
+                "join": entries,
+                "promised": promised.as_ref().map(ballot_to_json),
+                "accepted": accepted.as_ref().map(|(ballot, decision)| json!({
+                    "ballot": ballot_to_json(ballot),
+                    "cluster": hex(decision.cluster),
+                    "founders": nodes_to_json(&decision.founders),
+                })),
+            });
+            // The field is omitted if it is empty, which is nearly always the case.
+            if let Some(unbound) = unbound.as_object_mut().filter(|_| !met.is_empty()) {
+                unbound.insert("met".into(), met.iter().map(|(entry, cluster)| (entry.clone(), hex(*cluster))).collect());
+            }
+            json!({ "unbound": unbound })
+        }
+        NodeState::Bound { role, known } => json!({ "bound": known_to_json(known, [("role", role.to_string().into())]) }),
+        NodeState::Enlisted { known, grant } => {
+            // The ids are stored as text, because many JSON readers lose precision in large numbers.
+            let id = |id: u64| format!("{id:016x}").into();
+            let grant = [("member", id(grant.member)), ("of", id(grant.cluster)), ("since", grant.since.into())];
+            json!({ "enlisted": known_to_json(known, grant) })
+        }
+        NodeState::Removed { cluster } => json!({ "removed": { "cluster": hex(*cluster) } }),
+    }
+}
+
+fn known_to_json<const N: usize>(known: &ClusterView, more: [(&str, Value); N]) -> Value {
+    let of_cluster = [
+        ("cluster", hex(known.decision.cluster)),
+        ("founders", nodes_to_json(&known.decision.founders)),
+        ("servers", nodes_to_json(&known.servers)),
+        ("as_of", known.as_of.into()),
+    ];
+    Value::Object(of_cluster.into_iter().chain(more).map(|(name, value)| (name.to_owned(), value)).collect())
+}
+
+fn state_from_json(value: &Value) -> Option<NodeState> {
+    let (kind, of) = value.as_object()?.iter().next()?;
+    let decision = |of: &Value| Some(Decision { cluster: from_hex(of.get("cluster")?)?, founders: nodes_from_json(of.get("founders")?)? });
+    let known = |of: &Value| {
+        let servers = nodes_from_json(of.get("servers")?)?;
+        Some(ClusterView { decision: decision(of)?, servers, as_of: of.get("as_of")?.as_u64()? })
+    };
+    match kind.as_str() {
+        "unbound" => {
+            let entries = of.get("join")?.as_array()?.iter().map(|entry| entry.as_str().map(str::to_owned)).collect::<Option<_>>()?;
+            let promised = match of.get("promised")? {
+                Value::Null => None,
+                ballot => Some(ballot_from_json(ballot)?),
+            };
+            let accepted = match of.get("accepted")? {
+                Value::Null => None,
+                accepted => Some((ballot_from_json(accepted.get("ballot")?)?, decision(accepted)?)),
+            };
+            let met = match of.get("met") {
+                None => BTreeMap::new(),
+                Some(met) => met.as_object()?.iter().map(|(entry, of)| Some((entry.clone(), from_hex(of)?))).collect::<Option<_>>()?,
+            };
+            Some(NodeState::Unbound(Unbound { list: from_hex(of.get("list")?)?, entries, promised, accepted, met }))
+        }
+        "bound" => {
+            let role = match of.get("role")?.as_str()? {
+                "server" => Role::Server,
+                "client" => Role::Client,
+                _ => return None,
+            };
+            Some(NodeState::Bound { role, known: known(of)? })
+        }
+        "enlisted" => {
+            let id = |name: &str| u64::from_str_radix(of.get(name)?.as_str()?, 16).ok();
+            let grant = PromotionGrant { member: id("member")?, cluster: id("of")?, since: of.get("since")?.as_u64()? };
+            Some(NodeState::Enlisted { known: known(of)?, grant })
+        }
+        "removed" => Some(NodeState::Removed { cluster: from_hex(of.get("cluster")?)? }),
+        _ => None,
+    }
+}
+
+fn ballot_to_json(ballot: &Ballot) -> Value {
+    json!({ "round": ballot.round, "by": hex(ballot.by.0) })
+}
+
+fn ballot_from_json(value: &Value) -> Option<Ballot> {
+    Some(Ballot { round: value.get("round")?.as_u64()?, by: NodeId(from_hex(value.get("by")?)?) })
+}
+
+fn nodes_to_json(nodes: &[NodeInfo]) -> Value {
+    let all = nodes.iter().map(|NodeInfo { node, name, peer_url, client_url }| {
+        json!({ "node": hex(node.0), "name": name, "peer_url": peer_url, "client_url": client_url })
+    });
+    all.collect()
+}
+
+fn nodes_from_json(value: &Value) -> Option<Vec<NodeInfo>> {
+    let text = |of: &Value, name: &str| of.get(name)?.as_str().map(str::to_owned);
+    let one = |of: &Value| {
+        let node = NodeId(from_hex(of.get("node")?)?);
+        Some(NodeInfo { node, name: text(of, "name")?, peer_url: text(of, "peer_url")?, client_url: text(of, "client_url")? })
+    };
+    value.as_array()?.iter().map(one).collect()
+}
+
+/// Any object with a valid checksum is refused, or round-trips. The input replaces a part of a valid state.
+#[cfg(fuzzing)]
+pub(crate) fn fuzz(input: &[u8]) {
+    let [kind, at, replaced, input @ ..] = input else { return };
+    let (nodes, ballot) = (json!([{ "node": "1", "name": "a", "peer_url": "b", "client_url": "c" }]), json!({ "round": 1, "by": "2" }));
+    let fields = json!({
+        "cluster": "1", "founders": nodes, "servers": nodes, "as_of": 1, "role": "server", "member": "1", "of": "2", "since": 3,
+        "list": "1", "join": ["a"], "promised": ballot, "accepted": { "ballot": ballot, "cluster": "1", "founders": [] }, "met": { "a": "1" },
+    });
+    let kind = ["unbound", "bound", "enlisted", "removed"][usize::from(*kind) % 4];
+    let mut text = json!({ "format": 1, "node": "1", "state": { kind: fields } }).to_string().into_bytes();
+    let at = usize::from(*at) * text.len() / 256;
+    text.splice(at..text.len().min(at + usize::from(*replaced)), input.iter().copied());
+    let (path, Ok(Value::Object(whole))) = (Path::new(FILE), serde_json::from_slice(&text)) else { return };
+    if let Ok((node, state)) = decode(path, seal(whole).as_bytes()) {
+        assert_eq!(decode(path, encode(node, &state).as_bytes()).ok(), Some((node, state)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::super::node_dir::{DirOptions, NodeDir, SERVER};
+    use super::super::paxos::node_info;
+    use super::*;
+
+    fn states() -> Vec<NodeState> {
+        let node_info = |id: u128| NodeInfo { name: format!("node \"{id}\""), ..node_info(id) };
+        let decision = Decision { cluster: u128::MAX, founders: vec![node_info(1), node_info(2), node_info(3)] };
+        let ballot = Ballot { round: u64::MAX, by: NodeId(1) };
+        let unbound = Unbound { list: 5, entries: vec!["a:1".into(), "b:2".into()], ..Unbound::default() };
+        let met = BTreeMap::from([("a:1".to_owned(), 7), ("b:2".to_owned(), u128::MAX)]);
+        let known = ClusterView { decision: decision.clone(), servers: vec![node_info(4)], as_of: u64::MAX };
+        vec![
+            NodeState::Unbound(unbound.clone()),
+            NodeState::Unbound(Unbound { promised: Some(ballot), ..unbound.clone() }),
+            NodeState::Unbound(Unbound { met, ..unbound.clone() }),
+            NodeState::Unbound(Unbound { promised: Some(ballot), accepted: Some((ballot, decision)), ..unbound }),
+            NodeState::Bound { role: Role::Server, known: known.clone() },
+            NodeState::Bound { role: Role::Client, known: known.clone() },
+            NodeState::Enlisted { known, grant: PromotionGrant { member: u64::MAX, cluster: 1, since: u64::MAX } },
+            NodeState::Removed { cluster: 7 },
+        ]
+    }
+
+    /// The file as the first release wrote it.
+    #[test]
+    fn reads_first_release_file() {
+        let old = Map::from_iter([
+            ("format".to_owned(), 1.into()),
+            ("node".to_owned(), hex(9)),
+            ("state".to_owned(), json!({ "bound": { "role": "client", "cluster": hex(3), "founders": [], "servers": [], "as_of": 5 } })),
+        ]);
+        let known = ClusterView { decision: Decision { cluster: 3, founders: Vec::new() }, servers: Vec::new(), as_of: 5 };
+        let state = NodeState::Bound { role: Role::Client, known };
+        let text = seal(old);
+        assert!(matches!(decode(Path::new(FILE), text.as_bytes()), Ok((NodeId(9), read)) if read == state));
+        // The state is still written in the same form.
+        assert_eq!(encode(NodeId(9), &state), text);
+    }
+
+    #[test]
+    fn saved_state_round_trips() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("data");
+        let (first, state) = NodeDir::open(&path, &DirOptions::default()).unwrap();
+        assert!(matches!(state, NodeState::Unbound(Unbound { promised: None, accepted: None, .. })));
+        assert!(matches!(NodeDir::open(&path, &DirOptions::default()), Err(Error::Locked { .. })));
+        let node = first.node();
+        for state in states() {
+            first.save(&state).unwrap();
+            assert_eq!(decode(&path, &fs::read(path.join(FILE)).unwrap()).unwrap(), (node, state));
+        }
+        let last = states().swap_remove(4);
+        first.save(&last).unwrap();
+        drop(first);
+        let (again, state) = NodeDir::open(&path, &DirOptions::default()).unwrap();
+        assert_eq!((again.node(), state), (node, last));
+        use std::os::unix::fs::PermissionsExt;
+        assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o700);
+    }
+
+    #[test]
+    fn detects_every_bit_flip() {
+        for state in states() {
+            let good = encode(NodeId(9), &state).into_bytes();
+            assert!(matches!(decode(Path::new(FILE), &good), Ok((NodeId(9), read)) if read == state));
+            for at in 0..good.len() {
+                for bit in 0..8 {
+                    let mut bad = good.clone();
+                    bad[at] ^= 1 << bit;
+                    assert!(matches!(decode(Path::new(FILE), &bad), Err(Error::Corrupt { .. })), "byte {at}, bit {bit}");
+                }
+                assert!(matches!(decode(Path::new(FILE), &good[..at]), Err(Error::Corrupt { .. })), "truncated at {at}");
+            }
+        }
+    }
+
+    #[test]
+    fn foreign_and_newer_directories_are_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir_all(dir.path().join(SERVER)).unwrap();
+        assert!(matches!(NodeDir::open(dir.path(), &DirOptions::default()), Err(Error::Format { .. })));
+        let newer = seal(Map::from_iter([("format".to_owned(), (FORMAT + 1).into())]));
+        fs::write(dir.path().join(FILE), newer).unwrap();
+        let error = NodeDir::open(dir.path(), &DirOptions::default()).unwrap_err();
+        assert!(matches!(&error, Error::Format { what, .. } if what.contains("newer")), "{error}");
+    }
+}

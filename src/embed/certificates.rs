@@ -1,0 +1,95 @@
+//! Keeps a node's certificate from the cluster's CA current, and issues certificates to other nodes if this node is a server.
+//!
+//! A server signs its own certificate. A client asks for one in its next poll of a server; that poll is sealed with the token, and needs
+//! neither a valid certificate nor a quorum. Both renew at half of the lifetime, and as soon as another CA has become active.
+
+use std::sync::Mutex;
+use std::time::{Duration, SystemTime};
+
+use super::bootstrap::paxos::Role;
+use super::context::NodeContext;
+use super::record::RecordStore;
+use crate::error::{Error, Result};
+use crate::proto::node::Authority;
+use crate::status::unix_ms;
+use crate::tls::{self, NodeTls, Subject};
+use crate::util::sync::lock;
+
+/// How much later each server creates the cluster's first CA than the server before it, so that usually only one does.
+const CREATION_STAGGER: Duration = Duration::from_secs(2);
+
+pub(super) struct Certificates {
+    pub tls: NodeTls,
+    /// The lifetime of the certificates that this node issues to nodes.
+    pub lifetime: Duration,
+    /// When the current certificate was installed; `None` if it is from the node's previous role.
+    installed: Mutex<Option<SystemTime>>,
+}
+
+impl Certificates {
+    pub fn new(tls: NodeTls, lifetime: Duration) -> Certificates {
+        Certificates { tls, lifetime, installed: Mutex::default() }
+    }
+
+    /// The expiry of this node's certificate, if the active CA has issued it.
+    pub fn expiry(&self, record: &RecordStore) -> Option<SystemTime> {
+        record.get(|record| self.tls.expiry(&record.signing_authority(SystemTime::now())?.certificate))
+    }
+
+    pub fn needs_renewal(&self, record: &RecordStore) -> bool {
+        let (Some(installed), now) = (*lock(&self.installed), SystemTime::now()) else { return true };
+        let is_half_over =
+            |expiry: SystemTime| expiry.duration_since(now).unwrap_or_default() <= now.duration_since(installed).unwrap_or_default();
+        self.expiry(record).is_none_or(is_half_over)
+    }
+
+    /// # Errors
+    /// As [`NodeTls::set_certificate`].
+    pub fn install(&self, certificate: Vec<u8>) -> Result<()> {
+        self.tls.set_certificate(certificate)?;
+        *lock(&self.installed) = Some(SystemTime::now());
+        tracing::debug!("renewed this node's certificate");
+        Ok(())
+    }
+}
+
+/// Issues a certificate from the active CA.
+///
+/// # Errors
+/// `Unavailable` if this node lacks the CA's key; `Failed`.
+pub(super) fn issue(record: &RecordStore, subject: &Subject, lifetime: Duration) -> Result<Vec<u8>> {
+    let now = SystemTime::now();
+    let key = record.get(|record| record.signing_authority(now).map(|authority| authority.key.clone())).filter(|key| !key.is_empty());
+    tls::issue(
+        &key.ok_or_else(|| Error::Unavailable("this node does not have the key of the cluster's CA".into()))?,
+        subject,
+        now,
+        lifetime,
+    )
+}
+
+/// Creates the cluster's first CA, unless this node is no voting server or gets one from another server in time. Concurrently created ones
+/// converge when the records are merged.
+pub(super) async fn create_first_authority(node: &NodeContext) {
+    if node.certificates.is_none() || node.role() == Role::Client || node.driver.promotion.is_some() {
+        return;
+    }
+    let earlier = node.known().map_or(0, |known| known.servers.iter().filter(|server| server.node < node.me().node).count());
+    tokio::time::sleep(CREATION_STAGGER * earlier as u32).await;
+    if node.record.get(|record| record.generation()) == 0 {
+        node.log_failure("create the cluster's CA", add_authority(&node.record, Duration::ZERO).await);
+        node.apply_record();
+    }
+}
+
+/// Adds a CA of the next generation, which becomes active after `delay`.
+///
+/// # Errors
+/// `Failed`, `Io`.
+pub(super) async fn add_authority(record: &RecordStore, delay: Duration) -> Result<()> {
+    let (certificate, key) = tls::create_authority()?;
+    let (generation, active_ms) = (record.get(|record| record.generation()) + 1, unix_ms(SystemTime::now() + delay));
+    let authority = Authority { generation, active_ms, certificate: certificate.into(), key: key.into() };
+    tracing::info!(generation, "created a CA for the cluster");
+    record.update(|record| record.merge_authorities(&[authority])).await
+}

@@ -1,0 +1,229 @@
+//! The state that a node's tasks share, from one start in a role until the next.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, Weak};
+use std::time::SystemTime;
+
+use bytes::Bytes;
+use tokio::sync::watch;
+
+use super::bootstrap::admin::AdminRequests;
+use super::bootstrap::client::{Dialer, NodeClient};
+use super::bootstrap::driver::Driver;
+use super::bootstrap::paxos::{ClusterView, JoinList, NodeId, NodeInfo, Role};
+use super::bootstrap::wire;
+use super::certificates::{self, Certificates};
+use super::config::EmbedConfig;
+use super::member::nodes_of;
+use super::record::RecordStore;
+use super::roster::{Contact, Roster};
+use crate::config::Url;
+use crate::member::Member;
+use crate::proto::node::Report;
+use crate::tls::Subject;
+use crate::util::log_limiter::LogLimiter;
+use crate::util::sync::lock;
+
+/// The reason that a node cannot go on in its role, as learned from another node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Departure {
+    /// Its member was removed from the Raft membership.
+    Replaced,
+    /// An operator has removed the node.
+    Evicted,
+    /// This restored cluster takes over the nodes of the node's cluster.
+    Superseded(u128),
+}
+
+pub(super) struct NodeContext {
+    pub driver: Driver,
+    pub dialer: Dialer,
+    pub record: RecordStore,
+    /// Set if the cluster has its own CA.
+    pub certificates: Option<Certificates>,
+    pub roster: Roster,
+    pub admin: AdminRequests,
+    /// Whether the node was drained. It outlives a change of role.
+    pub is_drained: Arc<AtomicBool>,
+    pub departure: watch::Sender<Option<Departure>>,
+    /// Limits the log lines about refused nodes, and about other failures that recur with every poll.
+    pub refusals: LogLimiter,
+    failures: LogLimiter,
+    /// The parts of this node's report that never change.
+    profile: Report,
+    /// This node's member id if its role is server, or else 0.
+    member_id: AtomicU64,
+    member: Mutex<Weak<Member>>,
+}
+
+impl NodeContext {
+    pub fn new(
+        config: &EmbedConfig,
+        is_supervised: bool,
+        is_drained: Arc<AtomicBool>,
+        driver: Driver,
+        dialer: Dialer,
+        record: RecordStore,
+    ) -> Self {
+        let profile = Report {
+            version: env!("CARGO_PKG_VERSION").into(),
+            zone: config.zone.clone(),
+            is_ineligible: !config.eligible,
+            leader_priority: config.leader_priority,
+            is_supervised,
+            accepts_promotion: is_supervised || config.replace_after.is_some(),
+            join_digest: wire::id(JoinList::new(config.join.clone(), 0).id),
+            ..Report::default()
+        };
+        let certificates = dialer.tls.clone().map(|tls| Certificates::new(tls, config.cert_lifetime));
+        let (roster, admin, departure, refusals, failures, member_id, member) = Default::default();
+        NodeContext {
+            driver,
+            dialer,
+            record,
+            certificates,
+            roster,
+            admin,
+            is_drained,
+            departure,
+            refusals,
+            failures,
+            profile,
+            member_id,
+            member,
+        }
+    }
+
+    pub fn me(&self) -> &NodeInfo {
+        &self.driver.me
+    }
+
+    pub fn known(&self) -> Option<ClusterView> {
+        self.driver.known()
+    }
+
+    /// A client of the node at a peer URL.
+    pub fn client(&self, url: String) -> NodeClient {
+        self.dialer.client(url)
+    }
+
+    // ---- This node's server
+
+    /// The role that this node runs in. A server keeps its role while its member is down.
+    pub fn role(&self) -> Role {
+        if self.member_id() == 0 { Role::Client } else { Role::Server }
+    }
+
+    pub fn member_id(&self) -> u64 {
+        self.member_id.load(Ordering::Relaxed)
+    }
+
+    pub fn set_member_id(&self, id: u64) {
+        self.member_id.store(id, Ordering::Relaxed);
+    }
+
+    /// This node's member, once it has started.
+    pub fn member(&self) -> Option<Arc<Member>> {
+        lock(&self.member).upgrade()
+    }
+
+    pub fn set_member(&self, member: &Arc<Member>) {
+        *lock(&self.member) = Arc::downgrade(member);
+        self.apply_record();
+    }
+
+    pub fn clear_member(&self) {
+        *lock(&self.member) = Weak::new();
+    }
+
+    /// The node of each member of the Raft membership, by member id. Empty unless this node's member runs.
+    pub fn member_nodes(&self) -> BTreeMap<u64, NodeId> {
+        let (Some(member), Some(known)) = (self.member(), self.known()) else { return BTreeMap::new() };
+        let members = member.membership.members().1;
+        let mut nodes = nodes_of(&known.decision, &members);
+        nodes.retain(|id, _| members.contains_key(id));
+        nodes
+    }
+
+    // ---- The other nodes
+
+    /// Whether a node is a server of this cluster, or is being promoted to one.
+    pub fn is_server(&self, node: NodeId) -> bool {
+        let is_in_view = self.known().is_some_and(|known| known.servers.iter().any(|server| server.node == node));
+        is_in_view || self.member_nodes().values().any(|other| *other == node)
+    }
+
+    /// The last report of each server, this node included, by member id.
+    pub fn server_reports(&self) -> BTreeMap<u64, Report> {
+        let others = self.roster.select(|contact| contact.report.member != 0).into_iter().map(|contact| contact.report);
+        others.chain([self.report()]).filter(|report| report.member != 0).map(|report| (report.member, report)).collect()
+    }
+
+    /// The clients that are up and were not removed.
+    pub fn clients(&self) -> Vec<Contact> {
+        let members = self.member_nodes();
+        let mut clients = self.roster.select(|contact| contact.is_recent() && contact.report.member == 0);
+        clients.retain(|client| !members.values().any(|node| *node == client.who.node) && !self.is_removed(client.who.node));
+        clients
+    }
+
+    pub fn is_removed(&self, node: NodeId) -> bool {
+        self.record.get(|record| record.is_removed(node))
+    }
+
+    /// Whether this node has a certificate for its role, or needs none from the cluster's CA.
+    pub fn has_certificate(&self) -> bool {
+        self.certificates.as_ref().is_none_or(|certificates| !certificates.needs_renewal(&self.record))
+    }
+
+    /// This node's description of itself.
+    pub fn report(&self) -> Report {
+        let (origin, older_clusters): (_, Vec<Bytes>) = self.record.get(|record| (record.origin.clone(), record.older_clusters.clone()));
+        let is_ineligible = self.profile.is_ineligible || self.is_drained.load(Ordering::Relaxed);
+        Report {
+            is_ineligible,
+            member: self.member_id(),
+            record_digest: self.record.digest(),
+            origin,
+            older_clusters,
+            ..self.profile.clone()
+        }
+    }
+
+    /// Records a departure, unless there is one already. A removal by an operator takes precedence.
+    pub fn depart(&self, departure: Departure) {
+        self.departure.send_if_modified(|current| {
+            (current.is_none() || departure == Departure::Evicted) && current.replace(departure) != Some(departure)
+        });
+    }
+
+    // ---- The record
+
+    /// Puts the record into effect at this time: the trust in other nodes, a server's own certificate, and the refusal of writes.
+    pub fn apply_record(&self) {
+        if let Some(member) = self.member() {
+            member.controls().set_read_only(self.record.get(|record| record.read_only_reason()).as_deref());
+        }
+        let Some(certificates) = &self.certificates else { return };
+        certificates.tls.set_trust(self.record.get(|record| record.trust(SystemTime::now())));
+        certificates.tls.set_members(self.member_nodes().into_iter().map(|(member, node)| (member, node.0)).collect());
+        let has_authority = self.record.get(|record| record.generation() > 0);
+        if self.role() == Role::Server && has_authority && !self.is_removed(self.me().node) && certificates.needs_renewal(&self.record) {
+            let host = self.me().client_url.parse::<Url>().map(|url| url.host().to_owned()).unwrap_or_default();
+            let subject =
+                Subject { node: self.me().node.0, key: certificates.tls.key().public().to_vec(), server: Some((self.member_id(), host)) };
+            let renewed = certificates::issue(&self.record, &subject, certificates.lifetime).and_then(|new| certificates.install(new));
+            self.log_failure("renew this node's certificate", renewed);
+        }
+    }
+
+    /// Logs the failure of an operation that is retried with the next poll.
+    pub fn log_failure(&self, operation: &str, result: crate::Result<()>) {
+        if let Err(err) = result
+            && let Some(unreported) = self.failures.admit()
+        {
+            tracing::warn!(error = %err, unreported, "failed to {operation}");
+        }
+    }
+}

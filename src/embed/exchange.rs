@@ -1,0 +1,244 @@
+//! The exchange between two nodes: each tells the other its address, its report and its view of the cluster.
+//!
+//! ```text
+//! request    Present, report, view                 the receiver joins the cluster if it has none, or notes the sender
+//! response   Presented, report, view; a server's   the requester notes the sender, and merges the record
+//!            record and a certificate, if needed
+//! ```
+//!
+//! The [prober](super::probe::nodes) sends the requests, and [`handler`] serves them, together with those of bootstrap and of operators.
+//!
+//! # Invariants
+//! - Nothing is acted on before the seal is verified. With the cluster's own CA, the sealed message must also carry the key and the id
+//!   that the TLS handshake has proved, so it cannot be relayed or sent in another node's name.
+//! - A record is accepted only from a server. The CA's key is sent only to a server, over TLS.
+//! - A removed node is told of its removal, and gets nothing else that it could not get without its id.
+
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use futures_util::FutureExt;
+use tonic::Status;
+
+use super::bootstrap::client::Reply;
+use super::bootstrap::paxos::{ClusterView, NodeId, NodeInfo, NodeRequest, NodeResponse, Role};
+use super::bootstrap::wire;
+use super::certificates;
+use super::context::{Departure, NodeContext};
+use super::member::raft_cluster_id;
+use super::membership::{commands, refusal};
+use super::placement::DEFAULT_PRIORITY;
+use crate::api::peer::BootstrapHandler;
+use crate::proto::founding::Envelope;
+use crate::proto::node::{Extension, Report};
+use crate::tls::{self, NodeIdentity, Subject};
+use crate::util::sync::lock;
+
+/// The handler for the requests at a node's peer port.
+pub(super) fn handler(node: &Arc<NodeContext>) -> BootstrapHandler {
+    let node = node.clone();
+    Arc::new(move |envelope, identity| {
+        let node = node.clone();
+        async move { node.serve(&envelope, identity).await }.boxed()
+    })
+}
+
+/// Checks that a request comes from the owner of the connection, and in that node's own name.
+fn check_sender(identity: &NodeIdentity, request: &NodeRequest, extension: &Extension) -> Result<(), Status> {
+    let claimed = match request {
+        NodeRequest::Present { from: Some((_, who)) } => Some(who.node),
+        NodeRequest::Prepare { ballot, .. } | NodeRequest::Accept { ballot, .. } => Some(ballot.by),
+        _ => None,
+    };
+    let sender = NodeId(identity.node);
+    match claimed {
+        _ if extension.key != identity.key => Err(Status::permission_denied(format!("node {sender} has relayed another node's message"))),
+        Some(claimed) if claimed != sender => Err(Status::permission_denied(format!("node {sender} presents the id of node {claimed}"))),
+        _ => Ok(()),
+    }
+}
+
+impl NodeContext {
+    // ---- As the requester
+
+    /// The request with which this node polls another.
+    pub fn announcement(&self, known: &ClusterView) -> (NodeRequest, Extension) {
+        let wants_certificate = !self.has_certificate() && self.role() == Role::Client;
+        let extension =
+            Extension { report: Some(self.report()), view: Some(wire::known_to(known)), wants_certificate, ..Extension::default() };
+        (NodeRequest::Present { from: Some((known.decision.cluster, self.me().clone())) }, extension)
+    }
+
+    /// Takes in the response to an [`announcement`](Self::announcement).
+    pub async fn absorb(&self, Reply { response, extension }: &Reply) {
+        let NodeResponse::Present { who, known, .. } = response else { return };
+        if !self.observe(who, known.decision.cluster, Some(known), extension.report.as_ref()).await || !self.is_server(who.node) {
+            return;
+        }
+        if extension.is_node_removed {
+            return self.depart(Departure::Evicted);
+        }
+        if let Some(record) = &extension.record {
+            self.log_failure("store the cluster record", self.record.update(|own| own.merge(record, self.role())).await);
+            self.apply_record();
+        }
+        if extension.is_member_removed && self.role() == Role::Server {
+            self.depart(Departure::Replaced);
+        }
+        if let Some(certificates) = self.certificates.as_ref().filter(|_| !extension.certificate.is_empty() && self.role() == Role::Client)
+        {
+            self.log_failure("renew this node's certificate", certificates.install(extension.certificate.to_vec()));
+        }
+    }
+
+    // ---- On both sides
+
+    /// Notes another node of `cluster`. Returns whether it is a node of this node's cluster that was not removed.
+    async fn observe(&self, who: &NodeInfo, cluster: u128, view: Option<&ClusterView>, report: Option<&Report>) -> bool {
+        let Some(ours) = self.known() else {
+            if let Some(view) = view {
+                self.driver.announced(view.clone()).await;
+            }
+            return false;
+        };
+        if cluster != ours.decision.cluster {
+            if let Some(report) = report {
+                self.meet_foreign(&ours, cluster, report).await;
+            }
+            return false;
+        }
+        if who.node == self.me().node || self.is_removed(who.node) {
+            return false;
+        }
+        // A node of a release without reports announces itself only if it accepts a promotion, or is a server.
+        let unreported = || Report { leader_priority: DEFAULT_PRIORITY, accepts_promotion: view.is_none(), ..Report::default() };
+        let report = report
+            .cloned()
+            .or_else(|| Some(self.roster.get(who.node)?.report).filter(|before| before.version.is_empty() && view.is_some()));
+        let report = report.unwrap_or_else(unreported);
+        if self.role() == Role::Server
+            && self.record.get(|own| report.older_clusters.iter().any(|older| !own.older_clusters.contains(older)))
+        {
+            self.log_failure("store the cluster record", self.record.update(|own| own.add_older_clusters(&report.older_clusters)).await);
+            self.apply_record();
+        }
+        self.roster.note(who.clone(), report);
+        let member = self.member();
+        if let Some(member) = &member {
+            super::probe::rediscovery::hint(member, self, who);
+        }
+        // A server with a leader takes its view from the Raft membership.
+        if let Some(view) = view.filter(|view| view.as_of > ours.as_of && member.is_none_or(|member| !member.leadership.has_leader())) {
+            self.driver.learn(view.clone()).await;
+        }
+        true
+    }
+
+    /// Handles a node of another cluster: this node joins it if it is a restored successor, and becomes read-only if it is an older twin.
+    async fn meet_foreign(&self, ours: &ClusterView, cluster: u128, theirs: &Report) {
+        let (own, Some(origin)) = (self.report(), &theirs.origin) else { return };
+        if raft_cluster_id(&ours.decision).is_some_and(|id| origin.adopts.contains(&id)) {
+            return self.depart(Departure::Superseded(cluster));
+        }
+        let is_older = own.origin.is_some_and(|own| !own.is_restored && origin.created_ms < own.created_ms);
+        // Only a server proves that the older cluster still has its data.
+        if is_older && theirs.member != 0 && theirs.join_digest == own.join_digest && !own.older_clusters.contains(&wire::id(cluster)) {
+            tracing::error!(older = %format_args!("{cluster:032x}"), "an older cluster has the same JOIN list: this cluster is read-only now");
+            self.log_failure("store the cluster record", self.record.update(|own| own.add_older_clusters(&[wire::id(cluster)])).await);
+            self.apply_record();
+        }
+    }
+
+    // ---- As the receiver
+
+    async fn serve(&self, envelope: &Envelope, identity: Option<NodeIdentity>) -> Result<Envelope, Status> {
+        let token = self.dialer.token_of(envelope);
+        let admitted = wire::open_request(token, self.me().node, envelope).and_then(|(request, extension)| {
+            identity.iter().try_for_each(|identity| check_sender(identity, &request, &extension))?;
+            let is_poll = matches!(request, NodeRequest::Present { from: Some(_) }) && extension.command.is_none();
+            match identity.as_ref().map(|identity| NodeId(identity.node)).filter(|sender| !is_poll && self.is_removed(*sender)) {
+                Some(sender) => Err(Status::permission_denied(format!("node {sender} was removed from the cluster"))),
+                None => Ok((request, extension)),
+            }
+        });
+        let (request, theirs) = admitted.inspect_err(|status| {
+            // A request for another node is routine after a change of addresses.
+            if status.code() != tonic::Code::FailedPrecondition {
+                self.log_refusal(identity.as_ref().map(|identity| NodeId(identity.node)), status.message());
+            }
+        })?;
+        let mut extension = Extension { key: self.dialer.key(), ..Extension::default() };
+        if let NodeRequest::Present { from: Some((cluster, who)) } = &request {
+            self.serve_poll(who, *cluster, &theirs, identity.as_ref(), &mut extension).await;
+        }
+        if let Some(command) = &theirs.command {
+            extension.outcome = Some(commands::execute(self, command, identity.as_ref()).await);
+        }
+        let mut response = match request {
+            NodeRequest::Order { ticket, order } => {
+                let outcome = async { self.admin.redeem(ticket).map(|()| self.admin.submit(order))?.await };
+                NodeResponse::Ordered { who: self.me().node, outcome: outcome.await.map_err(refusal) }
+            }
+            request => self.driver.request(request).await?,
+        };
+        if let NodeResponse::Present { ticket, .. } = &mut response {
+            *ticket = self.admin.ticket();
+        }
+        extension.report = Some(self.report());
+        Ok(wire::response(token, envelope, &response, &extension))
+    }
+
+    fn log_refusal(&self, node: Option<NodeId>, error: &str) {
+        if let Some(unreported) = self.refusals.admit() {
+            tracing::warn!(node = node.map(|node| node.to_string()), error, unreported, "refused a node");
+        }
+    }
+
+    async fn serve_poll(
+        &self,
+        who: &NodeInfo,
+        cluster: u128,
+        theirs: &Extension,
+        identity: Option<&NodeIdentity>,
+        response: &mut Extension,
+    ) {
+        if self.is_removed(who.node) {
+            response.is_node_removed = true;
+            return self.log_refusal(Some(who.node), &format!("node {} ({}) was removed from the cluster", who.node, who.name));
+        }
+        let view = theirs.view.clone().and_then(wire::known_from).filter(|view| view.decision.cluster == cluster);
+        if !self.observe(who, cluster, view.as_ref(), theirs.report.as_ref()).await {
+            return;
+        }
+        let servers = self.roster.select(|contact| contact.report.member != 0 && contact.is_recent());
+        response.servers = servers.iter().take(wire::SERVERS_MAX).map(|server| wire::node_to(&server.who)).collect();
+        let Some(report) = theirs.report.as_ref().filter(|_| self.role() == Role::Server) else { return };
+        response.is_member_removed = self.member().is_some_and(|member| lock(&member.machine.members).is_removed(report.member));
+        let identity = match identity {
+            Some(identity) if self.owns_id(identity).await => Some(identity),
+            Some(_) => return self.log_refusal(Some(who.node), "another key is pinned to the node's id, or no more keys can be pinned"),
+            None => None,
+        };
+        if report.record_digest != self.record.digest() {
+            let gets_keys = identity.is_some() && report.member != 0 && !response.is_member_removed && self.is_server(who.node);
+            response.record = Some(self.record.get(|record| if gets_keys { record.clone() } else { record.public() }));
+        }
+        if let (Some(identity), Some(certificates)) = (identity.filter(|_| theirs.wants_certificate), &self.certificates) {
+            let subject = Subject { node: identity.node, key: identity.key.clone(), server: None };
+            // Without the CA's key this server has just started, and the node asks again.
+            response.certificate = certificates::issue(&self.record, &subject, certificates.lifetime).unwrap_or_default().into();
+        }
+    }
+
+    /// Whether a key belongs to its node. A node that began without TLS owns the first key that it presents with the token.
+    pub async fn owns_id(&self, identity: &NodeIdentity) -> bool {
+        let is_pinned = || self.record.get(|record| record.is_pinned(NodeId(identity.node), &identity.key));
+        if tls::is_derived(identity.node) || is_pinned() {
+            return true;
+        }
+        let pinned = self.record.update(|record| record.pin(NodeId(identity.node), &identity.key, SystemTime::now())).await;
+        self.log_failure("store the cluster record", pinned);
+        self.apply_record();
+        is_pinned()
+    }
+}

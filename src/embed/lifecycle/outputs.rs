@@ -1,0 +1,257 @@
+//! The state that a node shares with its host: one client, and the signals. It outlives every change of role.
+
+use std::convert::Infallible;
+use std::future::pending;
+use std::sync::{Arc, Mutex, OnceLock, Weak};
+
+use tokio::runtime::Handle;
+use tokio::sync::{mpsc, watch};
+use tokio_util::sync::CancellationToken;
+
+use super::Started;
+use crate::client::{AuthConnector, Client, RemoteOptions, Router, RuntimeShutdown};
+use crate::config::Url;
+use crate::embed::availability::{Access, Availability};
+use crate::embed::bootstrap::paxos::{NodeId, Role};
+use crate::embed::config::EmbedConfig;
+use crate::embed::context::NodeContext;
+use crate::embed::health::Report;
+use crate::embed::member::raft_cluster_id;
+use crate::embed::membership::{HostRequest, REQUESTS_MAX};
+use crate::embed::probe::Peer;
+use crate::embed::probe::foreign::ForeignCluster;
+use crate::embed::probe::store::{AvailabilityPublisher, ProbeHistory, ProbeTargets, StoreProber};
+use crate::embed::security::Security;
+use crate::error::{Error, Result};
+use crate::metrics::Metrics;
+use crate::server::Server;
+use crate::util::sync::lock;
+
+/// The host's end of the [`Outputs`].
+pub(in crate::embed) struct RunningNode {
+    pub role: watch::Receiver<Role>,
+    pub client: Client,
+    pub local: Option<Client>,
+    pub availability: watch::Receiver<Availability>,
+    pub endpoints: watch::Receiver<Vec<String>>,
+    pub report: Arc<Report>,
+    /// The error with which the node has given up.
+    pub failed: watch::Receiver<Option<Error>>,
+    pub promoted: watch::Receiver<bool>,
+    pub requests: mpsc::Sender<HostRequest>,
+    pub runtime: Handle,
+}
+
+pub(super) struct Outputs {
+    pub report: Arc<Report>,
+    pub foreign_clusters: watch::Sender<Vec<ForeignCluster>>,
+    is_supervised: bool,
+    namespace: String,
+    publisher: AvailabilityPublisher,
+    peers: watch::Sender<Vec<Peer>>,
+    role: watch::Sender<Role>,
+    promoted: watch::Sender<bool>,
+    failed: watch::Sender<Option<Error>>,
+    requests: mpsc::Sender<HostRequest>,
+    /// The client URLs of all servers, and those of the others, as text and parsed.
+    endpoints: watch::Sender<Vec<String>>,
+    others: watch::Sender<Vec<String>>,
+    other_urls: watch::Sender<Vec<Url>>,
+    router: OnceLock<Arc<Router>>,
+    /// The node and the cluster for which the router's remote client was created.
+    connected_as: Mutex<Option<(Option<NodeId>, Option<u64>)>>,
+    targets: watch::Sender<Option<ProbeTargets>>,
+    /// The metrics while no server runs.
+    client_metrics: Arc<Metrics>,
+    runtime_end: RuntimeShutdown,
+}
+
+impl Outputs {
+    /// Also returns the queue of the host's requests.
+    pub fn new(config: &EmbedConfig, is_supervised: bool) -> (Outputs, mpsc::Receiver<HostRequest>) {
+        let (availability, peers, foreign_clusters): (watch::Sender<_>, watch::Sender<_>, watch::Sender<_>) = Default::default();
+        let report = Report::new(availability.subscribe(), peers.subscribe(), foreign_clusters.subscribe(), config);
+        let client_metrics = report.facts().metrics;
+        let (requests, queue) = mpsc::channel(REQUESTS_MAX);
+        let outputs = Outputs {
+            report,
+            foreign_clusters,
+            is_supervised,
+            namespace: config.namespace.clone(),
+            publisher: AvailabilityPublisher { availability, gate: Arc::default(), counters: Mutex::new(client_metrics.counters.clone()) },
+            peers,
+            role: watch::Sender::new(Role::Client),
+            promoted: watch::Sender::default(),
+            failed: watch::Sender::default(),
+            requests,
+            endpoints: watch::Sender::default(),
+            others: watch::Sender::default(),
+            other_urls: watch::Sender::default(),
+            router: OnceLock::new(),
+            connected_as: Mutex::default(),
+            targets: watch::Sender::default(),
+            client_metrics,
+            runtime_end: RuntimeShutdown::default(),
+        };
+        (outputs, queue)
+    }
+
+    /// Points the client at the servers of a node's cluster, or at the external etcd if there is no `node`.
+    ///
+    /// # Errors
+    /// `Config` for options that the client refuses.
+    pub fn connect(&self, config: &EmbedConfig, security: &Security, node: Option<&Arc<NodeContext>>) -> Result<()> {
+        let known = node.and_then(|node| node.known());
+        match node {
+            Some(node) => self.update_endpoints(node),
+            None => self.set_endpoints(config.addr.iter().map(Url::to_string).collect(), None),
+        }
+        let options =
+            RemoteOptions { cluster: known.as_ref().and_then(|known| raft_cluster_id(&known.decision)), ..security.options.clone() };
+        let identity = Some((security.node, options.cluster));
+        if *lock(&self.connected_as) != identity {
+            let remote = Client::remote_with_shutdown(self.other_urls.subscribe(), options.clone(), self.runtime_end.clone())?;
+            match self.router.get() {
+                Some(router) => router.set_remote(&remote),
+                None => drop(Router::new(&remote, self.is_supervised).map(|router| self.router.set(router))),
+            }
+            *lock(&self.connected_as) = identity;
+        }
+        let router = self.router.get().cloned().ok_or(Error::Stopped)?;
+        self.report.set(|facts| (facts.cluster, facts.router) = (known.map(|known| known.decision.cluster), Some(router.clone())));
+        let (connector, endpoints) = (AuthConnector::new(&options)?, self.others.subscribe());
+        // The first probe waits for the start of the server, unless the host is already using the client.
+        let is_paused = self.role.receiver_count() == 0;
+        self.targets.send_replace(Some(ProbeTargets { local: None, node: node.cloned(), endpoints, connector, router, is_paused }));
+        Ok(())
+    }
+
+    /// The client, without the host's namespace and write gate.
+    pub fn store(&self) -> Result<Client> {
+        self.router.get().map(Router::client).ok_or(Error::Stopped)
+    }
+
+    /// The metrics of a server, or of the node without one.
+    pub fn metrics_of(&self, server: Option<&Server>) -> Arc<Metrics> {
+        server.map_or(&self.client_metrics, Server::metrics).clone()
+    }
+
+    /// Publishes the role and the server, and completes the host's start. Cancels `stop` if the host has given up waiting.
+    pub fn publish(&self, role: Role, server: Option<&Server>, started: &mut Started, stop: &CancellationToken) {
+        self.set_server(server, started.is_some());
+        self.report.set(|facts| {
+            (facts.role, facts.promoted) = (Some(role), Some(self.promoted.subscribe()));
+            facts.server_failure.take_if(|_| server.is_some() || role == Role::Client);
+        });
+        self.role.send_if_modified(|current| std::mem::replace(current, role) != role);
+        let Some(started) = started.take() else { return };
+        let running = self.store().map(|store| {
+            let client = store.gated(self.publisher.gate.clone());
+            RunningNode {
+                role: self.role.subscribe(),
+                client: if self.namespace.is_empty() { client } else { client.namespaced(self.namespace.clone()) },
+                local: server.filter(|_| !self.is_supervised).map(Server::client),
+                availability: self.publisher.availability.subscribe(),
+                endpoints: self.endpoints.subscribe(),
+                report: self.report.clone(),
+                failed: self.failed.subscribe(),
+                promoted: self.promoted.subscribe(),
+                requests: self.requests.clone(),
+                runtime: Handle::current(),
+            }
+        });
+        if started.send(running).is_err() {
+            stop.cancel();
+        }
+    }
+
+    /// Stops using the server, which is about to be closed. A node that is not supervised keeps showing it.
+    pub fn withdraw_server(&self) {
+        if self.is_supervised && self.report.facts().status.is_some() {
+            self.set_server(None, false);
+        }
+    }
+
+    /// After the first start the client uses a voter at once; otherwise the prober decides when.
+    fn set_server(&self, server: Option<&Server>, is_first_start: bool) {
+        let (local, metrics) = (server.map(Server::client), self.metrics_of(server));
+        let is_used = is_first_start && self.report.facts().node.upgrade().is_some_and(|node| node.driver.promotion.is_none());
+        self.router.get().inspect(|router| router.set_member(local.as_ref(), is_used));
+        metrics.counters.node.set_bootstrapping(false);
+        *lock(&self.publisher.counters) = metrics.counters.clone();
+        self.report.set(|facts| {
+            facts.checks = server.map(|server| server.member().clone() as _);
+            (facts.status, facts.metrics) = (server.map(Server::status), metrics);
+        });
+        self.targets
+            .send_modify(|targets| targets.iter_mut().for_each(|targets| (targets.local, targets.is_paused) = (local.clone(), false)));
+    }
+
+    /// Publishes the node's servers and its promotion as they change, until the future is dropped.
+    pub async fn follow(&self, node: &NodeContext) {
+        let (mut progress, mut promoted) = (node.driver.progress(), node.driver.promoted());
+        loop {
+            self.update_endpoints(node);
+            let is_promoted = *promoted.borrow_and_update() && !self.is_supervised;
+            self.promoted.send_if_modified(|current| std::mem::replace(current, is_promoted) != is_promoted);
+            if tokio::select! { changed = progress.changed() => changed, changed = promoted.changed() => changed }.is_err() {
+                return;
+            }
+        }
+    }
+
+    fn update_endpoints(&self, node: &NodeContext) {
+        let Some(known) = node.known() else { return };
+        let urls = known.servers.into_iter().map(|server| server.client_url).filter(|url| node.dialer.can_dial(url));
+        self.set_endpoints(urls.collect(), Some(&node.me().client_url));
+    }
+
+    fn set_endpoints(&self, urls: Vec<String>, own: Option<&String>) {
+        if *self.endpoints.borrow() == urls {
+            return;
+        }
+        if !self.endpoints.borrow().is_empty() {
+            tracing::info!(servers = ?urls, "the servers have changed");
+        }
+        let others: Vec<String> = urls.iter().filter(|url| Some(*url) != own).cloned().collect();
+        self.other_urls.send_replace(others.iter().filter_map(|url| url.parse().ok()).collect());
+        self.others.send_replace(others);
+        self.endpoints.send_replace(urls);
+    }
+
+    /// Probes the current targets, and publishes the availability.
+    pub async fn probe_store(&self) -> Infallible {
+        let (mut targets, mut history) = (self.targets.subscribe(), None);
+        loop {
+            let prober = targets.borrow_and_update().clone().filter(|targets| !targets.is_paused).map(StoreProber::new);
+            let probing = async {
+                let Some(prober) = prober else { return pending().await };
+                prober
+                    .run(history.get_or_insert_with(ProbeHistory::default), &self.publisher, &self.peers, &self.report.client_status)
+                    .await;
+            };
+            tokio::select! {
+                biased;
+                _ = targets.changed() => {}
+                () = probing => {}
+            }
+        }
+    }
+
+    /// Tells the host that the node has given up.
+    pub fn fail(&self, err: &Error) {
+        tracing::error!(error = %err, "this node has stopped");
+        self.targets.send_replace(None);
+        self.publisher.set(Access::ReadOnly, &err.to_string(), false, false, true);
+        self.peers.send_replace(Vec::new());
+        self.report.set(|facts| facts.node = Weak::new());
+        self.failed.send_replace(Some(err.clone()));
+    }
+
+    /// From here on the client itself reports that the node has stopped.
+    pub fn close(&self) {
+        self.targets.send_replace(None);
+        self.publisher.gate.set(None);
+        self.runtime_end.announce();
+    }
+}

@@ -1,0 +1,158 @@
+//! Executes operators' commands other than changes of the servers: list, drain, credentials, rotation of the CA, and resume.
+
+use std::sync::atomic::Ordering;
+use std::time::{Duration, SystemTime};
+
+use tokio::time::{Instant, sleep};
+
+use super::{MembershipChange, NO_CLIENT, NO_OWN_CA, NOT_A_CLIENT, NOT_ELIGIBLE, UNREACHABLE, execute_or_forward, refusal};
+use crate::embed::bootstrap::client::host_port;
+use crate::embed::bootstrap::paxos::{NodeId, NodeInfo, Refusal, Role};
+use crate::embed::bootstrap::wire;
+use crate::embed::certificates;
+use crate::embed::context::NodeContext;
+use crate::embed::placement::Placement;
+use crate::embed::record::ACTIVATION_DELAY;
+use crate::embed::roster::Contact;
+use crate::error::{Error, Result};
+use crate::member::membership::promotion::{ineligible, reason};
+use crate::proto::founding::OrderFailure;
+use crate::proto::node::command::Kind;
+use crate::proto::node::{Command, ListedNode, Outcome, Record};
+use crate::tls::{NodeIdentity, Subject};
+
+/// The lifetime of an operator's certificate.
+const CREDENTIALS_LIFETIME: Duration = Duration::from_secs(365 * 24 * 3600);
+
+/// How long a change of the record may take to reach a majority of the servers, and how often that is checked.
+const SPREAD_TIMEOUT: Duration = Duration::from_secs(10);
+const SPREAD_POLL: Duration = Duration::from_millis(100);
+
+/// The number of clients that a drain tries before it fails.
+const DRAIN_ATTEMPTS: usize = 4;
+
+/// Executes a command from the owner of `identity`.
+pub(in crate::embed) async fn execute(node: &NodeContext, command: &Command, identity: Option<&NodeIdentity>) -> Outcome {
+    let redeem = || node.admin.redeem(wire::from_id(&command.ticket).unwrap_or_default());
+    let outcome = async {
+        match &command.kind {
+            Some(Kind::Drain(_)) => redeem().map(|()| drain(node))?.await?,
+            _ if node.member().is_none() => return Err(ineligible(reason::NOT_READY, "this node runs no server")),
+            Some(Kind::List(_)) => return Ok(Outcome { nodes: list(node), ..Outcome::default() }),
+            Some(Kind::Credentials(_)) => return credentials(node, identity),
+            Some(Kind::RotateCa(_)) => redeem().map(|()| rotate_ca(node))?.await?,
+            Some(Kind::Resume(_)) => redeem().map(|()| change_record(node, Record::dismiss_older_clusters))?.await?,
+            None => return Err(ineligible(reason::NOT_READY, "this node's release does not know the command")),
+        }
+        Ok(Outcome::default())
+    };
+    outcome.await.unwrap_or_else(|err| {
+        let Refusal { reason, what } = refusal(err);
+        Outcome { failure: Some(OrderFailure { reason, what }), ..Outcome::default() }
+    })
+}
+
+/// All members, and all other nodes that this server has heard from.
+fn list(node: &NodeContext) -> Vec<ListedNode> {
+    let (Some(member), Some(known)) = (node.member(), node.known()) else { return Vec::new() };
+    let own = Contact { who: node.me().clone(), report: node.report(), last: Instant::now(), since: Instant::now() };
+    let mut contacts = node.roster.select(|contact| !node.is_removed(contact.who.node));
+    contacts.push(own);
+    let listed = |contact: Contact| ListedNode {
+        who: Some(wire::node_to(&contact.who)),
+        last_contact_ms_ago: Some(contact.last.elapsed().as_millis() as u64),
+        report: Some(contact.report),
+        ..ListedNode::default()
+    };
+    let (mut nodes, ids) = (Vec::new(), node.member_nodes());
+    for (id, info) in member.membership.members().1 {
+        // A member that was added by hand has no node.
+        let of = ids.get(&id).copied().unwrap_or(NodeId(id.into()));
+        let contact = contacts.iter().position(|contact| contact.who.node == of).map(|at| contacts.swap_remove(at));
+        let silent = || {
+            let url = info.member.peer_urls.first().cloned().unwrap_or_default();
+            let unknown = NodeInfo { node: of, name: info.member.name.clone(), peer_url: url.clone(), client_url: url };
+            let who = known.servers.iter().find(|server| server.node == of).unwrap_or(&unknown);
+            ListedNode { who: Some(wire::node_to(who)), ..ListedNode::default() }
+        };
+        let is_leader = member.leadership.leader() == id;
+        nodes.push(ListedNode { is_member: true, votes: info.votes, is_leader, ..contact.map_or_else(silent, listed) });
+    }
+    nodes.extend(contacts.into_iter().map(listed));
+    nodes
+}
+
+/// Makes this node ineligible, and promotes the best client in the place of its server.
+///
+/// # Errors
+/// As any change of the servers; the node is then eligible as before.
+pub(in crate::embed) async fn drain(node: &NodeContext) -> Result<()> {
+    let was_drained = node.is_drained.swap(true, Ordering::Relaxed);
+    let handed_over = if node.role() == Role::Server { hand_over_vote(node).await } else { Ok(()) };
+    handed_over.inspect_err(|_| node.is_drained.store(was_drained, Ordering::Relaxed))
+}
+
+async fn hand_over_vote(node: &NodeContext) -> Result<()> {
+    let staying = node.roster.select(|contact| contact.report.member != 0 && contact.is_recent());
+    let staying: Vec<Placement> = staying.iter().map(|server| Placement::from(&server.report)).collect();
+    let mut clients = node.clients();
+    clients.retain(|client| !client.report.is_ineligible);
+    clients.sort_by_key(|client| (!client.report.accepts_promotion, Placement::from(&client.report).rank(&staying)));
+    let mut failure = ineligible(NO_CLIENT, "no eligible client is up to take this server's place");
+    for client in clients.iter().take(DRAIN_ATTEMPTS) {
+        let (server, by) = (format!("{:x}", node.member_id()), host_port(&client.who.peer_url).to_owned());
+        match execute_or_forward(node, MembershipChange::Replace { server, by, even_alive: true }).await {
+            Err(Error::Ineligible { reason, what }) if [UNREACHABLE, NOT_ELIGIBLE, NOT_A_CLIENT].contains(&&*reason) => {
+                failure = Error::Ineligible { reason, what };
+            }
+            outcome => return outcome,
+        }
+    }
+    Err(failure)
+}
+
+fn no_own_ca() -> Error {
+    ineligible(NO_OWN_CA, "the cluster has no CA of its own: its nodes use plain text, or certificates from files")
+}
+
+fn credentials(node: &NodeContext, identity: Option<&NodeIdentity>) -> Result<Outcome> {
+    // An id that is not derived from its key could be another node's.
+    let identity = identity.filter(|identity| crate::tls::is_derived(identity.node)).ok_or_else(no_own_ca)?;
+    let subject = Subject { node: identity.node, key: identity.key.clone(), server: None };
+    let certificate = certificates::issue(&node.record, &subject, CREDENTIALS_LIFETIME)?.into();
+    tracing::info!(id = %NodeId(identity.node), "issued a client certificate to an operator");
+    let authorities = node.record.get(|record| record.trust(SystemTime::now()).authorities);
+    Ok(Outcome { certificate, authorities: authorities.into_iter().map(Into::into).collect(), ..Outcome::default() })
+}
+
+async fn rotate_ca(node: &NodeContext) -> Result<()> {
+    match node.record.get(|record| record.trusted_authorities(SystemTime::now()).len()) {
+        1 if node.certificates.is_some() => certificates::add_authority(&node.record, ACTIVATION_DELAY).await?,
+        2.. => return Err(ineligible(reason::BUSY, "the previous rotation of the CA is not complete; try again in a minute")),
+        _ => return Err(no_own_ca()),
+    }
+    change_record(node, |_| {}).await
+}
+
+/// Changes the record, and waits until a majority of the servers has stored it.
+///
+/// # Errors
+/// `OutcomeUnknown` if that takes too long. The change keeps spreading.
+pub(super) async fn change_record(node: &NodeContext, change: impl FnOnce(&mut Record)) -> Result<()> {
+    node.record.update(change).await?;
+    node.apply_record();
+    let deadline = Instant::now() + SPREAD_TIMEOUT;
+    loop {
+        let (servers, digest) = (node.known().ok_or(Error::Stopped)?.servers, node.record.digest());
+        // A server of a release without records has nothing to store.
+        let has_stored = |contact: Contact| contact.report.record_digest == digest || contact.report.version.is_empty();
+        let stored = servers.iter().filter(|server| server.node == node.me().node || node.roster.get(server.node).is_some_and(has_stored));
+        if 2 * stored.count() > servers.len() {
+            return Ok(());
+        }
+        if Instant::now() >= deadline {
+            return Err(Error::OutcomeUnknown("one server has stored the change, but a majority has not confirmed it".into()));
+        }
+        sleep(SPREAD_POLL).await;
+    }
+}

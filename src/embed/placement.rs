@@ -1,0 +1,99 @@
+//! Placement: which nodes should be servers, and which server should lead. The rules here are pure; [`steering`] applies them.
+//!
+//! Servers are spread over zones as evenly as the eligible nodes allow. A node without a zone ranks between a zone that has no server and
+//! one that has.
+
+use std::cmp::Reverse;
+
+use crate::proto::node::Report;
+
+pub(super) mod steering;
+
+/// The default of `KV_LEADER_PRIORITY`.
+pub(super) const DEFAULT_PRIORITY: u32 = 1;
+
+/// The settings of a node that affect placement.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Placement {
+    /// Empty if unknown.
+    pub zone: String,
+    pub is_eligible: bool,
+    pub priority: u32,
+}
+
+impl Default for Placement {
+    fn default() -> Self {
+        Placement { zone: String::new(), is_eligible: true, priority: DEFAULT_PRIORITY }
+    }
+}
+
+impl From<&Report> for Placement {
+    fn from(report: &Report) -> Placement {
+        Placement { zone: report.zone.clone(), is_eligible: !report.is_ineligible, priority: report.leader_priority }
+    }
+}
+
+impl Placement {
+    /// Ranks this node as an addition to `servers`; lower is better.
+    pub fn rank<'a>(&self, servers: impl IntoIterator<Item = &'a Placement>) -> (usize, Reverse<u32>) {
+        let crowding = if self.zone.is_empty() { 1 } else { 2 * servers.into_iter().filter(|server| server.zone == self.zone).count() };
+        (crowding, Reverse(self.priority))
+    }
+}
+
+/// The indexes of a server and of the client that should take its place, if that improves the placement. Among equal improvements the
+/// first server is chosen. Only the servers for which `may_move` holds are considered.
+pub(super) fn next_move(servers: &[Placement], clients: &[Placement], may_move: impl Fn(usize) -> bool) -> Option<(usize, usize)> {
+    let moves = servers.iter().enumerate().filter(|(from, _)| may_move(*from)).filter_map(|(from, server)| {
+        let others = || servers.iter().enumerate().filter(move |(other, _)| *other != from).map(|(_, other)| other);
+        let (crowding, _) = server.rank(others());
+        let is_better = |client: &Placement| !server.zone.is_empty() && !client.zone.is_empty() && client.rank(others()).0 < crowding;
+        let candidates = clients.iter().enumerate().filter(|(_, client)| client.is_eligible && (!server.is_eligible || is_better(client)));
+        let (to, _) = candidates.min_by_key(|(_, client)| client.rank(others()))?;
+        Some(((server.is_eligible, Reverse(crowding), server.priority), (from, to)))
+    });
+    moves.min().map(|(_, chosen)| chosen)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// One node for each letter, which is its zone. `-` has no zone, and a capital letter is not eligible.
+    fn nodes(zones: &str) -> Vec<Placement> {
+        let zone = |letter: char| if letter == '-' { String::new() } else { letter.to_ascii_lowercase().into() };
+        zones.chars().map(|letter| Placement { zone: zone(letter), is_eligible: !letter.is_uppercase(), ..Placement::default() }).collect()
+    }
+
+    #[test]
+    fn servers_move_only_to_improve_the_spread() {
+        for (servers, clients, expected) in [
+            ("abc", "abcd", None),
+            ("aab", "abc", Some((0, 2))),
+            ("aab", "ab", None),
+            ("aab", "C-", None),
+            ("aaa", "ab", Some((0, 1))),
+            ("---", "abc", None),
+            ("bbaaa", "bc", Some((2, 1))),
+            ("aabbc", "c", None),
+            ("abC", "-ac", Some((2, 2))),
+            ("abC", "a-", Some((2, 1))),
+            ("abC", "", None),
+        ] {
+            assert_eq!(next_move(&nodes(servers), &nodes(clients), |_| true), expected, "{servers} with {clients}");
+        }
+        assert_eq!(next_move(&nodes("aab"), &nodes("c"), |server| server != 0), Some((1, 0)));
+    }
+
+    #[test]
+    fn moves_end_at_an_even_spread() {
+        let (mut servers, mut clients) = (nodes("aaaaa"), nodes("bbbbcccc"));
+        let mut moves = 0;
+        while let Some((from, to)) = next_move(&servers, &clients, |_| true) {
+            std::mem::swap(&mut servers[from], &mut clients[to]);
+            moves += 1;
+        }
+        let count = |zone: &str| servers.iter().filter(|server| server.zone == zone).count();
+        assert_eq!((moves, ["a", "b", "c"].map(count)), (3, [2, 2, 1]));
+    }
+}

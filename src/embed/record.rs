@@ -1,0 +1,266 @@
+//! The cluster record: the cluster's origin, its CA, the nodes that were removed, and the older clusters that it has met.
+//!
+//! Nodes need these facts before they can reach the store, and the CA's key must stay out of backups. So the record is not in the Raft log.
+//! Every node stores a copy in `cluster-record`, and [merges](Record::merge) a server's copy into its own when their digests differ.
+//!
+//! ```text
+//! cluster-record = RecordFile of proto/quorate/node.proto | CRC-32C of these bytes, big-endian
+//! ```
+//!
+//! # Invariants
+//! - Among servers, merging is commutative and idempotent, so their copies converge whatever the order of messages.
+//! - A node reports the digest of the copy on its disk. A change counts as stored once a majority of the servers reports it.
+//! - Only servers have the CA's private key.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::sync::Mutex;
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use prost::Message;
+use sha2::{Digest, Sha256};
+
+use super::bootstrap::paxos::{NodeId, Role};
+use super::bootstrap::saver::Saver;
+use super::bootstrap::wire::from_id;
+use crate::error::{Error, Result};
+use crate::proto::node::{Authority, Pin, Record, RecordFile};
+use crate::status::unix_ms;
+use crate::storage::files::{read_existing, write_whole};
+use crate::tls::Trust;
+use crate::util::sync::lock;
+
+#[cfg(test)]
+mod tests;
+
+pub(super) const FILE: &str = "cluster-record";
+const FORMAT: u32 = 1;
+
+/// The creation time of a cluster that was bootstrapped before records existed: older than any other.
+pub(super) const CREATED_BEFORE_RECORDS: u64 = 1;
+
+/// The time between the creation of a new CA and its first signature, in which all running nodes learn of it.
+pub(super) const ACTIVATION_DELAY: Duration = Duration::from_secs(15);
+
+/// How long the previous CA is trusted after the new one has become active. All running nodes renew their certificates in that time.
+const RETIREMENT_DELAY: Duration = Duration::from_secs(30);
+
+/// Maximum removed nodes. Beyond it the oldest removal is forgotten; that node's certificate has long expired.
+const REMOVED_MAX: usize = 1024;
+
+/// Maximum pinned keys. Beyond it, further nodes that began without TLS get no certificate, and need an empty directory.
+const PINS_MAX: usize = 1024;
+
+/// Maximum older clusters, and dismissed ones. Further ones are ignored.
+const CLUSTERS_MAX: usize = 64;
+
+impl Record {
+    /// Merges a server's record into that of a node with this role.
+    pub(super) fn merge(&mut self, other: &Record, role: Role) {
+        let origins = [self.origin.take(), other.origin.clone()].into_iter().flatten();
+        self.origin = origins.min_by_key(|origin| origin.created_ms);
+        match role {
+            Role::Server => self.merge_authorities(&other.authorities),
+            Role::Client if other.generation() >= self.generation() => self.authorities = other.public().authorities,
+            Role::Client => {}
+        }
+        for (node, at_ms) in &other.removed_nodes {
+            self.removed_nodes.entry(node.clone()).and_modify(|own| *own = (*own).min(*at_ms)).or_insert(*at_ms);
+        }
+        for (node, pin) in &other.pins {
+            let own = self.pins.entry(node.clone()).or_insert_with(|| pin.clone());
+            if (pin.at_ms, &pin.key) < (own.at_ms, &own.key) {
+                own.clone_from(pin);
+            }
+        }
+        self.add_older_clusters(&other.older_clusters);
+        unite(&mut self.dismissed_clusters, &other.dismissed_clusters);
+        self.trim();
+    }
+
+    /// Keeps the two newest generations. Of two authorities of one generation, which servers created concurrently, the earlier one wins.
+    /// An authority without its key is of no use to a server.
+    pub(super) fn merge_authorities(&mut self, others: &[Authority]) {
+        let all = &mut self.authorities;
+        all.extend_from_slice(others);
+        all.retain(|authority| !authority.key.is_empty());
+        all.sort_by(|a, b| (a.generation, a.active_ms, &a.certificate).cmp(&(b.generation, b.active_ms, &b.certificate)));
+        all.dedup_by_key(|authority| authority.generation);
+        all.drain(..all.len().saturating_sub(2));
+    }
+
+    fn trim(&mut self) {
+        while self.removed_nodes.len() > REMOVED_MAX {
+            let oldest = self.removed_nodes.iter().min_by_key(|(_, at_ms)| **at_ms).map(|(node, _)| node.clone());
+            self.removed_nodes.remove(&oldest.unwrap_or_default());
+        }
+        self.pins.retain(|node, _| !self.removed_nodes.contains_key(node));
+        while self.pins.len() > PINS_MAX {
+            let newest = self.pins.iter().max_by_key(|(_, pin)| pin.at_ms).map(|(node, _)| node.clone());
+            self.pins.remove(&newest.unwrap_or_default());
+        }
+    }
+
+    /// The record without private keys.
+    pub(super) fn public(&self) -> Record {
+        let mut public = self.clone();
+        public.authorities.iter_mut().for_each(|authority| authority.key.clear());
+        public
+    }
+
+    fn digest(&self) -> Bytes {
+        Bytes::copy_from_slice(&Sha256::digest(self.public().encode_to_vec()))
+    }
+
+    // ---- The CA
+
+    /// The generation of the newest CA; 0 if there is none.
+    pub(super) fn generation(&self) -> u64 {
+        self.authorities.last().map_or(0, |authority| authority.generation)
+    }
+
+    /// The CA that signs certificates at this time.
+    pub(super) fn signing_authority(&self, now: SystemTime) -> Option<&Authority> {
+        self.authorities.iter().rev().find(|authority| authority.active_ms <= unix_ms(now)).or(self.authorities.first())
+    }
+
+    /// The CAs that are trusted at this time: two during a rotation.
+    pub(super) fn trusted_authorities(&self, now: SystemTime) -> &[Authority] {
+        let is_settled = |newest: &Authority| unix_ms(now).saturating_sub(newest.active_ms) >= RETIREMENT_DELAY.as_millis() as u64;
+        match &self.authorities[..] {
+            [.., newest] if is_settled(newest) => std::slice::from_ref(newest),
+            all => all,
+        }
+    }
+
+    pub(super) fn trust(&self, now: SystemTime) -> Trust {
+        let id = |node: &str| u128::from_str_radix(node, 16).ok();
+        Trust {
+            authorities: self.trusted_authorities(now).iter().map(|authority| authority.certificate.to_vec()).collect(),
+            removed: self.removed_nodes.keys().filter_map(|node| id(node)).collect(),
+            pins: self.pins.iter().filter_map(|(node, pin)| Some((id(node)?, pin.key.to_vec()))).collect::<BTreeMap<_, _>>(),
+        }
+    }
+
+    // ---- Nodes and clusters
+
+    pub(super) fn is_removed(&self, node: NodeId) -> bool {
+        self.removed_nodes.contains_key(&node.to_string())
+    }
+
+    pub(super) fn remove_node(&mut self, node: NodeId, now: SystemTime) {
+        self.removed_nodes.entry(node.to_string()).or_insert(unix_ms(now));
+        self.trim();
+    }
+
+    /// Pins a key to a node, unless the node has a key.
+    pub(super) fn pin(&mut self, node: NodeId, key: &[u8], now: SystemTime) {
+        self.pins.entry(node.to_string()).or_insert_with(|| Pin { key: Bytes::copy_from_slice(key), at_ms: unix_ms(now) });
+        self.trim();
+    }
+
+    pub(super) fn is_pinned(&self, node: NodeId, key: &[u8]) -> bool {
+        self.pins.get(&node.to_string()).is_some_and(|pin| pin.key == key)
+    }
+
+    pub(super) fn add_older_clusters(&mut self, clusters: &[Bytes]) {
+        unite(&mut self.older_clusters, clusters);
+    }
+
+    pub(super) fn dismiss_older_clusters(&mut self) {
+        unite(&mut self.dismissed_clusters, &self.older_clusters);
+    }
+
+    /// The reason that this cluster refuses writes, if it has met an older cluster that no operator has dismissed.
+    pub(super) fn read_only_reason(&self) -> Option<String> {
+        let older = self.older_clusters.iter().filter(|older| !self.dismissed_clusters.contains(older)).find_map(|older| from_id(older))?;
+        Some(format!(
+            "the older cluster {older:032x} has the same JOIN list; restart this cluster's nodes with empty directories to join it, or stop \
+             the older cluster and run `quorate node resume`"
+        ))
+    }
+}
+
+fn unite(own: &mut Vec<Bytes>, other: &[Bytes]) {
+    let all: BTreeSet<Bytes> = own.iter().chain(other).filter(|id| from_id(id).is_some()).cloned().collect();
+    *own = all.into_iter().take(CLUSTERS_MAX).collect();
+}
+
+/// Reads the record file in a node's directory; `None` if there is none.
+///
+/// # Errors
+/// `Corrupt` or `Format` if the file is invalid; `Io`.
+pub(super) fn read(dir: &Path) -> Result<Option<RecordFile>> {
+    let path = dir.join(FILE);
+    let Some(bytes) = read_existing(&path).map_err(|err| Error::io("read", &path, err))? else { return Ok(None) };
+    let damaged = |what: String| Error::Corrupt { path: path.clone(), offset: None, what };
+    let checked = bytes.split_last_chunk().filter(|(content, checksum)| crc32c::crc32c(content) == u32::from_be_bytes(**checksum));
+    let (content, _) =
+        checked.ok_or_else(|| damaged("the checksum does not match; remove the file to fetch it from the servers".into()))?;
+    let file = RecordFile::decode(content).map_err(|err| damaged(err.to_string()))?;
+    if file.format > FORMAT {
+        return Err(Error::Format { path, what: format!("format version {} is newer than this release's, {FORMAT}", file.format) });
+    }
+    Ok(Some(file))
+}
+
+/// Replaces the record file in a node's directory.
+///
+/// # Errors
+/// `Io`.
+pub(super) fn write(dir: &Path, file: &RecordFile) -> Result<()> {
+    let mut bytes = RecordFile { format: FORMAT, ..file.clone() }.encode_to_vec();
+    bytes.extend(crc32c::crc32c(&bytes).to_be_bytes());
+    write_whole(dir, FILE, &bytes)
+}
+
+/// A running node's copy of the record.
+pub(super) struct RecordStore {
+    current: Mutex<RecordFile>,
+    /// The content of the file. The lock is held during a write.
+    stored: tokio::sync::Mutex<RecordFile>,
+    stored_digest: Mutex<Bytes>,
+    saver: Saver,
+}
+
+impl RecordStore {
+    pub fn new(mut file: RecordFile, saver: Saver) -> RecordStore {
+        let stored_digest = Mutex::new(file.record.get_or_insert_default().digest());
+        RecordStore { current: Mutex::new(file.clone()), stored: tokio::sync::Mutex::new(file), stored_digest, saver }
+    }
+
+    pub fn get<T>(&self, read: impl FnOnce(&Record) -> T) -> T {
+        read(lock(&self.current).record.get_or_insert_default())
+    }
+
+    /// The digest of the record on disk.
+    pub fn digest(&self) -> Bytes {
+        lock(&self.stored_digest).clone()
+    }
+
+    /// Changes the record, and returns when it is on disk.
+    ///
+    /// # Errors
+    /// `Io`. The change is in effect regardless, and the next update writes it.
+    pub async fn update(&self, change: impl FnOnce(&mut Record)) -> Result<()> {
+        self.update_file(|file| change(file.record.get_or_insert_default())).await
+    }
+
+    /// As [`update`](Self::update), for the fields that concern only this node.
+    ///
+    /// # Errors
+    /// As [`update`](Self::update).
+    pub async fn update_file(&self, change: impl FnOnce(&mut RecordFile)) -> Result<()> {
+        change(&mut lock(&self.current));
+        let mut stored = self.stored.lock().await;
+        let current = lock(&self.current).clone();
+        if current != *stored {
+            let file = current.clone();
+            self.saver.run(move |dir| write(dir.path(), &file)).await?;
+            *lock(&self.stored_digest) = current.record.as_ref().map(Record::digest).unwrap_or_default();
+            *stored = current;
+        }
+        Ok(())
+    }
+}

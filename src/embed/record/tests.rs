@@ -1,0 +1,99 @@
+use std::time::UNIX_EPOCH;
+
+use super::super::bootstrap::wire::id;
+use super::*;
+use crate::proto::node::Origin;
+
+fn at(seconds: u64) -> SystemTime {
+    UNIX_EPOCH + Duration::from_secs(seconds)
+}
+
+fn authority(generation: u64, seconds: u64) -> Authority {
+    Authority { generation, active_ms: seconds * 1000, certificate: format!("{generation}@{seconds}").into(), key: "key".into() }
+}
+
+/// The records of three servers that have changed them concurrently.
+fn diverged() -> [Record; 3] {
+    [1, 2, 3].map(|server| {
+        let origin = Some(Origin { created_ms: 10 - server, ..Origin::default() });
+        let mut record =
+            Record { origin, authorities: vec![authority(1, server), authority(server.max(2), 100 - server)], ..Record::default() };
+        record.pin(NodeId(7), &[server as u8], at(server));
+        record.pin(NodeId(u128::from(server % 3 + 1)), b"key", at(server));
+        record.remove_node(NodeId(server.into()), at(server));
+        record.add_older_clusters(&[id(server.into())]);
+        record
+    })
+}
+
+#[test]
+fn servers_converge_in_any_order() {
+    let records = diverged();
+    let merged = [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]].map(|order| {
+        let mut merged = records[order[0]].clone();
+        order.iter().for_each(|other| merged.merge(&records[*other], Role::Server));
+        merged
+    });
+    assert!(merged.iter().all(|other| *other == merged[0]), "{merged:?}");
+    let record = &merged[0];
+    assert_eq!(record.authorities, [authority(2, 98), authority(3, 97)]);
+    assert_eq!((record.origin.as_ref().unwrap().created_ms, record.removed_nodes.len(), record.pins.len()), (7, 3, 1));
+    assert!(record.is_pinned(NodeId(7), &[1]) && !record.is_pinned(NodeId(7), &[2]));
+    // A client gets the same record without the keys, and a stale server does not take it back.
+    let mut client = Record::default();
+    client.merge(record, Role::Client);
+    client.merge(&records[0], Role::Client);
+    assert_eq!((&client, client.digest()), (&record.public(), record.digest()));
+}
+
+#[test]
+fn rotation_overlaps_both_authorities() {
+    let record = Record { authorities: vec![authority(1, 0), authority(2, 100)], ..Record::default() };
+    let state = |seconds| (record.signing_authority(at(seconds)).unwrap().generation, record.trusted_authorities(at(seconds)).len());
+    assert_eq!([99, 100, 129, 130].map(state), [(1, 2), (2, 2), (2, 2), (2, 1)]);
+    assert_eq!(record.trust(at(130)).authorities, [b"2@100"]);
+}
+
+#[test]
+fn dismissal_covers_only_the_clusters_met_so_far() {
+    let mut record = Record::default();
+    record.add_older_clusters(&[id(7)]);
+    assert!(record.read_only_reason().is_some_and(|reason| reason.contains(&format!("{:032x}", 7))));
+    record.dismiss_older_clusters();
+    record.add_older_clusters(&[id(7)]);
+    assert_eq!(record.read_only_reason(), None);
+    record.add_older_clusters(&[id(8)]);
+    assert!(record.read_only_reason().is_some());
+}
+
+#[test]
+fn full_record_fits_a_message() {
+    let mut record = Record::default();
+    for node in 0..1100 {
+        record.remove_node(NodeId(node), at(node as u64));
+        record.pin(NodeId(10_000 + node), &[4; 65], at(node as u64));
+    }
+    assert!(!record.is_removed(NodeId(0)) && record.is_removed(NodeId(1099)) && record.is_pinned(NodeId(10_000), &[4; 65]));
+    assert_eq!((record.removed_nodes.len(), record.pins.len()), (REMOVED_MAX, PINS_MAX));
+    assert!(record.encoded_len() < 256 << 10);
+}
+
+#[test]
+fn damaged_and_newer_files_are_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    assert_eq!(read(dir.path()).unwrap(), None);
+    let file = RecordFile { format: FORMAT, record: Some(diverged()[0].clone()), has_joined: true, successor: id(9) };
+    write(dir.path(), &file).unwrap();
+    assert_eq!(read(dir.path()).unwrap(), Some(file));
+    let (path, mut newer) = (dir.path().join(FILE), RecordFile { format: FORMAT + 1, ..RecordFile::default() }.encode_to_vec());
+    let good = std::fs::read(&path).unwrap();
+    for position in 0..good.len() {
+        let mut bad = good.clone();
+        bad[position] ^= 1;
+        std::fs::write(&path, bad).unwrap();
+        assert!(matches!(read(dir.path()), Err(Error::Corrupt { .. })), "byte {position}");
+    }
+    newer.extend(crc32c::crc32c(&newer).to_be_bytes());
+    std::fs::write(&path, newer).unwrap();
+    assert!(matches!(read(dir.path()), Err(Error::Format { .. })));
+}

@@ -1,0 +1,90 @@
+//! The nodes of the cluster that this node has heard from, with their last reports.
+//!
+//! Every node polls every server, so a server's roster has all running nodes within a poll interval. It is not stored.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::bootstrap::paxos::{NodeId, NodeInfo};
+use crate::proto::node::Report;
+use crate::util::sync::lock;
+
+/// Maximum nodes remembered. When full, the node that has been silent for the longest is forgotten.
+const NODES_MAX: usize = 4096;
+
+/// A node counts as up for this long after its last message: more than two of its poll intervals.
+const RECENT: Duration = Duration::from_secs(25);
+
+/// The last message of a node.
+#[derive(Clone, Debug)]
+pub(super) struct Contact {
+    pub who: NodeInfo,
+    pub report: Report,
+    pub last: Instant,
+    /// Since when the node has been up without a gap.
+    pub since: Instant,
+}
+
+impl Contact {
+    pub fn is_recent(&self) -> bool {
+        self.last.elapsed() < RECENT
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Roster(Mutex<BTreeMap<NodeId, Contact>>);
+
+impl Roster {
+    /// Records a message from a node.
+    pub fn note(&self, who: NodeInfo, report: Report) {
+        let (mut nodes, now) = (lock(&self.0), Instant::now());
+        let since = nodes.get(&who.node).filter(|before| before.is_recent()).map_or(now, |before| before.since);
+        if !nodes.contains_key(&who.node) {
+            // A node with the same name and address is this one, before its disk was wiped.
+            nodes.retain(|_, other| (&other.who.name, &other.who.peer_url) != (&who.name, &who.peer_url) || other.report.member != 0);
+            let oldest = nodes.iter().min_by_key(|(_, contact)| contact.last).map(|(&node, _)| node);
+            oldest.filter(|_| nodes.len() >= NODES_MAX).and_then(|oldest| nodes.remove(&oldest));
+        }
+        nodes.insert(who.node, Contact { who, report, last: now, since });
+    }
+
+    pub fn get(&self, node: NodeId) -> Option<Contact> {
+        lock(&self.0).get(&node).cloned()
+    }
+
+    /// The nodes that satisfy a condition, ordered by id.
+    pub fn select(&self, condition: impl Fn(&Contact) -> bool) -> Vec<Contact> {
+        lock(&self.0).values().filter(|contact| condition(contact)).cloned().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::bootstrap::paxos::node_info;
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn longest_silent_node_is_forgotten() {
+        let roster = Roster::default();
+        for node in (1..=NODES_MAX as u128).chain([1, 5000]) {
+            tokio::time::advance(Duration::from_millis(1)).await;
+            roster.note(node_info(node), Report::default());
+        }
+        assert_eq!([1, 2, 3, 5000].map(|node| roster.get(NodeId(node)).is_some()), [true, false, true, true]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn uptime_restarts_after_a_gap_and_wiped_client_is_listed_once() {
+        let roster = Roster::default();
+        for (pause, uptime) in [(Duration::ZERO, Duration::ZERO), (RECENT / 2, RECENT / 2), (RECENT, Duration::ZERO)] {
+            tokio::time::advance(pause).await;
+            roster.note(node_info(1), Report::default());
+            assert_eq!(roster.get(NodeId(1)).unwrap().since.elapsed(), uptime);
+        }
+        roster.note(NodeInfo { node: NodeId(2), ..node_info(1) }, Report::default());
+        assert_eq!(roster.select(|_| true).iter().map(|contact| contact.who.node).collect::<Vec<_>>(), [NodeId(2)]);
+    }
+}

@@ -1,0 +1,52 @@
+//! The settings by which a node of the embedded mode steers its member while it runs.
+
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use tonic::Code;
+
+use crate::error::{Error, Result};
+use crate::util::sync::lock;
+
+/// All controls are off outside the embedded mode.
+#[derive(Default)]
+pub(crate) struct NodeControls {
+    is_embedded: AtomicBool,
+    avoids_leading: AtomicBool,
+    is_read_only: AtomicBool,
+    read_only_reason: Mutex<String>,
+}
+
+impl NodeControls {
+    /// Marks the member as a node's server. Authentication then cannot be enabled, because nodes have no users; and a member may move to
+    /// another member's URL, because nodes exchange addresses.
+    pub fn set_embedded(&self) {
+        self.is_embedded.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_embedded(&self) -> bool {
+        self.is_embedded.load(Ordering::Relaxed)
+    }
+
+    /// Makes the member stand for election later than the others.
+    pub fn avoid_leading(&self) {
+        self.avoids_leading.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn avoids_leading(&self) -> bool {
+        self.avoids_leading.load(Ordering::Relaxed)
+    }
+
+    /// Refuses clients' writes with this reason, or accepts them again.
+    pub fn set_read_only(&self, reason: Option<&str>) {
+        reason.inspect(|reason| (*reason).clone_into(&mut lock(&self.read_only_reason)));
+        self.is_read_only.store(reason.is_some(), Ordering::Release);
+    }
+
+    pub(super) fn check_writable(&self) -> Result<()> {
+        if !self.is_read_only.load(Ordering::Acquire) {
+            return Ok(());
+        }
+        Err(Error::Refused { code: Code::FailedPrecondition as i32, message: lock(&self.read_only_reason).clone() })
+    }
+}

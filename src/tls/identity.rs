@@ -1,0 +1,62 @@
+//! The facts that a handshake establishes about the other side. Also compiled without the feature `tls`.
+
+/// The certificate that a client has presented.
+#[derive(Clone, Debug)]
+pub(crate) struct ClientCertificate {
+    /// The common name; empty if there is none.
+    pub name: String,
+    /// Set if the listener uses the [cluster's own CA](super::NodeTls).
+    pub node: Option<NodeIdentity>,
+}
+
+/// The owner of a certificate in a cluster with its own CA.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct NodeIdentity {
+    pub node: u128,
+    /// The public key, which the handshake has proved the other side to own.
+    pub key: Vec<u8>,
+    /// Whether the cluster's CA has signed the certificate, and the node was not removed. Otherwise the node may only send sealed messages.
+    pub is_certified: bool,
+    /// The member that the CA certifies this node to be.
+    pub member: Option<u64>,
+}
+
+impl ClientCertificate {
+    /// Whether the client may use more of a peer port than sealed messages.
+    pub fn is_certified(&self) -> bool {
+        self.node.as_ref().is_none_or(|node| node.is_certified)
+    }
+
+    /// Checks that the client may act as a member. Certificates from files are not bound to members.
+    ///
+    /// # Errors
+    /// The reason for the refusal.
+    pub fn check_member(&self, member: u64) -> Result<(), String> {
+        match &self.node {
+            Some(NodeIdentity { node, member: certified, .. }) if *certified != Some(member) => {
+                Err(format!("the certificate of node {node:032x} is not valid for member {member:x}"))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// The certificates and nodes that a node trusts.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Trust {
+    /// CA certificates, in DER.
+    pub authorities: Vec<Vec<u8>>,
+    pub removed: std::collections::BTreeSet<u128>,
+    /// The public keys of nodes whose ids are not derived from their keys.
+    pub pins: std::collections::BTreeMap<u128, Vec<u8>>,
+}
+
+/// The subject of a certificate that the cluster's CA issues.
+#[derive(Clone, Debug)]
+#[cfg_attr(not(feature = "tls"), allow(dead_code, reason = "without TLS no certificate is issued"))]
+pub(crate) struct Subject {
+    pub node: u128,
+    pub key: Vec<u8>,
+    /// For a server: its member id, and the host that etcd's clients verify.
+    pub server: Option<(u64, String)>,
+}

@@ -1,0 +1,334 @@
+//! TLS for nodes whose cluster has its own CA. A certificate names a node's id, and is valid at any address.
+//!
+//! | connection | the other side needs |
+//! |---|---|
+//! | sealed messages, at the peer port | a certificate for its own id, which may be self-signed; the seal proves the token |
+//! | the client port | a certificate from the CA; a server's, if this node dials |
+//! | between members | a certificate from the CA for the expected member |
+//!
+//! The embedded mode supplies the [`Trust`] and this node's certificate, and replaces both while the node runs.
+//!
+//! # Invariants
+//! - A certificate is refused, whoever signed it, if its key is not the one that its id is [derived](authority) from or pinned to.
+//! - The removal of a node also closes the connections that this node has accepted from it.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, RwLock, Weak};
+use std::time::SystemTime;
+
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{ResolvesClientCert, Resumption};
+use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert, WebPkiClientVerifier};
+use rustls::sign::CertifiedKey;
+use rustls::{
+    CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, OtherError, RootCertStore, ServerConfig, SignatureScheme,
+};
+
+use super::settings::PROTOCOLS;
+use super::{Acceptor, Connector, NodeIdentity, Tls, Trust, certificate};
+use crate::error::{Error, Result};
+use crate::util::sync::{lock, read, write};
+
+pub(crate) use authority::{NodeKey, certificate_pem, create_authority, is_derived, issue};
+
+mod authority;
+#[cfg(test)]
+mod tests;
+
+/// A node's key, its current certificate, and its trust in others. Clones share all state.
+#[derive(Clone)]
+pub(crate) struct NodeTls(Arc<Shared>);
+
+struct Shared {
+    node: u128,
+    key: NodeKey,
+    provider: Arc<CryptoProvider>,
+    /// Whether `http` URLs are dialed with TLS too.
+    is_required: bool,
+    certificate: RwLock<Arc<CertifiedKey>>,
+    state: RwLock<State>,
+    /// A flag for each node with accepted connections. Setting it closes them.
+    accepted: Mutex<BTreeMap<u128, Weak<AtomicBool>>>,
+}
+
+#[derive(Default)]
+struct State {
+    trust: Trust,
+    /// Verifies a chain to one of the trusted CAs; `None` while there is none.
+    chain: Option<Arc<dyn ClientCertVerifier>>,
+    /// The node of each known member.
+    members: BTreeMap<u64, u128>,
+}
+
+/// The requirement on the other side of a connection.
+#[derive(Clone, Debug)]
+pub(super) enum Expected {
+    /// Any node, whose identity is stored here.
+    AnyNode(Option<Arc<Mutex<Option<NodeIdentity>>>>),
+    Certified,
+    Server,
+    Member(u64),
+}
+
+fn refusal(reason: String) -> rustls::Error {
+    CertificateError::Other(OtherError(Arc::new(std::io::Error::other(reason)))).into()
+}
+
+fn certified_key(key: &NodeKey, certificate: Vec<u8>, provider: &CryptoProvider) -> Result<Arc<CertifiedKey>> {
+    let key = PrivateKeyDer::Pkcs8(key.0.serialize_der().into());
+    let certified = CertifiedKey::from_der(vec![certificate.into()], key, provider);
+    certified.map(Arc::new).map_err(|err| Error::Failed(format!("failed to use the node's certificate: {err}")))
+}
+
+impl NodeTls {
+    /// Starts with a self-signed certificate, and trusts no CA. With `is_required`, no connection is dialed in plain text.
+    ///
+    /// # Errors
+    /// `Failed` if the key cannot sign.
+    pub fn new(node: u128, key: NodeKey, is_required: bool) -> Result<NodeTls> {
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let certificate = RwLock::new(certified_key(&key, key.self_signed(node)?, &provider)?);
+        Ok(NodeTls(Arc::new(Shared {
+            node,
+            key,
+            provider,
+            is_required,
+            certificate,
+            state: RwLock::default(),
+            accepted: Mutex::default(),
+        })))
+    }
+
+    pub fn key(&self) -> &NodeKey {
+        &self.0.key
+    }
+
+    pub fn is_required(&self) -> bool {
+        self.0.is_required
+    }
+
+    pub fn set_trust(&self, trust: Trust) {
+        if read(&self.0.state).trust == trust {
+            return;
+        }
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(trust.authorities.iter().map(|der| CertificateDer::from(&der[..])));
+        let chain = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), self.0.provider.clone()).build().ok();
+        let mut state = write(&self.0.state);
+        (state.trust, state.chain) = (trust, chain);
+        let mut accepted = lock(&self.0.accepted);
+        let removed = accepted.extract_if(.., |node, _| state.trust.removed.contains(node));
+        removed.filter_map(|(_, flag)| flag.upgrade()).for_each(|flag| flag.store(true, Ordering::Relaxed));
+    }
+
+    /// Sets the node of each member. Even the CA cannot certify another node as one of these members.
+    pub fn set_members(&self, members: BTreeMap<u64, u128>) {
+        write(&self.0.state).members = members;
+    }
+
+    /// Presents this certificate from the next handshake on.
+    ///
+    /// # Errors
+    /// `Failed` if it is not a currently valid certificate of this node from a trusted CA.
+    pub fn set_certificate(&self, certificate: Vec<u8>) -> Result<()> {
+        let checked = self.check(&certificate, UnixTime::now(), &Expected::Certified);
+        match checked.map_err(|err| Error::Failed(format!("the new certificate is invalid: {err}")))? {
+            identity if identity.node == self.0.node => {}
+            identity => return Err(Error::Failed(format!("the new certificate is for node {:032x}", identity.node))),
+        }
+        *write(&self.0.certificate) = certified_key(&self.0.key, certificate, &self.0.provider)?;
+        Ok(())
+    }
+
+    /// The expiry of this node's certificate, if that was issued by the CA with the given certificate.
+    pub fn expiry(&self, authority: &[u8]) -> Option<SystemTime> {
+        let own = read(&self.0.certificate).clone();
+        let own = own.cert.first().filter(|own| certificate::names_issuer(own, authority))?;
+        certificate::validity(own).map(|(_, until)| until)
+    }
+
+    /// Identifies the owner of a certificate, and checks that it is the expected one.
+    pub(super) fn check(&self, der: &[u8], now: UnixTime, expected: &Expected) -> Result<NodeIdentity, rustls::Error> {
+        let (node, member, key) = certificate::node_fields(der).ok_or_else(|| refusal("the certificate names no node".into()))?;
+        let state = read(&self.0.state);
+        let is_own_key = match state.trust.pins.get(&node) {
+            _ if is_derived(node) => authority::derived_id(&key) == node,
+            pinned => pinned.is_none_or(|pinned| *pinned == key),
+        };
+        if !is_own_key {
+            return Err(refusal(format!("the certificate names node {node:032x}, but does not have that node's key")));
+        }
+        let certified = match &state.chain {
+            _ if state.trust.removed.contains(&node) => Err(refusal(format!("node {node:032x} was removed from the cluster"))),
+            Some(chain) => chain.verify_client_cert(&der.into(), &[], now).map(drop),
+            None => Err(CertificateError::UnknownIssuer.into()),
+        };
+        let member = member.filter(|member| certified.is_ok() && state.members.get(member).is_none_or(|owner| *owner == node));
+        let identity = NodeIdentity { node, key, is_certified: certified.is_ok(), member };
+        match expected {
+            Expected::AnyNode(seen) => {
+                seen.iter().for_each(|seen| *lock(seen) = Some(identity.clone()));
+                return Ok(identity);
+            }
+            _ => certified?,
+        }
+        match (expected, member) {
+            (Expected::Server, None) => Err(refusal(format!("node {node:032x} is not a server"))),
+            (Expected::Member(id), _) if member != Some(*id) => Err(refusal(format!("node {node:032x} is not member {id:x}"))),
+            _ => Ok(identity),
+        }
+    }
+
+    /// Identifies the client of an accepted connection. The flag is set once a certified client is removed.
+    pub(super) fn admit(&self, der: &[u8]) -> Result<(NodeIdentity, Option<Arc<AtomicBool>>), rustls::Error> {
+        let identity = self.check(der, UnixTime::now(), &Expected::AnyNode(None))?;
+        if !identity.is_certified {
+            return Ok((identity, None));
+        }
+        // Hold the state, so that a concurrent removal either is seen here or finds the flag.
+        let state = read(&self.0.state);
+        let mut accepted = lock(&self.0.accepted);
+        accepted.retain(|_, flag| flag.strong_count() > 0);
+        let flag = accepted.get(&identity.node).and_then(Weak::upgrade).unwrap_or_default();
+        flag.fetch_or(state.trust.removed.contains(&identity.node), Ordering::Relaxed);
+        accepted.insert(identity.node, Arc::downgrade(&flag));
+        Ok((identity, Some(flag)))
+    }
+
+    /// The acceptors and the connector of this node's server.
+    ///
+    /// # Errors
+    /// `Failed` if rustls supports no protocol version.
+    pub fn for_server(&self) -> Result<Tls> {
+        let client = Some(self.acceptor("client", Expected::Certified)?);
+        Ok(Tls { client, peer: Some(self.peer_acceptor()?), connector: Some(self.server_connector()?) })
+    }
+
+    /// The acceptor of the peer port. It admits nodes without a certificate from the CA, so that they can ask for one.
+    ///
+    /// # Errors
+    /// As [`for_server`](Self::for_server).
+    pub fn peer_acceptor(&self) -> Result<Acceptor> {
+        self.acceptor("peer", Expected::AnyNode(None))
+    }
+
+    /// A connector that accepts any server of the cluster.
+    ///
+    /// # Errors
+    /// As [`for_server`](Self::for_server).
+    pub fn server_connector(&self) -> Result<Connector> {
+        let builder = ClientConfig::builder_with_provider(self.0.provider.clone()).with_safe_default_protocol_versions();
+        let builder = builder.map_err(Error::failed)?.dangerous().with_custom_certificate_verifier(self.verifier(Expected::Server));
+        let mut config = builder.with_client_cert_resolver(Arc::new(self.clone()));
+        config.alpn_protocols = PROTOCOLS.iter().take(1).map(|name| name.to_vec()).collect();
+        config.resumption = Resumption::disabled();
+        Ok(Connector::of_node(config, self.clone()))
+    }
+
+    fn acceptor(&self, plane: &'static str, expected: Expected) -> Result<Acceptor> {
+        let builder = ServerConfig::builder_with_provider(self.0.provider.clone()).with_safe_default_protocol_versions();
+        let builder = builder.map_err(Error::failed)?.with_client_cert_verifier(self.verifier(expected));
+        let mut config = builder.with_cert_resolver(Arc::new(self.clone()));
+        config.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).to_vec();
+        config.session_storage = Arc::new(NoServerSessionStorage {});
+        config.send_tls13_tickets = 0;
+        Ok(Acceptor::of_node(plane, config, self.clone()))
+    }
+
+    pub(super) fn verifier(&self, expected: Expected) -> Arc<Verifier> {
+        Arc::new(Verifier { tls: self.clone(), expected })
+    }
+}
+
+impl fmt::Debug for NodeTls {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the TLS state of node {:032x}", self.0.node)
+    }
+}
+
+impl ResolvesServerCert for NodeTls {
+    fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        Some(read(&self.0.certificate).clone())
+    }
+}
+
+impl ResolvesClientCert for NodeTls {
+    fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
+        Some(read(&self.0.certificate).clone())
+    }
+
+    fn has_certs(&self) -> bool {
+        true
+    }
+}
+
+/// Verifies the other side of a connection, in either direction.
+#[derive(Debug)]
+pub(super) struct Verifier {
+    tls: NodeTls,
+    expected: Expected,
+}
+
+/// The methods that the verifiers of clients and of servers have in common.
+macro_rules! signature_methods {
+    () => {
+        fn verify_tls12_signature(
+            &self,
+            message: &[u8],
+            cert: &CertificateDer<'_>,
+            dss: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, rustls::Error> {
+            verify_tls12_signature(message, cert, dss, &self.tls.0.provider.signature_verification_algorithms)
+        }
+
+        fn verify_tls13_signature(
+            &self,
+            message: &[u8],
+            cert: &CertificateDer<'_>,
+            dss: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, rustls::Error> {
+            verify_tls13_signature(message, cert, dss, &self.tls.0.provider.signature_verification_algorithms)
+        }
+
+        fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+            vec![SignatureScheme::ECDSA_NISTP256_SHA256]
+        }
+    };
+}
+
+impl ClientCertVerifier for Verifier {
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        &[]
+    }
+
+    fn verify_client_cert(
+        &self,
+        der: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, rustls::Error> {
+        self.tls.check(der, now, &self.expected).map(|_| ClientCertVerified::assertion())
+    }
+
+    signature_methods!();
+}
+
+impl ServerCertVerifier for Verifier {
+    fn verify_server_cert(
+        &self,
+        der: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        self.tls.check(der, now, &self.expected).map(|_| ServerCertVerified::assertion())
+    }
+
+    signature_methods!();
+}

@@ -1,0 +1,88 @@
+use std::time::Duration;
+
+use super::*;
+use crate::tls::Subject;
+
+const HOUR: Duration = Duration::from_secs(3600);
+
+/// A CA, and a node that trusts it.
+struct Cluster {
+    authority: Vec<u8>,
+    key: Vec<u8>,
+    tls: NodeTls,
+}
+
+impl Cluster {
+    fn new() -> Cluster {
+        let ((authority, key), own) = (create_authority().unwrap(), NodeKey::generate().unwrap());
+        let cluster = Cluster { authority, key, tls: NodeTls::new(own.derived_id(), own, true).unwrap() };
+        cluster.trust(|_| {});
+        cluster
+    }
+
+    fn trust(&self, change: impl FnOnce(&mut Trust)) {
+        let mut trust = Trust { authorities: vec![self.authority.clone()], ..Trust::default() };
+        change(&mut trust);
+        self.tls.set_trust(trust);
+    }
+
+    fn issue(&self, node: u128, key: &NodeKey, member: Option<u64>) -> Vec<u8> {
+        let subject = Subject { node, key: key.public().to_vec(), server: member.map(|member| (member, "10.0.0.1".into())) };
+        issue(&self.key, &subject, SystemTime::now(), HOUR).unwrap()
+    }
+
+    /// Whether a certificate is accepted from any node, a certified node, a server, and member 7.
+    fn accepts(&self, der: &[u8]) -> [bool; 4] {
+        let all = [Expected::AnyNode(None), Expected::Certified, Expected::Server, Expected::Member(7)];
+        all.map(|expected| self.tls.check(der, UnixTime::now(), &expected).is_ok())
+    }
+}
+
+#[test]
+fn certificate_grants_only_its_own_rights() {
+    let (cluster, key) = (Cluster::new(), NodeKey::generate().unwrap());
+    let id = key.derived_id();
+    assert_eq!(cluster.accepts(&key.self_signed(id).unwrap()), [true, false, false, false]);
+    assert_eq!(cluster.accepts(&Cluster::new().issue(id, &key, Some(7))), [true, false, false, false]);
+    assert_eq!(cluster.accepts(&cluster.issue(id, &key, None)), [true, true, false, false]);
+    assert_eq!(cluster.accepts(&cluster.issue(id, &key, Some(8))), [true, true, true, false]);
+    assert_eq!(cluster.accepts(&cluster.issue(id, &key, Some(7))), [true; 4]);
+    let later = UnixTime::since_unix_epoch(Duration::from_secs(UnixTime::now().as_secs()) + 2 * HOUR);
+    assert!(cluster.tls.check(&cluster.issue(id, &key, None), later, &Expected::Certified).is_err());
+}
+
+#[test]
+fn even_the_ca_cannot_give_a_node_another_identity() {
+    let (cluster, key, other) = (Cluster::new(), NodeKey::generate().unwrap(), NodeKey::generate().unwrap());
+    assert_eq!(cluster.accepts(&key.self_signed(other.derived_id()).unwrap()), [false; 4]);
+    assert_eq!(cluster.accepts(&cluster.issue(other.derived_id(), &key, None)), [false; 4]);
+    cluster.tls.set_members([(7, other.derived_id())].into());
+    assert_eq!(cluster.accepts(&cluster.issue(key.derived_id(), &key, Some(7))), [true, true, false, false]);
+    // A random id belongs to the key that is pinned for it.
+    cluster.trust(|trust| drop(trust.pins.insert(9, other.public().to_vec())));
+    assert_eq!(cluster.accepts(&cluster.issue(9, &key, None)), [false; 4]);
+    assert_eq!(cluster.accepts(&cluster.issue(9, &other, None)), [true, true, false, false]);
+}
+
+#[test]
+fn removal_invalidates_certificate_and_connections() {
+    let (cluster, key) = (Cluster::new(), NodeKey::generate().unwrap());
+    let certificate = cluster.issue(key.derived_id(), &key, Some(7));
+    let is_closed = cluster.tls.admit(&certificate).unwrap().1.unwrap();
+    assert!(!is_closed.load(Ordering::Relaxed));
+    cluster.trust(|trust| trust.removed.extend([key.derived_id()]));
+    assert!(is_closed.load(Ordering::Relaxed));
+    assert_eq!(cluster.accepts(&certificate), [true, false, false, false]);
+}
+
+#[test]
+fn node_presents_only_its_own_valid_certificate() {
+    let (cluster, other) = (Cluster::new(), NodeKey::generate().unwrap());
+    let (tls, id) = (&cluster.tls, cluster.tls.key().derived_id());
+    assert!(tls.set_certificate(cluster.issue(other.derived_id(), &other, None)).is_err());
+    assert!(tls.set_certificate(Cluster::new().issue(id, tls.key(), None)).is_err());
+    assert_eq!(tls.expiry(&cluster.authority), None);
+    tls.set_certificate(cluster.issue(id, tls.key(), None)).unwrap();
+    assert!(tls.expiry(&cluster.authority).is_some_and(|expiry| expiry <= SystemTime::now() + HOUR));
+    assert_eq!(tls.expiry(&Cluster::new().authority), None);
+}

@@ -1,0 +1,211 @@
+//! Nodes of the embedded mode as `quorate embed` processes, each on an isolated host.
+//!
+//! A node is its directory and its variables. An address belongs to a host, so moving a node to another host changes its address. One more
+//! host belongs to the operator, and is never cut off.
+
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitStatus};
+use std::time::Duration;
+
+use quorate::embed::config::PEER_PORT;
+use serde_json::Value;
+use tempfile::TempDir;
+
+use crate::client::http_get;
+use crate::host::Host;
+use crate::network::member_ip;
+use crate::{Network, Process, eventually};
+
+const HEALTH_PORT: u16 = 5708;
+const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
+
+type Variables = BTreeMap<String, String>;
+
+struct Node {
+    process: Option<Process>,
+    binary: PathBuf,
+    host: usize,
+    /// Overrides the fleet's variables.
+    variables: Variables,
+}
+
+/// Nodes `n0`, `n1` and so on, given by their index. After a panic their directories and logs are kept.
+pub struct Fleet {
+    /// Declared first, so that the processes are killed before their environment is dropped.
+    nodes: Vec<Node>,
+    binary: PathBuf,
+    variables: Variables,
+    hosts: Vec<Host>,
+    network: Network,
+    dir: TempDir,
+}
+
+impl Fleet {
+    /// Prepares `count` nodes, with the addresses of the first `listed` in `JOIN`. No node is started.
+    pub fn new(binary: impl Into<PathBuf>, parent_dir: impl AsRef<Path>, count: usize, listed: usize) -> Fleet {
+        let binary = binary.into();
+        let hosts: Vec<Host> = (0..=count).map(|_| Host::isolated()).collect();
+        let nodes = (0..count).map(|host| Node { process: None, binary: binary.clone(), host, variables: Variables::new() }).collect();
+        let dir = tempfile::Builder::new().prefix("fleet-").tempdir_in(parent_dir).expect("the parent directory is writable");
+        let mut fleet = Fleet { nodes, binary, variables: Variables::new(), network: Network::connect(&hosts), hosts, dir };
+        fleet.set_all("JOIN", &(0..listed).map(|host| member_ip(host).to_string()).collect::<Vec<_>>().join(","));
+        fleet
+    }
+
+    pub fn all(&self) -> Vec<usize> {
+        (0..self.nodes.len()).collect()
+    }
+
+    // ---- Settings, which apply from a node's next start on
+
+    /// Sets a variable for all nodes and for the operator. An empty value counts as unset.
+    pub fn set_all(&mut self, name: &str, value: &str) {
+        self.variables.insert(name.into(), value.into());
+    }
+
+    pub fn set(&mut self, node: usize, name: &str, value: &str) {
+        self.nodes[node].variables.insert(name.into(), value.into());
+    }
+
+    pub fn set_binary(&mut self, node: usize, binary: impl Into<PathBuf>) {
+        self.nodes[node].binary = binary.into();
+    }
+
+    /// Gives each of these stopped nodes the address of the next one, and the last one the first address.
+    pub fn rotate_addresses(&mut self, nodes: &[usize]) {
+        assert!(nodes.iter().all(|node| self.nodes[*node].process.is_none()), "a running node cannot move");
+        let hosts: Vec<usize> = nodes.iter().map(|node| self.nodes[*node].host).collect();
+        nodes.iter().zip(hosts.iter().cycle().skip(1)).for_each(|(node, host)| self.nodes[*node].host = *host);
+    }
+
+    // ---- Processes and files
+
+    /// Starts the nodes, and does not wait until they serve.
+    pub fn start(&mut self, nodes: &[usize]) {
+        for &at in nodes {
+            let (node, log) = (&self.nodes[at], self.log_path(at));
+            assert!(node.process.is_none(), "n{at} is already running");
+            let own = [
+                ("HOSTNAME", format!("n{at}")),
+                ("KV_DATA_DIR", self.dir(at).display().to_string()),
+                ("KV_HEALTH_PORT", HEALTH_PORT.to_string()),
+            ];
+            let variables = own
+                .iter()
+                .map(|(name, value)| (*name, value))
+                .chain(self.variables.iter().chain(&node.variables).map(|(name, value)| (&**name, value)));
+            let args: Vec<String> = variables
+                .map(|(name, value)| format!("{name}={value}"))
+                .chain([node.binary.display().to_string(), "embed".into()])
+                .collect();
+            let process = self.hosts[node.host].run(move || Process::spawn(Path::new("env"), &args, &log));
+            self.nodes[at].process = Some(process.unwrap_or_else(|error| panic!("failed to start n{at}: {error}")));
+        }
+    }
+
+    /// Sends SIGKILL, and waits for the exits.
+    pub fn kill(&mut self, nodes: &[usize]) {
+        nodes.iter().for_each(|node| self.nodes[*node].process = None);
+    }
+
+    /// Stops a node with SIGTERM, and starts it again.
+    pub async fn restart(&mut self, node: usize) {
+        self.nodes[node].process.as_mut().expect("the node was started").terminate();
+        let status = self.wait_for_exit(node).await;
+        assert!(status.success(), "n{node} exited with {status}");
+        self.start(&[node]);
+    }
+
+    pub async fn wait_for_exit(&mut self, node: usize) -> ExitStatus {
+        let mut process = self.nodes[node].process.take().expect("the node was started");
+        eventually(&format!("n{node} exits"), EXIT_TIMEOUT, async || process.exit_status().ok_or("it is running")).await
+    }
+
+    /// Kills the nodes, and removes their directories.
+    pub fn wipe(&mut self, nodes: &[usize]) {
+        self.kill(nodes);
+        nodes.iter().for_each(|node| std::fs::remove_dir_all(self.dir(*node)).expect("the node has a directory"));
+    }
+
+    pub fn dir(&self, node: usize) -> PathBuf {
+        self.dir.path().join(format!("n{node}"))
+    }
+
+    fn log_path(&self, node: usize) -> PathBuf {
+        self.dir(node).with_extension("log")
+    }
+
+    /// The output of all runs of a node.
+    pub fn log(&self, node: usize) -> String {
+        std::fs::read_to_string(self.log_path(node)).unwrap_or_default()
+    }
+
+    // ---- The network
+
+    pub fn address(&self, node: usize) -> Ipv4Addr {
+        member_ip(self.nodes[node].host)
+    }
+
+    /// Drops all packets between the two groups.
+    pub fn cut(&self, some: &[usize], others: &[usize]) {
+        for (a, b) in some.iter().flat_map(|a| others.iter().map(move |b| (*a, *b))) {
+            self.network.cut(self.nodes[a].host, self.nodes[b].host);
+        }
+    }
+
+    /// Drops the packets of all connections between this node and other nodes' peer ports, and to its own. Client ports still work.
+    pub fn cut_peer_traffic(&self, node: usize) {
+        for (a, b) in (0..self.nodes.len()).flat_map(|other| [(self.nodes[node].host, other), (other, self.nodes[node].host)]) {
+            self.network.change(a, b, |link| link.blocked_port = Some(PEER_PORT));
+        }
+    }
+
+    pub fn heal(&self) {
+        self.network.heal();
+    }
+
+    // ---- The operator
+
+    /// The JSON at a path of the node's health port; null if the node does not answer.
+    pub async fn get_json(&self, node: usize, path: &str) -> Value {
+        let response = http_get(&self.hosts[self.nodes[node].host], (self.address(node), HEALTH_PORT).into(), path).await;
+        response.ok().and_then(|(_, body)| serde_json::from_str(&body).ok()).unwrap_or_default()
+    }
+
+    pub async fn health(&self, node: usize) -> Value {
+        self.get_json(node, "/v1/health").await
+    }
+
+    /// The variables that all nodes have.
+    pub fn variables(&self) -> Vec<(String, String)> {
+        self.variables.clone().into_iter().collect()
+    }
+
+    /// Runs a job on the operator's host. Threads and sockets that it creates stay in that host's network.
+    pub fn as_operator<T: Send + 'static>(&self, job: impl FnOnce() -> T + Send + 'static) -> T {
+        self.hosts[self.nodes.len()].run(job)
+    }
+
+    /// Runs `quorate node`, and returns its output.
+    ///
+    /// # Errors
+    /// Its error output, if it fails.
+    pub fn command(&self, args: &[&str]) -> Result<String, String> {
+        let mut command = Command::new(&self.binary);
+        command.arg("node").args(args).env_clear().envs(&self.variables);
+        let output = self.as_operator(move || command.output()).expect("the binary can be run");
+        let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
+        if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
+    }
+}
+
+impl Drop for Fleet {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            self.dir.disable_cleanup(true);
+            eprintln!("the nodes' directories and logs are in {}", self.dir.path().display());
+        }
+    }
+}
