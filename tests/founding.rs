@@ -1,5 +1,5 @@
-//! Tests of the production bootstrap Paxos in `src/embed/bootstrap/paxos.rs`, under every interleaving of small cases (`founding/model.rs`)
-//! and under many seeds of larger cases (`founding/sim.rs`).
+//! Tests of the production bootstrap Paxos in `src/embed/bootstrap/paxos.rs`, under every interleaving of small cases (`founding/model.rs`;
+//! `founding/life.rs` for the time after the bootstrap) and under many seeds of larger cases (`founding/sim.rs`).
 //!
 //! ```text
 //! cargo test --test founding -- --nocapture                               # shows the counts
@@ -8,6 +8,8 @@
 //! FOUNDING_DEEP=1 cargo test --release --test founding model -- --nocapture --test-threads 1   # the larger cases of the model, too
 //! ```
 
+#[path = "founding/life.rs"]
+mod life;
 #[path = "founding/model.rs"]
 mod model;
 #[path = "founding/sim.rs"]

@@ -78,7 +78,7 @@ struct Step {
     before: Option<Rc<Step>>,
 }
 
-fn digest(value: &impl Hash) -> u128 {
+pub fn digest(value: &impl Hash) -> u128 {
     let half = |salt: u8| {
         let mut hasher = DefaultHasher::new();
         salt.hash(&mut hasher);
