@@ -112,6 +112,7 @@ class Pod:
             "metadata.namespace": self.manifests.namespace,
             "spec.nodeName": self.name,
             "status.podIP": self.ip,
+            "metadata.labels['topology.kubernetes.io/zone']": f"zone-of-{self.name}",
         }
         env = dict(self.manifests.settings)
         expand = functools.partial(re.sub, r"\$\((\w+)\)", lambda reference: env[reference[1]])

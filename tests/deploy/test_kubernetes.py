@@ -3,6 +3,7 @@
 import json
 import re
 import signal
+import time
 import unittest
 
 from common import BINARY, DEPLOY, WORK, attempt, get, run
@@ -101,12 +102,15 @@ class Embedded(Cluster):
         super().setUp()
         self.manifests = Manifests("embedded")
         ips = [*self.manifests.settings["JOIN"].split(","), "192.0.2.4"]
-        self.secret("platform-tls", "platform", *(f"IP:{ip}" for ip in ips))
+        self.token = self.dir / "platform-token/token"
+        self.token.parent.mkdir()
+        self.token.write_text(run("openssl", "rand", "-hex", "32"))
         self.pods = [Pod(self, self.manifests, f"node-{number}", ip) for number, ip in enumerate(ips)]
 
     def test_a_waiting_node_outlives_its_start_timeout(self):
         self.manifests.settings["KV_START_TIMEOUT"] = "10s"
-        self.pods[0].start().logs("retrying")
+        self.pods[0].start().logs("nodes are ready to bootstrap")
+        time.sleep(11)
         self.alive_but_not_ready(self.pods[0])
 
     def test_no_pod_is_restarted_for_others(self):
@@ -114,6 +118,10 @@ class Embedded(Cluster):
         self.alive_but_not_ready(first.start(), client.start())
         self.ready(second.start(), third.start(), first, client)
         self.until("the fourth is a client", lambda: '"role":"client"' in get(client.ip, self.manifests.port("health"), "/v1/health")[1])
+        self.assertIn('"zone":"zone-of-node-3"', get(client.ip, self.manifests.port("health"), "/v1/health")[1])
+        files = self.dir / "operator"
+        run(BINARY, "node", "credentials", files, env={"JOIN": self.manifests.settings["JOIN"], "KV_TOKEN_FILE": str(self.token)})
+        self.credentials = [f"--cacert={files}/ca.crt", f"--cert={files}/client.crt", f"--key={files}/client.key"]
         lose_the_quorum(self, [first, second, third], [client])
 
 

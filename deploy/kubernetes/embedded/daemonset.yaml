@@ -50,6 +50,9 @@ spec:
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
             - name: ADVERTISE_IP
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
+            # Kubernetes copies the node's zone label to the pod from 1.35 on. Before that the value is empty.
+            - name: KV_ZONE
+              valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
             - name: KV_HEALTH_PORT
               value: "5705"
           ports:
@@ -82,9 +85,9 @@ spec:
           terminationMessagePolicy: FallbackToLogsOnError
           volumeMounts:
             - {name: data, mountPath: /var/lib/quorate}
-            - {name: tls, mountPath: /etc/quorate/tls, readOnly: true}
+            - {name: token, mountPath: /etc/quorate/token, readOnly: true}
       volumes:
         - name: data
           hostPath: {path: /var/lib/platform/metadata, type: DirectoryOrCreate}
-        - name: tls
-          secret: {secretName: platform-tls, defaultMode: 288} # 0440
+        - name: token
+          secret: {secretName: platform-token, defaultMode: 288} # 0440

@@ -15,7 +15,10 @@ spec:
             - {containerPort: 5707, $patch: delete}
           volumeMounts:
             - {mountPath: /var/lib/quorate, $patch: delete}
+            - {mountPath: /etc/quorate/token, $patch: delete}
+            - {name: tls, mountPath: /etc/quorate/tls, readOnly: true}
       volumes:
         - {name: data, $patch: delete}
+        - {name: token, $patch: delete}
         - name: tls
-          secret: {secretName: store-client-tls}
+          secret: {secretName: store-client-tls, defaultMode: 288} # 0440
