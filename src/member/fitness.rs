@@ -49,6 +49,10 @@ const REPLICATION_TIMEOUTS: u32 = 5;
 /// do better. If all guesses are wrong, leadership moves once per such period.
 const GUESS_TIMEOUTS: u32 = 5;
 
+/// A leader that commits, but over slow links, doubles that period after each term in which it has guessed, up to this many times. The
+/// other members' links may be just as slow.
+const GUESS_DOUBLINGS_MAX: u32 = 12;
+
 /// Tracks this member's fitness to lead, and the known problems of all members.
 pub(crate) struct Fitness {
     ctx: Arc<MemberContext>,
@@ -58,6 +62,8 @@ pub(crate) struct Fitness {
     disks: Mutex<Disks>,
     /// The members with a problem, as of the last poll.
     problems: Mutex<BTreeMap<u64, Problem>>,
+    /// The last term in which this member guessed because of slow links, and the number of such terms since its links were last fast.
+    slow_guesses: Mutex<(u64, u32)>,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -79,7 +85,15 @@ struct Quorums {
 impl Fitness {
     pub(super) fn new(ctx: Arc<MemberContext>, background: Arc<BackgroundWriter>) -> Arc<Fitness> {
         let (lost_entries, is_stopping) = (LostEntries::new(ctx.clone()), AtomicBool::new(false));
-        Arc::new(Fitness { ctx, background, lost_entries, is_stopping, disks: Mutex::default(), problems: Mutex::default() })
+        Arc::new(Fitness {
+            ctx,
+            background,
+            lost_entries,
+            is_stopping,
+            disks: Mutex::default(),
+            problems: Mutex::default(),
+            slow_guesses: Mutex::default(),
+        })
     }
 
     // ---- This member
@@ -198,8 +212,9 @@ impl Fitness {
         let Quorums { has_quorum, can_commit, is_near } = self.quorums(&now, tenure);
         let (Disks { log, state }, timeout) = (*lock(&self.disks), self.ctx.options.election_timeout);
         let has_stalled = log.current().max(state.current()) >= STALL_TIMEOUTS * timeout;
-        let is_blocked = !can_commit || !is_near || has_stalled || own.problem() == Problem::DiskFull;
-        let may_guess = has_quorum && is_blocked && tenure >= GUESS_TIMEOUTS * timeout;
+        let is_blocked = !can_commit || has_stalled || own.problem() == Problem::DiskFull;
+        let may_guess =
+            has_quorum && tenure >= GUESS_TIMEOUTS * timeout && (is_blocked || self.may_guess_for_speed(now.current_term, tenure, is_near));
         let followers = membership.voter_ids().filter(|voter| *voter != id && self.is_ready(&now, *voter)).map(|voter| {
             let condition = self.reported(voter).unwrap_or_else(|| self.assumed_condition(membership, may_guess));
             Follower { id: voter, matched: matched(&now, voter), condition }
@@ -217,6 +232,18 @@ impl Fitness {
             followers,
             voter_sets: membership.get_joint_config().clone(),
         }
+    }
+
+    /// Whether a leader that serves may hand over on a guess, because its links are slow.
+    fn may_guess_for_speed(&self, term: u64, tenure: Duration, is_near: bool) -> bool {
+        let mut guesses = lock(&self.slow_guesses);
+        let (last_term, count) = *guesses;
+        if is_near {
+            *guesses = (0, 0);
+        } else if last_term != term && tenure >= (GUESS_TIMEOUTS << count.min(GUESS_DOUBLINGS_MAX)) * self.ctx.options.election_timeout {
+            *guesses = (term, count.saturating_add(1));
+        }
+        !is_near && guesses.0 == term
     }
 
     fn quorums(&self, now: &RaftMetrics<TypeConfig>, tenure: Duration) -> Quorums {

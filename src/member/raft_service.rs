@@ -52,8 +52,10 @@ impl RaftService {
 
     /// Waits until the log has room for the request's entries.
     async fn admit(&self, request: &AppendRequest) -> Result<Appending<'_>> {
-        let _turn = self.admission.lock().await;
         let len = if request.entries.is_empty() { 0 } else { request.encoded_len() };
+        // Without streams a heartbeat is an empty append. It may overtake waiting entries, unless it refers to one of them.
+        let is_independent = len == 0 && request.previous.map(log_id_from_proto).is_none_or(|id| self.ctx.wal.log_id(id.index).is_some());
+        let _turn = if is_independent { None } else { Some(self.admission.lock().await) };
         while !request.entries.is_empty() {
             if let Some(problem) = self.fitness.backlog() {
                 return Err(Error::Refused { code: Code::ResourceExhausted as i32, message: problem.description().into() });

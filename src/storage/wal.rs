@@ -580,16 +580,19 @@ impl Wal {
     /// Only space that is already reserved on the disk counts. Raft cannot recover from a refused write, so a caller that asks first never
     /// accepts more than a disk that is about to fill up can hold.
     pub fn room_for(&self, bytes: usize, pending: usize) -> Room {
-        let (state, segment_bytes) = (self.shared.lock(), self.shared.options.segment_bytes);
+        let (mut state, segment_bytes) = (self.shared.lock(), self.shared.options.segment_bytes);
         // The factor allows for the overhead of frames.
         let needed = state.queued_bytes + 2 * (bytes + pending) as u64 + HEADROOM_BYTES.min(segment_bytes / 4);
-        if needed <= state.room + state.next.as_ref().map_or(0, |next| next.capacity) {
+        // Entries do not span segments, so a queued one may leave the rest of the current segment unused.
+        let with_next = state.room.saturating_sub(state.queued_bytes) + state.next.as_ref().map_or(0, |next| next.capacity);
+        if needed <= state.room.max(with_next) {
             return Room::Available;
         }
         if state.low.is_some() {
             return Room::Exhausted;
         }
         let is_preparing = state.next.is_none() && !space::expects_spare(&state, segment_bytes);
+        state.awaits_next |= is_preparing;
         // An entry that is larger than a segment gets a segment of its own, once it is the only one.
         if is_preparing || state.queued_bytes + pending as u64 > 0 { Room::Pending } else { Room::Available }
     }
@@ -599,11 +602,12 @@ impl Wal {
         self.shared.lock().queued_bytes
     }
 
-    /// A progress counter of durable writes, or `None` if all accepted requests are durable. If the value stops changing, the disk has
-    /// stalled.
+    /// A progress counter of durable writes, or `None` if all accepted requests are durable and none is held back for the next segment. If
+    /// the value stops changing, the disk has stalled.
     pub fn waits_at(&self) -> Option<u64> {
         let state = self.shared.lock();
-        (state.queued_bytes > 0).then_some(state.published)
+        let awaits_next = state.awaits_next && !space::expects_spare(&state, self.shared.options.segment_bytes);
+        (state.queued_bytes > 0 || awaits_next).then_some(state.published)
     }
 
     /// Returns the current metrics.

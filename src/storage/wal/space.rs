@@ -218,6 +218,7 @@ fn discard(disk: &dyn Disk, segment: &Segment, keep: bool) -> SpaceResult<()> {
 /// Publishes the outcome of a preparation. Returns whether preparing should pause.
 fn publish(shared: &WalShared, made: SpaceResult<Segment>) -> bool {
     let mut state = shared.lock();
+    state.awaits_next = false;
     let pause = match made {
         Ok(segment) => {
             if state.low.take().is_some() {

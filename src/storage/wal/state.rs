@@ -123,6 +123,8 @@ pub(super) struct WalState {
 
     /// The prepared next segment.
     pub(super) next: Option<Segment>,
+    /// Whether a caller is holding entries back until the next segment is prepared.
+    pub(super) awaits_next: bool,
     /// The required size of the next segment, if larger than usual.
     pub(super) wanted: u64,
     /// The error of the last attempt to prepare the next segment, if it failed.

@@ -228,12 +228,16 @@ fn room_counts_only_reserved_space() {
         index += 1;
     }
     assert_eq!((wal.room_for(1000, 0), wal.shared.lock().segments.len()), (Room::Pending, 2));
+    while wal.queued_bytes() > 0 {
+        std::thread::yield_now();
+    }
+    assert!(wal.waits_at().is_some(), "waiting for a segment counts as waiting for the disk");
     disk.set_free(0);
     disk.hold_creates(false);
     while !wal.space_low() {
         std::thread::yield_now();
     }
-    assert_eq!(wal.room_for(1000, 0), Room::Exhausted);
+    assert_eq!((wal.room_for(1000, 0), wal.waits_at()), (Room::Exhausted, None));
     // An election still fits: a vote, and the new leader's first entry.
     durable(|done| wal.save_vote("vote".into(), done)).unwrap();
     durable(|done| wal.append(vec![entry(2, index, Bytes::new())], done)).unwrap();
