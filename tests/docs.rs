@@ -44,6 +44,8 @@ const EXCEPTIONS: &[(&str, &str, &str)] = &[
     ("sudo ", "", "it changes the machine; `tests/deploy/run` installs the package in an isolated Debian system"),
     ("skopeo copy", "", "it needs a registry"),
     ("kubectl ", "", "it needs Kubernetes; `tests/deploy/run` runs the manifests' processes"),
+    ("JOIN=10.0.0.1", "", "it needs several machines; `tests/supervised` runs such nodes in network namespaces"),
+    ("etcdctl --endpoints https://10.0.0.1", "", "the same"),
     ("export AWS_ACCESS_KEY_ID", "", "it needs an object store; `tests/objects.rs` tests against a fake one"),
     ("quorate backup save s3://", "", "the same"),
     ("quorate restore s3://", "", "the same"),

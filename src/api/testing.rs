@@ -193,7 +193,7 @@ pub fn app(state: &Arc<State>, metrics: &Arc<Metrics>) -> App {
         .server_stream("endless", "Any", None, state, endless)
         .services(tonic::service::Routes::new(WatchServer::new(Echo)));
     let http = Http::new(state.clone(), metrics.clone(), VERSIONS);
-    App { grpc: Some(Arc::new(router)), http: Some(Arc::new(http)) }
+    App { grpc: Some(Arc::new(router)), http: Some(Arc::new(http)), uncertified: None }
 }
 
 impl TestServer {

@@ -115,6 +115,8 @@ const ACCEPT_PAUSE_MAX: Duration = Duration::from_secs(1);
 pub(crate) struct App {
     pub grpc: Option<Arc<Router>>,
     pub http: Option<Arc<Http>>,
+    /// The limits and the only service for clients without a certificate from the cluster's own CA. Anyone can be such a client.
+    pub uncertified: Option<(Arc<Limits>, Arc<Router>)>,
 }
 
 /// A listening socket.
@@ -377,7 +379,7 @@ async fn accept(listener: Listener, limits: Arc<Limits>, app: App, connections: 
 }
 
 /// Serves one connection, from its first byte.
-async fn connection(stream: SocketStream, security: Security, usage: Arc<ConnectionUsage>, app: App, stop: CancellationToken) {
+async fn connection(stream: SocketStream, security: Security, mut usage: Arc<ConnectionUsage>, mut app: App, stop: CancellationToken) {
     let Some(Ok(tls)) = stop.run_until_cancelled(security.acceptor(&stream)).await else { return };
     let stream = match tls {
         Some(tls) => {
@@ -389,6 +391,12 @@ async fn connection(stream: SocketStream, security: Security, usage: Arc<Connect
             // The handshake's future is boxed, so that connections without TLS need no room for it.
             let Some(stream) = stop.run_until_cancelled(Box::pin(tls.accept(socket))).await.flatten() else { return };
             if let Some(certificate) = Acceptor::client_certificate(&stream) {
+                if let Some((limits, router)) = app.uncertified.take().filter(|_| !certificate.is_certified()) {
+                    if limits.connections() >= limits.connections_max {
+                        return tracing::debug!(limit = limits.connections_max, "too many connections without a certificate");
+                    }
+                    (usage, app.grpc) = (ConnectionUsage::new(limits), Some(router));
+                }
                 usage.set_certificate(certificate);
             }
             SocketStream::Tls(stream)
@@ -411,7 +419,7 @@ pub(super) async fn serve_pipe(pipe: DuplexStream, limits: Arc<Limits>, router: 
     let usage = ConnectionUsage::new(limits);
     let io = ConnectionIo::new(SocketStream::Pipe(pipe), usage.clone());
     // The connection needs no stop signal, because its calls finish with the gateway requests that made them.
-    http2::serve(io, usage, App { grpc: Some(router), http: None }, CancellationToken::new()).await;
+    http2::serve(io, usage, App { grpc: Some(router), http: None, uncertified: None }, CancellationToken::new()).await;
 }
 
 async fn http1(io: ConnectionIo, usage: Arc<ConnectionUsage>, app: App, stop: CancellationToken) {

@@ -109,8 +109,9 @@ pub(super) struct RoutedWatch {
     source: WatchSource,
     /// The first revision, once the watch is created.
     start: Option<i64>,
-    /// Whether the caller has asked for a progress notification that it has not received.
-    wants_progress: bool,
+    /// The progress notifications still to be passed to the caller, and whether this watch's own request is unanswered.
+    progress_owed: usize,
+    has_own_request: bool,
     progress_due: Instant,
     has_ended: bool,
 }
@@ -120,7 +121,17 @@ impl RoutedWatch {
         let route = router.route();
         let source = open(route.local(), &route, &request);
         let progress_due = Instant::now() + PROGRESS_INTERVAL;
-        let mut watch = RoutedWatch { router, route, request, source, start: None, wants_progress: false, progress_due, has_ended: false };
+        let mut watch = RoutedWatch {
+            router,
+            route,
+            request,
+            source,
+            start: None,
+            progress_owed: 0,
+            has_own_request: false,
+            progress_due,
+            has_ended: false,
+        };
         watch.poll_start();
         watch
     }
@@ -142,7 +153,8 @@ impl RoutedWatch {
         self.source = open(local, &route, &self.request);
         self.route = route;
         self.poll_start();
-        if self.wants_progress {
+        (self.progress_owed, self.has_own_request) = (self.progress_owed.min(1), false);
+        if self.progress_owed > 0 {
             self.source.request_progress();
         }
     }
@@ -186,6 +198,7 @@ impl RoutedWatch {
                 slept = self.router.timers.sleep(until_due) => {
                     slept?;
                     self.progress_due = Instant::now() + PROGRESS_INTERVAL;
+                    self.has_own_request = true;
                     self.source.request_progress();
                     continue;
                 }
@@ -212,7 +225,9 @@ impl RoutedWatch {
             WatchMessage::Progress { revision } if revision + 1 < *next && Some(*next) != self.start => return false,
             WatchMessage::Progress { revision } => {
                 *next = (revision + 1).max(*next);
-                return std::mem::take(&mut self.wants_progress) || self.request.progress_notify;
+                let is_owed = self.progress_owed > 0;
+                (self.progress_owed, self.has_own_request) = (self.progress_owed.saturating_sub(1), false);
+                return is_owed || self.request.progress_notify;
             }
             WatchMessage::Compacted { .. } => {}
         }
@@ -220,7 +235,8 @@ impl RoutedWatch {
     }
 
     pub fn request_progress(&mut self) {
-        self.wants_progress = true;
+        // The answer to this watch's own request may predate the caller's writes, so the caller gets both.
+        self.progress_owed = self.progress_owed.saturating_add(1 + usize::from(std::mem::take(&mut self.has_own_request)));
         self.source.request_progress();
     }
 }

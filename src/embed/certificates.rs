@@ -33,14 +33,16 @@ impl Certificates {
 
     /// The expiry of this node's certificate, if the active CA has issued it.
     pub fn expiry(&self, record: &RecordStore) -> Option<SystemTime> {
-        record.get(|record| self.tls.expiry(&record.signing_authority(SystemTime::now())?.certificate))
+        let now = record.authority_time();
+        record.get(|record| self.tls.expiry(&record.signing_authority(now)?.certificate))
     }
 
     pub fn needs_renewal(&self, record: &RecordStore) -> bool {
         let (Some(installed), now) = (*lock(&self.installed), SystemTime::now()) else { return true };
         let is_half_over =
             |expiry: SystemTime| expiry.duration_since(now).unwrap_or_default() <= now.duration_since(installed).unwrap_or_default();
-        self.expiry(record).is_none_or(is_half_over)
+        // After the clock was set back, the certificate may not be valid yet.
+        now < installed || self.expiry(record).is_none_or(is_half_over)
     }
 
     /// # Errors
@@ -58,8 +60,9 @@ impl Certificates {
 /// # Errors
 /// `Unavailable` if this node lacks the CA's key; `Failed`.
 pub(super) fn issue(record: &RecordStore, subject: &Subject, lifetime: Duration) -> Result<Vec<u8>> {
-    let now = SystemTime::now();
-    let key = record.get(|record| record.signing_authority(now).map(|authority| authority.key.clone())).filter(|key| !key.is_empty());
+    let (now, authority_time) = (SystemTime::now(), record.authority_time());
+    let key =
+        record.get(|record| record.signing_authority(authority_time).map(|authority| authority.key.clone())).filter(|key| !key.is_empty());
     tls::issue(
         &key.ok_or_else(|| Error::Unavailable("this node does not have the key of the cluster's CA".into()))?,
         subject,
@@ -88,7 +91,7 @@ pub(super) async fn create_first_authority(node: &NodeContext) {
 /// `Failed`, `Io`.
 pub(super) async fn add_authority(record: &RecordStore, delay: Duration) -> Result<()> {
     let (certificate, key) = tls::create_authority()?;
-    let (generation, active_ms) = (record.get(|record| record.generation()) + 1, unix_ms(SystemTime::now() + delay));
+    let (generation, active_ms) = (record.get(|record| record.generation()) + 1, unix_ms(record.authority_time() + delay));
     let authority = Authority { generation, active_ms, certificate: certificate.into(), key: key.into() };
     tracing::info!(generation, "created a CA for the cluster");
     record.update(|record| record.merge_authorities(&[authority])).await

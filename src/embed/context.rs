@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
-use std::time::SystemTime;
 
 use bytes::Bytes;
 use tokio::sync::watch;
@@ -21,7 +20,7 @@ use super::roster::{Contact, Roster};
 use crate::config::Url;
 use crate::member::Member;
 use crate::proto::node::Report;
-use crate::tls::Subject;
+use crate::tls::{Subject, Trust};
 use crate::util::log_limiter::LogLimiter;
 use crate::util::sync::lock;
 
@@ -123,6 +122,13 @@ impl NodeContext {
         self.member_id.store(id, Ordering::Relaxed);
     }
 
+    /// Makes a replaced server a client without a new start.
+    pub fn become_drained_client(&self) {
+        self.set_member_id(0);
+        self.is_drained.store(true, Ordering::Relaxed);
+        self.departure.send_replace(None);
+    }
+
     /// This node's member, once it has started.
     pub fn member(&self) -> Option<Arc<Member>> {
         lock(&self.member).upgrade()
@@ -179,7 +185,8 @@ impl NodeContext {
 
     /// This node's description of itself.
     pub fn report(&self) -> Report {
-        let (origin, older_clusters): (_, Vec<Bytes>) = self.record.get(|record| (record.origin.clone(), record.older_clusters.clone()));
+        let (origin, older_clusters): (_, Vec<Bytes>) =
+            self.record.get(|record| (record.origin.clone(), record.undismissed_clusters().cloned().collect()));
         let is_ineligible = self.profile.is_ineligible || self.is_drained.load(Ordering::Relaxed);
         Report {
             is_ineligible,
@@ -191,14 +198,21 @@ impl NodeContext {
         }
     }
 
-    /// Records a departure, unless there is one already. A removal by an operator takes precedence.
+    /// Records a departure, unless there is one already. Any other takes precedence over a replacement, and a removal over all.
     pub fn depart(&self, departure: Departure) {
         self.departure.send_if_modified(|current| {
-            (current.is_none() || departure == Departure::Evicted) && current.replace(departure) != Some(departure)
+            (current.is_none_or(|current| current == Departure::Replaced) || departure == Departure::Evicted)
+                && current.replace(departure) != Some(departure)
         });
     }
 
     // ---- The record
+
+    /// The CAs and nodes that this node trusts at this time.
+    pub fn trust(&self) -> Trust {
+        let now = self.record.authority_time();
+        self.record.get(|record| record.trust(now))
+    }
 
     /// Puts the record into effect at this time: the trust in other nodes, a server's own certificate, and the refusal of writes.
     pub fn apply_record(&self) {
@@ -206,7 +220,7 @@ impl NodeContext {
             member.controls().set_read_only(self.record.get(|record| record.read_only_reason()).as_deref());
         }
         let Some(certificates) = &self.certificates else { return };
-        certificates.tls.set_trust(self.record.get(|record| record.trust(SystemTime::now())));
+        certificates.tls.set_trust(self.trust());
         certificates.tls.set_members(self.member_nodes().into_iter().map(|(member, node)| (member, node.0)).collect());
         let has_authority = self.record.get(|record| record.generation() > 0);
         if self.role() == Role::Server && has_authority && !self.is_removed(self.me().node) && certificates.needs_renewal(&self.record) {

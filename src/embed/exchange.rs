@@ -31,6 +31,7 @@ use super::placement::DEFAULT_PRIORITY;
 use crate::api::peer::BootstrapHandler;
 use crate::proto::founding::Envelope;
 use crate::proto::node::{Extension, Report};
+use crate::status::unix_ms;
 use crate::tls::{self, NodeIdentity, Subject};
 use crate::util::sync::lock;
 
@@ -78,8 +79,18 @@ impl NodeContext {
         if extension.is_node_removed {
             return self.depart(Departure::Evicted);
         }
+        if self.certificates.is_some() && extension.authority_time_ms != 0 {
+            self.log_failure("store the cluster record", self.record.follow_clock(extension.authority_time_ms, self.role()).await);
+        }
         if let Some(record) = &extension.record {
-            self.log_failure("store the cluster record", self.record.update(|own| own.merge(record, self.role())).await);
+            let merged = self.record.update(|own| {
+                // This client may know a newer CA from a server that never reached the others.
+                if extension.has_leader && self.role() == Role::Client && record.generation() > 0 {
+                    own.authorities.clear();
+                }
+                own.merge(record, self.role());
+            });
+            self.log_failure("store the cluster record", merged.await);
             self.apply_record();
         }
         if extension.is_member_removed && self.role() == Role::Server {
@@ -96,7 +107,8 @@ impl NodeContext {
     /// Notes another node of `cluster`. Returns whether it is a node of this node's cluster that was not removed.
     async fn observe(&self, who: &NodeInfo, cluster: u128, view: Option<&ClusterView>, report: Option<&Report>) -> bool {
         let Some(ours) = self.known() else {
-            if let Some(view) = view {
+            // A cluster that has met an older one is not joined.
+            if let Some(view) = view.filter(|_| report.is_none_or(|report| report.older_clusters.is_empty())) {
                 self.driver.announced(view.clone()).await;
             }
             return false;
@@ -142,7 +154,11 @@ impl NodeContext {
         }
         let is_older = own.origin.is_some_and(|own| !own.is_restored && origin.created_ms < own.created_ms);
         // Only a server proves that the older cluster still has its data.
-        if is_older && theirs.member != 0 && theirs.join_digest == own.join_digest && !own.older_clusters.contains(&wire::id(cluster)) {
+        if is_older
+            && theirs.member != 0
+            && theirs.join_digest == own.join_digest
+            && !self.record.get(|own| own.older_clusters.contains(&wire::id(cluster)))
+        {
             tracing::error!(older = %format_args!("{cluster:032x}"), "an older cluster has the same JOIN list: this cluster is read-only now");
             self.log_failure("store the cluster record", self.record.update(|own| own.add_older_clusters(&[wire::id(cluster)])).await);
             self.apply_record();
@@ -213,6 +229,8 @@ impl NodeContext {
         let servers = self.roster.select(|contact| contact.report.member != 0 && contact.is_recent());
         response.servers = servers.iter().take(wire::SERVERS_MAX).map(|server| wire::node_to(&server.who)).collect();
         let Some(report) = theirs.report.as_ref().filter(|_| self.role() == Role::Server) else { return };
+        response.has_leader = self.member().is_some_and(|member| member.leadership.has_leader());
+        response.authority_time_ms = unix_ms(self.record.authority_time());
         response.is_member_removed = self.member().is_some_and(|member| lock(&member.machine.members).is_removed(report.member));
         let identity = match identity {
             Some(identity) if self.owns_id(identity).await => Some(identity),

@@ -267,7 +267,7 @@ pub(super) async fn open(ip: IpAddr, port: Option<u16>, report: &Arc<Report>) ->
         Http::new(report.clone(), report.facts().metrics, versions).with_paths(pages).with_status(StatusPage::new(report.clone(), None));
     let defaults = Config::default();
     let options = ServeOptions { max_concurrent_streams: defaults.max_concurrent_streams, keepalive: defaults.grpc_keepalive() };
-    Ok(Some(Serving::start(listener, Limits::for_monitoring(options), App { grpc: None, http: Some(Arc::new(http)) })))
+    Ok(Some(Serving::start(listener, Limits::for_monitoring(options), App { grpc: None, http: Some(Arc::new(http)), uncertified: None })))
 }
 
 #[cfg(test)]

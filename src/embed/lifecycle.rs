@@ -225,8 +225,16 @@ impl Supervisor<'_> {
         let mut failure = self.start_server(parts).await.err();
         loop {
             match failure.take() {
-                _ if node.departure.borrow().is_some() => return self.depart(node).await,
-                Some(Error::Removed) => return self.depart(node).await,
+                failure if matches!(failure, Some(Error::Removed)) || node.departure.borrow().is_some() => match self.depart(node).await {
+                    // Opening the directory again would fail too, and the node would lose track of its cluster.
+                    Err(err) if control.is_supervised && *node.departure.borrow() == Some(Departure::Replaced) => {
+                        tracing::error!(error = %err, "failed to store the node's new role: it is a client, and not eligible, until it restarts");
+                        outputs.withdraw_server();
+                        node.become_drained_client();
+                        parts.close_server(&self.config).await?;
+                    }
+                    end => return end,
+                },
                 Some(_) if control.stop.is_cancelled() && self.started.is_none() => return Ok(RoleEnd::Stopped),
                 Some(err) if !self.can_do_without_server(node, &err) => return Ok(RoleEnd::Failed(err)),
                 Some(err) => {
@@ -293,6 +301,7 @@ impl Supervisor<'_> {
     /// Stores the reason that the node cannot go on in its role. Without a recorded departure, its member was removed.
     async fn depart(&self, node: &NodeContext) -> Result<RoleEnd> {
         let changes_role = self.control.is_supervised || self.started.is_some();
+        node.depart(Departure::Replaced);
         let mut departure = node.departure.subscribe();
         if !changes_role {
             let is_final = departure.wait_for(|departure| departure.is_some_and(|departure| departure != Departure::Replaced));

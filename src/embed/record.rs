@@ -11,6 +11,7 @@
 //! - Among servers, merging is commutative and idempotent, so their copies converge whatever the order of messages.
 //! - A node reports the digest of the copy on its disk. A change counts as stored once a majority of the servers reports it.
 //! - Only servers have the CA's private key.
+//! - A rotation of the CA is timed by the fastest clock among the servers, so that all nodes take each step together.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -37,7 +38,8 @@ mod tests;
 pub(super) const FILE: &str = "cluster-record";
 const FORMAT: u32 = 1;
 
-/// The creation time of a cluster that was bootstrapped before records existed: older than any other.
+/// The creation time of a cluster that was bootstrapped before records existed: older than any other. A server that has lost its
+/// record assumes it too, so any other time replaces it in a merge.
 pub(super) const CREATED_BEFORE_RECORDS: u64 = 1;
 
 /// The time between the creation of a new CA and its first signature, in which all running nodes learn of it.
@@ -45,6 +47,9 @@ pub(super) const ACTIVATION_DELAY: Duration = Duration::from_secs(15);
 
 /// How long the previous CA is trusted after the new one has become active. All running nodes renew their certificates in that time.
 const RETIREMENT_DELAY: Duration = Duration::from_secs(30);
+
+/// A smaller difference from a server's clock is ignored.
+const CLOCK_TOLERANCE_MS: i64 = 2000;
 
 /// Maximum removed nodes. Beyond it the oldest removal is forgotten; that node's certificate has long expired.
 const REMOVED_MAX: usize = 1024;
@@ -59,7 +64,7 @@ impl Record {
     /// Merges a server's record into that of a node with this role.
     pub(super) fn merge(&mut self, other: &Record, role: Role) {
         let origins = [self.origin.take(), other.origin.clone()].into_iter().flatten();
-        self.origin = origins.min_by_key(|origin| origin.created_ms);
+        self.origin = origins.min_by_key(|origin| (origin.created_ms == CREATED_BEFORE_RECORDS, origin.created_ms));
         match role {
             Role::Server => self.merge_authorities(&other.authorities),
             Role::Client if other.generation() >= self.generation() => self.authorities = other.public().authorities,
@@ -172,9 +177,13 @@ impl Record {
         unite(&mut self.dismissed_clusters, &self.older_clusters);
     }
 
+    pub(super) fn undismissed_clusters(&self) -> impl Iterator<Item = &Bytes> {
+        self.older_clusters.iter().filter(|older| !self.dismissed_clusters.contains(older))
+    }
+
     /// The reason that this cluster refuses writes, if it has met an older cluster that no operator has dismissed.
     pub(super) fn read_only_reason(&self) -> Option<String> {
-        let older = self.older_clusters.iter().filter(|older| !self.dismissed_clusters.contains(older)).find_map(|older| from_id(older))?;
+        let older = self.undismissed_clusters().find_map(|older| from_id(older))?;
         Some(format!(
             "the older cluster {older:032x} has the same JOIN list; restart this cluster's nodes with empty directories to join it, or stop \
              the older cluster and run `quorate node resume`"
@@ -232,6 +241,24 @@ impl RecordStore {
 
     pub fn get<T>(&self, read: impl FnOnce(&Record) -> T) -> T {
         read(lock(&self.current).record.get_or_insert_default())
+    }
+
+    /// The time by which the CAs in the record are judged.
+    pub fn authority_time(&self) -> SystemTime {
+        let now_ms = unix_ms(SystemTime::now()).saturating_add_signed(lock(&self.current).clock_offset_ms);
+        SystemTime::UNIX_EPOCH + Duration::from_millis(now_ms)
+    }
+
+    /// Adopts a server's [`authority_time`](Self::authority_time). A server only moves its own forward.
+    ///
+    /// # Errors
+    /// As [`update`](Self::update).
+    pub async fn follow_clock(&self, theirs_ms: u64, role: Role) -> Result<()> {
+        let ahead_ms = i64::try_from(i128::from(theirs_ms) - i128::from(unix_ms(self.authority_time()))).unwrap_or(0);
+        if ahead_ms < CLOCK_TOLERANCE_MS && (role == Role::Server || ahead_ms > -CLOCK_TOLERANCE_MS) {
+            return Ok(());
+        }
+        self.update_file(|file| file.clock_offset_ms = file.clock_offset_ms.saturating_add(ahead_ms)).await
     }
 
     /// The digest of the record on disk.

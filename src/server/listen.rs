@@ -82,7 +82,7 @@ impl OpenMember {
         let snapshots = Arc::new(Semaphore::new(SNAPSHOTS_MAX));
         let api = Api { member: self.member.clone(), info: Arc::new(info), stop: stop.child_token(), snapshots };
         let options = ServeOptions { max_concurrent_streams: config.max_concurrent_streams, keepalive: config.grpc_keepalive() };
-        let limits = Limits::new(options.clone());
+        let (limits, uncertified_limits) = (Limits::new(options.clone()), Limits::for_monitoring(options.clone()));
         // Use separate limits, so that peers and health checks get through however busy the clients are.
         let options = ServeOptions { max_concurrent_streams: u32::MAX, ..options };
         let (peer_limits, metrics_limits) = (Limits::new(options.clone()), Limits::for_monitoring(options));
@@ -106,14 +106,25 @@ impl OpenMember {
         let gateway = None;
         let status = MemberStatus::new(api.clone(), metrics.clone(), node.map(|node| node.notes.clone()));
         let for_users = StatusPage::new(status.clone(), Some(self.member.clone()));
-        let client_http =
-            App { grpc: None, http: Some(Arc::new(http(&config.host_whitelist).with_gateway(gateway).with_status(for_users))) };
+        let client_http = App {
+            grpc: None,
+            http: Some(Arc::new(http(&config.host_whitelist).with_gateway(gateway).with_status(for_users))),
+            uncertified: None,
+        };
         // With a separate HTTP port, the client port serves only gRPC, as in etcd.
-        let client = App { grpc: Some(grpc), http: client_http.http.clone().filter(|_| config.listen_client_http_urls.is_empty()) };
-        let plain = App { grpc: None, http: Some(Arc::new(http(&[]).with_status(StatusPage::new(status.clone(), None)))) };
+        let client = App {
+            grpc: Some(grpc),
+            http: client_http.http.clone().filter(|_| config.listen_client_http_urls.is_empty()),
+            uncertified: None,
+        };
+        let plain =
+            App { grpc: None, http: Some(Arc::new(http(&[]).with_status(StatusPage::new(status.clone(), None)))), uncertified: None };
         let router =
             Arc::new(api::peer::router(&self.member, node.map(|node| &node.handler), config.warning_unary_request_duration, &metrics));
-        let peer = App { grpc: Some(router), http: Some(Arc::new(http(&[]).with_streams(self.member.transport().clone()))) };
+        let sealed_only =
+            |node: &NodeHooks| Arc::new(api::peer::bootstrap_router(&node.handler, config.warning_unary_request_duration, &metrics));
+        let uncertified = node.map(|node| (uncertified_limits, sealed_only(node)));
+        let peer = App { grpc: Some(router), http: Some(Arc::new(http(&[]).with_streams(self.member.transport().clone()))), uncertified };
         let serving_peers: Vec<_> = peers.into_iter().map(|listener| Serving::start(listener, peer_limits.clone(), peer.clone())).collect();
         // Check before serving any client: this member's state may be corrupt.
         if config.initial_corrupt_check

@@ -97,6 +97,22 @@ async fn node_with_a_broken_server_keeps_serving() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replaced_server_with_an_unwritable_state_file_follows_the_cluster() {
+    let (_dir, configs) = configs(5, 3);
+    let nodes = supervise(&configs).await;
+    until_servers(&configs[0], &["n0", "n1", "n2"]).await;
+    std::fs::create_dir(configs[0].data_dir.join("kv-state.json.new")).unwrap();
+    for at in [0, 1] {
+        eventually("the server is drained", TIMEOUT, async || nodes[at].drain().await).await;
+    }
+    let endpoints = nodes[0].endpoints();
+    let knows = |at: usize| endpoints.borrow().contains(&configs[at].client_url().unwrap().to_string());
+    until("n0 knows the new servers", async || (2..5).all(knows)).await;
+    put(nodes[0].client(), "key", "value").await;
+    stop_all(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_rejoin_a_restored_cluster_if_allowed() {
     let (dir, mut configs) = configs(4, 3);
     configs[0].backup = Some(BackupConfig::new(dir.path().join("backups")));

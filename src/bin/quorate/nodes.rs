@@ -84,7 +84,9 @@ async fn execute(command: Command, config: &EmbedConfig) -> Result<String, Error
         Command::Change(change) => admin.change(&change).await.map(|()| match change {
             MembershipChange::Grow { nodes } => format!("{} will be servers {RESTART}", nodes.join(" and ")),
             MembershipChange::Replace { by, .. } => format!("{by} will be a server {RESTART}"),
-            MembershipChange::Remove { server } => format!("{server} was removed, and is no longer a server or a client"),
+            MembershipChange::Remove { server } => {
+                format!("removed {server}; for a node that was being promoted, only the promotion was cancelled")
+            }
         }),
         Command::List { as_json: true } => Ok(admin.nodes().await?.iter().map(to_json).collect::<serde_json::Value>().to_string()),
         Command::List { as_json: false } => Ok(table(&admin.nodes().await?)),

@@ -57,9 +57,13 @@ impl Dialer {
     /// A client of the node at a peer URL.
     pub fn client(&self, url: String) -> NodeClient {
         let seen = Arc::default();
-        let tls = self.connector.tls.as_ref().map(|tls| tls.to_any_node(Arc::clone(&seen)));
-        let channel = PeerChannel::new(ChannelConnector { tls, ..self.connector.clone() });
+        let channel = self.channel(&seen);
         NodeClient { url, dialer: self.clone(), channel, seen, is_identified: false, uses_previous_token: false }
+    }
+
+    fn channel(&self, seen: &Arc<Mutex<Option<NodeIdentity>>>) -> PeerChannel {
+        let tls = self.connector.tls.as_ref().map(|tls| tls.to_any_node(seen.clone()));
+        PeerChannel::new(ChannelConnector { tls, ..self.connector.clone() })
     }
 
     /// The URL of another node's port, `host:port`.
@@ -148,6 +152,10 @@ impl NodeClient {
         let is_sender = |identity: &NodeIdentity| identity.node == response.who().0 && identity.key == extension.key;
         if self.is_identified && !lock(&self.seen).as_ref().is_some_and(is_sender) {
             return Err(Status::permission_denied(format!("the response of node {} came with another node's certificate", response.who())));
+        }
+        if self.dialer.tls.is_some() && !self.is_identified && !extension.key.is_empty() {
+            // The other node accepts TLS after all, and issues certificates only over TLS.
+            self.channel = self.dialer.channel(&self.seen);
         }
         Ok(Reply { response, extension })
     }

@@ -2,7 +2,7 @@
 //!
 //! One task owns the `PaxosNode` and carries out its effects in order: it saves the state, waits for the disk, and only then sends or
 //! responds. When the disk fails the driver exits with the error, because the state in memory may be ahead of the disk and must no longer
-//! be used. Only a newer view of the node's own cluster is used although it could not be saved.
+//! be used. Only a change that the cluster has already made, to its servers or to this node's role, is used although it could not be saved.
 //!
 //! The driver keeps running once the node is bound, to respond to nodes that are searching for the cluster.
 
@@ -66,7 +66,7 @@ enum Input {
     Learn(ClusterView),
     Announced(ClusterView),
     /// A change of this node's role, and the channel that signals that it is on disk.
-    Change(fn(&mut PaxosNode) -> Vec<Effect>, oneshot::Sender<()>),
+    Change(fn(&mut PaxosNode) -> Vec<Effect>, oneshot::Sender<Result<()>>),
 }
 
 /// A running driver. Its task exits when the driver is [stopped](Self::stop) or dropped.
@@ -179,7 +179,7 @@ impl Driver {
         let (done, wait) = oneshot::channel();
         let _ = self.inputs.send(Input::Change(change, done)).await;
         match wait.await {
-            Ok(()) => Ok(()),
+            Ok(saved) => saved,
             Err(_) => Err(self.failed().await),
         }
     }
@@ -273,8 +273,7 @@ impl Core {
             }
             Input::Change(change, done) => {
                 let effects = change(&mut self.paxos);
-                self.carry_out(effects, None).await?;
-                let _ = done.send(());
+                let _ = done.send(self.carry_out(effects, None).await.inspect_err(|_| self.publish(self.paxos.state())));
                 return Ok(());
             }
             Input::Learn(known) => {
@@ -316,6 +315,9 @@ impl Core {
             Ok(Reply { response, extension }) => {
                 self.paxos.set_placement(at, extension.report.as_ref().map(Into::into).unwrap_or_default());
                 (entry.who, entry.error) = (Some(response.who()), None);
+                if let (NodeResponse::Bound { known, .. }, Some(report)) = (&response, &extension.report) {
+                    self.paxos.set_read_only(at, known.decision.cluster, !report.older_clusters.is_empty());
+                }
                 let effects = self.paxos.handle_response(at, response);
                 self.carry_out(effects, None).await
             }

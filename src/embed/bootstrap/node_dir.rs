@@ -39,6 +39,9 @@ pub(crate) const KEY: &str = "node.key";
 const ASIDE: &str = "removed-";
 const ASIDE_MAX: usize = 3;
 
+/// The directory that collects such data until the node's state no longer refers to it.
+const STAGING: &str = "removing";
+
 /// The settings that affect a node's directory.
 #[derive(Default)]
 pub(crate) struct DirOptions {
@@ -78,6 +81,10 @@ impl NodeDir {
                 create(path, &RecordFile::default(), options)?
             }
         };
+        options.wal_dir.as_deref().map(keep_staged).transpose()?;
+        if let Some(aside) = keep_staged(path)? {
+            tracing::warn!(path = %aside.display(), "this node has left its cluster's servers, or its cluster: its data was set aside");
+        }
         Ok((NodeDir { path: path.to_owned(), node, _hold: hold }, state))
     }
 
@@ -174,42 +181,53 @@ fn resume(path: &Path, node: NodeId, state: NodeState, options: &DirOptions) -> 
         NodeState::Bound { role: Role::Server, .. } | NodeState::Unbound(_) => false,
     };
     if has_former_server {
-        let aside = set_aside(path, node, &[SERVER], options)?;
-        tracing::warn!(path = %aside.display(), "this node's server is no longer a member: its data was set aside");
+        stage(path, node, &[SERVER], options)?;
     }
     Ok((node, state))
 }
 
 /// Sets everything aside, and makes the directory that of a new node, which does not bootstrap.
 fn start_over(path: &Path, node: NodeId, state: &NodeState, file: RecordFile, options: &DirOptions) -> Result<(NodeId, NodeState)> {
-    let aside = set_aside(path, node, &[SERVER, KEY], options)?;
-    record::write(&aside, &RecordFile { record: file.record, ..RecordFile::default() })?;
-    state_file::write(&aside, node, state)?;
-    tracing::warn!(path = %aside.display(), "this node joins as a new client: its data was set aside");
+    stage(path, node, &[SERVER, KEY], options)?;
+    let staging = path.join(STAGING);
+    if !staging.join(FILE).exists() {
+        record::write(&staging, &RecordFile { record: file.record, ..RecordFile::default() })?;
+        state_file::write(&staging, node, state)?;
+    }
     create(path, &RecordFile { has_joined: true, successor: file.successor, ..RecordFile::default() }, options)
 }
 
-/// Moves the server's log, and these entries of the node's directory, into new directories next to them. Returns the one for the entries.
-fn set_aside(path: &Path, node: NodeId, names: &[&str], options: &DirOptions) -> Result<PathBuf> {
-    let name = format!("{ASIDE}{}", DateTime::<Utc>::from(SystemTime::now()).format("%Y%m%dT%H%M%S%.3fZ"));
+/// Moves the server's log, and these entries of the node's directory, into the staging directories next to them. It can be repeated.
+fn stage(path: &Path, node: NodeId, names: &[&str], options: &DirOptions) -> Result<()> {
     let log = node.to_string();
     if let Some(logs) = options.wal_dir.as_deref().filter(|logs| logs.join(&log).exists()) {
-        move_into(logs, &name, &[&log])?;
+        move_to_staging(logs, &[&log])?;
     }
-    move_into(path, &name, names)
+    move_to_staging(path, names)
 }
 
-fn move_into(dir: &Path, name: &str, entries: &[&str]) -> Result<PathBuf> {
+fn move_to_staging(dir: &Path, entries: &[&str]) -> Result<()> {
+    let staging = dir.join(STAGING);
+    make_dir(&staging)?;
+    for entry in entries.iter().filter(|entry| dir.join(entry).exists() && !staging.join(entry).exists()) {
+        fs::rename(dir.join(entry), staging.join(entry)).map_err(|err| Error::io("rename", dir.join(entry), err))?;
+    }
+    sync_dir(&staging).and_then(|()| sync_dir(dir))
+}
+
+/// Turns the staging directory, if there is one, into the newest copy, and deletes the copies beyond the limit. Returns the new copy.
+fn keep_staged(dir: &Path) -> Result<Option<PathBuf>> {
+    let staging = dir.join(STAGING);
+    if !staging.exists() {
+        return Ok(None);
+    }
     let mut older: Vec<PathBuf> = list_with_prefix(dir, ASIDE)?.into_iter().map(|(_, path)| path).collect();
     older.sort();
-    let aside = dir.join(name);
-    make_dir(&aside)?;
-    for entry in entries.iter().filter(|entry| dir.join(entry).exists()) {
-        fs::rename(dir.join(entry), aside.join(entry)).map_err(|err| Error::io("rename", dir.join(entry), err))?;
-    }
-    sync_dir(&aside).and_then(|()| sync_dir(dir))?;
+    let aside = dir.join(format!("{ASIDE}{}", DateTime::<Utc>::from(SystemTime::now()).format("%Y%m%dT%H%M%S%.3fZ")));
+    fs::rename(&staging, &aside).map_err(|err| Error::io("rename", &staging, err))?;
+    sync_dir(dir)?;
     older.iter().rev().skip(ASIDE_MAX - 1).try_for_each(|path| remove_tree(path))?;
-    Ok(aside)
+    Ok(Some(aside))
 }
 
 #[cfg(test)]
@@ -276,6 +294,20 @@ mod tests {
         record.remove_node(leave(root.path(), &options, &NodeState::Removed { cluster: 7 }, "old"), SystemTime::now());
         record::write(root.path(), &RecordFile { record: Some(record), ..RecordFile::default() }).unwrap();
         assert!(matches!(NodeDir::open(root.path(), &options), Err(Error::Removed)) && root.path().join(SERVER).exists());
+    }
+
+    #[test]
+    fn failed_attempts_to_start_over_lose_no_data() {
+        let (root, options) = (tempfile::tempdir().unwrap(), DirOptions::default());
+        leave(root.path(), &options, &NodeState::Removed { cluster: 7 }, "old");
+        let obstacle = root.path().join(format!("{FILE}.new"));
+        fs::create_dir(&obstacle).unwrap();
+        for _ in 0..=ASIDE_MAX {
+            assert!(matches!(NodeDir::open(root.path(), &options), Err(Error::Io { .. })));
+        }
+        fs::remove_dir(&obstacle).unwrap();
+        NodeDir::open(root.path(), &options).unwrap();
+        assert_eq!(marks_aside(root.path(), SERVER), ["old"]);
     }
 
     #[cfg(feature = "tls")]

@@ -8,6 +8,11 @@ pub(super) fn waiting_for(paxos: &PaxosNode, errors: &[Option<&str>]) -> String 
     if let Some(conflict) = conflict(paxos) {
         return conflict;
     }
+    if let Some(cluster) = paxos.read_only_cluster() {
+        return format!(
+            "cluster {cluster:032x} at the entries of JOIN is read-only because there is an older one; this node waits for that"
+        );
+    }
     let list = paxos.list();
     let (mut ready, mut missing) = (0, Vec::new());
     for ((entry, status), error) in list.entries.iter().zip(paxos.standings()).zip(errors) {

@@ -107,6 +107,7 @@ fn errors_name_the_invalid_tls_setting() {
         (&[join, here, ca, cert, key, ("KV_PLAINTEXT", "true")], "KV_TLS_CA is set, and KV_PLAINTEXT is true; unset one"),
         (&[join, here, ("KV_TOKEN", "a secret of 23 bytes...")], "KV_TOKEN is too short for TLS"),
         (&[join, here, ca, cert, key, ("KV_TLS_MODE", "required")], "KV_TLS_MODE is for certificates from KV_TOKEN"),
+        (&[join, here, ("KV_TOKEN", "a secret of 24 bytes...."), ("KV_PREVIOUS_TOKEN", "short")], "KV_PREVIOUS_TOKEN is too short"),
         (&[join, here, ("KV_PEER_TLS_CA", "x")], "KV_PEER_TLS_CA is set, and KV_TLS_CA is not"),
         (&[join, here, ca, cert, key, ("KV_PEER_TLS_CERT", "x")], "KV_PEER_TLS_CERT is set, and KV_PEER_TLS_KEY is not"),
         (&[join, here, ca, cert, key, ("KV_PEER_TLS_KEY", "x")], "KV_PEER_TLS_KEY is set, and KV_PEER_TLS_CERT is not"),

@@ -127,6 +127,9 @@ fn validate_token(config: &EmbedConfig) -> Result<()> {
         let hint = "use the output of `openssl rand -hex 32`, or set KV_PLAINTEXT=true if the network is trusted";
         return invalid(format!("KV_TOKEN is too short for TLS, which needs {TOKEN_BYTES_MIN} bytes or more; {hint}"));
     }
+    if config.previous_token.is_set() && config.previous_token.len() < TOKEN_BYTES_MIN && config.is_tls() {
+        return invalid("KV_PREVIOUS_TOKEN is too short for TLS, and is accepted only with KV_TLS_MODE=prepare; unset it");
+    }
     if config.cert_lifetime.is_zero() {
         return invalid("KV_CERT_LIFETIME is 0s; a certificate needs some lifetime, such as 168h");
     }

@@ -245,6 +245,7 @@ impl Outputs {
         self.publisher.set(Access::ReadOnly, &err.to_string(), false, false, true);
         self.peers.send_replace(Vec::new());
         self.report.set(|facts| facts.node = Weak::new());
+        self.runtime_end.announce();
         self.failed.send_replace(Some(err.clone()));
     }
 

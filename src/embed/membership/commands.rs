@@ -1,7 +1,7 @@
 //! Executes operators' commands other than changes of the servers: list, drain, credentials, rotation of the CA, and resume.
 
 use std::sync::atomic::Ordering;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
@@ -78,7 +78,8 @@ fn list(node: &NodeContext) -> Vec<ListedNode> {
         let is_leader = member.leadership.leader() == id;
         nodes.push(ListedNode { is_member: true, votes: info.votes, is_leader, ..contact.map_or_else(silent, listed) });
     }
-    nodes.extend(contacts.into_iter().map(listed));
+    // A former server is listed again when it reports as a client.
+    nodes.extend(contacts.into_iter().filter(|contact| contact.report.member == 0).map(listed));
     nodes
 }
 
@@ -121,12 +122,15 @@ fn credentials(node: &NodeContext, identity: Option<&NodeIdentity>) -> Result<Ou
     let subject = Subject { node: identity.node, key: identity.key.clone(), server: None };
     let certificate = certificates::issue(&node.record, &subject, CREDENTIALS_LIFETIME)?.into();
     tracing::info!(id = %NodeId(identity.node), "issued a client certificate to an operator");
-    let authorities = node.record.get(|record| record.trust(SystemTime::now()).authorities);
+    let authorities = node.trust().authorities;
     Ok(Outcome { certificate, authorities: authorities.into_iter().map(Into::into).collect(), ..Outcome::default() })
 }
 
 async fn rotate_ca(node: &NodeContext) -> Result<()> {
-    match node.record.get(|record| record.trusted_authorities(SystemTime::now()).len()) {
+    // A server that is cut off must not hand out a CA that the others never learn of.
+    let barrier = node.member().ok_or(Error::Stopped)?.reads.barrier().await;
+    barrier.map_err(|err| ineligible(reason::NOT_READY, format!("this server reaches no quorum: {err}")))?;
+    match node.trust().authorities.len() {
         1 if node.certificates.is_some() => certificates::add_authority(&node.record, ACTIVATION_DELAY).await?,
         2.. => return Err(ineligible(reason::BUSY, "the previous rotation of the CA is not complete; try again in a minute")),
         _ => return Err(no_own_ca()),

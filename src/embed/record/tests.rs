@@ -1,5 +1,6 @@
 use std::time::UNIX_EPOCH;
 
+use super::super::bootstrap::node_dir::{DirOptions, NodeDir};
 use super::super::bootstrap::wire::id;
 use super::*;
 use crate::proto::node::Origin;
@@ -82,7 +83,7 @@ fn full_record_fits_a_message() {
 fn damaged_and_newer_files_are_refused() {
     let dir = tempfile::tempdir().unwrap();
     assert_eq!(read(dir.path()).unwrap(), None);
-    let file = RecordFile { format: FORMAT, record: Some(diverged()[0].clone()), has_joined: true, successor: id(9) };
+    let file = RecordFile { format: FORMAT, record: Some(diverged()[0].clone()), has_joined: true, successor: id(9), clock_offset_ms: -5 };
     write(dir.path(), &file).unwrap();
     assert_eq!(read(dir.path()).unwrap(), Some(file));
     let (path, mut newer) = (dir.path().join(FILE), RecordFile { format: FORMAT + 1, ..RecordFile::default() }.encode_to_vec());
@@ -96,4 +97,28 @@ fn damaged_and_newer_files_are_refused() {
     newer.extend(crc32c::crc32c(&newer).to_be_bytes());
     std::fs::write(&path, newer).unwrap();
     assert!(matches!(read(dir.path()), Err(Error::Format { .. })));
+}
+
+#[test]
+fn known_origin_replaces_an_assumed_one() {
+    let record = |created_ms| Record { origin: Some(Origin { created_ms, ..Origin::default() }), ..Record::default() };
+    for (mut own, other) in [(record(CREATED_BEFORE_RECORDS), record(9)), (record(9), record(CREATED_BEFORE_RECORDS))] {
+        own.merge(&other, Role::Server);
+        assert_eq!(own, record(9));
+    }
+}
+
+#[tokio::test]
+async fn servers_follow_a_faster_clock_and_clients_any() {
+    let root = tempfile::tempdir().unwrap();
+    let (dir, _) = NodeDir::open(root.path(), &DirOptions::default()).unwrap();
+    let (saver, thread) = Saver::start(dir.into()).unwrap();
+    let store = RecordStore::new(RecordFile::default(), saver);
+    let hours = |offset_ms: i64| (offset_ms as f64 / 3.6e6).round() as i64;
+    for (ahead, role, expected) in [(-2, Role::Server, 0), (2, Role::Server, 2), (1, Role::Server, 2), (-3, Role::Client, -3)] {
+        store.follow_clock(unix_ms(SystemTime::now()).saturating_add_signed(ahead * 3_600_000), role).await.unwrap();
+        assert_eq!(hours(unix_ms(store.authority_time()) as i64 - unix_ms(SystemTime::now()) as i64), expected);
+        assert_eq!(hours(read(root.path()).unwrap().unwrap().clock_offset_ms), expected);
+    }
+    thread.stop().await;
 }

@@ -57,6 +57,11 @@ impl KnownClusters {
         self.by_entry.get(&entry).map(|known| known.decision.cluster).or_else(|| self.stored.get(&entry).copied())
     }
 
+    pub fn forget(&mut self, cluster: u128) {
+        self.by_entry.retain(|_, known| known.decision.cluster != cluster);
+        self.announced.remove(&cluster);
+    }
+
     /// Records a response, and whether the node belongs to a cluster.
     pub fn answered(&mut self, entry: usize, now: u64, belongs: bool) {
         self.answered.insert(entry, now);

@@ -13,7 +13,9 @@ pub(super) struct BootstrapPolicy {
     listens_until: u64,
     is_forbidden: bool,
     /// The only cluster that the node may join.
-    pub only: Option<u128>,
+    only: Option<u128>,
+    /// The entries whose nodes belong to a cluster that has met an older one, with that cluster.
+    read_only: BTreeMap<usize, u128>,
     /// The placement of the node at each entry of the list.
     placements: BTreeMap<usize, Placement>,
 }
@@ -40,11 +42,24 @@ impl PaxosNode {
     }
 
     pub(super) fn may_bootstrap(&self) -> bool {
-        self.clusters.is_empty() && !self.is_forbidden() && !self.is_listening()
+        self.clusters.is_empty() && !self.is_forbidden() && !self.is_listening() && self.read_only_cluster().is_none()
     }
 
     pub(super) fn may_join(&self, cluster: u128) -> bool {
-        self.policy.only.is_none_or(|only| only == cluster)
+        self.policy.only.is_none_or(|only| only == cluster) && !self.policy.read_only.values().any(|other| *other == cluster)
+    }
+
+    /// Records whether the cluster at an entry has met an older one. This node then waits for the older one.
+    pub(crate) fn set_read_only(&mut self, at: usize, cluster: u128, is_read_only: bool) {
+        self.policy.read_only.remove(&at);
+        if is_read_only {
+            self.policy.read_only.insert(at, cluster);
+            self.clusters.forget(cluster);
+        }
+    }
+
+    pub(crate) fn read_only_cluster(&self) -> Option<u128> {
+        self.policy.read_only.values().next().copied()
     }
 
     /// Records the placement that the node at an entry has reported.
@@ -75,8 +90,24 @@ impl PaxosNode {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{JoinList, NodeState, Unbound, node_info};
+    use super::super::{ClusterView, Decision, JoinList, NodeId, NodeResponse, NodeState, Unbound, node_info};
     use super::*;
+
+    #[test]
+    fn announced_older_cluster_is_preferred_to_a_read_only_one() {
+        let view =
+            |cluster| ClusterView { decision: Decision { cluster, founders: vec![node_info(1)] }, servers: vec![node_info(1)], as_of: 0 };
+        let joined = |is_read_only| {
+            let list = JoinList::new(vec!["a:1".into(), "b:1".into()], 1);
+            let mut paxos = PaxosNode::new(node_info(0), list, NodeState::Unbound(Unbound::default()));
+            paxos.announced(view(7));
+            paxos.set_read_only(1, 8, is_read_only);
+            paxos.handle_response(1, NodeResponse::Bound { who: NodeId(1), known: view(8) });
+            paxos.join_only_cluster();
+            paxos.bound().map(|(_, known)| known.decision.cluster)
+        };
+        assert_eq!((joined(false), joined(true)), (Some(8), Some(7)));
+    }
 
     #[test]
     fn founders_are_eligible_and_spread_over_zones() {
