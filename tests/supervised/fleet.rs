@@ -1,6 +1,7 @@
 //! Assertions on a [`Fleet`], and a node in this process that writes to it.
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -11,9 +12,14 @@ use tempfile::TempDir;
 
 use crate::loopback::{TIMEOUT, TOKEN};
 
+/// The binary under test.
+pub fn binary() -> PathBuf {
+    std::env::var_os("QUORATE_BIN").unwrap_or_else(|| env!("CARGO_BIN_EXE_quorate").into()).into()
+}
+
 /// A fleet with TLS from a token.
 pub fn fleet(count: usize, listed: usize) -> Fleet {
-    let mut fleet = Fleet::new(env!("CARGO_BIN_EXE_quorate"), env!("CARGO_TARGET_TMPDIR"), count, listed);
+    let mut fleet = Fleet::new(binary(), env!("CARGO_TARGET_TMPDIR"), count, listed);
     fleet.set_all("KV_TOKEN", TOKEN);
     fleet
 }

@@ -1,5 +1,6 @@
 //! Supervised nodes in this process.
 
+use std::path::Path;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -8,6 +9,7 @@ use quorate::Error;
 use quorate::embed::admin::{Admin, NodeSummary};
 use quorate::embed::{EmbedConfig, Node, Role, TlsMode, Token};
 use tempfile::TempDir;
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::nodes;
 
@@ -16,8 +18,24 @@ pub const TIMEOUT: Duration = Duration::from_secs(120);
 
 pub const TOKEN: &str = "a token that is long enough for TLS";
 
+/// Limits the clusters that run at once. An overloaded machine keeps unoptimised nodes from ever counting as writable.
+static CLUSTERS: Semaphore = Semaphore::const_new(2);
+
+/// The directory of a cluster, and its turn to run.
+pub struct Site {
+    dir: TempDir,
+    _turn: SemaphorePermit<'static>,
+}
+
+impl Site {
+    pub fn path(&self) -> &Path {
+        self.dir.path()
+    }
+}
+
 /// Configures `count` nodes with TLS from a token, of which the first `listed` are in `JOIN`.
-pub fn configs(count: usize, listed: usize) -> (TempDir, Vec<EmbedConfig>) {
+pub async fn configs(count: usize, listed: usize) -> (Site, Vec<EmbedConfig>) {
+    let turn = CLUSTERS.acquire().await.unwrap();
     let (dir, places) = (tempfile::tempdir().unwrap(), nodes::places(count));
     let config = |at: usize| {
         let mut config = nodes::config(dir.path(), at, places[at], nodes::join(&places[..listed]));
@@ -25,7 +43,7 @@ pub fn configs(count: usize, listed: usize) -> (TempDir, Vec<EmbedConfig>) {
         config
     };
     let configs = (0..count).map(config).collect();
-    (dir, configs)
+    (Site { dir, _turn: turn }, configs)
 }
 
 pub fn address(config: &EmbedConfig) -> String {

@@ -4,6 +4,8 @@
 //! cargo test --test supervised                           nodes in this process, on loopback
 //! cargo test --test supervised -- --include-ignored      also `quorate embed` processes in network namespaces; needs root and iproute2
 //! ```
+//!
+//! `QUORATE_BIN` names another binary for those processes. Dozens of unoptimised ones overload a small machine.
 #![forbid(unsafe_code)]
 
 mod chaos;

@@ -10,7 +10,7 @@ use crate::nodes::{get, put, stop_all};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn servers_spread_over_zones() {
-    let (_dir, mut configs) = configs(6, 4);
+    let (_dir, mut configs) = configs(6, 4).await;
     for (config, zone) in configs.iter_mut().zip(["a", "a", "d", "b", "c", "c"]) {
         // This also shortens the time before a server is moved.
         (config.zone, config.replace_after) = (zone.into(), Some(Duration::from_secs(5)));
@@ -34,7 +34,7 @@ async fn servers_spread_over_zones() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn five_servers_replace_two_dead_ones() {
-    let (_dir, mut configs) = configs(7, 5);
+    let (_dir, mut configs) = configs(7, 5).await;
     for config in &mut configs {
         (config.server_count, config.replace_after) = (Some(5), Some(Duration::from_secs(5)));
     }
@@ -49,7 +49,7 @@ async fn five_servers_replace_two_dead_ones() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_servers_grow_to_five() {
-    let (_dir, configs) = configs(5, 3);
+    let (_dir, configs) = configs(5, 3).await;
     let nodes = supervise(&configs).await;
     let clients = [address(&configs[3]), address(&configs[4])];
     eventually("the clients are promoted", TIMEOUT, async || nodes[3].grow(&[&clients[0], &clients[1]]).await).await;
@@ -60,7 +60,7 @@ async fn three_servers_grow_to_five() {
 /// Two storage nodes, and a small machine that only breaks ties.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leadership_follows_priorities() {
-    let (_dir, mut configs) = configs(3, 3);
+    let (_dir, mut configs) = configs(3, 3).await;
     (configs[0].leader_priority, configs[2].leader_priority) = (0, 5);
     let until_leads = async |configs: &[_], name: &str| {
         until_listed(&configs[0], &format!("{name} leads"), |nodes| nodes.iter().any(|node| node.is_leader && node.name == name)).await

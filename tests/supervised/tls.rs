@@ -9,7 +9,7 @@ use quorate::client::{RemoteOptions, TlsFiles};
 use quorate::embed::admin::Admin;
 use quorate::embed::{Access, EmbedConfig, Token};
 
-use crate::fleet::{Observer, command, fleet, healths, list, until_health, until_logged, until_writable};
+use crate::fleet::{Observer, binary, command, fleet, healths, list, until_health, until_logged, until_writable};
 use crate::loopback::{TIMEOUT, configs, restart, supervise};
 use crate::nodes::{get, put, stop_all, until, until_access};
 
@@ -36,7 +36,7 @@ async fn until_rejected(config: &EmbedConfig, dir: &Path) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn certificates_renew_and_the_token_rotates() {
-    let (_dir, mut configs) = configs(4, 3);
+    let (_dir, mut configs) = configs(4, 3).await;
     configs.iter_mut().for_each(|config| config.cert_lifetime = Duration::from_secs(10));
     let mut nodes = supervise(&configs).await;
     put(nodes[3].client(), "key", "first").await;
@@ -61,7 +61,7 @@ async fn certificates_renew_and_the_token_rotates() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn credentials_work_until_revoked_or_the_ca_rotates() {
-    let (dir, configs) = configs(4, 3);
+    let (dir, configs) = configs(4, 3).await;
     let mut nodes = supervise(&configs).await;
     let [revoked, rotated, fresh] = ["revoked", "rotated", "fresh"].map(|name| dir.path().join(name));
     let id = write_credentials(&configs[0], &revoked).await;
@@ -163,7 +163,7 @@ async fn released_nodes_upgrade_and_gain_zones_and_tls() {
     put(observer.node.client(), "key", "from the release").await;
     observer.node.shutdown().await.unwrap();
 
-    roll(&mut fleet, &[3, 0, 1, 2], |fleet, node| fleet.set_binary(node, env!("CARGO_BIN_EXE_quorate"))).await;
+    roll(&mut fleet, &[3, 0, 1, 2], |fleet, node| fleet.set_binary(node, binary())).await;
     // These take effect with the restarts for TLS.
     all.into_iter().for_each(|node| fleet.set(node, "KV_ZONE", ["a", "a", "b", "c"][node]));
     move_to_tls(&mut fleet, &all).await;
