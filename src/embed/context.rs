@@ -168,10 +168,22 @@ impl NodeContext {
 
     /// The clients that are up and were not removed.
     pub fn clients(&self) -> Vec<Contact> {
-        let members = self.member_nodes();
-        let mut clients = self.roster.select(|contact| contact.is_recent() && contact.report.member == 0);
-        clients.retain(|client| !members.values().any(|node| *node == client.who.node) && !self.is_removed(client.who.node));
-        clients
+        self.non_members().into_iter().filter(|contact| contact.is_recent() && contact.report.member == 0).collect()
+    }
+
+    /// The nodes that are neither members nor removed, whether or not they are up. A former server counts while it may be about to report
+    /// as a client, unless its machine has come back as another node.
+    pub fn non_members(&self) -> Vec<Contact> {
+        let (members, all) = (self.member_nodes(), self.roster.select(|_| true));
+        let is_superseded =
+            |contact: &Contact| all.iter().any(|other| other.who.peer_url == contact.who.peer_url && other.last > contact.last);
+        let is_listed = |contact: &&Contact| {
+            let is_member = members.values().any(|node| *node == contact.who.node);
+            !is_member
+                && !self.is_removed(contact.who.node)
+                && (contact.report.member == 0 || contact.is_recent() && !is_superseded(contact))
+        };
+        all.iter().filter(is_listed).cloned().collect()
     }
 
     pub fn is_removed(&self, node: NodeId) -> bool {

@@ -53,6 +53,9 @@ const RETRY_MAX: Duration = Duration::from_secs(30);
 /// How long a node that is not supervised waits, after the removal of its member, to learn whether an operator has removed the node too.
 const EVICTION_WAIT: Duration = Duration::from_millis(2500);
 
+/// How long a client's start waits for its certificate, without which the servers refuse its first calls.
+const CERTIFICATE_WAIT: Duration = Duration::from_millis(1500);
+
 /// The host's means to stop a node.
 #[derive(Default)]
 pub(super) struct Control {
@@ -271,6 +274,7 @@ impl Supervisor<'_> {
     /// Starts the server, if the node's role is server. Stops waiting for other nodes after the start timeout, or a departure.
     async fn start_server(&self, parts: &mut NodeParts) -> Result<()> {
         if parts.node.role() == Role::Client {
+            let _ = timeout(CERTIFICATE_WAIT, parts.wait_for_certificate(&self.config, &self.late)).await;
             return Ok(());
         }
         let (cancel, mut departure) = (self.late.child_token(), parts.node.departure.subscribe());

@@ -130,4 +130,9 @@ async fn replaced_server_returns_as_a_client() {
     until_logged(&fleet, &[0], "its data was set aside").await;
     let table = command(&fleet, &["list"]).await;
     assert!(table.starts_with("NAME") && table.lines().any(|line| line.starts_with("n0 ") && line.contains(" client ")), "{table}");
+
+    // A machine is decommissioned by one script.
+    command(&fleet, &["drain", "n3"]).await;
+    assert_eq!(fleet.command(&["remove", "n3"]).as_deref(), Ok("n3 was removed\n"));
+    assert_eq!(fleet.wait_for_exit(3).await.code(), Some(1));
 }

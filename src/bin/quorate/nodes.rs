@@ -81,13 +81,15 @@ pub fn run(args: &[String]) -> ExitCode {
 async fn execute(command: Command, config: &EmbedConfig) -> Result<String, Error> {
     let admin = Admin::new(config)?;
     match command {
-        Command::Change(change) => admin.change(&change).await.map(|()| match change {
-            MembershipChange::Grow { nodes } => format!("{} will be servers {RESTART}", nodes.join(" and ")),
-            MembershipChange::Replace { by, .. } => format!("{by} will be a server {RESTART}"),
-            MembershipChange::Remove { server } => {
-                format!("removed {server}; for a node that was being promoted, only the promotion was cancelled")
-            }
-        }),
+        Command::Change(change) => {
+            let done = match &change {
+                MembershipChange::Grow { nodes } => format!("{} will be servers {RESTART}", nodes.join(" and ")),
+                MembershipChange::Replace { by, .. } => format!("{by} will be a server {RESTART}"),
+                MembershipChange::Remove { server } if is_learner(&admin, server).await => format!("{server} is no longer being promoted"),
+                MembershipChange::Remove { server } => format!("{server} was removed"),
+            };
+            admin.change(&change).await.map(|()| done)
+        }
         Command::List { as_json: true } => Ok(admin.nodes().await?.iter().map(to_json).collect::<serde_json::Value>().to_string()),
         Command::List { as_json: false } => Ok(table(&admin.nodes().await?)),
         Command::Drain(name) => admin.drain(&name).await.map(|()| format!("{name} is a client, and is not promoted until it restarts")),
@@ -100,6 +102,13 @@ async fn execute(command: Command, config: &EmbedConfig) -> Result<String, Error
         }
         Command::Resume => admin.resume().await.map(|()| "the cluster accepts writes".into()),
     }
+}
+
+async fn is_learner(admin: &Admin, name: &str) -> bool {
+    let is_meant = |node: &NodeSummary| {
+        [&node.name, &node.id, &node.address].contains(&&name.to_owned()) || node.address.starts_with(&format!("{name}:"))
+    };
+    admin.nodes().await.is_ok_and(|nodes| nodes.iter().any(|node| node.role == Role::Server && !node.votes && is_meant(node)))
 }
 
 fn role(node: &NodeSummary) -> &'static str {

@@ -43,7 +43,7 @@ use crate::server::{NodeHooks, Origin, Server};
 use crate::status::unix_ms;
 use crate::tls::{self, Acceptor};
 
-/// How often a starting server checks whether it has its certificate.
+/// How often a starting node checks whether it has its certificate.
 const CERTIFICATE_POLL: Duration = Duration::from_millis(20);
 
 /// The member id of a server whose data is gone. No member has it.
@@ -152,6 +152,16 @@ impl NodeParts {
         Ok(())
     }
 
+    /// Waits until the node has the certificate that it needs for its role, or `cancel` is cancelled. Returns whether it has.
+    pub async fn wait_for_certificate(&self, config: &EmbedConfig, cancel: &CancellationToken) -> bool {
+        while config.is_tls() && !self.node.has_certificate() {
+            if cancel.run_until_cancelled(tokio::time::sleep(CERTIFICATE_POLL)).await.is_none() {
+                return false;
+            }
+        }
+        true
+    }
+
     /// Starts the node's server. Stops waiting for other nodes when `cancel` is cancelled.
     ///
     /// # Errors
@@ -166,8 +176,8 @@ impl NodeParts {
         }
         let member = server_config(config, &self.dir, node.me(), grant, &known)?;
         let late = |missing: &str| Error::Unavailable(format!("no other server has sent {missing} within {:?}", config.start_timeout));
-        while config.is_tls() && !node.has_certificate() {
-            cancel.run_until_cancelled(tokio::time::sleep(CERTIFICATE_POLL)).await.ok_or_else(|| late("the cluster's CA"))?;
+        if !self.wait_for_certificate(config, cancel).await {
+            return Err(late("the cluster's CA"));
         }
         let (report, tls) = (Arc::downgrade(report), node.dialer.tls.as_ref().map(|tls| tls.for_server()).transpose()?);
         let notes = Arc::new(move || report.upgrade().map(|report| report.notes()).unwrap_or_default());

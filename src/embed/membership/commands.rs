@@ -56,8 +56,6 @@ pub(in crate::embed) async fn execute(node: &NodeContext, command: &Command, ide
 fn list(node: &NodeContext) -> Vec<ListedNode> {
     let (Some(member), Some(known)) = (node.member(), node.known()) else { return Vec::new() };
     let own = Contact { who: node.me().clone(), report: node.report(), last: Instant::now(), since: Instant::now() };
-    let mut contacts = node.roster.select(|contact| !node.is_removed(contact.who.node));
-    contacts.push(own);
     let listed = |contact: Contact| ListedNode {
         who: Some(wire::node_to(&contact.who)),
         last_contact_ms_ago: Some(contact.last.elapsed().as_millis() as u64),
@@ -68,7 +66,7 @@ fn list(node: &NodeContext) -> Vec<ListedNode> {
     for (id, info) in member.membership.members().1 {
         // A member that was added by hand has no node.
         let of = ids.get(&id).copied().unwrap_or(NodeId(id.into()));
-        let contact = contacts.iter().position(|contact| contact.who.node == of).map(|at| contacts.swap_remove(at));
+        let contact = if of == own.who.node { Some(own.clone()) } else { node.roster.get(of) };
         let silent = || {
             let url = info.member.peer_urls.first().cloned().unwrap_or_default();
             let unknown = NodeInfo { node: of, name: info.member.name.clone(), peer_url: url.clone(), client_url: url };
@@ -78,8 +76,7 @@ fn list(node: &NodeContext) -> Vec<ListedNode> {
         let is_leader = member.leadership.leader() == id;
         nodes.push(ListedNode { is_member: true, votes: info.votes, is_leader, ..contact.map_or_else(silent, listed) });
     }
-    // A former server is listed again when it reports as a client.
-    nodes.extend(contacts.into_iter().filter(|contact| contact.report.member == 0).map(listed));
+    nodes.extend(node.non_members().into_iter().map(listed));
     nodes
 }
 

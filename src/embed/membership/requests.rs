@@ -12,6 +12,7 @@ use crate::embed::bootstrap::paxos::{NodeId, NodeInfo, NodeResponse, NodeStandin
 use crate::embed::config::address;
 use crate::embed::context::NodeContext;
 use crate::embed::probe::nodes::PeerAnswer;
+use crate::embed::roster::Contact;
 use crate::error::{ApplyError, Error, Result};
 use crate::member::membership::promotion::{ineligible, reason};
 use crate::proto::etcdserverpb::Member;
@@ -77,6 +78,7 @@ async fn remove(server: &Server, node: &NodeContext, port: u16, name: &str) -> R
     let ban = async |removed: NodeId| change_record(node, |record| record.remove_node(removed, SystemTime::now())).await;
     let id = match find(server, node, port, name) {
         Err(Error::Ineligible { reason, what }) if reason == reason::NOT_A_SERVER => {
+            let what = format!("{what}; and no client has that name, see `quorate node list`");
             return ban(find_other(node, port, name)?.ok_or(Error::Ineligible { reason, what })?).await;
         }
         found => found?,
@@ -87,13 +89,17 @@ async fn remove(server: &Server, node: &NodeContext, port: u16, name: &str) -> R
         return Err(ineligible(reason::NOT_READY, "another server has to remove this one"));
     }
     let removed = node.member_nodes().get(&id).copied().filter(|_| members.get(&id).is_some_and(|listed| listed.votes));
-    server.member().membership.remove(id).await.map_err(|err| match err {
-        Error::Apply(ApplyError::UnhealthyCluster | ApplyError::NotEnoughStarted) => {
-            ineligible(reason::QUORUM_AT_RISK, format!("without {name} too few live servers are left"))
+    match server.member().membership.remove(id).await {
+        Err(Error::Apply(ApplyError::UnhealthyCluster | ApplyError::NotEnoughStarted)) => {
+            return Err(ineligible(reason::QUORUM_AT_RISK, format!("without {name} too few live servers are left")));
         }
-        Error::Apply(ApplyError::MemberNotFound) => ineligible(reason::NOT_A_SERVER, format!("{name:?} is no longer a server")),
-        err => err,
-    })?;
+        // The node has just been drained or replaced, and this server had not applied that yet.
+        Err(Error::Apply(ApplyError::MemberNotFound)) if removed.is_some() => {}
+        Err(Error::Apply(ApplyError::MemberNotFound)) => {
+            return Err(ineligible(reason::NOT_A_SERVER, format!("{name:?} is no longer a server")));
+        }
+        other => other?,
+    }
     if server.member().membership.members().1.values().filter(|listed| listed.votes).count() == 2 {
         tracing::warn!("two servers are left, and neither may fail: promote another node");
     }
@@ -109,9 +115,8 @@ fn find_other(node: &NodeContext, port: u16, name: &str) -> Result<Option<NodeId
         return Ok(Some(id));
     }
     let address = address(name, port).unwrap_or_default();
-    let is_meant = |who: &NodeInfo| (who.name == name || host_port(&who.peer_url) == address) && !node.is_removed(who.node);
-    let mut clients = node.roster.select(|contact| contact.report.member == 0 && is_meant(&contact.who));
-    clients.retain(|client| !node.is_server(client.who.node));
+    let mut clients = node.non_members();
+    clients.retain(|Contact { who, .. }| who.name == name || host_port(&who.peer_url) == address);
     match &clients[..] {
         [] | [_] => Ok(clients.first().map(|client| client.who.node)),
         _ => Err(ineligible(AMBIGUOUS, format!("{} nodes have the name {name:?}; use the id from `quorate node list`", clients.len()))),

@@ -71,7 +71,7 @@ struct ProbeSchedule {
     followed: Option<String>,
     /// Whether this node knows no leader. Always true for a client.
     is_leaderless: bool,
-    /// On a server: the entries of JOIN, and the other servers.
+    /// On a server: the entries of JOIN, and the other servers. On a client that has just started: the servers that it has not reached.
     frequent: BTreeSet<String>,
     /// The nodes that may replace a dead server.
     candidates: BTreeSet<String>,
@@ -217,7 +217,7 @@ impl NodeProber {
         let (me, join) = (node.me(), config.join_urls());
         let mut clients: BTreeMap<String, NodeClient> = BTreeMap::new();
         let mut requests = FuturesUnordered::new();
-        let mut log = ForeignClusterLog::default();
+        let (mut log, began) = (ForeignClusterLog::default(), Instant::now());
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -236,7 +236,7 @@ impl NodeProber {
             let (cluster, now) = (known.decision.cluster, Instant::now());
             let (foreign, due) = {
                 let mut table = lock(&self.table);
-                let schedule = self.schedule(node, config, &known, &table);
+                let schedule = self.schedule(node, config, &known, &table, began.elapsed());
                 let addresses = table.addresses(&join, &known, me, &(&schedule.candidates | &schedule.frequent));
                 clients.retain(|url, _| addresses.contains(url));
                 (table.foreign_clusters(cluster, me.node), table.due(addresses, now, &schedule))
@@ -254,11 +254,20 @@ impl NodeProber {
         }
     }
 
-    fn schedule(&self, node: &NodeContext, config: &EmbedConfig, known: &ClusterView, table: &PeerTable) -> ProbeSchedule {
+    fn schedule(
+        &self,
+        node: &NodeContext,
+        config: &EmbedConfig,
+        known: &ClusterView,
+        table: &PeerTable,
+        uptime: Duration,
+    ) -> ProbeSchedule {
         if node.role() == Role::Client {
             let interval = config.replace_after.map_or(INTERVAL, |after| (after / 3).clamp(ANNOUNCE_INTERVAL_MIN, INTERVAL));
             let followed = table.followed(known, node.me().node).filter(|_| node.has_certificate());
-            return ProbeSchedule { followed, is_leaderless: true, interval, ..ProbeSchedule::default() };
+            let unaware = known.servers.iter().filter(|server| uptime < interval && node.roster.get(server.node).is_none());
+            let frequent = unaware.map(|server| server.peer_url.clone()).collect();
+            return ProbeSchedule { followed, is_leaderless: true, frequent, interval, ..ProbeSchedule::default() };
         }
         let is_leaderless = node.member().is_none_or(|member| !member.leadership.has_leader());
         let heard = node.roster.select(|contact| contact.report.member != 0 && contact.is_recent()).into_iter().map(|contact| contact.who);
