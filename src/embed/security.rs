@@ -105,6 +105,7 @@ impl Security {
     ///
     /// # Errors
     /// `Failed` if the key cannot be used.
+    #[cfg_attr(not(feature = "tls"), allow(unreachable_code, reason = "without TLS there is no key"))]
     pub fn use_own_ca(&mut self, config: &EmbedConfig, node: NodeId, key: NodeKey) -> Result<()> {
         let tls = NodeTls::new(node.0, key, config.is_tls())?;
         let connector = tls.server_connector()?;

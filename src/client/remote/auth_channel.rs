@@ -47,7 +47,7 @@ impl AuthConnector {
     pub fn new(options: &RemoteOptions) -> Result<AuthConnector> {
         options.validate()?;
         let tls = match options {
-            RemoteOptions { connector: Some(connector), .. } => Some(connector.clone()),
+            _ if options.connector.is_some() => options.connector.clone(),
             RemoteOptions { skip_verify: true, .. } => Some(tls::connector_without_verification(FILE_NAMES, &options.tls)?),
             _ if options.tls.is_empty() => None,
             _ => Some(tls::connector(FILE_NAMES, &options.tls)?),

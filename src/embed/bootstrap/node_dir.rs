@@ -111,6 +111,7 @@ impl NodeDir {
     ///
     /// # Errors
     /// `Corrupt` if the key is damaged, missing, or another node's; `Io`.
+    #[cfg_attr(not(feature = "tls"), allow(unreachable_patterns, reason = "without TLS there is no key"))]
     pub fn key(&self) -> Result<NodeKey> {
         if !self.has_key() {
             return create_key(&self.path);
