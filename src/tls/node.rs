@@ -9,7 +9,7 @@
 //! The embedded mode supplies the [`Trust`] and this node's certificate, and replaces both while the node runs.
 //!
 //! # Invariants
-//! - A certificate is refused, whoever signed it, if its key is not the one that its id is [derived](authority) from or pinned to.
+//! - A certificate must have its node's key, whoever signed it. The id is [derived](authority) from that key, or pinned to it.
 //! - The removal of a node also closes the connections that this node has accepted from it.
 
 use std::collections::BTreeMap;

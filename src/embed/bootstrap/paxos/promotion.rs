@@ -9,7 +9,7 @@
 //!
 //! # Invariants
 //! - Promotion neither bootstraps nor joins a cluster. A node refuses promotion if it has no cluster or belongs to a different cluster.
-//! - A node's role does not change while it runs. A promoted client remains a client until it restarts.
+//! - A promoted client remains a client until its next start. A supervised node makes that start by itself.
 //! - Only a newer entry of the Raft log changes the member ID that a promotion grants. A client that receives an old message again counts
 //!   as promoted until its next start, when it discovers that the member was removed.
 
