@@ -40,7 +40,8 @@ async fn node_joins_neither_of_two_clusters() {
     let dir = tempfile::tempdir().unwrap();
     let places = places(3);
     let (a, b) = (places[0].0, places[1].0);
-    // Bootstrap the two clusters separately, then give every node the complete list.
+    // Bootstrap the two clusters separately, then list both on each node. The lists differ: with equal lists the younger cluster would
+    // become read-only, and a new node would join the older one.
     let mut clusters = Vec::new();
     for (name, place) in [("a", places[0]), ("b", places[1])] {
         let node = Node::start(config(dir.path(), name, place, &[place])).await.unwrap();
@@ -49,7 +50,7 @@ async fn node_joins_neither_of_two_clusters() {
     }
     assert_ne!(clusters[0], clusters[1]);
     let first = Node::start(config(dir.path(), "a", places[0], &places)).await.unwrap();
-    let second = Node::start(config(dir.path(), "b", places[1], &places)).await.unwrap();
+    let second = Node::start(config(dir.path(), "b", places[1], &places[..2])).await.unwrap();
     assert_eq!((first.role(), second.role()), (Role::Server, Role::Server));
     for (node, cluster, port) in [(&first, &clusters[1], b), (&second, &clusters[0], a)] {
         let began = Instant::now();
