@@ -115,7 +115,8 @@ pub enum ErrorKind {
     Compacted,
     /// The revision does not exist yet.
     FutureRevision,
-    /// The space quota, or the disk, is full: writes that need space are refused.
+    /// The space quota, or the disk, is full: writes that need space are refused. The outcome of this write is unknown, because etcd
+    /// applies the write that exceeds its quota, and then returns this error.
     NoSpace,
     /// Too many requests are waiting. Nothing was done; try again later.
     Overloaded,

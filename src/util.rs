@@ -4,3 +4,4 @@ pub(crate) mod environment;
 pub(crate) mod log_limiter;
 pub(crate) mod sync;
 pub(crate) mod throttle;
+pub(crate) mod timetable;

@@ -132,8 +132,8 @@ fn connect(url: &str, options: &StoreOptions) -> object_store::Result<(Arc<dyn O
     let (scheme, prefix) = ObjectStoreScheme::parse(&parsed)?;
     // Settings come from the environment variables, the options and the URL, in this order of precedence.
     macro_rules! build {
-        ($builder:ty) => {{
-            let mut builder = <$builder>::from_env();
+        ($from_env:expr) => {{
+            let mut builder = $from_env;
             for (name, value) in options.reveal() {
                 let key = name.parse().map_err(|_| invalid(format!("there is no option {name:?}")))?;
                 builder = builder.with_config(key, value);
@@ -142,9 +142,10 @@ fn connect(url: &str, options: &StoreOptions) -> object_store::Result<(Arc<dyn O
         }};
     }
     let store: Arc<dyn ObjectStore> = match scheme {
-        ObjectStoreScheme::AmazonS3 => build!(AmazonS3Builder),
-        ObjectStoreScheme::GoogleCloudStorage => build!(GoogleCloudStorageBuilder),
-        ObjectStoreScheme::MicrosoftAzure => build!(MicrosoftAzureBuilder),
+        // Objects are removed one at a time, and some S3-compatible stores lack the request that removes several.
+        ObjectStoreScheme::AmazonS3 => build!(AmazonS3Builder::from_env().with_disable_bulk_delete(true)),
+        ObjectStoreScheme::GoogleCloudStorage => build!(GoogleCloudStorageBuilder::from_env()),
+        ObjectStoreScheme::MicrosoftAzure => build!(MicrosoftAzureBuilder::from_env()),
         _ => return Err(invalid("this kind of store is not supported; use s3://, gs:// or az://".into())),
     };
     Ok((store, prefix))

@@ -53,11 +53,13 @@ impl HttpConnector for StoreConnector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
         let invalid = |why: String| object_store::Error::Generic { store: "HTTP", source: why.into() };
         let option = |key: ClientConfigKey| options.get_config_value(&key);
+        // The spellings of `true` that object_store accepts.
+        let is_set = |key| option(key).is_some_and(|text| ["1", "true", "on", "yes", "y"].contains(&&*text.to_ascii_lowercase()));
         let unsupported = [
             (option(ClientConfigKey::ProxyUrl).is_some(), "proxies are not supported"),
-            (option(ClientConfigKey::AllowInvalidCertificates).as_deref() == Some("true"), "invalid certificates are not supported"),
-            (option(ClientConfigKey::NoSystemCertificates).as_deref() == Some("true"), "only the system's CAs are supported"),
-            (option(ClientConfigKey::Http2Only).as_deref() == Some("true"), "HTTP/2 is not supported"),
+            (is_set(ClientConfigKey::AllowInvalidCertificates), "invalid certificates are not supported"),
+            (is_set(ClientConfigKey::NoSystemCertificates), "only the system's CAs are supported"),
+            (is_set(ClientConfigKey::Http2Only), "HTTP/2 is not supported"),
         ];
         if let Some((_, why)) = unsupported.into_iter().find(|(is_set, _)| *is_set) {
             return Err(invalid(format!("{why}; unset that option")));
@@ -71,7 +73,7 @@ impl HttpConnector for StoreConnector {
         };
         Ok(HttpClient::new(StoreTransport {
             roots: self.roots.clone(),
-            allow_http: option(ClientConfigKey::AllowHttp).as_deref() == Some("true"),
+            allow_http: is_set(ClientConfigKey::AllowHttp),
             connect_timeout: duration(ClientConfigKey::ConnectTimeout, "connect_timeout", Duration::from_secs(5))?,
             response_timeout: duration(ClientConfigKey::Timeout, "timeout", Duration::from_secs(30))?,
         }))

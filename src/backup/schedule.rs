@@ -1,4 +1,4 @@
-//! The backup schedule: a cron expression, in UTC.
+//! The backup schedule: a timetable, and a random delay.
 //!
 //! ```text
 //! schedule "0 */12 * * *"    next(10:00) = 12:00    next(12:00) = 24:00    plus a random delay up to the jitter
@@ -8,10 +8,8 @@
 
 use std::time::{Duration, SystemTime};
 
-use chrono::{DateTime, Utc};
-use croner::Cron;
-
 use crate::util::environment;
+use crate::util::timetable::Timetable;
 
 /// Maximum sleep before the clock is read again, because the clock may be adjusted or the machine suspended.
 const SLEEP_MAX: Duration = Duration::from_secs(30);
@@ -19,18 +17,18 @@ const SLEEP_MAX: Duration = Duration::from_secs(30);
 /// When backups are due.
 #[derive(Debug)]
 pub(super) struct Schedule {
-    cron: Cron,
+    timetable: Timetable,
     jitter: Duration,
 }
 
 impl Schedule {
-    pub fn new(cron: Cron, jitter: Duration) -> Self {
-        Schedule { cron, jitter }
+    pub fn new(timetable: Timetable, jitter: Duration) -> Self {
+        Schedule { timetable, jitter }
     }
 
     /// The first scheduled time after `after`, if any.
     pub fn next(&self, after: SystemTime) -> Option<SystemTime> {
-        self.cron.find_next_occurrence(&DateTime::<Utc>::from(after), false).ok().map(SystemTime::from)
+        self.timetable.next(after)
     }
 
     /// A random delay below the jitter.
@@ -64,16 +62,21 @@ fn next_sleep(before: SystemTime, now: SystemTime, due: SystemTime) -> Result<Op
 
 #[cfg(test)]
 mod tests {
-    use std::str::FromStr;
+    use chrono::{DateTime, Utc};
 
     use super::*;
+    use crate::config::BackupConfig;
+
+    fn timetable(text: &str) -> Timetable {
+        BackupConfig { schedule: Some(text.into()), ..BackupConfig::new("dir") }.timetable().unwrap().unwrap()
+    }
 
     fn at(text: &str) -> SystemTime {
         DateTime::parse_from_rfc3339(text).unwrap().with_timezone(&Utc).into()
     }
 
     fn next(cron: &str, after: &str) -> Option<SystemTime> {
-        Schedule::new(Cron::from_str(cron).unwrap(), Duration::ZERO).next(at(after))
+        Schedule::new(timetable(cron), Duration::ZERO).next(at(after))
     }
 
     #[test]
@@ -85,6 +88,9 @@ mod tests {
             ("*/5 * * * * *", "2026-11-23T12:00:03.2Z", "2026-11-23T12:00:05Z"),
             ("30 2 29 2 *", "2026-11-23T12:00:00Z", "2028-02-29T02:30:00Z"),
             ("0 0 * * SUN", "2026-11-23T12:00:00Z", "2026-11-29T00:00:00Z"),
+            ("0/15 * * * *", "2026-11-23T12:16:00Z", "2026-11-23T12:30:00Z"),
+            ("@every 1h", "2026-11-23T12:00:00Z", "2026-11-23T13:00:00Z"),
+            ("@every 1h30m", "2026-11-23T12:10:00Z", "2026-11-23T13:30:00Z"),
             ("@daily", "2026-12-31T12:00:00Z", "2027-01-01T00:00:00Z"),
         ] {
             assert_eq!(next(cron, after), Some(at(due)), "{cron} after {after}");
@@ -94,7 +100,7 @@ mod tests {
 
     #[test]
     fn delay_is_below_jitter() {
-        let cron = Cron::from_str("@daily").unwrap();
+        let cron = timetable("@daily");
         assert_eq!(Schedule::new(cron.clone(), Duration::ZERO).delay(), Duration::ZERO);
         let schedule = Schedule::new(cron, Duration::from_secs(5));
         let delays: std::collections::BTreeSet<Duration> = (0..100).map(|_| schedule.delay()).collect();

@@ -9,13 +9,13 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
-use std::str::FromStr;
 use std::time::Duration;
 
-use croner::Cron;
+use croner::parser::CronParser;
 
 use super::{Config, Url, without_user};
 use crate::error::{Error, Result};
+use crate::util::timetable::Timetable;
 
 /// Maximum random delay of a scheduled backup: a day. [`BackupConfig::validate`] rejects a longer delay.
 pub const JITTER_MAX: Duration = Duration::from_secs(24 * 60 * 60);
@@ -92,15 +92,27 @@ impl BackupConfig {
         if self.keep_for.is_some_and(|age| age.is_zero()) {
             return Err(Error::Config("the maximum age of backups is 0; leave it unset for no limit".into()));
         }
-        self.cron().map(drop)
+        self.timetable().map(drop)
     }
 
     /// The parsed schedule.
-    pub(crate) fn cron(&self) -> Result<Option<Cron>> {
+    pub(crate) fn timetable(&self) -> Result<Option<Timetable>> {
         let Some(text) = &self.schedule else { return Ok(None) };
-        let wrong =
-            |err| Error::Config(format!("the schedule of backups is {text:?}: {err}; write a cron expression such as 0 */12 * * *"));
-        Cron::from_str(text).map(Some).map_err(wrong)
+        let timetable = match text.trim().strip_prefix("@every ") {
+            Some(interval) => super::parse_duration(interval.trim()).and_then(|interval| match interval.as_secs() {
+                0 => Err("the interval must be at least 1s".into()),
+                seconds => Ok(Timetable::Every(seconds)),
+            }),
+            // As in Kubernetes, `0/15` means `0-59/15`.
+            None => CronParser::builder()
+                .sloppy_ranges(true)
+                .build()
+                .parse(text)
+                .map(|cron| Timetable::Cron(cron.into()))
+                .map_err(|err| err.to_string()),
+        };
+        let expected = "write a cron expression such as 0 */12 * * *, or @every 12h";
+        timetable.map(Some).map_err(|why| Error::Config(format!("the schedule of backups is {text:?}: {why}; {expected}")))
     }
 }
 
@@ -337,6 +349,7 @@ mod tests {
             (|c| c.keep_for = Some(Duration::ZERO), "maximum age of backups is 0"),
             (|c| c.schedule = Some(String::new()), "schedule of backups is \"\""),
             (|c| c.schedule = Some("* * * *".into()), "\"* * * *\""),
+            (|c| c.schedule = Some("@every 10ms".into()), "at least 1s"),
             (|c| c.schedule = Some("60 * * * *".into()), "\"60 * * * *\""),
         ];
         for (change, want) in cases {

@@ -24,9 +24,6 @@
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
-use chrono::{DateTime, Utc};
-use croner::Cron;
-
 use crate::backup::{self, BackupConfig, BackupInfo, Backups, RunsSchedule, Status};
 use crate::client::Client;
 use crate::config::BackupLocation;
@@ -34,6 +31,7 @@ use crate::error::Result;
 use crate::metrics::Counters;
 use crate::status::unix_ms;
 use crate::util::sync::lock;
+use crate::util::timetable::Timetable;
 
 /// How often the store is listed to find other nodes' backups. Object stores are listed less often, because each request may cost money.
 const LIST_INTERVAL: Duration = Duration::from_secs(30);
@@ -62,7 +60,7 @@ enum Expected {
 /// Sets which backups the counters expect, so that the status page shows missing ones.
 struct Expectation {
     counters: Arc<Counters>,
-    schedule: Option<Cron>,
+    schedule: Option<Timetable>,
     jitter: Duration,
     /// How often the store is listed.
     interval: Duration,
@@ -90,7 +88,7 @@ impl Expectation {
         let Some(schedule) = self.schedule.as_ref().filter(|_| begun <= now) else { return };
         // An older attempt may be this node's own, from before a restart.
         let after = begun.checked_sub(self.jitter + START_TOLERANCE).map_or(self.started, |after| after.max(self.started));
-        if schedule.find_next_occurrence(&DateTime::<Utc>::from(after), false).is_ok_and(|due| SystemTime::from(due) <= begun) {
+        if schedule.next(after).is_some_and(|due| due <= begun) {
             self.set(Expected::All, now);
         }
     }
@@ -120,7 +118,7 @@ impl NodeBackups {
         let is_remote = BackupLocation::is_object_store(&config.dir);
         let expectation = Arc::new(Expectation {
             counters: counters.clone(),
-            schedule: config.cron()?,
+            schedule: config.timetable()?,
             jitter: config.jitter,
             interval: if is_remote { LIST_INTERVAL_REMOTE } else { LIST_INTERVAL },
             started: SystemTime::now(),
@@ -229,7 +227,7 @@ mod tests {
         counters.backups.begin(at(10, 720), Some(at(1, 0)));
         Expectation {
             counters,
-            schedule: "0 0 * * *".parse().ok(),
+            schedule: Some(Timetable::Every(24 * 60 * 60)),
             jitter: Duration::from_secs(5),
             interval: LIST_INTERVAL,
             started: at(10, 720),

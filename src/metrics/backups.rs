@@ -4,11 +4,9 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
-use chrono::{DateTime, Utc};
-use croner::Cron;
-
 use super::Counter;
 use crate::util::sync::lock;
+use crate::util::timetable::Timetable;
 
 /// How long a scheduled backup may take before it counts as missed, unless the next backup is due sooner.
 const GRACE: Duration = Duration::from_secs(3600);
@@ -34,7 +32,7 @@ pub struct Backups {
     since: AtomicU64,
     newest: AtomicU64,
     /// The schedule, and the maximum delay until a scheduled backup has started and is visible to this node.
-    expected: Mutex<Option<(Cron, Duration)>>,
+    expected: Mutex<Option<(Timetable, Duration)>>,
     failure: Mutex<Option<(SystemTime, String)>>,
 }
 
@@ -60,20 +58,19 @@ impl Backups {
     }
 
     /// Sets the schedule by which backups are due on any node. A backup becomes visible to this node at most `delay` after it is due.
-    pub(crate) fn expect(&self, schedule: Option<Cron>, delay: Duration) {
+    pub(crate) fn expect(&self, schedule: Option<Timetable>, delay: Duration) {
         *lock(&self.expected) = schedule.map(|schedule| (schedule, delay));
     }
 
     /// Returns the state for the status page, or `None` if backups are not enabled.
     pub(crate) fn state(&self, now: SystemTime) -> Option<BackupState> {
-        let time = |seconds: u64| DateTime::<Utc>::from_timestamp(seconds.try_into().ok()?, 0).filter(|_| seconds > 0);
+        let time = |seconds: u64| SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(seconds)).filter(|_| seconds > 0);
         let (since, newest) = (time(self.since.load(Ordering::Relaxed))?, time(self.newest()));
         let missed = lock(&self.expected).as_ref().and_then(|(schedule, delay)| {
-            let due = schedule.find_next_occurrence(&newest.unwrap_or(since), false).ok()?;
-            let late = schedule.find_next_occurrence(&due, false).map_or(due + GRACE, |next| next.min(due + GRACE));
-            (now > SystemTime::from(late) + *delay).then(|| due.into())
+            let due = schedule.next(newest.unwrap_or(since))?;
+            let late = schedule.next(due).map_or(due + GRACE, |next| next.min(due + GRACE));
+            (now > late + *delay).then_some(due)
         });
-        let newest = newest.map(SystemTime::from);
         let failure = lock(&self.failure).clone().filter(|(at, _)| Some(*at) > newest).map(|(_, error)| error);
         Some(BackupState { newest, missed, failure })
     }
@@ -112,7 +109,7 @@ mod tests {
         let backups = Backups::default();
         assert!(backups.state(at(2, 0)).is_none());
         backups.begin(at(2, 5), Some(at(2, 0)));
-        backups.expect("0 0 * * MON-FRI".parse().ok(), Duration::from_secs(60));
+        backups.expect(Some(Timetable::Cron(Box::new("0 0 * * MON-FRI".parse().unwrap()))), Duration::from_secs(60));
         let missed = |now| backups.state(now).unwrap().missed;
         assert_eq!((missed(at(5, 61)), missed(at(5, 62))), (None, Some(at(5, 0))));
         backups.fail(at(5, 1), "no room".into());

@@ -95,7 +95,7 @@ impl Store {
             ("aws_region", "nowhere-1".into()),
             ("aws_access_key_id", KEY.into()),
             ("aws_secret_access_key", SECRET.into()),
-            ("aws_allow_http", "true".into()),
+            ("aws_allow_http", "1".into()),
         ]
     }
 
@@ -275,15 +275,8 @@ fn answer(stream: TcpStream, state: &Mutex<State>) -> std::io::Result<()> {
             locked(state).objects.remove(&key);
             reply(&stream, "204 No Content", &[], b"", true)
         }
-        ("POST", None) => {
-            let body = String::from_utf8(body).unwrap();
-            let gone = between(&body, "<Key>", "</Key>");
-            for key in &gone {
-                locked(state).objects.remove(*key);
-            }
-            let gone: String = gone.iter().map(|key| format!("<Deleted><Key>{key}</Key></Deleted>")).collect();
-            ok(format!("<DeleteResult>{gone}</DeleteResult>"))
-        }
+        // Like some S3-compatible stores, this one has no bulk delete.
+        ("POST", None) => reply(&stream, "501 Not Implemented", &[], b"", true),
         ("GET", None) if query.contains_key("list-type") => {
             let state = locked(state);
             let after = query.get("continuation-token").cloned().unwrap_or_default();

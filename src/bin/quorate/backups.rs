@@ -93,7 +93,8 @@ pub fn restore(command: &RestoreCommand) -> ExitCode {
 fn restore_member(command: &RestoreCommand) -> Result<(String, Restored), Error> {
     let restored = backup::restore(&command.file, &command.options)?;
     let Restored { cluster_id, member_id, revision, keys, .. } = &restored;
-    Ok((format!("restored member {member_id:x} of the new cluster {cluster_id:x}, at revision {revision} with {keys} keys\n"), restored))
+    let cluster = if restored.from_cluster_id == *cluster_id { "etcd's cluster" } else { "the new cluster" };
+    Ok((format!("restored member {member_id:x} of {cluster} {cluster_id:x}, at revision {revision} with {keys} keys\n"), restored))
 }
 
 fn restore_node(command: &RestoreCommand) -> Result<(String, Restored), Error> {
