@@ -24,17 +24,17 @@
 //! # Differences from etcd
 //! - Every invalid flag, variable, file or combination exits with 2; etcd exits with 1 for some of them.
 //! - A variable that a flag overrides causes a warning; etcd, against its own documentation, refuses to start.
-//! - An unknown key in a file causes a warning; etcd ignores it silently. A second document in a file is rejected; etcd ignores it.
-//! - Negative durations are rejected; etcd treats them as zero, or misbehaves.
-//! - `--listen-client-urls` without `--advertise-client-urls` is accepted, as etcd accepts it in a file; etcd rejects it as a flag or variable.
-//! - `--client-cert-auth` is rejected without a CA, or without an `https` URL to check certificates at; etcd uses the system's CAs, and
-//!   accepts every client. A CA for clients may be combined with both plain and `https` URLs; the log then warns about the plain URLs.
+//! - An unknown key in a file causes a warning; etcd ignores it silently. So does a second document in a file.
+//! - A value with which etcd starts but cannot work, such as a negative duration, is replaced, with a warning.
+//! - `--listen-client-urls` without `--advertise-client-urls` is accepted, as etcd accepts it in a file; etcd rejects it as a flag or
+//!   variable.
 //! - Flags for features that are not supported are rejected; see `server_flags.rs` for the rule.
 
 mod args;
 mod backup;
 mod commands;
 mod completions;
+mod corrections;
 mod feature_gates;
 mod flag;
 mod help;
@@ -54,7 +54,7 @@ use std::fmt::Display;
 use std::io::{self, Read};
 use std::path::Path;
 
-use crate::config::{Config, REQUEST_BYTES_MAX};
+use crate::config::Config;
 use crate::error::{Error, Result};
 pub use backup::{BackupCommand, RestoreCommand};
 pub use log::PrintLog;
@@ -182,11 +182,8 @@ pub fn parse(
             apply(&mut settings, &mut notes, &all)?;
         }
     }
-    let request_bytes = &mut settings.config.max_request_bytes;
-    if *request_bytes > REQUEST_BYTES_MAX {
-        notes.push(Note::warning(format!("max-request-bytes is {request_bytes}; requests are limited to {REQUEST_BYTES_MAX} bytes")));
-        *request_bytes = REQUEST_BYTES_MAX;
-    }
+    corrections::correct(&mut settings, &mut notes);
+    settings.configure_rotation(&mut notes)?;
     settings.log.validate()?;
     settings.config.validate()?;
     Ok(Action::Run(Box::new(Run { config: settings.config, log: settings.log, notes })))
@@ -198,7 +195,14 @@ fn config_text(path: &str, bytes: io::Result<Vec<u8>>) -> Result<String> {
     if bytes.len() > CONFIG_FILE_BYTES_MAX {
         return Err(unusable(&format!("it is larger than {CONFIG_FILE_BYTES_MAX} bytes")));
     }
-    String::from_utf8(bytes).map_err(|_| unusable(&"it is not UTF-8"))
+    let utf16 =
+        |bytes: &[u8], unit: fn([u8; 2]) -> u16| String::from_utf16(&bytes.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>());
+    match &bytes[..] {
+        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes).ok(),
+        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes).ok(),
+        _ => String::from_utf8(bytes).ok(),
+    }
+    .ok_or_else(|| unusable(&"it is not UTF-8"))
 }
 
 /// Reads a configuration file, for [`parse`].

@@ -46,6 +46,7 @@ pub(crate) mod tls;
 mod tokens;
 mod url;
 mod validate;
+mod warnings;
 
 pub(crate) use self::access::BCRYPT_COSTS;
 pub(crate) use self::address::{INTERNET, source_ip};
@@ -55,6 +56,8 @@ pub use backup::{BUMP_REVISION, BackupConfig, InspectOptions, JITTER_MAX, Restor
 pub(crate) use backup::{BackupLocation, redacted_location};
 pub use discovery::Discovery;
 pub(crate) use duration::parse_duration;
+#[cfg(feature = "cli")]
+pub(crate) use tls::VALIDITY_YEARS_MAX;
 pub use tls::{CIPHER_SUITES, TlsFiles, TlsVersion, TransportSecurity};
 #[cfg(all(test, feature = "tls"))]
 pub(crate) use tokens::SIGN_METHODS;

@@ -1,7 +1,7 @@
 //! An etcd-v3-compatible key-value store that runs inside the process that needs it.
 //!
-//! [`Server::start`] turns a [`Config`] into a member of a cluster, and [`Server::client`] calls it without a socket. The same server speaks
-//! etcd's gRPC API on its client port, so that etcdctl, etcd's client libraries and programs built on them work unchanged.
+//! [`Server::start`] turns a [`Config`] into a member of a cluster, and [`Server::client`] calls it without a socket. The same server
+//! speaks etcd's gRPC API on its client port, so that etcdctl, etcd's client libraries and programs built on them work unchanged.
 //!
 //! ```
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -38,7 +38,8 @@
 //! - Every file is checksummed. Damaged data is never served; the error names the file.
 //! - Reads are linearizable unless they ask to be `serializable`. A watch gets every event once, in order.
 //! - No request makes a member panic. The library never exits the process, installs no logger and no signal handler, and leaves no task
-//!   behind after [`Server::shutdown`]; the storage engine, sled, keeps some idle threads for the whole process. Log lines go to [`tracing`].
+//!   behind after [`Server::shutdown`]; the storage engine, sled, keeps some idle threads for the whole process. Log lines go to
+//!   [`tracing`].
 //! - The host must be built with `panic = "unwind"`, the default. sled may panic on a damaged store, and quorate turns that into an error.
 // The docs of public modules link to private modules, which `cargo doc --document-private-items` shows.
 #![allow(rustdoc::private_intra_doc_links)]
@@ -54,6 +55,7 @@ mod channel;
 pub mod cli;
 pub mod client;
 pub mod config;
+mod dns;
 pub mod embed;
 mod error;
 mod lease;

@@ -60,6 +60,7 @@ mod member;
 mod misplaced;
 mod recovery;
 mod state;
+mod srv;
 mod status;
 
 /// The number of threads for long reads and backup steps. Further work is queued; no job waits for a client. Password hashing gets

@@ -3,7 +3,8 @@
 //! [`Tls::open`] reads the configured files once, and builds an [`Acceptor`] for the listeners of each plane (client and peer) and a
 //! [`Connector`] for connections to other members. [`connector`] builds a connector for a client, and [`peers`] builds both for a node that
 //! has no member yet. The protocol is implemented by rustls, with *ring* for cryptography: *ring* needs only a C compiler to build, whereas
-//! aws-lc-rs needs CMake and several times the code, for hybrid key exchanges and FIPS, which quorate does not need.
+//! aws-lc-rs needs CMake and several times the code, for hybrid key exchanges and FIPS, which quorate does not need. Certificates are
+//! verified as Go does it ([`chain`]), and RustCrypto's crates supply the [algorithms](signature) that *ring* lacks.
 //!
 //! ```text
 //! socket -> Acceptor::accept: handshake, in bounded time and number -> client's certificate: CA, names, address -> bytes, parsed only now
@@ -33,21 +34,24 @@
 //! Nodes of the embedded mode may use a CA of their cluster instead of files: see [`node`].
 //!
 //! # Caveats
-//! - rustls is stricter than Go: it does not accept a certificate without subject alternative names for any host.
+//! - RSA keys of less than 2048 bits, and the curve P-224, are refused. Go accepts them.
 //! - Revocation lists are matched by serial number only ([`revocation`]), and apply only to client certificates.
-//! - A peer certificate with wildcard names is accepted from any address. Checking the address would need a reverse DNS lookup, and the
-//!   owner of the address controls the result.
 
 mod accept;
-mod certificate;
+pub(crate) mod certificate;
+mod chain;
 mod connect;
+mod constraints;
 mod files;
 mod generated;
 mod identity;
+pub(crate) mod key;
 mod node;
+mod peer_address;
 mod reason;
 mod revocation;
 mod settings;
+pub(crate) mod signature;
 #[cfg(test)]
 mod tests;
 mod verify;
@@ -87,7 +91,7 @@ pub(crate) fn connector_without_verification(names: FileNames, files: &TlsFiles)
 /// # Errors
 /// `Config`, if a file is missing, unreadable or invalid.
 pub(crate) fn peers(names: FileNames, config: &Config) -> Result<(Acceptor, Connector)> {
-    let settings = Settings::new("peer-", &config.peer_transport_security, config)?.with_names(names);
+    let settings = Settings::new("peer-", &config.peer_transport_security, config).with_names(names);
     let check_address = !config.peer_transport_security.skip_client_san_verification;
     Ok((Acceptor::open("peer", settings.clone(), check_address)?, Connector::open(settings)?))
 }
@@ -122,7 +126,7 @@ impl Tls {
             if files.auto_tls && !files.is_generated() {
                 tracing::warn!("ignoring {plane} auto TLS since certs given");
             }
-            if let Some(url) = plain.filter(|_| serves && files.asks_for_certificates()) {
+            if let Some(url) = plain.filter(|_| files.asks_for_certificates()) {
                 tracing::warn!(%url, "this URL is not https: its clients are not asked for a certificate");
             } else if !serves && (files.cert_file.is_some() || files.auto_tls) {
                 tracing::warn!("a certificate is configured, but no https URL to listen on");
@@ -130,10 +134,10 @@ impl Tls {
         }
         let mut tls = Tls { client: None, peer: None, connector: None };
         if serves_clients && !clients.is_generated() {
-            tls.client = Some(Acceptor::open("client", Settings::new("", clients, config)?, false)?);
+            tls.client = Some(Acceptor::open("client", Settings::new("", clients, config), false)?);
         }
         if !peers.is_generated() {
-            tls.open_peers(config, Settings::new("peer-", peers, config)?)?;
+            tls.open_peers(config, Settings::new("peer-", peers, config))?;
         }
         Ok(tls)
     }
@@ -149,18 +153,18 @@ impl Tls {
         if clients.is_generated() && config.client_listeners().any(Url::is_tls) {
             let urls = config.client_listeners().chain(&config.advertise_client_urls);
             let pair = generated::key_pair(&dir.join("client"), urls, years, now)?;
-            self.client = Some(Acceptor::open("client", Settings::new("", clients, config)?.generated(pair), false)?);
+            self.client = Some(Acceptor::open("client", Settings::new("", clients, config).generated(pair), false)?);
         }
         if peers.is_generated() {
             let urls = config.listen_peer_urls.iter().chain(&config.initial_advertise_peer_urls);
             let pair = generated::key_pair(&dir.join("peer"), urls, years, now)?;
-            self.open_peers(config, Settings::new("peer-", peers, config)?.generated(pair))?;
+            self.open_peers(config, Settings::new("peer-", peers, config).generated(pair))?;
         }
         Ok(())
     }
 
     fn open_peers(&mut self, config: &Config, settings: Settings) -> Result<()> {
-        if settings.can_connect() {
+        if config.has_tls_peers() {
             self.connector = Some(Connector::open(settings.clone())?);
         }
         if config.listen_peer_urls.iter().any(Url::is_tls) {

@@ -89,7 +89,7 @@ impl<T> Flag<T> {
     /// Parses a value, and stores it if the flag is a setting. `source` is what the user wrote: the flag, variable or key.
     pub fn apply(&self, settings: &mut T, source: &str, value: &str) -> Result<()> {
         match self.effect {
-            FlagEffect::Set(set) => set(settings, value),
+            FlagEffect::Set(set) => set(settings, if self.kind.is_negative_duration(value) { "0" } else { value }),
             _ => self.kind.check(value),
         }
         .map_err(|why| invalid(source, value, &why))
@@ -142,6 +142,10 @@ impl ValueKind {
             ValueKind::Duration => parse_duration(value.strip_prefix('-').unwrap_or(value)).map(drop),
             ValueKind::Text | ValueKind::Amount | ValueKind::List | ValueKind::Any => Ok(()),
         }
+    }
+
+    pub fn is_negative_duration(self, value: &str) -> bool {
+        self == ValueKind::Duration && value.strip_prefix('-').is_some_and(|positive| parse_duration(positive).is_ok())
     }
 
     /// Whether two values are equivalent.

@@ -47,7 +47,7 @@ impl LogConfig {
     pub(super) fn validate(&self) -> Result<()> {
         self.tracing.validate()?;
         let files = self.outputs.iter().filter(|output| matches!(output, LogOutput::File(_))).count();
-        if !self.rotation.is_enabled || files == 1 {
+        if !self.rotation.is_enabled || files == 1 || (files == 0 && self.outputs.len() > 1) {
             return Ok(());
         }
         let text = "--log-outputs requires a single file path when --log-rotate-config-json is defined";
@@ -80,15 +80,18 @@ impl Default for LogRotation {
 /// Default size, in megabytes, at which a log file is rotated.
 const DEFAULT_MAX_MEGABYTES: u64 = 100;
 
+/// The default of `log-rotation-config-json`.
+pub(super) const ROTATION_JSON: &str = r#"{"maxsize": 100, "maxage": 0, "maxbackups": 0, "localtime": false, "compress": false}"#;
+
 impl LogRotation {
-    /// Applies the JSON object of `log-rotation-config-json`. The error does not repeat the input.
-    pub(super) fn configure(&mut self, json: &str) -> std::result::Result<(), String> {
+    /// Applies the JSON object of `log-rotation-config-json`, and returns its unknown keys. The error does not repeat the input.
+    pub(super) fn configure(&mut self, json: &str) -> std::result::Result<Vec<String>, String> {
         let settings: Map<String, Value> =
             serde_json::from_str(json).map_err(|err| format!("improperly formatted log rotation config: {err}"))?;
-        let mut megabytes = 0;
-        for (name, value) in &settings {
+        let (mut megabytes, mut unknown) = (0, Vec::new());
+        for (name, value) in settings.iter().filter(|(_, value)| !value.is_null()) {
             let number =
-                || value.as_u64().and_then(|number| u32::try_from(number).ok()).ok_or_else(|| format!("{name} must be an integer >= 0"));
+                || value.as_i64().map(|number| number.clamp(0, u32::MAX.into()) as u32).ok_or_else(|| format!("{name} must be an integer"));
             let flag = || value.as_bool().ok_or_else(|| format!("{name} must be true or false"));
             match name.to_ascii_lowercase().as_str() {
                 "maxsize" => megabytes = u64::from(number()?),
@@ -97,11 +100,11 @@ impl LogRotation {
                 "compress" => self.compress = flag()?,
                 // This setting is ignored, because old files are always named in UTC.
                 "localtime" => drop(flag()?),
-                _ => return Err(format!("{name} is unknown; the settings are maxsize, maxage, maxbackups, localtime and compress")),
+                _ => unknown.push(name.clone()),
             }
         }
         self.max_bytes = if megabytes == 0 { DEFAULT_MAX_MEGABYTES } else { megabytes } << 20;
-        Ok(())
+        Ok(unknown)
     }
 }
 

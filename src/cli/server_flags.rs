@@ -12,11 +12,11 @@ use super::feature_gates;
 use super::flag::FlagEffect::{self, Accepted, Ignored, Unsupported};
 use super::flag::ValueKind::{self, Amount, Any, Bool, Duration as Time, List, Number, Text};
 use super::flag::{Flag, Parsed, boolean, int, list, one_of, path, set, sorted, text, uint, undescribed, urls};
-use super::log_config::{LogFormat, LogLevel, LogOutput};
+use super::log_config::{LogFormat, LogLevel, LogOutput, ROTATION_JSON};
 use super::settings::ServerSettings;
 use crate::config::{AutoCompactionMode, ClusterState, TlsVersion, Url, WATCH_PROGRESS_INTERVAL_MIN, parse_duration};
 
-const DISCOVERY: &str = "this discovery is not supported; use discovery-endpoints, or name the members in initial-cluster";
+const DISCOVERY: &str = "v2 discovery is not supported; use discovery-endpoints or discovery-srv, or name the members in initial-cluster";
 const V2: &str = "etcd's v2 API is not supported; use v3";
 const BACKEND: &str = "the storage engine has no such setting";
 const ALWAYS: &str = "this is always enabled";
@@ -41,7 +41,7 @@ const CLUSTER_STATES: &[(&str, ClusterState)] = &[("new", ClusterState::New), ("
 const MIN_VERSIONS: &[(&str, TlsVersion)] = &[("", TlsVersion::V1_2), ("TLS1.2", TlsVersion::V1_2), ("TLS1.3", TlsVersion::V1_3)];
 const MAX_VERSIONS: &[(&str, Option<TlsVersion>)] = &[("", None), ("TLS1.2", Some(TlsVersion::V1_2)), ("TLS1.3", Some(TlsVersion::V1_3))];
 const COMPACTION_MODES: &[(&str, AutoCompactionMode)] =
-    &[("periodic", AutoCompactionMode::Periodic), ("revision", AutoCompactionMode::Revision)];
+    &[("", AutoCompactionMode::Periodic), ("periodic", AutoCompactionMode::Periodic), ("revision", AutoCompactionMode::Revision)];
 const LOG_FORMATS: &[(&str, LogFormat)] = &[("", LogFormat::Json), ("json", LogFormat::Json), ("console", LogFormat::Console)];
 /// etcd's `dpanic`, `panic` and `fatal` map to `error`, so that the reason for an exit is always logged.
 #[rustfmt::skip]
@@ -84,6 +84,8 @@ pub(super) static FLAGS: &[Flag<ServerSettings>] = &[
     set!(CLUSTER, "initial-advertise-peer-urls", List, "", "Comma-separated peer URLs of this member to advertise to the cluster. Empty: those in initial-cluster, or else the listen-peer-urls.", config.initial_advertise_peer_urls = urls),
     set!(CLUSTER, "initial-cluster", Text, "", "Members to bootstrap the cluster with, as name=url,name=url. Empty: only this member.", config.initial_cluster = text),
     set!(CLUSTER, "initial-cluster-state", Text, "new", "'new' to bootstrap a cluster, 'existing' to join one. Ignored once the member has data.", config.initial_cluster_state = one_of(CLUSTER_STATES)),
+    set!(CLUSTER, "discovery-srv", Text, "", "Domain whose DNS SRV records list the members to bootstrap with: _etcd-server-ssl._tcp and _etcd-server._tcp.", config.discovery.srv = text),
+    set!(CLUSTER, "discovery-srv-name", Text, "", "Suffix of those service names, as in _etcd-server-<name>._tcp.", config.discovery.srv_name = text),
     set!(CLUSTER, "discovery-token", Text, "", "Token by which the members of a new cluster find each other at discovery-endpoints.", config.discovery.token = text),
     set!(CLUSTER, "discovery-endpoints", List, "", "Comma-separated client URLs of the discovery cluster, which holds the new cluster's size in the key /_etcd/registry/<token>/_config/size.", config.discovery.endpoints = endpoints),
     set!(CLUSTER, "discovery-dial-timeout", Time, "2s", "Timeout for connecting to the discovery endpoints.", config.discovery.dial_timeout = parse_duration),
@@ -102,7 +104,7 @@ pub(super) static FLAGS: &[Flag<ServerSettings>] = &[
     set!(SECURITY, "cert-file", Text, "", "Path of the client server's TLS certificate, in PEM.", config.client_transport_security.cert_file = path),
     set!(SECURITY, "key-file", Text, "", "Path of the client server's TLS private key, in PEM.", config.client_transport_security.key_file = path),
     set!(SECURITY, "trusted-ca-file", Text, "", "Path of the CA certificates to verify clients with, in PEM. If set, clients need a certificate.", config.client_transport_security.trusted_ca_file = path),
-    set!(SECURITY, "client-cert-auth", Bool, "false", "Require client certificates. Needs trusted-ca-file, which implies it.", config.client_transport_security.client_cert_auth = boolean),
+    set!(SECURITY, "client-cert-auth", Bool, "false", "Require client certificates: from trusted-ca-file, which implies this flag, or else from the system's CAs.", config.client_transport_security.client_cert_auth = boolean),
     set!(SECURITY, "client-cert-file", Text, "", "No effect: the JSON gateway calls the member without a connection.", config.client_transport_security.client_cert_file = path),
     set!(SECURITY, "client-key-file", Text, "", "No effect, like client-cert-file. Set both or neither.", config.client_transport_security.client_key_file = path),
     set!(SECURITY, "client-crl-file", Text, "", "Path of certificate revocation lists, in PEM or DER. Clients with a certificate on them are rejected.", config.client_transport_security.crl_file = path),
@@ -113,8 +115,8 @@ pub(super) static FLAGS: &[Flag<ServerSettings>] = &[
     set!(SECURITY, "peer-key-file", Text, "", "Path of the peer server's TLS private key, in PEM.", config.peer_transport_security.key_file = path),
     set!(SECURITY, "peer-client-cert-file", Text, "", "Path of the certificate for connections to other peers, in PEM. Empty: peer-cert-file.", config.peer_transport_security.client_cert_file = path),
     set!(SECURITY, "peer-client-key-file", Text, "", "Path of the private key for connections to other peers, in PEM. Empty: peer-key-file.", config.peer_transport_security.client_key_file = path),
-    set!(SECURITY, "peer-trusted-ca-file", Text, "", "Path of the CA certificates to verify peers with, in PEM. If set, peers need a certificate.", config.peer_transport_security.trusted_ca_file = path),
-    set!(SECURITY, "peer-client-cert-auth", Bool, "false", "Require certificates of peers that connect. Needs peer-trusted-ca-file, which implies it.", config.peer_transport_security.client_cert_auth = boolean),
+    set!(SECURITY, "peer-trusted-ca-file", Text, "", "Path of the CA certificates to verify peers with, in PEM. If set, peers need a certificate. Empty: the system's CAs.", config.peer_transport_security.trusted_ca_file = path),
+    set!(SECURITY, "peer-client-cert-auth", Bool, "false", "Require certificates of peers that connect. peer-trusted-ca-file implies it.", config.peer_transport_security.client_cert_auth = boolean),
     set!(SECURITY, "peer-crl-file", Text, "", "Path of certificate revocation lists, in PEM or DER. Peers with a certificate on them are rejected.", config.peer_transport_security.crl_file = path),
     set!(SECURITY, "peer-auto-tls", Bool, "false", "Generate the peer server's certificate if peer-cert-file is not set. Members then accept any certificate.", config.peer_transport_security.auto_tls = boolean),
     set!(SECURITY, "self-signed-cert-validity", Number, "1", "Validity of the generated certificates, in years.", config.self_signed_cert_validity = uint),
@@ -150,7 +152,7 @@ pub(super) static FLAGS: &[Flag<ServerSettings>] = &[
     set!(LOGGING, "log-format", Text, "json", "Encoding of the log lines: json or console.", log.format = one_of(LOG_FORMATS)),
     set!(LOGGING, "log-outputs", List, "default", "Comma-separated outputs: 'stderr' (the same as 'default'), 'stdout', or paths of files to append to.", log.outputs = outputs),
     set!(LOGGING, "enable-log-rotation", Bool, "false", "Rotate the log file when it is full. Needs a single file in log-outputs.", log.rotation.is_enabled = boolean),
-    Flag { name: "log-rotation-config-json", kind: Text, default: r#"{"maxsize": 100, "maxage": 0, "maxbackups": 0, "localtime": false, "compress": false}"#, help: "Log rotation settings. maxsize: file size in MiB (0: 100). maxage: days to keep old files (0: no limit). maxbackups: number of old files to keep (0: all).", group: LOGGING, effect: FlagEffect::Set(|settings, value| settings.log.rotation.configure(value)) },
+    Flag { name: "log-rotation-config-json", kind: Text, default: ROTATION_JSON, help: "Log rotation settings. maxsize: file size in MiB (0: 100). maxage: days to keep old files (0: no limit). maxbackups: number of old files to keep (0: all).", group: LOGGING, effect: FlagEffect::Set(|settings, value| text(value).map(|json| settings.rotation_json = json)) },
 
     set!(TRACING, "enable-distributed-tracing", Bool, "false", "Send the spans of requests to an OpenTelemetry collector. Needs a build with the cargo feature 'opentelemetry'.", log.tracing.is_enabled = boolean),
     set!(TRACING, "distributed-tracing-address", Text, "localhost:4317", "Host and port of the collector: OTLP over gRPC, without TLS.", log.tracing.address = text),
@@ -177,7 +179,7 @@ pub(super) static UNUSED_FLAGS: &[Flag<ServerSettings>] = undescribed! {
         "disable-log-sampling";
     Accepted("all metrics are always exported"), Text, "basic": "metrics";
     Accepted("defragmentation never stops the service"), Bool, "false": "experimental-stop-grpc-service-on-defrag";
-    Accepted(REJECTED), Text, "": "discovery-proxy" "discovery-srv-name" "v2-deprecation";
+    Accepted(REJECTED), Text, "": "discovery-proxy" "v2-deprecation";
     Accepted(REJECTED), Text, "exit": "discovery-fallback";
     Accepted("the discovery connection is short-lived"), Time, "2s": "discovery-keepalive-time";
     Accepted("the discovery connection is short-lived"), Time, "6s": "discovery-keepalive-timeout";
@@ -194,7 +196,7 @@ pub(super) static UNUSED_FLAGS: &[Flag<ServerSettings>] = undescribed! {
     Ignored(V2), Bool, "false": "enable-v2";
     Ignored(V2), Text, "": "experimental-enable-v2v3";
 
-    Unsupported(DISCOVERY), Text, "": "discovery" "discovery-srv";
+    Unsupported(DISCOVERY), Text, "": "discovery";
     Unsupported("etcd's v2 proxy is not supported; use v3"), Text, "off": "proxy";
 };
 
@@ -283,7 +285,8 @@ fn cache_bytes(value: &str) -> Parsed<Option<usize>> {
 }
 
 fn outputs(value: &str) -> Parsed<Vec<LogOutput>> {
-    sorted(value.split(',').map(LogOutput::from_str))
+    let outputs = sorted(value.split(',').filter(|output| !output.is_empty()).map(LogOutput::from_str))?;
+    Ok(if outputs.is_empty() { vec![LogOutput::Stderr] } else { outputs })
 }
 
 #[cfg(test)]

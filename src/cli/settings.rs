@@ -1,14 +1,14 @@
 //! The settings of a server, from flags, environment variables or the configuration file.
 //!
-//! Each source yields [`Assignment`]s: the flag, the value as text, and how the user wrote it. [`apply`] stores them, so that a value is parsed
-//! by the same code wherever it comes from.
+//! Each source yields [`Assignment`]s: the flag, the value as text, and how the user wrote it. [`apply`] stores them, so that a value is
+//! parsed by the same code wherever it comes from.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 
 use super::args::{Arg, Args, utf8};
-use super::flag::{Flag, FlagEffect};
-use super::log_config::LogConfig;
+use super::flag::{Flag, FlagEffect, invalid};
+use super::log_config::{LogConfig, ROTATION_JSON};
 use super::{Note, help, server_flags};
 use crate::config::Config;
 use crate::error::{Error, Result};
@@ -18,12 +18,31 @@ use crate::error::{Error, Result};
 pub(super) struct ServerSettings {
     pub config: Config,
     pub log: LogConfig,
+    /// The text of `log-rotation-config-json`, which counts only if rotation is enabled.
+    pub rotation_json: String,
 }
 
 impl Default for ServerSettings {
     fn default() -> Self {
         // Derive the thread count from the CPU count, because the binary does not share its CPUs with a host program.
-        ServerSettings { config: Config { threads: 0, ..Config::default() }, log: LogConfig::default() }
+        ServerSettings {
+            config: Config { threads: 0, ..Config::default() },
+            log: LogConfig::default(),
+            rotation_json: ROTATION_JSON.into(),
+        }
+    }
+}
+
+impl ServerSettings {
+    /// # Errors
+    /// `Config`, if rotation is enabled and its settings are malformed.
+    pub fn configure_rotation(&mut self, notes: &mut Vec<Note>) -> Result<()> {
+        if self.log.rotation.is_enabled {
+            let unknown = self.log.rotation.configure(&self.rotation_json);
+            let unknown = unknown.map_err(|why| invalid("log-rotation-config-json", &self.rotation_json, &why))?;
+            notes.extend(unknown.iter().map(|name| Note::warning(format!("unknown key in log-rotation-config-json, ignored: {name}"))));
+        }
+        Ok(())
     }
 }
 
@@ -143,6 +162,9 @@ pub(super) fn apply(settings: &mut ServerSettings, notes: &mut Vec<Note>, assign
             && !flag.is_default(value)
         {
             notes.push(Note::warning(format!("{source} is ignored: {why}")));
+        }
+        if matches!(flag.effect, FlagEffect::Set(_)) && flag.kind.is_negative_duration(value) {
+            notes.push(Note::warning(format!("{source} is negative; using 0 instead")));
         }
         if *is_deprecated {
             notes.push(Note::warning(format!("{source} is deprecated; use {}", flag.name)));

@@ -29,20 +29,20 @@ impl TracingConfig {
     /// The sampling rate that samples every request.
     pub const SAMPLING_RATE_MAX: i64 = 1_000_000;
 
+    /// The reason why spans cannot be exported, although that is enabled.
+    pub(super) fn obstacle(&self) -> Option<String> {
+        if self.is_enabled && cfg!(not(feature = "opentelemetry")) {
+            return Some("it needs a build with the cargo feature `opentelemetry`".into());
+        }
+        let is_invalid = self.is_enabled && self.address.parse::<http::uri::Authority>().is_err();
+        is_invalid.then(|| format!("distributed-tracing-address is {:?}; it must be host:port", self.address))
+    }
+
     pub(super) fn validate(&self) -> Result<()> {
-        let why = match self {
-            TracingConfig { is_enabled: false, .. } => return Ok(()),
-            _ if cfg!(not(feature = "opentelemetry")) => {
-                "enable-distributed-tracing needs a build with the cargo feature `opentelemetry`".into()
-            }
-            TracingConfig { address, .. } if address.parse::<http::uri::Authority>().is_err() => {
-                format!("distributed-tracing-address is {address:?}; it must be host:port")
-            }
-            TracingConfig { sampling_rate: 0..=Self::SAMPLING_RATE_MAX, .. } => return Ok(()),
-            TracingConfig { sampling_rate, .. } => {
-                format!("distributed-tracing-sampling-rate is {sampling_rate}; it must be from 0 to {}", Self::SAMPLING_RATE_MAX)
-            }
-        };
-        Err(Error::Config(why))
+        let (rate, most) = (self.sampling_rate, Self::SAMPLING_RATE_MAX);
+        if self.is_enabled && !(0..=most).contains(&rate) {
+            return Err(Error::Config(format!("distributed-tracing-sampling-rate is {rate}; it must be from 0 to {most}")));
+        }
+        Ok(())
     }
 }

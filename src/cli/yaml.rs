@@ -3,8 +3,9 @@
 //! Keys are flag names, case-insensitive; TLS settings are in the sections `client-transport-security` and `peer-transport-security`. Each
 //! key becomes an [`Assignment`] with the equivalent command-line text.
 //!
-//! As in etcd, null and the empty string keep the default, the last value of a repeated key wins, and an unknown key is not an error (here
-//! it causes a warning). Unlike etcd, durations may use command-line syntax as well as nanoseconds, and URL lists may be YAML lists.
+//! As in etcd, null and the empty string keep the default, a number may stand for a string, the last value of a repeated key wins, and an
+//! unknown key is not an error (here it causes a warning). Unlike etcd, durations may use command-line syntax as well as nanoseconds, and
+//! URL lists may be YAML lists.
 
 use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
 use serde_json::{Map, Number, Value};
@@ -48,6 +49,10 @@ const SECTIONS: &[(&str, &[(&str, &str)])] = &[
 /// The assignments of a file, in order, and warnings about unknown keys.
 pub(super) fn assignments(text: &str) -> Result<(Vec<Assignment>, Vec<Note>)> {
     let (mut assignments, mut notes) = (Vec::new(), Vec::new());
+    let (text, rest) = split_first_document(text);
+    if rest.lines().any(has_content) {
+        notes.push(Note::warning("the configuration file has more than one YAML document; only the first is used".into()));
+    }
     for (key, value) in entries(text)? {
         let name = key.to_ascii_lowercase();
         if let Some((section, keys)) = SECTIONS.iter().find(|(section, _)| *section == name) {
@@ -69,6 +74,27 @@ pub(super) fn assignments(text: &str) -> Result<(Vec<Assignment>, Vec<Note>)> {
         }
     }
     Ok((assignments, notes))
+}
+
+/// Splits a file before the marker that ends its first document. A marker begins a line, and cannot be part of a value.
+fn split_first_document(text: &str) -> (&str, &str) {
+    let (mut at, mut has_begun) = (0, false);
+    for line in text.split_inclusive('\n') {
+        let word = line.trim_start_matches('\u{feff}').split([' ', '\t', '\r', '\n']).next();
+        let is_marker = matches!(word, Some("---" | "..."));
+        if is_marker && has_begun {
+            break;
+        }
+        has_begun |= is_marker || has_content(line);
+        at += line.len();
+    }
+    text.split_at(at)
+}
+
+/// Whether a line is more than a marker, a comment or a directive.
+fn has_content(line: &str) -> bool {
+    let line = line.trim_start_matches('\u{feff}').trim_start_matches("---").trim_start_matches("...").trim();
+    !line.is_empty() && !line.starts_with(['#', '%'])
 }
 
 /// Flattens a section to lower-case keys, with `outer.inner` for nested sections. [`DEPTH_MAX`] bounds the recursion.
@@ -102,15 +128,6 @@ fn entries(text: &str) -> Result<Vec<(String, Value)>> {
 /// The entries of a file of scalars and scalar lists, as text; lists are joined with commas. `None` keeps the default. Repeated keys are
 /// preserved.
 pub(crate) fn plain_entries(text: &str) -> Result<Vec<(String, Option<String>)>> {
-    fn scalar(value: Value) -> Option<String> {
-        match value {
-            Value::String(text) => Some(text),
-            // Use plain digits: JSON would format integral floats as 1.0 or 1e21.
-            Value::Number(number) if number.is_f64() => number.as_f64().map(|float| float.to_string()),
-            Value::Bool(_) | Value::Number(_) => Some(value.to_string()),
-            Value::Null | Value::Array(_) | Value::Object(_) => None,
-        }
-    }
     let entries = entries(text)?.into_iter().map(|(key, value)| {
         let text = match value {
             Value::Null => return Ok((key, None)),
@@ -123,6 +140,16 @@ pub(crate) fn plain_entries(text: &str) -> Result<Vec<(String, Option<String>)>>
         }
     });
     entries.collect()
+}
+
+fn scalar(value: Value) -> Option<String> {
+    match value {
+        Value::String(text) => Some(text),
+        // Use plain digits: JSON would format integral floats as 1.0 or 1e21.
+        Value::Number(number) if number.is_f64() => number.as_f64().map(|float| float.to_string()),
+        Value::Bool(_) | Value::Number(_) => Some(value.to_string()),
+        Value::Null | Value::Array(_) | Value::Object(_) => None,
+    }
 }
 
 fn push(
@@ -163,14 +190,14 @@ fn flag_text(kind: ValueKind, value: Value) -> std::result::Result<Option<String
         (ValueKind::Duration, Value::Number(nanos)) if is_integer(&nanos) => format!("{nanos}ns"),
         (ValueKind::Duration | ValueKind::Text | ValueKind::Amount | ValueKind::List, Value::String(text)) => text,
         (ValueKind::Duration, _) => return Err("a duration such as 5m30s, or an integer of nanoseconds"),
-        (ValueKind::Text, _) => return Err("a string; put it in quotes"),
+        (ValueKind::Text, value) => scalar(value).ok_or("a string; put it in quotes")?,
         (ValueKind::Amount, _) => return Err("an integer, or a string such as 5m"),
         (ValueKind::List, Value::Array(items)) => {
-            let texts: Option<Vec<&str>> = items.iter().map(Value::as_str).collect();
+            let texts: Option<Vec<String>> = items.into_iter().map(scalar).collect();
             texts.ok_or("a list of strings")?.join(",")
         }
         (ValueKind::Any, value) => value.to_string(),
-        (ValueKind::List, _) => return Err("a comma-separated string, or a list of strings"),
+        (ValueKind::List, value) => scalar(value).ok_or("a comma-separated string, or a list of strings")?,
     };
     Ok(Some(text))
 }

@@ -1,4 +1,4 @@
-//! Validation of the settings for authentication tokens and HTTP access.
+//! Validation of the settings for authentication.
 
 use super::validate::invalid;
 use super::{Config, TokenSetting};
@@ -25,21 +25,8 @@ impl Config {
             let expected = format!("it must be from {} to {}", BCRYPT_COSTS.start(), BCRYPT_COSTS.end());
             return Err(invalid("bcrypt-cost", self.bcrypt_cost, expected));
         }
-        if let Some(origin) = self.cors.iter().find(|origin| *origin != "*" && !is_origin(origin)) {
-            return Err(invalid("cors", format!("{origin:?}"), "an origin has the form https://host or https://host:port; * allows all"));
-        }
-        let is_name = |name: &str| !name.is_empty() && !name.contains(|c: char| c == '/' || c.is_whitespace() || c.is_control());
-        if let Some(name) = self.host_whitelist.iter().find(|name| !is_name(name)) {
-            return Err(invalid("host-whitelist", format!("{name:?}"), "it must be host names or addresses, without scheme; * allows all"));
-        }
         Ok(())
     }
-}
-
-/// Whether `text` is a web origin: a scheme, a host, and an optional port.
-fn is_origin(text: &str) -> bool {
-    let host = text.strip_prefix("http://").or_else(|| text.strip_prefix("https://"));
-    host.is_some_and(|host| !host.is_empty() && !host.contains(|c: char| "/?#@".contains(c) || c.is_whitespace() || c.is_control()))
 }
 
 #[cfg(test)]
@@ -56,9 +43,6 @@ mod tests {
             (|c| c.auth_token_ttl = Duration::ZERO, "auth-token-ttl is 0 s"),
             (|c| c.bcrypt_cost = 3, "bcrypt-cost is 3; it must be from 4 to 31"),
             (|c| c.bcrypt_cost = 32, "bcrypt-cost is 32"),
-            (|c| c.cors = vec!["example.org".into()], "cors is \"example.org\""),
-            (|c| c.cors = vec!["https://example.org/".into()], "cors is \"https://example.org/\""),
-            (|c| c.host_whitelist = vec!["http://a".into()], "host-whitelist is \"http://a\""),
         ];
         for (change, want) in cases {
             let mut config = Config::default();
@@ -66,8 +50,5 @@ mod tests {
             let got = config.validate().expect_err(want).to_string();
             assert!(got.contains(want), "{got}, wanted {want}");
         }
-        let mut config = Config { cors: vec!["https://example.org".into(), "http://a:8080".into()], ..Config::default() };
-        config.host_whitelist = vec!["localhost".into(), "::1".into()];
-        config.validate().unwrap();
     }
 }

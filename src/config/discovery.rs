@@ -7,7 +7,8 @@ use super::validate::invalid;
 use super::{Config, TlsFiles, Url};
 use crate::error::{Error, Result};
 
-/// The running etcd or quorate cluster through which a new cluster's members find each other. Without endpoints, `initial_cluster` is used.
+/// The running etcd or quorate cluster, or the DNS domain, through which a new cluster's members find each other. Without either,
+/// `initial_cluster` is used.
 ///
 /// ```
 /// let mut config = quorate::Config::default();
@@ -32,6 +33,10 @@ pub struct Discovery {
     /// Connection and request timeouts. Default: 2 s and 5 s.
     pub dial_timeout: Duration,
     pub request_timeout: Duration,
+    /// The domain whose SRV records list the members: `_etcd-server-ssl._tcp` for `https`, and `_etcd-server._tcp`. Default: none.
+    pub srv: String,
+    /// A suffix for those service names, as in `_etcd-server-NAME._tcp`. Default: none.
+    pub srv_name: String,
 }
 
 impl Default for Discovery {
@@ -45,6 +50,8 @@ impl Default for Discovery {
             password: String::new(),
             dial_timeout: Duration::from_secs(2),
             request_timeout: Duration::from_secs(5),
+            srv: String::new(),
+            srv_name: String::new(),
         }
     }
 }
@@ -52,18 +59,22 @@ impl Default for Discovery {
 // Omits the token and the user, which may include the password.
 impl fmt::Debug for Discovery {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Discovery").field("endpoints", &self.endpoints).finish_non_exhaustive()
+        f.debug_struct("Discovery")
+            .field("endpoints", &self.endpoints)
+            .field("srv", &self.srv)
+            .field("srv_name", &self.srv_name)
+            .finish_non_exhaustive()
     }
 }
 
 impl Config {
     pub(super) fn validate_discovery(&self) -> Result<()> {
-        let Discovery { token, endpoints, dial_timeout, request_timeout, .. } = &self.discovery;
+        let Discovery { token, endpoints, dial_timeout, request_timeout, srv, .. } = &self.discovery;
         if token.is_empty() != endpoints.is_empty() {
             return Err(Error::Config("both --discovery-token and --discovery-endpoints must be set".into()));
         }
-        if !endpoints.is_empty() && !self.initial_cluster.is_empty() {
-            let text = "multiple discovery or bootstrap flags are set. Choose one of \"initial-cluster\" or \"discovery-endpoints\"";
+        if [endpoints.is_empty(), srv.is_empty(), self.initial_cluster.is_empty()].iter().filter(|is_unset| !**is_unset).count() > 1 {
+            let text = "multiple discovery or bootstrap flags are set. Choose one of \"initial-cluster\", \"discovery-endpoints\" or \"discovery-srv\"";
             return Err(Error::Config(text.into()));
         }
         for (setting, limit) in [("discovery-dial-timeout", dial_timeout), ("discovery-request-timeout", request_timeout)] {

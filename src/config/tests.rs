@@ -43,8 +43,6 @@ fn errors_name_the_setting_and_its_value() {
         (|c| c.compaction_batch_limit = 0, "compaction-batch-limit is 0"),
         (|c| c.watch_progress_notify_interval = Duration::ZERO, "watch-progress-notify-interval is 0ns"),
         (|c| c.value_cache_bytes = Some(1), "value-cache-bytes is 1"),
-        (|c| c.initial_cluster = "a=http://h:1,b".into(), "initial-cluster is a=http://h:1,b"),
-        (|c| c.initial_cluster = "=http://h:1".into(), "initial-cluster is =http://h:1"),
         (|c| c.auto_compaction_retention = "-5".into(), "auto-compaction-retention is \"-5\""),
         (|c| c.threads = THREADS_MAX + 1, "threads is 257"),
         (|c| c.name = "a".repeat(1025), "name is 1025 bytes long"),
@@ -183,6 +181,8 @@ fn bootstrap_settings() {
         .unwrap();
     for (cluster, urls) in [
         ("other=http://127.0.0.1:1", &[][..]),
+        ("default=http://h:1,b", &[]),
+        ("=http://h:1", &[]),
         ("default=http://127.0.0.1:1", &["http://127.0.0.1:2"]),
         ("default=http://127.0.0.1:1", &["http://127.0.0.2:1"]),
         ("default=http://127.0.0.1:1", &["http://127.0.0.1:1", "http://127.0.0.1:2"]),

@@ -36,9 +36,10 @@ pub struct TransportSecurity {
     pub cert_file: Option<PathBuf>,
     /// The private key of `cert_file` in PEM.
     pub key_file: Option<PathBuf>,
-    /// Require a client certificate. This needs `trusted_ca_file`. As in etcd, setting `trusted_ca_file` also implies this option.
+    /// Require a client certificate. As in etcd, setting `trusted_ca_file` implies this option.
     pub client_cert_auth: bool,
-    /// The CA certificates in PEM to verify clients with. In the peer settings, they verify both ends of a connection.
+    /// The CA certificates in PEM to verify clients with. In the peer settings, they verify both ends of a connection. If `None`, the
+    /// system's CAs are used.
     pub trusted_ca_file: Option<PathBuf>,
     /// A verified certificate must have one of these common names. If empty, any common name is accepted.
     pub allowed_cn: Vec<String>,
@@ -131,7 +132,7 @@ const OTHER_SUITES: [&str; 16] = [
 ];
 
 /// Longest validity of a generated certificate, in years.
-const VALIDITY_YEARS_MAX: u32 = 1000;
+pub(crate) const VALIDITY_YEARS_MAX: u32 = 1000;
 
 /// The IANA name of a supported cipher suite. Go, and therefore etcd, also accepts shorter names for two of the suites.
 pub(crate) fn cipher_suite(name: &str) -> Option<&'static str> {
@@ -159,8 +160,8 @@ impl TransportSecurity {
         }
     }
 
-    /// Validates the settings against their listeners. `prefix` is the prefix of the settings' flag names.
-    fn validate_flag_combinations(&self, prefix: &str, listeners: &[&Url]) -> Result<()> {
+    /// `prefix` is the prefix of the settings' flag names. As in etcd, settings that are not in use may contradict each other.
+    fn validate_flag_combinations(&self, prefix: &str, is_used: bool) -> Result<()> {
         let named = |name: &str| format!("{prefix}{name}");
         // Some flags of the client settings have a prefix, too.
         let prefixed = |name: &str| format!("{}{name}", if prefix.is_empty() { "client-" } else { prefix });
@@ -174,44 +175,18 @@ impl TransportSecurity {
         if self.crl_file.as_ref().is_some_and(|path| path.as_os_str().is_empty()) {
             return Err(invalid(&prefixed("crl-file"), "empty", "set it to a file, or leave it unset"));
         }
+        if !is_used {
+            return Ok(());
+        }
         for ((name, path), (other_name, other)) in [(cert, key), (key, cert), (client_cert, client_key), (client_key, client_cert)] {
             if let (Some(path), None) = (path, other) {
                 let expected = format!("set {}, too: KeyFile and CertFile must both be present", named(other_name));
                 return Err(invalid(&named(name), path.display(), expected));
             }
         }
-        if self.trusted_ca_file.is_none() {
-            let expected = format!("set {} to the CA certificates to verify clients with", named("trusted-ca-file"));
-            if self.client_cert_auth {
-                return Err(invalid(&named("client-cert-auth"), true, expected));
-            }
-            for (name, allowed) in [("cert-allowed-cn", &self.allowed_cn), ("cert-allowed-hostname", &self.allowed_hostname)] {
-                if !allowed.is_empty() {
-                    return Err(invalid(&prefixed(name), allowed.join(","), expected));
-                }
-            }
-            if let Some(path) = &self.crl_file {
-                return Err(invalid(&prefixed("crl-file"), path.display(), expected));
-            }
-        } else if self.is_generated() && !prefix.is_empty() {
-            let expected = format!(
-                "generated certificates are not signed by any CA; set {}, too, or unset {}",
-                named("cert-file"),
-                named("trusted-ca-file")
-            );
-            return Err(invalid(&named("auto-tls"), true, expected));
-        }
         if !self.allowed_cn.is_empty() && !self.allowed_hostname.is_empty() {
             let expected = format!("{} is set as well, and they are mutually exclusive", prefixed("cert-allowed-hostname"));
             return Err(invalid(&prefixed("cert-allowed-cn"), self.allowed_cn.join(","), expected));
-        }
-        // In this case etcd only logs a warning and accepts every client; quorate rejects the configuration.
-        if self.client_cert_auth
-            && let Some(url) = listeners.first()
-            && !listeners.iter().any(|url| url.is_tls())
-        {
-            let expected = format!("certificates can be checked only at an https URL, and the listener is {url}");
-            return Err(invalid(&named("client-cert-auth"), true, expected));
         }
         Ok(())
     }
@@ -223,19 +198,24 @@ impl Config {
         self.listen_client_urls.iter().chain(&self.listen_client_http_urls).chain(&self.listen_metrics_urls)
     }
 
+    /// Whether this member may have to connect to peers with TLS.
+    pub(crate) fn has_tls_peers(&self) -> bool {
+        let files = &self.peer_transport_security;
+        let listed = self.initial_members().unwrap_or_default().into_iter().flat_map(|(_, urls)| urls).any(|url| url.is_tls());
+        let own = self.listen_peer_urls.iter().chain(&self.initial_advertise_peer_urls).any(Url::is_tls);
+        listed || own || files.auto_tls || files.cert_file.is_some() || files.trusted_ca_file.is_some()
+    }
+
+    /// Whether `cipher_suites` leaves a suite for the newest allowed version of TLS.
+    pub(crate) fn has_usable_cipher_suite(&self) -> bool {
+        let is_for_tls12 = |name: &String| cipher_suite(name).is_some_and(|name| name.starts_with("TLS_ECDHE_"));
+        self.cipher_suites.is_empty() || self.tls_max_version != Some(TlsVersion::V1_2) || self.cipher_suites.iter().any(is_for_tls12)
+    }
+
     pub(super) fn validate_tls(&self) -> Result<()> {
         let (clients, peers) = (&self.client_transport_security, &self.peer_transport_security);
-        clients.validate_flag_combinations("", &self.client_listeners().collect::<Vec<_>>())?;
-        peers.validate_flag_combinations("peer-", &self.listen_peer_urls.iter().collect::<Vec<_>>())?;
-        // Peers with https URLs have to be verified.
-        let others = self.initial_members()?.into_iter().filter(|(name, _)| *name != self.name);
-        if let Some(url) = others.flat_map(|(_, urls)| urls).find(Url::is_tls)
-            && peers.trusted_ca_file.is_none()
-            && !peers.is_generated()
-        {
-            let expected = format!("set it to the CA certificates to verify the member at {url} with");
-            return Err(invalid("peer-trusted-ca-file", "not set", expected));
-        }
+        clients.validate_flag_combinations("", self.client_listeners().any(Url::is_tls))?;
+        peers.validate_flag_combinations("peer-", self.has_tls_peers())?;
         let min = self.tls_min_version;
         if let Some(max) = self.tls_max_version.filter(|max| *max < min) {
             let expected = format!("it must not be lower than tls-min-version, which is {}", min.as_str());
@@ -259,13 +239,6 @@ impl Config {
         }
         if self.tls_min_version == TlsVersion::V1_3 {
             let expected = "cipher suites cannot be configured when only TLS1.3 is enabled; leave it unset, or lower tls-min-version";
-            return Err(invalid("cipher-suites", chosen.join(","), expected));
-        }
-        let is_tls12 = |name: &str| name.starts_with("TLS_ECDHE_");
-        let is_usable = |name: &String| cipher_suite(name).is_some_and(is_tls12);
-        if self.tls_max_version == Some(TlsVersion::V1_2) && !chosen.iter().any(is_usable) {
-            let supported: Vec<&str> = CIPHER_SUITES.into_iter().filter(|name| is_tls12(name)).collect();
-            let expected = format!("none of them is supported for TLS 1.2; choose from {}", supported.join(", "));
             return Err(invalid("cipher-suites", chosen.join(","), expected));
         }
         Ok(())
@@ -337,13 +310,7 @@ mod tests {
                 |c| c.peer_transport_security.client_cert_file = Some("x".into()),
                 "peer-client-cert-file is x; set peer-client-key-file, too",
             ),
-            (|c| c.client_transport_security.trusted_ca_file = None, "client-cert-auth is true; set trusted-ca-file"),
-            (|c| c.peer_transport_security.trusted_ca_file = None, "peer-client-cert-auth is true; set peer-trusted-ca-file"),
             (|c| c.client_transport_security.cert_file = Some("".into()), "cert-file is empty"),
-            (
-                |c| c.listen_client_urls = vec!["http://127.0.0.1:1".parse().unwrap()],
-                "client-cert-auth is true; certificates can be checked only at",
-            ),
             (|c| c.client_transport_security = TransportSecurity::default(), "listen-client-urls is https://127.0.0.1:2379; TLS key/cert"),
             (|c| c.peer_transport_security = TransportSecurity::default(), "listen-peer-urls is https://127.0.0.1:2380; TLS key/cert"),
             (
@@ -354,48 +321,10 @@ mod tests {
                 "peer-cert-allowed-cn is a; peer-cert-allowed-hostname is set as well",
             ),
             (
-                |c| {
-                    c.client_transport_security.client_cert_auth = false;
-                    c.client_transport_security.trusted_ca_file = None;
-                    c.client_transport_security.allowed_hostname = vec!["b".into()];
-                },
-                "client-cert-allowed-hostname is b; set trusted-ca-file",
-            ),
-            (
-                |c| {
-                    c.initial_cluster = "default=https://127.0.0.1:2380,b=https://127.0.0.1:2381".into();
-                    c.peer_transport_security.client_cert_auth = false;
-                    c.peer_transport_security.trusted_ca_file = None;
-                },
-                "peer-trusted-ca-file is not set; set it to the CA certificates to verify the member at https://127.0.0.1:2381",
-            ),
-            (
                 |c| c.cipher_suites = vec!["TLS_RSA_WITH_AES_128_CBC_SHA".into(), "TLS_NULL".into()],
                 "cipher-suites is TLS_NULL; unexpected TLS cipher suite \"TLS_NULL\"",
             ),
-            (
-                |c| {
-                    c.tls_max_version = Some(TlsVersion::V1_2);
-                    c.cipher_suites = vec!["TLS_RSA_WITH_AES_128_CBC_SHA".into(), "TLS_AES_128_GCM_SHA256".into()];
-                },
-                "cipher-suites is TLS_RSA_WITH_AES_128_CBC_SHA,TLS_AES_128_GCM_SHA256; none of them",
-            ),
-            (
-                |c| {
-                    c.client_transport_security.client_cert_auth = false;
-                    c.client_transport_security.trusted_ca_file = None;
-                    c.client_transport_security.crl_file = Some("crl".into());
-                },
-                "client-crl-file is crl; set trusted-ca-file",
-            ),
             (|c| c.peer_transport_security.crl_file = Some("".into()), "peer-crl-file is empty"),
-            (
-                |c| {
-                    (c.peer_transport_security.cert_file, c.peer_transport_security.key_file) = (None, None);
-                    c.peer_transport_security.auto_tls = true;
-                },
-                "peer-auto-tls is true; generated certificates are not signed by any CA",
-            ),
             (
                 |c| {
                     (c.client_transport_security.cert_file, c.client_transport_security.key_file) = (None, None);

@@ -77,8 +77,9 @@ impl<'a> JwtOptions<'a> {
         }
         let ttl = match ttl.map(parse_duration) {
             None => DEFAULT_TTL,
-            Some(Ok(ttl)) if ttl >= Duration::from_secs(1) => ttl,
-            Some(_) => return Err("auth: invalid auth options: ttl must be a duration of a second or more, such as 5m".into()),
+            // A token's expiry is in whole seconds.
+            Some(Ok(ttl)) => ttl.max(Duration::from_secs(1)),
+            Some(Err(_)) => return Err("auth: invalid auth options: ttl must be a duration, such as 5m".into()),
         };
         Ok(JwtOptions { sign_method, public_key, private_key, ttl, unknown: options.into_keys().collect() })
     }
@@ -103,6 +104,7 @@ mod tests {
         let (ttl, unknown) = (Duration::from_secs(600), vec!["other"]);
         let signer = JwtOptions { sign_method: "HS256", public_key: None, private_key: Some("b"), ttl, unknown };
         assert_eq!(options("jwt,other=x,priv-key=b,sign-method=HS256,ttl=10m"), signer);
+        assert_eq!(options("jwt,priv-key=b,sign-method=HS256,ttl=999ms").ttl, Duration::from_secs(1));
     }
 
     #[test]
@@ -115,8 +117,6 @@ mod tests {
             ("jwt,sign-method=RS256", "missing key data"),
             ("jwt,sign-method=HS256,pub-key=a", "missing key data"),
             ("jwt,sign-method=RS256,pub-key=a,ttl=5", "invalid auth options: ttl must be"),
-            ("jwt,sign-method=RS256,pub-key=a,ttl=0", "invalid auth options: ttl must be"),
-            ("jwt,sign-method=RS256,pub-key=a,ttl=999ms", "invalid auth options: ttl must be"),
             ("jwt,sign-method", r#"invalid auth options: "sign-method": write each"#),
             ("jwt,sign-method=RS256,pub-key=a,pub-key=b", r#"invalid auth options: "pub-key=b": write each"#),
             ("simple,x=y=z", "invalid auth options"),

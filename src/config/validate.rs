@@ -48,9 +48,6 @@ impl Config {
         if self.name.len() > NAME_BYTES_MAX {
             return Err(invalid("name", format!("{} bytes long", self.name.len()), format!("it must have at most {NAME_BYTES_MAX} bytes")));
         }
-        if self.data_dir.is_none() && self.name.contains(['/', '\\']) {
-            return Err(invalid("name", name(), "a name with a slash needs data-dir to be set"));
-        }
         for (setting, path) in [("data-dir", &self.data_dir), ("wal-dir", &self.wal_dir)] {
             if path.as_ref().is_some_and(|path| path.as_os_str().is_empty()) {
                 return Err(invalid(setting, "empty", "set it to a directory, or leave it unset"));
@@ -82,11 +79,6 @@ impl Config {
                 }
                 bound.push((setting, url));
             }
-        }
-        // In a client URL, port 0 stands for the port that the system chooses. Peers need the real address in advance.
-        if let Some(url) = self.initial_advertise_peer_urls.iter().find(|url| url.port() == Some(0)) {
-            let why = "port 0 cannot be connected to; set the real port, or leave the setting empty";
-            return Err(invalid("initial-advertise-peer-urls", url, why));
         }
         let bytes: usize = self.advertise_client_urls.iter().map(|url| url.to_string().len()).sum();
         if bytes > ADVERTISED_BYTES_MAX {

@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep};
 use super::bootstrap::IdScheme;
 use crate::client::{Client, RemoteOptions, Secret};
 use crate::config::{Config, Discovery};
+use crate::dns::Resolver;
 use crate::error::{Error, ErrorKind, Result};
 
 const REGISTRY: &str = "/_etcd/registry";
@@ -31,7 +32,10 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// # Errors
 /// `Config` if the cluster has no size or is full; `PermissionDenied`; `Stopped` if startup was cancelled.
 pub(super) async fn discover(config: &Config, given_up: &(dyn Fn() -> bool + Sync)) -> Result<Option<Config>> {
-    let Discovery { token, endpoints, .. } = &config.discovery;
+    let Discovery { token, endpoints, srv, .. } = &config.discovery;
+    if !srv.is_empty() {
+        return super::srv::discover(config, &Resolver::system()).await.map(Some);
+    }
     if endpoints.is_empty() {
         return Ok(None);
     }

@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
-use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -18,15 +18,17 @@ use std::time::Duration;
 use rustls::ServerConfig;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::oneshot;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
 
-use super::certificate::{self, Hosts};
+use super::certificate;
 use super::files::Watched;
+use super::peer_address::PeerAddresses;
 use super::settings::Settings;
 use super::{ClientCertificate, NodeTls, reason};
+use crate::dns::Resolver;
 use crate::error::Result;
 use crate::util::log_limiter::LogLimiter;
 use crate::util::sync::lock;
@@ -42,9 +44,6 @@ const HANDSHAKES_MAX: usize = 512;
 /// The error when a client disconnects during the handshake, as port scanners and load balancers do. Logged only at debug level.
 const CLIENT_CLOSED: &str = "EOF";
 
-/// Maximum certificate names that are resolved to check the peer's address. Further names are ignored.
-const NAMES_MAX: usize = 16;
-
 /// Performs the TLS handshakes for one plane's listeners. Clones share all state.
 #[derive(Clone)]
 pub(crate) struct Acceptor(Arc<AcceptorState>);
@@ -53,12 +52,10 @@ struct AcceptorState {
     plane: &'static str,
     config: Arc<Watched<ServerConfig>>,
     handshakes: Mutex<Handshakes>,
-    /// Whether a client's certificate has to be issued for the address that it connects from.
-    check_address: bool,
+    /// Set if a client's certificate has to be issued for the address that it connects from.
+    addresses: Option<PeerAddresses>,
     /// Set if the cluster has its own CA.
     node: Option<NodeTls>,
-    /// Names are resolved one at a time, so that lookups occupy at most one blocking thread.
-    lookup: Arc<Semaphore>,
     refused: LogLimiter,
 }
 
@@ -105,8 +102,8 @@ impl Acceptor {
     }
 
     fn new(plane: &'static str, config: Arc<Watched<ServerConfig>>, check_address: bool, node: Option<NodeTls>) -> Acceptor {
-        let (handshakes, lookup, refused) = (Mutex::default(), Arc::new(Semaphore::new(1)), LogLimiter::default());
-        Acceptor(Arc::new(AcceptorState { plane, config, handshakes, check_address, node, lookup, refused }))
+        let (handshakes, addresses, refused) = (Mutex::default(), check_address.then(PeerAddresses::default), LogLimiter::default());
+        Acceptor(Arc::new(AcceptorState { plane, config, handshakes, addresses, node, refused }))
     }
 
     /// The certificate that the client has presented, if any.
@@ -116,7 +113,11 @@ impl Acceptor {
 
     /// Performs the handshake. On failure, logs the error and returns `None`.
     pub async fn accept(&self, stream: Either<TcpStream, UnixStream>) -> Option<ServerStream> {
-        let remote = if let Either::Left(tcp) = &stream { tcp.peer_addr().ok() } else { None };
+        let remote = if let Either::Left(tcp) = &stream {
+            tcp.peer_addr().ok().map(|at| SocketAddr::new(at.ip().to_canonical(), at.port()))
+        } else {
+            None
+        };
         let (_handshake, aborted) = begin(&self.0.handshakes);
         let done = tokio::select! {
             biased;
@@ -149,9 +150,9 @@ impl Acceptor {
         let stream = TlsAcceptor::from(config).accept(CountingSocket { stream, written: 0, certificate: None, is_revoked: None }).await;
         let mut stream = stream.map_err(|err| describe(&err))?;
         let presented = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-        if let (true, Some(presented), Some(remote)) = (self.0.check_address, presented, remote) {
+        if let (Some(addresses), Some(presented), Some(remote)) = (&self.0.addresses, presented, remote) {
             let hosts = certificate::hosts(presented).ok_or("failed to parse the client's certificate")?;
-            self.check_address(hosts, remote.ip().to_canonical()).await?;
+            addresses.check(hosts, remote.ip(), Resolver::system).await?;
         }
         if let Some(presented) = presented {
             let admitted = self.0.node.as_ref().map(|node| node.admit(presented)).transpose().map_err(|err| err.to_string())?;
@@ -160,34 +161,6 @@ impl Acceptor {
             (socket.certificate, socket.is_revoked) = (Some(Arc::new(ClientCertificate { name, node })), is_revoked.flatten());
         }
         Ok(Box::new(stream))
-    }
-
-    /// Checks that a certificate is issued for `ip`, or names no host at all.
-    async fn check_address(&self, hosts: Hosts, ip: IpAddr) -> std::result::Result<(), String> {
-        let Hosts { mut names, addresses } = hosts;
-        let has_no_hosts = names.is_empty() && addresses.is_empty();
-        if has_no_hosts || addresses.iter().any(|address| address.to_canonical() == ip) || names.iter().any(|name| name.starts_with("*.")) {
-            return Ok(());
-        }
-        let other = if names.is_empty() {
-            let valid: Vec<String> = addresses.iter().map(IpAddr::to_string).collect();
-            format!("x509: certificate is valid for {}, not {ip}", valid.join(", "))
-        } else {
-            format!("tls: \"{ip}\" does not match any of DNSNames {names:?}")
-        };
-        names.truncate(NAMES_MAX);
-        for name in names {
-            let Ok(permit) = self.0.lookup.clone().acquire_owned().await else { break };
-            // The thread holds the permit until it finishes, even if the handshake is aborted.
-            let found = tokio::task::spawn_blocking(move || {
-                let _permit = permit;
-                (name.as_str(), 0).to_socket_addrs().is_ok_and(|mut found| found.any(|at| at.ip().to_canonical() == ip))
-            });
-            if found.await.is_ok_and(|found| found) {
-                return Ok(());
-            }
-        }
-        Err(other)
     }
 }
 

@@ -1,77 +1,87 @@
-//! Reads fields from certificates. Callers have already verified the certificate, or trust it by configuration.
+//! Parses certificates, and reads their fields.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::time::SystemTime;
+use std::net::IpAddr;
+use std::time::{Duration, SystemTime};
 
-use x509_cert::der::asn1::ObjectIdentifier;
-use x509_cert::der::{Decode, Tag, Tagged};
-use x509_cert::ext::pkix::name::GeneralName;
-use x509_cert::ext::pkix::{BasicConstraints, ExtendedKeyUsage, SubjectAltName};
-use x509_cert::{Certificate, Version};
+use x509_parser::asn1_rs::Tag;
+use x509_parser::prelude::{AttributeTypeAndValue, FromDer, GeneralName, X509Certificate};
 
-const COMMON_NAME: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.4.3");
-const ORGANIZATIONAL_UNIT: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.4.11");
+use crate::dns::normalized;
 
-/// Extended key usages.
-pub(super) const SERVER_AUTH: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.6.1.5.5.7.3.1");
-pub(super) const CLIENT_AUTH: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.6.1.5.5.7.3.2");
-const ANY_PURPOSE: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.29.37.0");
+/// Parses a certificate; `None` if it is malformed, or followed by other data.
+pub(crate) fn parse(der: &[u8]) -> Option<X509Certificate<'_>> {
+    X509Certificate::from_der(der).ok().and_then(|(rest, certificate)| rest.is_empty().then_some(certificate))
+}
 
 /// The subject's common name. If there are several common names, returns the last, as Go does.
 pub(super) fn common_name(der: &[u8]) -> Option<String> {
-    subject_field(&Certificate::from_der(der).ok()?, COMMON_NAME)
+    parse(der)?.subject().iter_common_name().filter_map(text).last()
 }
 
 /// The node id, the member id and the public key in a [node's certificate](super::node).
 pub(super) fn node_fields(der: &[u8]) -> Option<(u128, Option<u64>, Vec<u8>)> {
-    let certificate = Certificate::from_der(der).ok()?;
-    let node = u128::from_str_radix(&subject_field(&certificate, COMMON_NAME)?, 16).ok()?;
-    let member = subject_field(&certificate, ORGANIZATIONAL_UNIT).and_then(|unit| u64::from_str_radix(&unit, 16).ok());
-    Some((node, member, certificate.tbs_certificate.subject_public_key_info.subject_public_key.as_bytes()?.to_vec()))
+    let certificate = parse(der)?;
+    let node = u128::from_str_radix(&certificate.subject().iter_common_name().filter_map(text).last()?, 16).ok()?;
+    let unit = certificate.subject().iter_organizational_unit().filter_map(text).last();
+    Some((node, unit.and_then(|unit| u64::from_str_radix(&unit, 16).ok()), certificate.public_key().subject_public_key.data.to_vec()))
 }
 
 /// Whether a certificate names the subject of `authority` as its issuer. The signature is not checked.
 pub(super) fn names_issuer(der: &[u8], authority: &[u8]) -> bool {
-    let both = Certificate::from_der(der).ok().zip(Certificate::from_der(authority).ok());
-    both.is_some_and(|(certificate, authority)| certificate.tbs_certificate.issuer == authority.tbs_certificate.subject)
+    parse(der).zip(parse(authority)).is_some_and(|(certificate, authority)| certificate.issuer().as_raw() == authority.subject().as_raw())
 }
 
-fn subject_field(certificate: &Certificate, field: ObjectIdentifier) -> Option<String> {
-    let attributes = certificate.tbs_certificate.subject.0.iter().flat_map(|part| part.0.iter());
-    let names = attributes.filter(|attribute| attribute.oid == field).map(|attribute| &attribute.value);
-    let texts = names.filter(|value| matches!(value.tag(), Tag::Utf8String | Tag::PrintableString | Tag::Ia5String | Tag::TeletexString));
-    texts.filter_map(|value| std::str::from_utf8(value.value()).ok()).next_back().map(str::to_owned)
+fn text(attribute: &AttributeTypeAndValue<'_>) -> Option<String> {
+    let (value, bytes) = (attribute.attr_value(), attribute.as_slice());
+    match value.tag() {
+        Tag::Utf8String | Tag::PrintableString | Tag::Ia5String | Tag::NumericString => String::from_utf8(bytes.to_vec()).ok(),
+        Tag::T61String => Some(String::from_utf8(bytes.to_vec()).unwrap_or_else(|_| bytes.iter().copied().map(char::from).collect())),
+        Tag::BmpString => String::from_utf16(&bytes.as_chunks().0.iter().copied().map(u16::from_be_bytes).collect::<Vec<_>>()).ok(),
+        _ => None,
+    }
 }
 
 /// The serial number, without leading zeros; `None` if the certificate cannot be read.
 pub(super) fn serial(der: &[u8]) -> Option<Vec<u8>> {
-    Some(significant(Certificate::from_der(der).ok()?.tbs_certificate.serial_number.as_bytes()))
+    Some(significant(parse(der)?.raw_serial()).to_vec())
 }
 
 /// A number's bytes without leading zeros.
-pub(super) fn significant(bytes: &[u8]) -> Vec<u8> {
-    bytes.iter().copied().skip_while(|byte| *byte == 0).collect()
+pub(super) fn significant(bytes: &[u8]) -> &[u8] {
+    &bytes[bytes.iter().take_while(|byte| **byte == 0).count()..]
 }
 
-/// The hosts that a certificate is issued for.
+/// The hosts that a certificate is issued for. As in Go, the common name is none of them.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Hosts {
     pub names: Vec<String>,
     pub addresses: Vec<IpAddr>,
 }
 
+impl Hosts {
+    /// Whether one of them is this name or address. A wildcard stands for the first label of a name.
+    pub fn contains(&self, host: &str) -> bool {
+        if let Ok(ip) = host.trim_matches(['[', ']']).parse::<IpAddr>() {
+            return self.addresses.contains(&ip.to_canonical());
+        }
+        let name = normalized(host);
+        let parent = name.split_once('.').filter(|(first, _)| !first.is_empty() && *first != "*").map(|(_, parent)| parent);
+        self.names.iter().any(|own| {
+            let is_wildcard = own.strip_prefix("*.").zip(parent).is_some_and(|(own, parent)| own.eq_ignore_ascii_case(parent));
+            is_wildcard || own.eq_ignore_ascii_case(&name) || own.eq_ignore_ascii_case(host)
+        })
+    }
+}
+
 /// A certificate's subject alternative names; `None` if it cannot be read.
 pub(super) fn hosts(der: &[u8]) -> Option<Hosts> {
-    let certificate = Certificate::from_der(der).ok()?;
-    let mut hosts = Hosts::default();
-    let Some((_, names)) = certificate.tbs_certificate.get::<SubjectAltName>().ok()? else { return Some(hosts) };
-    for name in names.0 {
+    let (certificate, mut hosts) = (parse(der)?, Hosts::default());
+    for name in certificate.subject_alternative_name().ok()?.iter().flat_map(|names| &names.value.general_names) {
         match name {
-            GeneralName::DnsName(name) => hosts.names.push(name.as_str().to_owned()),
-            GeneralName::IpAddress(bytes) => {
-                let v4 = <[u8; 4]>::try_from(bytes.as_bytes()).map(|bytes| IpAddr::from(Ipv4Addr::from(bytes)));
-                let v6 = || <[u8; 16]>::try_from(bytes.as_bytes()).map(|bytes| IpAddr::from(Ipv6Addr::from(bytes)));
-                hosts.addresses.extend(v4.or_else(|_| v6()).ok());
+            GeneralName::DNSName(name) => hosts.names.push((*name).to_owned()),
+            GeneralName::IPAddress(bytes) => {
+                let ip = <[u8; 4]>::try_from(*bytes).map(IpAddr::from).or_else(|_| <[u8; 16]>::try_from(*bytes).map(IpAddr::from));
+                hosts.addresses.push(ip.ok()?.to_canonical());
             }
             _ => {}
         }
@@ -81,26 +91,23 @@ pub(super) fn hosts(der: &[u8]) -> Option<Hosts> {
 
 /// The start and end of a certificate's validity period.
 pub(super) fn validity(der: &[u8]) -> Option<(SystemTime, SystemTime)> {
-    let validity = Certificate::from_der(der).ok()?.tbs_certificate.validity;
-    Some((validity.not_before.to_system_time(), validity.not_after.to_system_time()))
+    let certificate = parse(der)?;
+    let time = |seconds: i64| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds.try_into().unwrap_or(0));
+    Some((time(certificate.validity().not_before.timestamp()), time(certificate.validity().not_after.timestamp())))
 }
 
-/// Whether a certificate may sign other certificates. Certificates before version 3 have no basic constraints, and count as CAs.
-pub(super) fn is_ca(der: &[u8]) -> bool {
-    let Ok(certificate) = Certificate::from_der(der) else { return false };
-    match certificate.tbs_certificate.get::<BasicConstraints>() {
-        Ok(Some((_, constraints))) => constraints.ca,
-        Ok(None) => certificate.tbs_certificate.version != Version::V3,
-        Err(_) => false,
-    }
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-/// Whether a certificate may be used for a purpose.
-pub(super) fn is_for(der: &[u8], purpose: ObjectIdentifier) -> bool {
-    let Ok(certificate) = Certificate::from_der(der) else { return false };
-    match certificate.tbs_certificate.get::<ExtendedKeyUsage>() {
-        Ok(Some((_, ExtendedKeyUsage(purposes)))) => purposes.contains(&purpose) || purposes.contains(&ANY_PURPOSE),
-        Ok(None) => true,
-        Err(_) => false,
+    #[test]
+    fn hosts_match_as_in_go() {
+        let hosts = Hosts { names: vec!["*.Example.org".into(), "a_b".into(), "10.0.0.2".into()], addresses: vec![[10, 0, 0, 1].into()] };
+        for host in ["a.example.org", "A.EXAMPLE.ORG.", "a_b", "10.0.0.1", "[::ffff:10.0.0.1]", "*.example.org"] {
+            assert!(hosts.contains(host), "{host}");
+        }
+        for host in ["example.org", "a.b.example.org", ".example.org", "10.0.0.2", ""] {
+            assert!(!hosts.contains(host), "{host}");
+        }
     }
 }

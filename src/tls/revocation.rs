@@ -13,8 +13,7 @@ use std::sync::Arc;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
 use rustls::{CertificateError, OtherError};
-use x509_cert::crl::CertificateList;
-use x509_cert::der::Decode;
+use x509_parser::prelude::{CertificateRevocationList, FromDer};
 
 use super::certificate;
 
@@ -43,9 +42,8 @@ impl RevokedSerials {
         let lists = lists.map_err(|err| format!("it is not PEM: {err}"))?;
         let mut serials = BTreeSet::new();
         let mut add = |der: &[u8]| {
-            let list = CertificateList::from_der(der).map_err(|err| format!("it contains no revocation list: {err}"))?;
-            let revoked = list.tbs_cert_list.revoked_certificates.into_iter().flatten();
-            serials.extend(revoked.map(|entry| certificate::significant(entry.serial_number.as_bytes())));
+            let (_, list) = CertificateRevocationList::from_der(der).map_err(|err| format!("it contains no revocation list: {err}"))?;
+            serials.extend(list.iter_revoked_certificates().map(|entry| certificate::significant(entry.raw_serial()).to_vec()));
             Ok::<(), String>(())
         };
         if lists.is_empty() {

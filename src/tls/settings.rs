@@ -4,19 +4,21 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use rustls::client::danger::ServerCertVerifier;
-use rustls::client::{Resumption, WebPkiServerVerifier};
+use rustls::client::Resumption;
 use rustls::crypto::CryptoProvider;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, Der, PrivateKeyDer, ServerName};
-use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
-use rustls::{ClientConfig, RootCertStore, ServerConfig, SupportedProtocolVersion};
+use rustls::pki_types::CertificateDer;
+use rustls::server::NoServerSessionStorage;
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::{ClientConfig, DistinguishedName, ServerConfig, SupportedProtocolVersion};
 
 use super::certificate;
+use super::chain::TrustedCertificates;
 use super::files::read_up_to;
 use super::generated::KeyPairFiles;
+use super::key::CertificateKey;
 use super::revocation::RevokedSerials;
-use super::verify::{AllowedNames, AnyServer, ClientVerifier, ServerVerifier, TrustedCertificates};
+use super::signature::{KeyKind, RSA_BITS_MIN, RSA_HANDSHAKE_BITS_MAX};
+use super::verify::{AllowedNames, ClientVerifier, ServerVerifier};
 use crate::config::tls::{FileNames, cipher_suite};
 use crate::config::{Config, TlsFiles, TlsVersion, TransportSecurity};
 use crate::error::{Error, Result};
@@ -40,41 +42,36 @@ pub(super) struct Settings {
     files: TransportSecurity,
     /// Whether to accept any server certificate. Needed when servers generate their own certificates, which cannot be verified.
     trusts_any_server: bool,
+    /// With `discovery-srv` and the system's CAs, a member's certificate may name the domain instead of its host, as in etcd.
+    domain: Option<String>,
     allowed: AllowedNames,
     versions: Vec<&'static SupportedProtocolVersion>,
     provider: Arc<CryptoProvider>,
 }
 
 impl Settings {
-    /// # Errors
-    /// `Config`, for an invalid host name.
-    pub fn new(prefix: &'static str, files: &TransportSecurity, config: &Config) -> Result<Settings> {
-        let host = |name: &String| {
-            let before = if prefix.is_empty() { "client-" } else { prefix };
-            let wrong = |_| Error::Config(format!("{before}cert-allowed-hostname is {name:?}; it must be a host name or an address"));
-            ServerName::try_from(name.clone()).map_err(wrong)
-        };
-        let hosts = files.allowed_hostname.iter().map(host).collect::<Result<_>>()?;
+    pub fn new(prefix: &'static str, files: &TransportSecurity, config: &Config) -> Settings {
         let newest = config.tls_max_version.unwrap_or(TlsVersion::V1_3);
         let known = [(TlsVersion::V1_2, &rustls::version::TLS12), (TlsVersion::V1_3, &rustls::version::TLS13)];
         let versions = known.into_iter().filter(|(version, _)| (config.tls_min_version..=newest).contains(version));
         let mut provider = rustls::crypto::ring::default_provider();
         let chosen: Vec<&str> = config.cipher_suites.iter().filter_map(|name| cipher_suite(name)).collect();
-        if !chosen.is_empty() {
+        if !chosen.is_empty() && config.has_usable_cipher_suite() {
             // As in Go, the TLS 1.3 cipher suites are not configurable.
             provider
                 .cipher_suites
                 .retain(|suite| suite.tls13().is_some() || suite.suite().as_str().is_some_and(|name| chosen.contains(&name)));
         }
-        Ok(Settings {
+        Settings {
             prefix,
             names: None,
             files: files.clone(),
             trusts_any_server: false,
-            allowed: AllowedNames { names: files.allowed_cn.clone(), hosts },
+            domain: Some(config.discovery.srv.clone()).filter(|domain| !domain.is_empty() && files.trusted_ca_file.is_none()),
+            allowed: AllowedNames { names: files.allowed_cn.clone(), hosts: files.allowed_hostname.clone() },
             versions: versions.map(|(_, version)| version).collect(),
             provider: Arc::new(provider),
-        })
+        }
     }
 
     /// The settings for a client of a cluster. `names` are the names of its file settings; `trusts_any_server` disables server
@@ -99,7 +96,7 @@ impl Settings {
             client_key_file: files.key.clone(),
             ..TransportSecurity::default()
         };
-        Ok(Settings { names: Some(names), trusts_any_server, ..Settings::new("", &files, &Config::default())? })
+        Ok(Settings { names: Some(names), trusts_any_server, ..Settings::new("", &files, &Config::default()) })
     }
 
     /// Overrides the names of the file settings.
@@ -107,15 +104,11 @@ impl Settings {
         Settings { names: Some(names), ..self }
     }
 
-    /// Uses a generated key pair, and trusts any server, because other members generate their certificates too.
+    /// Uses a generated key pair. Among peers it also accepts any certificate, because the other members generate theirs too.
     pub fn generated(self, pair: KeyPairFiles) -> Settings {
-        let files = TransportSecurity { cert_file: Some(pair.cert), key_file: Some(pair.key), ..self.files };
+        let others = if self.prefix.is_empty() { self.files } else { TransportSecurity::default() };
+        let files = TransportSecurity { cert_file: Some(pair.cert), key_file: Some(pair.key), ..others };
         Settings { files, trusts_any_server: true, ..self }
-    }
-
-    /// Whether outgoing connections are possible: a CA is configured, or any server is trusted.
-    pub fn can_connect(&self) -> bool {
-        self.trusts_any_server || self.files.trusted_ca_file.is_some()
     }
 
     /// The files that [`server`](Self::server) reads.
@@ -137,18 +130,21 @@ impl Settings {
     pub fn server(&self) -> Result<ServerConfig> {
         let builder = ServerConfig::builder_with_provider(self.provider.clone());
         let builder = builder.with_protocol_versions(&self.versions).map_err(|err| self.unusable(&err))?;
-        let builder = match self.roots()? {
-            Some((roots, trusted)) => {
-                let verifier = WebPkiClientVerifier::builder_with_provider(roots, self.provider.clone()).build();
-                let inner = verifier.map_err(|err| self.unusable(&err))?;
-                let (allowed, revoked) = (self.allowed.clone(), self.revoked()?);
-                builder.with_client_cert_verifier(Arc::new(ClientVerifier { inner, trusted, allowed, revoked }))
-            }
-            None => builder.with_no_client_auth(),
+        let builder = if self.files.asks_for_certificates() {
+            let trusted = self.trusted()?;
+            let named = trusted.0.iter().filter(|_| self.files.trusted_ca_file.is_some()).filter_map(|der| certificate::parse(der));
+            let hints = named.map(|authority| DistinguishedName::from(authority.subject().as_raw().to_vec())).collect();
+            builder.with_client_cert_verifier(Arc::new(ClientVerifier {
+                trusted,
+                hints,
+                allowed: self.allowed.clone(),
+                revoked: self.revoked()?,
+            }))
+        } else {
+            builder.with_no_client_auth()
         };
-        let (chain, key) = self.identity("cert-file", "key-file", self.files.cert_file.as_deref(), self.files.key_file.as_deref())?;
-        let built = builder.with_single_cert(chain, key);
-        let mut config = built.map_err(|err| self.mismatch("cert-file", "key-file", self.files.cert_file.as_deref(), &err))?;
+        let identity = self.identity("cert-file", "key-file", self.files.cert_file.as_deref(), self.files.key_file.as_deref())?;
+        let mut config = builder.with_cert_resolver(identity);
         config.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).to_vec();
         // Disable session resumption, because a certificate that was valid an hour ago may no longer be valid.
         config.session_storage = Arc::new(NoServerSessionStorage {});
@@ -163,20 +159,14 @@ impl Settings {
     pub fn client(&self) -> Result<ClientConfig> {
         let builder = ClientConfig::builder_with_provider(self.provider.clone());
         let builder = builder.with_protocol_versions(&self.versions).map_err(|err| self.unusable(&err))?;
-        let verifier: Arc<dyn ServerCertVerifier> = if self.trusts_any_server {
-            Arc::new(AnyServer(self.provider.signature_verification_algorithms))
-        } else {
-            let (roots, trusted) = self.roots()?.unwrap_or_else(|| (Arc::new(RootCertStore::empty()), TrustedCertificates(Vec::new())));
-            let verifier = WebPkiServerVerifier::builder_with_provider(roots, self.provider.clone()).build();
-            Arc::new(ServerVerifier { inner: verifier.map_err(|err| self.unusable(&err))?, trusted, allowed: self.allowed.clone() })
-        };
-        let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
+        let trusted = (!self.trusts_any_server).then(|| self.trusted()).transpose()?;
+        let verifier = ServerVerifier { trusted, domain: self.domain.clone(), allowed: self.allowed.clone() };
+        let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
         let (cert_name, key_name) =
             if self.files.client_cert_file.is_some() { ("client-cert-file", "client-key-file") } else { ("cert-file", "key-file") };
         let (cert, key) = self.files.client_files();
         let mut config = if cert.is_some() {
-            let (chain, private) = self.identity(cert_name, key_name, cert, key)?;
-            builder.with_client_auth_cert(chain, private).map_err(|err| self.mismatch(cert_name, key_name, cert, &err))?
+            builder.with_client_cert_resolver(self.identity(cert_name, key_name, cert, key)?)
         } else {
             builder.with_no_client_auth()
         };
@@ -209,36 +199,27 @@ impl Settings {
         Error::Config(format!("the TLS settings for {plane} cannot be used: {err}"))
     }
 
-    /// The error for a certificate and a key that cannot be used together.
-    fn mismatch(&self, cert: &str, key: &str, path: Option<&Path>, err: &rustls::Error) -> Error {
-        let path = path.unwrap_or(Path::new(""));
-        match err {
-            rustls::Error::InconsistentKeys(_) => {
-                self.invalid_file(cert, path, format!("it does not match the key in {}", self.named(key)))
-            }
-            err => self.invalid_file(cert, path, format!("it cannot be used with {}: {err}", self.named(key))),
-        }
-    }
-
     fn read(&self, name: &str, path: &Path, max: u64) -> Result<Vec<u8>> {
         read_up_to(path, max).map_err(|err| self.invalid_file(name, path, format!("it cannot be read: {err}")))
     }
 
+    /// The contents of the PEM blocks whose labels end in `label`.
+    fn blocks(&self, name: &str, path: &Path, label: &str) -> Result<Vec<Vec<u8>>> {
+        let blocks = pem::parse_many(self.read(name, path, FILE_BYTES_MAX)?);
+        let blocks = blocks.map_err(|err| self.invalid_file(name, path, format!("it is not PEM: {err}")))?;
+        Ok(blocks.into_iter().filter(|block| block.tag().ends_with(label)).map(pem::Pem::into_contents).collect())
+    }
+
     fn certificates(&self, name: &str, path: &Path) -> Result<Vec<CertificateDer<'static>>> {
-        let bytes = self.read(name, path, FILE_BYTES_MAX)?;
-        let found = CertificateDer::pem_slice_iter(&bytes).collect::<std::result::Result<Vec<_>, _>>();
-        let found = found.map_err(|err| self.invalid_file(name, path, format!("it is not PEM: {err}")))?;
+        let found: Vec<CertificateDer<'static>> = self.blocks(name, path, "CERTIFICATE")?.into_iter().map(Into::into).collect();
+        if let Some(at) = found.iter().position(|der| certificate::parse(der).is_none()) {
+            return Err(self.invalid_file(name, path, format!("certificate {} in it cannot be used: it is malformed", at + 1)));
+        }
         if found.is_empty() { Err(self.invalid_file(name, path, "there is no certificate in it")) } else { Ok(found) }
     }
 
     /// Loads a certificate chain and its key.
-    fn identity(
-        &self,
-        cert_name: &str,
-        key_name: &str,
-        cert: Option<&Path>,
-        key: Option<&Path>,
-    ) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)> {
+    fn identity(&self, cert_name: &str, key_name: &str, cert: Option<&Path>, key: Option<&Path>) -> Result<Arc<SingleCertAndKey>> {
         let missing = |name: &str| Error::Config(format!("{} is not set", self.named(name)));
         let (cert, key) = (cert.ok_or_else(|| missing(cert_name))?, key.ok_or_else(|| missing(key_name))?);
         let chain = self.certificates(cert_name, cert)?;
@@ -250,28 +231,28 @@ impl Settings {
                 tracing::warn!(file = %cert.display(), "the certificate is not valid yet");
             }
         }
-        let private = PrivateKeyDer::from_pem_slice(&self.read(key_name, key, FILE_BYTES_MAX)?);
-        let private =
-            private.map_err(|err| self.invalid_file(key_name, key, format!("there is no private key in it that can be read: {err}")))?;
-        Ok((chain, private))
+        let private = self.blocks(key_name, key, "PRIVATE KEY")?.into_iter().next();
+        let private = private.ok_or_else(|| self.invalid_file(key_name, key, "there is no private key in it that can be read"))?;
+        let leaf = chain.first().and_then(|first| certificate::parse(first));
+        let is_usable = |kind: &KeyKind| !matches!(kind, KeyKind::Rsa(bits) if !(RSA_BITS_MIN..=RSA_HANDSHAKE_BITS_MAX).contains(bits));
+        let Some((leaf, kind)) = leaf.and_then(|leaf| KeyKind::of(leaf.public_key()).filter(is_usable).map(|kind| (leaf, kind))) else {
+            let expected =
+                format!("its key must be P-256, P-384, P-521, Ed25519, or RSA of {RSA_BITS_MIN} to {RSA_HANDSHAKE_BITS_MAX} bits");
+            return Err(self.invalid_file(cert_name, cert, expected));
+        };
+        let Some(private) = CertificateKey::parse(&private, kind, leaf.public_key()) else {
+            let problem = format!("it does not match the key in {}, or that key is encrypted", self.named(key_name));
+            return Err(self.invalid_file(cert_name, cert, problem));
+        };
+        Ok(Arc::new(CertifiedKey::new(chain, Arc::new(private)).into()))
     }
 
-    fn roots(&self) -> Result<Option<(Arc<RootCertStore>, TrustedCertificates)>> {
-        let Some(path) = &self.files.trusted_ca_file else { return Ok(None) };
-        let mut roots = RootCertStore::empty();
-        let trusted = self.certificates("trusted-ca-file", path)?;
-        for (at, certificate) in trusted.iter().enumerate() {
-            let wrong = |err| self.invalid_file("trusted-ca-file", path, format!("certificate {} in it cannot be used: {err}", at + 1));
-            roots.add(certificate.clone()).map_err(wrong)?;
-            // rustls lets every trusted certificate sign other certificates. Clearing the key in a non-CA trust anchor prevents that, while
-            // the certificate's owner can still present it.
-            if !certificate::is_ca(certificate)
-                && let Some(anchor) = roots.roots.last_mut()
-            {
-                anchor.subject_public_key_info = Der::from_slice(&[]);
-            }
+    /// The certificates in the CA file or, without one, those of the system.
+    fn trusted(&self) -> Result<TrustedCertificates> {
+        match &self.files.trusted_ca_file {
+            Some(path) => self.certificates("trusted-ca-file", path).map(TrustedCertificates),
+            None => Ok(TrustedCertificates(rustls_native_certs::load_native_certs().certs)),
         }
-        Ok(Some((Arc::new(roots), TrustedCertificates(trusted))))
     }
 
     fn revoked(&self) -> Result<Option<RevokedSerials>> {

@@ -99,11 +99,12 @@ fn trusted_certificate_is_checked_for_validity_and_purpose() {
     use rustls::pki_types::{CertificateDer, UnixTime, pem::PemObject};
     let signed = Ca::self_signed("alice", &[], rcgen::ExtendedKeyUsagePurpose::ClientAuth);
     let der = CertificateDer::from_pem_slice(signed.cert.as_bytes()).unwrap();
-    let trusted = verify::TrustedCertificates(vec![der.clone()]);
-    let at = |seconds, purpose| trusted.accept(&der, purpose, UnixTime::since_unix_epoch(std::time::Duration::from_secs(seconds)));
+    let trusted = chain::TrustedCertificates(vec![der.clone()]);
+    let at =
+        |seconds, purpose| trusted.verify(&der, &[], purpose, UnixTime::since_unix_epoch(std::time::Duration::from_secs(seconds))).is_ok();
     // rcgen's certificates are valid from 1975 until 4096.
-    assert_eq!([0, 2_000_000_000, 100_000_000_000].map(|seconds| at(seconds, certificate::CLIENT_AUTH)), [false, true, false]);
-    assert!(!at(2_000_000_000, certificate::SERVER_AUTH));
+    assert_eq!([0, 2_000_000_000, 100_000_000_000].map(|seconds| at(seconds, chain::Purpose::Client)), [false, true, false]);
+    assert!(!at(2_000_000_000, chain::Purpose::Server));
 }
 
 /// A client whose own certificate is trusted must not be able to issue other certificates.

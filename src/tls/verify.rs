@@ -1,19 +1,14 @@
-//! Certificate checks in addition to those of rustls, which verifies the chain to a CA, the validity period and the host.
-
-use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+//! The verifiers that rustls calls: for the [chain](super::chain), the host, the allowed names, revocation and the handshake's signature.
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{WebPkiServerVerifier, verify_server_name};
-use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::server::ParsedCertificate;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, SignatureScheme};
-use x509_cert::der::asn1::ObjectIdentifier;
+use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, PeerMisbehaved, SignatureScheme};
 
 use super::certificate;
+use super::chain::{Purpose, TrustedCertificates, refused};
 use super::revocation::RevokedSerials;
+use super::signature::{self, Algorithm, KeyKind, RSA_BITS_MIN, RSA_HANDSHAKE_BITS_MAX, SCHEMES};
 
 /// Restricts which valid certificates are accepted.
 #[derive(Clone, Debug, Default)]
@@ -21,55 +16,70 @@ pub(super) struct AllowedNames {
     /// Allowed common names; empty allows any.
     pub names: Vec<String>,
     /// Allowed hosts; empty allows any.
-    pub hosts: Vec<ServerName<'static>>,
+    pub hosts: Vec<String>,
 }
 
 impl AllowedNames {
     /// # Errors
-    /// `NotValidForName`, which rustls itself never returns: it reports a wrong host as `NotValidForNameContext`.
-    fn check(&self, certificate: &CertificateDer<'_>) -> Result<(), rustls::Error> {
-        let by_name = || certificate::common_name(certificate).is_some_and(|name| self.names.contains(&name));
-        let by_host = || {
-            let parsed = ParsedCertificate::try_from(certificate)?;
-            let known = self.hosts.iter().any(|host| verify_server_name(&parsed, host).is_ok());
-            if known { Ok(()) } else { Err(rustls::Error::from(CertificateError::NotValidForName)) }
-        };
-        if !self.names.is_empty() && !by_name() {
-            return Err(CertificateError::NotValidForName.into());
-        }
-        if self.hosts.is_empty() { Ok(()) } else { by_host() }
-    }
-}
-
-/// The certificates in the CA file. The file may contain a server's or a client's own certificate, because `openssl req -x509` creates
-/// self-signed certificates that are marked as a CA. Go accepts these as end-entity certificates, but rustls does not.
-#[derive(Clone, Debug)]
-pub(super) struct TrustedCertificates(pub Vec<CertificateDer<'static>>);
-
-impl TrustedCertificates {
-    /// Whether a certificate is itself in the CA file, and is valid at `now` for `purpose`.
-    pub fn accept(&self, certificate: &CertificateDer<'_>, purpose: ObjectIdentifier, now: UnixTime) -> bool {
-        let is_valid = |(from, until)| (from..=until).contains(&(SystemTime::UNIX_EPOCH + Duration::from_secs(now.as_secs())));
-        self.0.contains(certificate)
-            && certificate::validity(certificate).is_some_and(is_valid)
-            && certificate::is_for(certificate, purpose)
+    /// `NotValidForName`. A server's wrong host is reported as `NotValidForNameContext` instead.
+    fn check(&self, der: &[u8]) -> Result<(), CertificateError> {
+        let by_name = self.names.is_empty() || certificate::common_name(der).is_some_and(|name| self.names.contains(&name));
+        let by_host = self.hosts.is_empty() || certificate::hosts(der).is_some_and(|own| self.hosts.iter().any(|host| own.contains(host)));
+        if by_name && by_host { Ok(()) } else { Err(CertificateError::NotValidForName) }
     }
 }
 
 type Signed = Result<HandshakeSignatureValid, rustls::Error>;
 
+/// Checks that the other side holds the key of its certificate.
+fn verify_handshake(message: &[u8], der: &[u8], signed: &DigitallySignedStruct, is_tls13: bool) -> Signed {
+    let certificate = certificate::parse(der).ok_or(CertificateError::BadEncoding)?;
+    let kind = KeyKind::of(certificate.public_key()).ok_or_else(|| refused("the kind of the key is not supported"))?;
+    if let KeyKind::Rsa(bits) = kind
+        && !(RSA_BITS_MIN..=RSA_HANDSHAKE_BITS_MAX).contains(&bits)
+    {
+        return Err(refused(&format!("the RSA key has {bits} bits; it must have {RSA_BITS_MIN} to {RSA_HANDSHAKE_BITS_MAX}")).into());
+    }
+    let is_allowed =
+        |algorithm: &Algorithm| !is_tls13 || kind.algorithm().map_or(matches!(algorithm, Algorithm::Pss(_)), |own| own == *algorithm);
+    let algorithm = SCHEMES.into_iter().find(|(scheme, _)| *scheme == signed.scheme).map(|(_, algorithm)| algorithm);
+    let algorithm = algorithm.filter(is_allowed).ok_or(PeerMisbehaved::SignedHandshakeWithUnadvertisedSigScheme)?;
+    if !signature::verify(certificate.public_key(), algorithm, message, signed.signature()) {
+        return Err(CertificateError::BadSignature.into());
+    }
+    Ok(HandshakeSignatureValid::assertion())
+}
+
+/// The methods that the two verifier traits have in common.
+macro_rules! handshake_methods {
+    () => {
+        fn verify_tls12_signature(&self, message: &[u8], cert: &CertificateDer<'_>, dss: &DigitallySignedStruct) -> Signed {
+            verify_handshake(message, cert, dss, false)
+        }
+
+        fn verify_tls13_signature(&self, message: &[u8], cert: &CertificateDer<'_>, dss: &DigitallySignedStruct) -> Signed {
+            verify_handshake(message, cert, dss, true)
+        }
+
+        fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+            SCHEMES.map(|(scheme, _)| scheme).into()
+        }
+    };
+}
+
 /// Verifies the certificates of clients.
 #[derive(Debug)]
 pub(super) struct ClientVerifier {
-    pub inner: Arc<dyn ClientCertVerifier>,
     pub trusted: TrustedCertificates,
+    /// The CAs that are named to a client, so that it can choose among its certificates.
+    pub hints: Vec<DistinguishedName>,
     pub allowed: AllowedNames,
     pub revoked: Option<RevokedSerials>,
 }
 
 impl ClientCertVerifier for ClientVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.inner.root_hint_subjects()
+        &self.hints
     }
 
     fn verify_client_cert(
@@ -78,35 +88,24 @@ impl ClientCertVerifier for ClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        let verified = match self.inner.verify_client_cert(end_entity, intermediates, now) {
-            Err(_) if self.trusted.accept(end_entity, certificate::CLIENT_AUTH, now) => ClientCertVerified::assertion(),
-            verified => verified?,
-        };
+        self.trusted.verify(end_entity, intermediates, Purpose::Client, now)?;
         self.allowed.check(end_entity)?;
         if let Some(revoked) = &self.revoked {
             revoked.check(std::iter::once(end_entity).chain(intermediates))?;
         }
-        Ok(verified)
+        Ok(ClientCertVerified::assertion())
     }
 
-    fn verify_tls12_signature(&self, message: &[u8], cert: &CertificateDer<'_>, dss: &DigitallySignedStruct) -> Signed {
-        self.inner.verify_tls12_signature(message, cert, dss)
-    }
-
-    fn verify_tls13_signature(&self, message: &[u8], cert: &CertificateDer<'_>, dss: &DigitallySignedStruct) -> Signed {
-        self.inner.verify_tls13_signature(message, cert, dss)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.inner.supported_verify_schemes()
-    }
+    handshake_methods!();
 }
 
 /// Verifies the certificates of servers.
 #[derive(Debug)]
 pub(super) struct ServerVerifier {
-    pub inner: Arc<WebPkiServerVerifier>,
-    pub trusted: TrustedCertificates,
+    /// `None` accepts any certificate, as for members that generate theirs. The server must still prove that it holds the key.
+    pub trusted: Option<TrustedCertificates>,
+    /// A name that a certificate may have instead of the server's host.
+    pub domain: Option<String>,
     pub allowed: AllowedNames,
 }
 
@@ -116,59 +115,19 @@ impl ServerCertVerifier for ServerVerifier {
         end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         server_name: &ServerName<'_>,
-        ocsp_response: &[u8],
+        _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let verified = match self.inner.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now) {
-            Err(_) if self.trusted.accept(end_entity, certificate::SERVER_AUTH, now) => {
-                verify_server_name(&ParsedCertificate::try_from(end_entity)?, server_name)?;
-                ServerCertVerified::assertion()
-            }
-            verified => verified?,
-        };
+        let Some(trusted) = &self.trusted else { return Ok(ServerCertVerified::assertion()) };
+        trusted.verify(end_entity, intermediates, Purpose::Server, now)?;
+        let hosts = certificate::hosts(end_entity).ok_or(CertificateError::BadEncoding)?;
+        if !hosts.contains(&server_name.to_str()) && !self.domain.as_ref().is_some_and(|domain| hosts.contains(domain)) {
+            let presented = hosts.names.into_iter().chain(hosts.addresses.iter().map(ToString::to_string)).collect();
+            return Err(CertificateError::NotValidForNameContext { expected: server_name.to_owned(), presented }.into());
+        }
         self.allowed.check(end_entity)?;
-        Ok(verified)
-    }
-
-    fn verify_tls12_signature(&self, message: &[u8], cert: &CertificateDer<'_>, dss: &DigitallySignedStruct) -> Signed {
-        self.inner.verify_tls12_signature(message, cert, dss)
-    }
-
-    fn verify_tls13_signature(&self, message: &[u8], cert: &CertificateDer<'_>, dss: &DigitallySignedStruct) -> Signed {
-        self.inner.verify_tls13_signature(message, cert, dss)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.inner.supported_verify_schemes()
-    }
-}
-
-/// Accepts any server certificate. Used for members with generated certificates, which cannot be verified. The server must still prove that
-/// it holds the certificate's key.
-#[derive(Debug)]
-pub(super) struct AnyServer(pub WebPkiSupportedAlgorithms);
-
-impl ServerCertVerifier for AnyServer {
-    fn verify_server_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        _: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
         Ok(ServerCertVerified::assertion())
     }
 
-    fn verify_tls12_signature(&self, message: &[u8], cert: &CertificateDer<'_>, dss: &DigitallySignedStruct) -> Signed {
-        verify_tls12_signature(message, cert, dss, &self.0)
-    }
-
-    fn verify_tls13_signature(&self, message: &[u8], cert: &CertificateDer<'_>, dss: &DigitallySignedStruct) -> Signed {
-        verify_tls13_signature(message, cert, dss, &self.0)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.supported_schemes()
-    }
+    handshake_methods!();
 }

@@ -57,6 +57,8 @@ spec:
             - --peer-client-cert-auth
             # A client's certificate from the same CA does not make a peer.
             - --peer-cert-allowed-cn=quorate-peer
+            # Otherwise a restarted pod is refused until DNS has a name for its new address.
+            - --peer-skip-client-san-verification
           envFrom:
             - configMapRef: {name: quorate}
           env:

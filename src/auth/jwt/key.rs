@@ -16,36 +16,27 @@ use p521::ecdsa::signature::{Signer as _, Verifier as _};
 use p521::ecdsa::{Signature, SigningKey, VerifyingKey};
 use ring::hmac;
 use ring::rand::SystemRandom;
-use ring::signature::{self, EcdsaKeyPair, EcdsaSigningAlgorithm, Ed25519KeyPair, KeyPair, RsaEncoding, RsaKeyPair};
+use ring::signature::{self, EcdsaKeyPair, EcdsaSigningAlgorithm, Ed25519KeyPair, KeyPair};
 use ring::signature::{UnparsedPublicKey, VerificationAlgorithm};
-use rustls::pki_types::pem::{PemObject, SectionKind};
-use x509_cert::Certificate;
-use x509_cert::der::asn1::{Any, BitString, ObjectIdentifier};
-use x509_cert::der::{Decode, Tag, TagNumber, Tagged};
-use x509_cert::spki::SubjectPublicKeyInfoOwned;
+use x509_parser::prelude::{FromDer, SubjectPublicKeyInfo};
 
 use crate::error::{Error, Result};
-use crate::tls::read_up_to;
+use crate::tls::key::{RsaKey, curve_key, sequence};
+use crate::tls::signature::{Algorithm, Hash, KeyKind, bits};
+use crate::tls::{certificate, read_up_to};
 
 /// Maximum size of a key file. It is many times the size of an RSA key.
 pub(super) const KEY_BYTES_MAX: u64 = 64 << 10;
 
-/// Sizes of public RSA keys, in bits. Private keys are limited to 4096, the most that *ring* supports.
+/// Sizes of RSA keys, in bits.
 const RSA_BITS: std::ops::RangeInclusive<usize> = 2048..=8192;
-
-const RSA: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.113549.1.1.1");
-const EC: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.10045.2.1");
-const ED25519: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.101.112");
-const P256: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.10045.3.1.7");
-const P384: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.132.0.34");
-const P521: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.132.0.35");
 
 /// The signing and verification algorithms of a method.
 #[derive(Clone, Copy)]
 enum Scheme {
     Hmac(&'static hmac::Algorithm),
-    Rsa(&'static dyn RsaEncoding, &'static dyn VerificationAlgorithm),
-    Ecdsa(&'static EcdsaSigningAlgorithm, &'static dyn VerificationAlgorithm, ObjectIdentifier),
+    Rsa(Algorithm, &'static dyn VerificationAlgorithm),
+    Ecdsa(&'static EcdsaSigningAlgorithm, &'static dyn VerificationAlgorithm, KeyKind),
     EcdsaP521,
     Ed25519,
 }
@@ -55,14 +46,14 @@ static METHODS: [(&str, Scheme); 13] = [
     ("HS256", Scheme::Hmac(&hmac::HMAC_SHA256)),
     ("HS384", Scheme::Hmac(&hmac::HMAC_SHA384)),
     ("HS512", Scheme::Hmac(&hmac::HMAC_SHA512)),
-    ("RS256", Scheme::Rsa(&signature::RSA_PKCS1_SHA256, &signature::RSA_PKCS1_2048_8192_SHA256)),
-    ("RS384", Scheme::Rsa(&signature::RSA_PKCS1_SHA384, &signature::RSA_PKCS1_2048_8192_SHA384)),
-    ("RS512", Scheme::Rsa(&signature::RSA_PKCS1_SHA512, &signature::RSA_PKCS1_2048_8192_SHA512)),
-    ("PS256", Scheme::Rsa(&signature::RSA_PSS_SHA256, &signature::RSA_PSS_2048_8192_SHA256)),
-    ("PS384", Scheme::Rsa(&signature::RSA_PSS_SHA384, &signature::RSA_PSS_2048_8192_SHA384)),
-    ("PS512", Scheme::Rsa(&signature::RSA_PSS_SHA512, &signature::RSA_PSS_2048_8192_SHA512)),
-    ("ES256", Scheme::Ecdsa(&signature::ECDSA_P256_SHA256_FIXED_SIGNING, &signature::ECDSA_P256_SHA256_FIXED, P256)),
-    ("ES384", Scheme::Ecdsa(&signature::ECDSA_P384_SHA384_FIXED_SIGNING, &signature::ECDSA_P384_SHA384_FIXED, P384)),
+    ("RS256", Scheme::Rsa(Algorithm::Pkcs1(Hash::Sha256), &signature::RSA_PKCS1_2048_8192_SHA256)),
+    ("RS384", Scheme::Rsa(Algorithm::Pkcs1(Hash::Sha384), &signature::RSA_PKCS1_2048_8192_SHA384)),
+    ("RS512", Scheme::Rsa(Algorithm::Pkcs1(Hash::Sha512), &signature::RSA_PKCS1_2048_8192_SHA512)),
+    ("PS256", Scheme::Rsa(Algorithm::Pss(Hash::Sha256), &signature::RSA_PSS_2048_8192_SHA256)),
+    ("PS384", Scheme::Rsa(Algorithm::Pss(Hash::Sha384), &signature::RSA_PSS_2048_8192_SHA384)),
+    ("PS512", Scheme::Rsa(Algorithm::Pss(Hash::Sha512), &signature::RSA_PSS_2048_8192_SHA512)),
+    ("ES256", Scheme::Ecdsa(&signature::ECDSA_P256_SHA256_FIXED_SIGNING, &signature::ECDSA_P256_SHA256_FIXED, KeyKind::P256)),
+    ("ES384", Scheme::Ecdsa(&signature::ECDSA_P384_SHA384_FIXED_SIGNING, &signature::ECDSA_P384_SHA384_FIXED, KeyKind::P384)),
     ("ES512", Scheme::EcdsaP521),
     ("EdDSA", Scheme::Ed25519),
 ];
@@ -76,7 +67,7 @@ pub(super) struct Key {
 
 enum Signer {
     Hmac(hmac::Key),
-    Rsa(Box<RsaKeyPair>, &'static dyn RsaEncoding),
+    Rsa(RsaKey, Algorithm),
     Ecdsa(Box<EcdsaKeyPair>),
     EcdsaP521(Box<SigningKey>),
     Ed25519(Box<Ed25519KeyPair>),
@@ -162,11 +153,7 @@ impl Signer {
     fn sign(&self, message: &[u8]) -> Option<Vec<u8>> {
         match self {
             Signer::Hmac(key) => Some(hmac::sign(key, message).as_ref().to_vec()),
-            Signer::Rsa(pair, encoding) => {
-                let mut signature = vec![0; pair.public().modulus_len()];
-                pair.sign(*encoding, &SystemRandom::new(), message, &mut signature).ok()?;
-                Some(signature)
-            }
+            Signer::Rsa(key, algorithm) => key.sign(*algorithm, message),
             Signer::Ecdsa(pair) => Some(pair.sign(&SystemRandom::new(), message).ok()?.as_ref().to_vec()),
             Signer::EcdsaP521(key) => key.try_sign(message).ok().map(|signature: Signature| signature.to_bytes().to_vec()),
             Signer::Ed25519(pair) => Some(pair.sign(message).as_ref().to_vec()),
@@ -177,7 +164,7 @@ impl Signer {
     fn public(&self) -> Option<Vec<u8>> {
         match self {
             Signer::Hmac(_) => None,
-            Signer::Rsa(pair, _) => Some(pair.public().as_ref().to_vec()),
+            Signer::Rsa(key, _) => key.public(),
             Signer::Ecdsa(pair) => Some(pair.public_key().as_ref().to_vec()),
             Signer::EcdsaP521(key) => Some(key.verifying_key().to_sec1_point(false).as_bytes().to_vec()),
             Signer::Ed25519(pair) => Some(pair.public_key().as_ref().to_vec()),
@@ -190,9 +177,8 @@ impl Scheme {
     fn needs(self, option: &str) -> String {
         let kind = match self {
             Scheme::Hmac(_) => "a secret",
-            Scheme::Rsa(..) if option == "priv-key" => "an RSA key of 2048, 3072 or 4096 bits",
             Scheme::Rsa(..) => "an RSA key of 2048 to 8192 bits",
-            Scheme::Ecdsa(_, _, P256) => "a P-256 key",
+            Scheme::Ecdsa(_, _, KeyKind::P256) => "a P-256 key",
             Scheme::Ecdsa(..) => "a P-384 key",
             Scheme::EcdsaP521 => "a P-521 key",
             Scheme::Ed25519 => "an Ed25519 key",
@@ -203,22 +189,21 @@ impl Scheme {
 
     /// Extracts the public key from a file: the PKCS #1 form for RSA, or the point for an elliptic curve.
     fn public(self, file: &[u8]) -> Option<Vec<u8>> {
-        // The PEM parser recognizes only the PKIX label for public keys.
-        let der = first_section(String::from_utf8_lossy(file).replace("RSA PUBLIC KEY", "PUBLIC KEY").as_bytes())?;
-        let of_certificate = || Some(Certificate::from_der(&der).ok()?.tbs_certificate.subject_public_key_info);
-        let (kind, curve, key) = match SubjectPublicKeyInfoOwned::from_der(&der).ok().or_else(of_certificate) {
-            Some(info) => {
-                let curve = info.algorithm.parameters.and_then(|curve| curve.decode_as::<ObjectIdentifier>().ok());
-                (info.algorithm.oid, curve, info.subject_public_key.as_bytes()?.to_vec())
-            }
-            None => (RSA, None, der),
+        let der = first_section(file)?;
+        let certificate = certificate::parse(&der);
+        let info =
+            SubjectPublicKeyInfo::from_der(&der).ok().map(|(_, info)| info).or_else(|| Some(certificate.as_ref()?.public_key().clone()));
+        let (kind, key) = match (info, sequence(&der).as_deref()) {
+            (Some(info), _) => (KeyKind::of(&info)?, info.subject_public_key.data.to_vec()),
+            (None, Some([modulus, _exponent])) => (KeyKind::Rsa(bits(modulus.data)), der.clone()),
+            (None, _) => return None,
         };
         let fits = match self {
             Scheme::Hmac(_) => false,
-            Scheme::Rsa(..) => kind == RSA && RSA_BITS.contains(&modulus_bits(&key)?),
-            Scheme::Ecdsa(_, _, own) => kind == EC && curve == Some(own),
-            Scheme::EcdsaP521 => kind == EC && curve == Some(P521),
-            Scheme::Ed25519 => kind == ED25519,
+            Scheme::Rsa(..) => matches!(kind, KeyKind::Rsa(bits) if RSA_BITS.contains(&bits)),
+            Scheme::Ecdsa(_, _, own) => kind == own,
+            Scheme::EcdsaP521 => kind == KeyKind::P521,
+            Scheme::Ed25519 => kind == KeyKind::Ed25519,
         };
         fits.then_some(key)
     }
@@ -226,17 +211,16 @@ impl Scheme {
     /// The private key in a file. Some programs omit the key's public part; `public` is used in that case.
     fn signer(self, file: &[u8], public: Option<&[u8]>) -> Option<Signer> {
         let der = first_section(file)?;
-        let key = unwrapped(&der).unwrap_or_else(|| der.clone());
         match self {
             Scheme::Hmac(_) => None,
-            Scheme::Rsa(encoding, _) => Some(Signer::Rsa(Box::new(RsaKeyPair::from_der(&key).ok()?), encoding)),
+            Scheme::Rsa(algorithm, _) => Some(Signer::Rsa(RsaKey::parse(&der)?, algorithm)),
             Scheme::Ecdsa(algorithm, ..) => {
-                let (private, own) = curve_key(&key)?;
+                let (private, own) = curve_key(&der)?;
                 let public = own.as_deref().or(public)?;
-                let pair = EcdsaKeyPair::from_private_key_and_public_key(algorithm, &private, public, &SystemRandom::new()).ok()?;
+                let pair = EcdsaKeyPair::from_private_key_and_public_key(algorithm, private, public, &SystemRandom::new()).ok()?;
                 Some(Signer::Ecdsa(Box::new(pair)))
             }
-            Scheme::EcdsaP521 => Some(Signer::EcdsaP521(Box::new(SigningKey::from_slice(&curve_key(&key)?.0).ok()?))),
+            Scheme::EcdsaP521 => Some(Signer::EcdsaP521(Box::new(SigningKey::from_slice(curve_key(&der)?.0).ok()?))),
             Scheme::Ed25519 => Some(Signer::Ed25519(Box::new(Ed25519KeyPair::from_pkcs8_maybe_unchecked(&der).ok()?))),
         }
     }
@@ -269,31 +253,5 @@ fn secret(method: &str, file: Option<KeyFile<'_>>) -> Result<Vec<u8>> {
 
 /// The first key or certificate of a PEM file.
 fn first_section(file: &[u8]) -> Option<Vec<u8>> {
-    <(SectionKind, Vec<u8>)>::pem_slice_iter(file).next()?.ok().map(|(_, der)| der)
-}
-
-/// The size of an RSA key: `SEQUENCE { modulus, exponent }`.
-fn modulus_bits(key: &[u8]) -> Option<usize> {
-    let parts = Vec::<Any>::from_der(key).ok()?;
-    let [modulus, _exponent] = parts.as_slice() else { return None };
-    let zeros = modulus.value().iter().take_while(|byte| **byte == 0).count();
-    let bytes = modulus.value().get(zeros..)?;
-    Some(8 * bytes.len() - bytes.first()?.leading_zeros() as usize)
-}
-
-/// The inner key of a PKCS #8 structure: `SEQUENCE { version, algorithm, OCTET STRING { key }, … }`.
-fn unwrapped(der: &[u8]) -> Option<Vec<u8>> {
-    match Vec::<Any>::from_der(der).ok()?.as_slice() {
-        [_version, algorithm, key, ..] if algorithm.tag() == Tag::Sequence && key.tag() == Tag::OctetString => Some(key.value().to_vec()),
-        _ => None,
-    }
-}
-
-/// The private and public parts of an elliptic curve key: `SEQUENCE { version, OCTET STRING, [0] curve, [1] BIT STRING }`.
-fn curve_key(der: &[u8]) -> Option<(Vec<u8>, Option<Vec<u8>>)> {
-    let parts = Vec::<Any>::from_der(der).ok()?;
-    let [_version, private, others @ ..] = parts.as_slice() else { return None };
-    let is_public = |part: &&Any| part.tag() == Tag::ContextSpecific { constructed: true, number: TagNumber::N1 };
-    let public = others.iter().find(is_public).and_then(|part| BitString::from_der(part.value()).ok());
-    Some((private.value().to_vec(), public.and_then(|public| public.as_bytes().map(<[u8]>::to_vec))))
+    pem::parse_many(file).ok()?.into_iter().find(|block| block.tag() != "EC PARAMETERS").map(pem::Pem::into_contents)
 }

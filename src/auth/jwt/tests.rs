@@ -170,7 +170,7 @@ fn errors_name_the_invalid_file() {
         ("RS256,pub-key=none", "pub-key of auth-token is …none; the file cannot be read: No such file"),
         (
             "RS256,priv-key=rsa.pub",
-            "priv-key of auth-token is …rsa.pub; RS256 needs an RSA key of 2048, 3072 or 4096 bits in PEM: the unencrypted private key",
+            "priv-key of auth-token is …rsa.pub; RS256 needs an RSA key of 2048 to 8192 bits in PEM: the unencrypted private key",
         ),
         (
             "RS256,pub-key=rsa.key",

@@ -42,6 +42,7 @@ impl RotatingFile {
     /// # Errors
     /// Fails if the file cannot be opened for appending.
     pub fn open(path: &Path, rotation: &LogRotation, now: fn() -> SystemTime) -> io::Result<RotatingFile> {
+        path.parent().map_or(Ok(()), fs::create_dir_all)?;
         let file = append_to(path)?;
         let size = file.metadata()?.len();
         Ok(RotatingFile { path: path.to_owned(), file, size, rotation: rotation.clone(), now, compression: None })

@@ -1,0 +1,91 @@
+//! `discovery-srv`: the members of a cluster find each other by DNS SRV records.
+//!
+//! ```text
+//! _etcd-server-ssl._tcp.DOMAIN    members with https peer URLs
+//! _etcd-server._tcp.DOMAIN        members with http peer URLs
+//! ```
+//!
+//! `discovery-srv-name` adds `-NAME` to both service names. A member finds its own record by the addresses of its peer URLs. The others get
+//! numbers as names until they publish their own.
+//!
+//! # Invariants
+//! - A failed lookup never shortens the list, because members with different lists would bootstrap different clusters. A record whose host
+//!   has no address yet is kept.
+
+use futures_util::future::join_all;
+
+use crate::config::{Config, Url, parse_url};
+use crate::dns::{Resolver, normalized};
+use crate::error::{Error, Result};
+
+/// The configuration with the initial members from DNS.
+///
+/// # Errors
+/// `Config` if a lookup fails, or no record is this member's.
+pub(super) async fn discover(config: &Config, resolver: &Resolver) -> Result<Config> {
+    let (domain, name) = (&config.discovery.srv, &config.discovery.srv_name);
+    let suffix = if name.is_empty() { String::new() } else { format!("-{name}") };
+    let mut urls = Vec::new();
+    for (scheme, service) in [("https", "etcd-server-ssl"), ("http", "etcd-server")] {
+        let records = resolver.services(&format!("_{service}{suffix}._tcp.{domain}")).await;
+        for (host, port) in records.map_err(|err| Error::Config(format!("error querying DNS SRV records for _{service}: {err}")))? {
+            urls.push(
+                parse_url(&format!("{scheme}://{host}:{port}"))
+                    .map_err(|why| Error::Config(format!("an SRV record of {domain}: {why}")))?,
+            );
+        }
+    }
+    urls.sort();
+    urls.dedup();
+    let own = config.advertised_peer_urls(&config.listen_peer_urls);
+    let addresses = async |url: &Url| resolver.addresses(url.host()).await.unwrap_or_default();
+    let (own_addresses, found) = tokio::join!(join_all(own.iter().map(addresses)), join_all(urls.iter().map(addresses)));
+    let (mut members, mut own_urls) = (Vec::new(), Vec::new());
+    // A number must not be this member's name.
+    let mut numbers = (0u64..).map(|number| number.to_string()).filter(|number| *number != config.name);
+    for (url, found) in urls.iter().zip(&found) {
+        let is_here = |(ours, addresses): &(&Url, &Vec<_>)| {
+            ours.port() == url.port()
+                && (normalized(ours.host()) == normalized(url.host()) || found.iter().any(|ip| addresses.contains(ip)))
+        };
+        match own.iter().zip(&own_addresses).find(is_here) {
+            Some((ours, _)) if ours.scheme() != url.scheme() => {}
+            Some(_) => {
+                members.push(format!("{}={url}", config.name));
+                own_urls.push(url.clone());
+            }
+            None => members.push(format!("{}={url}", numbers.next().unwrap_or_default())),
+        }
+    }
+    if own_urls.is_empty() {
+        let what =
+            format!("cannot find local etcd member {:?} in SRV records: its peer URLs are {own:?}, and {domain} has {urls:?}", config.name);
+        return Err(Error::Config(what));
+    }
+    let initial_cluster = members.join(",");
+    tracing::info!(cluster = initial_cluster, "got the initial members from DNS");
+    Ok(Config { initial_cluster, initial_advertise_peer_urls: own_urls, ..config.clone() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn member_finds_its_record_by_name_or_address() {
+        let (resolver, _server, _socket) = crate::dns::tests::resolver("").await;
+        let members = async |name: &str, url: &str, srv_name: &str| {
+            let mut config = Config { name: name.into(), initial_advertise_peer_urls: vec![url.parse().unwrap()], ..Config::default() };
+            (config.discovery.srv, config.discovery.srv_name) = ("peers.test".into(), srv_name.into());
+            discover(&config, &resolver)
+                .await
+                .map(|config| config.initial_cluster.replace(".peers.test:2380", ""))
+                .map_err(|err| err.to_string())
+        };
+        assert_eq!(members("b", "http://m2.peers.test:2380", "").await.unwrap(), "0=http://m1,b=http://m2,1=http://m3");
+        assert_eq!(members("0", "http://10.0.0.3:2380", "").await.unwrap(), "1=http://m1,2=http://m2,0=http://m3");
+        for (url, srv_name) in [("http://10.0.0.4:2380", ""), ("https://10.0.0.3:2380", ""), ("http://10.0.0.3:2380", "other")] {
+            assert!(members("a", url, srv_name).await.unwrap_err().contains("cannot find local etcd member \"a\" in SRV records"));
+        }
+    }
+}

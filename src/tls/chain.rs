@@ -1,0 +1,177 @@
+//! Verifies a certificate's chain by the rules of Go's `crypto/x509`, which etcd uses.
+//!
+//! rustls' own verifier follows the rules of the public web, and refuses certificates that private CAs commonly issue: those of version 1,
+//! those marked as a CA, and those for any purpose. Here `x509-validator` builds the chains, and [`GoRules`] judges each.
+//!
+//! # Invariants
+//! - Only a CA signs. A trusted certificate of version 1 counts as one; a certificate that is itself trusted needs no signer.
+//! - Every certificate of a chain, the trusted one too, must be in its validity period and allow the purpose.
+//! - A verification checks at most [`SIGNATURES_MAX`] signatures, whatever certificates the other side presents.
+
+use std::cell::Cell;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::{CertificateError, OtherError};
+use x509_parser::oid_registry::{self as oids, Oid};
+use x509_parser::prelude::{AlgorithmIdentifier, ParsedExtension, SubjectPublicKeyInfo, X509Certificate, X509Version};
+use x509_validator::store::CertificateStore;
+use x509_validator::unverified_chain::UnverifiedCertificateChain;
+use x509_validator::{CryptoError, PolicyEvaluationResult, PolicyFailureReason, SignatureVerifier, ValidationPolicy, Validator};
+
+use super::certificate::parse;
+use super::constraints;
+use super::signature::{self, Algorithm};
+
+/// Maximum signatures checked for one certificate, as in Go. Beyond it, no further chain is found.
+const SIGNATURES_MAX: usize = 100;
+
+/// The extensions that may be critical.
+const UNDERSTOOD: [Oid<'static>; 10] = [
+    oids::OID_X509_EXT_BASIC_CONSTRAINTS,
+    oids::OID_X509_EXT_KEY_USAGE,
+    oids::OID_X509_EXT_EXTENDED_KEY_USAGE,
+    oids::OID_X509_EXT_SUBJECT_ALT_NAME,
+    oids::OID_X509_EXT_NAME_CONSTRAINTS,
+    oids::OID_X509_EXT_CRL_DISTRIBUTION_POINTS,
+    oids::OID_X509_EXT_CERTIFICATE_POLICIES,
+    oids::OID_X509_EXT_POLICY_MAPPINGS,
+    oids::OID_X509_EXT_POLICY_CONSTRAINTS,
+    oids::OID_X509_EXT_INHIBIT_ANY_POLICY,
+];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Purpose {
+    Client,
+    Server,
+}
+
+/// The certificates of a CA file, or of the system.
+#[derive(Debug)]
+pub(super) struct TrustedCertificates(pub Vec<CertificateDer<'static>>);
+
+impl TrustedCertificates {
+    /// Checks that a chain leads from `leaf` through some of `intermediates` to a trusted certificate.
+    ///
+    /// # Errors
+    /// The reason why the leaf itself, or the last chain that was found, is refused.
+    pub fn verify(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        purpose: Purpose,
+        now: UnixTime,
+    ) -> Result<(), CertificateError> {
+        let presented = std::iter::once(leaf).chain(intermediates).map(|der| parse(der).filter(is_well_formed));
+        let presented: Vec<X509Certificate<'_>> = presented.collect::<Option<_>>().ok_or(CertificateError::BadEncoding)?;
+        let (leaf, intermediates) = presented.split_first().ok_or(CertificateError::BadEncoding)?;
+        check_validity(leaf, now)?;
+        if leaf.iter_extensions().any(|extension| extension.critical && !UNDERSTOOD.contains(&extension.oid)) {
+            return Err(CertificateError::UnhandledCriticalExtension);
+        }
+        let (refusal, signatures) = (Cell::new(None), Signatures(AtomicUsize::new(0)));
+        let trusted = self.0.iter().filter_map(|der| parse(der)).collect();
+        let validator = Validator::with_policy_and_backend(trusted, GoRules { purpose, now, refusal: &refusal }, &signatures);
+        let chain = validator.validate(leaf, &intermediates.iter().cloned().collect::<CertificateStore<'_>>());
+        chain.map(drop).map_err(|_| refusal.take().unwrap_or(CertificateError::UnknownIssuer))
+    }
+}
+
+/// Whether Go's parser accepts a certificate that `x509-parser` has accepted.
+pub(super) fn is_well_formed(certificate: &X509Certificate<'_>) -> bool {
+    let is_malformed = |extension: &x509_parser::prelude::X509Extension<'_>| {
+        UNDERSTOOD.contains(&extension.oid) && matches!(extension.parsed_extension(), ParsedExtension::ParseError { .. })
+    };
+    certificate.signature_algorithm == certificate.signature
+        && certificate.raw_serial().first().is_some_and(|byte| *byte < 0x80)
+        && (certificate.version() == X509Version::V3 || certificate.extensions().is_empty())
+        && certificate.extensions_map().is_ok()
+        && !certificate.iter_extensions().any(is_malformed)
+}
+
+/// Counts and checks the signatures of one verification.
+#[derive(Debug)]
+struct Signatures(AtomicUsize);
+
+impl SignatureVerifier for Signatures {
+    fn verify_signature(
+        &self,
+        algorithm: &AlgorithmIdentifier<'_>,
+        key: &SubjectPublicKeyInfo<'_>,
+        message: &[u8],
+        signature: &[u8],
+    ) -> Result<(), CryptoError> {
+        let algorithm = Algorithm::of_certificate(algorithm).filter(|_| self.0.fetch_add(1, Ordering::Relaxed) < SIGNATURES_MAX);
+        let is_valid = algorithm.is_some_and(|algorithm| signature::verify(key, algorithm, message, signature));
+        if is_valid { Ok(()) } else { Err(CryptoError::VerificationFailed) }
+    }
+}
+
+/// The rules for a chain whose signatures are valid.
+struct GoRules<'a> {
+    purpose: Purpose,
+    now: UnixTime,
+    /// Receives the reason for a refusal, which the validator would reduce to text.
+    refusal: &'a Cell<Option<CertificateError>>,
+}
+
+impl ValidationPolicy for GoRules<'_> {
+    fn verifying_critical_extensions(&self) -> Vec<Oid<'static>> {
+        UNDERSTOOD.into()
+    }
+
+    fn chain_meets_policy_requirements(&self, chain: &UnverifiedCertificateChain<'_>) -> PolicyEvaluationResult {
+        self.check(&chain.iter().collect::<Vec<_>>()).map_err(|refusal| {
+            self.refusal.set(Some(refusal));
+            PolicyFailureReason::new("refused")
+        })
+    }
+}
+
+impl GoRules<'_> {
+    /// `chain` begins with the leaf.
+    fn check(&self, chain: &[&X509Certificate<'_>]) -> Result<(), CertificateError> {
+        for (at, certificate) in chain.iter().enumerate() {
+            check_validity(certificate, self.now)?;
+            if let Some(below) = at.checked_sub(1) {
+                check_issuer(certificate, below, at + 1 == chain.len())?;
+            }
+            let usage = certificate.extended_key_usage().map_err(|_| CertificateError::BadEncoding)?.map(|usage| usage.value);
+            if usage
+                .is_some_and(|usage| !(usage.any || if self.purpose == Purpose::Client { usage.client_auth } else { usage.server_auth }))
+            {
+                return Err(CertificateError::InvalidPurpose);
+            }
+        }
+        constraints::check_names(chain).and_then(|()| constraints::check_policies(chain)).map_err(|why| refused(&why))
+    }
+}
+
+fn check_validity(certificate: &X509Certificate<'_>, now: UnixTime) -> Result<(), CertificateError> {
+    let time = |seconds: i64| UnixTime::since_unix_epoch(Duration::from_secs(seconds.try_into().unwrap_or(0)));
+    let (not_before, not_after) = (time(certificate.validity().not_before.timestamp()), time(certificate.validity().not_after.timestamp()));
+    if now < not_before {
+        return Err(CertificateError::NotValidYetContext { time: now, not_before });
+    }
+    if now > not_after { Err(CertificateError::ExpiredContext { time: now, not_after }) } else { Ok(()) }
+}
+
+/// Checks that a certificate may sign, with this many intermediate certificates between it and the leaf.
+fn check_issuer(certificate: &X509Certificate<'_>, intermediates: usize, is_trusted: bool) -> Result<(), CertificateError> {
+    let constraints = certificate.basic_constraints().map_err(|_| CertificateError::BadEncoding)?.map(|extension| extension.value);
+    let usage = certificate.key_usage().map_err(|_| CertificateError::BadEncoding)?.map(|extension| extension.value);
+    let is_ca = constraints.map_or(is_trusted && certificate.version() != X509Version::V3, |constraints| constraints.ca);
+    if !is_ca || usage.is_some_and(|usage| usage.flags != 0 && !usage.key_cert_sign()) {
+        return Err(refused(&format!("{} is not authorized to sign other certificates", certificate.subject())));
+    }
+    if constraints.and_then(|constraints| constraints.path_len_constraint).is_some_and(|most| intermediates > most as usize) {
+        return Err(refused("too many intermediates for path length constraint"));
+    }
+    Ok(())
+}
+
+pub(super) fn refused(why: &str) -> CertificateError {
+    CertificateError::Other(OtherError(Arc::new(std::io::Error::other(format!("tls: failed to verify certificate: x509: {why}")))))
+}

@@ -1,0 +1,133 @@
+//! Checks that a peer connects from an address that its certificate is issued for, by etcd's rules.
+//!
+//! | the certificate has | the address must |
+//! |---|---|
+//! | no host | be any |
+//! | addresses | be one of them |
+//! | a name | be an address of that name, or have that name |
+//! | a wildcard, `*.example.org` | have a name that ends in `.example.org` |
+//!
+//! Unlike in etcd, the search domains apply to a wildcard as they do to a name: `*.members.svc` covers `a.members.svc.cluster.local` in a
+//! pod. Clusters of released versions depend on that.
+//!
+//! # Invariants
+//! - All lookups run at once, and the first match decides. Lookups take no thread, and at most [`LOOKUP_TIMEOUT`].
+//! - While the name server does not answer, a name that last matched an address still does. So an outage of DNS does not keep members from
+//!   reconnecting.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::IpAddr;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::future::{BoxFuture, FutureExt};
+use futures_util::stream::FuturesUnordered;
+
+use super::certificate::Hosts;
+use crate::dns::{Resolver, normalized};
+use crate::util::sync::lock;
+
+/// Timeout for all lookups of one check.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The timeout if there is an earlier match to fall back on. It is well below the time that a member allows for a connection.
+const REFRESH_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// Maximum names of a certificate whose addresses are looked up. Further names match only the address's own names.
+const NAMES_MAX: usize = 64;
+
+/// Maximum addresses whose last match is remembered. Beyond it, an arbitrary one is forgotten.
+const MATCHES_MAX: usize = 1024;
+
+/// The name by which each address last matched.
+#[derive(Default)]
+pub(super) struct PeerAddresses(Mutex<BTreeMap<IpAddr, String>>);
+
+impl PeerAddresses {
+    /// # Errors
+    /// etcd's text for the mismatch.
+    pub async fn check(&self, hosts: Hosts, ip: IpAddr, resolver: impl FnOnce() -> Resolver) -> Result<(), String> {
+        let Hosts { names, addresses } = hosts;
+        if (names.is_empty() && addresses.is_empty()) || addresses.contains(&ip) {
+            return Ok(());
+        }
+        if names.is_empty() {
+            let valid: Vec<String> = addresses.iter().map(IpAddr::to_string).collect();
+            return Err(format!("x509: certificate is valid for {}, not {ip}", valid.join(", ")));
+        }
+        let has_matched = lock(&self.0).get(&ip).is_some_and(|name| names.contains(name));
+        let found =
+            tokio::time::timeout(if has_matched { REFRESH_TIMEOUT } else { LOOKUP_TIMEOUT }, find_match(&names, ip, &resolver())).await;
+        let (mismatch, mut matches) = (format!("tls: \"{ip}\" does not match any of DNSNames {names:?}"), lock(&self.0));
+        match found.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+            Ok(Some(name)) => {
+                if matches.len() >= MATCHES_MAX {
+                    matches.pop_first();
+                }
+                matches.insert(ip, name);
+                Ok(())
+            }
+            Ok(None) => {
+                matches.retain(|at, name| *at != ip || !names.contains(name));
+                Err(mismatch)
+            }
+            Err(_) if has_matched => Ok(()),
+            Err(err) => Err(format!("{mismatch} ({err})")),
+        }
+    }
+}
+
+/// The first of `names` that matches the address. An error means that none did, and that a lookup failed.
+async fn find_match(names: &[String], ip: IpAddr, resolver: &Resolver) -> io::Result<Option<String>> {
+    let mut lookups: FuturesUnordered<BoxFuture<'_, io::Result<Option<&String>>>> = FuturesUnordered::new();
+    let covers = |name: &str, own: &String| match normalized(name) {
+        wildcard if wildcard.starts_with("*.") => resolver.spellings(own).any(|own| own.ends_with(&wildcard[1..])),
+        name => name == *own,
+    };
+    let reverse = resolver.names(ip).map(move |own| own.map(|own| names.iter().find(|name| own.iter().any(|own| covers(name, own)))));
+    lookups.push(reverse.boxed());
+    for name in names.iter().filter(|name| !name.starts_with("*.")).take(NAMES_MAX) {
+        lookups.push(resolver.addresses(name).map(move |found| Ok(found?.contains(&ip).then_some(name))).boxed());
+    }
+    let mut outcome = Ok(None);
+    while let Some(found) = lookups.next().await {
+        match found {
+            Ok(Some(name)) => return Ok(Some(name.clone())),
+            Ok(None) => {}
+            Err(err) => outcome = Err(err),
+        }
+    }
+    outcome
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn address_must_match_a_name() {
+        let (_, server, socket) = crate::dns::tests::resolver("").await;
+        let (peers, port) = (PeerAddresses::default(), socket.local_addr().unwrap().port());
+        let check = async |names: &[&str], last: u8| {
+            let hosts = Hosts { names: names.iter().map(|name| name.to_string()).collect(), addresses: Vec::new() };
+            peers
+                .check(hosts, [10, 0, 0, last].into(), || Resolver::new("10.0.0.9 nine\n", "nameserver 127.0.0.1\nsearch test\n", port))
+                .await
+        };
+        assert_eq!(check(&["other", "m1.peers.test"], 1).await, Ok(()));
+        assert_eq!(check(&["*.peers"], 2).await, Ok(()));
+        assert_eq!(check(&["*.test"], 2).await, Ok(()));
+        for (name, last) in [("m1.peers.test", 3), ("*.peers.test", 1), ("*.eers.test", 2)] {
+            assert_eq!(check(&[name], last).await, Err(format!("tls: \"10.0.0.{last}\" does not match any of DNSNames [\"{name}\"]")));
+        }
+
+        // The name server falls silent.
+        drop(server);
+        tokio::time::pause();
+        assert_eq!(check(&["other", "nine"], 9).await, Ok(()));
+        assert_eq!((check(&["m1.peers.test"], 1).await, check(&["*.test"], 2).await), (Ok(()), Ok(())));
+        assert!(check(&["m3.peers.test"], 3).await.unwrap_err().contains("timed out"));
+    }
+}

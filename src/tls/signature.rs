@@ -1,0 +1,186 @@
+//! Verifies signatures, in certificates and in handshakes, for the keys and hashes that Go accepts.
+//!
+//! | key | hashes | library |
+//! |---|---|---|
+//! | RSA of 2048 to 8192 bits | SHA-256, SHA-384, SHA-512, with PKCS #1 or PSS | *ring* |
+//! | RSA of up to [`RSA_BITS_MAX`], for CAs | the same | `rsa` |
+//! | P-256, P-384 | SHA-256, SHA-384 | *ring* |
+//! | P-256, P-384 | SHA-512 | `p256`, `p384` |
+//! | P-521 | SHA-256, SHA-384, SHA-512 | `p521` |
+//! | Ed25519 | | *ring* |
+
+use p521::ecdsa::signature::hazmat::PrehashVerifier;
+use ring::signature::{self as ring_signature, UnparsedPublicKey, VerificationAlgorithm};
+use rsa::BoxedUint;
+use rustls::SignatureScheme;
+use sha2::{Digest, Sha256, Sha384, Sha512};
+use x509_parser::oid_registry as oids;
+use x509_parser::prelude::{AlgorithmIdentifier, SubjectPublicKeyInfo};
+use x509_parser::public_key::PublicKey;
+use x509_parser::signature_algorithm::RsaSsaPssParams;
+
+use super::certificate::significant;
+
+/// The sizes of RSA keys. Smaller keys can be broken. Go limits the key of a handshake, but not that of a CA.
+pub(super) const RSA_BITS_MIN: usize = 2048;
+pub(super) const RSA_HANDSHAKE_BITS_MAX: usize = 8192;
+const RSA_BITS_MAX: usize = 16_384;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Hash {
+    Sha256,
+    Sha384,
+    Sha512,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Algorithm {
+    Pkcs1(Hash),
+    Pss(Hash),
+    Ecdsa(Hash),
+    Ed25519,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum KeyKind {
+    /// With the size in bits.
+    Rsa(usize),
+    P256,
+    P384,
+    P521,
+    Ed25519,
+}
+
+/// The schemes of handshakes, in the order of preference.
+pub(super) const SCHEMES: [(SignatureScheme, Algorithm); 10] = [
+    (SignatureScheme::ECDSA_NISTP256_SHA256, Algorithm::Ecdsa(Hash::Sha256)),
+    (SignatureScheme::ECDSA_NISTP384_SHA384, Algorithm::Ecdsa(Hash::Sha384)),
+    (SignatureScheme::ECDSA_NISTP521_SHA512, Algorithm::Ecdsa(Hash::Sha512)),
+    (SignatureScheme::ED25519, Algorithm::Ed25519),
+    (SignatureScheme::RSA_PSS_SHA256, Algorithm::Pss(Hash::Sha256)),
+    (SignatureScheme::RSA_PSS_SHA384, Algorithm::Pss(Hash::Sha384)),
+    (SignatureScheme::RSA_PSS_SHA512, Algorithm::Pss(Hash::Sha512)),
+    (SignatureScheme::RSA_PKCS1_SHA256, Algorithm::Pkcs1(Hash::Sha256)),
+    (SignatureScheme::RSA_PKCS1_SHA384, Algorithm::Pkcs1(Hash::Sha384)),
+    (SignatureScheme::RSA_PKCS1_SHA512, Algorithm::Pkcs1(Hash::Sha512)),
+];
+
+impl Hash {
+    fn digest(self, message: &[u8]) -> Vec<u8> {
+        match self {
+            Hash::Sha256 => Sha256::digest(message).to_vec(),
+            Hash::Sha384 => Sha384::digest(message).to_vec(),
+            Hash::Sha512 => Sha512::digest(message).to_vec(),
+        }
+    }
+}
+
+impl Algorithm {
+    /// The algorithm of a certificate's signature; `None` if it is not supported.
+    pub(super) fn of_certificate(identifier: &AlgorithmIdentifier<'_>) -> Option<Algorithm> {
+        let known = [
+            (oids::OID_PKCS1_SHA256WITHRSA, Algorithm::Pkcs1(Hash::Sha256)),
+            (oids::OID_PKCS1_SHA384WITHRSA, Algorithm::Pkcs1(Hash::Sha384)),
+            (oids::OID_PKCS1_SHA512WITHRSA, Algorithm::Pkcs1(Hash::Sha512)),
+            (oids::OID_SIG_ECDSA_WITH_SHA256, Algorithm::Ecdsa(Hash::Sha256)),
+            (oids::OID_SIG_ECDSA_WITH_SHA384, Algorithm::Ecdsa(Hash::Sha384)),
+            (oids::OID_SIG_ECDSA_WITH_SHA512, Algorithm::Ecdsa(Hash::Sha512)),
+            (oids::OID_SIG_ED25519, Algorithm::Ed25519),
+        ];
+        if identifier.algorithm != oids::OID_PKCS1_RSASSAPSS {
+            return known.into_iter().find(|(oid, _)| *oid == identifier.algorithm).map(|(_, algorithm)| algorithm);
+        }
+        // The verification requires that the salt has the size of the hash, and that the mask uses the same hash.
+        let parameters = RsaSsaPssParams::try_from(identifier.parameters.as_ref()?).ok()?;
+        let hashes = [
+            (oids::OID_NIST_HASH_SHA256, Hash::Sha256),
+            (oids::OID_NIST_HASH_SHA384, Hash::Sha384),
+            (oids::OID_NIST_HASH_SHA512, Hash::Sha512),
+        ];
+        hashes.into_iter().find(|(oid, _)| oid == parameters.hash_algorithm_oid()).map(|(_, hash)| Algorithm::Pss(hash))
+    }
+}
+
+impl KeyKind {
+    /// `None` if the key is not supported.
+    pub fn of(key: &SubjectPublicKeyInfo<'_>) -> Option<KeyKind> {
+        let kind = &key.algorithm.algorithm;
+        if *kind == oids::OID_PKCS1_RSAENCRYPTION {
+            let PublicKey::RSA(key) = key.parsed().ok()? else { return None };
+            return Some(KeyKind::Rsa(bits(key.modulus)));
+        }
+        if *kind != oids::OID_KEY_TYPE_EC_PUBLIC_KEY {
+            return (*kind == oids::OID_SIG_ED25519).then_some(KeyKind::Ed25519);
+        }
+        let curve = key.algorithm.parameters.as_ref()?.as_oid().ok()?;
+        let curves = [(oids::OID_EC_P256, KeyKind::P256), (oids::OID_NIST_EC_P384, KeyKind::P384), (oids::OID_NIST_EC_P521, KeyKind::P521)];
+        curves.into_iter().find(|(oid, _)| *oid == curve).map(|(_, kind)| kind)
+    }
+
+    /// The only algorithm that TLS 1.3 allows for a curve; `None` for RSA.
+    pub(super) fn algorithm(self) -> Option<Algorithm> {
+        match self {
+            KeyKind::Rsa(_) => None,
+            KeyKind::P256 => Some(Algorithm::Ecdsa(Hash::Sha256)),
+            KeyKind::P384 => Some(Algorithm::Ecdsa(Hash::Sha384)),
+            KeyKind::P521 => Some(Algorithm::Ecdsa(Hash::Sha512)),
+            KeyKind::Ed25519 => Some(Algorithm::Ed25519),
+        }
+    }
+}
+
+/// The size of a big-endian number.
+pub(crate) fn bits(number: &[u8]) -> usize {
+    let bytes = significant(number);
+    bytes.first().map_or(0, |first| 8 * bytes.len() - first.leading_zeros() as usize)
+}
+
+pub(super) fn verify(key: &SubjectPublicKeyInfo<'_>, algorithm: Algorithm, message: &[u8], signature: &[u8]) -> bool {
+    use Algorithm::{Ecdsa, Pkcs1, Pss};
+    let public = &*key.subject_public_key.data;
+    macro_rules! ecdsa {
+        ($curve:ident, $hash:expr) => {{
+            let parsed = $curve::ecdsa::VerifyingKey::from_sec1_bytes(public).ok().zip($curve::ecdsa::Signature::from_der(signature).ok());
+            return parsed.is_some_and(|(key, signature)| key.verify_prehash(&$hash, &signature).is_ok());
+        }};
+    }
+    let Some(kind) = KeyKind::of(key) else { return false };
+    let with_ring: &dyn VerificationAlgorithm = match (kind, algorithm) {
+        (KeyKind::Rsa(bits), _) if bits > RSA_HANDSHAKE_BITS_MAX => return verify_large_rsa(key, algorithm, message, signature).is_some(),
+        (KeyKind::Rsa(_), Pkcs1(Hash::Sha256)) => &ring_signature::RSA_PKCS1_2048_8192_SHA256,
+        (KeyKind::Rsa(_), Pkcs1(Hash::Sha384)) => &ring_signature::RSA_PKCS1_2048_8192_SHA384,
+        (KeyKind::Rsa(_), Pkcs1(Hash::Sha512)) => &ring_signature::RSA_PKCS1_2048_8192_SHA512,
+        (KeyKind::Rsa(_), Pss(Hash::Sha256)) => &ring_signature::RSA_PSS_2048_8192_SHA256,
+        (KeyKind::Rsa(_), Pss(Hash::Sha384)) => &ring_signature::RSA_PSS_2048_8192_SHA384,
+        (KeyKind::Rsa(_), Pss(Hash::Sha512)) => &ring_signature::RSA_PSS_2048_8192_SHA512,
+        (KeyKind::P256, Ecdsa(Hash::Sha256)) => &ring_signature::ECDSA_P256_SHA256_ASN1,
+        (KeyKind::P256, Ecdsa(Hash::Sha384)) => &ring_signature::ECDSA_P256_SHA384_ASN1,
+        (KeyKind::P384, Ecdsa(Hash::Sha256)) => &ring_signature::ECDSA_P384_SHA256_ASN1,
+        (KeyKind::P384, Ecdsa(Hash::Sha384)) => &ring_signature::ECDSA_P384_SHA384_ASN1,
+        (KeyKind::Ed25519, Algorithm::Ed25519) => &ring_signature::ED25519,
+        (KeyKind::P256, Ecdsa(hash)) => ecdsa!(p256, hash.digest(message)),
+        (KeyKind::P384, Ecdsa(hash)) => ecdsa!(p384, hash.digest(message)),
+        (KeyKind::P521, Ecdsa(hash)) => {
+            // The crate refuses a digest of less than half the curve's size. Leading zeros do not change the number.
+            let digest = hash.digest(message);
+            ecdsa!(p521, [vec![0; Sha512::output_size() - digest.len()], digest].concat())
+        }
+        _ => return false,
+    };
+    UnparsedPublicKey::new(with_ring, public).verify(message, signature).is_ok()
+}
+
+fn verify_large_rsa(key: &SubjectPublicKeyInfo<'_>, algorithm: Algorithm, message: &[u8], signature: &[u8]) -> Option<()> {
+    let PublicKey::RSA(key) = key.parsed().ok()? else { return None };
+    let number = |bytes| BoxedUint::from_be_slice_vartime(significant(bytes));
+    let key = rsa::PublicKey::new_with_size_limits(number(key.modulus), number(key.exponent), RSA_BITS_MIN..=RSA_BITS_MAX).ok()?;
+    match algorithm {
+        Algorithm::Pkcs1(Hash::Sha256) => key.pkcs1v15_verify::<Sha256>(message, signature).ok(),
+        Algorithm::Pkcs1(Hash::Sha384) => key.pkcs1v15_verify::<Sha384>(message, signature).ok(),
+        Algorithm::Pkcs1(Hash::Sha512) => key.pkcs1v15_verify::<Sha512>(message, signature).ok(),
+        Algorithm::Pss(Hash::Sha256) => key.pss_verify::<Sha256>(message, signature).ok(),
+        Algorithm::Pss(Hash::Sha384) => key.pss_verify::<Sha384>(message, signature).ok(),
+        Algorithm::Pss(Hash::Sha512) => key.pss_verify::<Sha512>(message, signature).ok(),
+        Algorithm::Ecdsa(_) | Algorithm::Ed25519 => None,
+    }
+}
