@@ -19,16 +19,15 @@ impl Api {
         let membership = applied.membership();
         let known = lock(&self.member.machine.members);
         let members = membership.nodes().map(|(&id, member)| {
-            let published = known.attributes(id);
-            let client_urls = match published {
-                // Prefer this member's current URLs, because they may change across restarts.
-                _ if id == self.member.identity.member_id => &self.info.client_urls,
-                Some(published) => &published.client_urls,
-                None => &member.client_urls,
+            let (name, client_urls) = match known.attributes(id) {
+                // Prefer this member's current settings, because they may change across restarts.
+                _ if id == self.member.identity.member_id => (&self.member.identity.name, &self.info.client_urls),
+                Some(published) => (&published.name, &published.client_urls),
+                None => (&member.name, &member.client_urls),
             };
             Member {
                 id,
-                name: published.map_or(&member.name, |published| &published.name).clone(),
+                name: name.clone(),
                 peer_urls: member.peer_urls.clone(),
                 client_urls: client_urls.clone(),
                 is_learner: is_learner(membership, id),

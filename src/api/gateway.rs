@@ -31,7 +31,8 @@
 //! - A call is cancelled when its client disconnects.
 //!
 //! # Caveats
-//! - A response of more than [`RESPONSE_MAX`](call::RESPONSE_MAX) bytes is rejected: request less with `limit`, or use gRPC.
+//! - A response of more than [`RESPONSE_MAX`](call::RESPONSE_MAX) bytes is [printed](printer) as it arrives. If its call then fails, the
+//!   JSON breaks off with the error. Over WebSocket such a response is rejected.
 //! - A gateway call costs more than a gRPC call, because its messages are converted and pass through a second connection.
 //! - The error message for a value of the wrong type differs from etcd's.
 
@@ -50,13 +51,14 @@ use tonic::{Code, Status};
 
 use super::grpc::{MESSAGE_OVERHEAD, Router, send_all};
 use super::http::body::{PIECE, RequestBody, ResponseBody};
-use super::limits::ConnectionUsage;
+use super::limits::{ConnectionUsage, PartialBytes};
 use crate::error::Result;
 
 mod call;
 #[cfg(fuzzing)]
 pub(crate) mod fuzz;
 mod metadata;
+mod printer;
 mod requests;
 mod routes;
 #[cfg(test)]
@@ -65,6 +67,7 @@ mod values;
 mod websocket;
 
 use call::{Call, Reply};
+use printer::{PIECE_BYTES, Printer};
 use requests::Requests;
 use routes::Route;
 pub(super) use websocket::upgrade;
@@ -120,7 +123,7 @@ impl Gateway {
             return failed(&Status::unimplemented("Method Not Allowed"));
         }
         match self.call(route, request, usage).await {
-            Ok(call) if route.returns_stream() => self.stream(route, call).await,
+            Ok(call) if route.returns_stream() => self.stream(route, call, usage).await,
             Ok(call) => self.message(route, call, usage).await.unwrap_or_else(|status| failed(&status)),
             Err(status) => failed(&status),
         }
@@ -147,6 +150,11 @@ impl Gateway {
 
     /// Responds with the call's single message.
     async fn message(&self, route: &Route, mut call: Call, usage: &Arc<ConnectionUsage>) -> Result<Response<ResponseBody>, Status> {
+        if let Some(len) = call.next_large().await? {
+            let mut printing = Printing::new(route, call, usage, &self.permits);
+            printing.begin_large(len);
+            return printing.respond().await;
+        }
         let reply = call.next().await?.ok_or_else(|| Status::internal("the call has no response"))?;
         // The status comes last.
         while call.next().await?.is_some() {}
@@ -165,29 +173,79 @@ impl Gateway {
 
     /// Streams the call's messages as they arrive. The response head waits for the first message, because an early error sets the HTTP
     /// status.
-    async fn stream(&self, route: &Route, mut call: Call) -> Response<ResponseBody> {
-        let permits = self.permits.clone();
-        let first = match next_line(&permits, route, &mut call).await {
-            Some(Ok(line)) => line,
-            Some(Err(status)) => {
-                let mut response = Response::new(ResponseBody::whole(error_line(&status)));
-                *response.status_mut() = http_status(status.code());
-                response.headers_mut().insert(CONTENT_TYPE, JSON);
-                return response;
-            }
-            None => return Response::new(ResponseBody::whole(Bytes::new())),
-        };
-        let rest = stream::unfold(Some((call, route.clone(), permits)), |state| async move {
-            let (mut call, route, permits) = state?;
-            match next_line(&permits, &route, &mut call).await? {
-                Ok(line) => Some((line, Some((call, route, permits)))),
+    async fn stream(&self, route: &Route, call: Call, usage: &Arc<ConnectionUsage>) -> Response<ResponseBody> {
+        Printing::new(route, call, usage, &self.permits).respond().await.unwrap_or_else(|status| {
+            let mut response = Response::new(ResponseBody::whole(error_line(&status)));
+            *response.status_mut() = http_status(status.code());
+            response.headers_mut().insert(CONTENT_TYPE, JSON);
+            response
+        })
+    }
+}
+
+/// The responses of a call, as consecutive parts of a body.
+struct Printing {
+    call: Call,
+    route: Route,
+    usage: Arc<ConnectionUsage>,
+    permits: Arc<Semaphore>,
+    /// The printer of a large message, the bytes that it still needs, and the count of those that it holds.
+    large: Option<(Printer, usize, PartialBytes)>,
+}
+
+impl Printing {
+    fn new(route: &Route, call: Call, usage: &Arc<ConnectionUsage>, permits: &Arc<Semaphore>) -> Printing {
+        Printing { call, route: route.clone(), usage: usage.clone(), permits: permits.clone(), large: None }
+    }
+
+    fn begin_large(&mut self, len: usize) {
+        self.large = Some((Printer::new(self.route.output(), len), len, self.usage.partial()));
+    }
+
+    /// # Errors
+    /// The status of a call that fails before the first part.
+    async fn respond(mut self) -> Result<Response<ResponseBody>, Status> {
+        let Some(first) = self.next().await? else { return Ok(Response::new(ResponseBody::whole(Bytes::new()))) };
+        let rest = stream::unfold(Some(self), |printing| async move {
+            let mut printing = printing?;
+            match printing.next().await.transpose()? {
+                Ok(part) => Some((part, Some(printing))),
                 Err(status) => Some((error_line(&status).into(), None)),
             }
         });
         let mut response = Response::new(ResponseBody::Stream(stream::iter([first]).chain(rest).boxed()));
         response.headers_mut().insert(CONTENT_TYPE, JSON);
         response.headers_mut().extend([METADATA]);
-        response
+        Ok(response)
+    }
+
+    /// The next part: a line of a stream, or a piece of a large message. `None` once the call has succeeded.
+    async fn next(&mut self) -> Result<Option<Bytes>, Status> {
+        let is_beginning = self.large.is_none();
+        if is_beginning && let Some(len) = self.call.next_large().await? {
+            self.begin_large(len);
+        }
+        let json = match self.large.take() {
+            Some((mut printer, left, _counted)) => {
+                let piece = self.call.read(left.min(PIECE_BYTES)).await?;
+                let left = left - piece.message.len();
+                let (json, printer) = convert(&self.permits, PIECE_BYTES, move || (printer.print(&piece.message), printer)).await?;
+                let mut counted = self.usage.partial();
+                counted.grow(printer.buffered())?;
+                self.large = (left > 0).then_some((printer, left, counted));
+                json?
+            }
+            None => match self.call.next().await? {
+                Some(reply) => print(&self.permits, &self.route, reply).await?,
+                None => return Ok(None),
+            },
+        };
+        if !self.route.returns_stream() {
+            return Ok(Some(json.into()));
+        }
+        let before: &[u8] = if is_beginning { b"{\"result\":" } else { b"" };
+        let after: &[u8] = if self.large.is_none() { b"}\n" } else { b"" };
+        Ok(Some([before, &escape_html(json), after].concat().into()))
     }
 }
 
@@ -228,16 +286,6 @@ async fn encode(permits: &Arc<Semaphore>, route: &Route, json: Bytes, usage: &Ar
 async fn print(permits: &Arc<Semaphore>, route: &Route, reply: Reply) -> Result<Vec<u8>, Status> {
     let route = route.clone();
     convert(permits, reply.message.len(), move || route.response(reply.message)).await?
-}
-
-/// The next message of a stream; `None` once the stream has completed successfully.
-async fn next_line(permits: &Arc<Semaphore>, route: &Route, call: &mut Call) -> Option<Result<Bytes, Status>> {
-    let reply = match call.next().await.transpose()? {
-        Ok(reply) => reply,
-        Err(status) => return Some(Err(status)),
-    };
-    let printed = print(permits, route, reply).await;
-    Some(printed.map(|json| [&b"{\"result\":"[..], &escape_html(json), b"}\n"].concat().into()))
 }
 
 /// In etcd, streams go through Go's `encoding/json`, which escapes HTML characters.

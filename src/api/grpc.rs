@@ -54,6 +54,7 @@ use crate::util::log_limiter::LogLimiter;
 mod call;
 mod format;
 mod proxy;
+mod request_body;
 mod stream;
 #[cfg(test)]
 mod tests;
@@ -67,6 +68,7 @@ pub(super) use format::PREFIX;
 pub(crate) use format::frame;
 pub(super) use format::undecodable;
 use format::{is_grpc, refuse, timeout};
+use request_body::RequestBody;
 pub(crate) use stream::Responses;
 use unary::{IntoEncoded, SlowRequests};
 pub(super) use unary::{MaybeStreamed, Streamed};
@@ -154,6 +156,8 @@ pub(crate) enum Admission {
 /// Maps the path of each method to its handler.
 pub(crate) struct Router {
     methods: BTreeMap<String, Handler>,
+    /// The paths of the methods that take a stream of requests.
+    request_streams: Vec<String>,
     services: Routes,
     guard: Option<Guard>,
     stream_end: StreamEnd,
@@ -180,7 +184,16 @@ impl Router {
     pub fn new(limit: usize, slow: Duration, metrics: Arc<Metrics>) -> Self {
         let slow = Arc::new(SlowRequests { threshold: slow, log: LogLimiter::default() });
         let stream_end: StreamEnd = Arc::new(|_: &HeaderMap| -> BoxFuture<'static, Error> { Box::pin(std::future::pending()) });
-        Router { methods: BTreeMap::new(), services: Routes::default(), guard: None, stream_end, limit, metrics, slow }
+        Router {
+            methods: BTreeMap::new(),
+            request_streams: Vec::new(),
+            services: Routes::default(),
+            guard: None,
+            stream_end,
+            limit,
+            metrics,
+            slow,
+        }
     }
 
     /// Adds a unary method.
@@ -237,7 +250,7 @@ impl Router {
 
     /// Adds a method that responds once to each message of a stream, in order. The handler receives the credentials with each message and
     /// checks them each time.
-    pub fn bidi_stream<S, F, Req, Fut, Resp, E>(self, service: &'static str, method: &'static str, state: &S, handler: F) -> Self
+    pub fn bidi_stream<S, F, Req, Fut, Resp, E>(mut self, service: &'static str, method: &'static str, state: &S, handler: F) -> Self
     where
         S: Clone + Send + Sync + 'static,
         F: Fn(S, Arc<Credentials>, Req) -> Fut + Clone + Send + Sync + 'static,
@@ -247,6 +260,7 @@ impl Router {
         E: Into<Failure> + Send + 'static,
     {
         let metrics = self.metrics.method(service, method, MethodKind::BidiStream);
+        self.request_streams.push(format!("/{service}/{method}"));
         let (state, stream_end) = (state.clone(), self.stream_end.clone());
         self.direct(service, method, move |call| {
             let (state, handler) = (state.clone(), handler.clone());
@@ -262,6 +276,7 @@ impl Router {
     /// [`Credentials`] in the request's extensions.
     pub fn service_stream(mut self, service: &'static str, method: &'static str) -> Self {
         let metrics = self.metrics.method(service, method, MethodKind::BidiStream);
+        self.request_streams.push(format!("/{service}/{method}"));
         self.methods.insert(format!("/{service}/{method}"), Handler::Service(metrics));
         self
     }
@@ -296,6 +311,13 @@ impl Router {
 
     pub(super) fn call(self: &Arc<Self>, request: Request<RecvStream>, respond: SendResponse<Bytes>, open: OpenStream) -> CallFuture {
         let (head, body) = request.into_parts();
+        if self.request_streams.iter().any(|path| path == head.uri.path()) {
+            return RequestBody::buffered(body, |body| self.admit(head, body, respond, open));
+        }
+        self.admit(head, RequestBody::Direct(body), respond, open)
+    }
+
+    fn admit(self: &Arc<Self>, head: Parts, body: RequestBody, respond: SendResponse<Bytes>, open: OpenStream) -> CallFuture {
         let (timeout, admission) = match self.check(&head, &open) {
             Ok(checked) => checked,
             Err((code, status)) => {
@@ -326,7 +348,7 @@ impl Router {
         &self,
         caller: Caller,
         head: Parts,
-        body: RecvStream,
+        body: RequestBody,
         respond: SendResponse<Bytes>,
         deadline: Option<Instant>,
         open: OpenStream,

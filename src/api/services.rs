@@ -7,7 +7,7 @@ use http::HeaderMap;
 use tonic::Status;
 use tonic::service::Routes;
 
-use crate::error::{ApplyError, Error, Result};
+use crate::error::{Error, Result};
 use crate::member::membership::checked_urls;
 use crate::metrics::Metrics;
 use crate::peer::unary::CLUSTER;
@@ -20,8 +20,8 @@ use crate::proto::health::{HealthCheckRequest, HealthListRequest};
 
 use super::cluster::check_learner;
 use super::grpc::{MESSAGE_OVERHEAD, Router, STREAM_STALL};
-use super::watch::{WatchService, requires_leader};
-use super::{Api, auth, kv, permissions, status};
+use super::watch::{WatchService, admit_with_first_leader, requires_leader};
+use super::{Api, auth, kv, permissions};
 
 /// Prefix of the error for a call addressed to another cluster. The call was not executed.
 pub(crate) const OTHER_CLUSTER: &str = "this member belongs to another cluster";
@@ -60,7 +60,7 @@ pub(crate) fn router(api: &Api, slow: Duration, metrics: &Arc<Metrics>) -> Resul
             check_cluster(member.identity.cluster_id, headers)?;
             check_learner(member.leadership.is_learner(), path)?;
             if requires_leader(headers) && !member.leadership.has_leader() {
-                return Err(status(ApplyError::NoLeader.into()));
+                return admit_with_first_leader(&member, path, headers, certificate);
             }
             permissions::admit(&member, path, headers, certificate)
         })

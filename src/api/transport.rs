@@ -23,10 +23,11 @@
 //!   after [`PREFACE_TIMEOUT`], and an unanswered ping closes the connection after the ping timeout.
 //!
 //! # Memory bounds
-//! Per connection: [`CONNECTION_WINDOW`](http2) of unread data, [`PARTIAL_BYTES_MAX`](super::limits) of incomplete requests,
-//! [`HELD_BYTES_MAX`](super::limits) of responses (plus the response that exceeded it), 64 KiB of buffered writes, one frame,
-//! [`HEADER_BYTES_MAX`](super::limits) of large headers, and h2's state and small headers for each open stream (up to
-//! [`STREAMS_MAX`](http2)). A WebSocket of the [gateway](super::gateway) adds one message and its read buffer.
+//! Per connection: [`CONNECTION_WINDOW`](http2) of unread data, [`SMALL_FRAMES_BYTES_MAX`](http2) for its frames,
+//! [`PARTIAL_BYTES_MAX`](super::limits) of incomplete requests, [`HELD_BYTES_MAX`](super::limits) of responses (plus the response that
+//! exceeded it), 64 KiB of buffered writes, one frame, [`HEADER_BYTES_MAX`](super::limits) of large headers, and h2's state and small
+//! headers for each open stream (up to [`STREAMS_MAX`](http2)). A WebSocket of the [gateway](super::gateway) adds one message and its read
+//! buffer.
 //!
 //! Across all connections that share one [`Limits`]: [`SERVER_PARTIAL_BYTES_MAX`](super::limits) of incomplete requests,
 //! [`SERVER_HELD_BYTES_MAX`](super::limits) of responses (plus one per connection that holds no other response),
@@ -47,7 +48,7 @@
 
 use std::convert::Infallible;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
@@ -72,6 +73,7 @@ use super::limits::{ConnectionUsage, Limits, WRITE_STALL};
 use crate::error::{Error, Result};
 use crate::tls::Acceptor;
 
+mod authority;
 #[cfg(fuzzing)]
 pub(crate) mod fuzz;
 mod headers;
@@ -168,15 +170,20 @@ impl Listener {
     /// # Errors
     /// `Io`, naming the address.
     pub async fn tcp(addr: SocketAddr, shared: bool) -> Result<Self> {
-        let bind = || {
-            let socket = if addr.is_ipv6() { TcpSocket::new_v6() } else { TcpSocket::new_v4() }?;
-            socket.set_reuseaddr(true)?;
-            socket.set_reuseport(shared)?;
-            socket.bind(addr)?;
-            socket.listen(BACKLOG)
-        };
-        let listener = bind().map_err(|err: io::Error| Error::io("listen on", addr.to_string(), err))?;
+        let listener = bind(addr, shared, false).map_err(|err| Error::io("listen on", addr.to_string(), err))?;
         Ok(Listener::Tcp(listener, Security::Plain))
+    }
+
+    /// Like [`tcp`](Self::tcp), for `0.0.0.0` or `[::]`. As in Go, both mean all addresses of both families, if the system has IPv6.
+    ///
+    /// # Errors
+    /// `Io`, naming the address.
+    pub async fn on_all_addresses(addr: SocketAddr, shared: bool) -> Result<Self> {
+        match bind((Ipv6Addr::UNSPECIFIED, addr.port()).into(), shared, true) {
+            Ok(listener) => Ok(Listener::Tcp(listener, Security::Plain)),
+            Err(err) if err.kind() == io::ErrorKind::AddrInUse => Listener::tcp(addr, shared).await,
+            Err(_) => Listener::tcp((Ipv4Addr::UNSPECIFIED, addr.port()).into(), shared).await,
+        }
     }
 
     /// Enables TLS on this listener.
@@ -254,6 +261,17 @@ impl Listener {
             Listener::Unix(listener, ..) => listener.accept().await.map(|(stream, _)| SocketStream::Unix(stream)),
         }
     }
+}
+
+fn bind(addr: SocketAddr, shared: bool, is_dual_stack: bool) -> io::Result<TcpListener> {
+    let socket = if addr.is_ipv6() { TcpSocket::new_v6() } else { TcpSocket::new_v4() }?;
+    if is_dual_stack {
+        sockopt::set_ipv6_v6only(&socket, false)?;
+    }
+    socket.set_reuseaddr(true)?;
+    socket.set_reuseport(shared)?;
+    socket.bind(addr)?;
+    socket.listen(BACKLOG)
 }
 
 fn probe(stream: &TcpStream) -> rustix::io::Result<()> {

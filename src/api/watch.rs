@@ -15,7 +15,7 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture as SendFuture, Fuse};
 use futures_util::{FutureExt, Stream, StreamExt};
 use http::HeaderMap;
-use tokio::time::{Interval, MissedTickBehavior, interval_at};
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 use tonic::codec::{Codec, CompressionEncoding, EncodeBuf, Encoder};
 use tonic::codegen::{Body, BoxFuture, StdError};
 use tonic::server::{Grpc, NamedService, StreamingService};
@@ -27,9 +27,10 @@ use crate::member::Member;
 use crate::mvcc::watch::{Session, WatchAnswer, encode_answer};
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::{WatchRequest, WatchResponse};
+use crate::tls::ClientCertificate;
 
-use super::grpc::Credentials;
-use super::{Api, status};
+use super::grpc::{Admission, Credentials};
+use super::{Api, permissions, status};
 
 /// Maximum responses queued in a session before the client's next request is read. Beyond it, the client has to read responses first: its
 /// requests wait in the connection, and eventually in the client.
@@ -49,6 +50,33 @@ const LEADERLESS_CHECKS: u32 = 3;
 /// Whether the client wants an error when this member knows no leader.
 pub(super) fn requires_leader(headers: &HeaderMap) -> bool {
     headers.get("hasleader").is_some_and(|value| value == "true")
+}
+
+/// How often a call polls for the first leader of a member that has just started.
+const LEADER_POLL: Duration = Duration::from_millis(10);
+
+/// Handles a call that requires a leader while there is none. It is refused at once, unless the member has started less than
+/// [`LEADERLESS_CHECKS`] election timeouts ago: etcd would not have accepted the connection before it had found its leader.
+pub(super) fn admit_with_first_leader(
+    member: &Arc<Member>,
+    path: &str,
+    headers: &HeaderMap,
+    certificate: Option<&Arc<ClientCertificate>>,
+) -> Result<Admission, Status> {
+    let deadline = member.transport().epoch() + LEADERLESS_CHECKS * member.options.election_timeout;
+    let check_deadline = move || if Instant::now() < deadline { Ok(()) } else { Err(status(ApplyError::NoLeader.into())) };
+    check_deadline()?;
+    let (member, path, headers, certificate) = (member.clone(), path.to_owned(), headers.clone(), certificate.cloned());
+    Ok(Admission::Pending(Box::pin(async move {
+        while !member.leadership.has_leader() {
+            check_deadline()?;
+            member.pause(LEADER_POLL).await.map_err(|_| status(ApplyError::NoLeader.into()))?;
+        }
+        match permissions::admit(&member, &path, &headers, certificate.as_ref())? {
+            Admission::Admitted(caller) => Ok(caller),
+            Admission::Pending(caller) => caller.await,
+        }
+    })))
 }
 
 impl Api {
@@ -179,7 +207,7 @@ impl StreamingService<WatchRequest> for Open {
 
 /// An interval whose first tick is one period from now.
 fn ticks(period: Duration) -> Interval {
-    let mut ticks = interval_at(tokio::time::Instant::now() + period, period);
+    let mut ticks = interval_at(Instant::now() + period, period);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     ticks
 }

@@ -69,8 +69,8 @@ impl OpenMember {
         let https = bind(&config.listen_client_http_urls, &self.tls.client, "listen-client-http-urls").await?;
         let metrics_only = bind(&config.listen_metrics_urls, &self.tls.client, "listen-metrics-urls").await?;
         let peers = bind(&config.listen_peer_urls, &self.tls.peer, for_peers).await?;
-        let peer_addrs = addrs_of(&peers);
-        let client_addrs = addrs_of(&clients);
+        let peer_addrs = addrs_of(&config.listen_peer_urls, &peers);
+        let client_addrs = addrs_of(&config.listen_client_urls, &clients);
         let bound = config.listen_client_urls.iter().zip(&clients);
         let bound: Vec<Url> =
             bound.map(|(url, at)| at.local_addr().map_or_else(|| url.clone(), |addr| url.with_port(addr.port()))).collect();
@@ -152,7 +152,7 @@ impl OpenMember {
 
 /// Binds all URLs. `https` URLs use TLS, and an address with both an `http` and an `https` URL accepts both. With `shared`, other processes
 /// may listen on the same ports. With `offers_tls`, every `http` URL accepts TLS too.
-async fn bind_all(urls: &[Url], tls: &Option<Acceptor>, shared: bool, offers_tls: bool) -> Result<Vec<Listener>> {
+pub(super) async fn bind_all(urls: &[Url], tls: &Option<Acceptor>, shared: bool, offers_tls: bool) -> Result<Vec<Listener>> {
     let mut listeners: Vec<Listener> = Vec::new();
     for (at, url) in urls.iter().enumerate() {
         // Two URLs may share an address if one is `http` and the other is `https`.
@@ -163,6 +163,10 @@ async fn bind_all(urls: &[Url], tls: &Option<Acceptor>, shared: bool, offers_tls
         }
         let listener = match (url.socket_path(), url.listen_ip(), url.port()) {
             (Some(path), _, _) => Listener::unix(path).await?,
+            // An IPv6 URL with the same port needs that port for itself.
+            (None, Some(ip), Some(port)) if ip.is_unspecified() && !(ip.is_ipv4() && has_ipv6(urls, port)) => {
+                Listener::on_all_addresses(SocketAddr::new(ip, port), shared).await?
+            }
             (None, Some(ip), Some(port)) => Listener::tcp(SocketAddr::new(ip, port), shared).await?,
             _ => return Err(Error::Config(format!("{url} cannot be listened on: it has no address"))),
         };
@@ -177,8 +181,16 @@ async fn bind_all(urls: &[Url], tls: &Option<Acceptor>, shared: bool, offers_tls
     Ok(listeners)
 }
 
-fn addrs_of(listeners: &[Listener]) -> Vec<SocketAddr> {
-    listeners.iter().filter_map(Listener::local_addr).collect()
+fn has_ipv6(urls: &[Url], port: u16) -> bool {
+    port != 0 && urls.iter().any(|url| url.port() == Some(port) && url.listen_ip().is_some_and(|ip| ip.is_ipv6()))
+}
+
+/// The configured addresses of the TCP listeners, with their bound ports.
+fn addrs_of(urls: &[Url], listeners: &[Listener]) -> Vec<SocketAddr> {
+    urls.iter()
+        .zip(listeners)
+        .filter_map(|(url, listener)| Some(SocketAddr::new(url.listen_ip()?, listener.local_addr()?.port())))
+        .collect()
 }
 
 impl Checks for Member {

@@ -15,7 +15,7 @@
 //! # Invariants
 //! - No task is spawned. A caller that does not poll for the next response applies backpressure to the handler, like a client that does not
 //!   read.
-//! - A response is at most [`RESPONSE_MAX`] bytes, and counts against the memory limits until it is serialized
+//! - At most [`RESPONSE_MAX`] bytes of a response are in memory, and they count against the memory limits until they are serialized
 //!   ([`PartialBytes`](super::super::limits::PartialBytes)).
 
 use std::convert::Infallible;
@@ -36,8 +36,8 @@ use super::super::grpc::{PREFIX, Router};
 use super::super::limits::{ConnectionUsage, PartialBytes};
 use super::super::transport::serve_pipe;
 
-/// Maximum size of one response. Serializing it takes several times as much memory, especially with many short keys. A larger response
-/// fails the call with ResourceExhausted.
+/// Maximum size of a response that is read whole. Serializing it takes several times as much memory, especially with many short keys. A
+/// larger one is read in [pieces](Call::next_large).
 pub(super) const RESPONSE_MAX: usize = 16 << 20;
 
 /// Bytes in flight in each direction of a pipe.
@@ -99,6 +99,8 @@ impl Call {
         let served = Box::pin(serve_pipe(far, usage.limits.clone(), router));
         let mut builder = h2::client::Builder::new();
         builder.initial_window_size(WINDOW).initial_connection_window_size(WINDOW).enable_push(false);
+        // The peer is this server, which may fill the window with the smallest messages.
+        builder.data_frame_budget(usize::MAX);
         // The handshake only writes, and fits in the pipe's buffer.
         let (mut client, connection) = builder.handshake(near).await.map_err(|err| broken(&err))?;
         let mut request = Request::new(());
@@ -119,18 +121,57 @@ impl Call {
     /// The next message of the response; `None` when the call has succeeded.
     ///
     /// # Errors
-    /// The status of a call that has failed.
+    /// The status of a call that has failed; ResourceExhausted if the message is larger than [`RESPONSE_MAX`].
     pub async fn next(&mut self) -> Result<Option<Reply>, Status> {
-        let next = drive(&mut self.driver, self.state.next(&self.usage)).await;
-        if !matches!(next, Ok(Some(_))) {
+        let Some(len) = self.next_len().await? else { return Ok(None) };
+        if len > RESPONSE_MAX {
+            self.state = State::Done;
+            return Err(Status::resource_exhausted(format!("grpc: received message larger than max ({len} vs. {RESPONSE_MAX})")));
+        }
+        let mut reply = self.read(PREFIX + len).await?;
+        reply.message.advance(PREFIX);
+        Ok(Some(reply))
+    }
+
+    /// Waits for the next message. If it is too large for [`next`](Self::next), returns its size, and the caller must [`read`](Self::read)
+    /// that many bytes.
+    ///
+    /// # Errors
+    /// The status of a call that has failed.
+    pub async fn next_large(&mut self) -> Result<Option<usize>, Status> {
+        let Some(len) = self.next_len().await?.filter(|len| *len > RESPONSE_MAX) else { return Ok(None) };
+        self.read(PREFIX).await.map(|_| Some(len))
+    }
+
+    /// The next `len` bytes of the response.
+    ///
+    /// # Errors
+    /// The status of a call that has failed, or ended before.
+    pub async fn read(&mut self, len: usize) -> Result<Reply, Status> {
+        let usage = self.usage.clone();
+        let replies = self.fill(len).await?.ok_or_else(|| interrupted("the response is incomplete"))?;
+        let message = replies.buf.split_to(len).freeze();
+        let counted = std::mem::replace(&mut replies.partial, usage.partial());
+        replies.partial.grow(replies.buf.len())?;
+        Ok(Reply { message, _counted: counted })
+    }
+
+    async fn next_len(&mut self) -> Result<Option<usize>, Status> {
+        Ok(self.fill(PREFIX).await?.map(|replies| (&replies.buf[1..]).get_u32() as usize))
+    }
+
+    /// Waits until `len` bytes are buffered; `None` if the call has succeeded before.
+    async fn fill(&mut self, len: usize) -> Result<Option<&mut Replies>, Status> {
+        let filled = drive(&mut self.driver, self.state.fill(len, &self.usage)).await;
+        if !matches!(filled, Ok(true)) {
             self.state = State::Done;
         }
-        next
+        filled.map(|_| if let State::Body(replies) = &mut self.state { Some(replies) } else { None })
     }
 }
 
 impl State {
-    async fn next(&mut self, usage: &Arc<ConnectionUsage>) -> Result<Option<Reply>, Status> {
+    async fn fill(&mut self, len: usize, usage: &Arc<ConnectionUsage>) -> Result<bool, Status> {
         if let State::Head(response) = self {
             let (head, body) = response.await.map_err(interrupted)?.into_parts();
             // An error that precedes all messages is sent in the headers.
@@ -139,44 +180,23 @@ impl State {
             }
             *self = State::Body(Replies { body, buf: BytesMut::new(), partial: usage.partial() });
         }
-        match self {
-            State::Body(replies) => replies.next(usage).await,
-            _ => Ok(None),
-        }
-    }
-}
-
-impl Replies {
-    async fn next(&mut self, usage: &Arc<ConnectionUsage>) -> Result<Option<Reply>, Status> {
-        loop {
-            if let [_, a, b, c, d, ..] = *self.buf {
-                let len = u32::from_be_bytes([a, b, c, d]) as usize;
-                if len > RESPONSE_MAX {
-                    return Err(Status::resource_exhausted(format!("grpc: received message larger than max ({len} vs. {RESPONSE_MAX})")));
-                }
-                if self.buf.len() >= PREFIX + len {
-                    let mut message = self.buf.split_to(PREFIX + len);
-                    message.advance(PREFIX);
-                    let counted = std::mem::replace(&mut self.partial, usage.partial());
-                    self.partial.grow(self.buf.len())?;
-                    return Ok(Some(Reply { message: message.freeze(), _counted: counted }));
-                }
-            }
-            let Some(data) = self.body.data().await else { break };
+        let State::Body(Replies { body, buf, partial }) = self else { return Ok(false) };
+        while buf.len() < len {
+            let Some(data) = body.data().await else {
+                let status = body.trailers().await.map_err(interrupted)?.and_then(|trailers| Status::from_header_map(&trailers));
+                return finished(status.unwrap_or_else(|| interrupted("the response has no status")));
+            };
             let data = data.map_err(interrupted)?;
-            let _ = self.body.flow_control().release_capacity(data.len());
-            self.partial.grow(data.len())?;
-            self.buf.extend_from_slice(&data);
+            let _ = body.flow_control().release_capacity(data.len());
+            partial.grow(data.len())?;
+            buf.extend_from_slice(&data);
         }
-        let trailers = self.body.trailers().await.map_err(interrupted)?;
-        finished(
-            trailers.and_then(|trailers| Status::from_header_map(&trailers)).unwrap_or_else(|| interrupted("the response has no status")),
-        )
+        Ok(true)
     }
 }
 
-fn finished(status: Status) -> Result<Option<Reply>, Status> {
-    if status.code() == Code::Ok { Ok(None) } else { Err(status) }
+fn finished(status: Status) -> Result<bool, Status> {
+    if status.code() == Code::Ok { Ok(false) } else { Err(status) }
 }
 
 fn interrupted(err: impl std::fmt::Display) -> Status {

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use bytes::Bytes;
-use prost_reflect::{DescriptorPool, DeserializeOptions, DynamicMessage, MethodDescriptor, SerializeOptions};
+use prost_reflect::{DescriptorPool, DeserializeOptions, DynamicMessage, MessageDescriptor, MethodDescriptor, SerializeOptions};
 use tonic::Status;
 
 use super::super::grpc::frame;
@@ -127,20 +127,31 @@ impl Route {
         frame(&message).map_err(|status| status.message().to_owned())
     }
 
+    /// The type of the responses.
+    pub fn output(&self) -> MessageDescriptor {
+        self.method.output()
+    }
+
     /// Serializes a response as JSON.
     ///
     /// # Errors
     /// Internal, if the message is not of the method's response type.
     pub fn response(&self, message: Bytes) -> Result<Vec<u8>, Status> {
-        let len = message.len();
-        let unusable = |err: &dyn std::fmt::Display| Status::internal(format!("grpc: failed to unmarshal the received message: {err}"));
-        let message = DynamicMessage::decode(self.method.output(), message).map_err(|err| unusable(&err))?;
-        // Base64 turns three bytes into four.
-        let mut json = Vec::with_capacity(len + len / 2 + 128);
-        let options = SerializeOptions::new().use_proto_field_name(true);
-        message.serialize_with_options(&mut serde_json::Serializer::new(&mut json), &options).map_err(|err| unusable(&err))?;
-        Ok(json)
+        to_json(self.output(), message)
     }
+}
+
+pub(super) fn to_json(descriptor: MessageDescriptor, message: Bytes) -> Result<Vec<u8>, Status> {
+    // Base64 turns three bytes into four.
+    let mut json = Vec::with_capacity(message.len() + message.len() / 2 + 128);
+    let message = DynamicMessage::decode(descriptor, message).map_err(|err| unusable(&err))?;
+    let options = SerializeOptions::new().use_proto_field_name(true);
+    message.serialize_with_options(&mut serde_json::Serializer::new(&mut json), &options).map_err(|err| unusable(&err))?;
+    Ok(json)
+}
+
+pub(super) fn unusable(err: &dyn std::fmt::Display) -> Status {
+    Status::internal(format!("grpc: failed to unmarshal the received message: {err}"))
 }
 
 #[cfg(test)]

@@ -196,7 +196,9 @@ async fn large_messages() {
     let json: serde_json::Value = serde_json::from_str(&body).unwrap();
     assert_eq!(json["kvs"][2]["value"].as_str().unwrap().len(), (1usize << 20).div_ceil(3) * 4);
     let (code, body) = call(&server, "/v3/kv/range", r#"{"key":"bWli","limit":17}"#).await;
-    assert!(code == 429 && body.contains("received message larger than max"), "{code} {body}");
+    let json: serde_json::Value = serde_json::from_str(&body).unwrap();
+    assert_eq!((code, json["kvs"].as_array().unwrap().len()), (200, 17));
+    assert_eq!(json["kvs"][16]["value"].as_str().unwrap().len(), (1usize << 20).div_ceil(3) * 4);
     // The largest allowed message, then a slightly larger one.
     let largest = "A".repeat((LIMIT - 100) / 3 * 4);
     assert_eq!(call(&server, "/v3/kv/put", &format!(r#"{{"key":"aw==","value":"{largest}"}}"#)).await.0, 200);

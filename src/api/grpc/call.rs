@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
 use h2::server::SendResponse;
-use h2::{Reason, RecvStream, SendStream};
+use h2::{Reason, SendStream};
 use http::{HeaderMap, HeaderValue, StatusCode};
 use tokio::time::Instant;
 use tonic::{Code, Status};
@@ -15,6 +15,7 @@ use tonic::{Code, Status};
 use super::super::limits::{OpenStream, PartialBytes};
 use super::super::status;
 use super::format::{PREFIX, add_status, refuse, trailers_ok, undecodable};
+use super::request_body::RequestBody;
 use super::{Admitted, CallInfo};
 use crate::error::Error;
 use crate::metrics::InFlight;
@@ -51,7 +52,7 @@ impl From<Error> for Failure {
 /// A call that is served without tonic.
 pub(super) struct ServerCall {
     pub respond: SendResponse<Bytes>,
-    pub body: RecvStream,
+    pub body: RequestBody,
     pub headers: HeaderMap,
     /// The caller and its credentials; `None` for an anonymous caller. Boxed to keep each call's future small.
     pub admitted: Option<Box<Admitted>>,
@@ -93,17 +94,14 @@ impl ServerCall {
         // Fast path: the message has almost always arrived by now, uncompressed and in one frame.
         let first = poll_fn(|cx| Poll::Ready(self.body.poll_data(cx))).await;
         let message = match first {
-            Poll::Ready(Some(Ok(mut frame))) => {
-                let _ = self.body.flow_control().release_capacity(frame.len());
-                match self.message_len(&frame)? {
-                    Some(len) if frame.len() >= PREFIX + len && frame.first() == Some(&PLAIN) => {
-                        frame.truncate(PREFIX + len);
-                        frame.advance(PREFIX);
-                        frame
-                    }
-                    _ => Box::pin(self.gather(frame)).await?,
+            Poll::Ready(Some(Ok(mut frame))) => match self.message_len(&frame)? {
+                Some(len) if frame.len() >= PREFIX + len && frame.first() == Some(&PLAIN) => {
+                    frame.truncate(PREFIX + len);
+                    frame.advance(PREFIX);
+                    frame
                 }
-            }
+                _ => Box::pin(self.gather(frame)).await?,
+            },
             Poll::Ready(Some(Err(_))) => return Err(Failure::Reset),
             Poll::Ready(None) => return Err(Status::unknown("EOF").into()),
             Poll::Pending => Box::pin(self.gather(Bytes::new())).await?,
@@ -157,7 +155,6 @@ impl ServerCall {
                 Some(Err(_)) => return Err(Failure::Reset),
                 None => return Ok(None),
             };
-            let _ = self.body.flow_control().release_capacity(frame.len());
             if let Some((partial, _)) = &mut begun {
                 partial.grow(frame.len())?;
             }

@@ -4,8 +4,8 @@
 //! sent one frame at a time, as the peer opens its window.
 //!
 //! ```text
-//! RecvStream -> incoming -> tonic service -> send_body -> SendStream
-//!               (counts messages)            (counts messages, finds the status)
+//! RequestBody -> incoming -> tonic service -> send_body -> SendStream
+//!                (counts messages)            (counts messages, finds the status)
 //! ```
 //!
 //! # Caveats
@@ -18,7 +18,7 @@ use std::sync::Arc;
 use bytes::{Buf, Bytes};
 use futures_util::stream;
 use h2::server::SendResponse;
-use h2::{Reason, RecvStream, SendStream};
+use h2::{Reason, SendStream};
 use http::{HeaderMap, Request, Response, StatusCode};
 use http_body::{Body as _, Frame};
 use http_body_util::StreamBody;
@@ -32,12 +32,13 @@ use super::super::limits::{ConnectionUsage, OpenStream};
 use super::CallFuture;
 use super::call::{Failure, by, finish, send_all, unless_reset};
 use super::format::{PREFIX, refuse, status_code};
+use super::request_body::RequestBody;
 use crate::metrics::InFlight;
 
 /// Serves a call with one of the tonic services.
 pub(super) fn serve(
     mut services: Routes,
-    request: Request<RecvStream>,
+    request: Request<RequestBody>,
     mut respond: SendResponse<Bytes>,
     deadline: Option<Instant>,
     in_flight: InFlight,
@@ -103,13 +104,12 @@ async fn send_body(send: &mut SendStream<Bytes>, body: Body, in_flight: &InFligh
 }
 
 /// Adapts a streaming request body for tonic. The service buffers incomplete messages, so they are counted here.
-fn incoming(mut body: RecvStream, in_flight: Arc<InFlight>, usage: &Arc<ConnectionUsage>) -> Body {
+fn incoming(mut body: RequestBody, in_flight: Arc<InFlight>, usage: &Arc<ConnectionUsage>) -> Body {
     let mut counter = MessageCounter::default();
     let (usage, mut partial) = (usage.clone(), usage.partial());
     Body::new(StreamBody::new(stream::poll_fn(move |cx| {
         body.poll_data(cx).map(|data| {
             let data = data?.map_err(|err| Status::cancelled(err.to_string())).and_then(|data| {
-                let _ = body.flow_control().release_capacity(data.len());
                 let mut has_begun = false;
                 counter.count(&data, |len| {
                     has_begun = true;

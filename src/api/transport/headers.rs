@@ -1,4 +1,4 @@
-//! Accounts for the memory of request headers before the server sees them.
+//! Accounts for the memory of request headers and frames before the server sees them.
 //!
 //! h2 buffers a request's headers until the request is accepted, and they can be as large as a token that lists all of a user's groups.
 //! [`HeaderMeter`] inspects the incoming bytes to measure them:
@@ -10,6 +10,9 @@
 //!
 //! Headers are compressed: a single byte can refer to a previously seen field, which takes memory of its own when decoded. Each byte of a
 //! block therefore counts as [`EXPANSION`] bytes, capped at the memory of the largest possible block.
+//!
+//! h2 reads all that a socket has before it yields a request, and closes the connection if too many frames pile up. The meter therefore
+//! also [pauses](HeaderMeter::is_full) reading, until the connection's task has handled the frames so far.
 //!
 //! # Invariants
 //! - The estimate is released once all received requests have become calls, which count their headers exactly.
@@ -36,8 +39,12 @@ const EXPANSION: usize = 72;
 /// Maximum memory of a block: its bytes in a buffer that has doubled, plus the decoded fields.
 const BLOCK_MAX: usize = 4 * HEADER_LIST_MAX as usize;
 
-const FRAME_HEAD: usize = 9;
-const HEADERS: u8 = 1;
+/// Frames, and estimated bytes of complete header blocks, after which reading pauses.
+const BATCH_FRAMES: usize = 1024;
+const BATCH_BYTES: usize = 4 << 20;
+
+pub(super) const FRAME_HEAD: usize = 9;
+pub(super) const HEADERS: u8 = 1;
 const CONTINUATION: u8 = 9;
 const END_HEADERS: u8 = 4;
 
@@ -54,6 +61,8 @@ pub(super) struct HeaderMeter {
     is_open: bool,
     /// Estimated memory of the earlier blocks.
     waiting: usize,
+    /// The frames, and the estimated memory of their blocks, since reading was last resumed.
+    batch: (usize, usize),
     held: HeaderBytes,
 }
 
@@ -61,7 +70,7 @@ impl HeaderMeter {
     pub fn new(held: HeaderBytes) -> Self {
         // A connection starts with the preface, which is not a frame.
         let left = PREFACE.len();
-        HeaderMeter { head: [0; FRAME_HEAD], seen: 0, left, is_block: false, block: 0, is_open: false, waiting: 0, held }
+        HeaderMeter { head: [0; FRAME_HEAD], seen: 0, left, is_block: false, block: 0, is_open: false, waiting: 0, batch: (0, 0), held }
     }
 
     /// # Errors
@@ -95,7 +104,9 @@ impl HeaderMeter {
         self.seen = 0;
         self.left = u32::from_be_bytes([0, a, b, c]) as usize;
         self.is_block = matches!(kind, HEADERS | CONTINUATION);
+        self.batch.0 += 1;
         if kind == HEADERS {
+            self.batch.1 += estimate(self.block);
             self.waiting += estimate(self.block);
             self.block = 0;
         }
@@ -111,6 +122,15 @@ impl HeaderMeter {
         } else {
             Err(io::Error::other("request headers exceed the memory limit"))
         }
+    }
+
+    /// Whether reading has to pause until [`resume`](Self::resume).
+    pub fn is_full(&self) -> bool {
+        self.batch.0 >= BATCH_FRAMES || self.batch.1 >= BATCH_BYTES
+    }
+
+    pub fn resume(&mut self) {
+        self.batch = (0, 0);
     }
 
     /// Whether any block is counted.

@@ -42,18 +42,22 @@ pub(super) const HEADER_LIST_MAX: u32 = 16 << 20;
 const HEADERS_FREE: usize = 32 << 10;
 const FIELD_BYTES: usize = 72;
 
-/// Maximum streams that a peer may open and reset before the server has seen them. Exceeding the limit closes the connection with
-/// ENHANCE_YOUR_CALM. This stops a "rapid reset" flood at once, but tolerates a client whose deadlines all expire together.
-const PENDING_RESETS_MAX: usize = 256;
+/// Maximum streams that a peer has reset before the server has accepted them. All calls of a client may time out together. More pile up
+/// only while the peer reads no responses; the connection is then closed with ENHANCE_YOUR_CALM.
+pub(super) const PENDING_RESETS_MAX: usize = STREAMS_MAX as usize;
 
 /// Maximum streams that the server resets because of peer errors, over the connection's lifetime. Exceeding the limit closes the connection
 /// with ENHANCE_YOUR_CALM.
-const ERROR_RESETS_MAX: usize = 1024;
+const ERROR_RESETS_MAX: usize = STREAMS_MAX as usize;
 
-/// Maximum locally reset streams to remember for [`RESET_MEMORY`], so that frames still in flight for them are not an error. Beyond it, the
-/// oldest is forgotten.
-const RESETS_REMEMBERED: usize = 128;
-const RESET_MEMORY: Duration = Duration::from_secs(1);
+/// Maximum locally reset streams to remember for [`RESET_MEMORY`], so that frames still in flight for them are not an error. The server
+/// resets each call that it refuses before the request has ended, and may refuse all calls of a client together.
+const RESETS_REMEMBERED: usize = STREAMS_MAX as usize;
+const RESET_MEMORY: Duration = Duration::from_secs(5);
+
+/// Maximum memory for small DATA frames that wait in h2, at about 256 bytes each. It is several times the frames of one
+/// [batch](super::headers), after which the calls have taken them. Exceeding it closes the connection with ENHANCE_YOUR_CALM.
+const SMALL_FRAMES_BYTES_MAX: usize = 4 << 20;
 
 /// Flow control window per stream. A larger request is read as it arrives.
 const STREAM_WINDOW: u32 = 512 << 10;
@@ -63,7 +67,7 @@ const CONNECTION_WINDOW: u32 = 2 << 20;
 
 /// The largest frame that is accepted: the smallest limit that the protocol allows, and the most that Go's gRPC sends. A frame is processed
 /// only when complete, so this also bounds the memory of an incomplete frame.
-const FRAME_MAX: u32 = 16 << 10;
+pub(super) const FRAME_MAX: u32 = 16 << 10;
 
 /// Bytes of one stream's response that h2 buffers for the socket. A longer response is handed over in chunks.
 const SEND_BUFFER: usize = 256 << 10;
@@ -129,6 +133,7 @@ pub(super) async fn serve(mut io: ConnectionIo, usage: Arc<ConnectionUsage>, app
         .max_local_error_reset_streams(Some(ERROR_RESETS_MAX))
         .max_concurrent_reset_streams(RESETS_REMEMBERED)
         .reset_stream_duration(RESET_MEMORY)
+        .data_frame_budget(SMALL_FRAMES_BYTES_MAX)
         .initial_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
         .max_frame_size(FRAME_MAX)
@@ -297,6 +302,10 @@ impl Http2Connection {
             }
             while let Poll::Ready(Some(())) = self.calls.poll_next_unpin(cx) {
                 progress = true;
+            }
+            // While requests cannot be accepted, reading continues, because the peer's window updates must get through.
+            if self.has_accepted_all || !self.usage.may_accept() {
+                lock(&self.meter).resume();
             }
             // Memory budget has become available for waiting requests. Continue now, because there may be no other wake-up for them.
             progress |= (!may_accept || !self.incoming.is_empty()) && self.usage.may_accept();

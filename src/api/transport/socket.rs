@@ -18,11 +18,12 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 
-use bytes::{Buf, Bytes};
+use bytes::{Buf, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, DuplexStream, ReadBuf};
 use tokio::net::{TcpStream, UnixStream, tcp, unix};
 
 use super::super::limits::{ConnectionUsage, HeaderBytes};
+use super::authority::AuthorityFilter;
 use super::headers::HeaderMeter;
 use crate::tls::{self, ServerStream};
 use crate::util::sync::lock;
@@ -179,6 +180,9 @@ pub(super) struct ConnectionIo {
     /// Whether writes are flushed by the connection's task rather than by h2.
     is_gathering: bool,
     meter: Option<SharedMeter>,
+    /// The filter, until it is done, and its output that has not been read yet.
+    filter: Option<AuthorityFilter>,
+    filtered: BytesMut,
 }
 
 /// The first bytes of every HTTP/2 connection.
@@ -205,7 +209,7 @@ impl ConnectionIo {
             }
         };
         let out = Arc::new(Mutex::new(WriteBuffer { half: out, gathered: Vec::new(), sent: 0, usage }));
-        ConnectionIo { sniffed: Bytes::new(), half, out, is_gathering: false, meter: None }
+        ConnectionIo { sniffed: Bytes::new(), half, out, is_gathering: false, meter: None, filter: None, filtered: BytesMut::new() }
     }
 
     pub fn is_tls(&self) -> bool {
@@ -217,8 +221,9 @@ impl ConnectionIo {
         matches!(self.half, ReadHalf::Pipe(_))
     }
 
-    /// Starts measuring the headers in all subsequent reads.
+    /// Starts filtering and measuring the HTTP/2 frames in all subsequent reads.
     pub fn meter(&mut self, held: HeaderBytes) -> SharedMeter {
+        self.filter = (!self.is_pipe()).then(AuthorityFilter::new);
         self.meter.insert(Arc::new(Mutex::new(HeaderMeter::new(held)))).clone()
     }
 
@@ -249,14 +254,37 @@ impl ConnectionIo {
 
 impl AsyncRead for ConnectionIo {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let this = &mut *self;
+        let Some(meter) = this.meter.clone() else { return this.poll_fill(cx, buf) };
+        let mut meter = lock(&meter);
+        if meter.is_full() {
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
         let before = buf.filled().len();
-        ready!(self.poll_fill(cx, buf))?;
-        let metered = self.meter.as_ref().map(|meter| lock(meter).read(buf.filled().get(before..).unwrap_or_default()));
-        Poll::Ready(metered.unwrap_or(Ok(())))
+        ready!(this.poll_filtered(cx, buf))?;
+        Poll::Ready(meter.read(buf.filled().get(before..).unwrap_or_default()))
     }
 }
 
 impl ConnectionIo {
+    fn poll_filtered(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let before = buf.filled().len();
+        while self.filtered.is_empty() {
+            ready!(self.poll_fill(cx, buf))?;
+            let (Some(filter), Some(read @ [_, ..])) = (&mut self.filter, buf.filled().get(before..)) else { return Poll::Ready(Ok(())) };
+            filter.push(read, &mut self.filtered);
+            buf.set_filled(before);
+            self.filter.take_if(|filter| filter.is_done());
+        }
+        let len = self.filtered.len().min(buf.remaining());
+        buf.put_slice(&self.filtered.split_to(len));
+        if self.filtered.is_empty() {
+            self.filtered = BytesMut::new();
+        }
+        Poll::Ready(Ok(()))
+    }
+
     fn poll_fill(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         if self.sniffed.has_remaining() {
             let len = self.sniffed.len().min(buf.remaining());

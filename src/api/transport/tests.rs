@@ -50,19 +50,76 @@ async fn send_raw(server: &TestServer, bytes: &[u8]) -> Vec<u8> {
     received
 }
 
+/// Sends frames and then a put, and reads until the put is answered. Panics if the server resets the put or closes the connection.
+async fn serves_after(stream: &mut TcpStream, bytes: &[u8], id: u32, block: &[u8]) {
+    let bytes = [bytes, &frame(HEADERS, END_HEADERS, id, block), &frame(DATA, END_STREAM, id, &put("k"))].concat();
+    let (mut read, mut write) = stream.split();
+    let reading = async {
+        loop {
+            let mut head = [0; 9];
+            read.read_exact(&mut head).await.expect("the connection stays open");
+            read.read_exact(&mut vec![0; u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize]).await.unwrap();
+            if head[5..] == id.to_be_bytes() {
+                assert_ne!(head[3], RST_STREAM);
+                if head[3] == DATA {
+                    return;
+                }
+            }
+        }
+    };
+    tokio::join!(write.write_all(&bytes), reading).0.unwrap();
+}
+
+fn cancelled_calls(ids: impl Iterator<Item = u32>) -> Vec<u8> {
+    ids.flat_map(|id| [frame(HEADERS, END_HEADERS, id, &headers(PUT)), frame(RST_STREAM, 0, id, &[0, 0, 0, 8])].concat()).collect()
+}
+
+/// More calls are cancelled than may be open at a time, as by a client whose calls timed out while the server was paused.
+#[tokio::test]
+async fn cancelled_calls_do_not_close_the_connection() {
+    let server = TestServer::start().await;
+    let mut stream = TcpStream::connect(server.addr).await.unwrap();
+    let count = 2 * http2::PENDING_RESETS_MAX as u32;
+    serves_after(&mut stream, &[hello(&[]), cancelled_calls((1..2 * count).step_by(2))].concat(), 2 * count + 1, &headers(PUT)).await;
+    server.until(|server| server.limits.streams() == 0).await;
+}
+
+/// A client that reads no responses cannot make the server keep cancelled calls without limit.
 #[tokio::test]
 async fn rapid_reset() {
     let server = TestServer::start().await;
-    let mut bytes = hello(&[]);
-    for stream in (1..20_000).step_by(2) {
-        bytes.extend(frame(HEADERS, END_HEADERS, stream, &headers(PUT)));
-        bytes.extend(frame(RST_STREAM, 0, stream, &[0, 0, 0, 8]));
-    }
-    let received = send_raw(&server, &bytes).await;
-    // A reset connection may lose the last bytes written.
-    assert!(received.is_empty() || frames(&received).len() < 1000);
+    let mut stream = ask_for_mibs(&server, "mib", 10).await;
+    server.until(|server| server.limits.held.load(Relaxed) >= HELD_BYTES_MAX).await;
+    // The write fails if the server closes the connection first.
+    let _ = stream.write_all(&cancelled_calls((21..).step_by(2).take(http2::PENDING_RESETS_MAX + 1))).await;
     server.until(|server| server.limits.connections() == 0 && server.limits.streams() == 0).await;
     serves(&server).await;
+}
+
+/// Each call is refused by its headers, before its message arrives.
+#[tokio::test]
+async fn refused_calls_do_not_close_the_connection() {
+    let server = TestServer::start_with(ServeOptions { max_concurrent_streams: u32::MAX, keepalive: None }).await;
+    let mut stream = TcpStream::connect(server.addr).await.unwrap();
+    let ids = || (1..6000).step_by(2);
+    let calls: Vec<u8> = ids().flat_map(|id| frame(HEADERS, END_HEADERS, id, &headers("/no/Method"))).collect();
+    serves_after(&mut stream, &[hello(&[]), calls].concat(), 6001, &headers(PUT)).await;
+    let messages: Vec<u8> = ids().flat_map(|id| frame(DATA, END_STREAM, id, &put("k"))).collect();
+    serves_after(&mut stream, &messages, 6003, &headers(PUT)).await;
+}
+
+/// The second request refers to the authority in the HPACK table, and the third repeats it.
+#[tokio::test]
+async fn any_authority_is_served() {
+    let server = TestServer::start().await;
+    for (authority, is_huffman) in [("#initially=[127.0.0.1:2379]", true), ("tmp%2Fetcd.sock", false), ("", false), ("a:1", true)] {
+        let mut stream = TcpStream::connect(server.addr).await.unwrap();
+        stream.write_all(&hello(&[])).await.unwrap();
+        let literal = authority::tests::field(authority, is_huffman);
+        for (id, field) in [(1, &literal[..]), (3, &[0x80 + 62]), (5, &literal)] {
+            serves_after(&mut stream, &[], id, &[field, &headers(PUT)].concat()).await;
+        }
+    }
 }
 
 /// Each stream is reset only after its handler has started. h2 does not limit such resets, but no handler outlives its stream.

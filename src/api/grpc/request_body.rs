@@ -1,0 +1,87 @@
+//! The body of a gRPC request.
+//!
+//! Flow control counts bytes, but h2 also limits the number of small frames that wait in it, and closes the connection beyond that limit. A
+//! client may send thousands of tiny messages, such as lease renewals, while their handler is busy. The frames of a request stream are
+//! therefore moved to a buffer as they arrive, and the window is opened only as the handler reads them.
+//!
+//! # Invariants
+//! - The buffer holds at most the stream's window, so a client that sends faster than its handler reads has to wait.
+
+use std::future::poll_fn;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, ready};
+
+use bytes::{Bytes, BytesMut};
+use h2::RecvStream;
+
+use super::CallFuture;
+use crate::util::sync::lock;
+
+/// Maximum bytes that the handler takes from the buffer at once.
+const CHUNK_BYTES: usize = 16 << 10;
+
+pub(super) enum RequestBody {
+    /// A single message, which is read from h2 as it arrives.
+    Direct(RecvStream),
+    Buffered(Arc<Mutex<Buffered>>),
+}
+
+pub(super) struct Buffered {
+    body: RecvStream,
+    bytes: BytesMut,
+    has_ended: bool,
+    /// The error that has ended the stream, until the handler has seen it.
+    error: Option<h2::Error>,
+}
+
+impl RequestBody {
+    /// Starts a call with a buffered body. The returned future fills the buffer, whatever the call waits for.
+    pub fn buffered(body: RecvStream, start: impl FnOnce(RequestBody) -> CallFuture) -> CallFuture {
+        let buffered = Arc::new(Mutex::new(Buffered { body, bytes: BytesMut::new(), has_ended: false, error: None }));
+        let mut call = start(RequestBody::Buffered(buffered.clone()));
+        Box::pin(poll_fn(move |cx| {
+            lock(&buffered).fill(cx);
+            call.as_mut().poll(cx)
+        }))
+    }
+
+    /// The next bytes of the request. Opens the window by their size.
+    pub fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, h2::Error>>> {
+        match self {
+            RequestBody::Direct(body) => {
+                let data = ready!(body.poll_data(cx));
+                Poll::Ready(data.map(|data| data.map(|data| released(body, data))))
+            }
+            RequestBody::Buffered(buffered) => lock(buffered).take(),
+        }
+    }
+}
+
+impl Buffered {
+    fn fill(&mut self, cx: &mut Context<'_>) {
+        while !self.has_ended
+            && let Poll::Ready(data) = self.body.poll_data(cx)
+        {
+            match data {
+                Some(Ok(data)) => self.bytes.extend_from_slice(&data),
+                end => (self.has_ended, self.error) = (true, end.and_then(Result::err)),
+            }
+        }
+    }
+
+    /// Registers no waker, because [`fill`](Self::fill) has registered that of the same future.
+    fn take(&mut self) -> Poll<Option<Result<Bytes, h2::Error>>> {
+        if self.bytes.is_empty() {
+            return if self.has_ended { Poll::Ready(self.error.take().map(Err)) } else { Poll::Pending };
+        }
+        // An idle stream keeps no allocation.
+        let chunk = if self.bytes.len() > CHUNK_BYTES { self.bytes.split_to(CHUNK_BYTES) } else { std::mem::take(&mut self.bytes) };
+        Poll::Ready(Some(Ok(released(&mut self.body, chunk.freeze()))))
+    }
+}
+
+fn released(body: &mut RecvStream, data: Bytes) -> Bytes {
+    // An error means that the stream was reset.
+    let _ = body.flow_control().release_capacity(data.len());
+    data
+}

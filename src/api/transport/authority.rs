@@ -1,0 +1,218 @@
+//! Lets h2 accept any `:authority`.
+//!
+//! gRPC libraries put their target there, such as `#initially=[10.0.0.1:2379]` or the path of a socket. Go serves such requests, but h2
+//! resets their streams. If a connection's first request has such an authority, [`AuthorityFilter`] replaces each one on that connection
+//! before h2 reads it. Other connections bypass the filter from their first request on.
+//!
+//! The replacement is a string of zeros with the same length. So both sides' HPACK tables keep the same size, a later reference to the
+//! entry yields the replacement, and the filter needs no table of its own.
+//!
+//! # Invariants
+//! - At most one incomplete frame is held back. Anything malformed is passed on unchanged, for h2 to reject.
+//!
+//! # Caveats
+//! - An empty authority becomes one zero, so h2 may drop the oldest entry of its table one byte early.
+
+use bytes::{BufMut, BytesMut};
+use http::uri::Authority;
+
+use super::headers::{FRAME_HEAD, HEADERS};
+use super::http2::FRAME_MAX;
+use super::socket::PREFACE;
+
+/// The flags of a HEADERS frame that add one and five bytes before the fields.
+const PADDED: u8 = 0x08;
+const PRIORITY: u8 = 0x20;
+
+/// The field's name, and its index in HPACK's static table.
+const NAME: &[u8] = b":authority";
+const NAME_INDEX: usize = 1;
+
+/// The first bit of a string that is Huffman-coded.
+const HUFFMAN: u8 = 0x80;
+
+/// Rewrites the bytes that a client sends.
+pub(super) struct AuthorityFilter {
+    /// Bytes that were received, and not yet passed on.
+    input: BytesMut,
+    /// The number of bytes that are passed on before the next frame begins.
+    skip: usize,
+    /// Whether the first request had an invalid authority; `None` before that request.
+    is_needed: Option<bool>,
+}
+
+impl AuthorityFilter {
+    pub fn new() -> Self {
+        AuthorityFilter { input: BytesMut::new(), skip: PREFACE.len(), is_needed: None }
+    }
+
+    /// Whether all further bytes may bypass the filter.
+    pub fn is_done(&self) -> bool {
+        self.is_needed == Some(false)
+    }
+
+    /// Filters the next bytes, and appends the result to `out`.
+    pub fn push(&mut self, bytes: &[u8], out: &mut BytesMut) {
+        self.input.extend_from_slice(bytes);
+        loop {
+            let skipped = if self.is_done() { self.input.len() } else { self.skip.min(self.input.len()) };
+            out.unsplit(self.input.split_to(skipped));
+            self.skip = self.skip.saturating_sub(skipped);
+            let Some(&[a, b, c, kind, ..]) = self.input.first_chunk::<FRAME_HEAD>() else { return };
+            let len = u32::from_be_bytes([0, a, b, c]);
+            if kind != HEADERS || len > FRAME_MAX {
+                self.skip = FRAME_HEAD + len as usize;
+                continue;
+            }
+            let Some(frame) = self.input.get(..FRAME_HEAD + len as usize) else { return };
+            let replaced = replace(frame);
+            self.is_needed.get_or_insert(replaced.is_some());
+            let frame = self.input.split_to(frame.len());
+            out.extend_from_slice(replaced.as_deref().unwrap_or(&frame));
+        }
+    }
+}
+
+/// Returns a HEADERS frame with its authority replaced; `None` if it has no literal authority that is invalid. Pseudo-headers come first,
+/// so frames that continue the block need no inspection.
+fn replace(frame: &[u8]) -> Option<Vec<u8>> {
+    let flags = *frame.get(4)?;
+    let padding = if flags & PADDED == 0 { 0 } else { usize::from(*frame.get(FRAME_HEAD)?) };
+    let begin = FRAME_HEAD + usize::from(flags & PADDED != 0) + if flags & PRIORITY == 0 { 0 } else { 5 };
+    let end = frame.len().checked_sub(padding)?;
+    let mut fields = frame.get(begin..end)?;
+    let (at, value) = loop {
+        // RFC 7541, section 6: an indexed field, a literal that is indexed, a table size update, and a literal that is not indexed.
+        let name_index = match fields.first()?.leading_zeros() {
+            0 => integer(&mut fields, 7).map(|_| None)?,
+            1 => Some(integer(&mut fields, 6)?),
+            2 => integer(&mut fields, 5).map(|_| None)?,
+            _ => Some(integer(&mut fields, 4)?),
+        };
+        let is_authority = match name_index {
+            None => continue,
+            Some(0) => decoded(string(&mut fields)?)? == NAME,
+            Some(index) => index == NAME_INDEX,
+        };
+        let (at, value) = (end - fields.len(), string(&mut fields)?);
+        if is_authority {
+            break (at, value);
+        }
+    };
+    let (text, is_huffman) = (decoded(value)?, value.0);
+    if Authority::try_from(&text[..]).is_ok() {
+        return None;
+    }
+    // The Huffman code of a zero, five zero bits, is the shortest, so the frame does not grow.
+    let len = text.len().max(1);
+    let mut zeros = if is_huffman { vec![0; (5 * len).div_ceil(8)] } else { vec![b'0'; len] };
+    if is_huffman {
+        let unused_bits = 8 * zeros.len() - 5 * len;
+        *zeros.last_mut()? |= (1 << unused_bits) - 1;
+    }
+    let mut replaced = frame.get(..at)?.to_vec();
+    put_length(&mut replaced, if is_huffman { HUFFMAN } else { 0 }, zeros.len());
+    replaced.extend(zeros);
+    replaced.extend(frame.get(end - fields.len()..)?);
+    let [_, len @ ..] = ((replaced.len() - FRAME_HEAD) as u32).to_be_bytes();
+    *replaced.first_chunk_mut()? = len;
+    Some(replaced)
+}
+
+/// Reads an integer that begins in the last `bits` bits of the first byte.
+fn integer(bytes: &mut &[u8], bits: u32) -> Option<usize> {
+    let most = (1 << bits) - 1;
+    let mut value = usize::from(*bytes.split_off_first()?) & most;
+    if value < most {
+        return Some(value);
+    }
+    for shift in [0, 7, 14, 21] {
+        let byte = *bytes.split_off_first()?;
+        value += usize::from(byte & 0x7f) << shift;
+        if byte < 0x80 {
+            return Some(value);
+        }
+    }
+    None
+}
+
+fn put_length(out: &mut Vec<u8>, flag: u8, len: usize) {
+    out.put_u8(flag | len.min(0x7f) as u8);
+    if let Some(rest) = len.checked_sub(0x7f) {
+        // The rest has the format of protobuf's integers.
+        prost::encoding::encode_varint(rest as u64, out);
+    }
+}
+
+/// Reads a string: whether it is Huffman-coded, and its bytes.
+fn string<'a>(bytes: &mut &'a [u8]) -> Option<(bool, &'a [u8])> {
+    let is_huffman = bytes.first()? & HUFFMAN != 0;
+    let len = integer(bytes, 7)?;
+    Some((is_huffman, bytes.split_off(..len)?))
+}
+
+fn decoded((is_huffman, bytes): (bool, &[u8])) -> Option<Vec<u8>> {
+    if !is_huffman {
+        return Some(bytes.to_vec());
+    }
+    let mut text = Vec::new();
+    httlib_huffman::decode(bytes, &mut text, httlib_huffman::DecoderSpeed::FourBits).ok().map(|()| text)
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use proptest::prelude::*;
+
+    use super::super::super::testing::raw::{DATA, END_HEADERS, frame, hello};
+    use super::*;
+
+    /// A literal `:authority` that the decoder adds to its table.
+    pub fn field(value: &str, is_huffman: bool) -> Vec<u8> {
+        let (mut field, mut bytes) = (vec![0x41], Vec::new());
+        if is_huffman {
+            httlib_huffman::encode(value.as_bytes(), &mut bytes).unwrap();
+        } else {
+            bytes.extend(value.as_bytes());
+        }
+        put_length(&mut field, if is_huffman { HUFFMAN } else { 0 }, bytes.len());
+        [field, bytes].concat()
+    }
+
+    fn filtered(input: &[u8], chunk: usize) -> (Vec<u8>, bool) {
+        let (mut filter, mut out) = (AuthorityFilter::new(), BytesMut::new());
+        input.chunks(chunk).for_each(|chunk| filter.push(chunk, &mut out));
+        (out.to_vec(), filter.is_done())
+    }
+
+    #[test]
+    fn invalid_authority_becomes_zeros_of_the_same_length() {
+        for (value, is_huffman) in [("#initially=[a:1]", true), ("tmp%2Fa socket", false), (&*"/é".repeat(100), true), ("", false)] {
+            let connection = |value: &str| {
+                let by_name = [&[0x10, 10][..], NAME, &field(value, is_huffman)[1..]].concat();
+                let padded = [&[2, 0, 0, 0, 0, 9, 0x3f, 0xe1, 0x1f, 0x83][..], &by_name, &[0, 0]].concat();
+                let first =
+                    frame(HEADERS, END_HEADERS, 1, &[&[0x83, 0x04, 2, b'/', b'a'][..], &field(value, is_huffman), &[0x86]].concat());
+                [hello(&[]), first, frame(DATA, 0, 1, &field("# #", false)), frame(HEADERS, END_HEADERS | PADDED | PRIORITY, 3, &padded)]
+                    .concat()
+            };
+            for chunk in [1, 7, 10_000] {
+                assert_eq!(filtered(&connection(value), chunk), (connection(&"0".repeat(value.len().max(1))), false), "{value}");
+            }
+        }
+    }
+
+    #[test]
+    fn connection_with_valid_authority_is_left_alone() {
+        let request = |value| frame(HEADERS, END_HEADERS, 1, &field(value, true));
+        let input = [hello(&[]), request("a:1"), request("#"), vec![0; 3]].concat();
+        assert_eq!(filtered(&input, 5), (input, true));
+    }
+
+    proptest! {
+        #[test]
+        fn any_block_grows_by_at_most_one_byte(flags: u8, block in prop::collection::vec(prop_oneof![Just(0x41), 0u8..4, 0x80u8..0x88, any::<u8>()], 0..40)) {
+            let frame = frame(HEADERS, flags, 1, &block);
+            prop_assert!(replace(&frame).is_none_or(|replaced| replaced.len() <= frame.len() + 1));
+        }
+    }
+}
