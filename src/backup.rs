@@ -43,7 +43,6 @@
 //! | `bucket`, `http` | an object store, and its HTTP client (cargo feature `object-store`) |
 //! | `retention` | which backups are removed |
 //! | `format` | the contents of a backup |
-//! | `etcd`, `etcd_log` | snapshots and data directories of etcd |
 //! | `restore` | from a backup to the data directory of a new cluster |
 //!
 //! # Invariants
@@ -82,14 +81,11 @@ use crate::util::sync::lock;
 #[cfg(feature = "object-store")]
 mod bucket;
 mod directory;
-mod etcd;
-mod etcd_log;
 mod format;
 #[cfg(feature = "object-store")]
 mod http;
 mod inspect;
 mod offline;
-mod replace;
 mod restore;
 mod retention;
 mod schedule;
@@ -97,7 +93,6 @@ mod store;
 
 pub use crate::config::{BUMP_REVISION, BackupConfig, InspectOptions, JITTER_MAX, RestoreOptions, StoreOptions};
 pub use inspect::{Contents, Inspection, inspect};
-pub(crate) use replace::free_names;
 pub(crate) use restore::restore_as;
 pub use restore::{Restored, restore};
 pub use store::{BackupInfo, LastTry, Soundness};
@@ -167,7 +162,7 @@ pub fn list_verified_with(dir: impl AsRef<Path>, options: &StoreOptions) -> Resu
 /// The same errors as a restore.
 #[cfg(fuzzing)]
 pub fn read_etcd_database(path: &Path) -> Result<()> {
-    etcd::EtcdSnapshot::open(path, false)?.finish().map(drop)
+    crate::etcd_data::EtcdSnapshot::open(path, false)?.finish().map(drop)
 }
 
 /// Reads an etcd WAL as an import does.
@@ -176,7 +171,7 @@ pub fn read_etcd_database(path: &Path) -> Result<()> {
 /// The same errors as an import.
 #[cfg(fuzzing)]
 pub fn read_etcd_log(dir: &Path) -> Result<()> {
-    etcd_log::EtcdLog::open(dir, 0, Vec::new())?.for_each(&mut |_| Ok(()))
+    crate::etcd_data::EtcdLog::open(dir, 0, Vec::new())?.entries(None).try_for_each(|entry| entry.map(drop))
 }
 
 /// The creation time of a cluster's newest backup. Backups dated in the future are skipped, because their age is unknown.
@@ -276,7 +271,7 @@ impl Backups {
         let (backups, last_try) = if is_remote { (Vec::new(), None) } else { (store.list()?, store.read_last_try()) };
         if let Some((counters, cluster_id)) = &counters {
             counters.backups.begin(now, newest(&backups, Some(*cluster_id), now));
-            counters.backups.expect(config.cron()?, config.jitter);
+            counters.backups.expect(config.timetable()?, config.jitter);
         }
         let cluster_id = counters.as_ref().filter(|_| is_remote).map(|(_, cluster_id)| *cluster_id);
         let counters = counters.map(|(counters, _)| counters);
@@ -295,7 +290,7 @@ impl Backups {
         last_try: Option<LastTry>,
         runs_schedule: RunsSchedule,
     ) -> Result<Backups> {
-        let schedule = config.cron()?.map(|cron| Schedule::new(cron, config.jitter));
+        let schedule = config.timetable()?.map(|timetable| Schedule::new(timetable, config.jitter));
         let runtime = Handle::try_current().map_err(|_| Error::Config("backups have to be started on a tokio runtime".into()))?;
         let maker = BackupMaker {
             client,

@@ -8,8 +8,8 @@
 //! leaf     flags u32 (1: a bucket) | offset u32 | key length u32 | value length u32
 //! ```
 //!
-//! All numbers are little-endian, as on every processor that etcd supports. The first two pages are meta pages, and the newer of the valid
-//! meta pages is used.
+//! All numbers are little-endian, as on every processor that etcd supports except s390x. The first two pages are meta pages, and the newer
+//! of the valid meta pages is used.
 //!
 //! The crate `bbolt-rs` (1.3.10) refuses to open a file without a freelist, and etcd on Linux writes none. It also maps the file into
 //! memory and panics on a page of an unknown kind, and has no way to write a file as a stream.

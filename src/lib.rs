@@ -58,6 +58,7 @@ pub mod config;
 mod dns;
 pub mod embed;
 mod error;
+mod etcd_data;
 mod lease;
 #[cfg(feature = "cli")]
 pub mod log_dump;

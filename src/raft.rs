@@ -46,6 +46,7 @@ pub(crate) mod network;
 mod replication;
 pub(crate) mod restored;
 pub(crate) mod rpc;
+pub(crate) mod seed;
 pub(crate) mod transfer;
 
 /// The type parameters with which this crate instantiates openraft.

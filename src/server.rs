@@ -14,8 +14,9 @@
 //! | up to [`BLOCKING_THREADS`], plus [password threads](password::threads) | long reads, backups and logins; spawned on demand |
 //!
 //! # Order
-//! - Start: directory and lock, a check that the directory is not [another member's](misplaced), log, state (fetched from another member if
-//!   it is damaged: see [`recovery`]), Raft, peer listeners, a check that the state matches the others', client listeners.
+//! - Start: the [conversion](from_etcd) of etcd's directory, directory and lock, a check that the directory is not [another
+//!   member's](misplaced), log, state (fetched from another member if it is damaged: see [`recovery`]), Raft, peer listeners, a check that
+//!   the state matches the others', client listeners.
 //! - Stop: leadership, client connections, peer streams, background tasks and Raft, state, log, lock.
 //!
 //! Acknowledged writes are on disk at every point of both sequences.
@@ -53,14 +54,15 @@ mod bootstrap;
 mod discovery;
 mod election;
 mod force_new_cluster;
+mod from_etcd;
 mod gauges;
 mod listen;
 mod lock;
 mod member;
 mod misplaced;
 mod recovery;
-mod state;
 mod srv;
+mod state;
 mod status;
 
 /// The number of threads for long reads and backup steps. Further work is queued; no job waits for a client. Password hashing gets
@@ -124,7 +126,8 @@ type Shutdown = (Result<()>, Vec<&'static str>);
 impl Server {
     /// Starts a member and returns when it serves clients.
     ///
-    /// The configuration is [validated](Config::validate) first. A new data directory bootstraps a cluster, by default of one member.
+    /// The configuration is [validated](Config::validate) first. A new data directory bootstraps a cluster, by default of one member. A
+    /// data directory of etcd is converted, as soon as a majority of its cluster runs quorate.
     ///
     /// # Errors
     /// `Config`; `Locked`, `Format` or `Corrupt` for the data directory; `Io` for the disk and the listeners. After an error
@@ -320,6 +323,9 @@ async fn run(
         "auto-compaction-retention" = config.auto_compaction_retention,
         "starting"
     );
+    for warning in config.warnings() {
+        tracing::warn!("{warning}");
+    }
     let opened = OpenMember::open(&config, node.as_ref().and_then(|node| node.tls.clone()), origin, &given_up).await?;
     let stop = CancellationToken::new();
     let listeners = match opened.listen(&config, node.as_ref(), &stop).await {

@@ -49,6 +49,7 @@ pub mod keys;
 pub(crate) mod log_dir;
 #[cfg(any(test, fuzzing, feature = "internals", feature = "simulation"))]
 pub mod mem;
+pub(crate) mod replace;
 pub mod sled;
 #[cfg(test)]
 mod tests;

@@ -1,7 +1,7 @@
 //! Reading an arbitrary etcd database or WAL returns items or an error, without a panic or excessive memory use.
 //!
 //! Checksums and page numbers would reject nearly every input early, so the target generates valid ones around the input. The formats are
-//! reimplemented from the tables in the module docs of `bolt.rs` and `backup/etcd_log.rs`.
+//! reimplemented from the tables in the module docs of `bolt.rs` and `etcd_data/log.rs`.
 
 #![no_main]
 

@@ -8,10 +8,10 @@ use crate::bolt;
 use crate::client::Client;
 use crate::config::RestoreOptions;
 use crate::error::Result;
+use crate::etcd_data::EtcdSnapshot;
 use crate::proto::etcdserverpb::RangeRequest;
 use crate::snapshot::{Decoder, Item, Summary};
 
-use super::etcd::EtcdSnapshot;
 use super::store::open;
 
 /// The size of the read buffer.

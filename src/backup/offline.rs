@@ -7,16 +7,10 @@ use std::time::Duration;
 use crate::config::Config;
 use crate::error::Result;
 use crate::raft::machine::{Clock, StateMachine};
+use crate::raft::seed::{BATCH_BYTES, UNCACHED};
 use crate::server::load_state_machine;
 use crate::storage::Backend;
-use crate::storage::history::HistoryOptions;
 use crate::storage::sled::Sled;
-
-/// Bytes of records that are written to the storage in one batch; the last record may take a batch over this size.
-pub(super) const BATCH_BYTES: usize = 2 << 20;
-
-/// History options for a single pass, where a cache would only waste memory.
-pub(super) const UNCACHED: HistoryOptions = HistoryOptions { cache_bytes: 1 << 20, log_barrier: None };
 
 /// A state machine opened outside a running member. Dropping it closes its files.
 pub(super) struct OfflineState {

@@ -1,11 +1,4 @@
-//! Restores a backup into the data directory of a member of a new cluster, offline.
-//!
-//! ```text
-//! quorate-...-r900.backup  ->  <data-dir>/restoring/member/              identity, log and state: written and synced
-//!                              <data-dir>/changing-20261123T050000Z/     the same directory, renamed,
-//!                              <data-dir>/member/                        exchanged atomically with the previous member,
-//!                              <data-dir>/old-20261123T050000Z/          which is renamed to this
-//! ```
+//! Restores a backup into the data directory of a member of a new cluster, offline. The previous member is [kept](crate::storage::replace).
 //!
 //! The new cluster always gets a new ID, even with the same members, URLs and token, so members of the old cluster that are still running
 //! are rejected. Its revision is [far above](crate::config::BUMP_REVISION) the backup's, and all earlier revisions are marked as compacted.
@@ -14,13 +7,11 @@
 //! To restore several members, use the same file, member list and token on each machine: the shared IDs are derived from these three
 //! inputs. A single member gets random IDs.
 //!
+//! An etcd data directory is the exception: it is [converted](crate::etcd_data) into a member of the same cluster, unless the options name
+//! another membership.
+//!
 //! # Invariants
 //! - The backup is read and verified in one pass; if it is damaged, the partial output is removed.
-//! - The previous member is untouched until the new member is complete and synced. It is then moved aside, and never removed. On file
-//!   systems with an atomic exchange (ext4, XFS, Btrfs, tmpfs), a complete member exists at all times.
-//! - A directory that is in use by a server or another restore is rejected, and nothing in it is removed.
-//! - `old-...` holds the previous member. `changing-...` is left by a crash during the exchange, and holds either the previous or the
-//!   restored member; the cluster ID in its `member/identity` shows which of the two. This directory is never removed automatically.
 //!
 //! # Caveats
 //! - Members restored from different files cannot form a cluster, because their cluster IDs differ. Restoring the same file with the same
@@ -29,40 +20,33 @@
 //!   files without a revision bump is treated as a migration: alarms are kept, and leases keep the remaining TTL of their last checkpoint.
 //! - Only the member is replaced. To restore the other state of an embedded node too, use [`embed::restore`](crate::embed::restore()).
 
-use std::fs;
+use std::cell::RefCell;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::sync::mpsc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 
-use super::etcd;
 use super::format::Restorable;
-use super::offline::{BATCH_BYTES, OfflineState, UNCACHED};
-use super::replace::{MEMBER, replace_member};
+use super::offline::OfflineState;
 use crate::auth::Caller;
 use crate::auth::store::META_ENABLED;
 use crate::config::{Config, RestoreOptions, Url};
 use crate::error::{Error, Result};
+use crate::etcd_data::EtcdDirectory;
 use crate::mvcc::META_COMPACTED;
 use crate::proto::etcdserverpb::AuthDisableRequest;
 use crate::proto::internal::auth_change::Change;
 use crate::proto::internal::command::Users;
 use crate::proto::internal::{self, AuthChange, Command};
 use crate::raft::alarms::META_ALARM;
-use crate::raft::restored::{RestoredCluster, is_kept, renewed};
+use crate::raft::restored::{self, is_kept, renewed};
+use crate::raft::seed::{self, Seed};
 use crate::server::{IdScheme, bootstrap_identity, initial_members};
 use crate::snapshot::{Item, Summary};
 use crate::storage::dir::{self, DataDir, Identity};
-use crate::storage::history::{History, META_BYTES_MAX, META_NAME_BYTES_MAX};
-use crate::storage::sled::Sled;
-use crate::storage::wal::{Wal, WalOptions, WriteCallback};
-use crate::storage::{Backend, Record, Revision, files, log_dir};
+use crate::storage::files;
+use crate::storage::replace::{MEMBER, replace_member};
 use crate::util::environment;
-
-/// The subdirectory for a member while it is being written.
-const RESTORING: &str = "restoring";
 
 /// Maximum initial revision. The revisions above this limit cannot be exhausted in practice.
 const REVISION_MAX: i64 = i64::MAX / 2;
@@ -71,11 +55,11 @@ const REVISION_MAX: i64 = i64::MAX / 2;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Restored {
-    /// The ID of the new cluster.
+    /// The ID of the new cluster, or of etcd's cluster if its membership was kept.
     pub cluster_id: u64,
     /// The ID of the restored member.
     pub member_id: u64,
-    /// The ID of the cluster that was backed up; 0 for etcd files, which do not record it.
+    /// The ID of the cluster that was backed up; 0 for a snapshot in etcd's format, which does not record it.
     pub from_cluster_id: u64,
     /// When the backup was made, by the clock of the member that made it.
     pub created: SystemTime,
@@ -94,7 +78,11 @@ pub struct Restored {
 /// Restores a backup as a member of a new cluster; see the [module docs](self). Blocks on disk I/O.
 ///
 /// `file` is the path or object store URL of a backup, as in [`BackupInfo::path`](super::BackupInfo::path); a snapshot from
-/// `etcdctl snapshot save`; or the data directory of a stopped or crashed etcd, in which case its WAL is applied too.
+/// `etcdctl snapshot save`; or the data directory of a stopped or crashed etcd, with its WAL.
+///
+/// The member of an etcd data directory keeps its cluster, unless `initial_cluster` is set, or it is the only member and
+/// `initial_advertise_peer_urls` is set. It then applies the end of the WAL once it has a leader, and the result does not count those
+/// writes.
 ///
 /// # Errors
 /// `Config` for invalid options; `Format` or `Corrupt` if the file is not a backup or is damaged; `Locked` if the directory is in use; `Io`
@@ -111,50 +99,23 @@ pub fn restore(file: impl AsRef<Path>, options: &RestoreOptions) -> Result<Resto
 /// The same errors as [`restore`].
 pub(crate) fn restore_as(file: &Path, options: &RestoreOptions, is_embedded: bool) -> Result<Restored> {
     let config = options.bootstrap_config()?;
-    // Keep etcd from running while its data is read.
-    let _etcd_lock = if file.is_dir() { Some(etcd::lock_data(file)?) } else { None };
     if file.is_dir() && options.bump_revision > 0 {
         return Err(Error::Config("bump-revision has to be 0 for the data directory of an etcd, because an import loses no writes".into()));
     }
+    let etcd = file.is_dir().then(|| EtcdDirectory::open(file, options.etcd_wal_dir.as_deref(), config.max_learners)).transpose()?;
+    let etcd = match etcd {
+        Some(etcd) if keeps_membership(&etcd, options)? => return convert(etcd, options),
+        etcd => etcd,
+    };
     let source = Restorable::open(file, options)?;
     let (bump, newest) = (options.bump_revision, source.revision());
     let revision = newest.checked_add_unsigned(bump).filter(|revision| *revision <= REVISION_MAX);
     let too_far = || Error::Config(format!("bump-revision is {bump}; added to the backup's revision {newest} it exceeds the maximum"));
     let revision = revision.ok_or_else(too_far)?;
 
-    let data_dir = &options.data_dir;
-    let (member, working, is_new) = (data_dir.join(MEMBER), data_dir.join(RESTORING), !data_dir.exists());
-    // Treat a `wal-dir` at the default location as unset, because the previous member's log occupies that location until the exchange.
-    let wal_dir = options.wal_dir.as_deref().filter(|wal| files::resolved(wal) != files::resolved(&member).join("wal"));
-    if wal_dir.is_some_and(|wal| [&member, &working].iter().any(|own| files::resolved(wal).starts_with(files::resolved(own)))) {
-        return Err(Error::Config(format!("wal-dir is within {}, which a restore replaces: choose another directory", member.display())));
-    }
-    // Only one restore at a time may create and remove files here.
-    let _restore_lock = files::lock_dir_itself(data_dir)?;
-    let _previous_lock = if member.exists() { Some(files::lock_dir(&member)?) } else { None };
-    if working.exists() {
-        // An earlier restore was interrupted and left this directory behind.
-        let _leftover_lock = files::lock_dir(&working.join(MEMBER))?;
-        files::remove_tree(&working)?;
-    }
-    let restored = DataDir::open(&working, wal_dir).and_then(|mut dir| {
-        let written = NewMember { file, options, config, source, revision, is_embedded, alarms: 0, has_auth: false }.write(&mut dir);
-        let mut restored = written.inspect_err(|_| drop(log_dir::remove_log(dir.wal())))?;
-        restored.aside = replace_member(data_dir, &working).inspect_err(|err| {
-            // After `Failed`, the restored member may already be in place.
-            if !matches!(err, Error::Failed(_)) {
-                let _ = log_dir::remove_log(dir.wal());
-            }
-        })?;
-        Ok(restored)
-    });
-    let restored = restored.inspect_err(|_| {
-        // If the removal fails, the next restore removes the directory.
-        let _ = fs::remove_dir_all(&working);
-        if is_new {
-            let _ = fs::remove_dir(data_dir);
-        }
-    })?;
+    let member = NewMember { file, options, config, source, etcd, revision, is_embedded, alarms: 0, has_auth: false };
+    let (restored, aside) = replace_member(&options.data_dir, options.wal_dir.as_deref(), |dir| member.write(dir))?;
+    let restored = Restored { aside, ..restored };
     tracing::info!(
         cluster = %format_args!("{:x}", restored.cluster_id),
         member = %format_args!("{:x}", restored.member_id),
@@ -166,12 +127,48 @@ pub(crate) fn restore_as(file: &Path, options: &RestoreOptions, is_embedded: boo
     Ok(restored)
 }
 
+/// Whether an import keeps etcd's cluster. Only `initial_cluster` can take a member out of a cluster of several.
+fn keeps_membership(etcd: &EtcdDirectory, options: &RestoreOptions) -> Result<bool> {
+    let members = &etcd.members.members;
+    let urls: Vec<String> = options.initial_advertise_peer_urls.iter().map(Url::to_string).collect();
+    let has_moved = !urls.is_empty() && members.get(&etcd.member_id).is_none_or(|own| own.peer_urls != urls);
+    if options.initial_cluster.is_empty() && has_moved && members.len() > 1 {
+        let what = format!(
+            "initial-advertise-peer-urls differs from the URLs of this member, which is one of {}: leave it unset to keep etcd's cluster, or \
+             set initial-cluster to create a new one",
+            members.len()
+        );
+        return Err(Error::Config(what));
+    }
+    Ok(options.initial_cluster.is_empty() && !has_moved)
+}
+
+fn convert(etcd: EtcdDirectory, options: &RestoreOptions) -> Result<Restored> {
+    let (cluster_id, member_id) = (etcd.cluster_id, etcd.member_id);
+    let stored = etcd.members.members.get(&member_id).map(|own| own.name.clone());
+    let name = stored.filter(|name| !name.is_empty() && options.name == Config::default().name).unwrap_or_else(|| options.name.clone());
+    let converted = etcd.convert(&options.data_dir, options.wal_dir.as_deref(), &name)?;
+    Ok(Restored {
+        cluster_id,
+        member_id,
+        from_cluster_id: cluster_id,
+        created: SystemTime::now(),
+        backup_revision: converted.revision,
+        revision: converted.revision,
+        keys: converted.keys,
+        alarms: converted.alarms,
+        aside: converted.aside,
+    })
+}
+
 /// The inputs and progress of writing a restored member.
 struct NewMember<'a> {
     file: &'a Path,
     options: &'a RestoreOptions,
     config: Config,
     source: Restorable,
+    /// Set if the source is an etcd data directory, which stays locked until the new member is written.
+    etcd: Option<EtcdDirectory>,
     /// The source's revision plus the revision bump.
     revision: i64,
     is_embedded: bool,
@@ -183,21 +180,23 @@ struct NewMember<'a> {
 impl NewMember<'_> {
     /// Writes state, identity and log into an empty directory, durably.
     fn write(mut self, dir: &mut DataDir) -> Result<Restored> {
-        // The state is unused until the restore completes, so batches are not synced individually.
-        let backend: Arc<dyn Backend> = Arc::new(Sled::open_with(&dir.state(), false)?);
-        let (history, _) = History::open(backend.clone(), UNCACHED, &mut |_, _| Ok(()))?;
-        let backup = self.copy_items(&history)?;
-        let (identity, initial) = self.new_cluster(&backup)?;
-        let (name, members) = &initial.membership;
-        history.put_meta(name, Some(members.clone()));
-        if self.options.bump_revision > 0 {
-            history.put_meta(META_COMPACTED, Some(Bytes::copy_from_slice(&self.revision.to_be_bytes())));
-        }
-        history.commit(RestoredCluster::applied(self.revision));
-        history.sync()?;
-        drop(history);
-        backend.close();
-        files::sync_tree(&dir.state())?;
+        let (file, revision, is_bumped) = (self.file, self.revision, self.options.bump_revision > 0);
+        let (this, mut cluster) = (RefCell::new(&mut self), None);
+        seed::write_state(
+            &dir.state(),
+            file,
+            seed::applied(restored::last(), revision),
+            &mut || this.borrow_mut().next_item(),
+            &mut || {
+                let backup = this.borrow_mut().source.finish()?;
+                let (identity, seed) = this.borrow_mut().new_cluster(&backup)?;
+                let compacted = is_bumped.then(|| (META_COMPACTED, Bytes::copy_from_slice(&revision.to_be_bytes())));
+                let metas = compacted.into_iter().chain([seed.membership_meta()]).collect();
+                cluster = Some((backup, identity, seed));
+                Ok(metas)
+            },
+        )?;
+        let (backup, identity, seed) = cluster.ok_or_else(|| Error::Failed("the restored state has no members".into()))?;
 
         let has_more_to_apply = self.file.is_dir() || (self.is_embedded && self.has_auth);
         let (revision, keys, alarms) = match &mut self.source {
@@ -224,60 +223,34 @@ impl NewMember<'_> {
             aside: None,
         };
         dir.set_identity(identity)?;
-        write_log(dir.wal(), &initial)?;
+        seed::write_log(dir.wal(), &seed, &mut std::iter::empty())?;
         dir.claim_log()?;
         files::sync_dir(dir.member())?;
         Ok(restored)
     }
 
-    /// Copies the restorable items of the source into the history. A second thread writes one batch while the next is read.
-    fn copy_items(&mut self, history: &History) -> Result<Summary> {
-        std::thread::scope(|threads| {
-            let (filled, batches) = mpsc::sync_channel(0);
-            let write = move || batches.iter().try_for_each(|()| history.write_out().map(drop));
-            let writer = std::thread::Builder::new().name("quorate-restore".into()).spawn_scoped(threads, write);
-            let writer = writer.map_err(|err| Error::io("start a thread to restore", self.file, err))?;
-            let read = self.read_items(history, filled);
-            writer.join().unwrap_or_else(|_| Err(Error::Failed("the thread writing the restored state panicked".into()))).and(read)
-        })
-    }
-
-    fn read_items(&mut self, history: &History, filled: mpsc::SyncSender<()>) -> Result<Summary> {
+    /// The next item of the source that is restored.
+    fn next_item(&mut self) -> Result<Option<Item>> {
         let is_move = self.options.bump_revision == 0 && matches!(self.source, Restorable::Etcd(_));
-        let damaged = |what| Error::Corrupt { path: self.file.to_owned(), offset: None, what };
-        let mut bytes = 0;
-        while let Some(item) = self.source.next_item()? {
-            match item {
-                Item::Meta { key, value } => {
-                    if key.len() > META_NAME_BYTES_MAX || key.len() + value.len() > META_BYTES_MAX {
-                        return Err(damaged(format!("{:?} is larger than this release supports", key.escape_ascii().to_string())));
-                    }
-                    bytes += key.len() + value.len();
-                    self.alarms += usize::from(is_move && key.starts_with(META_ALARM));
-                    self.has_auth |= key == META_ENABLED;
-                    if is_move || key == META_COMPACTED {
-                        history.put_meta(&key, Some(value));
-                    } else if is_kept(&key) {
-                        history.put_meta(&key, Some(renewed(&key, value).map_err(damaged)?));
-                    }
-                }
-                Item::Record { main, sub, tombstone, bytes: record } => {
-                    bytes += record.len();
-                    // The reader has verified order and size.
-                    history.append(Revision { main, sub }, Record { bytes: record, tombstone });
-                }
+        loop {
+            let (key, value) = match self.source.next_item()? {
+                Some(Item::Meta { key, value }) => (key, value),
+                other => return Ok(other),
+            };
+            self.alarms += usize::from(is_move && key.starts_with(META_ALARM));
+            self.has_auth |= key == META_ENABLED;
+            if is_move || key == META_COMPACTED {
+                return Ok(Some(Item::Meta { key, value }));
             }
-            if bytes >= BATCH_BYTES {
-                history.commit(RestoredCluster::applied(self.revision));
-                filled.send(()).map_err(|_| Error::Stopped)?;
-                bytes = 0;
+            if is_kept(&key) {
+                let value = renewed(&key, value).map_err(|what| Error::Corrupt { path: self.file.to_owned(), offset: None, what })?;
+                return Ok(Some(Item::Meta { key, value }));
             }
         }
-        self.source.finish()
     }
 
     /// The member's identity and its cluster, whose IDs depend on the backup's checksum.
-    fn new_cluster(&mut self, backup: &Summary) -> Result<(Identity, RestoredCluster)> {
+    fn new_cluster(&mut self, backup: &Summary) -> Result<(Identity, Seed)> {
         if !self.is_embedded {
             self.config.initial_cluster_token = token(&self.config, backup)?;
         }
@@ -296,15 +269,15 @@ impl NewMember<'_> {
             let peer_urls = urls.iter().map(Url::to_string).collect();
             (id, internal::Member { name, peer_urls, ..internal::Member::default() })
         });
-        Ok((identity, RestoredCluster::of(members.collect())?))
+        Ok((identity, restored::seed(members.collect())?))
     }
 
     /// Applies the etcd WAL entries that etcd's database lacks, checking them against the original permissions. Then disables
     /// authentication if required.
     fn apply_rest(&self, state: &OfflineState) -> Result<()> {
-        let mut apply = |command| state.machine.replay(command, RestoredCluster::last()).and_then(|()| state.write_if_due());
-        if self.file.is_dir() {
-            etcd::end_of_log(self.file, self.options.etcd_wal_dir.as_deref())?.for_each(&mut apply)?;
+        let mut apply = |command| state.machine.replay(command, restored::last()).and_then(|()| state.write_if_due());
+        if let Some(etcd) = &self.etcd {
+            etcd.replay(*restored::last().leader_id, &mut apply)?;
         }
         if self.is_embedded && state.machine.is_auth_enabled() {
             tracing::warn!(
@@ -325,22 +298,10 @@ fn token(config: &Config, backup: &Summary) -> Result<String> {
     Ok(format!("{} restored {digest} {random:x}", config.initial_cluster_token))
 }
 
-/// Writes a log that begins after the last entry of the state.
-fn write_log(path: &Path, initial: &RestoredCluster) -> Result<()> {
-    let (wal, _) = Wal::open(path, WalOptions::default())?;
-    let written = durable(|done| wal.save_vote(initial.vote.clone(), done)).and_then(|()| durable(|done| wal.purge(initial.purged, done)));
-    written.and(wal.close())
-}
-
-/// Changes the log, and waits until the change is on disk.
-fn durable(change: impl FnOnce(WriteCallback) -> Result<()>) -> Result<()> {
-    let (sender, receiver) = mpsc::sync_channel(1);
-    change(Box::new(move |result| drop(sender.send(result))))?;
-    receiver.recv().unwrap_or(Err(Error::Stopped))
-}
-
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use prost::Message;
 
     use super::*;
@@ -348,6 +309,7 @@ mod tests {
     use crate::lease::Lease;
     use crate::raft::transfer::etcd::StoredLease;
     use crate::snapshot;
+    use crate::storage::replace::RESTORING;
 
     #[test]
     fn rejected_restore_removes_nothing() {

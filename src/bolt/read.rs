@@ -62,10 +62,14 @@ pub(crate) struct Cursor {
     pages_left: u64,
 }
 
-/// Whether a file starts with bbolt's magic number.
+/// Whether a file starts with bbolt's magic number, in either byte order.
 pub(crate) fn is_bolt(path: &Path) -> bool {
+    File::open(path).is_ok_and(|file| [Some(MAGIC), Some(MAGIC.swap_bytes())].contains(&magic(&file)))
+}
+
+fn magic(file: &File) -> Option<u32> {
     let mut magic = [0; 4];
-    File::open(path).is_ok_and(|file| file.read_exact_at(&mut magic, HEADER_BYTES as u64).is_ok()) && u32::from_le_bytes(magic) == MAGIC
+    file.read_exact_at(&mut magic, HEADER_BYTES as u64).ok().map(|()| u32::from_le_bytes(magic))
 }
 
 /// Returns the page size, root page, page count and transaction id of a meta page, or `None` if the page is invalid.
@@ -81,10 +85,15 @@ fn meta(page: &[u8]) -> Option<(u32, u64, u64, u64)> {
 
 impl BoltFile {
     /// # Errors
-    /// `Io`; `Corrupt` if neither meta page is valid.
+    /// `Io`; `Format` if the file is big-endian; `Corrupt` if neither meta page is valid.
     pub fn open(path: &Path) -> Result<Arc<BoltFile>> {
         let file = File::open(path).map_err(|err| Error::io("open", path, err))?;
         let len = file.metadata().map_err(|err| Error::io("read", path, err))?.len();
+        if magic(&file) == Some(MAGIC.swap_bytes()) {
+            let what =
+                "the file was written on a big-endian machine, such as s390x, and cannot be read; copy the keys with `etcdctl make-mirror`";
+            return Err(Error::Format { path: path.to_owned(), what: what.into() });
+        }
         let read = |at: u64| {
             let mut page = [0; HEADER_BYTES + META_BYTES + 8];
             file.read_exact_at(&mut page, at).ok().and_then(|()| meta(&page))

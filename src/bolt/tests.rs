@@ -145,3 +145,11 @@ fn rejects_oversized_page() {
         assert!(refusal.contains(&format!("page {root}: the page has {} bytes; at most {most}", most + PAGE_BYTES as u64)), "{refusal}");
     }
 }
+
+#[test]
+fn big_endian_file_is_named_as_such() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, [&[0; super::HEADER_BYTES][..], &super::MAGIC.to_be_bytes(), &[0; 8192]].concat()).unwrap();
+    assert!(super::is_bolt(file.path()));
+    assert!(super::BoltFile::open(file.path()).err().unwrap().to_string().contains("big-endian"));
+}

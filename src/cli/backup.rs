@@ -94,10 +94,11 @@ const RESTORE_USAGE: &str = "Usage:
 const IMPORT_USAGE: &str = "Usage:
 
   quorate import ETCD_DIR --data-dir DIR [flags]
-    Create a member of a new cluster from an etcd data directory: keys with their history and revisions, leases, users and alarms.
-    etcd must be stopped; no data is lost even if it crashed. ETCD_DIR is not modified, unless it is also DIR: then its files are
-    moved to DIR/old-<time>. For several members, run the command for each with a copy of the same directory and the same
-    --initial-cluster.
+    Convert an etcd data directory: keys with their history and revisions, leases, users and alarms. A server does this by itself when it
+    is started on such a directory. etcd must be stopped; no data is lost even if it crashed. ETCD_DIR is not modified, unless it is also
+    DIR: then its files are moved to DIR/old-<time>.
+    The member keeps its cluster, so import the directory of each member. With --initial-cluster it becomes a member of a new cluster
+    instead: then run the command for each new member, with a copy of the same directory.
 
 The flags are those of `quorate restore`, but --bump-revision is always 0, and --mark-compacted false.
 ";

@@ -40,11 +40,12 @@ use super::bootstrap::{node_dir, state_file};
 use super::config::{Backend, EmbedConfig};
 use super::member::{raft_cluster_id, token};
 use super::{backend_switch, record};
-use crate::backup::{RestoreOptions, Restored, free_names, restore_as};
+use crate::backup::{RestoreOptions, Restored, restore_as};
 use crate::error::{Error, Result};
 use crate::proto::node::{Origin, Record, RecordFile};
 use crate::status::unix_ms;
 use crate::storage::files::{if_existing, lock_dir, make_dir, sync_dir};
+use crate::storage::replace::free_names;
 
 /// The staging directory for the new content.
 const RESTORING: &str = "restoring";

@@ -318,6 +318,10 @@ impl Link {
     pub(super) fn attach(self: &Arc<Self>, opened: Opened, is_outbound: bool) -> impl Future<Output = ()> + use<> {
         let stream = Stream::new(opened.hello, is_outbound);
         let mut state = lock(&self.state);
+        if state.streams.is_empty() {
+            // Start scripts wait for etcd's text.
+            tracing::info!("remote-peer-id" = %format_args!("{:x}", self.id), "established TCP streaming connection with remote peer");
+        }
         state.streams.retain(|old| {
             let has_restarted = old.hello.session != stream.hello.session;
             let is_replaced = (old.lane(), old.is_outbound) == (stream.lane(), is_outbound);

@@ -125,11 +125,11 @@ fn from_wal(id: wal::LogId) -> LogId {
     log_id(id.term, id.index)
 }
 
-fn to_wal(id: LogId) -> wal::LogId {
+pub(super) fn to_wal(id: LogId) -> wal::LogId {
     wal::LogId { term: *id.leader_id, node: 0, index: id.index }
 }
 
-fn encode_vote(vote: &Vote) -> Bytes {
+pub(super) fn encode_vote(vote: &Vote) -> Bytes {
     vote_to_proto(vote).encode_to_vec().into()
 }
 

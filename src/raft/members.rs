@@ -48,6 +48,10 @@ pub(crate) struct Members {
 pub(super) type StoredChange = (Vec<u8>, Option<Bytes>);
 
 impl Members {
+    pub fn new(attributes: BTreeMap<u64, MemberAttributes>, removed: BTreeSet<u64>) -> Members {
+        Members { attributes, removed }
+    }
+
     /// Loads a metadata entry. Returns whether it concerned a member.
     ///
     /// # Errors

@@ -16,57 +16,34 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use prost::Message;
 
 use crate::auth::store::{META_AUTH, META_FENCE};
 use crate::error::{Error, Result};
 use crate::lease::Lease;
 use crate::proto::internal;
-use crate::storage::wal;
 
-use super::machine::{META_LEASE, META_MEMBERSHIP, META_VERSION};
-use super::{LogId, Membership, StoredMembership, Vote, log_id, log_id_to_proto, stored_membership_to_proto, vote_to_proto};
+use super::machine::{META_LEASE, META_VERSION};
+use super::seed::Seed;
+use super::{LogId, Membership, log_id};
 
 /// The term and index at which the log begins.
 const TERM: u64 = 1;
 const INDEX: u64 = 1;
 
-/// The initial Raft state of each member of a restored cluster.
-pub(crate) struct RestoredCluster {
-    /// The membership's metadata key and value.
-    pub membership: (&'static [u8], Bytes),
-    pub vote: Bytes,
-    /// The entry up to which the log is purged.
-    pub purged: wal::LogId,
+/// The Raft state of each member of a restored cluster, in which all members vote.
+///
+/// # Errors
+/// `Config` if `members` is empty.
+pub(crate) fn seed(members: BTreeMap<u64, internal::Member>) -> Result<Seed> {
+    let ids = members.keys().copied().collect();
+    let least = members.keys().next().copied().ok_or_else(|| Error::Config("a cluster needs a member".into()))?;
+    let membership = Membership::new(vec![ids], members).map_err(|err| Error::Config(err.to_string()))?;
+    Ok(Seed::new(last(), membership, TERM, least))
 }
 
-impl RestoredCluster {
-    /// A cluster of these members, all of which vote.
-    ///
-    /// # Errors
-    /// `Config` if `members` is empty.
-    pub fn of(members: BTreeMap<u64, internal::Member>) -> Result<RestoredCluster> {
-        let ids = members.keys().copied().collect();
-        let least = members.keys().next().copied().ok_or_else(|| Error::Config("a cluster needs a member".into()))?;
-        let membership = Membership::new(vec![ids], members).map_err(|err| Error::Config(err.to_string()))?;
-        let stored = StoredMembership::new(Some(log_id(TERM, INDEX)), membership);
-        Ok(RestoredCluster {
-            membership: (META_MEMBERSHIP, stored_membership_to_proto(&stored).encode_to_vec().into()),
-            vote: vote_to_proto(&Vote::new(TERM, least)).encode_to_vec().into(),
-            purged: wal::LogId { term: TERM, node: 0, index: INDEX },
-        })
-    }
-
-    /// The state's last applied entry, which precedes the log.
-    pub fn last() -> LogId {
-        log_id(TERM, INDEX)
-    }
-
-    /// The applied position to commit the history with, at this revision.
-    pub fn applied(revision: i64) -> Bytes {
-        let log_id = Some(log_id_to_proto(Self::last()));
-        internal::Applied { log_id, revision }.encode_to_vec().into()
-    }
+/// The last entry of a restored state, which precedes the log.
+pub(crate) fn last() -> LogId {
+    log_id(TERM, INDEX)
 }
 
 /// Whether a backup's metadata entry with this name is restored. The compaction is handled separately.
@@ -116,6 +93,6 @@ mod tests {
         ] {
             assert_eq!(is_kept(name), kept, "{}", name.escape_ascii());
         }
-        assert!(RestoredCluster::of(BTreeMap::new()).is_err());
+        assert!(seed(BTreeMap::new()).is_err());
     }
 }

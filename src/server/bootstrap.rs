@@ -123,11 +123,11 @@ pub(super) fn initial_members_with(config: &Config, peer_urls: &[Url], id: u64) 
 }
 
 /// The peer URLs of the other members in `initial-cluster`. This member may be listed under `name`, from its data directory, or under the
-/// configured name.
-pub(super) fn initial_peer_urls(config: &Config, name: &str) -> Result<Vec<String>> {
-    let members = config.initial_members()?;
+/// configured name. A malformed list counts as empty, because only a bootstrap depends on it.
+pub(super) fn initial_peer_urls(config: &Config, name: &str) -> Vec<String> {
+    let members = config.initial_members().unwrap_or_default();
     let others = members.into_iter().filter(|(other, _)| *other != name && *other != config.name);
-    Ok(others.flat_map(|(_, urls)| urls).map(|url| url.to_string()).collect())
+    others.flat_map(|(_, urls)| urls).map(|url| url.to_string()).collect()
 }
 
 /// The identity of an initial member of a new cluster.
@@ -222,7 +222,7 @@ pub(super) async fn join_promoted(
 async fn try_to_join(config: &Config, connector: &ChannelConnector, no_leader: &mut bool) -> Result<Identity> {
     let members = config.initial_members()?;
     let (mut failures, mut mismatch) = (Vec::new(), None);
-    let mut answers = members_at_each(initial_peer_urls(config, &config.name)?, connector);
+    let mut answers = members_at_each(initial_peer_urls(config, &config.name), connector);
     while let Some((url, answer)) = answers.next().await {
         match answer {
             // This peer's member list may predate this member's addition or last start.
@@ -307,7 +307,7 @@ pub(super) async fn initial_identity(config: &Config, ids: IdScheme, connector: 
     let peer_urls = config.advertised_peer_urls(&config.listen_peer_urls);
     let own = bootstrap_identity(config, &peer_urls, ids)?;
     let other = bootstrap_identity(config, &peer_urls, IdScheme::Sha256)?;
-    let answers: Vec<_> = members_at_each(initial_peer_urls(config, &own.name)?, connector).collect().await;
+    let answers: Vec<_> = members_at_each(initial_peer_urls(config, &own.name), connector).collect().await;
     let (mut identity, mut has_leader) = (&own, false);
     for there in answers.into_iter().filter_map(|(_, answer)| answer.ok()) {
         let Some(ours) = [&own, &other].into_iter().find(|ours| ours.cluster_id == there.cluster_id) else { continue };

@@ -10,14 +10,15 @@ use tokio::sync::watch;
 
 use super::bootstrap::{self, IdScheme, Origin, initial_identity, initial_members_with, join_cluster, join_promoted};
 use super::discovery::discover;
-use super::recovery;
 use super::state::{OpenError, StateOpener};
+use super::{from_etcd, recovery};
 use crate::api::peer::StreamHandler;
 use crate::auth::TokenProvider;
 use crate::background::BackgroundWriter;
 use crate::channel::ChannelConnector;
 use crate::config::{ClusterState, Config, ETCD_VERSION, Url};
 use crate::error::{Error, Result};
+use crate::etcd_data::EtcdDirectory;
 use crate::member::{Health, Member, MemberOptions, StorageEvents, UserOptions};
 use crate::metrics::Metrics;
 use crate::peer::Transport;
@@ -30,6 +31,7 @@ use crate::raft::members::can_be_stored;
 use crate::raft::network::Network;
 use crate::storage::dir::{DataDir, Identity, lost_entries};
 use crate::storage::history::{HistoryOptions, LogBarrier};
+use crate::storage::replace::check_not_interrupted;
 use crate::storage::wal::{Wal, WalOptions};
 use crate::tls::Tls;
 use crate::util::sync::lock;
@@ -77,6 +79,10 @@ impl OpenMember {
         let mut tls = node_tls.map_or_else(|| Tls::open(config), Ok)?;
         let tokens = Arc::new(TokenProvider::open(config)?);
         let path = config.effective_data_dir();
+        check_not_interrupted(&path)?;
+        if matches!(origin, Origin::Configured) && EtcdDirectory::exists(&path) {
+            from_etcd::convert(config, &mut tls, given_up).await?;
+        }
         let mut dir = DataDir::open(&path, config.wal_dir.as_deref())?;
         if uses_files {
             tls.open_generated(config)?;
@@ -89,7 +95,11 @@ impl OpenMember {
             }
             let config = discovered.as_ref().unwrap_or(config);
             dir.set_identity(match origin {
-                Origin::Configured => Self::identify(config, IdScheme::Sha1, &connector, given_up).await?,
+                Origin::Configured => {
+                    let peers = from_etcd::refuse_etcd_peers(bootstrap::initial_peer_urls(config, &config.name), &connector);
+                    let (peers, identity) = tokio::join!(peers, Self::identify(config, IdScheme::Sha1, &connector, given_up));
+                    peers.and(identity)?
+                }
                 Origin::Founder => Self::identify(config, IdScheme::Sha256, &connector, given_up).await?,
                 Origin::Promoted(promotion) => join_promoted(config, promotion, &connector, given_up).await?,
             })?;
@@ -100,9 +110,6 @@ impl OpenMember {
             identity.incarnation = rand::random::<u64>().max(1);
             dir.set_identity(identity.clone())?;
         }
-        if identity.name != config.name {
-            tracing::warn!(name = %identity.name, asked = %config.name, "the member keeps the name that its data directory was created with");
-        }
 
         let started = std::time::Instant::now();
         let clock: Clock = Arc::new(move || started.elapsed());
@@ -110,7 +117,7 @@ impl OpenMember {
             tracing::warn!("unsafe-no-fsync: nothing waits for the disk, and a crash of the machine loses acknowledged writes");
         }
         let wal_options = WalOptions { clock: Some(clock.clone()), fsync: !config.unsafe_no_fsync, ..WalOptions::default() };
-        let peers = recovery::peer_urls(&dir, config, &identity)?;
+        let peers = recovery::peer_urls(&dir, config, &identity);
         // The log is not modified until the state has been checked against it.
         let (wal, recovered) = Wal::read(dir.wal(), wal_options).map_err(|err| recovery::explain_lost_log(err, &peers, &identity))?;
         let wal = Arc::new(wal);
@@ -143,6 +150,12 @@ impl OpenMember {
         let membership = logged.unwrap_or_else(|| machine.applied().membership.membership().clone());
         if matches!(origin, Origin::Configured) && !config.force_new_cluster {
             super::misplaced::check(config, &identity, &membership, &opener.connector).await?;
+        }
+        if matches!(origin, Origin::Configured) && identity.name != config.name {
+            tracing::info!(old = identity.name, new = config.name, "renaming the member");
+            identity.name.clone_from(&config.name);
+            // If the disk is full, the next start stores the name instead.
+            dir.set_name(&config.name).or_else(|err| if err.is_disk_full() { Ok(()) } else { Err(err) })?;
         }
         if config.force_new_cluster && super::force_new_cluster::leave_others(&mut dir, &wal, &membership, &opener.connector).await? {
             identity = dir.identity().cloned().ok_or(Error::Removed)?;
@@ -217,7 +230,7 @@ impl OpenMember {
             catchup_entries: config.snapshot_catchup_entries,
             history,
             member_dir,
-            initial_peers: bootstrap::initial_peer_urls(config, &identity.name)?,
+            initial_peers: bootstrap::initial_peer_urls(config, &identity.name),
             strict_reconfig: config.strict_reconfig_check,
             max_learners: config.max_learners,
             corrupt_check_time: config.corrupt_check_time,

@@ -65,7 +65,7 @@ pub(super) async fn check(config: &Config, identity: &Identity, membership: &Mem
 
     let mut urls: BTreeSet<String> = others().flat_map(|(_, other)| other.peer_urls.clone()).collect();
     if has_moved || stays_alone {
-        urls.extend(initial_peer_urls(config, name).unwrap_or_default());
+        urls.extend(initial_peer_urls(config, name));
     }
     let asked = urls.len();
     let ask = async |url: String| Some((tokio::time::timeout(ANSWER_TIMEOUT, known_members_at(&url, connector)).await.ok()?.ok()?, url));
@@ -81,6 +81,8 @@ pub(super) async fn check(config: &Config, identity: &Identity, membership: &Mem
     let taken = voters.iter().filter(|voter| foreign.iter().any(|(_, url)| voter.peer_urls.contains(url))).count();
     let awaiting = foreign.iter().find(|(there, _)| has_moved && there.members.iter().any(|member| is_here(&member.peer_urls)));
     if let Some((there, url)) = awaiting.or(foreign.first().filter(|_| taken * 2 > voters.len())) {
+        // Start scripts search the log for etcd's error text.
+        tracing::warn!(error = "cluster ID mismatch", peer = url, "a peer belongs to another cluster");
         return refused(format!(
             "its peer at {url} belongs to cluster {:x}: correct --data-dir, or move the directory away and join that cluster (etcdctl member add)",
             there.cluster_id

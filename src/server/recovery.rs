@@ -60,11 +60,11 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Returns the other members' peer URLs without reading the state: from the data directory if it has them, otherwise from the
 /// configuration. The result is empty if there are no other members.
-pub(super) fn peer_urls(dir: &DataDir, config: &Config, identity: &Identity) -> Result<Vec<String>> {
-    if let Some(peers) = dir.peers() {
-        return Ok(peers.into_iter().filter(|(id, _)| *id != identity.member_id).flat_map(|(_, urls)| urls).collect());
+pub(super) fn peer_urls(dir: &DataDir, config: &Config, identity: &Identity) -> Vec<String> {
+    match dir.peers() {
+        Some(peers) => peers.into_iter().filter(|(id, _)| *id != identity.member_id).flat_map(|(_, urls)| urls).collect(),
+        None => initial_peer_urls(config, &identity.name),
     }
-    initial_peer_urls(config, &identity.name)
 }
 
 /// Adds the remedy to an error about a damaged log, if there are other members.

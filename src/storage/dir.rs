@@ -4,7 +4,7 @@
 //! <data-dir>/                 mode 0700
 //!   member/
 //!     LOCK                    locked exclusively while a server runs
-//!     identity                format version, cluster id, member id and name; written once
+//!     identity                format version, cluster id, member id and name
 //!     removed                 the member was removed from its cluster
 //!     peers                   the last known addresses of the other members
 //!     lost-entries            the term and index of an acknowledged entry that the log lacks; no voting until it is restored
@@ -39,7 +39,7 @@
 //!
 //! # Invariants
 //! - The lock is taken before anything else is read or written, by one server at a time, in this process or another.
-//! - A directory written by another program (such as etcd) or by a newer release is refused and not changed.
+//! - A directory written by another program or by a newer release is refused and not changed. A server converts etcd's before it opens it.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -113,7 +113,7 @@ impl DataDir {
         }
         let identity = identity_in(&member)?;
         if identity.is_none()
-            && let Some(foreign) = ["snap/db", "snap", "wal", "state"].into_iter().find(|name| member.join(name).exists())
+            && let Some(foreign) = ["snap/db", "snap", "wal", "state"].into_iter().find(|name| has_data(&member.join(name)))
         {
             let hint = if foreign == "snap/db" { ". It belongs to etcd; convert it with `quorate import`" } else { "" };
             let what = format!("member/{foreign} exists, but member/{IDENTITY} does not: this is not a quorate data directory{hint}");
@@ -175,6 +175,14 @@ impl DataDir {
     /// `Io`; the directory is then unchanged.
     pub fn set_cluster(&mut self, cluster_id: u64) -> Result<()> {
         self.identity.clone().map_or(Ok(()), |identity| self.write_identity(Identity { cluster_id, ..identity }))
+    }
+
+    /// Durably changes the member's name.
+    ///
+    /// # Errors
+    /// `Io`; the directory is then unchanged.
+    pub fn set_name(&mut self, name: &str) -> Result<()> {
+        self.identity.clone().map_or(Ok(()), |identity| self.write_identity(Identity { name: name.into(), ..identity }))
     }
 
     /// Records that the log, which must already exist, belongs to this member; see [`log_dir`].
@@ -265,6 +273,11 @@ impl DataDir {
     pub fn member(&self) -> &Path {
         &self.member
     }
+}
+
+/// Whether a path is a file, or a directory with content. Deployment tools create and mount empty directories in advance.
+fn has_data(path: &Path) -> bool {
+    path.is_file() || list_with_prefix(path, "").is_ok_and(|entries| entries.iter().any(|(name, _)| name != "lost+found"))
 }
 
 /// Reads the identity in a `member` directory, without locking it. Returns `None` if there is no such file.

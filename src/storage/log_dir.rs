@@ -20,7 +20,7 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use super::files::{if_existing, read_existing, sync_dir, write_whole};
+use super::files::{if_existing, make_dir, read_existing, sync_dir, write_whole};
 use super::wal::{OWNER_NAME, is_segment_name};
 use crate::error::{Error, Result};
 
@@ -127,6 +127,18 @@ pub(super) fn claim(member: &Path, wal: &Path, owner: LogOwner) -> Result<()> {
 pub(crate) fn remove_log(wal: &Path) -> Result<()> {
     let mut files = segments(wal)?.into_iter().chain([wal.join(OWNER_NAME)]);
     files.try_for_each(|path| if_existing(fs::remove_file(&path)).map_err(|err| Error::io("remove", &path, err)))
+}
+
+/// Moves a log, if there is one, into the directory `aside`. Other files stay.
+///
+/// # Errors
+/// `Io`.
+pub(crate) fn set_log_aside(wal: &Path, aside: &Path) -> Result<()> {
+    for path in segments(wal)?.into_iter().chain([wal.join(OWNER_NAME)]).filter(|path| path.exists()) {
+        make_dir(aside)?;
+        fs::rename(&path, aside.join(path.file_name().unwrap_or_default())).map_err(|err| Error::io("set aside", &path, err))?;
+    }
+    Ok(())
 }
 
 /// Whether there are segments in a directory.

@@ -49,6 +49,10 @@ impl Client {
         Client { host, address, channel: endpoint.connect_with_connector_lazy(connector) }
     }
 
+    pub fn address(&self) -> SocketAddr {
+        self.address
+    }
+
     /// The underlying channel, for requests that this client does not wrap. It has no timeout.
     pub fn channel(&self) -> Channel {
         self.channel.clone()

@@ -12,6 +12,7 @@ use tempfile::TempDir;
 use crate::dns::NameServer;
 use crate::{Client, Dns, Member, Network, eventually};
 pub use builder::Builder;
+pub use ports::free_addresses;
 
 /// Timeout for a cluster without faults to elect a leader or to serve.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);

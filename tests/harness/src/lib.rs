@@ -46,7 +46,7 @@ mod volume;
 
 pub use binary::Version;
 pub use client::Client;
-pub use cluster::{Builder, Cluster};
+pub use cluster::{Builder, Cluster, free_addresses};
 pub use dns::Dns;
 pub use eventually::eventually;
 pub use fleet::Fleet;

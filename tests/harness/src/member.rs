@@ -29,6 +29,24 @@ impl Member {
         &self.client
     }
 
+    pub fn data_dir(&self) -> &Path {
+        &self.data_dir
+    }
+
+    pub fn flags(&self) -> &[String] {
+        &self.args
+    }
+
+    /// Adds a flag for the next start. It overrides an earlier one of the same name.
+    pub fn add_flag(&mut self, flag: impl Into<String>) {
+        self.args.push(flag.into());
+    }
+
+    /// Sets the program for the next start.
+    pub fn set_binary(&mut self, binary: &Path) {
+        self.binary = binary.into();
+    }
+
     /// Starts the process, and does not wait until it serves.
     pub fn start(&mut self) {
         assert!(self.process.is_none(), "the member is already running");

@@ -1,4 +1,4 @@
-//! Reads the tail of an etcd WAL: the commands that have not reached its database.
+//! Reads an etcd WAL: the member's ids and term, and the entries that have not reached its database.
 //!
 //! etcd acknowledges a command once it is in the WAL, but commits its database only ten times a second. After a kill, the last commands
 //! exist only in the WAL.
@@ -23,6 +23,7 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use prost::Message;
 
+use super::members::ConfChange;
 use crate::auth::Caller;
 use crate::error::{Error, Result};
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
@@ -36,8 +37,9 @@ use crate::proto::etcdserverpb::{
 use crate::proto::internal::auth_change::Change;
 use crate::proto::internal::command::{Op, Users};
 use crate::proto::internal::{AuthChange, Command, LeaseCheckpoints};
-use crate::raft::restored::RestoredCluster;
+use crate::raft::{LogId, log_id};
 use crate::snapshot::ITEM_MAX;
+use crate::storage::files;
 
 /// Maximum record size, equal to the storage's limit. etcd's default request limit is a twentieth of this size.
 const RECORD_BYTES_MAX: u64 = ITEM_MAX as u64;
@@ -47,9 +49,16 @@ const SECTOR_BYTES: u64 = 512;
 
 static ZEROS: [u8; 4096] = [0; 4096];
 
+/// The kinds of records.
+const METADATA: i64 = 1;
 const ENTRY: i64 = 2;
+const HARD_STATE: i64 = 3;
 const CHECKSUM: i64 = 4;
 const SNAPSHOT: i64 = 5;
+
+/// The kinds of entries that etcd writes.
+const COMMAND: i32 = 0;
+const CONF_CHANGE: i32 = 1;
 
 #[derive(Clone, PartialEq, Message)]
 struct Record {
@@ -63,9 +72,10 @@ struct Record {
 
 #[derive(Clone, PartialEq, Message)]
 struct Entry {
-    /// The entry type: 0 for a command; other values are membership changes.
     #[prost(int32, tag = "1")]
     kind: i32,
+    #[prost(uint64, tag = "2")]
+    term: u64,
     #[prost(uint64, tag = "3")]
     index: u64,
     #[prost(bytes = "bytes", tag = "4")]
@@ -76,6 +86,22 @@ struct Entry {
 struct Snapshot {
     #[prost(uint64, tag = "1")]
     index: u64,
+    #[prost(uint64, tag = "2")]
+    term: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Message)]
+struct Metadata {
+    #[prost(uint64, tag = "1")]
+    member_id: u64,
+    #[prost(uint64, tag = "2")]
+    cluster_id: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Message)]
+struct HardState {
+    #[prost(uint64, tag = "1")]
+    term: u64,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -143,21 +169,48 @@ struct InternalRequest {
     role_revoke_permission: Option<AuthRoleRevokePermissionRequest>,
 }
 
-/// The location of an entry's record.
+/// The location of an entry's record, with the entry's kind and term.
 #[derive(Clone, Copy)]
 struct Location {
     file: usize,
     at: u64,
     bytes: u64,
+    kind: i32,
+    term: u64,
 }
 
-/// The entries of an etcd WAL after a given index.
-pub(super) struct EtcdLog {
+/// The effect of an entry.
+pub(crate) enum Payload {
+    /// None: the entry is empty, an alarm made etcd reject it, or it concerns state that is not converted.
+    Blank,
+    Command(Box<Command>),
+    ConfChange(ConfChange),
+}
+
+/// The entries of an etcd WAL after the last entry of its database.
+pub(crate) struct EtcdLog {
     files: Vec<(PathBuf, File)>,
+    metadata: Metadata,
+    /// The greatest term in any record.
+    term: u64,
+    /// The index and term of the entry that precedes `entries`, and the alarms at that entry.
+    applied: (u64, u64),
+    alarms: Vec<AlarmMember>,
     entries: Vec<Location>,
     /// The greatest index of an entry or a snapshot.
     last: u64,
-    alarms: Vec<AlarmMember>,
+}
+
+/// The WAL files in a directory, in order.
+fn segments(dir: &Path) -> Result<Vec<PathBuf>> {
+    let mut paths: Vec<_> = files::list_with_prefix(dir, "")?.into_iter().map(|(_, path)| path).collect();
+    paths.retain(|path| path.extension().is_some_and(|ending| ending == "wal"));
+    paths.sort();
+    Ok(paths)
+}
+
+pub(super) fn has_segments(dir: &Path) -> bool {
+    segments(dir).is_ok_and(|paths| !paths.is_empty())
 }
 
 impl EtcdLog {
@@ -166,16 +219,12 @@ impl EtcdLog {
     /// # Errors
     /// `Io` if the log cannot be read, and `Corrupt` if it is damaged.
     pub fn open(dir: &Path, after: u64, alarms: Vec<AlarmMember>) -> Result<EtcdLog> {
-        let names = std::fs::read_dir(dir).and_then(|names| names.map(|name| Ok(name?.path())).collect::<std::io::Result<Vec<_>>>());
-        let mut names = names.map_err(|err| Error::io("read", dir, err))?;
-        names.retain(|path| path.extension().is_some_and(|ending| ending == "wal"));
-        names.sort();
         let open = |path: PathBuf| match File::open(&path) {
             Ok(file) => Ok((path, file)),
             Err(err) => Err(Error::io("open", &path, err)),
         };
-        let files = names.into_iter().map(open).collect::<Result<Vec<_>>>()?;
-        let mut log = EtcdLog { files, entries: Vec::new(), last: 0, alarms };
+        let files = segments(dir)?.into_iter().map(open).collect::<Result<Vec<_>>>()?;
+        let mut log = EtcdLog { files, metadata: Metadata::default(), term: 0, applied: (after, 0), alarms, entries: Vec::new(), last: 0 };
         let mut crc = 0;
         for file in 0..log.files.len() {
             log.scan(file, after, &mut crc)?;
@@ -184,7 +233,60 @@ impl EtcdLog {
             let what = format!("the log does not match the database: it ends at entry {}, but the database is at entry {after}", log.last);
             return Err(Error::Corrupt { path: dir.to_owned(), offset: None, what });
         }
+        // A snapshot from the leader replaces the log, but the WAL keeps the old entries. Their terms are older than the snapshot's.
+        if log.entries.first().is_some_and(|first| first.term < log.applied.1) {
+            log.entries.clear();
+        }
         Ok(log)
+    }
+
+    /// The ids of the cluster and of the member.
+    pub fn ids(&self) -> (u64, u64) {
+        (self.metadata.cluster_id, self.metadata.member_id)
+    }
+
+    /// The member's current term.
+    pub fn term(&self) -> u64 {
+        self.term
+    }
+
+    pub fn applied_index(&self) -> u64 {
+        self.applied.0
+    }
+
+    pub fn applied_term(&self) -> u64 {
+        self.applied.1
+    }
+
+    /// The alarms before the first entry.
+    pub fn alarms(&self) -> &[AlarmMember] {
+        &self.alarms
+    }
+
+    /// Whether the WAL's files are in this directory.
+    pub fn is_in(&self, dir: &Path) -> bool {
+        self.files.first().and_then(|(path, _)| path.parent()).is_some_and(|own| files::resolved(own) == files::resolved(dir))
+    }
+
+    /// Removes the entries that create a cluster, and passes them to `add`. They are the only entries of term 1, and always committed.
+    ///
+    /// # Errors
+    /// As [`open`](Self::open).
+    pub(super) fn take_initial_members(&mut self, mut add: impl FnMut(&ConfChange)) -> Result<()> {
+        let count = self.entries.iter().take_while(|entry| (entry.kind, entry.term) == (CONF_CHANGE, 1)).count();
+        for location in self.entries.drain(..count).collect::<Vec<_>>() {
+            add(&self.decode(location)?);
+            self.applied = (self.applied.0 + 1, location.term);
+        }
+        Ok(())
+    }
+
+    /// The membership changes among the entries.
+    ///
+    /// # Errors
+    /// As [`open`](Self::open).
+    pub(super) fn conf_changes(&self) -> Result<Vec<ConfChange>> {
+        self.entries.iter().filter(|entry| entry.kind == CONF_CHANGE).map(|&location| self.decode(location)).collect()
     }
 
     fn damaged(&self, file: usize, at: u64, what: &str) -> Error {
@@ -199,6 +301,7 @@ impl EtcdLog {
         let end = file.metadata().map_err(failed)?.len();
         let mut reader = BufReader::with_capacity(1 << 20, file.try_clone().map_err(failed)?);
         let (mut at, mut entries, mut last) = (0, Vec::new(), self.last);
+        let (mut metadata, mut term, mut applied_term) = (self.metadata, self.term, self.applied.1);
         let is_last = number + 1 == self.files.len();
         while at + 8 <= end {
             let mut length = [0; 8];
@@ -237,11 +340,22 @@ impl EtcdLog {
             *crc = sum;
             if record.kind == ENTRY {
                 let entry = Entry::decode(record.data).map_err(|err| self.damaged(number, at, &format!("an entry: {err}")))?;
-                last = last.max(entry.index);
-                entries.push((entry.index, Location { file: number, at: begin, bytes }));
+                (last, term) = (last.max(entry.index), term.max(entry.term));
+                if entry.index == after {
+                    applied_term = entry.term;
+                }
+                entries.push((entry.index, Location { file: number, at: begin, bytes, kind: entry.kind, term: entry.term }));
+            } else if record.kind == METADATA {
+                metadata = Metadata::decode(record.data).map_err(|err| self.damaged(number, at, &format!("the member's ids: {err}")))?;
+            } else if record.kind == HARD_STATE {
+                let state = HardState::decode(record.data).map_err(|err| self.damaged(number, at, &format!("a vote: {err}")))?;
+                term = term.max(state.term);
             } else if record.kind == SNAPSHOT {
                 let snapshot = Snapshot::decode(record.data).map_err(|err| self.damaged(number, at, &format!("a snapshot: {err}")))?;
-                last = last.max(snapshot.index);
+                (last, term) = (last.max(snapshot.index), term.max(snapshot.term));
+                if snapshot.index == after {
+                    applied_term = snapshot.term;
+                }
                 if snapshot.index > after {
                     let what = format!("there is a snapshot of entry {}, which the database lacks: start this etcd once", snapshot.index);
                     return Err(self.damaged(number, at, &what));
@@ -254,7 +368,7 @@ impl EtcdLog {
                 "the log breaks off here, but more data follows; after a power failure, start and stop this etcd once to discard the rest";
             return Err(self.damaged(number, at, what));
         }
-        self.last = last;
+        (self.last, self.metadata, self.term, self.applied.1) = (last, metadata, term, applied_term);
         for (index, location) in entries {
             if index <= after {
                 // The database already contains this entry. The entries collected so far were replaced by it, and were never committed.
@@ -275,75 +389,88 @@ impl EtcdLog {
         Ok(())
     }
 
-    /// Calls `apply` for each command, in order.
-    ///
-    /// # Errors
-    /// `Io` if the log cannot be read, `Corrupt` if it is damaged, and any error that `apply` returns.
-    pub fn for_each(mut self, apply: &mut dyn FnMut(Command) -> Result<()>) -> Result<()> {
-        for Location { file, at, bytes } in std::mem::take(&mut self.entries) {
-            let Some((path, from)) = self.files.get(file) else { continue };
-            let mut record = vec![0; bytes as usize];
-            from.read_exact_at(&mut record, at).map_err(|err| Error::io("read", path, err))?;
-            let entry = Record::decode(Bytes::from(record)).and_then(|record| Entry::decode(record.data));
-            let entry = entry.map_err(|err| self.damaged(file, at, &err.to_string()))?;
-            if entry.kind != 0 || entry.data.is_empty() || is_v2_request(&entry.data) {
-                continue;
-            }
-            let request = InternalRequest::decode(entry.data).map_err(|err| self.damaged(file, at, &format!("a command: {err}")))?;
-            if let Some(command) = self.command(request) {
-                apply(command)?;
-            }
-        }
-        Ok(())
+    /// Reads the entries in order. Commands that name the term of their entry name `term` instead, if it is set.
+    pub fn entries(&self, term: Option<u64>) -> impl Iterator<Item = Result<(LogId, Payload)>> {
+        let mut alarms = self.alarms.clone();
+        self.entries.iter().zip(1..).map(move |(&location, number)| {
+            let payload = match location.kind {
+                CONF_CHANGE => Payload::ConfChange(self.decode(location)?),
+                COMMAND => match self.data(location)? {
+                    data if data.is_empty() || is_v2_request(&data) => Payload::Blank,
+                    data => {
+                        let damaged = |err| self.damaged(location.file, location.at, &format!("a command: {err}"));
+                        let request = InternalRequest::decode(data).map_err(damaged)?;
+                        command(request, term.unwrap_or(location.term), &mut alarms)
+                            .map_or(Payload::Blank, |it| Payload::Command(it.into()))
+                    }
+                },
+                kind => return Err(self.damaged(location.file, location.at, &format!("an entry has the unknown type {kind}"))),
+            };
+            Ok((log_id(location.term, self.applied.0 + number), payload))
+        })
     }
 
-    /// Converts a request to the command that etcd applied. `None` if etcd rejected it because of an alarm, or if it is not imported.
-    fn command(&mut self, request: InternalRequest) -> Option<Command> {
-        let caller = request.header.filter(|header| !header.username.is_empty());
-        let caller = caller.map(|header| Caller::user(header.username, header.auth_revision));
-        if let Some(alarm) = &request.alarm {
-            if alarm.action == AlarmAction::Get as i32 {
-                return None;
-            }
-            let member = AlarmMember { member_id: alarm.member_id, alarm: alarm.alarm };
-            self.alarms.retain(|raised| *raised != member);
-            if alarm.action == AlarmAction::Activate as i32 {
-                self.alarms.push(member);
-            }
-            return Some(Command { op: request.alarm.map(Op::Alarm), ..Command::default() });
-        }
-        if let Some(Checkpoints { checkpoints }) = request.lease_checkpoint {
-            let checkpoints = LeaseCheckpoints { term: *RestoredCluster::last().leader_id, checkpoints };
-            return Some(Command { op: Some(Op::LeaseCheckpoints(checkpoints)), ..Command::default() });
-        }
-        let has = |alarm: AlarmType| self.alarms.iter().any(|raised| raised.alarm == alarm as i32);
-        let op = request.put.map(Op::Put).or(request.delete_range.map(Op::DeleteRange)).or(request.txn.map(Op::Txn));
-        let op = op.or(request.compaction.map(Op::Compaction)).or(request.lease_grant.map(Op::LeaseGrant));
-        if let Some(op) = op.or(request.lease_revoke.map(Op::LeaseRevoke)) {
-            let takes_space = match &op {
-                Op::Put(_) | Op::LeaseGrant(_) => true,
-                Op::Txn(txn) => has_put(txn),
-                _ => false,
-            };
-            let is_refused = has(AlarmType::Corrupt) || (takes_space && has(AlarmType::Nospace));
-            return (!is_refused).then(|| Command { op: Some(op), caller, ..Command::default() });
-        }
-        let change = request.auth_enable.map(Change::Enable).or(request.auth_disable.map(Change::Disable));
-        let change = change.or(request.user_add.map(|mut request| {
-            request.hashed_password = decode_hash(&request.hashed_password);
-            Change::UserAdd(request)
-        }));
-        let change = change.or(request.user_change_password.map(|mut request| {
-            request.hashed_password = decode_hash(&request.hashed_password);
-            Change::UserChangePassword(request)
-        }));
-        let change = change.or(request.user_delete.map(Change::UserDelete)).or(request.user_grant_role.map(Change::UserGrantRole));
-        let change = change.or(request.user_revoke_role.map(Change::UserRevokeRole)).or(request.role_add.map(Change::RoleAdd));
-        let change = change.or(request.role_delete.map(Change::RoleDelete));
-        let change = change.or(request.role_grant_permission.map(Change::RoleGrantPermission));
-        let change = change.or(request.role_revoke_permission.map(Change::RoleRevokePermission))?;
-        Some(Command { users: Some(Users::AuthChange(AuthChange { change: Some(change) })), caller, ..Command::default() })
+    /// Reads the data of an entry.
+    fn data(&self, Location { file, at, bytes, .. }: Location) -> Result<Bytes> {
+        let (path, from) = self.files.get(file).ok_or_else(|| self.damaged(file, at, "the file is missing"))?;
+        let mut record = vec![0; bytes as usize];
+        from.read_exact_at(&mut record, at).map_err(|err| Error::io("read", path, err))?;
+        let entry = Record::decode(Bytes::from(record)).and_then(|record| Entry::decode(record.data));
+        entry.map(|entry| entry.data).map_err(|err| self.damaged(file, at, &err.to_string()))
     }
+
+    fn decode(&self, location: Location) -> Result<ConfChange> {
+        ConfChange::decode(self.data(location)?)
+            .map_err(|err| self.damaged(location.file, location.at, &format!("a membership change: {err}")))
+    }
+}
+
+/// Converts a request to the command that etcd applied. `None` if etcd rejected it because of an alarm, or if it is not imported.
+fn command(request: InternalRequest, term: u64, alarms: &mut Vec<AlarmMember>) -> Option<Command> {
+    let caller = request.header.filter(|header| !header.username.is_empty());
+    let caller = caller.map(|header| Caller::user(header.username, header.auth_revision));
+    if let Some(alarm) = &request.alarm {
+        if alarm.action == AlarmAction::Get as i32 {
+            return None;
+        }
+        let member = AlarmMember { member_id: alarm.member_id, alarm: alarm.alarm };
+        alarms.retain(|raised| *raised != member);
+        if alarm.action == AlarmAction::Activate as i32 {
+            alarms.push(member);
+        }
+        return Some(Command { op: request.alarm.map(Op::Alarm), ..Command::default() });
+    }
+    if let Some(Checkpoints { checkpoints }) = request.lease_checkpoint {
+        let checkpoints = LeaseCheckpoints { term, checkpoints };
+        return Some(Command { op: Some(Op::LeaseCheckpoints(checkpoints)), ..Command::default() });
+    }
+    let has = |alarm: AlarmType| alarms.iter().any(|raised| raised.alarm == alarm as i32);
+    let op = request.put.map(Op::Put).or(request.delete_range.map(Op::DeleteRange)).or(request.txn.map(Op::Txn));
+    let op = op.or(request.compaction.map(Op::Compaction)).or(request.lease_grant.map(Op::LeaseGrant));
+    if let Some(op) = op.or(request.lease_revoke.map(Op::LeaseRevoke)) {
+        let takes_space = match &op {
+            Op::Put(_) | Op::LeaseGrant(_) => true,
+            Op::Txn(txn) => has_put(txn),
+            _ => false,
+        };
+        let is_refused = has(AlarmType::Corrupt) || (takes_space && has(AlarmType::Nospace));
+        return (!is_refused).then(|| Command { op: Some(op), caller, ..Command::default() });
+    }
+    let change = request.auth_enable.map(Change::Enable).or(request.auth_disable.map(Change::Disable));
+    let change = change.or(request.user_add.map(|mut request| {
+        request.hashed_password = decode_hash(&request.hashed_password);
+        Change::UserAdd(request)
+    }));
+    let change = change.or(request.user_change_password.map(|mut request| {
+        request.hashed_password = decode_hash(&request.hashed_password);
+        Change::UserChangePassword(request)
+    }));
+    let change = change.or(request.user_delete.map(Change::UserDelete)).or(request.user_grant_role.map(Change::UserGrantRole));
+    let change = change.or(request.user_revoke_role.map(Change::UserRevokeRole)).or(request.role_add.map(Change::RoleAdd));
+    let change = change.or(request.role_delete.map(Change::RoleDelete));
+    let change = change.or(request.role_grant_permission.map(Change::RoleGrantPermission));
+    let change = change.or(request.role_revoke_permission.map(Change::RoleRevokePermission))?;
+    Some(Command { users: Some(Users::AuthChange(AuthChange { change: Some(change) })), caller, ..Command::default() })
 }
 
 /// Whether a command targets the v2 store, as etcd 3.5's member publications do. Field 2 of a v2 request is a method name; in other
@@ -403,18 +530,19 @@ mod tests {
                 "for v2" => b"\x08\x07\x12\x03PUT\x22\x02{}\x28\x00".to_vec(),
                 _ => request.encode_to_vec(),
             };
-            let data = Entry { kind: 0, index, data: command.into() }.encode_to_vec();
+            let data = Entry { kind: COMMAND, term: 2, index, data: command.into() }.encode_to_vec();
             crc = crc32c::crc32c_append(crc, &data);
             let record = Record { kind: ENTRY, crc, data: data.into() }.encode_to_vec();
             file.extend((record.len() as u64).to_le_bytes().into_iter().chain(record));
         }
         std::fs::write(dir.path().join("0.wal"), file).unwrap();
         let mut keys = Vec::new();
-        EtcdLog::open(dir.path(), after, Vec::new())?.for_each(&mut |command| {
-            let Some(Op::Put(put)) = command.op else { panic!("{command:?}") };
-            keys.push(put.key);
-            Ok(())
-        })?;
+        for entry in EtcdLog::open(dir.path(), after, Vec::new())?.entries(None) {
+            if let Payload::Command(command) = entry?.1 {
+                let Some(Op::Put(put)) = command.op else { panic!("{command:?}") };
+                keys.push(put.key);
+            }
+        }
         Ok(keys)
     }
 

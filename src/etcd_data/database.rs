@@ -5,7 +5,7 @@
 //! | `key`: `main _ sub`, with the suffix `t` for a deletion | history records, byte for byte |
 //! | `meta`: `scheduledCompactRev`, `finishedCompactRev` | the compaction revision |
 //! | `lease`, `alarm`, `auth`, `authUsers`, `authRoles` | metadata items |
-//! | `members`, `cluster`, and the rest of `meta` | dropped, as in every restore |
+//! | `members`, `members_removed`, `meta`: `consistent_index` | the [`RaftState`], which only a conversion keeps |
 //!
 //! # Invariants
 //! - The file is untrusted: everything that the storage relies on is validated, and errors name the file, the entry and the defect.
@@ -22,11 +22,9 @@ use std::time::SystemTime;
 use bytes::{Buf, Bytes};
 use prost::Message;
 use prost::encoding::{DecodeContext, decode_key, skip_field};
-use rustix::fs::FlockOperation;
-use rustix::io::Errno;
 use sha2::{Digest, Sha256};
 
-use super::etcd_log::EtcdLog;
+use super::members::EtcdMembers;
 use crate::auth::store::AuthStore;
 use crate::bolt::{BoltFile, Cursor};
 use crate::error::{Error, Result};
@@ -40,9 +38,8 @@ use crate::raft::machine::lease_name;
 use crate::raft::transfer::etcd::StoredLease;
 use crate::snapshot::{Header, ITEM_MAX, Item, Summary};
 
-/// Paths of the database and the WAL in an etcd data directory.
-const DATABASE: &str = "member/snap/db";
-const LOG: &str = "member/wal";
+/// The path of the database in an etcd data directory.
+pub(super) const DATABASE: &str = "member/snap/db";
 
 /// A snapshot ends with a checksum of `SUM_BYTES`, which starts at a multiple of `BLOCK_BYTES`.
 const BLOCK_BYTES: u64 = 512;
@@ -65,7 +62,7 @@ const AUTH_FIELDS_MAX: usize = 4 << 20;
 const SHOWN_BYTES: usize = 64;
 
 /// A reader that yields the contents of an etcd database as backup items.
-pub(super) struct EtcdSnapshot {
+pub(crate) struct EtcdSnapshot {
     path: PathBuf,
     metas: std::collections::btree_map::IntoIter<Vec<u8>, Bytes>,
     records: Cursor,
@@ -179,38 +176,36 @@ impl EtcdSnapshot {
     }
 }
 
-/// Locks an etcd data directory until the returned file is dropped.
-///
-/// # Errors
-/// `Locked` while etcd is running; `Io` for other failures.
-pub(super) fn lock_data(dir: &Path) -> Result<File> {
-    let path = dir.join(DATABASE);
-    let file = File::open(&path).map_err(|err| Error::io("open", &path, err))?;
-    match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
-        Ok(()) => Ok(file),
-        Err(Errno::WOULDBLOCK) => Err(Error::Locked { path: dir.to_owned() }),
-        Err(err) => Err(Error::io("lock", &path, err.into())),
+/// The part of a database that is needed to continue its log.
+pub(super) struct RaftState {
+    /// The index of the last applied entry.
+    pub applied: u64,
+    pub alarms: Vec<AlarmMember>,
+    pub members: EtcdMembers,
+}
+
+impl RaftState {
+    /// # Errors
+    /// `Corrupt` if the file is damaged, and `Io` if it cannot be read.
+    pub fn read(path: &Path) -> Result<RaftState> {
+        let (file, mut applied, mut members) = (BoltFile::open(path)?, 0, EtcdMembers::default());
+        decode_all(&file, "meta", |key, mut value| {
+            if key == b"consistent_index" && value.len() == 8 {
+                applied = value.get_u64();
+            }
+            Ok(())
+        })?;
+        decode_all(&file, "members", |key, value| {
+            members.insert(member_id(key)?, &serde_json::from_slice(value).map_err(|err| err.to_string())?);
+            Ok(())
+        })?;
+        members.removed.extend(decode_all(&file, "members_removed", |key, _| member_id(key))?);
+        Ok(RaftState { applied, alarms: alarms(&file)?, members })
     }
 }
 
-/// Opens the WAL entries of an etcd data directory that have not been applied to its database.
-///
-/// # Errors
-/// `Corrupt` if the log is damaged, `Io` if it cannot be read, and `Format` if there is no log.
-pub(super) fn end_of_log(dir: &Path, wal_dir: Option<&Path>) -> Result<EtcdLog> {
-    let (path, log) = (dir.join(DATABASE), wal_dir.map_or_else(|| dir.join(LOG), Path::to_owned));
-    if !log.is_dir() {
-        let what = format!("the etcd log {} is missing: if etcd ran with --wal-dir, pass that path as --etcd-wal-dir", log.display());
-        return Err(Error::Format { path: dir.to_owned(), what });
-    }
-    let file = BoltFile::open(&path)?;
-    let (mut applied, mut meta) = (0, file.bucket(b"meta")?);
-    while let Some((key, mut value)) = meta.as_mut().map(Cursor::next).transpose()?.flatten() {
-        if key == b"consistent_index"[..] && value.len() == 8 {
-            applied = value.get_u64();
-        }
-    }
-    EtcdLog::open(&log, applied, alarms(&file)?)
+fn member_id(key: &[u8]) -> Result<u64, String> {
+    std::str::from_utf8(key).ok().and_then(|id| u64::from_str_radix(id, 16).ok()).ok_or_else(|| "the key is not a member id".into())
 }
 
 fn alarms(file: &Arc<BoltFile>) -> Result<Vec<AlarmMember>> {

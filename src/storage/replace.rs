@@ -1,4 +1,19 @@
-//! Swaps in a restored member and keeps the previous member. See [`restore`](mod@super::restore) for the steps and invariants.
+//! Replaces the member in a data directory with a restored or converted one, and keeps the previous member.
+//!
+//! ```text
+//! <data-dir>/restoring/member/              identity, log and state: written and synced
+//! <data-dir>/changing-20261123T050000Z/     the same directory, renamed,
+//! <data-dir>/member/                        exchanged atomically with the previous member,
+//! <data-dir>/old-20261123T050000Z/          which is renamed to this
+//! ```
+//!
+//! # Invariants
+//! - The previous member is untouched until the new member is complete and synced. It is then moved aside, and never removed. On file
+//!   systems with an atomic exchange (ext4, XFS, Btrfs, tmpfs), a complete member exists at all times. On others, a crash may leave none,
+//!   and the directory is then [refused](check_not_interrupted).
+//! - A directory that is in use by a server or another restore is rejected, and nothing in it is removed.
+//! - `old-...` holds the previous member. `changing-...` is left by a crash during the exchange, and holds either the previous or the new
+//!   member. This directory is never removed automatically.
 
 use std::fs;
 use std::io;
@@ -9,13 +24,79 @@ use chrono::{DateTime, Utc};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 
+use super::dir::DataDir;
+use super::{files, log_dir};
 use crate::error::{Error, Result};
-use crate::storage::files;
 
-pub(super) const MEMBER: &str = "member";
+pub(crate) const MEMBER: &str = "member";
 
-/// Replaces the previous member with the restored one. Returns the previous member's new location.
-pub(super) fn replace_member(data_dir: &Path, working: &Path) -> Result<Option<PathBuf>> {
+/// The subdirectory for a member while it is being written.
+pub(crate) const RESTORING: &str = "restoring";
+
+/// The prefix of the directory that is being exchanged.
+const CHANGING: &str = "changing-";
+
+/// Has `write` fill an empty directory durably, and makes that the member of `data_dir`. Also returns the previous member's new location.
+///
+/// # Errors
+/// `Config` for a `wal_dir` that cannot be used, `Locked`, `Io`, and the errors of `write` leave the directory unchanged. `Failed` means
+/// that the exchange was interrupted, or may not survive a power failure; the message gives the location of the previous member.
+pub(crate) fn replace_member<T>(
+    data_dir: &Path,
+    wal_dir: Option<&Path>,
+    write: impl FnOnce(&mut DataDir) -> Result<T>,
+) -> Result<(T, Option<PathBuf>)> {
+    let (member, working, is_new) = (data_dir.join(MEMBER), data_dir.join(RESTORING), !data_dir.exists());
+    // Treat a `wal-dir` at the default location as unset, because the previous member's log occupies that location until the exchange.
+    let wal_dir = wal_dir.filter(|wal| files::resolved(wal) != files::resolved(&member).join("wal"));
+    if wal_dir.is_some_and(|wal| [&member, &working].iter().any(|own| files::resolved(wal).starts_with(files::resolved(own)))) {
+        return Err(Error::Config(format!("wal-dir is within {}, which a restore replaces: choose another directory", member.display())));
+    }
+    // Only one restore at a time may create and remove files here.
+    let _restore_lock = files::lock_dir_itself(data_dir)?;
+    let _previous_lock = if member.exists() { Some(files::lock_dir(&member)?) } else { None };
+    if working.exists() {
+        // An earlier restore was interrupted and left this directory behind.
+        let _leftover_lock = files::lock_dir(&working.join(MEMBER))?;
+        files::remove_tree(&working)?;
+    }
+    let replaced = DataDir::open(&working, wal_dir).and_then(|mut dir| {
+        let written = write(&mut dir).inspect_err(|_| drop(log_dir::remove_log(dir.wal())))?;
+        let aside = swap_in(data_dir, &working).inspect_err(|err| {
+            // After `Failed`, the restored member may already be in place.
+            if !matches!(err, Error::Failed(_)) {
+                let _ = log_dir::remove_log(dir.wal());
+            }
+        })?;
+        Ok((written, aside))
+    });
+    replaced.inspect_err(|_| {
+        // If the removal fails, the next restore removes the directory.
+        let _ = fs::remove_dir_all(&working);
+        if is_new {
+            let _ = fs::remove_dir(data_dir);
+        }
+    })
+}
+
+/// Checks that a data directory does not lack its member because of an interrupted exchange. A new, empty member must not start there.
+///
+/// # Errors
+/// `Format`, with the directory that holds the members.
+pub(crate) fn check_not_interrupted(data_dir: &Path) -> Result<()> {
+    if data_dir.join(MEMBER).exists() {
+        return Ok(());
+    }
+    let Some((_, changing)) = files::list_with_prefix(data_dir, CHANGING).unwrap_or_default().pop() else { return Ok(()) };
+    let what = format!(
+        "a restore or a conversion was interrupted, and the member is in {0}: move {0}/{MEMBER} back, or remove {0} to start without data",
+        changing.display()
+    );
+    Err(Error::Format { path: data_dir.to_owned(), what })
+}
+
+/// Exchanges the previous member with the one in `working`. Returns the previous member's new location.
+fn swap_in(data_dir: &Path, working: &Path) -> Result<Option<PathBuf>> {
     let (restored, member) = (working.join(MEMBER), data_dir.join(MEMBER));
     if !member.exists() {
         fs::rename(&restored, &member).map_err(|err| Error::io("rename", &restored, err))?;
@@ -102,7 +183,7 @@ fn exchange_in_steps(
 /// Returns two unused, timestamped names for a member that is moved aside: one for use during the exchange, and one as the final name.
 pub(crate) fn free_names(data_dir: &Path) -> (PathBuf, PathBuf) {
     let now = DateTime::<Utc>::from(SystemTime::now()).format("%Y%m%dT%H%M%SZ").to_string();
-    let names = |end: &str| (data_dir.join(format!("changing-{now}{end}")), data_dir.join(format!("old-{now}{end}")));
+    let names = |end: &str| (data_dir.join(format!("{CHANGING}{now}{end}")), data_dir.join(format!("old-{now}{end}")));
     let mut free = names("");
     let mut count = 1;
     while free.0.exists() || free.1.exists() {
@@ -136,6 +217,16 @@ mod tests {
 
     fn text(dir: &Path) -> Option<String> {
         fs::read_to_string(dir.join("text")).ok()
+    }
+
+    #[test]
+    fn directory_without_member_is_refused_after_interrupted_exchange() {
+        let dir = tempfile::tempdir().unwrap();
+        check_not_interrupted(&dir.path().join("missing")).unwrap();
+        fs::create_dir_all(dir.path().join("changing-1/member")).unwrap();
+        assert!(check_not_interrupted(dir.path()).unwrap_err().to_string().contains("changing-1/member back"));
+        fs::rename(dir.path().join("changing-1/member"), dir.path().join(MEMBER)).unwrap();
+        check_not_interrupted(dir.path()).unwrap();
     }
 
     #[test]

@@ -1,0 +1,75 @@
+//! Clients that send bursts, or that connect while a member starts.
+
+use futures_util::{StreamExt, stream};
+use harness::{Cluster, eventually};
+use prost::Message;
+use quorate::proto::etcdserverpb::LeaseKeepAliveRequest;
+use quorate::proto::etcdserverpb::WatchRequest;
+use quorate::proto::etcdserverpb::watch_client::WatchClient;
+use quorate::proto::etcdserverpb::watch_request::RequestUnion;
+
+use crate::{TIMEOUT, quorate, until_logged};
+
+/// Each renewal is a frame of its own, as from Go, and they exceed the stream's window. The handler is stuck meanwhile, without a quorum.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn burst_of_renewals_is_slowed_down_by_flow_control() {
+    const FRAMES: usize = 40_000;
+    let mut cluster = Cluster::builder(quorate()).size(2).start().await;
+    let lease = cluster[0].client().grant_lease(std::time::Duration::from_secs(3600)).await.unwrap();
+    let socket = tokio::net::TcpStream::connect(cluster[0].client().address()).await.unwrap();
+    let (mut client, mut connection) = h2::client::Builder::new().data_frame_budget(usize::MAX).handshake(socket).await.unwrap();
+    let mut pings = connection.ping_pong().unwrap();
+    tokio::spawn(connection);
+    cluster[1].kill();
+    eventually(
+        "no leader",
+        TIMEOUT,
+        async || if cluster[0].client().status().await?.leader == 0 { Ok(()) } else { Err(tonic::Status::ok("")) },
+    )
+    .await;
+
+    let request = http::Request::post("http://member/etcdserverpb.Lease/LeaseKeepAlive").header("content-type", "application/grpc");
+    let (_response, mut send) = client.send_request(request.body(()).unwrap(), false).unwrap();
+    let renewal = LeaseKeepAliveRequest { id: lease }.encode_to_vec();
+    let frame = bytes::Bytes::from([&[0, 0, 0, 0, renewal.len() as u8], &renewal[..]].concat());
+    (0..FRAMES).for_each(|_| send.send_data(frame.clone(), false).unwrap());
+    for _ in 0..20 {
+        tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+        pings.ping(h2::Ping::opaque()).await.expect("the connection stays open");
+    }
+
+    // With a leader, all are answered.
+    cluster[1].start();
+    cluster.wait_until_ready().await;
+    drop((_response, send));
+    let request = http::Request::post("http://member/etcdserverpb.Lease/LeaseKeepAlive").header("content-type", "application/grpc");
+    let (response, mut send) = client.ready().await.unwrap().send_request(request.body(()).unwrap(), false).unwrap();
+    (1..=8000).for_each(|number| send.send_data(frame.clone(), number == 8000).unwrap());
+    let (mut body, mut bytes) = (response.await.unwrap().into_body(), Vec::new());
+    while let Some(data) = body.data().await.transpose().unwrap() {
+        body.flow_control().release_capacity(data.len()).unwrap();
+        bytes.extend(data);
+    }
+    assert_eq!(body.trailers().await.unwrap().unwrap()["grpc-status"], "0");
+    assert_eq!(bytes.len(), 8000 * (5 + usize::from(bytes[4])));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn watch_at_a_starting_member_waits_for_the_leader() {
+    // The wait ends after three election timeouts.
+    let mut cluster = Cluster::builder(quorate()).size(2).flag("--election-timeout=5000").start().await;
+    let (leader, followers) = cluster.roles().await;
+    [followers[0], leader].into_iter().for_each(|at| cluster[at].kill());
+    cluster[leader].start();
+    eventually("the member listens", TIMEOUT, async || cluster[leader].client().status().await).await;
+    let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(Default::default())) };
+    let mut request = tonic::Request::new(stream::iter([create]).chain(stream::pending()));
+    request.metadata_mut().insert("hasleader", "true".parse().unwrap());
+    let mut client = WatchClient::new(cluster[leader].client().channel());
+    let watch = tokio::spawn(async move { client.watch(request).await?.into_inner().message().await });
+    tokio::time::sleep(std::time::Duration::from_millis(200)).await;
+    assert!(!watch.is_finished());
+    cluster[followers[0]].start();
+    assert!(watch.await.unwrap().unwrap().unwrap().created);
+    until_logged(&cluster[leader], "established TCP streaming connection with remote peer", 2).await;
+}
