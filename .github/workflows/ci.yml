@@ -14,7 +14,7 @@ permissions:
 jobs:
   checks:
     runs-on: ubuntu-latest
-    timeout-minutes: 150
+    timeout-minutes: 240
     # Debian, for its packages of etcd. Privileged, because the tests create namespaces and loop devices.
     container:
       image: rust:1-trixie

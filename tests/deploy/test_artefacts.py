@@ -34,6 +34,7 @@ class Image(Case):
 
     def test_it_has_nothing_else(self):
         files = ["/usr/bin/quorate", "/usr/share/doc/quorate/copyright", "/etc/passwd", "/etc/group", "/etc/ssl/certs/ca-certificates.crt"]
+        files += ["/usr/bin/etcd", "/usr/local/bin/etcd"]
         libraries = [] if IS_STATIC else re.findall(r"/\S+", run("ldd", BINARY))
         self.assertCountEqual(run("find", self.root, "!", "-type", "d", "-printf", "/%P ").split(), files + libraries)
         self.assertEqual(run("find", self.root, "!", "-uid", "0", "-printf", "/%P"), "/var/lib/quorate")
@@ -49,9 +50,10 @@ class Image(Case):
         run("cp", "--archive", "--link", f"{self.root}/.", self.dir)
         (self.dir / "proc").mkdir()
         container = ["unshare", "--mount-proc", f"--root={self.dir}", f"--wd={process['cwd']}", "--setuid=65532", "--setgid=65532"]
-        member = self.start(*container, *process["args"], env={})
-        self.write()
-        self.stop(member)
+        for command in process["args"], ["etcd"], ["/usr/local/bin/etcd"]:
+            member = self.start(*container, *command, env={"PATH": "/usr/bin"})
+            self.write()
+            self.stop(member)
 
 
 class BillOfMaterials(Case):

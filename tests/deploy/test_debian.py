@@ -26,6 +26,7 @@ class Package(Case):
         self.assertEqual(inside("dpkg", "--verify", "quorate"), "")
         modes = inside("stat", "--format=%U %a", "/var/lib/quorate", "/etc/default/quorate", "/usr/bin/quorate")
         self.assertEqual(modes.splitlines(), ["quorate 700", "root 600", "root 755"])
+        self.assertIn("quorate Version", inside("etcd", "--version"))
         self.assertEqual(list(ROOT.glob("etc/systemd/system/*/quorate.service")), [])
 
         with (ROOT / "etc/default/quorate").open("a") as file:
@@ -37,6 +38,7 @@ class Package(Case):
         self.stop(member)
 
         inside("dpkg", "--purge", "quorate")
+        self.assertFalse((ROOT / "usr/bin/etcd").is_symlink())
         self.assertEqual(inside("find", "/etc", "/usr", "/lib/", "-name", "*quorate*"), "")
         inside("dpkg", "--install", "/quorate.deb")
         self.serve()

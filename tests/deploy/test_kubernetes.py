@@ -32,6 +32,7 @@ class Content(unittest.TestCase):
 
     def test_selectors_and_image_fit(self):
         version = re.search(r"quorate Version: (\S+)", run(BINARY, "--version"))[1]
+        self.assertIn(f"image: quorate:{version}\n", (DEPLOY / "kubeadm/etcd+strategic.yaml").read_text())
         for manifests in map(Manifests, NAMES):
             self.assertEqual(manifests.container["image"].split(":")[-1], version)
             labels = manifests.workload["spec"]["template"]["metadata"]["labels"]

@@ -1,0 +1,9 @@
+# Makes kubeadm's static pod for etcd run quorate: pass this directory as --patches. See docs/kubernetes-store.md.
+spec:
+  containers:
+    - name: etcd
+      image: quorate:0.1.2
+      # The data directory and the keys on the host belong to root, as etcd's image runs as root.
+      securityContext:
+        runAsUser: 0
+        runAsGroup: 0
