@@ -7,6 +7,8 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use simple_dns::rdata::RData;
 use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -15,19 +17,25 @@ use tokio::net::{TcpStream, UdpSocket};
 /// The size of the buffer for a response over UDP. Servers truncate larger responses, which are then requested over TCP.
 const DATAGRAM_BYTES_MAX: usize = 4096;
 
+/// How long a name server has to answer before the next one is asked too.
+const STAGGER: Duration = Duration::from_millis(500);
+
 /// The system's name configuration, as of one moment.
 pub(crate) struct Resolver {
     /// The lines of `/etc/hosts`.
     hosts: Vec<(IpAddr, Vec<String>)>,
     servers: Vec<SocketAddr>,
     config: resolv_conf::Config,
+    /// Whether `getaddrinfo` has the same configuration.
+    #[cfg_attr(not(feature = "tls"), allow(dead_code, reason = "for the certificates of peers"))]
+    pub is_system: bool,
 }
 
 impl Resolver {
     /// Reads the system's files. A file that cannot be read counts as empty.
     pub fn system() -> Resolver {
         let read = |path| String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()).into_owned();
-        Resolver::new(&read("/etc/hosts"), &read("/etc/resolv.conf"), 53)
+        Resolver { is_system: true, ..Resolver::new(&read("/etc/hosts"), &read("/etc/resolv.conf"), 53) }
     }
 
     pub fn new(hosts: &str, resolv_conf: &str, port: u16) -> Resolver {
@@ -37,7 +45,7 @@ impl Resolver {
         };
         let (config, _) = resolv_conf::Config::parse_with_errors(resolv_conf.as_bytes());
         let servers = config.get_nameservers_or_local().iter().map(|ip| SocketAddr::new(ip.into(), port)).collect();
-        Resolver { hosts: hosts.lines().filter_map(host).collect(), servers, config }
+        Resolver { hosts: hosts.lines().filter_map(host).collect(), servers, config, is_system: false }
     }
 
     /// The names of an address, in lower case and without a final dot.
@@ -72,22 +80,30 @@ impl Resolver {
     /// # Errors
     /// As [`names`](Self::names).
     pub async fn addresses(&self, host: &str) -> io::Result<Vec<IpAddr>> {
+        match tokio::join!(self.addresses_in_family(host, true), self.addresses_in_family(host, false)) {
+            (Ok(v4), Ok(v6)) => Ok([v4, v6].concat()),
+            (Ok(found), Err(_)) | (Err(_), Ok(found)) if !found.is_empty() => Ok(found),
+            (Err(err), _) | (_, Err(err)) => Err(err),
+        }
+    }
+
+    /// The IPv4 or the IPv6 addresses of a host.
+    ///
+    /// # Errors
+    /// As [`names`](Self::names).
+    pub async fn addresses_in_family(&self, host: &str, is_ipv4: bool) -> io::Result<Vec<IpAddr>> {
         let name = normalized(host);
         let listed = self.hosts.iter().filter(|(_, names)| names.contains(&name)).map(|(ip, _)| *ip);
         let known: Vec<IpAddr> = host.parse().ok().into_iter().chain(listed).collect();
         if !known.is_empty() {
-            return Ok(known);
+            return Ok(known.into_iter().filter(|ip| ip.is_ipv4() == is_ipv4).collect());
         }
         let address = |data: &RData<'_>| match data {
             RData::A(record) => Some(IpAddr::from(Ipv4Addr::from(record.address))),
             RData::AAAA(record) => Some(IpAddr::from(Ipv6Addr::from(record.address))),
             _ => None,
         };
-        match tokio::join!(self.search(host, TYPE::A, address), self.search(host, TYPE::AAAA, address)) {
-            (Ok(v4), Ok(v6)) => Ok([v4, v6].concat()),
-            (Ok(found), Err(_)) | (Err(_), Ok(found)) if !found.is_empty() => Ok(found),
-            (Err(err), _) | (_, Err(err)) => Err(err),
-        }
+        self.search(host, if is_ipv4 { TYPE::A } else { TYPE::AAAA }, address).await
     }
 
     /// The hosts and ports in the SRV records of a name.
@@ -119,18 +135,28 @@ impl Resolver {
         outcome
     }
 
-    /// Asks each server in turn, and returns the first definite response.
+    /// Asks the servers, each shortly after the previous one, and returns the first definite response.
     async fn query(&self, name: &str, kind: TYPE) -> io::Result<Vec<u8>> {
         let mut query = Packet::new_query(rand::random());
         query.set_flags(PacketFlag::RECURSION_DESIRED);
         query.questions.push(Question::new(Name::new(name).map_err(io::Error::other)?, kind.into(), CLASS::IN.into(), false));
         let limit = Duration::from_secs(self.config.timeout.max(1).into());
         let mut failure = io::ErrorKind::TimedOut.into();
-        for &server in (0..self.config.attempts.max(1)).flat_map(|_| &self.servers) {
-            match tokio::time::timeout(limit, exchange(&query, server)).await {
-                Ok(Ok(response)) => return Ok(response),
-                Ok(Err(err)) => failure = err,
-                Err(elapsed) => failure = elapsed.into(),
+        for _ in 0..self.config.attempts.max(1) {
+            let query = &query;
+            let ask = |(&server, turn): (&SocketAddr, u32)| async move {
+                tokio::time::sleep(STAGGER * turn).await;
+                tokio::time::timeout(limit, exchange(query, server)).await?
+            };
+            let mut responses: FuturesUnordered<_> = FuturesUnordered::new();
+            for turn in self.servers.iter().zip(0u32..) {
+                responses.push(ask(turn));
+            }
+            while let Some(response) = responses.next().await {
+                match response {
+                    Ok(response) => return Ok(response),
+                    Err(err) => failure = err,
+                }
             }
         }
         Err(failure)
@@ -201,6 +227,15 @@ pub(crate) mod tests {
         };
         packet.answers.extend(records.into_iter().map(|data| ResourceRecord::new(qname.clone(), CLASS::IN, 5, data)));
         packet.build_bytes_vec_compressed().unwrap()
+    }
+
+    #[tokio::test]
+    async fn second_server_is_asked_while_the_first_is_silent() {
+        let (mut resolver, _server, _) = resolver("").await;
+        let silent = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+        resolver.servers.insert(0, silent.local_addr().unwrap());
+        resolver.config.timeout = 3600;
+        assert_eq!(resolver.names([10, 0, 0, 2].into()).await.unwrap(), ["m2.peers.test"]);
     }
 
     /// Starts a name server for the zone of [`respond`]. It stops answering, but keeps its port, when the handle is dropped.

@@ -48,6 +48,7 @@ mod identity;
 pub(crate) mod key;
 mod node;
 mod peer_address;
+pub(crate) mod pem_file;
 mod reason;
 mod revocation;
 mod settings;

@@ -104,7 +104,7 @@ pub(super) static FLAGS: &[Flag<ServerSettings>] = &[
     set!(SECURITY, "cert-file", Text, "", "Path of the client server's TLS certificate, in PEM.", config.client_transport_security.cert_file = path),
     set!(SECURITY, "key-file", Text, "", "Path of the client server's TLS private key, in PEM.", config.client_transport_security.key_file = path),
     set!(SECURITY, "trusted-ca-file", Text, "", "Path of the CA certificates to verify clients with, in PEM. If set, clients need a certificate.", config.client_transport_security.trusted_ca_file = path),
-    set!(SECURITY, "client-cert-auth", Bool, "false", "Require client certificates: from trusted-ca-file, which implies this flag, or else from the system's CAs.", config.client_transport_security.client_cert_auth = boolean),
+    set!(SECURITY, "client-cert-auth", Bool, "false", "Require client certificates, from trusted-ca-file or else from the system's CAs, and log clients in by them.", config.client_transport_security.client_cert_auth = boolean),
     set!(SECURITY, "client-cert-file", Text, "", "No effect: the JSON gateway calls the member without a connection.", config.client_transport_security.client_cert_file = path),
     set!(SECURITY, "client-key-file", Text, "", "No effect, like client-cert-file. Set both or neither.", config.client_transport_security.client_key_file = path),
     set!(SECURITY, "client-crl-file", Text, "", "Path of certificate revocation lists, in PEM or DER. Clients with a certificate on them are rejected.", config.client_transport_security.crl_file = path),
@@ -135,7 +135,7 @@ pub(super) static FLAGS: &[Flag<ServerSettings>] = &[
 
     set!(COMPACTION, "auto-compaction-mode", Text, "periodic", "Unit of auto-compaction-retention: 'periodic' for time, 'revision' for a number of revisions.", config.auto_compaction_mode = one_of(COMPACTION_MODES)),
     set!(COMPACTION, "auto-compaction-retention", Amount, "0", "History to retain: a duration such as 5m, a number of hours, or (mode 'revision') a number of revisions. 0: auto compaction is off.", config.auto_compaction_retention = text),
-    set!(COMPACTION, "compaction-batch-limit", Number, "1000", "No effect: compaction always runs in short steps.", config.compaction_batch_limit = or_default(1_000)),
+    set!(COMPACTION, "compaction-batch-limit", Number, "1000", "No effect: compaction always runs in short steps.", config.compaction_batch_limit = batch_limit),
     set!(COMPACTION, "compaction-sleep-interval", Time, "10ms", "No effect: compaction throttles itself.", config.compaction_sleep_interval = time_or_default(10)),
 
     set!(MONITORING, "listen-metrics-urls", List, "", "Comma-separated additional URLs to serve /metrics and /health on.", config.listen_metrics_urls = urls),
@@ -278,6 +278,10 @@ fn or_all(value: &str) -> Parsed<Vec<String>> {
 
 fn progress_interval(value: &str) -> Parsed<Duration> {
     Ok(time_or_default(600_000)(value)?.max(WATCH_PROGRESS_INTERVAL_MIN))
+}
+
+fn batch_limit(value: &str) -> Parsed<usize> {
+    Ok(usize::try_from(int::<i64>(value)?).ok().filter(|limit| *limit > 0).unwrap_or(1_000))
 }
 
 fn cache_bytes(value: &str) -> Parsed<Option<usize>> {

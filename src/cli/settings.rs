@@ -155,9 +155,11 @@ pub(super) fn from_env(variables: BTreeMap<String, String>, flags: &[Assignment]
 
 /// Stores the values in order, and adds a note for each flag that is ignored or given by a deprecated name.
 pub(super) fn apply(settings: &mut ServerSettings, notes: &mut Vec<Note>, assignments: &[Assignment]) -> Result<()> {
-    for Assignment { flag, source, value, is_deprecated } in assignments {
+    for (at, Assignment { flag, source, value, is_deprecated }) in assignments.iter().enumerate() {
         flag.apply(settings, source, value)?;
-        flag.check_supported(source, value)?;
+        if assignments[at + 1..].iter().all(|later| later.flag.name != flag.name) {
+            flag.check_supported(source, value)?;
+        }
         if let FlagEffect::Ignored(why) = flag.effect
             && !flag.is_default(value)
         {

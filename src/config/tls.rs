@@ -146,6 +146,11 @@ impl TransportSecurity {
         self.client_cert_auth || self.trusted_ca_file.is_some()
     }
 
+    /// Whether a client's certificate names its user. With a generated certificate and no CA file, clients are not asked for one.
+    pub(crate) fn logs_in_by_certificate(&self) -> bool {
+        self.client_cert_auth && (!self.is_generated() || self.trusted_ca_file.is_some())
+    }
+
     /// Whether the member generates the certificate.
     pub(crate) fn is_generated(&self) -> bool {
         self.auto_tls && self.cert_file.is_none() && self.key_file.is_none()

@@ -26,6 +26,8 @@ impl Config {
                 warnings.push(
                     "with peer-auto-tls, members accept any certificate; the other settings for peer certificates are ignored".into(),
                 );
+            } else if files.client_cert_auth && !files.logs_in_by_certificate() {
+                warnings.push("client-cert-auth has no effect with auto-tls and no trusted-ca-file: callers need no certificate".into());
             } else if !is_used && files.client_cert_auth {
                 warnings.push(format!("{prefix}client-cert-auth has no effect without an https URL: callers need no certificate"));
             } else if files.client_cert_auth && files.trusted_ca_file.is_none() {

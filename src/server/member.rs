@@ -238,7 +238,7 @@ impl OpenMember {
             users: UserOptions {
                 tokens,
                 bcrypt_cost: config.bcrypt_cost,
-                by_certificate: config.client_transport_security.client_cert_auth,
+                by_certificate: config.client_transport_security.logs_in_by_certificate(),
             },
         };
         let member = Member::start(options, machine, raft, wal.clone(), background.clone(), &events, network);

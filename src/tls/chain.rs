@@ -16,7 +16,7 @@ use std::time::Duration;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::{CertificateError, OtherError};
 use x509_parser::oid_registry::{self as oids, Oid};
-use x509_parser::prelude::{AlgorithmIdentifier, ParsedExtension, SubjectPublicKeyInfo, X509Certificate, X509Version};
+use x509_parser::prelude::{AlgorithmIdentifier, GeneralName, ParsedExtension, SubjectPublicKeyInfo, X509Certificate, X509Version};
 use x509_validator::store::CertificateStore;
 use x509_validator::unverified_chain::UnverifiedCertificateChain;
 use x509_validator::{CryptoError, PolicyEvaluationResult, PolicyFailureReason, SignatureVerifier, ValidationPolicy, Validator};
@@ -25,8 +25,11 @@ use super::certificate::parse;
 use super::constraints;
 use super::signature::{self, Algorithm};
 
-/// Maximum signatures checked for one certificate, as in Go. Beyond it, no further chain is found.
-const SIGNATURES_MAX: usize = 100;
+/// Maximum signatures checked for one certificate, beyond which no further chain is found. A real chain needs a few. Go allows 100, but
+/// here the work, which any caller can cause, occupies a thread that serves requests.
+const SIGNATURES_MAX: usize = 20;
+
+const EMPTY_SEQUENCE: [u8; 2] = [0x30, 0];
 
 /// The extensions that may be critical.
 const UNDERSTOOD: [Oid<'static>; 10] = [
@@ -79,13 +82,19 @@ impl TrustedCertificates {
     }
 }
 
-/// Whether Go's parser accepts a certificate that `x509-parser` has accepted.
+/// Whether Go's parser accepts a certificate that `x509-parser` has accepted. A negative serial number, which only newer versions
+/// refuse, is accepted.
 pub(super) fn is_well_formed(certificate: &X509Certificate<'_>) -> bool {
-    let is_malformed = |extension: &x509_parser::prelude::X509Extension<'_>| {
-        UNDERSTOOD.contains(&extension.oid) && matches!(extension.parsed_extension(), ParsedExtension::ParseError { .. })
+    let is_malformed = |extension: &x509_parser::prelude::X509Extension<'_>| match extension.parsed_extension() {
+        ParsedExtension::ParseError { .. } => UNDERSTOOD.contains(&extension.oid),
+        ParsedExtension::SubjectAlternativeName(names) => names.general_names.iter().any(|name| match name {
+            GeneralName::IPAddress(ip) => ![4, 16].contains(&ip.len()),
+            GeneralName::DNSName(text) | GeneralName::RFC822Name(text) | GeneralName::URI(text) => !text.is_ascii(),
+            _ => false,
+        }),
+        _ => false,
     };
     certificate.signature_algorithm == certificate.signature
-        && certificate.raw_serial().first().is_some_and(|byte| *byte < 0x80)
         && (certificate.version() == X509Version::V3 || certificate.extensions().is_empty())
         && certificate.extensions_map().is_ok()
         && !certificate.iter_extensions().any(is_malformed)
@@ -139,6 +148,12 @@ impl GoRules<'_> {
                 check_issuer(certificate, below, at + 1 == chain.len())?;
             }
             let usage = certificate.extended_key_usage().map_err(|_| CertificateError::BadEncoding)?.map(|usage| usage.value);
+            // An empty list counts as none.
+            let usage = usage.filter(|_| {
+                certificate
+                    .get_extension_unique(&oids::OID_X509_EXT_EXTENDED_KEY_USAGE)
+                    .is_ok_and(|found| found.is_some_and(|found| found.value != EMPTY_SEQUENCE))
+            });
             if usage
                 .is_some_and(|usage| !(usage.any || if self.purpose == Purpose::Client { usage.client_auth } else { usage.server_auth }))
             {

@@ -25,7 +25,8 @@ pub(super) fn check_names(chain: &[&X509Certificate<'_>]) -> Result<(), String> 
             for name in &below {
                 let of_kind: Vec<bool> = permitted.iter().filter_map(|base| is_within(name, base, false)).collect();
                 let is_excluded = excluded.iter().any(|base| is_within(name, base, true) == Some(true));
-                if is_excluded || !(of_kind.is_empty() || of_kind.contains(&true)) {
+                let has_empty_label = matches!(name, GeneralName::DNSName(name) if name.split('.').any(str::is_empty));
+                if is_excluded || has_empty_label || !(of_kind.is_empty() || of_kind.contains(&true)) {
                     return Err(format!("a root or intermediate certificate is not authorized to sign for this name: {name}"));
                 }
             }

@@ -11,19 +11,21 @@
 //! pod. Clusters of released versions depend on that.
 //!
 //! # Invariants
-//! - All lookups run at once, and the first match decides. Lookups take no thread, and at most [`LOOKUP_TIMEOUT`].
+//! - All lookups run at once, and the first match decides. They take at most [`LOOKUP_TIMEOUT`].
+//! - Only a name that DNS does not know takes a thread, for the system's other sources, such as mDNS. One such lookup runs at a time.
 //! - While the name server does not answer, a name that last matched an address still does. So an outage of DNS does not keep members from
 //!   reconnecting.
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::IpAddr;
-use std::sync::Mutex;
+use std::net::{IpAddr, ToSocketAddrs};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::future::{BoxFuture, FutureExt};
 use futures_util::stream::FuturesUnordered;
+use tokio::time::timeout;
 
 use super::certificate::Hosts;
 use crate::dns::{Resolver, normalized};
@@ -41,9 +43,13 @@ const NAMES_MAX: usize = 64;
 /// Maximum addresses whose last match is remembered. Beyond it, an arbitrary one is forgotten.
 const MATCHES_MAX: usize = 1024;
 
-/// The name by which each address last matched.
 #[derive(Default)]
-pub(super) struct PeerAddresses(Mutex<BTreeMap<IpAddr, String>>);
+pub(super) struct PeerAddresses {
+    /// The name by which each address last matched.
+    matches: Mutex<BTreeMap<IpAddr, String>>,
+    /// Held by the thread that is in `getaddrinfo`.
+    system_lookup: Arc<tokio::sync::Mutex<()>>,
+}
 
 impl PeerAddresses {
     /// # Errors
@@ -57,10 +63,15 @@ impl PeerAddresses {
             let valid: Vec<String> = addresses.iter().map(IpAddr::to_string).collect();
             return Err(format!("x509: certificate is valid for {}, not {ip}", valid.join(", ")));
         }
-        let has_matched = lock(&self.0).get(&ip).is_some_and(|name| names.contains(name));
-        let found =
-            tokio::time::timeout(if has_matched { REFRESH_TIMEOUT } else { LOOKUP_TIMEOUT }, find_match(&names, ip, &resolver())).await;
-        let (mismatch, mut matches) = (format!("tls: \"{ip}\" does not match any of DNSNames {names:?}"), lock(&self.0));
+        let (resolver, last) = (resolver(), lock(&self.matches).get(&ip).filter(|name| names.contains(name)).cloned());
+        if let Some(last) = last {
+            if !matches!(timeout(REFRESH_TIMEOUT, self.find_match(&[last], ip, &resolver)).await, Ok(Ok(None))) {
+                return Ok(());
+            }
+            lock(&self.matches).remove(&ip);
+        }
+        let found = timeout(LOOKUP_TIMEOUT, self.find_match(&names, ip, &resolver)).await;
+        let (mismatch, mut matches) = (format!("tls: \"{ip}\" does not match any of DNSNames {names:?}"), lock(&self.matches));
         match found.unwrap_or_else(|elapsed| Err(elapsed.into())) {
             Ok(Some(name)) => {
                 if matches.len() >= MATCHES_MAX {
@@ -69,37 +80,48 @@ impl PeerAddresses {
                 matches.insert(ip, name);
                 Ok(())
             }
-            Ok(None) => {
-                matches.retain(|at, name| *at != ip || !names.contains(name));
-                Err(mismatch)
-            }
-            Err(_) if has_matched => Ok(()),
+            Ok(None) => Err(mismatch),
             Err(err) => Err(format!("{mismatch} ({err})")),
         }
     }
-}
 
-/// The first of `names` that matches the address. An error means that none did, and that a lookup failed.
-async fn find_match(names: &[String], ip: IpAddr, resolver: &Resolver) -> io::Result<Option<String>> {
-    let mut lookups: FuturesUnordered<BoxFuture<'_, io::Result<Option<&String>>>> = FuturesUnordered::new();
-    let covers = |name: &str, own: &String| match normalized(name) {
-        wildcard if wildcard.starts_with("*.") => resolver.spellings(own).any(|own| own.ends_with(&wildcard[1..])),
-        name => name == *own,
-    };
-    let reverse = resolver.names(ip).map(move |own| own.map(|own| names.iter().find(|name| own.iter().any(|own| covers(name, own)))));
-    lookups.push(reverse.boxed());
-    for name in names.iter().filter(|name| !name.starts_with("*.")).take(NAMES_MAX) {
-        lookups.push(resolver.addresses(name).map(move |found| Ok(found?.contains(&ip).then_some(name))).boxed());
-    }
-    let mut outcome = Ok(None);
-    while let Some(found) = lookups.next().await {
-        match found {
-            Ok(Some(name)) => return Ok(Some(name.clone())),
-            Ok(None) => {}
-            Err(err) => outcome = Err(err),
+    async fn has_address(&self, name: &str, ip: IpAddr, resolver: &Resolver) -> io::Result<bool> {
+        let found = resolver.addresses_in_family(name, ip.is_ipv4()).await;
+        if resolver.is_system && !found.as_ref().is_ok_and(|found| !found.is_empty()) {
+            let (turn, name) = (self.system_lookup.clone().lock_owned().await, name.to_owned());
+            let lookup = tokio::task::spawn_blocking(move || {
+                let _turn = turn;
+                (name, 0).to_socket_addrs().is_ok_and(|mut found| found.any(|found| found.ip() == ip))
+            });
+            if lookup.await.unwrap_or(false) {
+                return Ok(true);
+            }
         }
+        Ok(found?.contains(&ip))
     }
-    outcome
+
+    /// The first of `names` that matches the address. An error means that none did, and that a lookup failed.
+    async fn find_match(&self, names: &[String], ip: IpAddr, resolver: &Resolver) -> io::Result<Option<String>> {
+        let mut lookups: FuturesUnordered<BoxFuture<'_, io::Result<Option<&String>>>> = FuturesUnordered::new();
+        let covers = |name: &str, own: &String| match normalized(name) {
+            wildcard if wildcard.starts_with("*.") => resolver.spellings(own).any(|own| own.ends_with(&wildcard[1..])),
+            name => name == *own,
+        };
+        let reverse = resolver.names(ip).map(move |own| own.map(|own| names.iter().find(|name| own.iter().any(|own| covers(name, own)))));
+        lookups.push(reverse.boxed());
+        for name in names.iter().filter(|name| !name.starts_with("*.")).take(NAMES_MAX) {
+            lookups.push(self.has_address(name, ip, resolver).map(move |found| Ok(found?.then_some(name))).boxed());
+        }
+        let mut outcome = Ok(None);
+        while let Some(found) = lookups.next().await {
+            match found {
+                Ok(Some(name)) => return Ok(Some(name.clone())),
+                Ok(None) => {}
+                Err(err) => outcome = Err(err),
+            }
+        }
+        outcome
+    }
 }
 
 #[cfg(test)]

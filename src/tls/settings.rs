@@ -104,10 +104,11 @@ impl Settings {
         Settings { names: Some(names), ..self }
     }
 
-    /// Uses a generated key pair. Among peers it also accepts any certificate, because the other members generate theirs too.
+    /// Uses a generated key pair. Among peers it also accepts any certificate, because the other members generate theirs too. Clients
+    /// need a certificate only if there is a CA file.
     pub fn generated(self, pair: KeyPairFiles) -> Settings {
         let others = if self.prefix.is_empty() { self.files } else { TransportSecurity::default() };
-        let files = TransportSecurity { cert_file: Some(pair.cert), key_file: Some(pair.key), ..others };
+        let files = TransportSecurity { cert_file: Some(pair.cert), key_file: Some(pair.key), client_cert_auth: false, ..others };
         Settings { files, trusts_any_server: true, ..self }
     }
 
@@ -203,15 +204,15 @@ impl Settings {
         read_up_to(path, max).map_err(|err| self.invalid_file(name, path, format!("it cannot be read: {err}")))
     }
 
-    /// The contents of the PEM blocks whose labels end in `label`.
-    fn blocks(&self, name: &str, path: &Path, label: &str) -> Result<Vec<Vec<u8>>> {
-        let blocks = pem::parse_many(self.read(name, path, FILE_BYTES_MAX)?);
-        let blocks = blocks.map_err(|err| self.invalid_file(name, path, format!("it is not PEM: {err}")))?;
-        Ok(blocks.into_iter().filter(|block| block.tag().ends_with(label)).map(pem::Pem::into_contents).collect())
+    /// The contents of the PEM blocks with matching labels.
+    fn blocks(&self, name: &str, path: &Path, matches: fn(&str) -> bool) -> Result<Vec<Vec<u8>>> {
+        let blocks = super::pem_file::blocks(&self.read(name, path, FILE_BYTES_MAX)?);
+        Ok(blocks.into_iter().filter(|block| matches(block.tag())).map(pem::Pem::into_contents).collect())
     }
 
     fn certificates(&self, name: &str, path: &Path) -> Result<Vec<CertificateDer<'static>>> {
-        let found: Vec<CertificateDer<'static>> = self.blocks(name, path, "CERTIFICATE")?.into_iter().map(Into::into).collect();
+        let found: Vec<CertificateDer<'static>> =
+            self.blocks(name, path, |label| label == "CERTIFICATE")?.into_iter().map(Into::into).collect();
         if let Some(at) = found.iter().position(|der| certificate::parse(der).is_none()) {
             return Err(self.invalid_file(name, path, format!("certificate {} in it cannot be used: it is malformed", at + 1)));
         }
@@ -231,7 +232,7 @@ impl Settings {
                 tracing::warn!(file = %cert.display(), "the certificate is not valid yet");
             }
         }
-        let private = self.blocks(key_name, key, "PRIVATE KEY")?.into_iter().next();
+        let private = self.blocks(key_name, key, |label| label.ends_with("PRIVATE KEY"))?.into_iter().next();
         let private = private.ok_or_else(|| self.invalid_file(key_name, key, "there is no private key in it that can be read"))?;
         let leaf = chain.first().and_then(|first| certificate::parse(first));
         let is_usable = |kind: &KeyKind| !matches!(kind, KeyKind::Rsa(bits) if !(RSA_BITS_MIN..=RSA_HANDSHAKE_BITS_MAX).contains(bits));

@@ -137,12 +137,14 @@ fn chains() -> Vec<Vec<Spec>> {
         "subjectAltName=critical,email:a@example.test",
         "subjectAltName=critical,otherName:1.2.3.4;UTF8:a",
         "subjectAltName=DNS:under_score,DNS:*.test,URI:spiffe://example.test/a",
+        "subjectAltName=DER:30058703010203",
+        "subjectAltName=DER:30048202c3a4",
+        "extendedKeyUsage=DER:3000",
         "subjectKeyIdentifier=critical,hash",
         "policyConstraints=requireExplicitPolicy:0",
     ];
     chains.extend(leaves.map(|extensions| vec![CA, Spec { extensions, ..LEAF }]));
-    let options =
-        ["-days -1", "-days 40000", "-set_serial 0", "-set_serial -5", "-set_serial 0x7fffffffffffffffffffffffffffffffffffffffffffffff"];
+    let options = ["-days -1", "-days 40000", "-set_serial 0", "-set_serial 0x7fffffffffffffffffffffffffffffffffffffffffffffff"];
     chains.extend(options.map(|options| vec![CA, Spec { options, ..LEAF }]));
     let issuers = [
         "",
@@ -176,6 +178,8 @@ fn chains() -> Vec<Vec<Spec>> {
     for issuer in issuers.map(|extensions| Spec { extensions, ..CA }).into_iter().chain([Spec { options: "-days -1", ..CA }]) {
         chains.extend([vec![issuer.clone(), leaf.clone()], vec![CA, issuer.clone(), leaf.clone()], vec![issuer, CA, leaf.clone()]]);
     }
+    let excluding = Spec { extensions: "basicConstraints=CA:TRUE\nnameConstraints=excluded;DNS:bad.test", ..CA };
+    chains.push(vec![excluding, Spec { extensions: "subjectAltName=DNS:a.bad.test..", ..LEAF }]);
     // Self-signed, and in the CA file.
     chains.extend([vec![CA], vec![LEAF], vec![Spec { extensions: "", ..LEAF }], vec![Spec { options: "-days -1", ..LEAF }]]);
     chains
@@ -291,7 +295,8 @@ async fn key_files_are_read_as_by_etcd() {
 async fn revocation_list_of_version_1_and_system_cas_are_used() {
     let mut pki = Pki::new();
     let root = pki.issue(&CA, None);
-    let [own, revoked] = [(); 2].map(|()| pki.issue(&LEAF, Some(&root)));
+    // etcd 3.5 accepts a negative serial number, and 3.7 does not.
+    let [own, revoked] = ["-set_serial -5", ""].map(|options| pki.issue(&Spec { options, ..LEAF }, Some(&root)));
     std::fs::write(pki.path("index"), "").unwrap();
     std::fs::write(pki.path("ca.cnf"), "[ca]\ndefault_ca=a\n[a]\ndatabase=index\ndefault_md=sha256\ndefault_crl_days=1\n").unwrap();
     let ca = format!("ca -config ca.cnf -cert {} -keyfile {}", root.certificate.display(), root.key.display());

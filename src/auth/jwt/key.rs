@@ -253,5 +253,5 @@ fn secret(method: &str, file: Option<KeyFile<'_>>) -> Result<Vec<u8>> {
 
 /// The first key or certificate of a PEM file.
 fn first_section(file: &[u8]) -> Option<Vec<u8>> {
-    pem::parse_many(file).ok()?.into_iter().find(|block| block.tag() != "EC PARAMETERS").map(pem::Pem::into_contents)
+    crate::tls::pem_file::blocks(file).into_iter().find(|block| block.tag() != "EC PARAMETERS").map(pem::Pem::into_contents)
 }
