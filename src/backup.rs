@@ -171,7 +171,7 @@ pub fn read_etcd_database(path: &Path) -> Result<()> {
 /// The same errors as an import.
 #[cfg(fuzzing)]
 pub fn read_etcd_log(dir: &Path) -> Result<()> {
-    crate::etcd_data::EtcdLog::open(dir, 0, Vec::new())?.entries(None).try_for_each(|entry| entry.map(drop))
+    crate::etcd_data::EtcdLog::open(dir, 0, None, Vec::new())?.entries(None).try_for_each(|entry| entry.map(drop))
 }
 
 /// The creation time of a cluster's newest backup. Backups dated in the future are skipped, because their age is unknown.

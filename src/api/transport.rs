@@ -26,8 +26,8 @@
 //! Per connection: [`CONNECTION_WINDOW`](http2) of unread data, [`SMALL_FRAMES_BYTES_MAX`](http2) for its frames,
 //! [`PARTIAL_BYTES_MAX`](super::limits) of incomplete requests, [`HELD_BYTES_MAX`](super::limits) of responses (plus the response that
 //! exceeded it), 64 KiB of buffered writes, one frame, [`HEADER_BYTES_MAX`](super::limits) of large headers, and h2's state and small
-//! headers for each open stream (up to [`STREAMS_MAX`](http2)). A WebSocket of the [gateway](super::gateway) adds one message and its read
-//! buffer.
+//! headers for each open stream (up to [`STREAMS_MAX`](http2)), and for as many streams that were reset in the last seconds. A WebSocket of
+//! the [gateway](super::gateway) adds one message and its read buffer.
 //!
 //! Across all connections that share one [`Limits`]: [`SERVER_PARTIAL_BYTES_MAX`](super::limits) of incomplete requests,
 //! [`SERVER_HELD_BYTES_MAX`](super::limits) of responses (plus one per connection that holds no other response),

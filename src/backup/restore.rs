@@ -102,7 +102,7 @@ pub(crate) fn restore_as(file: &Path, options: &RestoreOptions, is_embedded: boo
     if file.is_dir() && options.bump_revision > 0 {
         return Err(Error::Config("bump-revision has to be 0 for the data directory of an etcd, because an import loses no writes".into()));
     }
-    let etcd = file.is_dir().then(|| EtcdDirectory::open(file, options.etcd_wal_dir.as_deref(), config.max_learners)).transpose()?;
+    let etcd = file.is_dir().then(|| EtcdDirectory::open(file, options.etcd_wal_dir.as_deref(), options.etcd_max_learners)).transpose()?;
     let etcd = match etcd {
         Some(etcd) if keeps_membership(&etcd, options)? => return convert(etcd, options),
         etcd => etcd,

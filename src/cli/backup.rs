@@ -151,6 +151,7 @@ pub(super) static RESTORE_FLAGS: &[Flag<RestoreFlags>] = &[
     set!("Flags", "skip-hash-check", ValueKind::Bool, "false", "Accept an etcd database whose checksum is missing or wrong, such as a copied member/snap/db.", options.skip_hash_check = boolean),
     set!("Flags", "wal-dir", ValueKind::Text, "", "Path of a separate directory for the new member's log. With --node it is KV_WAL_DIR.", options.wal_dir = path),
     set!("Flags", "etcd-wal-dir", ValueKind::Text, "", "For import: etcd's --wal-dir, if it was set.", options.etcd_wal_dir = path),
+    set!("Flags", "etcd-max-learners", ValueKind::Number, "1", "For import: etcd's --max-learners.", options.etcd_max_learners = uint),
     unsupported("initial-memory-map-size", ValueKind::Number, "0", "the storage engine has no such setting"),
 ];
 

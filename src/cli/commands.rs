@@ -36,7 +36,7 @@ pub(super) fn all() -> Vec<Command> {
         command("backup save", "DIR", backup::SAVE_FLAGS, "Back up a running member into a directory or object store."),
         command("backup list", "DIR", backup::LIST_FLAGS, "List and verify the backups in a directory or object store."),
         command("restore", "FILE --data-dir DIR", backup::RESTORE_FLAGS, "Restore a backup into the data directory of a new cluster's member."),
-        command("import", "ETCD_DIR --data-dir DIR", backup::RESTORE_FLAGS, "Create a member of a new cluster from an etcd data directory."),
+        command("import", "ETCD_DIR --data-dir DIR", backup::RESTORE_FLAGS, "Convert an etcd data directory, without starting a member."),
         command("inspect", "--data-dir DIR", inspect::FLAGS, "Verify a stopped member's data directory, and report what is recoverable."),
         command("log", "--data-dir DIR", log::FLAGS, "Print the requests in a member's write-ahead log."),
         command("embed", "", none, "Run a node of a cluster in embedded mode. It is configured by environment variables."),

@@ -270,6 +270,8 @@ pub struct RestoreOptions {
     pub wal_dir: Option<PathBuf>,
     /// When importing from etcd, the value of etcd's `--wal-dir` flag, if it was set.
     pub etcd_wal_dir: Option<PathBuf>,
+    /// That etcd's `--max-learners`, which decides the outcome of membership changes in its WAL. Default: 1.
+    pub etcd_max_learners: usize,
     /// When restoring a node: whether the nodes of the lost cluster may set their data aside and join the restored one. Default: false.
     pub rejoin: bool,
 }
@@ -290,6 +292,7 @@ impl RestoreOptions {
             skip_hash_check: false,
             wal_dir: None,
             etcd_wal_dir: None,
+            etcd_max_learners: 1,
             rejoin: false,
         }
     }

@@ -178,8 +178,9 @@ impl EtcdSnapshot {
 
 /// The part of a database that is needed to continue its log.
 pub(super) struct RaftState {
-    /// The index of the last applied entry.
+    /// The index of the last applied entry, and its term. The term is 0 before etcd 3.5.
     pub applied: u64,
+    pub term: u64,
     pub alarms: Vec<AlarmMember>,
     pub members: EtcdMembers,
 }
@@ -189,9 +190,13 @@ impl RaftState {
     /// `Corrupt` if the file is damaged, and `Io` if it cannot be read.
     pub fn read(path: &Path) -> Result<RaftState> {
         let (file, mut applied, mut members) = (BoltFile::open(path)?, 0, EtcdMembers::default());
+        let (mut term, mut configuration) = (0, serde_json::Value::Null);
         decode_all(&file, "meta", |key, mut value| {
-            if key == b"consistent_index" && value.len() == 8 {
-                applied = value.get_u64();
+            match key {
+                b"consistent_index" if value.len() == 8 => applied = value.get_u64(),
+                b"term" if value.len() == 8 => term = value.get_u64(),
+                b"confState" => configuration = serde_json::from_slice(value).map_err(|err| err.to_string())?,
+                _ => {}
             }
             Ok(())
         })?;
@@ -200,7 +205,8 @@ impl RaftState {
             Ok(())
         })?;
         members.removed.extend(decode_all(&file, "members_removed", |key, _| member_id(key))?);
-        Ok(RaftState { applied, alarms: alarms(&file)?, members })
+        members.promote_voters_of(&configuration);
+        Ok(RaftState { applied, term, alarms: alarms(&file)?, members })
     }
 }
 

@@ -20,11 +20,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use openraft::EntryPayload;
-use rustix::fs::FlockOperation;
+use rustix::fs::{AtFlags, CWD, FlockOperation, StatxFlags, statx};
 use rustix::io::Errno;
 
 use super::database::{DATABASE, EtcdSnapshot, RaftState};
-use super::log::{EtcdLog, Payload, has_segments};
+use super::log::{EtcdLog, Payload, has_segments, segments};
 use super::members::EtcdMembers;
 use crate::error::{Error, Result};
 use crate::proto::internal::Command;
@@ -84,8 +84,8 @@ impl EtcdDirectory {
             );
             return Err(Error::Format { path: path.to_owned(), what });
         }
-        let RaftState { applied, alarms, members: mut applied_members } = RaftState::read(&path.join(DATABASE))?;
-        let mut log = EtcdLog::open(&wal, applied, alarms)?;
+        let RaftState { applied, term, alarms, members: mut applied_members } = RaftState::read(&path.join(DATABASE))?;
+        let mut log = EtcdLog::open(&wal, applied, Some(term).filter(|term| *term > 0 && applied_members.members.len() > 1), alarms)?;
         // In the first moments of a cluster the database is empty, and the initial members are only in the WAL.
         if applied == 0 {
             log.take_initial_members(|change| _ = applied_members.change(change, max_learners))?;
@@ -144,11 +144,26 @@ impl EtcdDirectory {
     /// As [`check_member`](Self::check_member) and [`replace_member`]; `Corrupt` if a file is damaged.
     pub fn convert(self, data_dir: &Path, wal_dir: Option<&Path>, name: &str) -> Result<Converted> {
         self.check_member()?;
-        if let Some(wal) = wal_dir.filter(|wal| self.log.is_in(wal)) {
+        let is_in_place = files::resolved(data_dir) == files::resolved(&self.path);
+        let wal_dir = wal_dir.filter(|wal| !is_in_place || !is_default_log(data_dir, wal));
+        let linked = if is_in_place && wal_dir.is_none() { linked_log(data_dir)? } else { None };
+        let wal_dir = wal_dir.or(linked.as_deref());
+        let shared = wal_dir.filter(|wal| is_in_place && self.log.is_in(wal)).map(|wal| (wal, free_names(wal).1));
+        if let Some((wal, aside)) = &shared {
             // An interrupted conversion leaves its log here, and so does a return to etcd.
-            log_dir::set_log_aside(wal, &free_names(wal).1)?;
+            log_dir::set_log_aside(wal, aside)?;
         }
-        let (converted, aside) = replace_member(data_dir, wal_dir, |dir| self.write(dir, name))?;
+        let (converted, aside) = replace_member(data_dir, wal_dir, |dir| {
+            if let Some(target) = &linked {
+                let link = dir.member().join("wal");
+                std::os::unix::fs::symlink(target, &link).map_err(|err| Error::io("create the link", &link, err))?;
+            }
+            self.write(dir, name)
+        })?;
+        if let Some((wal, aside)) = &shared {
+            // Otherwise an etcd that is started by mistake would replay them, and serve old data.
+            files::move_into(segments(wal)?, aside)?;
+        }
         Ok(Converted { aside, ..converted })
     }
 
@@ -180,6 +195,30 @@ impl EtcdDirectory {
         files::sync_dir(dir.member())?;
         Ok(Converted { revision, keys: database.count_keys(), alarms: self.log.alarms().len(), aside: None })
     }
+}
+
+fn is_default_log(data_dir: &Path, wal: &Path) -> bool {
+    wal.file_name() == Some("wal".as_ref()) && wal.parent().map(files::resolved) == Some(files::resolved(&data_dir.join(MEMBER)))
+}
+
+/// The target of `member/wal`, if that is a symbolic link.
+///
+/// # Errors
+/// `Config` if it is a mount point, which would move aside with etcd's files, and cover the new log after the next boot.
+fn linked_log(data_dir: &Path) -> Result<Option<PathBuf>> {
+    let wal = data_dir.join(LOG);
+    if wal.is_symlink() {
+        return Ok(Some(files::resolved(&wal)));
+    }
+    let mount = |path: &Path| {
+        let found = statx(CWD, path, AtFlags::empty(), StatxFlags::MNT_ID).ok()?;
+        Some((found.stx_dev_major, found.stx_dev_minor, found.stx_mnt_id))
+    };
+    if mount(&wal).is_some_and(|own| Some(own) != mount(&data_dir.join(MEMBER))) {
+        let what = format!("{} is a mount point: mount it outside the data directory, and set --wal-dir to that path", wal.display());
+        return Err(Error::Config(what));
+    }
+    Ok(None)
 }
 
 /// Takes the lock that etcd holds while it runs.

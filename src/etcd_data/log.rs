@@ -37,9 +37,11 @@ use crate::proto::etcdserverpb::{
 use crate::proto::internal::auth_change::Change;
 use crate::proto::internal::command::{Op, Users};
 use crate::proto::internal::{AuthChange, Command, LeaseCheckpoints};
+use crate::raft::apply::FROM_ETCD;
 use crate::raft::{LogId, log_id};
 use crate::snapshot::ITEM_MAX;
 use crate::storage::files;
+use crate::storage::wal::GUARD_NAME;
 
 /// Maximum record size, equal to the storage's limit. etcd's default request limit is a twentieth of this size.
 const RECORD_BYTES_MAX: u64 = ITEM_MAX as u64;
@@ -102,6 +104,8 @@ struct Metadata {
 struct HardState {
     #[prost(uint64, tag = "1")]
     term: u64,
+    #[prost(uint64, tag = "3")]
+    committed: u64,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -199,12 +203,14 @@ pub(crate) struct EtcdLog {
     entries: Vec<Location>,
     /// The greatest index of an entry or a snapshot.
     last: u64,
+    /// The greatest index that the WAL records as committed.
+    committed: u64,
 }
 
 /// The WAL files in a directory, in order.
-fn segments(dir: &Path) -> Result<Vec<PathBuf>> {
+pub(super) fn segments(dir: &Path) -> Result<Vec<PathBuf>> {
     let mut paths: Vec<_> = files::list_with_prefix(dir, "")?.into_iter().map(|(_, path)| path).collect();
-    paths.retain(|path| path.extension().is_some_and(|ending| ending == "wal"));
+    paths.retain(|path| path.extension().is_some_and(|ending| ending == "wal") && !path.ends_with(GUARD_NAME));
     paths.sort();
     Ok(paths)
 }
@@ -214,22 +220,36 @@ pub(super) fn has_segments(dir: &Path) -> bool {
 }
 
 impl EtcdLog {
-    /// Finds the entries after index `after`. `alarms` are the alarms active at that index.
+    /// Finds the entries after index `after`. `alarms` are the alarms active at that index. `term` is that entry's term, if the
+    /// database may be ahead of the WAL: a follower applies entries while it is still saving them.
     ///
     /// # Errors
     /// `Io` if the log cannot be read, and `Corrupt` if it is damaged.
-    pub fn open(dir: &Path, after: u64, alarms: Vec<AlarmMember>) -> Result<EtcdLog> {
+    pub fn open(dir: &Path, after: u64, term: Option<u64>, alarms: Vec<AlarmMember>) -> Result<EtcdLog> {
         let open = |path: PathBuf| match File::open(&path) {
             Ok(file) => Ok((path, file)),
             Err(err) => Err(Error::io("open", &path, err)),
         };
         let files = segments(dir)?.into_iter().map(open).collect::<Result<Vec<_>>>()?;
-        let mut log = EtcdLog { files, metadata: Metadata::default(), term: 0, applied: (after, 0), alarms, entries: Vec::new(), last: 0 };
+        let mut log = EtcdLog {
+            files,
+            metadata: Metadata::default(),
+            term: 0,
+            applied: (after, 0),
+            alarms,
+            entries: Vec::new(),
+            last: 0,
+            committed: 0,
+        };
         let mut crc = 0;
         for file in 0..log.files.len() {
             log.scan(file, after, &mut crc)?;
         }
-        if log.last < after {
+        if let Some(term) = term.filter(|term| log.committed < after && *term != log.applied.1) {
+            // The WAL lacks the database's last entry, or has an older one in its place.
+            log.entries.clear();
+            (log.applied.1, log.term) = (term, log.term.max(term));
+        } else if log.last < after {
             let what = format!("the log does not match the database: it ends at entry {}, but the database is at entry {after}", log.last);
             return Err(Error::Corrupt { path: dir.to_owned(), offset: None, what });
         }
@@ -300,7 +320,7 @@ impl EtcdLog {
         let failed = |err| Error::io("read", path, err);
         let end = file.metadata().map_err(failed)?.len();
         let mut reader = BufReader::with_capacity(1 << 20, file.try_clone().map_err(failed)?);
-        let (mut at, mut entries, mut last) = (0, Vec::new(), self.last);
+        let (mut at, mut entries, mut last, mut committed) = (0, Vec::new(), self.last, self.committed);
         let (mut metadata, mut term, mut applied_term) = (self.metadata, self.term, self.applied.1);
         let is_last = number + 1 == self.files.len();
         while at + 8 <= end {
@@ -349,7 +369,7 @@ impl EtcdLog {
                 metadata = Metadata::decode(record.data).map_err(|err| self.damaged(number, at, &format!("the member's ids: {err}")))?;
             } else if record.kind == HARD_STATE {
                 let state = HardState::decode(record.data).map_err(|err| self.damaged(number, at, &format!("a vote: {err}")))?;
-                term = term.max(state.term);
+                (term, committed) = (term.max(state.term), committed.max(state.committed));
             } else if record.kind == SNAPSHOT {
                 let snapshot = Snapshot::decode(record.data).map_err(|err| self.damaged(number, at, &format!("a snapshot: {err}")))?;
                 (last, term) = (last.max(snapshot.index), term.max(snapshot.term));
@@ -368,7 +388,7 @@ impl EtcdLog {
                 "the log breaks off here, but more data follows; after a power failure, start and stop this etcd once to discard the rest";
             return Err(self.damaged(number, at, what));
         }
-        (self.last, self.metadata, self.term, self.applied.1) = (last, metadata, term, applied_term);
+        (self.last, self.committed, self.metadata, self.term, self.applied.1) = (last, committed, metadata, term, applied_term);
         for (index, location) in entries {
             if index <= after {
                 // The database already contains this entry. The entries collected so far were replaced by it, and were never committed.
@@ -454,7 +474,8 @@ fn command(request: InternalRequest, term: u64, alarms: &mut Vec<AlarmMember>) -
             _ => false,
         };
         let is_refused = has(AlarmType::Corrupt) || (takes_space && has(AlarmType::Nospace));
-        return (!is_refused).then(|| Command { op: Some(op), caller, ..Command::default() });
+        let id = if matches!(op, Op::Txn(_) | Op::DeleteRange(_)) { FROM_ETCD } else { 0 };
+        return (!is_refused).then(|| Command { id, op: Some(op), caller, ..Command::default() });
     }
     let change = request.auth_enable.map(Change::Enable).or(request.auth_disable.map(Change::Disable));
     let change = change.or(request.user_add.map(|mut request| {
@@ -519,6 +540,11 @@ mod tests {
 
     /// Writes a WAL with these entries, and returns the keys put after entry `after`.
     fn imported(entries: &[(u64, &'static str)], after: u64) -> Result<Vec<Bytes>> {
+        imported_after(entries, after, None)
+    }
+
+    /// The entries are of term 2, and `term` is that of the database's last entry.
+    fn imported_after(entries: &[(u64, &'static str)], after: u64, term: Option<u64>) -> Result<Vec<Bytes>> {
         let (dir, mut file, mut crc) = (tempfile::tempdir().unwrap(), Vec::new(), 0);
         for &(index, key) in entries {
             let request = InternalRequest { put: Some(PutRequest { key: key.into(), ..PutRequest::default() }), ..Default::default() };
@@ -537,7 +563,7 @@ mod tests {
         }
         std::fs::write(dir.path().join("0.wal"), file).unwrap();
         let mut keys = Vec::new();
-        for entry in EtcdLog::open(dir.path(), after, Vec::new())?.entries(None) {
+        for entry in EtcdLog::open(dir.path(), after, term, Vec::new())?.entries(None) {
             if let Payload::Command(command) = entry?.1 {
                 let Some(Op::Put(put)) = command.op else { panic!("{command:?}") };
                 keys.push(put.key);
@@ -551,6 +577,16 @@ mod tests {
         let log = [(1, "a"), (2, "replaced"), (3, "replaced, too"), (2, "b")];
         assert_eq!(imported(&log, 0).unwrap(), ["a", "b"]);
         assert_eq!(imported(&log, 2).unwrap(), [""; 0]);
+    }
+
+    #[test]
+    fn database_of_a_follower_may_be_ahead() {
+        let log = [(1, "a"), (2, "b")];
+        assert!(matches!(imported(&log, 3), Err(Error::Corrupt { .. })));
+        assert_eq!(imported_after(&log, 3, Some(2)).unwrap(), [""; 0]);
+        assert_eq!(imported_after(&log, 1, Some(2)).unwrap(), ["b"]);
+        // A later leader's entry has replaced both.
+        assert_eq!(imported_after(&log, 1, Some(3)).unwrap(), [""; 0]);
     }
 
     #[test]

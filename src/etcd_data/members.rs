@@ -50,6 +50,12 @@ impl EtcdMembers {
         }
     }
 
+    /// Promotes the learners that vote according to Raft's configuration, in JSON. Up to 3.5.19, etcd did not store promotions in the
+    /// database's member list (etcd#19557). The rest of the configuration is ignored, because after a restore it is the old cluster's.
+    pub(super) fn promote_voters_of(&mut self, configuration: &Value) {
+        self.learners.retain(|id| !configuration["voters"].as_array().is_some_and(|voters| voters.contains(&Value::from(*id))));
+    }
+
     /// Applies a change. Returns `false` if etcd rejects it.
     pub(super) fn change(&mut self, change: &ConfChange, max_learners: usize) -> bool {
         let (id, json) = (change.member_id, serde_json::from_slice(&change.context).unwrap_or(Value::Null));
@@ -106,6 +112,16 @@ fn urls(member: &Value, field: &str) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn promotion_that_only_raft_recorded_counts() {
+        let mut members = EtcdMembers::default();
+        for id in [1, 2, u64::MAX] {
+            members.insert(id, &serde_json::json!({"isLearner": id > 1}));
+        }
+        members.promote_voters_of(&serde_json::json!({"voters": [1, 7, u64::MAX], "learners": [2]}));
+        assert_eq!(members.voters(), [1, u64::MAX].into());
+    }
 
     #[test]
     fn changes_that_etcd_rejects_have_no_effect() {

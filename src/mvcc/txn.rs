@@ -415,6 +415,39 @@ fn txn_within(
     lease_exists: &dyn Fn(i64) -> bool,
     budget: &mut Budget,
 ) -> Result<TxnResponse> {
+    let taken = checked_branches(writer, request, lease_exists, budget)?;
+    if count(writer, &taken.ops, budget)? > PAIRS_UNMEASURED {
+        measure(writer, &taken.ops, budget)?;
+    }
+    let mut response = execute(writer, request, &mut taken.outcomes.iter())?;
+    response.header = header(writer.at());
+    Ok(response)
+}
+
+/// Executes the writes of a Txn that etcd has applied, or will. It builds no response, and is exempt from the limits that etcd lacks.
+pub(crate) fn unanswered_txn(writer: &mut Writer<'_>, request: &TxnRequest, lease_exists: &dyn Fn(i64) -> bool) -> Result<()> {
+    for op in checked_branches(writer, request, lease_exists, &mut Budget { work: usize::MAX, bytes: usize::MAX })?.ops {
+        match op {
+            Request::RequestPut(put) => drop(do_put(writer, put)?),
+            Request::RequestDeleteRange(delete) => unanswered_delete(writer, delete)?,
+            Request::RequestRange(_) | Request::RequestTxn(_) => {}
+        }
+    }
+    Ok(())
+}
+
+/// Like [`unanswered_txn`], for a DeleteRange.
+pub(crate) fn unanswered_delete(writer: &mut Writer<'_>, request: &DeleteRangeRequest) -> Result<()> {
+    do_delete_range(writer, &DeleteRangeRequest { prev_kv: false, ..request.clone() }).map(drop)
+}
+
+/// Evaluates the compares, and checks the branches that they select.
+fn checked_branches<'a>(
+    writer: &mut Writer<'_>,
+    request: &'a TxnRequest,
+    lease_exists: &dyn Fn(i64) -> bool,
+    budget: &mut Budget,
+) -> Result<TakenBranches<'a>> {
     let mut taken = TakenBranches::default();
     compare(writer, request, &mut taken, budget)?;
     if !is_read_only(request) {
@@ -429,12 +462,7 @@ fn txn_within(
         // For a Txn that writes, etcd evaluates the compares in a separate transaction.
         writer.tally.end_txn();
     }
-    if count(writer, &taken.ops, budget)? > PAIRS_UNMEASURED {
-        measure(writer, &taken.ops, budget)?;
-    }
-    let mut response = execute(writer, request, &mut taken.outcomes.iter())?;
-    response.header = header(writer.at());
-    Ok(response)
+    Ok(taken)
 }
 
 /// The branches that a Txn takes.

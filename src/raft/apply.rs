@@ -61,6 +61,10 @@ pub(crate) const BY_QUOTA: u64 = 1;
 /// raise the TTL in apply, each member to its own minimum. Their grants are still applied that way, so that their logs replay unchanged.
 pub(crate) const TTL_IS_FINAL: u64 = 2;
 
+/// The command id of a Txn or DeleteRange from etcd's log. Another member's database may already have its effect, so no limit may refuse
+/// it.
+pub(crate) const FROM_ETCD: u64 = 3;
+
 /// Maximum total bytes of key-value pairs in the responses to one entry. Beyond it, further reading commands fail with `too many requests`
 /// and have no effect, so their clients may retry. The last accepted command may exceed it by its own limit.
 const ENTRY_RESPONSE_BYTES_MAX: usize = 128 << 20;
@@ -118,16 +122,10 @@ impl StateMachine {
     /// Applies a command from a foreign log, offline. All such commands share `log_id`.
     ///
     /// # Errors
-    /// A fault, or a command that exceeds a limit. The state is unusable afterwards.
+    /// A fault. The state is unusable afterwards.
     pub(crate) fn replay(&self, command: internal::Command, log_id: LogId) -> Result<()> {
         let payload = EntryPayload::Normal(Proposal { commands: Arc::new(vec![command]) });
-        match self.apply_entry(&RaftEntry { log_id, payload }, true)?.first() {
-            // The original members did not have these limits. Commands that they rejected are rejected here too.
-            Some(Err(refused @ (ApplyError::TooManyOps | ApplyError::ResponseTooLarge | ApplyError::RequestTooLarge))) => {
-                Err(Error::Failed(format!("a command of the log cannot be applied here: {refused}")))
-            }
-            _ => Ok(()),
-        }
+        self.apply_entry(&RaftEntry { log_id, payload }, false).map(drop)
     }
 
     fn apply_membership(&self, log_id: LogId, membership: &Membership) {
@@ -147,6 +145,12 @@ impl StateMachine {
         }
         let applied = match &command.op {
             Some(command::Op::Put(request)) => self.write(tally, |writer, leases| txn::put(writer, request, leases)).map(Reply::Put),
+            Some(command::Op::DeleteRange(request)) if command.id == FROM_ETCD => {
+                self.write(tally, |writer, _| txn::unanswered_delete(writer, request)).map(|()| DONE)
+            }
+            Some(command::Op::Txn(request)) if command.id == FROM_ETCD => {
+                self.write(tally, |writer, leases| txn::unanswered_txn(writer, request, leases)).map(|()| DONE)
+            }
             Some(command::Op::DeleteRange(request)) => {
                 self.write(tally, |writer, _| txn::delete_range(writer, request)).map(Reply::DeleteRange)
             }

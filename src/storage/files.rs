@@ -163,6 +163,17 @@ pub(crate) fn list_with_prefix(dir: &Path, prefix: &str) -> Result<Vec<(String, 
     list().map_err(|err| Error::io("list", dir, err))
 }
 
+/// Moves files into a directory, which is created if there are any.
+///
+/// # Errors
+/// `Io`.
+pub(crate) fn move_into(paths: impl IntoIterator<Item = PathBuf>, dir: &Path) -> Result<()> {
+    paths.into_iter().try_for_each(|path| {
+        make_dir(dir)?;
+        fs::rename(&path, dir.join(path.file_name().unwrap_or_default())).map_err(|err| Error::io("set aside", &path, err))
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

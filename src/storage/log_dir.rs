@@ -20,8 +20,8 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use super::files::{if_existing, make_dir, read_existing, sync_dir, write_whole};
-use super::wal::{OWNER_NAME, is_segment_name};
+use super::files::{if_existing, move_into, read_existing, sync_dir, write_whole};
+use super::wal::{GUARD_NAME, OWNER_NAME, is_segment_name};
 use crate::error::{Error, Result};
 
 /// The default log directory, and the file that points to a different log directory. Both are in the `member` directory.
@@ -96,11 +96,14 @@ pub(crate) fn check_owner(wal: &Path, owner: Option<LogOwner>) -> Result<()> {
     Err(Error::Config(what))
 }
 
-/// Records that an existing log is this member's. Nothing is written unless the log has moved.
+/// Records that an existing log is this member's. Nothing is written unless the log is new or has moved.
 ///
 /// # Errors
 /// `Io`.
 pub(super) fn claim(member: &Path, wal: &Path, owner: LogOwner) -> Result<()> {
+    if !wal.join(GUARD_NAME).exists() {
+        write_whole(wal, GUARD_NAME, b"")?;
+    }
     let last = pointer(member)?;
     if is_same(wal, &member.join(INSIDE)) {
         if last.is_some() {
@@ -125,7 +128,7 @@ pub(super) fn claim(member: &Path, wal: &Path, owner: LogOwner) -> Result<()> {
 /// # Errors
 /// `Io`.
 pub(crate) fn remove_log(wal: &Path) -> Result<()> {
-    let mut files = segments(wal)?.into_iter().chain([wal.join(OWNER_NAME)]);
+    let mut files = segments(wal)?.into_iter().chain([wal.join(OWNER_NAME), wal.join(GUARD_NAME)]);
     files.try_for_each(|path| if_existing(fs::remove_file(&path)).map_err(|err| Error::io("remove", &path, err)))
 }
 
@@ -134,11 +137,7 @@ pub(crate) fn remove_log(wal: &Path) -> Result<()> {
 /// # Errors
 /// `Io`.
 pub(crate) fn set_log_aside(wal: &Path, aside: &Path) -> Result<()> {
-    for path in segments(wal)?.into_iter().chain([wal.join(OWNER_NAME)]).filter(|path| path.exists()) {
-        make_dir(aside)?;
-        fs::rename(&path, aside.join(path.file_name().unwrap_or_default())).map_err(|err| Error::io("set aside", &path, err))?;
-    }
-    Ok(())
+    move_into(segments(wal)?.into_iter().chain([wal.join(OWNER_NAME), wal.join(GUARD_NAME)]).filter(|path| path.exists()), aside)
 }
 
 /// Whether there are segments in a directory.

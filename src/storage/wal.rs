@@ -97,6 +97,9 @@ pub(crate) use recover::is_segment_name;
 /// The file that identifies the owning member of a log outside the data directory. It is stored next to the segments.
 pub(crate) const OWNER_NAME: &str = "owner";
 
+/// An empty file next to the segments, on which etcd fails to start. Without a `*.wal` file, etcd would delete the directory's contents.
+pub(crate) const GUARD_NAME: &str = "not-for-etcd.wal";
+
 /// The maximum size of a frame. Further records go into the next frame; a larger record gets a frame of its own.
 pub const MAX_FRAME_BYTES: usize = 4 << 20;
 /// The largest payload of an entry, in bytes. A larger entry is refused.

@@ -7,7 +7,8 @@ use harness::{Client, Cluster, Member, Process, eventually, free_addresses};
 use quorate::proto::etcdserverpb::cluster_client::ClusterClient;
 use quorate::proto::etcdserverpb::kv_client::KvClient;
 use quorate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use quorate::proto::etcdserverpb::{HashKvRequest, MemberAddRequest, MemberListRequest, RangeRequest};
+use quorate::proto::etcdserverpb::request_op::Request;
+use quorate::proto::etcdserverpb::{HashKvRequest, MemberAddRequest, MemberListRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
@@ -68,8 +69,11 @@ async fn kill_and_convert(seed: u64) -> (usize, usize) {
         cluster.all().into_iter().for_each(|at| cluster[at].kill());
         for at in cluster.all() {
             let (inside, outside) = (cluster[at].data_dir().join("member/wal"), cluster[at].data_dir().with_file_name("wal"));
-            std::fs::rename(inside, &outside).unwrap();
-            cluster[at].add_flag(format!("--wal-dir={}", outside.display()));
+            std::fs::rename(&inside, &outside).unwrap();
+            match at {
+                0 => std::os::unix::fs::symlink(outside, inside).unwrap(),
+                _ => cluster[at].add_flag(format!("--wal-dir={}", outside.display())),
+            }
             cluster[at].start();
         }
         cluster.wait_until_ready().await;
@@ -226,4 +230,25 @@ async fn import_keeps_the_membership() {
     cluster.wait_until_ready().await;
     until_membership_is(cluster[1].client(), &expected).await;
     assert_eq!(cluster[2].client().get("key").await.unwrap().unwrap(), "value");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
+async fn log_entries_are_exempt_from_response_limits_and_etcd_leaves_the_result_alone() {
+    let mut cluster = Cluster::builder(reference("etcd")).size(1).flag("--backend-batch-interval=1h").start().await;
+    for number in 0..52 {
+        cluster[0].client().put(&format!("big/{number}"), vec![0; 1 << 20]).await.unwrap();
+    }
+    let range = Request::RequestRange(RangeRequest { key: "big/".into(), range_end: "big0".into(), ..RangeRequest::default() });
+    let put = Request::RequestPut(PutRequest { key: "acknowledged".into(), value: "yes".into(), ..PutRequest::default() });
+    let txn = TxnRequest { success: [range, put].map(|op| RequestOp { request: Some(op) }).into(), ..TxnRequest::default() };
+    KvClient::new(cluster[0].client().channel()).max_decoding_message_size(usize::MAX).txn(txn).await.unwrap();
+    switch(&mut cluster[0], &quorate());
+    cluster.wait_until_ready().await;
+
+    switch(&mut cluster[0], &reference("etcd"));
+    assert!(!cluster[0].wait_for_exit().await.success());
+    switch(&mut cluster[0], &quorate());
+    cluster.wait_until_ready().await;
+    assert_eq!(cluster[0].client().get("acknowledged").await.unwrap().unwrap(), "yes");
 }

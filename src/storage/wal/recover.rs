@@ -146,7 +146,7 @@ pub(super) fn load(disk: &dyn Disk, cache_bytes: usize, writable: bool, loaded: 
             Some(sequence) => sequences.push(sequence),
             None if name == NEW_NAME => repair.unfinished.push(name),
             None if name.ends_with(".spare") => repair.spares.push(name),
-            None if name == OWNER_NAME => {}
+            None if name == OWNER_NAME || name == super::GUARD_NAME => {}
             None => tracing::warn!(file = %disk.path(&name).display(), "ignoring a file that does not belong to the log"),
         }
     }
