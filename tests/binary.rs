@@ -83,8 +83,8 @@ fn invalid_config_exits_with_2_and_names_the_setting() {
         (&["--config-file=missing.yml"], "missing.yml"),
         (&["--config-file=."], "\".\""),
         (&["--config-file=/dev/zero"], "/dev/zero"),
-        (&["--cert-file=x"], "set key-file, too"),
-        (&["--discovery-srv=example.org"], "name the members in initial-cluster"),
+        (&["--cert-file=x", "--listen-client-urls=https://127.0.0.1:0"], "set key-file, too"),
+        (&["--discovery=x"], "name the members in initial-cluster"),
     ] {
         let (code, stdout, stderr) = run(args);
         assert_eq!((code, stdout.as_str()), (2, ""), "{args:?}: {stderr}");
