@@ -1,7 +1,7 @@
 //! The cost of idle members: threads, memory and wake-ups of a process that runs many members.
 //!
 //! ```text
-//! cargo bench --bench idle -- 200 1        200 single members; each reserves some 80 MB of the disk
+//! cargo bench --bench idle -- 200 1        200 single members; each reserves some 15 MB of the disk
 //! cargo bench --bench idle -- 1 3          one cluster of three
 //! ```
 //!

@@ -10,8 +10,8 @@
 //!            cache      checkpoint entry entry    "7 is durable"
 //! ```
 //!
-//! A segment is 64 MiB. The first segment of a new log is smaller, to keep startup fast, and so are segments on a disk without space for
-//! two full segments.
+//! A segment is 64 MiB. A new log begins with segments of 1, 4 and 16 MiB, so that a small store stays small. Segments are also smaller
+//! on a disk without space for two full ones. Without `fsync`, no space is reserved.
 //!
 //! After a short idle period, a *mark* is written after the last frame, without a sync of its own: it states that the frame is
 //! durable, and holds the newest committed log id. The next frame overwrites the mark. The mark distinguishes a damaged last frame, which
@@ -117,7 +117,9 @@ pub const CACHE_BYTES: usize = 16 << 20;
 pub const SEGMENT_BYTES: u64 = 64 << 20;
 /// The maximum size of a new log's first segment. It is small because it is filled with zeros before the log opens; later segments are
 /// filled in the background.
-const FIRST_SEGMENT_BYTES: u64 = 4 << 20;
+const FIRST_SEGMENT_BYTES: u64 = 1 << 20;
+/// The factor by which each segment is larger than the previous one, up to the usual size.
+const SEGMENT_GROWTH: u64 = 4;
 /// The allowed sizes of a segment; offsets in it must fit 32 bits with room for one oversized entry.
 const SEGMENT_BYTES_RANGE: std::ops::RangeInclusive<u64> = (4 << 10)..=(1 << 30);
 /// The maximum number of purged segments that are kept for reuse. Further purged segments are removed.

@@ -268,7 +268,9 @@ impl Generation {
             }
         };
         let trim = guarded(path, "open", || db.open_tree("trim"))?;
-        extend_reserve(&file);
+        if fsync {
+            extend_reserve(&file);
+        }
         let other_bytes = files_below(path).saturating_sub(file.metadata().map_or(0, |meta| meta.len()));
         Ok(Generation {
             number,
@@ -448,6 +450,8 @@ impl Generation {
         // Check the free space first, because a file system may allocate the last of its space to a request that it then refuses.
         let result = if (size + wanted).saturating_sub(allocated) > free_bytes(&db) {
             Err(Errno::NOSPC)
+        } else if !self.fsync {
+            Ok(())
         } else {
             rustix::fs::fallocate(&self.file, FallocateFlags::KEEP_SIZE, size, wanted)
         };
@@ -467,8 +471,9 @@ impl Generation {
         }
     }
 
+    /// The size of the files, without the space that is reserved past the end of `db`.
     pub(super) fn disk_bytes(&self) -> u64 {
-        self.file.metadata().map_or(0, |meta| meta.blocks() * 512) + self.other_bytes
+        self.file.metadata().map_or(0, |meta| meta.len().min(meta.blocks() * 512)) + self.other_bytes
     }
 
     /// Closes the database, whose files are to be removed.

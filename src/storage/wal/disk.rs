@@ -1,7 +1,7 @@
 //! The file operations that the log needs, as a trait.
 //!
-//! There are two implementations: [`Directory`], which uses the file system, and `sim::SimDisk` for tests and simulations, which tracks
-//! what is durable and can cut the power, fill up, or fail. Names are plain file names in the log's directory.
+//! [`Directory`] implements it on the file system, `memory::MemoryDisk` for the test server, and `sim::SimDisk` for tests and simulations,
+//! which tracks what is durable and can cut the power, fill up, or fail. Names are plain file names in the log's directory.
 //!
 //! Callers rely on this: `sync` of a file covers every byte and the length written before it; `sync` of the directory covers every
 //! create, rename and remove before it; after a failed `sync` it is unknown what is durable, and it must never be retried.
@@ -237,6 +237,9 @@ impl DiskFile for RealFile {
 
     #[cfg(any(target_os = "linux", target_os = "android"))]
     fn reserve(&self, len: u64) -> io::Result<()> {
+        if !self.fsync {
+            return self.file.set_len(len);
+        }
         match rustix::fs::fallocate(&self.file, rustix::fs::FallocateFlags::empty(), 0, len) {
             Ok(()) => Ok(()),
             // EOPNOTSUPP and ENOTSUP have the same value on Linux.

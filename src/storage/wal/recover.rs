@@ -356,7 +356,7 @@ fn create(disk: &dyn Disk, options: &WalOptions) -> Result<WritePosition> {
     let offset = (SEGMENT_HEADER_LEN + bytes.len()) as u64;
     buf.begin(header.salt, MAX_FRAME_BYTES);
     bytes.extend_from_slice(buf.finish_mark(1));
-    let file = create_first(disk, header, &bytes)?;
+    let file = create_first(disk, header, &bytes, options.fsync)?;
     let name = segment_name(header.sequence);
     disk.rename(NEW_NAME, &name).map_err(|e| Error::io("rename", disk.path(NEW_NAME), e))?;
     let segment = Segment { sequence: header.sequence, salt: header.salt, capacity: header.capacity, file };

@@ -4,10 +4,10 @@
 //! leaves a valid directory, because a file gets its segment's name only when it is complete and durable, and a purged segment's new name
 //! is durable before its bytes change.
 
-use super::MAX_SPARES;
 use super::disk::{Disk, DiskFile};
 use super::frame::{SEGMENT_HEADER_LEN, SegmentHeader};
 use super::state::{FailOnPanic, Segment, WalShared, WalState, segment_name};
+use super::{MAX_SPARES, SEGMENT_GROWTH};
 use crate::error::{Error, Result};
 use rustix::io::Errno;
 use std::hash::{BuildHasher, RandomState};
@@ -126,8 +126,9 @@ fn next_task(state: &mut WalState, paused: &Paused, usual: u64) -> Option<SpaceT
     }
     // Withdraw a segment that is too small, so that the writer cannot start using it. It is then replaced under the same name.
     state.next = None;
-    let capacity = if state.wanted > usual { state.wanted.next_multiple_of(OVERSIZE_STEP) } else { usual };
-    let sequence = state.segments.last_key_value()?.0 + 1;
+    let (_, last) = state.segments.last_key_value()?;
+    let (sequence, grown) = (last.sequence + 1, usual.min(last.capacity * SEGMENT_GROWTH));
+    let capacity = if state.wanted > grown { usual.max(state.wanted.next_multiple_of(OVERSIZE_STEP)) } else { grown };
     let spare = state.spares.iter().position(|spare| spare.1 >= capacity).map(|at| state.spares.swap_remove(at).0);
     Some(SpaceTask::Prepare { sequence, capacity, least: state.wanted.max(usual / MIN_SEGMENT_DIVISOR).max(OVERSIZE_STEP), spare })
 }
@@ -258,7 +259,7 @@ fn prepare(shared: &WalShared, sequence: u64, capacity: u64, spare: Option<&str>
         } else {
             let file = disk.create(from).map_err(failure(disk, "create", from))?;
             file.reserve(capacity).map_err(failure(disk, RESERVE, from))?;
-            for at in (0..capacity).step_by(ZERO_CHUNK as usize) {
+            for at in (0..capacity).step_by(ZERO_CHUNK as usize).filter(|_| shared.options.fsync) {
                 write_zeros(&*file, at, capacity.min(at + ZERO_CHUNK)).map_err(failure(disk, "write zeros to", from))?;
                 if shared.lock().stopped {
                     return Err(SpaceFailure::Stopped);
@@ -288,11 +289,13 @@ fn write_zeros(file: &dyn DiskFile, from: u64, to: u64) -> io::Result<()> {
 }
 
 /// Creates the first file of a new log, under a temporary name: a header followed by `frame`.
-pub(super) fn create_first(disk: &dyn Disk, header: SegmentHeader, frame: &[u8]) -> Result<Arc<dyn DiskFile>> {
+pub(super) fn create_first(disk: &dyn Disk, header: SegmentHeader, frame: &[u8], fsync: bool) -> Result<Arc<dyn DiskFile>> {
     let fail = |operation| move |e| Error::io(operation, disk.path(NEW_NAME), e);
     let file = disk.create(NEW_NAME).map_err(fail("create"))?;
     file.reserve(header.capacity).map_err(fail(RESERVE))?;
-    write_zeros(&*file, 0, header.capacity).map_err(fail("write zeros to"))?;
+    if fsync {
+        write_zeros(&*file, 0, header.capacity).map_err(fail("write zeros to"))?;
+    }
     file.write_at(&header.encode(), 0).map_err(fail("write to"))?;
     file.write_at(frame, SEGMENT_HEADER_LEN as u64).map_err(fail("write to"))?;
     file.sync().map_err(fail(SYNC))?;
