@@ -31,6 +31,7 @@ pub(crate) mod gateway;
 mod grpc;
 mod health;
 pub(crate) mod http;
+pub(crate) mod intercept;
 pub(crate) mod kv;
 mod lease;
 mod limits;

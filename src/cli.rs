@@ -44,6 +44,7 @@ mod log_config;
 mod man;
 mod server_flags;
 mod settings;
+mod test_server;
 #[cfg(test)]
 mod tests;
 mod tracing_config;
@@ -60,6 +61,7 @@ pub use backup::{BackupCommand, RestoreCommand};
 pub use log::PrintLog;
 pub use log_config::{LogConfig, LogFormat, LogLevel, LogOutput, LogRotation};
 use settings::{ServerArgs, ServerSettings, apply, etcd_variables, flag_of_variable, from_env};
+pub use test_server::TestServerCommand;
 pub use tracing_config::TracingConfig;
 pub(crate) use yaml::plain_entries;
 

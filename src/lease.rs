@@ -465,6 +465,12 @@ impl Lessor {
         ids
     }
 
+    /// Whether this member is primary, and every lease that has expired is revoked.
+    #[cfg(feature = "testing")]
+    pub(crate) fn is_up_to_date(&self, now: Duration) -> bool {
+        self.primary && self.queues.revoking.is_empty() && self.next_expiry().is_none_or(|at| at > now)
+    }
+
     /// When [`expired`](Lessor::expired) will next return a lease. The time is in the past if a lease is already due, and `None` if no
     /// lease will be due.
     pub fn next_expiry(&self) -> Option<Duration> {

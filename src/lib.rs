@@ -82,11 +82,13 @@ pub mod snapshot;
 #[doc(hidden)]
 pub mod storage;
 // For the micro-benchmarks, which are also a separate crate. Not part of the API.
+#[cfg(test)]
+mod golden;
 #[cfg(feature = "internals")]
 #[doc(hidden)]
 pub mod internals;
-#[cfg(test)]
-mod testing;
+#[cfg(feature = "testing")]
+pub mod testing;
 #[cfg(feature = "tls")]
 mod tls;
 #[cfg(not(feature = "tls"))]
@@ -126,6 +128,7 @@ pub mod fuzz;
 #[doc = include_str!("../docs/migration.md")]
 #[doc = include_str!("../docs/performance.md")]
 #[doc = include_str!("../docs/recovery.md")]
+#[doc = include_str!("../docs/test-server.md")]
 #[doc = include_str!("../docs/testing.md")]
 #[doc = include_str!("../docs/tls.md")]
 struct Pages;

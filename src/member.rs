@@ -220,7 +220,7 @@ impl Member {
     /// Propagates changes of the Raft state and the applied state to the components.
     async fn follow_raft(self: Arc<Self>) {
         let ctx = &self.ctx;
-        let peer_store = peer_store::PeerStore::new(self.options.member_dir.clone());
+        let peer_store = self.options.member_dir.clone().map(peer_store::PeerStore::new);
         let (mut metrics, mut membership_at, mut removals) = (ctx.raft.metrics(), None, 0);
         loop {
             {
@@ -233,7 +233,7 @@ impl Member {
                 if membership_at.as_ref() != Some(now.membership_config.log_id()) {
                     membership_at = Some(*now.membership_config.log_id());
                     ctx.network.follow(now.membership_config.membership());
-                    peer_store.save(&ctx.runtime, now.membership_config.membership(), ctx.id());
+                    peer_store.iter().for_each(|store| store.save(&ctx.runtime, now.membership_config.membership(), ctx.id()));
                 }
                 let members = lock(&self.machine.members);
                 if std::mem::replace(&mut removals, members.removals()) != removals {

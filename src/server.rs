@@ -31,6 +31,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::api::Api;
+use crate::api::intercept::Interceptor;
 use crate::api::peer::BootstrapHandler;
 use crate::auth::password;
 use crate::client::Client;
@@ -46,6 +47,8 @@ pub(crate) use bootstrap::{IdScheme, Origin, Promotion, bootstrap_identity, init
 #[cfg(feature = "simulation")]
 pub(crate) use member::MemberParts;
 pub(crate) use member::OpenMember;
+#[cfg(feature = "testing")]
+pub(crate) use memory::{MemoryData, MemoryMember};
 pub(crate) use state::load_state_machine;
 #[cfg(feature = "simulation")]
 pub(crate) use state::{OpenError, check_log_matches};
@@ -59,6 +62,8 @@ mod gauges;
 mod listen;
 mod lock;
 mod member;
+#[cfg(feature = "testing")]
+mod memory;
 mod misplaced;
 mod recovery;
 mod srv;
@@ -118,6 +123,7 @@ pub(crate) struct NodeHooks {
     /// Replaces the certificate files, if the cluster has its own CA. `http` listeners then accept TLS too.
     pub tls: Option<Tls>,
     pub notes: NotesSource,
+    pub interceptor: Option<Arc<dyn Interceptor>>,
 }
 
 /// The result of a shutdown, and the steps that it cut short to meet its deadline.
@@ -328,7 +334,7 @@ async fn run(
     }
     let opened = OpenMember::open(&config, node.as_ref().and_then(|node| node.tls.clone()), origin, &given_up).await?;
     let stop = CancellationToken::new();
-    let listeners = match opened.listen(&config, node.as_ref(), &stop).await {
+    let listeners = match opened.listen(&config, node.as_ref(), origin, &stop).await {
         Ok(listeners) => listeners,
         Err(err) => {
             let _ = opened.close().await;

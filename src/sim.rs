@@ -600,7 +600,7 @@ async fn open(cluster: Arc<Cluster>, member: usize) -> Result<Up> {
     check_log_matches(&machine, &wal).await.map_err(OpenError::into_error)?;
     let tls = Tls::open(&config)?;
     let tokens = Arc::new(TokenProvider::open(&config)?);
-    let parts = MemberParts { identity, wal, machine, metrics, history, clock, member_dir, dir: None, tls, tokens };
+    let parts = MemberParts { identity, wal, machine, metrics, history, clock, member_dir: Some(member_dir), dir: None, tls, tokens };
     let assembled = OpenMember::assemble(&config, parts).await?;
     let running = assembled.member.clone();
     let client_urls = vec![format!("http://client-of-{}", config.name)];

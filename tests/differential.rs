@@ -1,5 +1,5 @@
-//! Random requests to real etcd and to the member under test, one at a time: every field of every response, every error code and text, and every
-//! watch event must be the same. The test needs the reference (see `common`), so it runs only with `-- --include-ignored`.
+//! Random requests to real etcd and to the member under test, one at a time: every field of every response, every error code and text, and
+//! every watch event must be the same. The test needs the reference (see `common`), so it runs only with `-- --include-ignored`.
 //!
 //! `QUORATE_DIFF_SEEDS` (2) and `QUORATE_DIFF_OPS` (3000) set the number of seeds and of operations per seed; `QUORATE_DIFF_SEED` runs only
 //! one seed. A failure prints the seed, the number of the operation, the request, both responses and how to repeat it; with
@@ -384,8 +384,7 @@ impl Pair {
             side.streams.clear();
             side.newest = Default::default();
             side.fresh.clear();
-            side.process.stop().await;
-            side.process.restart().await;
+            side.process.stop_and_restart().await;
             side.clients = side.process.clients().await;
             for _ in 0..STREAMS {
                 let stream = side.open().await;
@@ -457,4 +456,11 @@ fn random_requests() {
     for (what, count) in tally {
         println!("{count:>8} {what}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
+async fn random_requests_to_the_test_server() {
+    let subject = Kind::TestServer(Kind::subject().program().into());
+    run_seed(&common::reference(), subject, setting("QUORATE_DIFF_SEED", 101), setting("QUORATE_DIFF_OPS", 3000) as usize).await;
 }

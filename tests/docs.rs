@@ -82,6 +82,7 @@ pages! {
         migration: "docs/migration.md",
         recovery: "docs/recovery.md",
         status_page: "docs/status-page.md",
+        test_server: "docs/test-server.md",
         tls: "docs/tls.md",
         tracing: "docs/tracing.md",
     }

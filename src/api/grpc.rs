@@ -43,6 +43,7 @@ use tonic::Status;
 use tonic::service::Routes;
 use tracing::Instrument;
 
+use super::intercept::Interceptor;
 use super::limits::OpenStream;
 use crate::auth::Caller;
 use crate::error::Error;
@@ -160,6 +161,7 @@ pub(crate) struct Router {
     request_streams: Vec<String>,
     services: Routes,
     guard: Option<Guard>,
+    pub(super) interceptor: Option<Arc<dyn Interceptor>>,
     stream_end: StreamEnd,
     limit: usize,
     metrics: Arc<Metrics>,
@@ -189,6 +191,7 @@ impl Router {
             request_streams: Vec::new(),
             services: Routes::default(),
             guard: None,
+            interceptor: None,
             stream_end,
             limit,
             metrics,
@@ -294,6 +297,10 @@ impl Router {
         Router { guard: Some(Arc::new(guard)), ..self }
     }
 
+    pub fn interceptor(self, interceptor: Option<Arc<dyn Interceptor>>) -> Self {
+        Router { interceptor, ..self }
+    }
+
     /// Sets the condition that closes long-lived streams. Applies to methods added after this call.
     pub fn stream_end(self, end: impl Fn(&HeaderMap) -> BoxFuture<'static, Error> + Send + Sync + 'static) -> Self {
         Router { stream_end: Arc::new(end), ..self }
@@ -312,6 +319,17 @@ impl Router {
     pub(super) fn call(self: &Arc<Self>, request: Request<RecvStream>, respond: SendResponse<Bytes>, open: OpenStream) -> CallFuture {
         let (head, body) = request.into_parts();
         if self.request_streams.iter().any(|path| path == head.uri.path()) {
+            if let Some(interference) = self.interceptor.as_ref().and_then(|interceptor| interceptor.intercept(head.uri.path(), None)) {
+                let router = self.clone();
+                return RequestBody::buffered(body, |body| {
+                    Box::pin(async move {
+                        match interference.run().await {
+                            Ok(()) => router.admit(head, body, respond, open).await,
+                            Err(status) => refuse(respond, StatusCode::OK, &status),
+                        }
+                    })
+                });
+            }
             return RequestBody::buffered(body, |body| self.admit(head, body, respond, open));
         }
         self.admit(head, RequestBody::Direct(body), respond, open)
@@ -357,9 +375,20 @@ impl Router {
         let span = if handler.is_some() && spans::are_enabled() { spans::of_grpc_call(head.uri.path(), &head.headers) } else { None };
         let call = match handler {
             Some(Handler::Direct(serve)) => {
+                let intercepted = self.interceptor.clone().map(|interceptor| Box::new((interceptor, head.uri.path().to_owned())));
                 let guard = self.guard.clone().filter(|_| caller != Caller::default());
                 let admitted = guard.map(|guard| Box::new(Admitted { caller, guard, path: head.uri.into_parts().path_and_query }));
-                serve(ServerCall { respond, body, headers: head.headers, admitted, is_late: false, deadline, limit: self.limit, open })
+                serve(ServerCall {
+                    respond,
+                    body,
+                    headers: head.headers,
+                    admitted,
+                    intercepted,
+                    is_late: false,
+                    deadline,
+                    limit: self.limit,
+                    open,
+                })
             }
             Some(Handler::Service(metrics)) => {
                 let mut request = Request::from_parts(head, body);

@@ -25,7 +25,7 @@ impl Api {
             self.member.leases.remaining(request.id).await
         };
         let remaining = remaining.await.map_err(|err| self.leaderless(err))?;
-        let found = lock(&self.member.machine.lessor).time_to_live(request.id, self.member.machine.now(), request.keys);
+        let found = lock(&self.member.machine.lessor).time_to_live(request.id, self.member.machine.expiry_time(), request.keys);
         let header = Some(self.member.header_now());
         // If only one of the two lookups above found the lease, it was granted or revoked between them.
         Ok(match found.filter(|_| remaining >= 0) {

@@ -55,6 +55,7 @@ use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use http::Request;
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
@@ -184,6 +185,16 @@ impl Listener {
             Err(err) if err.kind() == io::ErrorKind::AddrInUse => Listener::tcp(addr, shared).await,
             Err(_) => Listener::tcp((Ipv4Addr::UNSPECIFIED, addr.port()).into(), shared).await,
         }
+    }
+
+    /// Accepts on a socket that its owner keeps open.
+    ///
+    /// # Errors
+    /// `Io`.
+    #[cfg(feature = "testing")]
+    pub fn shared(listener: &std::net::TcpListener, tls: Option<Acceptor>) -> Result<Self> {
+        let copy = listener.try_clone().and_then(TcpListener::from_std).map_err(|err| Error::io("duplicate", "a listener", err))?;
+        Ok(Listener::Tcp(copy, tls.map_or(Security::Plain, Security::Tls)))
     }
 
     /// Enables TLS on this listener.
@@ -390,7 +401,13 @@ async fn accept(listener: Listener, limits: Arc<Limits>, app: App, connections: 
             continue;
         }
         let (security, usage, app, stop) = (listener.security(), ConnectionUsage::new(limits.clone()), app.clone(), stop.child_token());
-        if let Err(err) = connections.spawn(stream, |stream| connection(stream, security, usage, app, stop)) {
+        let dropped = app.grpc.as_ref().and_then(|router| Some(router.interceptor.as_ref()?.connections()));
+        let serve = |stream| connection(stream, security, usage, app, stop);
+        let spawned = match dropped {
+            Some(dropped) => connections.spawn(stream, |stream| dropped.run_until_cancelled_owned(Box::pin(serve(stream))).map(drop)),
+            None => connections.spawn(stream, serve),
+        };
+        if let Err(err) = spawned {
             tracing::warn!(error = %err, "failed to move a connection to its thread; closed it");
         }
     }

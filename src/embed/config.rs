@@ -227,6 +227,8 @@ pub struct EmbedConfig {
     /// certificates are set by the node. The default differs from [`Config::default`] in that history is compacted: a thousand revisions
     /// are kept. Defragmentation needs no schedule: the server reclaims space automatically.
     pub server: Config,
+    /// Set for the nodes of a test.
+    pub(crate) interceptor: Option<std::sync::Arc<dyn crate::api::intercept::Interceptor>>,
 }
 
 impl Default for EmbedConfig {
@@ -268,6 +270,7 @@ impl Default for EmbedConfig {
             namespace: String::new(),
             health_port: None,
             backup: None,
+            interceptor: None,
             server: Config {
                 auto_compaction_mode: AutoCompactionMode::Revision,
                 auto_compaction_retention: REVISIONS_KEPT.into(),

@@ -8,7 +8,7 @@
 //! # Invariants
 //! - Tasks and timers belong to the server's own runtimes: a caller may be on any executor, or on none.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -64,7 +64,8 @@ pub(crate) struct MemberOptions {
     /// Options for opening the history when a snapshot replaces the state.
     pub history: HistoryOptions,
     /// Where snapshots are stored while they are received.
-    pub member_dir: PathBuf,
+    /// `None` for a member in memory.
+    pub member_dir: Option<PathBuf>,
     /// Peer URLs of the other members in the configuration that this member started with.
     pub initial_peers: Vec<String>,
     /// Whether to reject membership changes that might cause the cluster to lose its quorum.
@@ -219,6 +220,12 @@ impl MemberContext {
     }
 
     // ---- Checks
+
+    /// Reads or writes a file of the `member` directory, on a thread that may block. `None` for a member in memory.
+    pub async fn with_dir<T: Send + 'static>(&self, work: impl FnOnce(&Path) -> Result<T> + Send + 'static) -> Result<Option<T>> {
+        let Some(dir) = self.options.member_dir.clone() else { return Ok(None) };
+        self.blocking(move || work(&dir).map(Some)).await?
+    }
 
     pub fn check_running(&self) -> Result<()> {
         if matches!(self.ended.has_changed(), Ok(false)) {

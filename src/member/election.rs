@@ -28,6 +28,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use openraft::async_runtime::watch::WatchReceiver;
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::context::MemberContext;
@@ -52,6 +53,8 @@ pub(crate) struct Election {
     ctx: Arc<MemberContext>,
     fitness: Arc<Fitness>,
     state: Mutex<State>,
+    /// Whether the wait after startup is skipped.
+    is_hurried: watch::Sender<bool>,
 }
 
 #[derive(Default)]
@@ -70,7 +73,13 @@ fn jitter(most: Duration) -> Duration {
 
 impl Election {
     pub(super) fn new(ctx: Arc<MemberContext>, fitness: Arc<Fitness>) -> Arc<Election> {
-        Arc::new(Election { ctx, fitness, state: Mutex::default() })
+        Arc::new(Election { ctx, fitness, state: Mutex::default(), is_hurried: watch::Sender::new(false) })
+    }
+
+    /// Stands at once, unless this member has heard a leader or voted since its start.
+    #[cfg(feature = "testing")]
+    pub fn hurry(&self) {
+        self.is_hurried.send_replace(true);
     }
 
     // ---- As a candidate
@@ -79,7 +88,7 @@ impl Election {
     pub(super) async fn run(self: Arc<Self>) {
         let (timeout, started) = (self.ctx.options.election_timeout, Instant::now());
         let (mut roles, mut links) = (self.ctx.leadership.roles(), self.ctx.network.transport.changes());
-        let mut spread = jitter(timeout / 4);
+        let (mut spread, mut is_hurried) = (jitter(timeout / 4), self.is_hurried.subscribe());
         // In a new single-member cluster, openraft has already started the first election.
         let has_begun = self
             .ctx
@@ -109,6 +118,7 @@ impl Election {
                 biased;
                 _ = roles.changed() => {}
                 _ = links.changed() => {}
+                _ = is_hurried.changed() => {}
                 () = sleep_until(due.map_or(recheck, |due| due.min(recheck))) => {}
             }
         }
@@ -136,6 +146,7 @@ impl Election {
         let due = match self.ctx.leadership.leader_lost().filter(|lost| Some(*lost) >= voted) {
             Some(lost) => lost,
             None if is_alone => voted.map_or(started, |voted| voted + wait),
+            None if heard.max(voted).is_none() && *self.is_hurried.borrow() => started,
             // Use a shorter wait after startup, because the cluster may have no leader yet.
             None => heard.max(voted).map_or(started + timeout * 3 / 8 + spread, |last| last + wait),
         };

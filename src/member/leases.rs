@@ -113,7 +113,7 @@ impl LeaseKeeper {
         if term != 0 {
             // Restart the clocks even if this member led before, because leaders of intervening terms may have renewed leases without its
             // knowledge.
-            lessor.promote(self.ctx.machine.now(), self.ctx.options.election_timeout);
+            lessor.promote(self.ctx.machine.expiry_time(), self.ctx.options.election_timeout);
             self.ctx.machine.leases_changed.notify_one();
         } else {
             lessor.demote();
@@ -182,7 +182,7 @@ impl LeaseKeeper {
         if lessor.is_primary() && !self.is_confirmed(asked) && !environment::has_fault(environment::Fault::UnsureRenewals) {
             return Err(ApplyError::TimeoutLeaderFail);
         }
-        let renewal = lessor.renew(id, self.ctx.machine.now());
+        let renewal = lessor.renew(id, self.ctx.machine.expiry_time());
         if let Ok(Renewal::Renewed { clear_checkpoint: false, .. }) = renewal {
             self.ctx.counters().leases_renewed.inc();
         }
@@ -239,7 +239,7 @@ impl LeaseKeeper {
     fn remaining_here(&self, id: i64, asked: Instant) -> Option<i64> {
         let lessor = lock(&self.ctx.machine.lessor);
         let leads = lessor.is_primary() && self.is_confirmed(asked);
-        leads.then(|| lessor.time_to_live(id, self.ctx.machine.now(), false).map_or(-1, |found| found.remaining))
+        leads.then(|| lessor.time_to_live(id, self.ctx.machine.expiry_time(), false).map_or(-1, |found| found.remaining))
     }
 
     // ---- For other members
@@ -301,7 +301,7 @@ impl LeaseKeeper {
                 let lessor = lock(&machine.lessor);
                 lessor.next_expiry().into_iter().chain(lessor.next_checkpoint()).min()
             };
-            let wait = next.map_or(Duration::from_secs(3600), |at| at.saturating_sub(machine.now()));
+            let wait = next.map_or(Duration::from_secs(3600), |at| at.saturating_sub(machine.expiry_time()));
             if wait.is_zero() {
                 // Do not use a timer here, because each grant would restart it, and a steady flow of grants would prevent expiry.
                 tokio::task::yield_now().await;
@@ -320,7 +320,7 @@ impl LeaseKeeper {
             }
             let (expired, stored, term) = {
                 let mut lessor = lock(&machine.lessor);
-                let (now, term) = (machine.now(), self.term.load(Ordering::Relaxed));
+                let (now, term) = (machine.expiry_time(), self.term.load(Ordering::Relaxed));
                 let expired = lessor.expired(now, REVOKE_MAX);
                 let checkpoints = lessor.checkpoints_due(now).into_iter().map(|(id, remaining_ttl)| LeaseCheckpoint { id, remaining_ttl });
                 let checkpoints: Vec<_> = checkpoints.collect();

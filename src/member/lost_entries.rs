@@ -77,7 +77,6 @@ impl LostEntries {
     }
 
     async fn store(&self, required: Option<LogId>) -> Result<()> {
-        let member_dir = self.ctx.options.member_dir.clone();
-        self.ctx.blocking(move || dir::set_lost_entries(&member_dir, required.map(|id| (*id.leader_id, id.index)))).await?
+        self.ctx.with_dir(move |member| dir::set_lost_entries(member, required.map(|id| (*id.leader_id, id.index)))).await.map(drop)
     }
 }

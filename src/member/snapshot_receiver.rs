@@ -150,7 +150,7 @@ impl SnapshotReceiver {
         let (dir, id) = (self.ctx.options.member_dir.clone(), request.id);
         let file = self.ctx.blocking(move || {
             drop(old);
-            SnapshotFile::create(&dir, id)
+            dir.map_or_else(SnapshotFile::in_memory, |dir| SnapshotFile::create(&dir, id))
         });
         let file = Arc::new(file.await??);
         let transfer = self.ctx.counters().peers.get(self.ctx.leadership.leader()).map(|leader| leader.begin_receiving());

@@ -101,7 +101,7 @@ impl Users {
         let token = token.strip_prefix("Bearer ").unwrap_or(token);
         match &*self.ctx.options.users.tokens {
             TokenProvider::Jwt(jwt) => {
-                let now = SystemTime::now();
+                let now = SystemTime::now() + self.ctx.machine.skipped();
                 let claims =
                     if can_wait { jwt.verify(token, now) } else { jwt.remembered(token, now).map_err(|_| Unidentified::NotVerified)? };
                 claims.map(|claims| Caller::user(claims.user, claims.revision)).ok_or(Unidentified::InvalidToken)
@@ -110,13 +110,13 @@ impl Users {
             TokenProvider::Simple { ttl } => {
                 let Some(token) = ParsedToken::parse(token) else { return Err(Unidentified::InvalidToken) };
                 let machine = &self.ctx.machine;
-                match machine.tokens.user(&token, machine.now(), *ttl) {
+                match machine.tokens.user(&token, machine.expiry_time(), *ttl) {
                     Some(user) => Ok(Caller::user(user, revision)),
                     None if machine.applied_log_id().is_none_or(|applied| applied.index < token.index) => {
                         Err(Unidentified::NotApplied(token.index))
                     }
                     // The login may have been applied since the first lookup.
-                    None => match machine.tokens.user(&token, machine.now(), *ttl) {
+                    None => match machine.tokens.user(&token, machine.expiry_time(), *ttl) {
                         Some(user) => Ok(Caller::user(user, revision)),
                         None => Err(Unidentified::InvalidToken),
                     },
@@ -188,8 +188,8 @@ impl Users {
             match &*self.ctx.options.users.tokens {
                 // Signing can take milliseconds, too long for this thread.
                 TokenProvider::Jwt(jwt) => {
-                    let jwt = jwt.clone();
-                    return self.ctx.blocking(move || jwt.sign(&name, revision, SystemTime::now())).await?;
+                    let (jwt, now) = (jwt.clone(), SystemTime::now() + self.ctx.machine.skipped());
+                    return self.ctx.blocking(move || jwt.sign(&name, revision, now)).await?;
                 }
                 TokenProvider::Nothing => return Err(ApplyError::AuthFailed.into()),
                 TokenProvider::Simple { .. } => {}
@@ -293,8 +293,7 @@ impl Users {
         };
         let members = unsure.iter().filter_map(|id| Some((*id, membership.get_node(id)?)));
         try_join_all(members.map(|(id, member)| self.check_member(id, member))).await?;
-        let member_dir = self.ctx.options.member_dir.clone();
-        self.ctx.blocking(move || dir::upgrade(&member_dir)).await?
+        self.ctx.with_dir(dir::upgrade).await.map(drop)
     }
 
     async fn check_member(&self, id: u64, member: &Member) -> Result<()> {

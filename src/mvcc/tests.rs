@@ -290,7 +290,7 @@ impl Script {
 }
 
 fn run_scripts(area: &str) {
-    crate::testing::run_scripts(area, |_| {
+    crate::golden::run_scripts(area, |_| {
         let mut script = Script::new();
         move |command: &[&str]| {
             let lines = script.run(command);

@@ -246,7 +246,7 @@ impl StateMachine {
         let hash = TokenHash::try_from(login.token_hash.as_ref()).map_err(|_| ApplyError::InvalidAuthToken)?;
         // The index of this entry, which follows the last fully applied one.
         let index = lock(&self.applied).log_id.map_or(0, |applied| applied.index) + 1;
-        self.tokens.insert(hash, login.user.clone(), index, self.now());
+        self.tokens.insert(hash, login.user.clone(), index, self.expiry_time());
         Ok(DONE)
     }
 
@@ -296,7 +296,7 @@ impl StateMachine {
     fn grant(&self, id: i64, ttl: i64) -> Result<Reply> {
         let (ttl, lease) = {
             let mut lessor = lock(&self.lessor);
-            let ttl = lessor.grant(id, ttl, self.now())?;
+            let ttl = lessor.grant(id, ttl, self.expiry_time())?;
             (ttl, lessor.lease(id))
         };
         if let Some(lease) = lease {

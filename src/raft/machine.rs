@@ -9,7 +9,7 @@
 //! reader keeps the old store and its files alive until it is done.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, RwLock};
 use std::time::Duration;
 
@@ -67,6 +67,8 @@ pub(crate) struct StateMachine {
     /// The version that all members support, once they have agreed on one.
     pub(super) cluster_version: Mutex<Option<Bytes>>,
     clock: Clock,
+    /// See [`StateMachine::skipped`], in nanoseconds.
+    skipped: AtomicU64,
     /// An entry that takes longer than this to apply is logged.
     pub(super) slow: Duration,
     pub(super) slow_log: LogLimiter,
@@ -157,6 +159,7 @@ impl StateMachine {
             members: Mutex::new(members),
             cluster_version: Mutex::new(cluster_version),
             clock,
+            skipped: AtomicU64::new(0),
             slow,
             slow_log: LogLimiter::default(),
             applied: Mutex::new(position.clone()),
@@ -360,6 +363,22 @@ impl StateMachine {
     /// Monotonic time since the server's start.
     pub fn now(&self) -> Duration {
         (self.clock)()
+    }
+
+    /// The time by which leases and tokens expire.
+    pub fn expiry_time(&self) -> Duration {
+        self.now() + self.skipped()
+    }
+
+    /// The time that a test has skipped. It ages leases and tokens, and nothing else.
+    pub fn skipped(&self) -> Duration {
+        Duration::from_nanos(self.skipped.load(Ordering::Relaxed))
+    }
+
+    #[cfg(feature = "testing")]
+    pub fn set_skipped(&self, nanos: u64) {
+        self.skipped.store(nanos, Ordering::Relaxed);
+        self.leases_changed.notify_one();
     }
 
     /// Checks that leases and keys point at each other.

@@ -134,6 +134,7 @@ impl OutgoingSnapshot {
 pub(crate) struct SnapshotFile {
     path: PathBuf,
     file: File,
+    is_in_memory: bool,
 }
 
 impl SnapshotFile {
@@ -144,7 +145,14 @@ impl SnapshotFile {
         let mut options = OpenOptions::new();
         let opened = options.create(true).truncate(true).write(true).mode(0o600).open(&path);
         let file = opened.map_err(|err| Error::io("create the snapshot file", &path, err))?;
-        Ok(SnapshotFile { path, file })
+        Ok(SnapshotFile { path, file, is_in_memory: false })
+    }
+
+    /// # Errors
+    /// `Io`.
+    pub fn in_memory() -> Result<SnapshotFile> {
+        let (file, path) = crate::storage::files::in_memory("snapshot")?;
+        Ok(SnapshotFile { path, file, is_in_memory: true })
     }
 
     pub fn path(&self) -> &Path {
@@ -162,7 +170,8 @@ impl SnapshotFile {
 
 impl Drop for SnapshotFile {
     fn drop(&mut self) {
-        if let Err(err) = std::fs::remove_file(&self.path)
+        if !self.is_in_memory
+            && let Err(err) = std::fs::remove_file(&self.path)
             && err.kind() != std::io::ErrorKind::NotFound
         {
             tracing::warn!(path = %self.path.display(), error = %err, "cannot remove a received snapshot; the next start tries again");

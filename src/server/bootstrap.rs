@@ -43,6 +43,9 @@ pub(crate) enum Origin {
     Founder,
     /// The identity was assigned by the embedded servers that added this member.
     Promoted(Promotion),
+    /// The member belongs to the test server.
+    #[cfg(feature = "testing")]
+    Memory(super::MemoryMember),
 }
 
 /// How the ids of initial members and of their cluster are derived.

@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::gauges::{alarms, gauges};
 use super::status::MemberStatus;
-use super::{DRAIN, NodeHooks, OpenMember, lock};
+use super::{DRAIN, NodeHooks, OpenMember, Origin, lock};
 use crate::api::http::{Access, Checks, Http, StatusPage, Versions};
 use crate::api::maintenance::SNAPSHOTS_MAX;
 use crate::api::services::router;
@@ -55,7 +55,13 @@ impl Listeners {
 
 impl OpenMember {
     /// Opens the listeners and begins to serve.
-    pub(super) async fn listen(&self, config: &Config, node: Option<&NodeHooks>, stop: &CancellationToken) -> Result<Listeners> {
+    pub(super) async fn listen(
+        &self,
+        config: &Config,
+        node: Option<&NodeHooks>,
+        origin: &Origin,
+        stop: &CancellationToken,
+    ) -> Result<Listeners> {
         let shared = config.socket_reuse_port;
         let threads = Arc::new(ConnectionThreads::start(&config.name, config.threads())?);
         if node.is_some() {
@@ -65,10 +71,22 @@ impl OpenMember {
         let bind = async |urls, tls, setting| bind_all(urls, tls, shared, offers_tls).await.map_err(|error| error.of_setting(setting));
         let (for_clients, for_peers) =
             if node.is_some() { ("KV_CLIENT_PORT", "KV_PEER_PORT") } else { ("listen-client-urls", "listen-peer-urls") };
-        let clients = bind(&config.listen_client_urls, &self.tls.client, for_clients).await?;
+        let (clients, peers, interceptor) = match origin {
+            #[cfg(feature = "testing")]
+            Origin::Memory(memory) => (
+                vec![Listener::shared(&memory.client_listener, self.tls.client.clone())?],
+                vec![Listener::shared(&memory.peer_listener, None)?],
+                Some(memory.interceptor.clone()),
+            ),
+            _ => (
+                bind(&config.listen_client_urls, &self.tls.client, for_clients).await?,
+                bind(&config.listen_peer_urls, &self.tls.peer, for_peers).await?,
+                node.and_then(|node| node.interceptor.clone()),
+            ),
+        };
+        interceptor.iter().for_each(|interceptor| interceptor.attach(&self.member));
         let https = bind(&config.listen_client_http_urls, &self.tls.client, "listen-client-http-urls").await?;
         let metrics_only = bind(&config.listen_metrics_urls, &self.tls.client, "listen-metrics-urls").await?;
-        let peers = bind(&config.listen_peer_urls, &self.tls.peer, for_peers).await?;
         let peer_addrs = addrs_of(&config.listen_peer_urls, &peers);
         let client_addrs = addrs_of(&config.listen_client_urls, &clients);
         let bound = config.listen_client_urls.iter().zip(&clients);
@@ -95,7 +113,7 @@ impl OpenMember {
         metrics.set_alarm_source(alarms(&self.member));
         let versions = Versions { server: ETCD_VERSION, cluster: STORAGE_VERSION, storage: STORAGE_VERSION };
         let grpc = router(&api, config.warning_unary_request_duration, &metrics)?;
-        let grpc = Arc::new(lock::add_methods(grpc, &api));
+        let grpc = Arc::new(lock::add_methods(grpc, &api).interceptor(interceptor));
         let http = |hosts: &[String]| {
             let access = Access { origins: config.cors.clone(), hosts: hosts.to_vec() };
             Http::new(self.member.clone(), metrics.clone(), versions).with_access(access)

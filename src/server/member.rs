@@ -45,8 +45,8 @@ pub(crate) struct MemberParts {
     pub metrics: Arc<Metrics>,
     pub history: HistoryOptions,
     pub clock: Clock,
-    /// Where snapshots are stored while they are received.
-    pub member_dir: PathBuf,
+    /// Where snapshots are stored while they are received; `None` for a member in memory.
+    pub member_dir: Option<PathBuf>,
     /// The data directory; `None` in a simulation.
     pub dir: Option<DataDir>,
     pub tls: Tls,
@@ -74,6 +74,10 @@ impl OpenMember {
         origin: &Origin,
         given_up: &(dyn Fn() -> bool + Sync),
     ) -> Result<OpenMember> {
+        #[cfg(feature = "testing")]
+        if let Origin::Memory(memory) = origin {
+            return memory.open(config).await;
+        }
         // Load these first, because an error in the configuration must not leave anything behind.
         let uses_files = node_tls.is_none();
         let mut tls = node_tls.map_or_else(|| Tls::open(config), Ok)?;
@@ -100,8 +104,8 @@ impl OpenMember {
                     let (peers, identity) = tokio::join!(peers, Self::identify(config, IdScheme::Sha1, &connector, given_up));
                     peers.and(identity)?
                 }
-                Origin::Founder => Self::identify(config, IdScheme::Sha256, &connector, given_up).await?,
                 Origin::Promoted(promotion) => join_promoted(config, promotion, &connector, given_up).await?,
+                _ => Self::identify(config, IdScheme::Sha256, &connector, given_up).await?,
             })?;
         }
         let mut identity = dir.identity().cloned().ok_or_else(|| Error::Failed("the data directory has no identity".into()))?;
@@ -166,7 +170,7 @@ impl OpenMember {
             // The first start was interrupted, and the cluster has yet to be bootstrapped.
             discovered = discover(config, given_up).await?;
         }
-        let (member_dir, dir) = (dir.member().to_owned(), Some(dir));
+        let (member_dir, dir) = (Some(dir.member().to_owned()), Some(dir));
         let config = discovered.as_ref().unwrap_or(config);
         Self::assemble(config, MemberParts { identity, wal, machine, metrics, history, clock, member_dir, dir, tls, tokens }).await
     }
@@ -199,7 +203,7 @@ impl OpenMember {
             return Err(Error::Removed);
         }
 
-        let lost_entries = lost_entries(&member_dir)?;
+        let lost_entries = member_dir.as_deref().map(lost_entries).transpose()?.flatten();
         let compacted_at = Arc::new(AtomicU64::new(0));
         let (health, durable) = (watch::Sender::new(Health::Running), watch::Sender::new(0));
         let events = StorageEvents { machine: machine.clone(), health, durable, compacted_at: compacted_at.clone() };
@@ -304,7 +308,7 @@ fn initial_membership(config: &Config, identity: &Identity) -> Result<BTreeMap<u
 }
 
 /// A barrier that delays writing the state until everything appended to the log is durable.
-fn log_barrier_of(wal: &Arc<Wal>) -> LogBarrier {
+pub(super) fn log_barrier_of(wal: &Arc<Wal>) -> LogBarrier {
     let wal = wal.clone();
     LogBarrier(Arc::new(move || {
         let (done, wait) = std::sync::mpsc::sync_channel(1);

@@ -163,6 +163,17 @@ pub(crate) fn list_with_prefix(dir: &Path, prefix: &str) -> Result<Vec<(String, 
     list().map_err(|err| Error::io("list", dir, err))
 }
 
+/// Creates a file in memory, and returns it with a path at which this user's processes can open it. It disappears when it is closed.
+///
+/// # Errors
+/// `Io`.
+pub(crate) fn in_memory(name: &str) -> Result<(fs::File, PathBuf)> {
+    let file = rustix::fs::memfd_create(name, rustix::fs::MemfdFlags::CLOEXEC).map_err(|err| Error::io("create", name, err.into()))?;
+    let process = fs::canonicalize("/proc/self").map_err(|err| Error::io("resolve", "/proc/self", err))?;
+    let path = process.join(format!("fd/{}", std::os::fd::AsRawFd::as_raw_fd(&file)));
+    Ok((file.into(), path))
+}
+
 /// Moves files into a directory, which is created if there are any.
 ///
 /// # Errors

@@ -65,6 +65,8 @@
 mod disk;
 mod frame;
 mod index;
+#[cfg(feature = "testing")]
+mod memory;
 mod read;
 mod recover;
 #[cfg(any(test, feature = "simulation"))]
@@ -92,6 +94,8 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+#[cfg(feature = "testing")]
+pub(crate) use memory::MemoryDisk;
 pub(crate) use recover::is_segment_name;
 
 /// The file that identifies the owning member of a log outside the data directory. It is stored next to the segments.

@@ -89,11 +89,13 @@ pub fn optional_reference() -> Option<Reference> {
 pub enum Kind {
     Etcd(PathBuf),
     Quorate(PathBuf),
+    /// `quorate test-server`, which has no directory, and whose member is stopped and started through its control API.
+    TestServer(PathBuf),
 }
 
 impl Kind {
-    /// The program under test: the package's own binary, or the one that `QUORATE_BIN` names. With `QUORATE_SUBJECT=etcd`, or if there is no
-    /// such binary, it is a second etcd, which requires the [`reference`].
+    /// The program under test: the package's own binary, or the one that `QUORATE_BIN` names. With `QUORATE_SUBJECT=etcd`, or if there is
+    /// no such binary, it is a second etcd, which requires the [`reference`].
     pub fn subject() -> Kind {
         let etcd = || Kind::Etcd(reference().etcd);
         if std::env::var("QUORATE_SUBJECT").is_ok_and(|v| v == "etcd") {
@@ -111,7 +113,7 @@ impl Kind {
 
     pub fn program(&self) -> &Path {
         match self {
-            Kind::Etcd(path) | Kind::Quorate(path) => path,
+            Kind::Etcd(path) | Kind::Quorate(path) | Kind::TestServer(path) => path,
         }
     }
 }
@@ -129,6 +131,7 @@ pub struct Process {
     flags: Vec<String>,
     dir: TempDir,
     child: Option<Child>,
+    test_server: Option<harness::TestServer>,
 }
 
 impl Process {
@@ -150,7 +153,15 @@ impl Process {
             flags.chain(["--client-cert-auth".to_owned()]).collect()
         });
         let tls_flags: Vec<String> = tls_flags.unwrap_or_default();
-        let mut member = Process { kind, name, client_port: 0, peer_port: 0, tls_port: 0, tls_flags, flags, dir, child: None };
+        let mut member =
+            Process { kind, name, client_port: 0, peer_port: 0, tls_port: 0, tls_flags, flags, dir, child: None, test_server: None };
+        if let Kind::TestServer(binary) = &member.kind {
+            let flags: Vec<_> = ["--"].into_iter().chain(member.flags.iter().map(String::as_str)).collect();
+            let server = harness::TestServer::start(binary, &flags);
+            (member.name, member.client_port) = ("member-0".into(), server.client(0).address().port());
+            member.test_server = Some(server);
+            return member;
+        }
         member.launch(true).await;
         member
     }
@@ -159,6 +170,17 @@ impl Process {
     pub async fn restart(&mut self) {
         assert!(self.child.is_none(), "restart of a running member");
         self.launch(false).await;
+    }
+
+    /// Stops the member, and starts it again on the same data.
+    pub async fn stop_and_restart(&mut self) {
+        match &self.test_server {
+            Some(server) => ["/stop", "/start"].into_iter().for_each(|path| drop(server.control(path, r#"{"member": 0}"#))),
+            None => {
+                self.stop().await;
+                self.restart().await;
+            }
+        }
     }
 
     /// Starts a stopped member again; returns false if it exits before it responds.

@@ -6,12 +6,14 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
+use futures_util::future::BoxFuture;
 use h2::server::SendResponse;
 use h2::{Reason, SendStream};
 use http::{HeaderMap, HeaderValue, StatusCode};
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
+use super::super::intercept::{Interceptor, Interference};
 use super::super::limits::{OpenStream, PartialBytes};
 use super::super::status;
 use super::format::{PREFIX, add_status, refuse, trailers_ok, undecodable};
@@ -56,6 +58,8 @@ pub(super) struct ServerCall {
     pub headers: HeaderMap,
     /// The caller and its credentials; `None` for an anonymous caller. Boxed to keep each call's future small.
     pub admitted: Option<Box<Admitted>>,
+    /// The test server's interceptor, and the method's path.
+    pub intercepted: Option<Box<(std::sync::Arc<dyn Interceptor>, String)>>,
     /// Whether the message arrived later than the headers.
     pub is_late: bool,
     pub deadline: Option<Instant>,
@@ -77,6 +81,7 @@ impl ServerCall {
         E: Into<Failure>,
     {
         let message = self.receive(in_flight).await?;
+        let after = if self.intercepted.is_some() { self.intercept(&message).await? } else { None };
         let request = Req::decode(message).map_err(undecodable)?;
         let mut admitted = self.admitted.take();
         let caller = admitted.as_mut().map(|admitted| std::mem::take(&mut admitted.caller)).unwrap_or_default();
@@ -86,7 +91,29 @@ impl ServerCall {
             Box::pin(info.identify_again()).await?;
         }
         let handling = pin!(handler(info, request));
-        self.until_reset(handling).await?.map_err(Into::into)
+        match after {
+            None => self.until_reset(handling).await?.map_err(Into::into),
+            Some(after) => {
+                // The test server's faults that follow the execution always end in an error.
+                drop(self.until_reset(handling).await?);
+                Err(self.interfere(*after).await.err().unwrap_or(Failure::Reset))
+            }
+        }
+    }
+
+    /// Runs the fault for this request, if it precedes the execution. Returns it if it follows.
+    fn intercept(&mut self, message: &[u8]) -> BoxFuture<'_, Result<Option<Box<Interference>>, Failure>> {
+        let found = self.intercepted.take().and_then(|intercepted| intercepted.0.intercept(&intercepted.1, Some(message)));
+        Box::pin(async move {
+            match found {
+                Some(before) if !before.is_after => self.interfere(before).await.map(|()| None),
+                after => Ok(after.map(Box::new)),
+            }
+        })
+    }
+
+    fn interfere(&mut self, interference: Interference) -> BoxFuture<'_, Result<(), Failure>> {
+        Box::pin(async move { Ok(self.until_reset(pin!(interference.run())).await??) })
     }
 
     async fn receive(&mut self, in_flight: &InFlight) -> Result<Bytes, Failure> {

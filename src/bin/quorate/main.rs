@@ -1,7 +1,7 @@
 //! The binary: it starts a [`Server`] as configured by flags, environment variables or a file, or runs one of its commands.
 //!
 //! `quorate backup`, `restore`, `import` and `inspect` are in `backups.rs`, `quorate embed` in `embedding.rs`, `quorate node` in
-//! `nodes.rs`.
+//! `nodes.rs`, `quorate test-server` in `test_server.rs`.
 //!
 //! Exit codes: 0 after help, version, a shutdown requested by SIGTERM or SIGINT, or the removal of the member from its cluster; 1 if the
 //! server failed to start or failed later; 2 if the configuration is invalid, before anything was changed. A second signal exits
@@ -13,6 +13,7 @@ mod embedding;
 mod logging;
 mod nodes;
 mod systemd;
+mod test_server;
 
 use std::io::Write;
 use std::process::ExitCode;
@@ -52,6 +53,9 @@ fn main() -> ExitCode {
     let first = args.next();
     if first.as_ref().is_some_and(|first| first == "node") {
         return nodes::run(&args.map(|arg| arg.to_string_lossy().into_owned()).collect::<Vec<_>>());
+    }
+    if first.as_ref().is_some_and(|first| first == "test-server") {
+        return test_server::run(args);
     }
     if first.is_some_and(|first| first == "embed") {
         return match args.next() {

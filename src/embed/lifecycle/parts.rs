@@ -181,7 +181,7 @@ impl NodeParts {
         }
         let (report, tls) = (Arc::downgrade(report), node.dialer.tls.as_ref().map(|tls| tls.for_server()).transpose()?);
         let notes = Arc::new(move || report.upgrade().map(|report| report.notes()).unwrap_or_default());
-        let hooks = NodeHooks { handler: exchange::handler(node), tls, notes };
+        let hooks = NodeHooks { handler: exchange::handler(node), tls, notes, interceptor: config.interceptor.clone() };
         let own = config.peer_url()?;
         let origin = grant.map_or(Origin::Founder, |grant| Origin::Promoted(promotion(config, grant, &known, &own)));
         if let Some(port) = self.bootstrap_port.take() {

@@ -59,8 +59,7 @@ impl ClusterMembership {
     /// Lists the members for another member, or for a node that is about to join.
     pub async fn serve_members(&self, request: MembersRequest) -> Result<MembersResponse> {
         if request.users_follow {
-            let member_dir = self.ctx.options.member_dir.clone();
-            self.ctx.blocking(move || dir::upgrade(&member_dir)).await??;
+            self.ctx.with_dir(dir::upgrade).await?;
         }
         let newest = request.newest && matches!(self.ctx.within(LEADER_WAIT, self.reads.barrier()).await, Ok(Ok(())));
         let (members, applied) = (self.members().1, Some(self.ctx.machine.applied_log_id().map_or(0, |id| id.index)));
@@ -93,9 +92,9 @@ impl ClusterMembership {
     /// Publishes this member's name and client URLs through the log, unless it is the only member. A member that was added as a voter first
     /// waits for its promotion, because published members count as started.
     pub async fn publish(self: Arc<Self>, client_urls: Vec<String>) {
-        let (id, machine, member_dir) = (self.ctx.id(), &self.ctx.machine, self.ctx.options.member_dir.clone());
+        let (id, machine) = (self.ctx.id(), &self.ctx.machine);
         // If the marker cannot be read, publish `false`. The other members then ask this member directly whether it supports users.
-        let knows_users = self.ctx.blocking(move || dir::is_upgraded(&member_dir)).await.is_ok_and(|known| known.unwrap_or(false));
+        let knows_users = self.ctx.with_dir(dir::is_upgraded).await.is_ok_and(|known| known.unwrap_or(true));
         let (name, incarnation) = (self.ctx.identity.name.clone(), self.ctx.identity.incarnation);
         let own = MemberAttributes { id, name, client_urls, incarnation, knows_users };
         let (mut metrics, mut is_proposed) = (self.ctx.raft.metrics(), false);

@@ -203,6 +203,19 @@ impl WatchHub {
         }
     }
 
+    /// Makes all watches lag behind the last compaction, so that they are canceled.
+    #[cfg(feature = "testing")]
+    pub fn rewind_all(&self) {
+        let registry = lock(&self.registry);
+        for queue in registry.sessions.values() {
+            let mut state = lock(&queue.state);
+            state.mark_all_behind(registry.published);
+            state.behind.values_mut().for_each(|next| *next = 0);
+            drop(state);
+            queue.waker.wake();
+        }
+    }
+
     /// Wakes all sessions, including those with nothing queued.
     pub fn wake_all(&self) {
         lock(&self.registry).sessions.values().for_each(|queue| queue.waker.wake());

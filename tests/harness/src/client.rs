@@ -39,6 +39,11 @@ pub struct Client {
 }
 
 impl Client {
+    /// A client of a server that the harness has not started, on this machine's network.
+    pub fn at(address: SocketAddr) -> Client {
+        Client::new(Host::shared(), address)
+    }
+
     pub(crate) fn new(host: Host, address: SocketAddr) -> Client {
         let connector_host = host.clone();
         let connector = tower::service_fn(move |_| {

@@ -42,6 +42,7 @@ mod network;
 mod probe;
 mod process;
 mod syncs;
+mod test_server;
 mod volume;
 
 pub use binary::Version;
@@ -56,3 +57,4 @@ pub use network::{Link, Network};
 pub use probe::Probe;
 pub use process::Process;
 pub use syncs::{Disk, Syncs};
+pub use test_server::TestServer;

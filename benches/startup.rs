@@ -1,0 +1,119 @@
+//! The cost of a store for a test: `quorate test-server` beside `etcd --unsafe-no-fsync`, in alternating rounds.
+//!
+//! ```text
+//! QUORATE_REFERENCE_DIR=DIR cargo bench --bench startup -- [ROUNDS]
+//! ```
+//!
+//! A start lasts from the creation of the processes to the response to the first put. `QUORATE_BIN` names another binary.
+#![forbid(unsafe_code)]
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use harness::{Client, TestServer, free_addresses};
+
+/// Long enough for the background work of a start to end.
+const SETTLE: Duration = Duration::from_secs(2);
+const RESETS: u32 = 20;
+
+/// The samples of each figure, by figure and program.
+#[derive(Default)]
+struct Samples(BTreeMap<String, BTreeMap<&'static str, Vec<f64>>>);
+
+impl Samples {
+    fn add(&mut self, figure: String, program: &'static str, value: f64) {
+        self.0.entry(figure).or_default().entry(program).or_default().push(value);
+    }
+
+    /// Records a start that has just ended, and the processes' usage once they are idle.
+    async fn add_start(&mut self, program: &'static str, members: usize, began: Instant, pids: &[u32]) {
+        self.add(format!("{members}: start to first write, ms"), program, began.elapsed().as_secs_f64() * 1e3);
+        self.add(format!("{members}: CPU until then, ms"), program, pids.iter().map(|pid| cpu_ms(*pid)).sum());
+        tokio::time::sleep(SETTLE).await;
+        let total = |file, field| pids.iter().map(|pid| field_of(*pid, file, field)).sum::<f64>();
+        self.add(format!("{members}: resident when idle, MB"), program, total("status", "VmRSS:") * 1024.0 / 1e6);
+        self.add(format!("{members}: written to disk, MB"), program, total("io", "write_bytes:") / 1e6);
+    }
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() {
+    let rounds = std::env::args().find_map(|arg| arg.parse().ok()).unwrap_or(7);
+    let etcd = PathBuf::from(std::env::var_os("QUORATE_REFERENCE_DIR").expect("set QUORATE_REFERENCE_DIR")).join("etcd");
+    let quorate = PathBuf::from(std::env::var_os("QUORATE_BIN").unwrap_or_else(|| env!("CARGO_BIN_EXE_quorate").into()));
+    let mut samples = Samples::default();
+    for members in (0..rounds).flat_map(|_| [1, 3]) {
+        measure_members(&mut samples, "etcd", &etcd, members, &["--unsafe-no-fsync"]).await;
+        measure_test_server(&mut samples, &quorate, members).await;
+        measure_members(&mut samples, "ordinary", &quorate, members, &[]).await;
+    }
+    println!("members: figure, as the median of {rounds} rounds (range), and its ratio to etcd's");
+    for (figure, programs) in &mut samples.0 {
+        programs.values_mut().for_each(|values| values.sort_by(f64::total_cmp));
+        println!("{figure}");
+        for (program, values) in &*programs {
+            let (median, of_etcd) = (values[rounds / 2], programs.get("etcd").map(|values| values[rounds / 2]));
+            let ratio = of_etcd.map(|of_etcd| format!("{:.3}", median / of_etcd)).unwrap_or_default();
+            println!("    {program:12} {median:8.2} ({:.2} to {:.2})  {ratio}", values[0], values[rounds - 1]);
+        }
+    }
+}
+
+async fn measure_test_server(samples: &mut Samples, binary: &Path, members: usize) {
+    let began = Instant::now();
+    let server = TestServer::start(binary, &["--members", &members.to_string()]);
+    first_put(server.client(0).address()).await;
+    samples.add_start("test-server", members, began, &[server.child.id()]).await;
+    let mut took = Duration::ZERO;
+    for _ in 0..RESETS {
+        first_put(server.client(0).address()).await;
+        let began = Instant::now();
+        server.control("/reset", "");
+        took += began.elapsed();
+    }
+    samples.add(format!("{members}: reset, ms"), "test-server", (took / RESETS).as_secs_f64() * 1e3);
+}
+
+async fn measure_members(samples: &mut Samples, program: &'static str, binary: &Path, members: usize, flags: &[&str]) {
+    let (dir, addresses) = (tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory"), free_addresses(2 * members));
+    let cluster: Vec<_> = (0..members).map(|at| format!("m{at}=http://{}", addresses[members + at])).collect();
+    let spawn = |at: usize| {
+        let mut command = Command::new(binary);
+        command.args([format!("--name=m{at}"), format!("--initial-cluster={}", cluster.join(","))]).args(flags);
+        command.args(["listen-client-urls", "advertise-client-urls"].map(|flag| format!("--{flag}=http://{}", addresses[at])));
+        command
+            .args(["listen-peer-urls", "initial-advertise-peer-urls"].map(|flag| format!("--{flag}=http://{}", addresses[members + at])));
+        command.current_dir(&dir).stderr(Stdio::null()).spawn().expect("the program starts")
+    };
+    let began = Instant::now();
+    let children: Vec<Child> = (0..members).map(spawn).collect();
+    first_put(addresses[0]).await;
+    samples.add_start(program, members, began, &children.iter().map(Child::id).collect::<Vec<_>>()).await;
+    for mut child in children {
+        child.kill().and_then(|()| child.wait()).expect("the process is our child");
+    }
+}
+
+async fn first_put(address: SocketAddr) {
+    let (client, began) = (Client::at(address), Instant::now());
+    while let Err(status) = client.put("key", "value").await {
+        assert!(began.elapsed() < Duration::from_secs(60), "{status}");
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+}
+
+/// The CPU time of a process's live threads.
+fn cpu_ms(pid: u32) -> f64 {
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task")).expect("the process runs").flatten();
+    let nanos =
+        |thread: std::fs::DirEntry| std::fs::read_to_string(thread.path().join("schedstat")).ok()?.split(' ').next()?.parse::<f64>().ok();
+    threads.filter_map(nanos).sum::<f64>() / 1e6
+}
+
+fn field_of(pid: u32, file: &str, field: &str) -> f64 {
+    let text = std::fs::read_to_string(format!("/proc/{pid}/{file}")).expect("the process runs");
+    text.lines().find_map(|line| line.strip_prefix(field)?.split_whitespace().next()?.parse().ok()).expect("the field exists")
+}

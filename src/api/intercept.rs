@@ -1,0 +1,45 @@
+//! The points at which the test server interferes with a member's clients. An ordinary member has no [`Interceptor`].
+
+use std::panic::RefUnwindSafe;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio_util::sync::CancellationToken;
+
+use crate::error::ApplyError;
+use crate::member::Member;
+
+pub(crate) trait Interceptor: std::fmt::Debug + RefUnwindSafe + Send + Sync {
+    /// Called at each start of a member, before it serves.
+    fn attach(&self, member: &Arc<Member>);
+
+    /// The fault for a call, if any. `request` is the encoded message; `None` for a stream of requests.
+    fn intercept(&self, path: &str, request: Option<&[u8]>) -> Option<Interference>;
+
+    /// A token that is cancelled to close the client connections that are open now.
+    fn connections(&self) -> CancellationToken;
+}
+
+/// A delay, and then perhaps an error.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Interference {
+    pub delay: Duration,
+    pub error: Option<ApplyError>,
+    /// Whether they follow the execution of the request, instead of preceding it.
+    pub is_after: bool,
+}
+
+impl Interference {
+    pub(super) async fn run(self) -> Result<(), tonic::Status> {
+        if !self.delay.is_zero() {
+            tokio::time::sleep(self.delay).await;
+        }
+        self.error.map_or(Ok(()), |error| Err(super::status(error.into())))
+    }
+}
+
+impl PartialEq for dyn Interceptor {
+    fn eq(&self, other: &Self) -> bool {
+        std::ptr::addr_eq(self, other)
+    }
+}

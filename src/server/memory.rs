@@ -1,0 +1,66 @@
+//! A member without files, for the test server. Only the log's disk and the state's backend differ from those of an ordinary member.
+
+use std::net::TcpListener;
+use std::sync::Arc;
+
+use super::bootstrap::{IdScheme, bootstrap_identity};
+use super::member::{MemberParts, OpenMember, log_barrier_of};
+use super::state::{OpenError, check_log_matches, load_state_machine};
+use crate::api::intercept::Interceptor;
+use crate::auth::TokenProvider;
+use crate::config::{Config, ETCD_VERSION};
+use crate::error::Result;
+use crate::metrics::Metrics;
+use crate::raft::machine::Clock;
+use crate::storage::dir::Identity;
+use crate::storage::history::HistoryOptions;
+use crate::storage::mem::Mem;
+use crate::storage::wal::MemoryDisk;
+use crate::tls::Tls;
+
+/// The counterpart of a data directory. It outlives the server, and one server uses it at a time.
+#[derive(Default)]
+pub(crate) struct MemoryData {
+    log: Arc<MemoryDisk>,
+    state: Mem,
+}
+
+impl MemoryData {
+    /// An independent copy. No server may be using the data.
+    pub fn copy(&self) -> MemoryData {
+        MemoryData { log: Arc::new(self.log.copy()), state: Mem::with(self.state.reopened().dump()) }
+    }
+}
+
+/// The resources that the test server lends to a member.
+#[derive(Clone)]
+pub(crate) struct MemoryMember {
+    pub data: Arc<MemoryData>,
+    /// Non-blocking sockets. They stay open across a restart, so that clients wait instead of backing off.
+    pub client_listener: Arc<TcpListener>,
+    pub peer_listener: Arc<TcpListener>,
+    pub interceptor: Arc<dyn Interceptor>,
+}
+
+impl std::fmt::Debug for MemoryMember {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("MemoryMember").finish_non_exhaustive()
+    }
+}
+
+impl MemoryMember {
+    pub(super) async fn open(&self, config: &Config) -> Result<OpenMember> {
+        let (tls, tokens) = (Tls::open(config)?, Arc::new(TokenProvider::open(config)?));
+        // All members lose their data together, so one incarnation serves for all runs.
+        let identity = Identity { incarnation: 1, ..bootstrap_identity(config, &config.listen_peer_urls, IdScheme::Sha1)? };
+        let started = std::time::Instant::now();
+        let clock: Clock = Arc::new(move || started.elapsed());
+        let wal = Arc::new(self.data.log.read()?);
+        let history = HistoryOptions { cache_bytes: config.value_cache(), log_barrier: Some(log_barrier_of(&wal)) };
+        let metrics = Metrics::new(ETCD_VERSION, "3.7");
+        let machine = load_state_machine(config, Arc::new(self.data.state.reopened()), &history, &clock, &metrics.counters)?;
+        check_log_matches(&machine, &wal).await.map_err(OpenError::into_error)?;
+        let parts = MemberParts { identity, wal, machine, metrics, history, clock, member_dir: None, dir: None, tls, tokens };
+        OpenMember::assemble(config, parts).await
+    }
+}

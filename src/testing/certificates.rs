@@ -1,0 +1,58 @@
+//! A CA with certificates for the members and for a client. The files are in memory, so that a killed process leaves none behind.
+
+use std::fs::File;
+
+use super::TestTls;
+use crate::config::{TlsFiles, TransportSecurity};
+use crate::error::{Error, Result};
+
+#[derive(Default)]
+pub(super) struct Certificates {
+    pub server: TransportSecurity,
+    pub client: TlsFiles,
+    _files: Vec<File>,
+}
+
+impl Certificates {
+    #[cfg(not(feature = "tls"))]
+    pub fn generate(_: TestTls) -> Result<Certificates> {
+        Err(Error::Config("TLS needs the cargo feature `tls`".into()))
+    }
+
+    #[cfg(feature = "tls")]
+    pub fn generate(tls: TestTls) -> Result<Certificates> {
+        use std::io::Write;
+
+        use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, KeyUsagePurpose};
+
+        let generate = || {
+            let named = |name: &str| {
+                let mut params = CertificateParams::new(["localhost".into(), "127.0.0.1".into()])?;
+                params.distinguished_name.push(DnType::CommonName, name);
+                params.use_authority_key_identifier_extension = true;
+                Ok::<_, rcgen::Error>(params)
+            };
+            let mut params = named("quorate test CA")?;
+            (params.is_ca, params.key_usages) = (IsCa::Ca(BasicConstraints::Unconstrained), vec![KeyUsagePurpose::KeyCertSign]);
+            let ca = CertifiedIssuer::self_signed(params, KeyPair::generate()?)?;
+            let (server, client) = (KeyPair::generate()?, KeyPair::generate()?);
+            let (for_server, for_client) = (named("server")?.signed_by(&server, &ca)?, named("root")?.signed_by(&client, &ca)?);
+            Ok::<_, rcgen::Error>([ca.pem(), for_server.pem(), server.serialize_pem(), for_client.pem(), client.serialize_pem()])
+        };
+        let (mut files, mut paths) = (Vec::new(), Vec::new());
+        for pem in generate().map_err(Error::failed)? {
+            let (mut file, path) = crate::storage::files::in_memory("certificate")?;
+            file.write_all(pem.as_bytes()).map_err(|err| Error::io("write", &path, err))?;
+            files.push(file);
+            paths.push(path);
+        }
+        let (path, is_mutual) = (|at: usize| paths.get(at).cloned(), tls == TestTls::Mutual);
+        let if_mutual = |at| path(at).filter(|_| is_mutual);
+        let (trusted_ca_file, client_cert_auth) = (if_mutual(0), is_mutual);
+        Ok(Certificates {
+            server: TransportSecurity { cert_file: path(1), key_file: path(2), trusted_ca_file, client_cert_auth, ..Default::default() },
+            client: TlsFiles { ca: path(0), cert: if_mutual(3), key: if_mutual(4) },
+            _files: files,
+        })
+    }
+}

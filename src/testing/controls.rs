@@ -1,0 +1,207 @@
+//! The controls that work on any set of running members.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use super::faults::{Fault, Faults};
+use crate::api::intercept::{Interceptor, Interference};
+use crate::error::{ApplyError, Error, Result};
+use crate::member::{Health, Member};
+use crate::proto::etcdserverpb::alarm_request::AlarmAction;
+use crate::proto::etcdserverpb::{AlarmRequest, AlarmType, CompactionRequest};
+use crate::util::sync::lock;
+
+/// How long a control waits for its effect. Generous, because tests keep their machines busy.
+const TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_micros(500);
+
+/// Control over the time, the requests and the state of a test's members.
+///
+/// Methods that need a leader wait for an election, and fail with `NoLeader` if a majority of the members is stopped.
+#[derive(Debug, Default)]
+pub struct Controls {
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// The last start of each member, by name.
+    members: BTreeMap<String, Weak<Member>>,
+    /// The sum of all advances, in nanoseconds.
+    skipped: u64,
+    faults: Faults,
+    connections: CancellationToken,
+}
+
+impl Interceptor for Controls {
+    fn attach(&self, member: &Arc<Member>) {
+        let mut state = lock(&self.state);
+        // The member may lead already, and its leases must not age by the time that was skipped before its start.
+        let mut lessor = lock(&member.machine.lessor);
+        member.machine.set_skipped(state.skipped);
+        lessor.postpone(member.machine.skipped());
+        state.members.insert(member.identity.name.clone(), Arc::downgrade(member));
+    }
+
+    fn intercept(&self, path: &str, request: Option<&[u8]>) -> Option<Interference> {
+        lock(&self.state).faults.take(path, request)
+    }
+
+    fn connections(&self) -> CancellationToken {
+        lock(&self.state).connections.child_token()
+    }
+}
+
+impl Controls {
+    /// Moves the clock of leases and tokens forward, and returns when all running members have revoked the leases that expire.
+    ///
+    /// No renewal happens meanwhile: a lease with less time left expires even if a client keeps it alive.
+    ///
+    /// # Errors
+    /// `NoLeader`; `Config` if more than 584 years are skipped in all.
+    pub async fn advance(&self, by: Duration) -> Result<()> {
+        self.leader().await?;
+        {
+            let mut state = lock(&self.state);
+            let total = u64::try_from(by.as_nanos()).ok().and_then(|nanos| state.skipped.checked_add(nanos));
+            state.skipped = total.ok_or_else(|| Error::Config(format!("the clock cannot advance by {by:?}: the total is too large")))?;
+            state.members.values().filter_map(Weak::upgrade).for_each(|member| member.machine.set_skipped(state.skipped));
+        }
+        let is_done = |member: &Arc<Member>| lock(&member.machine.lessor).is_up_to_date(member.machine.expiry_time());
+        until("the expiry of leases", || self.running().iter().any(is_done)).await?;
+        self.catch_up().await
+    }
+
+    /// Adds a fault for the next matching requests, at any member. Requests that arrive without a socket are not affected.
+    ///
+    /// # Errors
+    /// `Config` for a fault that could never apply.
+    pub fn inject(&self, fault: Fault) -> Result<()> {
+        lock(&self.state).faults.push(fault)
+    }
+
+    /// The number of requests for which faults are still pending.
+    pub fn pending_faults(&self) -> u64 {
+        lock(&self.state).faults.pending()
+    }
+
+    /// Removes the pending faults.
+    pub fn clear_faults(&self) {
+        lock(&self.state).faults = Faults::default();
+    }
+
+    /// Closes all client connections at once. Calls in flight fail, and clients may reconnect.
+    pub fn drop_connections(&self) {
+        std::mem::take(&mut lock(&self.state).connections).cancel();
+    }
+
+    /// Compacts the whole history, and cancels all watches as if they had lagged behind it. Returns the compacted revision.
+    ///
+    /// # Errors
+    /// `NoLeader`.
+    pub async fn compact(&self) -> Result<i64> {
+        let leader = self.leader().await?;
+        let revision = leader.store().revision();
+        match leader.compact(CompactionRequest { revision, physical: false }).await {
+            Ok(_) | Err(Error::Apply(ApplyError::Compacted)) => self.catch_up().await?,
+            Err(err) => return Err(err),
+        }
+        self.running().iter().for_each(|member| member.machine.hub.rewind_all());
+        Ok(revision)
+    }
+
+    /// Raises or clears the NOSPACE alarm, under which puts and lease grants fail with `database space exceeded`.
+    ///
+    /// # Errors
+    /// `NoLeader`.
+    pub async fn set_no_space(&self, is_raised: bool) -> Result<()> {
+        let leader = self.leader().await?;
+        let (action, members) = match is_raised {
+            true => (AlarmAction::Activate, vec![leader.identity.member_id]),
+            false => (AlarmAction::Deactivate, leader.machine.list_alarms(AlarmType::Nospace).iter().map(|it| it.member_id).collect()),
+        };
+        for member_id in members {
+            leader.alarm(AlarmRequest { action: action.into(), member_id, alarm: AlarmType::Nospace.into() }).await?;
+        }
+        self.catch_up().await
+    }
+
+    /// Transfers the leadership to the member with this name, or to any other.
+    pub(super) async fn move_leader_to(&self, name: Option<&str>) -> Result<()> {
+        let deadline = Instant::now() + TIMEOUT;
+        loop {
+            let leader = self.leader().await?;
+            let is_wanted = |member: &Arc<Member>| name.map_or(!Arc::ptr_eq(member, &leader), |name| member.identity.name == name);
+            let missing = || Error::Config(format!("there is no running member {} to lead", name.unwrap_or("besides the leader")));
+            let to = self.running().into_iter().find(is_wanted).ok_or_else(missing)?.identity.member_id;
+            let transfer = leader.runtime().clone().spawn(async move { leader.transfer.move_leader(to).await });
+            match transfer.await.unwrap_or(Err(Error::Stopped)) {
+                // The successor is not known to be up to date yet.
+                Err(Error::Apply(ApplyError::TimeoutLeaderTransfer)) if Instant::now() < deadline => {
+                    tokio::time::sleep(POLL_INTERVAL).await
+                }
+                moved => return moved.and(self.leader().await.map(drop)),
+            }
+        }
+    }
+
+    pub(super) fn running(&self) -> Vec<Arc<Member>> {
+        let members = lock(&self.state).members.values().filter_map(Weak::upgrade).collect::<Vec<_>>();
+        members.into_iter().filter(|member| matches!(*member.health().borrow(), Health::Running)).collect()
+    }
+
+    pub(super) fn has_quorum(&self) -> bool {
+        let running = self.running();
+        let is_running = |id: &u64| running.iter().any(|member| member.identity.member_id == *id);
+        running.iter().any(|member| {
+            let voters: Vec<u64> = member.machine.applied().membership.voter_ids().collect();
+            // A member that has just started may not have applied its membership yet.
+            let total = if voters.is_empty() { lock(&self.state).members.len() } else { voters.len() };
+            2 * (if voters.is_empty() { running.len() } else { voters.into_iter().filter(is_running).count() }) > total
+        })
+    }
+
+    /// Waits until a member leads, times the leases, and is known to all running members.
+    pub(super) async fn leader(&self) -> Result<Arc<Member>> {
+        let mut leader = None;
+        let is_settled = || {
+            let running = self.running();
+            let is_followed = |id| running.iter().all(|member| member.leadership.leader() == id && member.leadership.has_leader());
+            let leads = |member: &&Arc<Member>| lock(&member.machine.lessor).is_primary() && is_followed(member.identity.member_id);
+            let has_quorum = self.has_quorum();
+            leader = running.iter().find(leads).filter(|_| has_quorum).cloned();
+            leader.is_some() || !has_quorum
+        };
+        until("a leader", is_settled).await?;
+        leader.ok_or(ApplyError::NoLeader.into())
+    }
+
+    /// Waits until all running members have applied as much as any of them.
+    pub(super) async fn catch_up(&self) -> Result<()> {
+        let applied = || self.running().iter().map(|member| member.machine.applied_log_id()).collect::<Vec<_>>();
+        let newest = applied().into_iter().max().flatten();
+        until("the members to catch up", || applied().iter().all(|own| *own >= newest)).await
+    }
+}
+
+pub(super) async fn until(goal: &str, mut is_reached: impl FnMut() -> bool) -> Result<()> {
+    let deadline = Instant::now() + TIMEOUT;
+    while !is_reached() {
+        if Instant::now() > deadline {
+            return Err(Error::Unavailable(format!("timed out after {TIMEOUT:?} while waiting for {goal}")));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// Runs a shutdown from `drop`. It needs a thread of its own, because the caller's may be driving a runtime.
+pub(super) fn block_on(shutdown: impl Future<Output = ()> + Send) {
+    let run = || tokio::runtime::Builder::new_current_thread().enable_all().build().map(|runtime| runtime.block_on(shutdown));
+    // Without a thread or a runtime the future is dropped, which stops the servers without waiting.
+    std::thread::scope(|threads| drop(std::thread::Builder::new().spawn_scoped(threads, run).map(|thread| thread.join())));
+}

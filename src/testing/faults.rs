@@ -1,0 +1,199 @@
+//! Faults for the next requests that match a method and a key prefix.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use prost::Message;
+
+use crate::api::intercept::Interference;
+use crate::error::{ApplyError, Error, Result};
+use crate::proto::FILE_DESCRIPTOR_SET;
+use crate::proto::etcdserverpb::TxnRequest;
+use crate::proto::etcdserverpb::request_op::Request;
+
+/// Maximum number of pending faults; a further one is refused.
+const FAULTS_MAX: usize = 10_000;
+
+const KV: &str = "/etcdserverpb.KV/";
+
+/// The methods whose requests have a key, or the name of a lock or an election. Except in a Txn, that is their first field.
+const KEYED: [&str; 10] = ["Range", "RangeStream", "Put", "DeleteRange", "Txn", "Lock", "Unlock", "Campaign", "Leader", "Observe"];
+
+/// The methods that take a stream of requests. Their faults apply when the stream opens.
+const STREAMS: [&str; 2] = ["Watch", "LeaseKeepAlive"];
+
+/// A fault for [`Controls::inject`](super::Controls::inject). By default it applies to the next request of the KV service.
+///
+/// ```
+/// use quorate::{ApplyError, testing::Fault};
+///
+/// let fault = Fault::fail(ApplyError::NoLeader).method("Put").prefix("volumes/").count(3);
+/// ```
+#[derive(Clone, Debug)]
+#[must_use]
+pub struct Fault {
+    interference: Interference,
+    method: Option<String>,
+    prefix: Option<Bytes>,
+    count: u64,
+}
+
+impl Fault {
+    fn new(interference: Interference) -> Fault {
+        Fault { interference, method: None, prefix: None, count: 1 }
+    }
+
+    /// The request fails with this error, and is not executed.
+    pub fn fail(error: ApplyError) -> Fault {
+        Fault::new(Interference { error: Some(error), ..Interference::default() })
+    }
+
+    /// The request waits before it is executed. If its deadline passes meanwhile, it is not executed.
+    pub fn delay(delay: Duration) -> Fault {
+        Fault::new(Interference { delay, ..Interference::default() })
+    }
+
+    /// The request is executed, and the client gets `etcdserver: request timed out`.
+    pub fn lose_response() -> Fault {
+        Fault::lose_response_with(ApplyError::Timeout)
+    }
+
+    /// The request is executed, and the client gets this error.
+    pub fn lose_response_with(error: ApplyError) -> Fault {
+        Fault::new(Interference { error: Some(error), is_after: true, ..Interference::default() })
+    }
+
+    /// Delays the error.
+    pub fn after(mut self, delay: Duration) -> Fault {
+        self.interference.delay = delay;
+        self
+    }
+
+    /// Selects one of etcd's gRPC methods, such as `Put`, `LeaseGrant` or `Watch`.
+    pub fn method(self, method: impl Into<String>) -> Fault {
+        Fault { method: Some(method.into()), ..self }
+    }
+
+    /// Selects the requests with a key that starts with this prefix. For a range that is its first key; in a Txn, any key counts.
+    pub fn prefix(self, prefix: impl AsRef<[u8]>) -> Fault {
+        Fault { prefix: Some(Bytes::copy_from_slice(prefix.as_ref())), ..self }
+    }
+
+    /// Applies the fault to this many requests.
+    pub fn count(self, count: u64) -> Fault {
+        Fault { count, ..self }
+    }
+
+    /// Refuses a fault that could never apply, because a test would pass without it.
+    fn validate(&self) -> Result<()> {
+        let method = self.method.as_deref().unwrap_or("Put");
+        Err(Error::Config(if self.count == 0 {
+            "the count of a fault must be at least 1".into()
+        } else if !is_method(method) {
+            format!("there is no method {method:?}; use the name of one of etcd's gRPC methods, such as Put")
+        } else if self.prefix.is_some() && !KEYED.contains(&method) {
+            format!("a prefix cannot select {method} requests; it works for {}", KEYED.join(", "))
+        } else if self.interference.is_after && STREAMS.contains(&method) {
+            format!("{method} is a stream, and has no single response to lose; drop the connections instead")
+        } else {
+            return Ok(());
+        }))
+    }
+
+    fn matches(&self, path: &str, request: Option<&[u8]>) -> bool {
+        let method = path.rsplit('/').next().unwrap_or_default();
+        let is_selected = self.method.as_ref().map_or(path.starts_with(KV), |wanted| wanted == method && !path.starts_with("/grpc."));
+        let has_prefix = |prefix: &Bytes| match (method, request.filter(|_| KEYED.contains(&method))) {
+            (_, None) => false,
+            ("Txn", Some(request)) => TxnRequest::decode(request).is_ok_and(|txn| txn_has_prefix(&txn, prefix)),
+            (_, Some(request)) => Keyed::decode(request).is_ok_and(|request| request.key.starts_with(prefix)),
+        };
+        is_selected && self.prefix.as_ref().is_none_or(has_prefix)
+    }
+}
+
+/// The pending faults, in the order of their injection. A request gets the first that matches.
+#[derive(Debug, Default)]
+pub(super) struct Faults(Vec<Fault>);
+
+impl Faults {
+    pub fn push(&mut self, fault: Fault) -> Result<()> {
+        fault.validate()?;
+        if self.0.len() >= FAULTS_MAX {
+            return Err(Error::Config(format!("{FAULTS_MAX} faults are pending already; clear them first")));
+        }
+        self.0.push(fault);
+        Ok(())
+    }
+
+    pub fn take(&mut self, path: &str, request: Option<&[u8]>) -> Option<Interference> {
+        let fault = self.0.iter_mut().find(|fault| fault.matches(path, request))?;
+        fault.count -= 1;
+        let interference = fault.interference;
+        self.0.retain(|fault| fault.count > 0);
+        Some(interference)
+    }
+
+    pub fn pending(&self) -> u64 {
+        self.0.iter().fold(0, |sum, fault| sum.saturating_add(fault.count))
+    }
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct Keyed {
+    #[prost(bytes = "vec", tag = "1")]
+    key: Vec<u8>,
+}
+
+fn txn_has_prefix(txn: &TxnRequest, prefix: &[u8]) -> bool {
+    let in_operation = |request: &Request| match request {
+        Request::RequestRange(range) => range.key.starts_with(prefix),
+        Request::RequestPut(put) => put.key.starts_with(prefix),
+        Request::RequestDeleteRange(delete) => delete.key.starts_with(prefix),
+        Request::RequestTxn(nested) => txn_has_prefix(nested, prefix),
+    };
+    txn.compare.iter().any(|compare| compare.key.starts_with(prefix))
+        || txn.success.iter().chain(&txn.failure).filter_map(|op| op.request.as_ref()).any(in_operation)
+}
+
+fn is_method(name: &str) -> bool {
+    let files = prost_types::FileDescriptorSet::decode(FILE_DESCRIPTOR_SET).unwrap_or_default().file;
+    let of_etcd = files.iter().filter(|file| ["etcdserverpb", "v3lockpb", "v3electionpb"].contains(&file.package()));
+    of_etcd.flat_map(|file| &file.service).flat_map(|service| &service.method).any(|method| method.name() == name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::proto::etcdserverpb::{PutRequest, RequestOp};
+
+    #[test]
+    fn first_matching_fault_applies_until_it_is_used_up() {
+        let mut faults = Faults::default();
+        faults.push(Fault::fail(ApplyError::NoSpace).prefix("a/").count(2)).unwrap();
+        faults.push(Fault::fail(ApplyError::NoLeader).method("Watch")).unwrap();
+        let put = |key: &'static str| PutRequest { key: key.into(), value: "a/".into(), ..PutRequest::default() };
+        let within = |request| TxnRequest { failure: vec![RequestOp { request: Some(request) }], ..TxnRequest::default() };
+        let txn = within(Request::RequestTxn(within(Request::RequestPut(put("a/1"))))).encode_to_vec();
+        let mut error = |path: &str, request: Option<&[u8]>| faults.take(path, request).and_then(|fault| fault.error);
+        assert_eq!(error("/etcdserverpb.KV/Put", Some(&put("b/1").encode_to_vec())), None);
+        assert_eq!(error("/grpc.health.v1.Health/Watch", Some(&[])), None);
+        assert_eq!(error("/etcdserverpb.KV/Txn", Some(&txn)), Some(ApplyError::NoSpace));
+        assert_eq!(error("/etcdserverpb.KV/Put", Some(&put("a/1").encode_to_vec())), Some(ApplyError::NoSpace));
+        assert_eq!(error("/etcdserverpb.KV/Txn", Some(&txn)), None);
+        assert_eq!(error("/etcdserverpb.Watch/Watch", None), Some(ApplyError::NoLeader));
+        assert_eq!(faults.pending(), 0);
+    }
+
+    #[test]
+    fn fault_that_cannot_apply_is_refused() {
+        for (fault, expected) in [
+            (Fault::lose_response().method("Get"), "there is no method \"Get\""),
+            (Fault::lose_response().method("Watch"), "is a stream"),
+            (Fault::lose_response().method("LeaseGrant").prefix("a"), "a prefix cannot select"),
+            (Fault::lose_response().count(0), "at least 1"),
+        ] {
+            assert!(Faults::default().push(fault).unwrap_err().to_string().contains(expected));
+        }
+    }
+}

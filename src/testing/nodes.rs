@@ -1,0 +1,175 @@
+//! A set of embedded nodes, for a platform's tests of its read-only mode.
+
+use std::ops::Deref;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::{join_all, try_join_all};
+use tempfile::TempDir;
+
+use super::controls::{Controls, block_on, until};
+use super::port::Port;
+use crate::embed::{Access, EmbedConfig, Node, Role};
+use crate::error::{Error, Result};
+
+/// Supervised [`Node`]s on loopback, numbered from 0. The first three are servers, or the first one if there are fewer; the others are
+/// their clients.
+///
+/// It dereferences to the servers' [`Controls`]. Faults apply to the requests of client nodes, because a server calls its own member
+/// without a socket. Dropping it stops the nodes, waits for that, and removes their data.
+pub struct TestNodes {
+    controls: Arc<Controls>,
+    slots: Vec<Slot>,
+    _dir: TempDir,
+}
+
+struct Slot {
+    config: EmbedConfig,
+    node: Option<Node>,
+    _ports: [Port; 2],
+}
+
+impl TestNodes {
+    /// Starts this many nodes, and returns when all accept writes.
+    ///
+    /// # Errors
+    /// `Config` for no nodes; the errors of [`Node::supervise`].
+    pub async fn start(count: usize) -> Result<TestNodes> {
+        TestNodes::start_with(count, |_, _| ()).await
+    }
+
+    /// Like [`start`](Self::start). `configure` gets each node's number and configuration, and may change it.
+    ///
+    /// # Errors
+    /// As [`start`](Self::start).
+    pub async fn start_with(count: usize, mut configure: impl FnMut(usize, &mut EmbedConfig)) -> Result<TestNodes> {
+        if count == 0 {
+            return Err(Error::Config("the number of nodes must be at least 1".into()));
+        }
+        let dir = tempfile::tempdir().map_err(|err| Error::io("create a directory in", std::env::temp_dir(), err))?;
+        let ports = (0..count).map(|_| Ok([Port::reserve()?, Port::reserve()?])).collect::<Result<Vec<_>>>()?;
+        let join: Vec<_> = ports.iter().take(if count < 3 { 1 } else { 3 }).map(|[_, peer]| peer.address.to_string()).collect();
+        let (controls, mut slots) = (Arc::<Controls>::default(), Vec::new());
+        for (at, ports) in ports.into_iter().enumerate() {
+            let mut config = EmbedConfig {
+                join: join.clone(),
+                hostname: name(at),
+                advertise_ip: Some(ports[0].address.ip()),
+                client_port: ports[0].address.port(),
+                peer_port: ports[1].address.port(),
+                data_dir: dir.path().join(name(at)),
+                bootstrap_delay: Duration::ZERO,
+                interceptor: Some(controls.clone()),
+                ..EmbedConfig::default()
+            };
+            config.server.unsafe_no_fsync = true;
+            configure(at, &mut config);
+            slots.push(Slot { config, node: None, _ports: ports });
+        }
+        let mut nodes = TestNodes { controls, slots, _dir: dir };
+        nodes.restore_quorum().await?;
+        Ok(nodes)
+    }
+
+    /// A node; `None` while it is stopped. A node that is started again is a new one, with a new client.
+    pub fn node(&self, number: usize) -> Option<&Node> {
+        self.slots.get(number)?.node.as_ref()
+    }
+
+    /// Stops a node, and keeps its data.
+    ///
+    /// # Errors
+    /// `Config` if there is no such node.
+    pub async fn stop_node(&mut self, number: usize) -> Result<()> {
+        self.slot(number)?.stop().await;
+        Ok(())
+    }
+
+    /// Starts a stopped node.
+    ///
+    /// # Errors
+    /// `Config` if there is no such node; the errors of [`Node::supervise`].
+    pub async fn start_node(&mut self, number: usize) -> Result<()> {
+        self.slot(number)?.start().await
+    }
+
+    /// Stops all servers but the first, or the only server. Returns when the remaining nodes are read-only, which takes some seconds.
+    ///
+    /// # Errors
+    /// `Unavailable` if the wait times out.
+    pub async fn lose_quorum(&mut self) -> Result<()> {
+        let is_server = |slot: &&mut Slot| slot.node.as_ref().is_some_and(|node| node.role() == Role::Server);
+        let servers: Vec<_> = self.slots.iter_mut().filter(is_server).collect();
+        let kept = usize::from(servers.len() > 1);
+        join_all(servers.into_iter().skip(kept).map(Slot::stop)).await;
+        self.until_access(Access::ReadOnly).await
+    }
+
+    /// Starts all stopped nodes, and returns when all accept writes.
+    ///
+    /// # Errors
+    /// The errors of [`Node::supervise`]; `Unavailable` if the wait times out.
+    pub async fn restore_quorum(&mut self) -> Result<()> {
+        try_join_all(self.slots.iter_mut().map(Slot::start)).await?;
+        self.until_access(Access::ReadWrite).await
+    }
+
+    /// Transfers the leadership to this server, or to any other.
+    ///
+    /// # Errors
+    /// `Config` if no such server runs; `NoLeader`.
+    pub async fn move_leader(&self, to: Option<usize>) -> Result<()> {
+        let hostname = |to| self.slots.get(to).map_or_else(|| name(to), |slot: &Slot| slot.config.hostname.clone());
+        self.move_leader_to(to.map(hostname).as_deref()).await
+    }
+
+    async fn until_access(&self, access: Access) -> Result<()> {
+        let nodes = || self.slots.iter().filter_map(|slot| slot.node.as_ref());
+        until(&format!("all nodes to be {access}"), || nodes().all(|node| node.availability().borrow().access == access)).await
+    }
+
+    fn slot(&mut self, number: usize) -> Result<&mut Slot> {
+        let last = self.slots.len() - 1;
+        self.slots.get_mut(number).ok_or_else(|| Error::Config(format!("the node is {number}; it must be from 0 to {last}")))
+    }
+}
+
+impl Slot {
+    async fn start(&mut self) -> Result<()> {
+        if self.node.is_none() {
+            self.node = Some(Node::supervise(self.config.clone()).await?);
+        }
+        Ok(())
+    }
+
+    async fn stop(&mut self) {
+        if let Some(node) = self.node.take() {
+            // The error names the steps that were cut short. All resources are released regardless.
+            drop(node.shutdown_within(Duration::ZERO).await);
+        }
+    }
+}
+
+fn name(node: usize) -> String {
+    format!("node-{node}")
+}
+
+impl Deref for TestNodes {
+    type Target = Controls;
+
+    fn deref(&self) -> &Controls {
+        &self.controls
+    }
+}
+
+impl Drop for TestNodes {
+    fn drop(&mut self) {
+        block_on(async { drop(join_all(self.slots.iter_mut().map(Slot::stop)).await) });
+    }
+}
+
+impl std::fmt::Debug for TestNodes {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_list().entries(self.slots.iter().map(|slot| &slot.node)).finish()
+    }
+}

@@ -1,0 +1,33 @@
+//! A free loopback port that stays reserved while its server is stopped.
+//!
+//! The reservation is a socket that is bound, but does not listen. Connections to it are refused, and the system gives its port to no
+//! other socket that asks for a free one. A listener can still bind it by number.
+
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+
+use tokio::net::TcpSocket;
+
+use crate::error::{Error, Result};
+
+pub(super) struct Port {
+    pub address: SocketAddr,
+    _reservation: TcpSocket,
+}
+
+impl Port {
+    pub fn reserve() -> Result<Port> {
+        let reserve = || {
+            let socket = TcpSocket::new_v4()?;
+            socket.bind((Ipv4Addr::LOCALHOST, 0).into())?;
+            socket.set_reuseaddr(true)?;
+            Ok(Port { address: socket.local_addr()?, _reservation: socket })
+        };
+        reserve().map_err(|err| Error::io("reserve a port on", "127.0.0.1", err))
+    }
+
+    /// A non-blocking listener.
+    pub fn listen(&self) -> Result<TcpListener> {
+        let listener = TcpListener::bind(self.address).and_then(|listener| listener.set_nonblocking(true).map(|()| listener));
+        listener.map_err(|err| Error::io("listen on", self.address.to_string(), err))
+    }
+}
