@@ -1,0 +1,3 @@
+module quorate/quoratetest
+
+go 1.21

@@ -1,0 +1,117 @@
+"""An etcd-compatible server for tests: in memory, on free ports, with time and faults under the test's control."""
+
+from __future__ import annotations
+
+import http.client
+import json
+import os
+import subprocess
+from collections.abc import Sequence
+from importlib import metadata
+from typing import Any
+from urllib.parse import urlsplit
+
+__all__ = ["Server", "ServerError"]
+
+# Longer than the server's own limit for a control, so that its error is reported.
+_TIMEOUT_SECONDS = 120
+
+
+class ServerError(Exception):
+    """The server failed to start, or refused a control."""
+
+
+class Server:
+    """A running `quorate test-server`. It ends with `close`, at the end of a `with` block, or with this process."""
+
+    def __init__(
+        self,
+        members: int = 1,
+        *,
+        tls: bool = False,
+        mutual_tls: bool = False,
+        root_password: str = "",
+        flags: Sequence[str] = (),
+    ) -> None:
+        """Starts the members, and returns when they serve. `flags` are etcd's, such as `--max-txn-ops=1000`."""
+        options = [f"--members={members}", f"--tls={tls}", f"--mutual-tls={mutual_tls}", f"--root-password={root_password}"]
+        command = [_binary(), "test-server", *options, "--", *flags]
+        self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        line = self._process.stdout.readline() if self._process.stdout else b""
+        if not line:
+            self._process.communicate()
+            raise ServerError(f"quorate test-server exited with {self._process.returncode}; standard error has the cause")
+        ready = json.loads(line)
+        self.endpoints: list[str] = ready["endpoints"]
+        self.endpoint: str = self.endpoints[0]
+        self.host: str = urlsplit(self.endpoint).hostname or ""
+        self.port: int = urlsplit(self.endpoint).port or 0
+        self.ca_file: str | None = ready.get("ca_file")
+        self.cert_file: str | None = ready.get("cert_file")
+        self.key_file: str | None = ready.get("key_file")
+        self._control: str = urlsplit(ready["control"]).netloc
+
+    def control(self, path: str, **fields: object) -> dict[str, Any]:
+        """Calls a path of the control API, such as `control("/stop", member=1)`, and returns its answer."""
+        connection = http.client.HTTPConnection(self._control, timeout=_TIMEOUT_SECONDS)
+        try:
+            connection.request("POST", path, json.dumps(fields))
+            response = connection.getresponse()
+            answer: dict[str, Any] = json.load(response)
+        finally:
+            connection.close()
+        if response.status != http.client.OK:
+            raise ServerError(f"{path}: {answer['error']}")
+        return answer
+
+    def advance(self, seconds: float) -> None:
+        """Moves the clock of leases and tokens, and returns when the expiries are applied."""
+        self.control("/advance", seconds=seconds)
+
+    def reset(self) -> None:
+        """Empties the store, starts all members, and removes the pending faults."""
+        self.control("/reset")
+
+    def checkpoint(self, name: str = "") -> None:
+        """Saves the state."""
+        self.control("/checkpoint", name=name)
+
+    def restore(self, name: str = "") -> None:
+        """Returns to a saved state."""
+        self.control("/restore", name=name)
+
+    def inject(
+        self,
+        *,
+        method: str | None = None,
+        prefix: str | None = None,
+        count: int = 1,
+        error: str | None = None,
+        delay_seconds: float | None = None,
+        lose_response: bool = False,
+    ) -> None:
+        """Adds a fault for the next `count` requests that match `method` and `prefix`."""
+        effect = {"error": error, "delay_seconds": delay_seconds, "lose_response": lose_response}
+        self.control("/faults", method=method, prefix=prefix, count=count, **effect)
+
+    def close(self) -> None:
+        """Stops the server. It has nothing to save."""
+        if self._process.returncode is None:
+            self._process.kill()
+            self._process.communicate()
+
+    def __enter__(self) -> Server:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+def _binary() -> str:
+    """The binary that `QUORATE_BIN` names, or else the one in this package."""
+    if configured := os.environ.get("QUORATE_BIN"):
+        return configured
+    for file in metadata.files("quorate") or []:
+        if file.name == "quorate":
+            return str(file.locate())
+    raise ServerError("the package has no quorate binary; set QUORATE_BIN")
