@@ -190,8 +190,8 @@ impl NodeContext {
         self.record.get(|record| record.is_removed(node))
     }
 
-    /// Whether this node has a certificate for its role, or needs none from the cluster's CA.
-    pub fn has_certificate(&self) -> bool {
+    /// Whether this node has a certificate for its role that is not due for renewal, or needs none from the cluster's CA.
+    pub fn has_fresh_certificate(&self) -> bool {
         self.certificates.as_ref().is_none_or(|certificates| !certificates.needs_renewal(&self.record))
     }
 

@@ -64,7 +64,7 @@ impl NodeContext {
 
     /// The request with which this node polls another.
     pub fn announcement(&self, known: &ClusterView) -> (NodeRequest, Extension) {
-        let wants_certificate = !self.has_certificate() && self.role() == Role::Client;
+        let wants_certificate = !self.has_fresh_certificate() && self.role() == Role::Client;
         let extension =
             Extension { report: Some(self.report()), view: Some(wire::known_to(known)), wants_certificate, ..Extension::default() };
         (NodeRequest::Present { from: Some((known.decision.cluster, self.me().clone())) }, extension)

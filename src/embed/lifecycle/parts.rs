@@ -154,7 +154,7 @@ impl NodeParts {
 
     /// Waits until the node has the certificate that it needs for its role, or `cancel` is cancelled. Returns whether it has.
     pub async fn wait_for_certificate(&self, config: &EmbedConfig, cancel: &CancellationToken) -> bool {
-        while config.is_tls() && !self.node.has_certificate() {
+        while config.is_tls() && !self.node.has_fresh_certificate() {
             if cancel.run_until_cancelled(tokio::time::sleep(CERTIFICATE_POLL)).await.is_none() {
                 return false;
             }

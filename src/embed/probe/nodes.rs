@@ -264,7 +264,7 @@ impl NodeProber {
     ) -> ProbeSchedule {
         if node.role() == Role::Client {
             let interval = config.replace_after.map_or(INTERVAL, |after| (after / 3).clamp(ANNOUNCE_INTERVAL_MIN, INTERVAL));
-            let followed = table.followed(known, node.me().node).filter(|_| node.has_certificate());
+            let followed = table.followed(known, node.me().node).filter(|_| node.has_fresh_certificate());
             let unaware = known.servers.iter().filter(|server| uptime < interval && node.roster.get(server.node).is_none());
             let frequent = unaware.map(|server| server.peer_url.clone()).collect();
             return ProbeSchedule { followed, is_leaderless: true, frequent, interval, ..ProbeSchedule::default() };
