@@ -600,7 +600,14 @@ impl Wal {
         if state.low.is_some() {
             return Room::Exhausted;
         }
-        let is_preparing = state.next.is_none() && !space::expects_spare(&state, segment_bytes);
+        // A new log's small segments are replaced before an entry that does not fit them is accepted.
+        let alone = bytes as u64 + HEADROOM_BYTES.min(segment_bytes / 4);
+        let is_outgrown = alone <= segment_bytes && state.next.as_ref().is_some_and(|next| next.capacity < alone);
+        if is_outgrown {
+            state.wanted = state.wanted.max(alone);
+            self.shared.space.notify_one();
+        }
+        let is_preparing = is_outgrown || (state.next.is_none() && !space::expects_spare(&state, segment_bytes));
         state.awaits_next |= is_preparing;
         // An entry that is larger than a segment gets a segment of its own, once it is the only one.
         if is_preparing || state.queued_bytes + pending as u64 > 0 { Room::Pending } else { Room::Available }

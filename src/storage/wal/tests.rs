@@ -675,3 +675,19 @@ mod decoder {
         }
     }
 }
+
+#[test]
+fn new_log_reserves_little_and_grows_before_it_accepts_a_large_entry() {
+    let reserved = |fsync| {
+        let dir = tempfile::tempdir().unwrap();
+        let (wal, _) = Wal::open(dir.path(), WalOptions { fsync, ..WalOptions::default() }).unwrap();
+        [2 << 20, 10 << 20].map(|bytes| {
+            while wal.room_for(bytes, 0) == Room::Pending {
+                std::thread::sleep(Duration::from_millis(1));
+            }
+            let files = std::fs::read_dir(dir.path()).unwrap().map(|file| file.unwrap().metadata().unwrap());
+            files.map(|file| std::os::unix::fs::MetadataExt::blocks(&file) * 512).sum::<u64>() >> 20
+        })
+    };
+    assert_eq!((reserved(true), reserved(false)), ([5, 65], [0, 0]));
+}
