@@ -465,6 +465,14 @@ impl Lessor {
         ids
     }
 
+    /// Stops offering checkpoints, so that a new leader gives every lease its full TTL.
+    #[cfg(feature = "testing")]
+    pub(crate) fn disable_checkpoints(&mut self) {
+        self.options.checkpoint_interval = None;
+        self.queues.checkpoints.clear();
+        self.leases.values_mut().filter_map(|entry| entry.clock.as_mut()).for_each(|clock| clock.checkpoint = None);
+    }
+
     /// Whether this member is primary, and every lease that has expired is revoked.
     #[cfg(feature = "testing")]
     pub(crate) fn is_up_to_date(&self, now: Duration) -> bool {

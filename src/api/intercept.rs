@@ -4,9 +4,9 @@ use std::panic::RefUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio_util::sync::CancellationToken;
+use futures_util::future::BoxFuture;
 
-use crate::error::ApplyError;
+use crate::error::Error;
 use crate::member::Member;
 
 pub(crate) trait Interceptor: std::fmt::Debug + RefUnwindSafe + Send + Sync {
@@ -16,15 +16,15 @@ pub(crate) trait Interceptor: std::fmt::Debug + RefUnwindSafe + Send + Sync {
     /// The fault for a call, if any. `request` is the encoded message; `None` for a stream of requests.
     fn intercept(&self, path: &str, request: Option<&[u8]>) -> Option<Interference>;
 
-    /// A token that is cancelled to close the client connections that are open now.
-    fn connections(&self) -> CancellationToken;
+    /// Wraps the future that serves a client connection, so that the connection can be closed.
+    fn track(&self, connection: BoxFuture<'static, ()>) -> BoxFuture<'static, ()>;
 }
 
 /// A delay, and then perhaps an error.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Interference {
     pub delay: Duration,
-    pub error: Option<ApplyError>,
+    pub error: Option<Error>,
     /// Whether they follow the execution of the request, instead of preceding it.
     pub is_after: bool,
 }
@@ -34,7 +34,7 @@ impl Interference {
         if !self.delay.is_zero() {
             tokio::time::sleep(self.delay).await;
         }
-        self.error.map_or(Ok(()), |error| Err(super::status(error.into())))
+        self.error.map_or(Ok(()), |error| Err(super::status(error)))
     }
 }
 

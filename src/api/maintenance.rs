@@ -52,7 +52,8 @@ impl Api {
         StatusResponse {
             header: Some(member.header_now()),
             version: ETCD_VERSION.into(),
-            db_size: signed(stats.disk_bytes),
+            // The files lag behind the state in memory, and dashboards divide by this size.
+            db_size: signed(stats.disk_bytes.max(stats.in_use_bytes())),
             leader,
             raft_index: member.committed().max(applied),
             raft_term: member.leadership.term(),

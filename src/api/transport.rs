@@ -55,7 +55,6 @@ use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use futures_util::FutureExt;
 use http::Request;
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
@@ -401,10 +400,10 @@ async fn accept(listener: Listener, limits: Arc<Limits>, app: App, connections: 
             continue;
         }
         let (security, usage, app, stop) = (listener.security(), ConnectionUsage::new(limits.clone()), app.clone(), stop.child_token());
-        let dropped = app.grpc.as_ref().and_then(|router| Some(router.interceptor.as_ref()?.connections()));
+        let interceptor = app.grpc.as_ref().and_then(|router| router.interceptor.clone());
         let serve = |stream| connection(stream, security, usage, app, stop);
-        let spawned = match dropped {
-            Some(dropped) => connections.spawn(stream, |stream| dropped.run_until_cancelled_owned(Box::pin(serve(stream))).map(drop)),
+        let spawned = match interceptor {
+            Some(interceptor) => connections.spawn(stream, move |stream| interceptor.track(Box::pin(serve(stream)))),
             None => connections.spawn(stream, serve),
         };
         if let Err(err) = spawned {

@@ -101,7 +101,7 @@ impl LeadershipTransfer {
     pub async fn leave(&self, limit: Duration) {
         self.fitness.set_stopping();
         // A transfer in progress continues by itself, and its initiator (such as the embedded mode) has already waited for it.
-        if !self.ctx.leadership.is_leader() || self.ctx.leadership.transferring_to().is_some() {
+        if limit.is_zero() || !self.ctx.leadership.is_leader() || self.ctx.leadership.transferring_to().is_some() {
             return;
         }
         let Some(to) = self.fitness.leader_view(Duration::ZERO).verdict().and_then(|verdict| verdict.successor) else { return };

@@ -67,8 +67,9 @@ pub(crate) struct StateMachine {
     /// The version that all members support, once they have agreed on one.
     pub(super) cluster_version: Mutex<Option<Bytes>>,
     clock: Clock,
-    /// See [`StateMachine::skipped`], in nanoseconds.
+    /// See [`StateMachine::skipped`], in nanoseconds, and the part of it that preceded this member's start.
     skipped: AtomicU64,
+    skipped_before: AtomicU64,
     /// An entry that takes longer than this to apply is logged.
     pub(super) slow: Duration,
     pub(super) slow_log: LogLimiter,
@@ -160,6 +161,7 @@ impl StateMachine {
             cluster_version: Mutex::new(cluster_version),
             clock,
             skipped: AtomicU64::new(0),
+            skipped_before: AtomicU64::new(0),
             slow,
             slow_log: LogLimiter::default(),
             applied: Mutex::new(position.clone()),
@@ -365,14 +367,20 @@ impl StateMachine {
         (self.clock)()
     }
 
-    /// The time by which leases and tokens expire.
+    /// The time since the server's start by which leases and simple tokens expire.
     pub fn expiry_time(&self) -> Duration {
-        self.now() + self.skipped()
+        self.now() + self.skipped().saturating_sub(Duration::from_nanos(self.skipped_before.load(Ordering::Relaxed)))
     }
 
     /// The time that a test has skipped. It ages leases and tokens, and nothing else.
     pub fn skipped(&self) -> Duration {
         Duration::from_nanos(self.skipped.load(Ordering::Relaxed))
+    }
+
+    #[cfg(feature = "testing")]
+    pub fn set_skipped_before_start(&self, nanos: u64) {
+        self.skipped_before.store(nanos, Ordering::Relaxed);
+        self.set_skipped(nanos);
     }
 
     #[cfg(feature = "testing")]

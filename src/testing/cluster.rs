@@ -5,9 +5,9 @@
 
 use std::net::TcpListener;
 use std::ops::Deref;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
-use futures_util::future::{join_all, try_join_all};
+use futures_util::future::join_all;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -19,10 +19,10 @@ use crate::auth::Caller;
 use crate::client::{Client, RemoteOptions, Secret};
 use crate::config::{BCRYPT_COSTS, Config, TlsFiles, TransportSecurity, Url};
 use crate::error::{Error, Result};
+use crate::member::Health;
 use crate::proto::etcdserverpb::{AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, AuthUserGrantRoleRequest};
 use crate::proto::internal::auth_change::Change;
 use crate::server::{MemoryData, MemoryMember, Origin, Server};
-use crate::util::sync::lock;
 
 const MEMBERS_MAX: usize = 9;
 const ROOT: &str = "root";
@@ -71,7 +71,8 @@ pub struct TestCluster {
     slots: Mutex<Vec<Slot>>,
     endpoints: Vec<Url>,
     client: Client,
-    root_password: Option<Secret>,
+    /// The state to which a reset returns, if that is not the absence of data.
+    initial: Option<Checkpoint>,
     certificates: Certificates,
 }
 
@@ -80,7 +81,9 @@ struct Slot {
     config: Config,
     /// For clients, and for peers.
     ports: [Port; 2],
+    /// The listeners for the next start, and those of the last one, which close with their server.
     listeners: Option<[Arc<TcpListener>; 2]>,
+    lent: [Weak<TcpListener>; 2],
     data: Arc<MemoryData>,
     server: Option<Server>,
 }
@@ -129,15 +132,20 @@ impl TestCluster {
                 ..config.clone()
             };
             endpoints.push(client);
-            slots.push(Slot { config, ports, listeners: None, data: Arc::default(), server: None });
+            slots.push(Slot { config, ports, listeners: None, lent: Default::default(), data: Arc::default(), server: None });
         }
         let mut remote = RemoteOptions { tls: certificates.client.clone(), ..RemoteOptions::default() };
         if let Some(password) = &root_password {
             (remote.username, remote.password) = (ROOT.into(), password.clone());
         }
         let client = Client::remote(endpoints.clone(), remote)?;
-        let cluster = TestCluster { controls: Arc::default(), slots: Mutex::new(slots), endpoints, client, root_password, certificates };
+        let mut cluster =
+            TestCluster { controls: Arc::default(), slots: Mutex::new(slots), endpoints, client, initial: None, certificates };
         cluster.reset().await?;
+        if let Some(password) = root_password {
+            cluster.enable_authentication(&password).await?;
+            cluster.initial = Some(cluster.checkpoint().await?);
+        }
         Ok(cluster)
     }
 
@@ -161,9 +169,13 @@ impl TestCluster {
     /// # Errors
     /// `Io` if threads run out.
     pub async fn reset(&self) -> Result<()> {
-        let mut slots = self.slots.lock().await;
-        self.replace_data(&mut slots, |_| MemoryData::default()).await?;
-        let Some(password) = &self.root_password else { return Ok(()) };
+        match &self.initial {
+            Some(initial) => self.restore(initial).await,
+            None => self.replace_data(|_| MemoryData::default()).await,
+        }
+    }
+
+    async fn enable_authentication(&self, password: &Secret) -> Result<()> {
         let leader = self.controls.leader().await?;
         for change in [
             Change::UserAdd(AuthUserAddRequest { name: ROOT.into(), password: password.reveal().into(), ..Default::default() }),
@@ -176,13 +188,15 @@ impl TestCluster {
         self.catch_up().await
     }
 
-    /// Saves the state: keys with their history, leases, users and alarms. The running members restart, so leases get their TTLs anew.
+    /// Saves the state: keys with their history, leases, users and alarms. The running members restart, so leases get their TTLs anew, and
+    /// the leader may change.
     ///
     /// # Errors
     /// `Io` if threads run out.
     pub async fn checkpoint(&self) -> Result<Checkpoint> {
         let mut slots = self.slots.lock().await;
-        join_all(slots.iter_mut().map(Slot::shut_down)).await;
+        slots.iter_mut().filter(|slot| slot.is_running()).try_for_each(Slot::listen)?;
+        join_all(slots.iter_mut().map(Slot::stop)).await;
         let data = slots.iter().map(|slot| slot.data.copy()).collect();
         self.launch(&mut slots).await?;
         Ok(Checkpoint { endpoints: self.endpoints.clone(), data })
@@ -196,7 +210,7 @@ impl TestCluster {
         if checkpoint.endpoints != self.endpoints {
             return Err(Error::Config("the checkpoint belongs to another cluster".into()));
         }
-        self.replace_data(&mut self.slots.lock().await, |at| checkpoint.data[at].copy()).await
+        self.replace_data(|at| checkpoint.data[at].copy()).await
     }
 
     /// Stops a member as a crash would, but keeps its data. Returns when the others have a leader, if they are a majority.
@@ -219,7 +233,7 @@ impl TestCluster {
         self.launch(&mut slots).await
     }
 
-    /// Stops all members but member 0, and returns when that knows that it has no leader, which takes two election timeouts. An only
+    /// Stops all members but the first running one, and returns when that knows that it has no leader, which takes two election timeouts. An only
     /// member is stopped itself.
     ///
     /// # Errors
@@ -227,7 +241,7 @@ impl TestCluster {
     pub async fn lose_quorum(&self) -> Result<()> {
         let mut slots = self.slots.lock().await;
         let kept = usize::from(slots.len() > 1);
-        join_all(slots.iter_mut().skip(kept).map(Slot::stop)).await;
+        join_all(slots.iter_mut().filter(|slot| slot.is_running()).skip(kept).map(Slot::stop)).await;
         until("the loss of the leader", || self.running().iter().all(|member| !member.leadership.has_leader())).await
     }
 
@@ -259,67 +273,54 @@ impl TestCluster {
         self.leader().await
     }
 
-    async fn replace_data(&self, slots: &mut [Slot], data: impl Fn(usize) -> MemoryData) -> Result<()> {
+    async fn replace_data(&self, data: impl Fn(usize) -> MemoryData) -> Result<()> {
+        let mut slots = self.slots.lock().await;
         self.clear_faults();
-        join_all(slots.iter_mut().map(Slot::shut_down)).await;
-        for (at, slot) in slots.iter_mut().enumerate() {
-            slot.data = Arc::new(data(at));
-            slot.listen()?;
-        }
-        self.launch(slots).await
+        slots.iter_mut().try_for_each(Slot::listen)?;
+        join_all(slots.iter_mut().map(Slot::stop)).await;
+        slots.iter_mut().enumerate().for_each(|(at, slot)| slot.data = Arc::new(data(at)));
+        self.launch(&mut slots).await
     }
 
-    /// Starts the members that have listeners and no server.
+    /// Starts the members that [listen](Slot::listen), unless they are running.
     async fn launch(&self, slots: &mut [Slot]) -> Result<()> {
         let is_cold = self.running().is_empty();
-        try_join_all(slots.iter_mut().map(|slot| slot.start(&self.controls))).await?;
+        join_all(slots.iter_mut().map(|slot| slot.start(&self.controls))).await.into_iter().collect::<Result<()>>()?;
         // A single candidate with the longest log wins at once.
         let longest = self.running().into_iter().rev().max_by_key(|member| member.wal().log_state().last.map(|id| (id.term, id.index)));
         longest.iter().filter(|_| is_cold).for_each(|member| member.election.hurry());
         self.settle().await
     }
-
-    /// If a majority runs, waits until the members have a leader, are listed with their names, and are up to date.
-    async fn settle(&self) -> Result<()> {
-        if !self.has_quorum() {
-            return Ok(());
-        }
-        let leader = self.controls.leader().await?;
-        let is_published = |id| !leader.leadership.has_peers() || lock(&leader.machine.members).attributes(id).is_some();
-        until("the members' names", || self.running().iter().all(|member| is_published(member.identity.member_id))).await?;
-        self.catch_up().await
-    }
 }
 
 impl Slot {
+    fn is_running(&self) -> bool {
+        self.server.as_ref().is_some_and(|server| matches!(*server.member().health().borrow(), Health::Running))
+    }
+
+    /// Keeps the ports open, or opens them, until the next start. Connections wait meanwhile.
     fn listen(&mut self) -> Result<()> {
-        if self.listeners.is_none() {
-            self.listeners = Some([Arc::new(self.ports[0].listen()?), Arc::new(self.ports[1].listen()?)]);
-        }
+        let listener = |at: usize| self.lent[at].upgrade().map_or_else(|| self.ports[at].listen().map(Arc::new), Ok);
+        self.listeners = Some([listener(0)?, listener(1)?]);
         Ok(())
     }
 
     async fn start(&mut self, controls: &Arc<Controls>) -> Result<()> {
-        let (None, Some([client_listener, peer_listener])) = (&self.server, self.listeners.clone()) else { return Ok(()) };
-        let origin =
-            Origin::Memory(MemoryMember { data: self.data.clone(), client_listener, peer_listener, interceptor: controls.clone() });
-        let started = Server::start_with(self.config.clone(), None, CancellationToken::new(), origin).await;
-        self.server = Some(started.inspect_err(|_| self.listeners = None)?);
+        let Some(listeners) = self.listeners.take().filter(|_| !self.is_running()) else { return Ok(()) };
+        self.stop().await;
+        self.lent = listeners.each_ref().map(Arc::downgrade);
+        let ([client_listener, peer_listener], data) = (listeners, self.data.clone());
+        let origin = Origin::Memory(MemoryMember { data, client_listener, peer_listener, interceptor: controls.clone() });
+        self.server = Some(Server::start_with(self.config.clone(), None, CancellationToken::new(), origin).await?);
         Ok(())
     }
 
-    /// Stops the server at once. New connections wait for the next one.
-    async fn shut_down(&mut self) {
+    /// Stops the server at once.
+    async fn stop(&mut self) {
         if let Some(server) = self.server.take() {
             // An error means that the member had stopped by itself, such as after its removal.
             drop(server.shutdown_by(Some(Instant::now())).await);
         }
-    }
-
-    /// Stops the server, and refuses new connections.
-    async fn stop(&mut self) {
-        self.listeners = None;
-        self.shut_down().await;
     }
 }
 

@@ -36,6 +36,12 @@ const CONNECTIONS_MAX: usize = 256;
 /// The pause after a failed `accept`, such as when file descriptors run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
 
+/// The errors of etcd that quorate itself never returns.
+const OTHER_TIMEOUTS: [&str; 2] = [
+    "etcdserver: request timed out, possibly due to connection lost",
+    "etcdserver: request timed out, waiting for the applied index took too long",
+];
+
 /// The control API of a [`TestCluster`].
 #[derive(Debug)]
 pub struct ControlApi<'a> {
@@ -138,22 +144,16 @@ impl<'a> ControlApi<'a> {
             "/start" => cluster.start_member(fields.only(|it| it.number("member"))?.ok_or_else(|| required("member"))?).await?,
             "/move-leader" => return Ok(Some(json!({"leader": cluster.move_leader(fields.only(|it| it.number("member"))?).await?}))),
             "/nospace" => cluster.set_no_space(fields.only(|it| it.flag("raised"))?.unwrap_or(true)).await?,
-            _ => return self.run_without_fields(path, fields).await,
-        }
-        Ok(Some(json!({})))
-    }
-
-    async fn run_without_fields(&self, path: &str, mut fields: Fields) -> Result<Option<Value>> {
-        let cluster = self.cluster;
-        fields.only(|_| Ok(()))?;
-        match path {
-            "/reset" => cluster.reset().await?,
-            "/clear-faults" => cluster.clear_faults(),
-            "/drop-connections" => cluster.drop_connections(),
-            "/lose-quorum" => cluster.lose_quorum().await?,
-            "/restore-quorum" => cluster.restore_quorum().await?,
-            "/compact" => return Ok(Some(json!({"revision": cluster.compact().await?}))),
-            "/status" => return Ok(Some(json!({"leader": cluster.leader().await.ok(), "pending_faults": cluster.pending_faults()}))),
+            "/reset" => fields.none(cluster.reset()).await??,
+            "/clear-faults" => fields.none(async { cluster.clear_faults() }).await?,
+            "/drop-connections" => fields.none(cluster.drop_connections()).await?,
+            "/lose-quorum" => fields.none(cluster.lose_quorum()).await??,
+            "/restore-quorum" => fields.none(cluster.restore_quorum()).await??,
+            "/compact" => return Ok(Some(json!({"revision": fields.none(cluster.compact()).await??}))),
+            "/status" => {
+                let leader = fields.none(cluster.leader()).await?.ok();
+                return Ok(Some(json!({"leader": leader, "pending_faults": cluster.pending_faults()})));
+            }
             _ => return Ok(None),
         }
         Ok(Some(json!({})))
@@ -174,8 +174,12 @@ fn fault(fields: &mut Fields) -> Result<Fault> {
 }
 
 /// Finds an error by its text, with or without etcd's prefixes.
-fn etcd_error(text: &str) -> Result<ApplyError> {
-    let found = ["", "etcdserver: ", "etcdserver: mvcc: "].iter().find_map(|prefix| ApplyError::of_text(&format!("{prefix}{text}")));
+fn etcd_error(text: &str) -> Result<Error> {
+    let find = |message: String| match OTHER_TIMEOUTS.contains(&message.as_str()) {
+        true => Some(Error::Refused { code: ApplyError::Timeout.code(), message }),
+        false => ApplyError::of_text(&message).map(Error::from),
+    };
+    let found = ["", "etcdserver: ", "etcdserver: mvcc: "].iter().find_map(|prefix| find(format!("{prefix}{text}")));
     found.ok_or_else(|| {
         Error::Config(format!(r#"error is {text:?}; it must be the text of an error of etcd, such as "etcdserver: no leader""#))
     })
@@ -189,6 +193,12 @@ impl Fields {
     fn only<T>(&mut self, read: impl FnOnce(&mut Fields) -> Result<T>) -> Result<T> {
         let value = read(self)?;
         self.0.keys().next().map_or(Ok(value), |name| Err(Error::Config(format!("unknown field {name:?}"))))
+    }
+
+    /// Runs a control that has no fields.
+    async fn none<T>(&mut self, control: impl Future<Output = T>) -> Result<T> {
+        self.only(|_| Ok(()))?;
+        Ok(control.await)
     }
 
     fn take<T>(&mut self, name: &str, expected: &str, convert: impl FnOnce(&Value) -> Option<T>) -> Result<Option<T>> {

@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use futures_util::future::{BoxFuture, FutureExt};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 use super::faults::{Fault, Faults};
 use crate::api::intercept::{Interceptor, Interference};
@@ -21,7 +23,8 @@ const POLL_INTERVAL: Duration = Duration::from_micros(500);
 
 /// Control over the time, the requests and the state of a test's members.
 ///
-/// Methods that need a leader wait for an election, and fail with `NoLeader` if a majority of the members is stopped.
+/// Methods that need a leader wait for an election, and fail with `NoLeader` if a majority of the members is stopped, as it is
+/// for a moment during a reset.
 #[derive(Debug, Default)]
 pub struct Controls {
     state: Mutex<State>,
@@ -34,16 +37,16 @@ struct State {
     /// The sum of all advances, in nanoseconds.
     skipped: u64,
     faults: Faults,
-    connections: CancellationToken,
+    /// The open client connections, and the signal that closes them.
+    connections: (TaskTracker, CancellationToken),
 }
 
 impl Interceptor for Controls {
     fn attach(&self, member: &Arc<Member>) {
         let mut state = lock(&self.state);
-        // The member may lead already, and its leases must not age by the time that was skipped before its start.
-        let mut lessor = lock(&member.machine.lessor);
-        member.machine.set_skipped(state.skipped);
-        lessor.postpone(member.machine.skipped());
+        member.machine.set_skipped_before_start(state.skipped);
+        // Otherwise a lease's time after an election would depend on whether its checkpoint was committed in time.
+        lock(&member.machine.lessor).disable_checkpoints();
         state.members.insert(member.identity.name.clone(), Arc::downgrade(member));
     }
 
@@ -51,8 +54,9 @@ impl Interceptor for Controls {
         lock(&self.state).faults.take(path, request)
     }
 
-    fn connections(&self) -> CancellationToken {
-        lock(&self.state).connections.child_token()
+    fn track(&self, connection: BoxFuture<'static, ()>) -> BoxFuture<'static, ()> {
+        let (open, closing) = &lock(&self.state).connections;
+        Box::pin(open.track_future(closing.child_token().run_until_cancelled_owned(connection).map(drop)))
     }
 }
 
@@ -72,7 +76,8 @@ impl Controls {
             state.members.values().filter_map(Weak::upgrade).for_each(|member| member.machine.set_skipped(state.skipped));
         }
         let is_done = |member: &Arc<Member>| lock(&member.machine.lessor).is_up_to_date(member.machine.expiry_time());
-        until("the expiry of leases", || self.running().iter().any(is_done)).await?;
+        until("the expiry of leases", || self.running().iter().any(is_done) || !self.has_quorum()).await?;
+        self.leader().await?;
         self.catch_up().await
     }
 
@@ -94,9 +99,12 @@ impl Controls {
         lock(&self.state).faults = Faults::default();
     }
 
-    /// Closes all client connections at once. Calls in flight fail, and clients may reconnect.
-    pub fn drop_connections(&self) {
-        std::mem::take(&mut lock(&self.state).connections).cancel();
+    /// Closes all client connections. Calls in flight fail, and so may the next call of a client that has not noticed yet.
+    pub async fn drop_connections(&self) {
+        let (open, closing) = std::mem::take(&mut lock(&self.state).connections);
+        closing.cancel();
+        open.close();
+        open.wait().await;
     }
 
     /// Compacts the whole history, and cancels all watches as if they had lagged behind it. Returns the compacted revision.
@@ -178,6 +186,17 @@ impl Controls {
         };
         until("a leader", is_settled).await?;
         leader.ok_or(ApplyError::NoLeader.into())
+    }
+
+    /// If a majority runs, waits until the members have a leader, are listed with their names, and are up to date.
+    pub(super) async fn settle(&self) -> Result<()> {
+        if !self.has_quorum() {
+            return Ok(());
+        }
+        let leader = self.leader().await?;
+        let is_published = |id| !leader.leadership.has_peers() || lock(&leader.machine.members).attributes(id).is_some();
+        until("the members' names", || self.running().iter().all(|member| is_published(member.identity.member_id))).await?;
+        self.catch_up().await
     }
 
     /// Waits until all running members have applied as much as any of them.

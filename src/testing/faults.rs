@@ -43,9 +43,9 @@ impl Fault {
         Fault { interference, method: None, prefix: None, count: 1 }
     }
 
-    /// The request fails with this error, and is not executed.
-    pub fn fail(error: ApplyError) -> Fault {
-        Fault::new(Interference { error: Some(error), ..Interference::default() })
+    /// The request fails with this error, and is not executed. [`ApplyError`] has etcd's errors; [`Error::Refused`] gives any status.
+    pub fn fail(error: impl Into<Error>) -> Fault {
+        Fault::new(Interference { error: Some(error.into()), ..Interference::default() })
     }
 
     /// The request waits before it is executed. If its deadline passes meanwhile, it is not executed.
@@ -59,8 +59,8 @@ impl Fault {
     }
 
     /// The request is executed, and the client gets this error.
-    pub fn lose_response_with(error: ApplyError) -> Fault {
-        Fault::new(Interference { error: Some(error), is_after: true, ..Interference::default() })
+    pub fn lose_response_with(error: impl Into<Error>) -> Fault {
+        Fault::new(Interference { error: Some(error.into()), is_after: true, ..Interference::default() })
     }
 
     /// Delays the error.
@@ -129,7 +129,7 @@ impl Faults {
     pub fn take(&mut self, path: &str, request: Option<&[u8]>) -> Option<Interference> {
         let fault = self.0.iter_mut().find(|fault| fault.matches(path, request))?;
         fault.count -= 1;
-        let interference = fault.interference;
+        let interference = fault.interference.clone();
         self.0.retain(|fault| fault.count > 0);
         Some(interference)
     }
@@ -175,7 +175,9 @@ mod tests {
         let put = |key: &'static str| PutRequest { key: key.into(), value: "a/".into(), ..PutRequest::default() };
         let within = |request| TxnRequest { failure: vec![RequestOp { request: Some(request) }], ..TxnRequest::default() };
         let txn = within(Request::RequestTxn(within(Request::RequestPut(put("a/1"))))).encode_to_vec();
-        let mut error = |path: &str, request: Option<&[u8]>| faults.take(path, request).and_then(|fault| fault.error);
+        let mut error = |path: &str, request: Option<&[u8]>| {
+            faults.take(path, request).and_then(|fault| ApplyError::of_text(&fault.error?.to_string()))
+        };
         assert_eq!(error("/etcdserverpb.KV/Put", Some(&put("b/1").encode_to_vec())), None);
         assert_eq!(error("/grpc.health.v1.Health/Watch", Some(&[])), None);
         assert_eq!(error("/etcdserverpb.KV/Txn", Some(&txn)), Some(ApplyError::NoSpace));

@@ -76,21 +76,22 @@ impl TestNodes {
         self.slots.get(number)?.node.as_ref()
     }
 
-    /// Stops a node, and keeps its data.
+    /// Stops a node, and keeps its data. Returns when the other servers have a leader, if they are a majority.
     ///
     /// # Errors
     /// `Config` if there is no such node.
     pub async fn stop_node(&mut self, number: usize) -> Result<()> {
         self.slot(number)?.stop().await;
-        Ok(())
+        self.settle().await
     }
 
-    /// Starts a stopped node.
+    /// Starts a stopped node. Returns when the servers are up to date, if there is a majority.
     ///
     /// # Errors
     /// `Config` if there is no such node; the errors of [`Node::supervise`].
     pub async fn start_node(&mut self, number: usize) -> Result<()> {
-        self.slot(number)?.start().await
+        self.slot(number)?.start().await?;
+        self.settle().await
     }
 
     /// Stops all servers but the first, or the only server. Returns when the remaining nodes are read-only, which takes some seconds.

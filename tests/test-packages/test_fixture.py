@@ -5,7 +5,6 @@ import time
 import pytest
 from etcd3gw import client
 from etcd3gw.exceptions import Etcd3Exception
-
 from quorate import Server, ServerError
 
 

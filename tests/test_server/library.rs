@@ -19,6 +19,15 @@ fn plain(cluster: &TestCluster, member: usize) -> harness::Client {
     harness::Client::at(cluster.endpoints()[member].to_string().trim_start_matches("http://").parse().unwrap())
 }
 
+async fn until_metric(cluster: &TestCluster, member: usize, name: &str, value: u64) {
+    eventually(name, TIMEOUT, async || {
+        let (_, metrics) = harness::TestServer::request(plain(cluster, member).address(), "GET /metrics HTTP/1.1\r\nHost: localhost", "");
+        let series: Vec<_> = metrics.lines().filter(|line| line.starts_with(name)).collect();
+        if series.iter().any(|line| line.ends_with(&format!(" {value}"))) { Ok(()) } else { Err(series.join(", ")) }
+    })
+    .await;
+}
+
 #[tokio::test]
 async fn advance_expires_leases_on_all_members_without_an_election() {
     let cluster = TestCluster::start(3).await.unwrap();
@@ -36,6 +45,8 @@ async fn advance_expires_leases_on_all_members_without_an_election() {
     }
     assert!((3000..=3600).contains(&cluster.client().lease_time_to_live(long).await.unwrap().unwrap().remaining));
     assert_eq!(client.status().await.unwrap().raft_term, term);
+    cluster.move_leader(None).await.unwrap();
+    assert!(cluster.client().lease_time_to_live(long).await.unwrap().unwrap().remaining > 7000);
 }
 
 #[tokio::test]
@@ -81,7 +92,7 @@ async fn faults_fail_delay_or_hide_matching_requests() {
     server.inject(Fault::delay(HOUR)).unwrap();
     let interrupt = async {
         eventually("the delay", TIMEOUT, async || if server.pending_faults() == 0 { Ok(()) } else { Err("pending") }).await;
-        server.drop_connections();
+        server.drop_connections().await;
     };
     assert!(tokio::join!(client.put("delayed", ""), interrupt).0.is_err());
     assert_eq!(plain(&server, 0).get("delayed").await.unwrap(), None);
@@ -114,18 +125,21 @@ async fn members_stop_return_and_hand_over() {
     assert_eq!(cluster.move_leader(Some(2)).await.unwrap(), 2);
     cluster.stop_member(2).await.unwrap();
     assert_eq!(plain(&cluster, 2).get("key").await.unwrap_err().code(), Code::Unavailable);
-    // Enough for the log to be purged, so that the member needs a snapshot.
-    for _ in 0..12 {
+    // Once the log is purged, the member needs a snapshot.
+    for _ in 0..3 {
         plain(&cluster, 0).put("key", vec![0; 1 << 20]).await.unwrap();
     }
+    until_metric(&cluster, cluster.leader().await.unwrap(), "quorate_wal_segments", 1).await;
     cluster.start_member(2).await.unwrap();
+    until_metric(&cluster, 2, "etcd_network_snapshot_receive_success", 1).await;
     assert!(plain(&cluster, 2).get("key").await.unwrap().is_some());
 
+    cluster.stop_member(0).await.unwrap();
     cluster.lose_quorum().await.unwrap();
-    assert_eq!(plain(&cluster, 0).health().await.unwrap(), 503);
+    assert_eq!(plain(&cluster, 1).health().await.unwrap(), 503);
     assert_eq!(cluster.advance(HOUR).await.unwrap_err().kind(), ErrorKind::NoLeader);
     cluster.restore_quorum().await.unwrap();
-    assert_eq!(plain(&cluster, 0).put("key", "").await.unwrap(), 14);
+    assert!(plain(&cluster, 0).get("key").await.unwrap().is_some());
 
     let address = plain(&cluster, 0).address();
     drop(cluster);
@@ -158,14 +172,13 @@ async fn advance_expires_tokens() {
         let mut options = TestOptions::default();
         (options.root_password, options.config.auth_token) = (Some(Secret::new("secret")), kind);
         let cluster = TestCluster::start_with(options).await.unwrap();
-        let channel = plain(&cluster, 0).channel();
         for _ in 0..2 {
             let login = AuthenticateRequest { name: "root".into(), password: "secret".into() };
-            let token = AuthClient::new(channel.clone()).authenticate(login).await.unwrap().into_inner().token;
+            let token = AuthClient::new(plain(&cluster, 0).channel()).authenticate(login).await.unwrap().into_inner().token;
             let put = async || {
                 let mut request = tonic::Request::new(PutRequest { key: "key".into(), ..PutRequest::default() });
                 request.metadata_mut().insert("token", token.parse().unwrap());
-                KvClient::new(channel.clone()).put(request).await
+                KvClient::new(plain(&cluster, 0).channel()).put(request).await
             };
             put().await.unwrap();
             cluster.advance(HOUR).await.unwrap();

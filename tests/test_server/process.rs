@@ -48,7 +48,7 @@ fn control_api_refuses_web_pages_and_explains_mistakes() {
         ("POST", "/reset", "Host: 127.0.0.1\r\nOrigin: http://localhost", "", 403, "web pages"),
         ("POST", "/reset", "Host: example.org", "", 403, "web pages"),
         ("GET", "/reset", "Host: 127.0.0.1", "", 405, "must be POST"),
-        ("POST", "/restart", "Host: 127.0.0.1", "", 404, "no control /restart"),
+        ("POST", "/restart", "Host: 127.0.0.1", r#"{"member": 0}"#, 404, "no control /restart"),
         ("POST", "/advance", "Host: 127.0.0.1", "{", 400, "line 1 column 1"),
         ("POST", "/advance", "Host: 127.0.0.1", r#"{"seconds": -1}"#, 400, "seconds is -1"),
         ("POST", "/advance", "Host: 127.0.0.1", r#"{"seconds": 1e18}"#, 400, "too large"),

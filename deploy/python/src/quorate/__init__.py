@@ -8,7 +8,7 @@ import os
 import subprocess
 from collections.abc import Sequence
 from importlib import metadata
-from typing import Any
+from typing import Any, Self
 from urllib.parse import urlsplit
 
 __all__ = ["Server", "ServerError"]
@@ -100,7 +100,7 @@ class Server:
             self._process.kill()
             self._process.communicate()
 
-    def __enter__(self) -> Server:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
