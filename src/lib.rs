@@ -55,6 +55,7 @@ mod channel;
 pub mod cli;
 pub mod client;
 pub mod config;
+#[cfg(feature = "dns")]
 mod dns;
 pub mod embed;
 mod error;

@@ -66,6 +66,7 @@ mod member;
 mod memory;
 mod misplaced;
 mod recovery;
+#[cfg(feature = "dns")]
 mod srv;
 mod state;
 mod status;

@@ -16,7 +16,6 @@ use tokio::time::{Instant, sleep};
 use super::bootstrap::IdScheme;
 use crate::client::{Client, RemoteOptions, Secret};
 use crate::config::{Config, Discovery};
-use crate::dns::Resolver;
 use crate::error::{Error, ErrorKind, Result};
 
 const REGISTRY: &str = "/_etcd/registry";
@@ -34,7 +33,10 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 pub(super) async fn discover(config: &Config, given_up: &(dyn Fn() -> bool + Sync)) -> Result<Option<Config>> {
     let Discovery { token, endpoints, srv, .. } = &config.discovery;
     if !srv.is_empty() {
-        return super::srv::discover(config, &Resolver::system()).await.map(Some);
+        #[cfg(feature = "dns")]
+        return super::srv::discover(config, &crate::dns::Resolver::system()).await.map(Some);
+        #[cfg(not(feature = "dns"))]
+        return Err(Error::Config("discovery-srv needs the cargo feature `dns`".into()));
     }
     if endpoints.is_empty() {
         return Ok(None);
