@@ -190,6 +190,8 @@ pub(crate) struct Store {
     compaction: Mutex<Compaction>,
     /// The hashes of the last compactions.
     hashes: Mutex<VecDeque<KvHash>>,
+    /// The last requested compactions. They run one by one, because each one's hash depends on the previous one. Older ones are merged.
+    requested: Mutex<VecDeque<i64>>,
     /// The responses that apply keeps for requests that this member has forwarded to the leader.
     pub claims: Claims,
 }
@@ -287,6 +289,7 @@ impl Store {
             // A crash may have interrupted a compaction, so run one more pass to remove any remaining records.
             compaction: Mutex::new(Compaction { done: -1, hashed: -1, pass: None }),
             hashes: Mutex::default(),
+            requested: Mutex::default(),
             claims: Claims::default(),
         };
         Ok((store, saved))
@@ -449,6 +452,11 @@ impl Store {
         }
         state.compacted = at;
         self.history.put_meta(META_COMPACTED, Some(Bytes::copy_from_slice(&at.to_be_bytes())));
+        let mut requested = lock(&self.requested);
+        requested.push_back(at);
+        if requested.len() > hash::CACHED_HASHES_MAX {
+            requested.pop_front();
+        }
         Ok(())
     }
 
@@ -458,7 +466,7 @@ impl Store {
         (compacted >= 0).then(|| (META_COMPACTED.to_vec(), Bytes::copy_from_slice(&compacted.to_be_bytes())))
     }
 
-    /// Takes one bounded step of the last requested compaction. Returns how many records it removed, or `None` when there is nothing to do
+    /// Takes one bounded step of the next requested compaction. Returns how many records it removed, or `None` when there is nothing to do
     /// now: the compaction is complete, or a [`Pin`] blocks the remaining work.
     ///
     /// # Errors
@@ -468,7 +476,8 @@ impl Store {
         let mut pass = match compaction.pass.take() {
             Some(pass) => pass,
             None => {
-                let wanted = self.state().compacted;
+                let newest = self.state().compacted;
+                let wanted = lock(&self.requested).iter().copied().find(|at| *at > compaction.done).map_or(newest, |at| at.min(newest));
                 let pinned = lock(&self.pins).keys().next().copied();
                 let upto = pinned.map_or(wanted, |pinned| pinned.min(wanted));
                 if upto <= compaction.done {

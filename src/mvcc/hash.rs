@@ -30,7 +30,7 @@ use super::tree::Bound;
 use super::{Pin, STEP_KEYS, Store};
 
 /// The number of cached compaction hashes, as in etcd; beyond this number the oldest hash is dropped.
-const CACHED_HASHES_MAX: usize = 10;
+pub(super) const CACHED_HASHES_MAX: usize = 10;
 
 /// Every hash begins with these bytes, the name of etcd's bucket.
 const SEED: &[u8] = b"key";

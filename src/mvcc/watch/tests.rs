@@ -288,3 +288,17 @@ fn ready_watches_keep_order_when_others_are_removed() {
     }
     assert_eq!((hub.synced_revision(&queue), hub.figures().pending), (Some(store.revision()), 0));
 }
+
+#[test]
+fn compaction_hashes_do_not_depend_on_when_the_compactions_run() {
+    let hashes = |runs_each_at_once: bool| {
+        let (_, store, hub) = furnished(LIMITS);
+        (0..20).for_each(|_| _ = put(&store, &hub, ["key".to_owned()], &Bytes::from_static(b"value")));
+        for at in [5, 10, 15] {
+            store.compact(at).unwrap();
+            while (runs_each_at_once || at == 15) && store.compact_step().unwrap().is_some() {}
+        }
+        store.compaction_hashes().iter().map(|hash| (hash.compacted, hash.hashed, hash.hash)).collect::<Vec<_>>()
+    };
+    assert_eq!((hashes(false), hashes(true).len()), (hashes(true), 3));
+}
