@@ -293,7 +293,7 @@ fn ready_watches_keep_order_when_others_are_removed() {
 fn compaction_hashes_do_not_depend_on_when_the_compactions_run() {
     let hashes = |runs_each_at_once: bool| {
         let (_, store, hub) = furnished(LIMITS);
-        (0..20).for_each(|_| _ = put(&store, &hub, ["key".to_owned()], &Bytes::from_static(b"value")));
+        (0..20).for_each(|_| put(&store, &hub, ["key".to_owned()], &Bytes::from_static(b"value")));
         for at in [5, 10, 15] {
             store.compact(at).unwrap();
             while (runs_each_at_once || at == 15) && store.compact_step().unwrap().is_some() {}
