@@ -46,7 +46,7 @@ mod watch;
 
 #[cfg(feature = "internals")]
 pub(crate) use grpc::frame;
-pub(crate) use grpc::{CallInfo, Credentials, Responses, Router};
+pub(crate) use grpc::{Admission, CallInfo, Credentials, MESSAGE_OVERHEAD, Responses, Router, STREAM_STALL};
 pub(crate) use limits::{Limits, ServeOptions};
 pub(crate) use transport::{App, ConnectionThreads, Listener, Serving};
 

@@ -10,12 +10,19 @@
 //! fail with [`Error::Stopped`].
 //!
 //! # Higher-level calls
+//! `docs/client.md` has a recipe for each.
+//! - [`Client::key`] and [`Client::prefix`]: the common calls, for borrowed keys. The request messages have builders.
 //! - [`Client::list`] and [`Client::pages`]: many keys, all at the same revision.
 //! - [`Client::list_then_watch`]: all keys with a prefix, and then all changes. The keys are listed again if history was compacted.
+//! - [`Client::mirror`]: a local copy of a prefix, for synchronous reads that need no server.
 //! - [`Client::create`], [`Client::compare_and_swap`], [`Client::compare_and_delete`].
+//! - [`Client::update`] and [`Client::transact`]: changes that are retried on conflict, and applied exactly once.
+//! - `Client::records`, with the feature `serde`: typed values.
 //! - [`Client::session`]: a lease that is renewed, and a notification before it can expire. Sessions provide [locks](Session::lock) and
 //!   [elections](Session::election) that are compatible with those of etcdctl.
+//! - [`Client::register`] and [`Client::candidacy`]: a key and a candidate that come back after their session was lost.
 //! - [`Client::namespaced`]: the keys with a prefix as if they were the whole key space.
+//! - [`Client::member_add`], [`Client::move_leader`], [`Client::user_add`], [`Client::role_add`] and others: administration.
 //!
 //! ```
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -45,8 +52,7 @@
 //! ```
 
 use std::io;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 
@@ -62,38 +68,59 @@ use crate::proto::etcdserverpb::{
     alarm_request::AlarmAction,
 };
 
+mod admin;
 mod backend;
 mod election;
+mod forward;
+mod gate;
 mod in_process;
 mod key_locks;
+mod keys;
 mod list;
 mod lock;
+mod mirror;
 mod namespace;
 mod queue;
+#[cfg(feature = "serde")]
+mod records;
 mod remote;
+mod requests;
 mod router;
 mod runtime;
+mod seen_history;
 mod session;
+mod streamed;
 mod swap;
+mod tenure;
+mod transaction;
 mod watch;
 
 use backend::{ClientBackend, Target};
 use in_process::{Identity, InProcess, InProcessWatch};
 use namespace::Namespace;
 use router::RoutedWatch;
+use seen_history::SeenHistory;
 use watch::{AnyWatch, WatchSource, decode};
 
 pub use crate::config::TlsFiles;
 pub use election::{Election, Leadership, Observer};
+pub(crate) use gate::{Gate, READ_ONLY};
+pub use keys::{Key, Prefix};
 pub use list::{ListUpdate, ListWatch, Listing, Pages};
 pub use lock::Lock;
+pub(crate) use mirror::MirrorSaver;
+pub use mirror::{Mirror, MirrorRead, MirrorView};
 pub(crate) use queue::QueueCalls;
-pub(crate) use remote::{AuthChannel, AuthConnector, ConnectionFault, TokenVersion};
+#[cfg(feature = "serde")]
+pub use records::{Record, Records};
+pub(crate) use remote::{AuthChannel, AuthConnector, CallKind, ConnectionFault, TokenVersion};
 pub use remote::{Endpoints, RemoteOptions, Secret};
 pub(crate) use router::Router;
 pub(crate) use runtime::RuntimeShutdown;
 pub use session::Session;
 pub use swap::Swap;
+pub use tenure::{Candidacy, Registration, Tenure};
+pub use transaction::{Committed, Transaction};
 pub use watch::{EventKind, WatchEvent, WatchMessage, Watcher};
 
 /// A client of the key-value store, either in process or remote. See the [module docs](self).
@@ -101,35 +128,7 @@ pub use watch::{EventKind, WatchEvent, WatchMessage, Watcher};
 pub struct Client {
     backend: ClientBackend,
     namespace: Option<Namespace>,
-    write_gate: Option<Arc<WriteGate>>,
-}
-
-/// Rejects writes locally while the store is known to be read-only.
-#[derive(Debug, Default)]
-pub(crate) struct WriteGate {
-    is_closed: AtomicBool,
-    reason: Mutex<String>,
-}
-
-impl WriteGate {
-    /// Rejects writes with the given reason, or accepts them again if it is `None`.
-    pub fn set(&self, reason: Option<&str>) {
-        if let Some(reason) = reason {
-            reason.clone_into(&mut crate::util::sync::lock(&self.reason));
-        }
-        self.is_closed.store(reason.is_some(), Ordering::Release);
-    }
-
-    /// # Errors
-    /// `Unavailable` while writes are rejected.
-    async fn check(&self) -> Result<()> {
-        if !self.is_closed.load(Ordering::Acquire) {
-            return Ok(());
-        }
-        // A caller that retries in a loop must not starve other tasks.
-        tokio::task::yield_now().await;
-        Err(Error::Unavailable(format!("the store is read-only: {}", crate::util::sync::lock(&self.reason))))
-    }
+    gate: Option<Arc<Gate>>,
 }
 
 impl std::fmt::Debug for Client {
@@ -168,10 +167,14 @@ fn revision_of(header: &Option<ResponseHeader>) -> i64 {
     header.as_ref().map_or(0, |header| header.revision)
 }
 
+/// The first key of a watch or a prefix, for which an empty key means the first possible one.
+fn first_key(key: &Bytes) -> Bytes {
+    if key.is_empty() { Bytes::from_static(&[0]) } else { key.clone() }
+}
+
 /// The `key` and `range_end` of a request for all keys with this prefix.
 fn prefix_range(prefix: Bytes) -> (Bytes, Bytes) {
-    let end = prefix_end(&prefix);
-    if prefix.is_empty() { (Bytes::from_static(&[0]), end) } else { (prefix, end) }
+    (first_key(&prefix), prefix_end(&prefix))
 }
 
 impl Client {
@@ -186,7 +189,7 @@ impl Client {
     }
 
     fn local_as(identity: Identity, member: Arc<member::Member>, api: Api) -> Self {
-        Client { backend: ClientBackend::InProcess(InProcess { member, api, identity }), namespace: None, write_gate: None }
+        Client { backend: ClientBackend::InProcess(InProcess { member, api, identity }), namespace: None, gate: None }
     }
 
     /// Returns a copy of an in-process client with the host's permissions; a remote client is returned unchanged. Used to clean up after a
@@ -234,12 +237,12 @@ impl Client {
         shutdown: RuntimeShutdown,
     ) -> Result<Client> {
         let remote = remote::RemoteBackend::new(endpoints.into(), options, shutdown)?;
-        Ok(Client { backend: ClientBackend::Remote(remote), namespace: None, write_gate: None })
+        Ok(Client { backend: ClientBackend::Remote(remote), namespace: None, gate: None })
     }
 
-    /// Returns this client with a gate that can reject its writes. Lease renewals and revocations bypass the gate.
-    pub(crate) fn gated(self, gate: Arc<WriteGate>) -> Client {
-        Client { write_gate: Some(gate), ..self }
+    /// Returns this client with a gate that can reject its writes and linearizable reads. Lease renewals and revocations bypass the gate.
+    pub(crate) fn gated(self, gate: Arc<Gate>) -> Client {
+        Client { gate: Some(gate), ..self }
     }
 
     /// Sleeps on the timers of the client's runtime, whichever executor polls the future.
@@ -248,9 +251,19 @@ impl Client {
     }
 
     async fn check_writable(&self) -> Result<()> {
-        match &self.write_gate {
-            Some(gate) => gate.check().await,
+        match &self.gate {
+            Some(gate) => gate.check_write().await,
             None => Ok(()),
+        }
+    }
+
+    /// Runs a read that needs a quorum.
+    async fn linearizable<T>(&self, read: impl Future<Output = Result<T>>) -> Result<T> {
+        // Pinned first, so that the future holds the read only once.
+        let read = std::pin::pin!(read);
+        match &self.gate {
+            Some(gate) => gate.read(read).await,
+            None => read.await,
         }
     }
 
@@ -280,7 +293,7 @@ impl Client {
         Client {
             backend: self.backend.clone(),
             namespace: Namespace::within(self.namespace.as_ref(), prefix.into()),
-            write_gate: self.write_gate.clone(),
+            gate: self.gate.clone(),
         }
     }
 
@@ -326,13 +339,34 @@ impl Client {
     /// Reads keys. The response contains [`EncodedKv`](crate::proto::EncodedKv)s; `decode` them.
     ///
     /// A `serializable` read returns the data of one member, even without a leader. After a failover, the data may be older than the result
-    /// of an earlier read.
+    /// of an earlier read. The client of a node that has no quorum answers such a read from the node's mirror, if that has the keys.
     ///
     /// # Errors
     /// etcd's errors as [`Error::Apply`].
     pub async fn range(&self, request: RangeRequest) -> Result<RangeResponse> {
-        let Some(namespace) = &self.namespace else { return self.backend.range(request).await };
-        namespace.strip_range(self.backend.range(namespace.range(request)?).await?)
+        let request = match &self.namespace {
+            Some(namespace) => namespace.range(request)?,
+            None => request,
+        };
+        let response = match &self.gate {
+            Some(gate) => Box::pin(self.gated_range(gate, request)).await?,
+            None => self.backend.range(request).await?,
+        };
+        let Some(namespace) = &self.namespace else { return Ok(response) };
+        namespace.strip_range(response)
+    }
+
+    async fn gated_range(&self, gate: &Gate, request: RangeRequest) -> Result<RangeResponse> {
+        if !request.serializable {
+            return gate.read(self.backend.range(request)).await;
+        }
+        // Only the node's own client is routed: those of other callers have permissions of their own.
+        if let Some(mirror) = gate.mirror.get().filter(|_| gate.refuses_reads() && matches!(self.backend, ClientBackend::Routed(_)))
+            && let Some(response) = mirror.answer(&request).await
+        {
+            return Ok(response);
+        }
+        self.backend.range(request).await
     }
 
     /// Deletes a key, and returns whether it existed.
@@ -361,11 +395,20 @@ impl Client {
     /// operation was executed.
     pub async fn txn(&self, request: TxnRequest) -> Result<TxnResponse> {
         // A transaction that only reads may succeed on a read-only store.
-        if !crate::mvcc::txn::is_read_only(&request) {
+        let is_read_only = crate::mvcc::txn::is_read_only(&request);
+        if !is_read_only {
             self.check_writable().await?;
         }
-        let Some(namespace) = &self.namespace else { return self.backend.txn(request).await };
-        namespace.strip_txn(self.backend.txn(namespace.txn(request)?).await?)
+        let request = match &self.namespace {
+            Some(namespace) => namespace.txn(request)?,
+            None => request,
+        };
+        let response = match self.gate.as_ref().filter(|_| is_read_only && !crate::mvcc::txn::is_serializable(&request)) {
+            Some(gate) => Box::pin(gate.read(self.backend.txn(request))).await?,
+            None => self.backend.txn(request).await?,
+        };
+        let Some(namespace) = &self.namespace else { return Ok(response) };
+        namespace.strip_txn(response)
     }
 
     /// Removes the history before a revision, that is, every version of a key that had been superseded by that revision.
@@ -393,16 +436,21 @@ impl Client {
     /// # Errors
     /// None at present. [`Watcher::next`] reports an invalid request.
     pub fn watch(&self, request: WatchCreateRequest) -> Result<Watcher> {
+        Ok(self.watch_after(request, SeenHistory::default()))
+    }
+
+    /// As [`watch`](Self::watch), for a caller that has seen some of the store's history.
+    fn watch_after(&self, request: WatchCreateRequest, seen: SeenHistory) -> Watcher {
         let request = match &self.namespace {
             Some(namespace) => namespace.watch(request),
             None => request,
         };
         let source = match &self.backend {
             ClientBackend::InProcess(member) => AnyWatch::Direct(WatchSource::InProcess(Box::new(InProcessWatch::new(member, request)))),
-            ClientBackend::Remote(remote) => AnyWatch::Direct(WatchSource::Remote(remote.watch(request))),
-            ClientBackend::Routed(router) => AnyWatch::Routed(Box::new(RoutedWatch::new(router.clone(), request))),
+            ClientBackend::Remote(remote) => AnyWatch::Direct(WatchSource::Remote(remote.watch(request, seen))),
+            ClientBackend::Routed(router) => AnyWatch::Routed(Box::new(RoutedWatch::new(router.clone(), request, seen))),
         };
-        Ok(Watcher::new(source, self.namespace.clone()))
+        Watcher::new(source, self.namespace.clone())
     }
 
     // ---- Leases
@@ -440,7 +488,7 @@ impl Client {
     /// # Errors
     /// As [`get`](Self::get).
     pub async fn lease_time_to_live(&self, id: i64) -> Result<Option<LeaseTime>> {
-        let found = self.backend.lease_time_to_live(id).await?;
+        let found = self.linearizable(self.backend.lease_time_to_live(id)).await?;
         Ok(match &self.namespace {
             Some(namespace) => found.map(|lease| namespace.strip_lease(lease)),
             None => found,
@@ -452,7 +500,7 @@ impl Client {
     /// # Errors
     /// As [`get`](Self::get).
     pub async fn leases(&self) -> Result<Vec<i64>> {
-        self.backend.leases().await
+        self.linearizable(self.backend.leases()).await
     }
 
     // ---- Members
@@ -470,7 +518,7 @@ impl Client {
     /// # Errors
     /// As [`get`](Self::get).
     pub async fn alarm_list(&self) -> Result<Vec<AlarmMember>> {
-        Ok(self.alarm(AlarmRequest { action: AlarmAction::Get as i32, ..AlarmRequest::default() }).await?.alarms)
+        Ok(self.linearizable(self.alarm(AlarmRequest { action: AlarmAction::Get as i32, ..AlarmRequest::default() })).await?.alarms)
     }
 
     /// Disarms an alarm, and returns the alarms that were disarmed. A default `AlarmMember`, without member and type, stands for all raised
@@ -493,7 +541,7 @@ impl Client {
     /// # Errors
     /// As [`get`](Self::get).
     pub async fn member_list(&self) -> Result<Vec<Member>> {
-        self.backend.member_list().await
+        self.linearizable(self.backend.member_list()).await
     }
 
     /// The status of the member that this client is connected to: versions, leader, term, log indexes, alarms (`errors`), and sizes in

@@ -40,6 +40,7 @@ pub(crate) mod backup;
 mod discovery;
 mod duration;
 mod memory;
+mod proxy;
 #[cfg(test)]
 mod tests;
 pub(crate) mod tls;
@@ -56,6 +57,8 @@ pub use backup::{BUMP_REVISION, BackupConfig, InspectOptions, JITTER_MAX, Restor
 pub(crate) use backup::{BackupLocation, redacted_location};
 pub use discovery::Discovery;
 pub(crate) use duration::parse_duration;
+pub use proxy::ProxyConfig;
+pub(crate) use proxy::mirror_prefixes;
 #[cfg(feature = "cli")]
 pub(crate) use tls::VALIDITY_YEARS_MAX;
 pub use tls::{CIPHER_SUITES, TlsFiles, TlsVersion, TransportSecurity};
@@ -71,6 +74,9 @@ pub(crate) const STORAGE_VERSION: &str = "3.7.0";
 
 /// The space quota if `quota_backend_bytes` is 0: 2 GiB.
 pub const DEFAULT_QUOTA_BYTES: u64 = 2 * 1024 * 1024 * 1024;
+
+/// The default limit of a [mirror](crate::client::Mirror), in bytes: 1 GiB.
+pub const MIRROR_BYTES_MAX: usize = 1 << 30;
 
 /// Maximum election timeout in milliseconds. [`Config::validate`] rejects a longer timeout, because it could leave a cluster without a
 /// leader for a minute.
@@ -328,6 +334,30 @@ pub enum AutoCompaction {
 }
 
 impl Config {
+    crate::util::setters::setters! {
+        with_name(name: into String);
+        with_data_dir(data_dir: some PathBuf);
+        with_wal_dir(wal_dir: some PathBuf);
+        with_listen_client_urls(listen_client_urls: each Url);
+        with_listen_peer_urls(listen_peer_urls: each Url);
+        with_advertise_client_urls(advertise_client_urls: each Url);
+        with_initial_advertise_peer_urls(initial_advertise_peer_urls: each Url);
+        with_initial_cluster(initial_cluster: into String);
+        with_initial_cluster_state(initial_cluster_state: ClusterState);
+        with_initial_cluster_token(initial_cluster_token: into String);
+        with_client_transport_security(client_transport_security: TransportSecurity);
+        with_peer_transport_security(peer_transport_security: TransportSecurity);
+        with_quota_backend_bytes(quota_backend_bytes: i64);
+        with_auto_compaction_mode(auto_compaction_mode: AutoCompactionMode);
+        with_auto_compaction_retention(auto_compaction_retention: into String);
+    }
+
+    /// Opens no socket at all. The member then is alone, and has only its in-process client.
+    #[must_use]
+    pub fn without_listeners(self) -> Self {
+        Config { listen_client_urls: Vec::new(), listen_peer_urls: Vec::new(), ..self }
+    }
+
     /// The members in `initial_cluster`, sorted by name, with their peer URLs.
     ///
     /// # Errors

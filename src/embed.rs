@@ -36,6 +36,7 @@
 //! | `lifecycle`, `member` | how a node starts, changes its role and stops, and runs its server |
 //! | `context`, `exchange`, `roster`, `record` | the state of a running node, and the messages by which nodes share theirs |
 //! | `security`, `certificates` | TLS from files, or from the cluster's own CA |
+//! | `endpoint` | the etcd API on loopback, for a node with a [mirror](Node::mirror) |
 //! | `probe`, [`availability`] | probes of the store, the servers and other nodes |
 //! | [`membership`], [`admin`], `replacement`, `placement` | changing which nodes are servers, by request or automatically |
 //! | `health`, `backups`, `restore` | the health page and metrics, backups, and a cluster from a backup |
@@ -80,6 +81,7 @@ pub mod bootstrap;
 mod certificates;
 pub mod config;
 mod context;
+mod endpoint;
 mod exchange;
 mod health;
 mod lifecycle;

@@ -92,6 +92,22 @@ pub enum Error {
     /// The session's lease has expired, or may have expired. Another session may now hold whatever this session held.
     #[error("the session's lease is lost")]
     SessionLost,
+
+    /// A condition that a [transaction](crate::client::Transaction::require) requires was false, so nothing was written.
+    #[error("a required condition of the transaction does not hold")]
+    ConditionFailed,
+
+    /// A key does not hold a record of the expected type, or a value cannot be encoded.
+    #[error("invalid record at key {key:?}: {reason}")]
+    InvalidRecord { key: String, reason: String },
+
+    /// A [mirror](crate::client::Mirror) was asked for this key or prefix, which is not within one of its prefixes.
+    #[error("{0:?} is not within a mirrored prefix")]
+    NotMirrored(String),
+
+    /// The keys of a [mirror](crate::client::Mirror) exceed its limit, in bytes. It has no keys until they fit again.
+    #[error("the mirrored keys exceed the limit of {limit} bytes; mirror fewer keys, or raise the limit (KV_MIRROR_MAX_BYTES)")]
+    MirrorTooLarge { limit: usize },
 }
 
 /// The category of an [`Error`]. The kinds are stable, and the same for in-process clients, remote clients and clients of etcd.
@@ -161,6 +177,9 @@ impl Error {
             Error::Timeout | Error::Stopped | Error::Removed | Error::OutcomeUnknown(_) => ErrorKind::OutcomeUnknown,
             Error::SessionLost => ErrorKind::SessionLost,
             Error::Corrupt { .. } => ErrorKind::Corrupt,
+            Error::ConditionFailed => ErrorKind::FailedPrecondition,
+            Error::NotMirrored(_) => ErrorKind::InvalidRequest,
+            Error::MirrorTooLarge { .. } => ErrorKind::NoSpace,
             Error::Refused { code: code::INVALID_ARGUMENT, .. } => ErrorKind::InvalidRequest,
             Error::Refused { code: code::PERMISSION_DENIED | code::UNAUTHENTICATED, .. } => ErrorKind::PermissionDenied,
             Error::Refused { code: code::UNIMPLEMENTED, .. } => ErrorKind::Unsupported,
@@ -174,8 +193,14 @@ impl Error {
             | Error::Failed(_)
             | Error::Founding(_)
             | Error::CutOff(_)
+            | Error::InvalidRecord { .. }
             | Error::Refused { .. } => ErrorKind::Other,
         }
+    }
+
+    /// Whether an idempotent request may succeed if it is sent again.
+    pub(crate) fn is_transient(&self) -> bool {
+        self.kind().nothing_was_done() || self.kind() == ErrorKind::OutcomeUnknown
     }
 
     /// An [`Error::Io`] that names the operation and the path.

@@ -26,7 +26,8 @@
 //! | for | see | in the repository |
 //! |---|---|---|
 //! | a member in your program | [`Server`], [`Config`] | `docs/getting-started.md` |
-//! | calls to a member, or to an etcd | [`client`] | `docs/getting-started.md` |
+//! | calls to a member, or to an etcd | [`client`] | `docs/client.md` |
+//! | keys that stay readable without a server | [`client::Mirror`], [`proxy`] | `docs/mirror.md` |
 //! | one store in all nodes of a platform | [`embed`] | `docs/embedding.md` |
 //! | backups | [`backup`] | `docs/backup-and-restore.md`, `docs/recovery.md`, `docs/migration.md` |
 //! | flags and variables | [`config`], [`embed::config`] | `docs/configuration.md` |
@@ -69,6 +70,7 @@ pub mod metrics;
 mod mvcc;
 mod peer;
 pub mod proto;
+pub mod proxy;
 mod raft;
 mod server;
 #[cfg(feature = "simulation")]
@@ -103,6 +105,12 @@ pub mod listing {
     pub use super::log_dump::*;
 }
 
+/// The crates whose types appear in this crate's API, in the versions that it uses.
+pub mod reexports {
+    pub use {bytes, futures_util, prometheus_client, prost, serde_json, tokio, tonic};
+}
+
+pub use bytes::Bytes;
 pub use client::Client;
 pub use config::{Config, Url};
 pub use error::{ApplyError, Error, ErrorKind, Result};
@@ -121,12 +129,14 @@ pub mod fuzz;
 #[doc = include_str!("../docs/architecture.md")]
 #[doc = include_str!("../docs/authentication.md")]
 #[doc = include_str!("../docs/backup-and-restore.md")]
+#[doc = include_str!("../docs/client.md")]
 #[doc = include_str!("../docs/clusters.md")]
 #[doc = include_str!("../docs/compatibility.md")]
 #[doc = include_str!("../docs/configuration.md")]
 #[doc = include_str!("../docs/embedding.md")]
 #[doc = include_str!("../docs/getting-started.md")]
 #[doc = include_str!("../docs/migration.md")]
+#[doc = include_str!("../docs/mirror.md")]
 #[doc = include_str!("../docs/performance.md")]
 #[doc = include_str!("../docs/recovery.md")]
 #[doc = include_str!("../docs/test-server.md")]

@@ -55,6 +55,7 @@ pub mod model;
 mod own_reads;
 pub(crate) mod range;
 pub(crate) mod read_txn;
+pub(crate) mod replica;
 pub(crate) mod tree;
 pub(crate) mod txn;
 pub(crate) mod watch;

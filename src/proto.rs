@@ -114,6 +114,7 @@ pub(crate) mod node {
 }
 
 mod problem;
+mod raw;
 
 #[doc(inline)]
 pub use self::grpc::health::v1 as health;
@@ -123,6 +124,7 @@ pub use self::quorate::founding;
 pub use self::quorate::internal;
 #[doc(inline)]
 pub use self::quorate::peer;
+pub(crate) use raw::RawMessage;
 
 /// The public packages as an encoded `google.protobuf.FileDescriptorSet`, with imports and without comments. Server reflection serves this
 /// set.

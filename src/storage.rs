@@ -47,7 +47,6 @@ pub(crate) mod files;
 pub mod history;
 pub mod keys;
 pub(crate) mod log_dir;
-#[cfg(any(test, fuzzing, feature = "internals", feature = "simulation", feature = "testing"))]
 pub mod mem;
 pub(crate) mod replace;
 pub mod sled;

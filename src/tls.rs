@@ -86,6 +86,12 @@ pub(crate) fn connector_without_verification(names: FileNames, files: &TlsFiles)
     Connector::open(Settings::of_client(names, files, true)?)
 }
 
+/// The common name of the first certificate in a file; `None` if that cannot be read.
+pub(crate) fn common_name_in(path: &std::path::Path) -> Option<String> {
+    let blocks = pem_file::blocks(&std::fs::read(path).ok()?);
+    certificate::common_name(blocks.iter().find(|block| block.tag() == "CERTIFICATE")?.contents())
+}
+
 /// Creates the peer acceptor and connector for a node without a server. Both use the peer settings of `config`, as the node's server will
 /// later. `names` are the names of the file settings, for error messages.
 ///

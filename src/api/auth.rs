@@ -52,7 +52,7 @@ pub(super) fn add_methods(router: Router, api: &Arc<Api>) -> Router {
 
 impl Api {
     /// AuthStatus requires no permission, but as in etcd an invalid token is rejected.
-    async fn auth_status(&self, caller: Caller) -> Result<AuthStatusResponse> {
+    pub async fn auth_status(&self, caller: Caller) -> Result<AuthStatusResponse> {
         caller.check_token()?;
         let (enabled, auth_revision) = self.member.users.get(|auth| Ok((auth.is_enabled(), auth.revision()))).await?;
         Ok(AuthStatusResponse { header: Some(self.member.header_now()), enabled, auth_revision })
@@ -63,7 +63,7 @@ impl Api {
         Ok(AuthenticateResponse { header: Some(self.member.header_now()), token })
     }
 
-    async fn user_get(&self, caller: Caller, request: AuthUserGetRequest) -> Result<AuthUserGetResponse> {
+    pub async fn user_get(&self, caller: Caller, request: AuthUserGetRequest) -> Result<AuthUserGetResponse> {
         let roles = self.member.users.get(|auth| {
             auth.check_user_get(&caller, &request.name)?;
             auth.roles_of(&request.name)
@@ -72,12 +72,12 @@ impl Api {
         Ok(AuthUserGetResponse { header: Some(self.member.header_now()), roles })
     }
 
-    async fn user_list(&self, caller: Caller) -> Result<AuthUserListResponse> {
+    pub async fn user_list(&self, caller: Caller) -> Result<AuthUserListResponse> {
         let users = self.member.users.get(|auth| auth.check_admin(&caller).map(|()| auth.user_names())).await?;
         Ok(AuthUserListResponse { header: Some(self.member.header_now()), users })
     }
 
-    async fn role_get(&self, caller: Caller, request: AuthRoleGetRequest) -> Result<AuthRoleGetResponse> {
+    pub async fn role_get(&self, caller: Caller, request: AuthRoleGetRequest) -> Result<AuthRoleGetResponse> {
         let perm = self.member.users.get(|auth| {
             auth.check_role_get(&caller, &request.role)?;
             auth.role_permissions(&request.role)
@@ -86,7 +86,7 @@ impl Api {
         Ok(AuthRoleGetResponse { header: Some(self.member.header_now()), perm })
     }
 
-    async fn role_list(&self, caller: Caller) -> Result<AuthRoleListResponse> {
+    pub async fn role_list(&self, caller: Caller) -> Result<AuthRoleListResponse> {
         let roles = self.member.users.get(|auth| auth.check_admin(&caller).map(|()| auth.role_names())).await?;
         Ok(AuthRoleListResponse { header: Some(self.member.header_now()), roles })
     }

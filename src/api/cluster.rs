@@ -39,14 +39,14 @@ impl Api {
 
 // The response headers of this service carry no revision.
 impl Api {
-    pub(super) async fn member_add(&self, request: MemberAddRequest) -> Result<MemberAddResponse> {
+    pub async fn member_add(&self, request: MemberAddRequest) -> Result<MemberAddResponse> {
         let id = self.member.membership.add(&request.peer_urls, request.is_learner).await?;
         let members = self.members();
         let member = members.iter().find(|member| member.id == id).cloned();
         Ok(MemberAddResponse { header: Some(self.member.header(0)), member, members })
     }
 
-    pub(super) async fn member_remove(&self, request: MemberRemoveRequest) -> Result<MemberRemoveResponse> {
+    pub async fn member_remove(&self, request: MemberRemoveRequest) -> Result<MemberRemoveResponse> {
         self.member.membership.remove(request.id).await?;
         let mut members = self.members();
         // If this member was itself removed, it may not have applied the change yet.
@@ -54,7 +54,7 @@ impl Api {
         Ok(MemberRemoveResponse { header: Some(self.member.header(0)), members })
     }
 
-    pub(super) async fn member_update(&self, request: MemberUpdateRequest) -> Result<MemberUpdateResponse> {
+    pub async fn member_update(&self, request: MemberUpdateRequest) -> Result<MemberUpdateResponse> {
         self.member.membership.update(request.id, &request.peer_urls).await?;
         Ok(MemberUpdateResponse { header: Some(self.member.header(0)), members: self.members() })
     }
@@ -66,7 +66,7 @@ impl Api {
         Ok(MemberListResponse { header: Some(self.member.header(0)), members: self.members() })
     }
 
-    pub(super) async fn member_promote(&self, request: MemberPromoteRequest) -> Result<MemberPromoteResponse> {
+    pub async fn member_promote(&self, request: MemberPromoteRequest) -> Result<MemberPromoteResponse> {
         self.member.membership.promote(request.id).await?;
         Ok(MemberPromoteResponse { header: Some(self.member.header(0)), members: self.members() })
     }

@@ -61,7 +61,8 @@ mod stream;
 mod tests;
 mod unary;
 
-pub(super) use call::{Failure, STREAM_STALL, send_all};
+pub(crate) use call::STREAM_STALL;
+pub(super) use call::{Failure, send_all};
 use call::{ServerCall, deadline_exceeded};
 #[cfg(feature = "gateway")]
 pub(super) use format::PREFIX;
@@ -75,7 +76,7 @@ use unary::{IntoEncoded, SlowRequests};
 pub(super) use unary::{MaybeStreamed, Streamed};
 
 /// Bytes by which a message may exceed the largest request, to allow for its envelope, as in etcd.
-pub(super) const MESSAGE_OVERHEAD: usize = 512 << 10;
+pub(crate) const MESSAGE_OVERHEAD: usize = 512 << 10;
 
 /// One request, from its headers to the last byte of its response.
 pub(super) type CallFuture = Pin<Box<dyn Future<Output = ()> + Send>>;

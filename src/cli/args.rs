@@ -52,10 +52,10 @@ impl<I: Iterator<Item = OsString>> Args<I> {
 }
 
 /// Parses a command's flags and at most one positional argument. Returns `None` if help is requested.
-pub(super) fn parse_command<T>(
+pub(super) fn parse_command<'a, T: 'a>(
     command: &str,
     args: impl Iterator<Item = OsString>,
-    flags: &[Flag<T>],
+    flags: impl IntoIterator<Item = &'a Flag<T>> + Clone,
     settings: &mut T,
 ) -> Result<Option<Option<String>>> {
     let (mut args, mut operand) = (Args(args), None);
@@ -65,7 +65,7 @@ pub(super) fn parse_command<T>(
             Arg::Word(word) => return Err(Error::Config(format!("unexpected argument {word:?}; see `quorate {command} --help`"))),
             Arg::Flag { name, .. } if name == "help" || name == "h" => return Ok(None),
             Arg::Flag { name, value } => {
-                let Some(flag) = flags.iter().find(|flag| flag.name == name) else {
+                let Some(flag) = flags.clone().into_iter().find(|flag| flag.name == name) else {
                     return Err(Error::Config(format!("unknown flag --{name}; see `quorate {command} --help`")));
                 };
                 let (source, value) = (format!("--{name}"), args.value(&name, flag.kind, value)?);

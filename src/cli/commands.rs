@@ -1,7 +1,7 @@
 //! All commands and their flags, for shell completions and the manual page.
 
 use super::flag::{Flag, ValueKind};
-use super::{backup, inspect, log, server_flags, test_server};
+use super::{backup, inspect, log, proxy, server_flags, test_server};
 
 /// A command. The server itself is represented as a command with an empty name.
 pub(super) struct Command {
@@ -41,6 +41,7 @@ pub(super) fn all() -> Vec<Command> {
         command("log", "--data-dir DIR", log::FLAGS, "Print the requests in a member's write-ahead log."),
         command("embed", "", none, "Run a node of a cluster in embedded mode. It is configured by environment variables."),
         command("node", "list|drain|grow|replace|remove|credentials|rotate-ca|resume ...", none, "Manage the nodes of a cluster in embedded mode."),
+        command("grpc-proxy start", "[flags]", proxy::FLAGS, "Serve the etcd API in front of a cluster, optionally from a local copy of some keys."),
         command("test-server", "[flags]", test_server::FLAGS, "Run a disposable cluster for tests, with an API that controls time and faults."),
         command("completions", "bash|zsh|fish", none, "Print the completions for a shell."),
         command("man", "", none, "Print the manual page, for `man -l -`."),

@@ -38,8 +38,10 @@ const TRACING: &str = "Distributed tracing";
 const UNSAFE: &str = "Unsafe";
 
 const CLUSTER_STATES: &[(&str, ClusterState)] = &[("new", ClusterState::New), ("existing", ClusterState::Existing)];
-const MIN_VERSIONS: &[(&str, TlsVersion)] = &[("", TlsVersion::V1_2), ("TLS1.2", TlsVersion::V1_2), ("TLS1.3", TlsVersion::V1_3)];
-const MAX_VERSIONS: &[(&str, Option<TlsVersion>)] = &[("", None), ("TLS1.2", Some(TlsVersion::V1_2)), ("TLS1.3", Some(TlsVersion::V1_3))];
+pub(super) const MIN_VERSIONS: &[(&str, TlsVersion)] =
+    &[("", TlsVersion::V1_2), ("TLS1.2", TlsVersion::V1_2), ("TLS1.3", TlsVersion::V1_3)];
+pub(super) const MAX_VERSIONS: &[(&str, Option<TlsVersion>)] =
+    &[("", None), ("TLS1.2", Some(TlsVersion::V1_2)), ("TLS1.3", Some(TlsVersion::V1_3))];
 const COMPACTION_MODES: &[(&str, AutoCompactionMode)] =
     &[("", AutoCompactionMode::Periodic), ("periodic", AutoCompactionMode::Periodic), ("revision", AutoCompactionMode::Revision)];
 const LOG_FORMATS: &[(&str, LogFormat)] = &[("", LogFormat::Json), ("json", LogFormat::Json), ("console", LogFormat::Console)];

@@ -104,9 +104,7 @@ impl ServerArgs {
 /// Returns the error for an argument that is neither a flag nor a command.
 fn unexpected(arg: &str) -> Error {
     match arg {
-        "gateway" | "grpc-proxy" => {
-            Error::Config(format!("etcd's command {arg} is not supported: give clients all endpoints, or put a TCP load balancer in front"))
-        }
+        "gateway" => Error::Config(format!("etcd's command {arg} is not supported: use grpc-proxy, or put a TCP load balancer in front")),
         _ => Error::Config(format!("unexpected argument {arg:?}; a flag starts with a dash, and a boolean flag is set with --flag=false")),
     }
 }

@@ -13,10 +13,11 @@ use super::{LeaseTime, Result};
 use crate::error::Error;
 use crate::mvcc::txn::is_read_only;
 use crate::proto::etcdserverpb::{
-    AlarmRequest, AlarmResponse, CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, HashKvRequest,
+    self, AlarmRequest, AlarmResponse, CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, HashKvRequest,
     HashKvResponse, LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest, LeaseRevokeResponse, Member, PutRequest, PutResponse,
     RangeRequest, RangeResponse, StatusResponse, TxnRequest, TxnResponse,
 };
+use crate::proto::internal::auth_change::Change;
 
 #[derive(Clone)]
 pub(super) enum ClientBackend {
@@ -79,6 +80,17 @@ calls! {
     member_status() -> StatusResponse, true;
     hash_kv(request: HashKvRequest) -> HashKvResponse, false;
     defragment() -> (), false;
+    member_add(request: etcdserverpb::MemberAddRequest) -> etcdserverpb::MemberAddResponse, false;
+    member_promote(request: etcdserverpb::MemberPromoteRequest) -> etcdserverpb::MemberPromoteResponse, false;
+    member_update(request: etcdserverpb::MemberUpdateRequest) -> etcdserverpb::MemberUpdateResponse, false;
+    member_remove(request: etcdserverpb::MemberRemoveRequest) -> etcdserverpb::MemberRemoveResponse, false;
+    move_leader(request: etcdserverpb::MoveLeaderRequest) -> (), false;
+    change_auth(change: Change) -> (), false;
+    auth_status(request: etcdserverpb::AuthStatusRequest) -> etcdserverpb::AuthStatusResponse, true;
+    user_get(request: etcdserverpb::AuthUserGetRequest) -> etcdserverpb::AuthUserGetResponse, true;
+    user_list(request: etcdserverpb::AuthUserListRequest) -> etcdserverpb::AuthUserListResponse, true;
+    role_get(request: etcdserverpb::AuthRoleGetRequest) -> etcdserverpb::AuthRoleGetResponse, true;
+    role_list(request: etcdserverpb::AuthRoleListRequest) -> etcdserverpb::AuthRoleListResponse, true;
 }
 
 /// A backend that a call can go to directly.
@@ -116,13 +128,16 @@ impl ClientBackend {
         }
     }
 
-    /// Spawns a task on a runtime with timers: the server's, or the one that the client was created on.
-    pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> Task {
-        let runtime = match self {
+    /// A runtime with timers: the server's, or the one that the client was created on.
+    pub fn runtime(&self) -> &tokio::runtime::Handle {
+        match self {
             ClientBackend::InProcess(local) => local.member.runtime(),
             ClientBackend::Remote(remote) => remote.timers.runtime(),
             ClientBackend::Routed(router) => router.timers.runtime(),
-        };
-        Task::spawn(runtime, task)
+        }
+    }
+
+    pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> Task {
+        Task::spawn(self.runtime(), task)
     }
 }

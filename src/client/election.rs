@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use super::queue::{QueueEntry, SessionQueue, head_of, queue_prefix};
 use super::session::Session;
+use super::streamed::{Source, Streamed, impl_stream};
 use super::watch::{EventKind, WatchEvent, WatchMessage, Watcher};
 use super::{Client, Result, prefix_end};
 use crate::proto::KeyValue;
@@ -111,13 +112,17 @@ impl Client {
 
     /// Observes the leaders of an election and the values that they proclaim.
     pub fn observe(&self, election: impl Into<Bytes>) -> Observer {
-        Observer { client: self.clone(), name: election.into(), watcher: None, has_leader: false, events: VecDeque::new(), last: None }
+        let (client, name, events) = (self.clone(), election.into(), VecDeque::new());
+        Observer(Streamed::new(ObserverState { client, name, watcher: None, has_leader: false, events, last: None }))
     }
 }
 
-/// Observes an election. Created by [`Client::observe`].
-#[derive(Debug)]
-pub struct Observer {
+/// Observes an election. Created by [`Client::observe`]. It is also a [`Stream`](futures_util::Stream).
+pub struct Observer(Streamed<ObserverState>);
+
+impl_stream!(Observer => KeyValue);
+
+struct ObserverState {
     client: Client,
     name: Bytes,
     /// Watches the leader's key or, while there is no leader, the whole queue. `None` if the queue must be read first.
@@ -143,6 +148,20 @@ impl Observer {
 
     /// As [`next`](Self::next), but also returns the revision of the store.
     pub(crate) async fn next_at(&mut self) -> Result<(KeyValue, i64)> {
+        self.0.source().next_at().await
+    }
+}
+
+impl Source for ObserverState {
+    type Item = KeyValue;
+
+    async fn next_item(&mut self) -> Result<Option<KeyValue>> {
+        Ok(Some(self.next_at().await?.0))
+    }
+}
+
+impl ObserverState {
+    async fn next_at(&mut self) -> Result<(KeyValue, i64)> {
         loop {
             while let Some(event) = self.events.pop_front() {
                 if event.kind == EventKind::Delete {

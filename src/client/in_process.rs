@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use tokio::time::{Interval, MissedTickBehavior, interval_at};
 
-use super::watch::{EventKind, WatchEvent, WatchMessage, cancelled, decode};
+use super::watch::{WatchMessage, cancelled, message_of};
 use super::{LeaseTime, Result};
 use crate::api::kv::collect;
 use crate::api::maintenance::Backup;
@@ -16,12 +16,13 @@ use crate::api::{Api, Credentials};
 use crate::auth::Caller;
 use crate::error::{ApplyError, Error};
 use crate::member::{Health, Member};
-use crate::mvcc::watch::{Batch, Session, WatchAnswer};
+use crate::mvcc::watch::{Session, WatchAnswer};
 use crate::proto::etcdserverpb::{
     self, AlarmRequest, AlarmResponse, CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, HashKvRequest,
     HashKvResponse, LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest, LeaseRevokeResponse, PutRequest, PutResponse, RangeRequest,
     RangeResponse, StatusResponse, TxnRequest, TxnResponse, WatchCreateRequest,
 };
+use crate::proto::internal::auth_change::Change;
 use crate::util::sync::lock;
 
 #[derive(Clone)]
@@ -168,6 +169,35 @@ impl InProcess {
         Backup::start(self.member.clone(), true).await
     }
 
+    pub async fn move_leader(&self, request: etcdserverpb::MoveLeaderRequest) -> Result<()> {
+        self.check_admin()?;
+        self.member.transfer.move_leader(request.target_id).await
+    }
+
+    pub async fn change_auth(&self, change: Change) -> Result<()> {
+        self.written(self.as_caller(change, |caller, change| self.member.users.change(caller, change))).await.map(drop)
+    }
+
+    pub async fn auth_status(&self, _: etcdserverpb::AuthStatusRequest) -> Result<etcdserverpb::AuthStatusResponse> {
+        self.api.auth_status(self.caller()).await
+    }
+
+    pub async fn user_get(&self, request: etcdserverpb::AuthUserGetRequest) -> Result<etcdserverpb::AuthUserGetResponse> {
+        self.api.user_get(self.caller(), request).await
+    }
+
+    pub async fn user_list(&self, _: etcdserverpb::AuthUserListRequest) -> Result<etcdserverpb::AuthUserListResponse> {
+        self.api.user_list(self.caller()).await
+    }
+
+    pub async fn role_get(&self, request: etcdserverpb::AuthRoleGetRequest) -> Result<etcdserverpb::AuthRoleGetResponse> {
+        self.api.role_get(self.caller(), request).await
+    }
+
+    pub async fn role_list(&self, _: etcdserverpb::AuthRoleListRequest) -> Result<etcdserverpb::AuthRoleListResponse> {
+        self.api.role_list(self.caller()).await
+    }
+
     fn is_running(&self) -> bool {
         matches!(*self.member.health().borrow(), Health::Running)
     }
@@ -184,6 +214,24 @@ impl InProcess {
             outcome => outcome,
         }
     }
+}
+
+macro_rules! member_changes {
+    ($($call:ident($request:ident) -> $response:ident;)*) => {
+        impl InProcess {
+            $(pub async fn $call(&self, request: etcdserverpb::$request) -> Result<etcdserverpb::$response> {
+                self.check_admin()?;
+                self.written(self.api.$call(request)).await
+            })*
+        }
+    };
+}
+
+member_changes! {
+    member_add(MemberAddRequest) -> MemberAddResponse;
+    member_promote(MemberPromoteRequest) -> MemberPromoteResponse;
+    member_update(MemberUpdateRequest) -> MemberUpdateResponse;
+    member_remove(MemberRemoveRequest) -> MemberRemoveResponse;
 }
 
 /// A watch on the member in this process.
@@ -286,19 +334,7 @@ impl InProcessWatch {
             self.start = Some(if self.requested_start == 0 { answer.revision + 1 } else { self.requested_start });
             return Ok(None);
         }
-        if answer.batches.is_empty() {
-            return Ok(Some(WatchMessage::Progress { revision: answer.revision }));
-        }
-        let mut events = Vec::new();
-        for event in answer.batches.iter().flat_map(|batch| &batch.events) {
-            let prev = if answer.prev_kv { Batch::prev(event, self.session.store())? } else { None };
-            events.push(WatchEvent {
-                kind: if event.delete { EventKind::Delete } else { EventKind::Put },
-                kv: decode(&event.kv)?,
-                prev_kv: prev.as_ref().map(decode).transpose()?,
-            });
-        }
-        Ok(Some(WatchMessage::Events(events)))
+        message_of(&answer, self.session.store()).map(Some)
     }
 
     pub fn request_progress(&mut self) {

@@ -2,8 +2,10 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
+use super::seen_history::SeenHistory;
+use super::streamed::{Source, Streamed, impl_stream};
 use super::watch::{WatchEvent, WatchMessage, Watcher, decode};
-use super::{Client, Result, prefix_range, revision_of};
+use super::{Client, Result, first_key, prefix_range, revision_of};
 use crate::error::{Error, ErrorKind};
 use crate::proto::KeyValue;
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
@@ -147,7 +149,7 @@ impl Client {
     /// As [`list_then_watch`](Self::list_then_watch), with all options of a watch: range, filters, `prev_kv`, progress notifications. The
     /// request's `start_revision` is ignored.
     pub fn list_then_watch_with(&self, request: WatchCreateRequest) -> ListWatch {
-        ListWatch { client: self.clone(), request, watcher: None }
+        ListWatch(Streamed::new(ListWatchState { client: self.clone(), request, watcher: None }))
     }
 }
 
@@ -167,7 +169,8 @@ pub enum ListUpdate {
 }
 
 /// Keys and their changes: first a [snapshot](ListUpdate::Snapshot), then all later events. If the watch needs history that was compacted,
-/// there is another snapshot, and the watch continues from there. Created by [`Client::list_then_watch`].
+/// or the store was restored from a backup, there is another snapshot, and the watch continues from there. Created by
+/// [`Client::list_then_watch`]. It is also a [`Stream`](futures_util::Stream), which ends only after [`Error::Stopped`].
 ///
 /// ```
 /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -206,8 +209,11 @@ pub enum ListUpdate {
 /// # })
 /// # }
 /// ```
-#[derive(Debug)]
-pub struct ListWatch {
+pub struct ListWatch(Streamed<ListWatchState>);
+
+impl_stream!(ListWatch => ListUpdate);
+
+struct ListWatchState {
     client: Client,
     request: WatchCreateRequest,
     /// `None` if the keys have to be listed first.
@@ -222,14 +228,30 @@ impl ListWatch {
     /// # Errors
     /// As [`Client::range`] and [`Watcher::next`]. After an error the next call continues with the watch, or lists the keys again.
     pub async fn next(&mut self) -> Result<ListUpdate> {
+        self.0.source().next().await
+    }
+}
+
+impl Source for ListWatchState {
+    type Item = ListUpdate;
+
+    async fn next_item(&mut self) -> Result<Option<ListUpdate>> {
+        self.next().await.map(Some)
+    }
+}
+
+impl ListWatchState {
+    async fn next(&mut self) -> Result<ListUpdate> {
         loop {
             let Some(watcher) = &mut self.watcher else {
-                // In a watch an empty key means the first possible key.
-                let key = if self.request.key.is_empty() { Bytes::from_static(&[0]) } else { self.request.key.clone() };
-                let request = RangeRequest { key, range_end: self.request.range_end.clone(), ..RangeRequest::default() };
-                let listing = self.client.list_range(request).await?;
-                let request = WatchCreateRequest { start_revision: listing.revision + 1, ..self.request.clone() };
-                self.watcher = Some(self.client.watch(request)?);
+                let (key, range_end) = (first_key(&self.request.key), self.request.range_end.clone());
+                let listing = self.client.list_range(RangeRequest { key, range_end, ..RangeRequest::default() }).await?;
+                let newest = listing.kvs.iter().max_by_key(|kv| kv.mod_revision).map(|kv| match &self.client.namespace {
+                    Some(namespace) => KeyValue { key: namespace.prefixed(&kv.key), ..kv.clone() },
+                    None => kv.clone(),
+                });
+                let seen = SeenHistory::of_listing(listing.revision, newest.as_ref());
+                self.watcher = Some(self.client.watch_after(self.request.clone().with_start_revision(listing.revision + 1), seen));
                 return Ok(ListUpdate::Snapshot(listing));
             };
             match watcher.next().await? {

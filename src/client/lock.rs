@@ -30,16 +30,13 @@ impl Session {
     /// # config.listen_peer_urls.clear();
     /// # let server = quorate::Server::start(config).await?;
     /// # let client = server.client();
-    /// use quorate::proto::etcdserverpb::request_op::Request;
-    /// use quorate::proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
+    /// use quorate::proto::etcdserverpb::{PutRequest, TxnRequest};
     ///
     /// let (mine, yours) = (client.session(10).await?, client.session(10).await?);
     /// let lock = mine.lock("maintenance").await?;
     /// assert!(yours.try_lock("maintenance").await?.is_none());
     /// // This is written only if the lock is still held.
-    /// let put = PutRequest { key: "state".into(), value: "in progress".into(), ..Default::default() };
-    /// let write = RequestOp { request: Some(Request::RequestPut(put)) };
-    /// let response = client.txn(TxnRequest { compare: vec![lock.is_held()], success: vec![write], failure: vec![] }).await?;
+    /// let response = client.txn(TxnRequest::new().when(lock.is_held()).then(PutRequest::new("state", "in progress"))).await?;
     /// assert!(response.succeeded);
     /// lock.unlock().await?;
     /// assert!(yours.try_lock("maintenance").await?.is_some());

@@ -12,7 +12,7 @@
 use bytes::{Bytes, BytesMut};
 
 use super::watch::{WatchEvent, WatchMessage, decode};
-use super::{LeaseTime, Result, prefix_end};
+use super::{LeaseTime, Result, first_key, prefix_end};
 use crate::error::ApplyError;
 use crate::proto::EncodedKv;
 use crate::proto::etcdserverpb::request_op::Request;
@@ -36,7 +36,7 @@ impl Namespace {
         (!whole.is_empty()).then_some(Namespace(whole))
     }
 
-    fn prefixed(&self, key: &[u8]) -> Bytes {
+    pub fn prefixed(&self, key: &[u8]) -> Bytes {
         let mut whole = BytesMut::with_capacity(self.0.len() + key.len());
         whole.extend_from_slice(&self.0);
         whole.extend_from_slice(key);
@@ -93,14 +93,12 @@ impl Namespace {
     }
 
     pub fn watch(&self, request: WatchCreateRequest) -> WatchCreateRequest {
-        // In a watch an empty key means the first possible key.
-        let key = if request.key.is_empty() { Bytes::from_static(&[0]) } else { request.key };
-        WatchCreateRequest { key: self.prefixed(&key), range_end: self.end(&request.range_end), ..request }
+        WatchCreateRequest { key: self.prefixed(&first_key(&request.key)), range_end: self.end(&request.range_end), ..request }
     }
 
     // ---- Responses
 
-    fn strip(&self, key: &Bytes) -> Bytes {
+    pub fn strip(&self, key: &Bytes) -> Bytes {
         if key.starts_with(&self.0) { key.slice(self.0.len()..) } else { key.clone() }
     }
 

@@ -42,10 +42,7 @@ use super::{Client, Result, prefix_end, revision_of};
 use crate::error::{Error, ErrorKind};
 use crate::proto::KeyValue;
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
-use crate::proto::etcdserverpb::request_op::Request;
-use crate::proto::etcdserverpb::{
-    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, ResponseHeader, TxnRequest, WatchCreateRequest,
-};
+use crate::proto::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest, WatchCreateRequest};
 
 /// A session's key in a queue, with the create revision that distinguishes it from an earlier or later key of the same name.
 #[derive(Clone, Debug)]
@@ -101,10 +98,6 @@ fn first_in(prefix: &Bytes) -> RangeRequest {
 pub(super) async fn head_of(client: &Client, name: &[u8]) -> Result<(Option<KeyValue>, i64)> {
     let response = client.range(first_in(&queue_prefix(name))).await?;
     Ok((response.kvs.first().map(decode).transpose()?, revision_of(&response.header)))
-}
-
-fn op(request: Request) -> RequestOp {
-    RequestOp { request: Some(request) }
 }
 
 /// Formats a lease ID for a key as Go does; an ID chosen by a client may be negative.
@@ -167,8 +160,8 @@ impl SessionQueue {
         let own = RangeRequest { key: key.clone(), ..RangeRequest::default() };
         let txn = TxnRequest {
             compare: vec![Compare::create_revision_is(key.clone(), 0)],
-            success: vec![op(Request::RequestPut(put)), op(Request::RequestRange(first_in(&prefix)))],
-            failure: vec![op(Request::RequestRange(own)), op(Request::RequestRange(first_in(&prefix)))],
+            success: vec![put.into(), first_in(&prefix).into()],
+            failure: vec![own.into(), first_in(&prefix).into()],
         };
         let response = session.retry(|| session.client().txn(txn.clone())).await?;
         let entered_at = revision_of(&response.header);
@@ -199,7 +192,7 @@ impl QueueKey {
     /// `SessionLost` if the key does not exist any more; else as [`Client::txn`].
     pub async fn put(&self, value: Bytes) -> Result<i64> {
         let put = PutRequest { key: self.key.clone(), value, lease: self.session.lease(), ..PutRequest::default() };
-        let txn = TxnRequest { compare: vec![self.is_held()], success: vec![op(Request::RequestPut(put))], failure: Vec::new() };
+        let txn = TxnRequest { compare: vec![self.is_held()], success: vec![put.into()], failure: Vec::new() };
         let response = self.session.retry(|| self.session.client().txn(txn.clone())).await?;
         if response.succeeded { Ok(revision_of(&response.header)) } else { Err(Error::SessionLost) }
     }
@@ -214,7 +207,7 @@ impl QueueKey {
 
     async fn delete_with(&self, client: &Client) -> Result<(i64, bool)> {
         let delete = DeleteRangeRequest { key: self.key.clone(), ..DeleteRangeRequest::default() };
-        let txn = TxnRequest { compare: vec![self.is_held()], success: vec![op(Request::RequestDeleteRange(delete))], failure: Vec::new() };
+        let txn = TxnRequest { compare: vec![self.is_held()], success: vec![delete.into()], failure: Vec::new() };
         // If the outcome of an earlier attempt is unknown, it may have deleted the key.
         let may_be_done = AtomicBool::new(false);
         let attempt = async || {
@@ -347,28 +340,18 @@ impl Client {
             () = member.api.stop.cancelled() => Err(Error::Stopped),
         }
     }
-
-    /// The header of a response of the member in this process, with a revision; `None` for a remote client.
-    pub(crate) fn header(&self, revision: i64) -> Option<ResponseHeader> {
-        match &self.backend {
-            ClientBackend::InProcess(local) => Some(local.member.header(revision)),
-            ClientBackend::Remote(_) | ClientBackend::Routed(_) => None,
-        }
-    }
 }
 
-/// Waits until a key is deleted at or after revision `from`.
-async fn wait_deleted(client: &Client, key: Bytes, from: i64) -> Result<()> {
+/// Waits until a key is deleted at or after revision `from`. Returns false if the watch ends first; the caller then reads the key again.
+pub(super) async fn wait_deleted(client: &Client, key: Bytes, from: i64) -> Result<bool> {
     let mut watcher = client.watch(WatchCreateRequest { key, start_revision: from, ..WatchCreateRequest::default() })?;
     while let Some(message) = watcher.next().await? {
         match message {
-            WatchMessage::Events(events) if events.iter().any(|event| event.kind == EventKind::Delete) => return Ok(()),
-            // The caller reads the queue again.
-            WatchMessage::Compacted { .. } => return Ok(()),
-            WatchMessage::Events(_) | WatchMessage::Progress { .. } => {}
+            WatchMessage::Events(events) if events.iter().any(|event| event.kind == EventKind::Delete) => return Ok(true),
+            WatchMessage::Events(_) | WatchMessage::Progress { .. } | WatchMessage::Compacted { .. } => {}
         }
     }
-    Ok(())
+    Ok(false)
 }
 
 #[cfg(test)]

@@ -16,28 +16,30 @@
 //! - The URL of an endpoint determines whether TLS is used (`src/channel.rs`). If a user is configured, calls carry a token (`auth.rs`).
 //! - All calls of a client share one connection. If the connection fails, all calls move to the next endpoint. Only urgent lease renewals
 //!   use several connections at the same time (`renew.rs`).
+//! - A call that a proxy forwards fails as soon as no endpoint accepts a connection, because its caller has retries of its own.
 //!
 //! # Caveats
 //! - Host names are resolved by the system, within the connect timeout.
 //! - Keepalive pings respect the limits of etcd servers: they are sent only while a call is in progress, and at most every five seconds.
 
-use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream;
+use http::HeaderValue;
 use rand::RngExt;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::LeaseTime;
 use super::runtime::{RuntimeShutdown, Task, Timers};
-use super::{LeaseTime, revision_of};
+use super::seen_history::SeenHistory;
 use crate::api::maintenance::BACKUP;
 use crate::config::Url;
-use crate::error::{Error, Result};
+use crate::error::{ApplyError, Error, Result};
 use crate::mvcc::txn;
 use crate::proto::etcdserverpb::cluster_client::ClusterClient;
 use crate::proto::etcdserverpb::kv_client::KvClient;
@@ -52,11 +54,13 @@ use crate::proto::etcdserverpb::{
 };
 use crate::util::sync::lock;
 use auth::TOKEN_RETRIES_MAX;
+use auth_channel::Forwarded;
 use connections::{Connections, MemberConnection};
 use failure::{CallFailure, classify};
 
 mod auth;
 mod auth_channel;
+mod by_path;
 mod connections;
 mod failure;
 mod options;
@@ -72,21 +76,22 @@ pub use options::{Endpoints, RemoteOptions, Secret};
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
-/// The interval between member list requests if `follow_members` is set, and the interval after a failed request.
-const MEMBER_LIST_INTERVAL: Duration = Duration::from_secs(30);
+/// The pause after a failed request for the member list.
 const MEMBER_LIST_RETRY: Duration = Duration::from_secs(2);
 
 #[derive(Clone)]
 pub(super) struct RemoteBackend {
     shared: Arc<SharedRemote>,
     pub timers: Timers,
+    /// Set if the calls are made for a proxy's caller.
+    forwarded: Option<Forwarded>,
 }
 
 struct SharedRemote {
     options: RemoteOptions,
     connections: Connections,
-    /// The highest revision seen in any response.
-    revision: AtomicI64,
+    /// The header of the last response, with the highest revision of any.
+    header: Mutex<ResponseHeader>,
     last_known: Mutex<LastKnown>,
     /// Updates the endpoints from the member list, if that is enabled.
     endpoint_updater: Mutex<Option<Task>>,
@@ -102,22 +107,25 @@ pub(super) struct LastKnown {
 
 /// How to make a call and when to repeat it.
 #[derive(Clone, Copy)]
-struct CallKind {
+pub(crate) struct CallKind {
     /// The call changes nothing, or executing it twice has the same effect as executing it once.
     is_idempotent: bool,
     /// The call has no timeout.
     is_unlimited: bool,
     /// A member without a leader rejects the call.
-    needs_leader: bool,
+    pub(super) needs_leader: bool,
+    /// Every member but the leader rejects the call.
+    is_for_leader: bool,
 }
 
 impl CallKind {
-    const WRITE: CallKind = CallKind { is_idempotent: false, is_unlimited: false, needs_leader: true };
-    const READ: CallKind = CallKind { is_idempotent: true, ..CallKind::WRITE };
+    pub const WRITE: CallKind = CallKind { is_idempotent: false, is_unlimited: false, needs_leader: true, is_for_leader: false };
+    pub const FOR_LEADER: CallKind = CallKind { is_for_leader: true, ..CallKind::WRITE };
+    pub const READ: CallKind = CallKind { is_idempotent: true, ..CallKind::WRITE };
     /// A read that one member serves without contacting other members.
-    const LOCAL_READ: CallKind = CallKind { needs_leader: false, ..CallKind::READ };
+    pub const LOCAL_READ: CallKind = CallKind { needs_leader: false, ..CallKind::READ };
 
-    fn unlimited(self) -> CallKind {
+    pub const fn unlimited(self) -> CallKind {
         CallKind { is_unlimited: true, ..self }
     }
 }
@@ -151,11 +159,11 @@ impl RemoteBackend {
         let shared = Arc::new(SharedRemote {
             connections: Connections::new(endpoints.0, &options)?,
             options,
-            revision: AtomicI64::new(0),
+            header: Mutex::default(),
             last_known: Mutex::default(),
             endpoint_updater: Mutex::default(),
         });
-        let remote = RemoteBackend { shared, timers: Timers::new(runtime, shutdown) };
+        let remote = RemoteBackend { shared, timers: Timers::new(runtime, shutdown), forwarded: None };
         if remote.shared.options.follow_members {
             let update = update_endpoints(Arc::downgrade(&remote.shared), remote.timers.clone());
             *lock(&remote.shared.endpoint_updater) = Some(Task::spawn(remote.timers.runtime(), update));
@@ -172,7 +180,31 @@ impl RemoteBackend {
     }
 
     pub fn revision(&self) -> i64 {
-        self.shared.revision.load(Ordering::Relaxed)
+        self.last_header().revision
+    }
+
+    pub fn last_header(&self) -> ResponseHeader {
+        *lock(&self.shared.header)
+    }
+
+    /// The id of the only cluster that accepts this client's calls, if there is one.
+    pub fn expected_cluster(&self) -> Option<u64> {
+        self.shared.options.cluster
+    }
+
+    /// A backend with the same connections, whose calls carry only this token.
+    pub fn on_behalf_of(&self, token: Option<HeaderValue>) -> RemoteBackend {
+        let forwarded = Forwarded { token, hides_certificate: self.shared.options.may_have_named_certificate() };
+        RemoteBackend { forwarded: Some(forwarded), ..self.clone() }
+    }
+
+    /// The current connection, or a new one.
+    async fn connection(&self) -> Result<MemberConnection> {
+        let mut connection = self.shared.connections.get(&self.timers).await?;
+        if let Some(forwarded) = &self.forwarded {
+            connection.channel.forward(forwarded.clone());
+        }
+        Ok(connection)
     }
 
     pub fn last_known(&self) -> LastKnown {
@@ -180,7 +212,10 @@ impl RemoteBackend {
     }
 
     fn note_revision(&self, header: &Option<ResponseHeader>) {
-        self.shared.revision.fetch_max(revision_of(header), Ordering::Relaxed);
+        if let Some(header) = header {
+            let mut last = lock(&self.shared.header);
+            *last = ResponseHeader { revision: last.revision.max(header.revision), ..*header };
+        }
     }
 
     /// Makes a call, and retries it according to the rules in the module docs.
@@ -197,7 +232,7 @@ impl RemoteBackend {
         let mut last_error = None;
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
-            let err = match self.timers.timeout(Some(left), connections.get(&self.timers)).await {
+            let err = match self.timers.timeout(Some(left), self.connection()).await {
                 Ok(Ok(connection)) => match self.attempt(kind, &connection, &message, deadline, &send).await? {
                     Ok(response) => return Ok(response),
                     Err(err) => {
@@ -212,7 +247,7 @@ impl RemoteBackend {
                         }
                     }
                 },
-                Ok(Err(err @ Error::Unavailable(_))) => err,
+                Ok(Err(err @ Error::Unavailable(_))) if self.forwarded.is_none() => err,
                 Err(Error::Timeout) => last_error.take().unwrap_or_else(|| connections.timeout_error()),
                 Ok(Err(err)) | Err(err) => return Err(err),
             };
@@ -260,6 +295,7 @@ impl RemoteBackend {
                     {
                         token_retries += 1;
                     }
+                    CallFailure::Final(err @ Error::Apply(ApplyError::NotLeader)) if kind.is_for_leader => break (err, true),
                     CallFailure::Final(err) | CallFailure::Unauthorized(err) => return Err(err),
                     CallFailure::NotExecuted(err) => break (err, true),
                     CallFailure::Unknown(err) => break (err, kind.is_idempotent),
@@ -298,8 +334,11 @@ impl RemoteBackend {
     }
 
     pub async fn lease_renew(&self, id: i64) -> Result<i64> {
-        let response = self.call(CallKind::READ, id, |to, id| keep_alive(to, id.into_inner())).await?;
-        Ok(response.ttl.max(0))
+        Ok(self.keep_alive(id).await?.ttl.max(0))
+    }
+
+    pub async fn keep_alive(&self, id: i64) -> Result<LeaseKeepAliveResponse> {
+        self.call(CallKind::READ, id, |to, id| keep_alive(to, id.into_inner())).await
     }
 
     /// Renews a lease that expires soon: see [`renew`].
@@ -400,8 +439,8 @@ impl RemoteBackend {
         backup.await.map(RemoteBackup)
     }
 
-    pub fn watch(&self, request: WatchCreateRequest) -> watch::RemoteWatch {
-        watch::RemoteWatch::start(self.clone(), request)
+    pub fn watch(&self, request: WatchCreateRequest, seen: SeenHistory) -> watch::RemoteWatch {
+        watch::RemoteWatch::start(self.clone(), request, seen)
     }
 }
 
@@ -472,13 +511,13 @@ async fn update_endpoints(shared: Weak<SharedRemote>, timers: Timers) {
     loop {
         let pause = {
             let Some(shared) = shared.upgrade() else { return };
-            let remote = RemoteBackend { shared, timers: timers.clone() };
+            let remote = RemoteBackend { shared, timers: timers.clone(), forwarded: None };
             match remote.member_list().await {
                 Ok(members) => {
                     // Learners serve few requests, and a member that was not started yet has no client URLs.
                     let urls = members.iter().filter(|member| !member.is_learner).flat_map(|member| &member.client_urls);
                     remote.shared.connections.set_discovered(urls.filter_map(|url| url.parse().ok()).collect());
-                    MEMBER_LIST_INTERVAL
+                    remote.shared.options.member_list_interval
                 }
                 Err(err) => {
                     tracing::debug!(error = %err, "failed to update the endpoints from the member list");

@@ -18,6 +18,7 @@ use super::backend::ClientBackend;
 use super::in_process::{InProcess, InProcessWatch};
 use super::remote::RemoteBackend;
 use super::runtime::Timers;
+use super::seen_history::SeenHistory;
 use super::watch::{WatchMessage, WatchSource};
 use crate::error::{ApplyError, Error, Result};
 use crate::proto::etcdserverpb::WatchCreateRequest;
@@ -57,7 +58,7 @@ impl Router {
     }
 
     pub fn client(self: &Arc<Self>) -> Client {
-        Client { backend: ClientBackend::Routed(self.clone()), namespace: None, write_gate: None }
+        Client { backend: ClientBackend::Routed(self.clone()), namespace: None, gate: None }
     }
 
     /// Replaces the remote client.
@@ -106,6 +107,7 @@ pub(super) struct RoutedWatch {
     route: Arc<Route>,
     /// `start_revision` is the first revision that was not delivered, or 0 until the watch is created.
     request: WatchCreateRequest,
+    seen: SeenHistory,
     source: WatchSource,
     /// The first revision, once the watch is created.
     start: Option<i64>,
@@ -117,14 +119,16 @@ pub(super) struct RoutedWatch {
 }
 
 impl RoutedWatch {
-    pub fn new(router: Arc<Router>, request: WatchCreateRequest) -> RoutedWatch {
+    pub fn new(router: Arc<Router>, request: WatchCreateRequest, mut seen: SeenHistory) -> RoutedWatch {
         let route = router.route();
-        let source = open(route.local(), &route, &request);
+        seen.cluster = route.remote.expected_cluster().unwrap_or_default();
+        let source = open(route.local(), &route, &request, &seen);
         let progress_due = Instant::now() + PROGRESS_INTERVAL;
         let mut watch = RoutedWatch {
             router,
             route,
             request,
+            seen,
             source,
             start: None,
             progress_owed: 0,
@@ -141,8 +145,17 @@ impl RoutedWatch {
         if self.start.is_none()
             && let Some(start) = self.source.start()
         {
-            (self.start, self.request.start_revision) = (Some(start), start);
+            self.set_start(start);
         }
+    }
+
+    fn set_start(&mut self, start: i64) {
+        (self.start, self.request.start_revision) = (Some(start), start);
+        let revision = match (&self.source, &self.route.member) {
+            (WatchSource::InProcess(_), Some(local)) => local.member.store().revision(),
+            _ => self.route.remote.revision(),
+        };
+        self.seen.record_start(start, revision);
     }
 
     /// Moves to the current route. If `avoids_member` is set and the route is the same, moves to the other servers.
@@ -150,7 +163,7 @@ impl RoutedWatch {
         self.poll_start();
         let route = self.router.route();
         let local = route.local().filter(|_| !avoids_member || !Arc::ptr_eq(&route, &self.route));
-        self.source = open(local, &route, &self.request);
+        self.source = open(local, &route, &self.request, &self.seen);
         self.route = route;
         self.poll_start();
         (self.progress_owed, self.has_own_request) = (self.progress_owed.min(1), false);
@@ -172,7 +185,7 @@ impl RoutedWatch {
             tokio::select! {
                 biased;
                 started = self.source.started() => match started {
-                    Ok(start) => (self.start, self.request.start_revision) = (Some(start), start),
+                    Ok(start) => self.set_start(start),
                     Err(err) if self.can_recover_from(&err) => self.reopen(true),
                     Err(err) => {
                         self.has_ended = !matches!(err, Error::Stopped);
@@ -218,6 +231,7 @@ impl RoutedWatch {
 
     /// Advances past a message. Returns whether the caller gets it.
     fn record(&mut self, message: &WatchMessage) -> bool {
+        self.seen.record(message);
         let next = &mut self.request.start_revision;
         match message {
             WatchMessage::Events(events) => *next = events.last().map_or(*next, |last| last.kv.mod_revision + 1),
@@ -241,9 +255,10 @@ impl RoutedWatch {
     }
 }
 
-fn open(local: Option<&InProcess>, route: &Route, request: &WatchCreateRequest) -> WatchSource {
-    match local {
+fn open(local: Option<&InProcess>, route: &Route, request: &WatchCreateRequest, seen: &SeenHistory) -> WatchSource {
+    // If the node has joined a restored cluster, the remote watch reports that.
+    match local.filter(|_| route.remote.expected_cluster().unwrap_or_default() == seen.cluster) {
         Some(member) => WatchSource::InProcess(Box::new(InProcessWatch::new(member, request.clone()))),
-        None => WatchSource::Remote(route.remote.watch(request.clone())),
+        None => WatchSource::Remote(route.remote.watch(request.clone(), seen.clone())),
     }
 }

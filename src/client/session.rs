@@ -199,7 +199,7 @@ impl Session {
         let trying = async {
             loop {
                 match attempt().await {
-                    Err(err) if err.kind().nothing_was_done() || err.kind() == ErrorKind::OutcomeUnknown => {
+                    Err(err) if err.is_transient() => {
                         tracing::debug!(error = %err, "retrying a session request");
                         self.0.client.backend.sleep(REQUEST_RETRY).await?;
                     }

@@ -6,9 +6,7 @@ use super::watch::decode;
 use super::{Client, Result, revision_of};
 use crate::error::Error;
 use crate::proto::KeyValue;
-use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::proto::etcdserverpb::request_op::Request;
-use crate::proto::etcdserverpb::response_op::Response;
 use crate::proto::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, TxnResponse};
 
 /// The outcome of a conditional write.
@@ -113,25 +111,6 @@ impl Client {
 
 /// The first key-value pair in the response to the range operation at `index` of a transaction.
 pub(super) fn first_of(response: &TxnResponse, index: usize) -> Result<Option<KeyValue>> {
-    match response.responses.get(index).and_then(|op| op.response.as_ref()) {
-        Some(Response::ResponseRange(range)) => range.kvs.first().map(decode).transpose(),
-        _ => Err(Error::Failed("the response to a transaction does not match its request".into())),
-    }
-}
-
-impl Compare {
-    /// A condition that the key was created at this revision; 0 means that it does not exist.
-    pub fn create_revision_is(key: impl Into<Bytes>, revision: i64) -> Compare {
-        Compare::equal(key.into(), CompareTarget::Create, TargetUnion::CreateRevision(revision))
-    }
-
-    /// A condition that the key was last modified at this revision; 0 means that it does not exist.
-    pub fn mod_revision_is(key: impl Into<Bytes>, revision: i64) -> Compare {
-        Compare::equal(key.into(), CompareTarget::Mod, TargetUnion::ModRevision(revision))
-    }
-
-    fn equal(key: Bytes, target: CompareTarget, value: TargetUnion) -> Compare {
-        let (result, target, target_union) = (CompareResult::Equal as i32, target as i32, Some(value));
-        Compare { result, target, key, target_union, ..Compare::default() }
-    }
+    let range = response.range(index).ok_or_else(|| Error::Failed("the response to a transaction does not match its request".into()))?;
+    range.kvs.first().map(decode).transpose()
 }

@@ -6,12 +6,17 @@
 //!   sees only a delay. [Progress notifications](WatchMessage::Progress) count as delivered, so a watch of keys that rarely change does not
 //!   fall behind compaction.
 //! - If the next revision was compacted, the watch reports that, and ends. [`ListWatch`](super::ListWatch) then lists the keys again.
+//! - A restore of the store from a backup is [detected](super::seen_history), and reported in the same way.
 
 use crate::client::in_process::InProcessWatch;
+use crate::client::mirror::watcher::MirrorWatch;
 use crate::client::namespace::Namespace;
 use crate::client::remote::watch::RemoteWatch;
 use crate::client::router::RoutedWatch;
+use crate::client::streamed::{Source, Streamed, impl_stream};
 use crate::error::{ApplyError, Error, Result};
+use crate::mvcc::Store;
+use crate::mvcc::watch::{Batch, WatchAnswer};
 use crate::proto::{EncodedKv, KeyValue};
 
 /// The kind of a [`WatchEvent`].
@@ -46,11 +51,39 @@ pub enum WatchMessage {
         /// The revision.
         revision: i64,
     },
-    /// The watch has ended because its next revision was compacted. Read the keys again, and watch from there.
+    /// The watch has ended because its next revision was compacted, or the store was restored from a backup. Read the keys again, and watch
+    /// from there.
     Compacted {
-        /// The oldest revision that a watch can start at.
+        /// The oldest revision that a watch can start at. After a restore it is the store's revision, which may be lower than earlier ones.
         revision: i64,
     },
+}
+
+impl WatchMessage {
+    /// The revision of the last event, or else the message's own.
+    pub fn revision(&self) -> i64 {
+        match self {
+            WatchMessage::Events(events) => events.last().map_or(0, |event| event.kv.mod_revision),
+            WatchMessage::Progress { revision } | WatchMessage::Compacted { revision } => *revision,
+        }
+    }
+}
+
+/// The events or the progress in an answer from a store in this process.
+pub(super) fn message_of(answer: &WatchAnswer, store: &Store) -> Result<WatchMessage> {
+    if answer.batches.is_empty() {
+        return Ok(WatchMessage::Progress { revision: answer.revision });
+    }
+    let mut events = Vec::new();
+    for event in answer.batches.iter().flat_map(|batch| &batch.events) {
+        let prev = if answer.prev_kv { Batch::prev(event, store)? } else { None };
+        events.push(WatchEvent {
+            kind: if event.delete { EventKind::Delete } else { EventKind::Put },
+            kv: decode(&event.kv)?,
+            prev_kv: prev.as_ref().map(decode).transpose()?,
+        });
+    }
+    Ok(WatchMessage::Events(events))
 }
 
 pub(super) fn decode(kv: &EncodedKv) -> Result<KeyValue> {
@@ -74,7 +107,13 @@ pub(super) fn cancelled(immediately: bool, reason: String) -> Error {
 const CANCELLED: i32 = 1;
 
 /// A stream of changes to a key or range. Dropping it cancels the watch.
-pub struct Watcher {
+///
+/// It is also a [`Stream`](futures_util::Stream) of the results of [`next`](Self::next).
+pub struct Watcher(Streamed<NamespacedWatch>);
+
+impl_stream!(Watcher => WatchMessage);
+
+struct NamespacedWatch {
     source: AnyWatch,
     namespace: Option<Namespace>,
 }
@@ -82,6 +121,7 @@ pub struct Watcher {
 pub(super) enum AnyWatch {
     Direct(WatchSource),
     Routed(Box<RoutedWatch>),
+    Mirrored(Box<MirrorWatch>),
 }
 
 pub(super) enum WatchSource {
@@ -120,20 +160,25 @@ impl WatchSource {
     }
 }
 
-impl std::fmt::Debug for Watcher {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let source = match self.source {
-            AnyWatch::Direct(WatchSource::InProcess(_)) => "in process",
-            AnyWatch::Direct(WatchSource::Remote(_)) => "remote",
-            AnyWatch::Routed(_) => "node",
+impl Source for NamespacedWatch {
+    type Item = WatchMessage;
+
+    async fn next_item(&mut self) -> Result<Option<WatchMessage>> {
+        let message = match &mut self.source {
+            AnyWatch::Direct(watch) => watch.next().await?,
+            AnyWatch::Routed(watch) => watch.next().await?,
+            AnyWatch::Mirrored(watch) => watch.next().await?,
         };
-        f.debug_struct("Watcher").field("source", &source).finish_non_exhaustive()
+        Ok(match &self.namespace {
+            Some(namespace) => message.map(|message| namespace.strip_message(message)),
+            None => message,
+        })
     }
 }
 
 impl Watcher {
     pub(super) fn new(source: AnyWatch, namespace: Option<Namespace>) -> Self {
-        Watcher { source, namespace }
+        Watcher(Streamed::new(NamespacedWatch { source, namespace }))
     }
 
     /// Waits until the watch is created, and returns its first revision. An in-process watch is created immediately; a remote watch of
@@ -144,9 +189,10 @@ impl Watcher {
     /// # Errors
     /// As [`next`](Self::next).
     pub async fn started(&mut self) -> Result<i64> {
-        match &mut self.source {
+        match &mut self.0.source().source {
             AnyWatch::Direct(watch) => watch.started().await,
             AnyWatch::Routed(watch) => watch.started().await,
+            AnyWatch::Mirrored(watch) => Ok(watch.start),
         }
     }
 
@@ -161,21 +207,15 @@ impl Watcher {
     /// server cancelled it; `ResponseTooLarge` if the events of one revision exceed the limit of a remote client (1 GiB); `Stopped`, from
     /// every call, if the in-process member, or the node that owns the client, has stopped.
     pub async fn next(&mut self) -> Result<Option<WatchMessage>> {
-        let message = match &mut self.source {
-            AnyWatch::Direct(watch) => watch.next().await?,
-            AnyWatch::Routed(watch) => watch.next().await?,
-        };
-        Ok(match &self.namespace {
-            Some(namespace) => message.map(|message| namespace.strip_message(message)),
-            None => message,
-        })
+        self.0.source().next_item().await
     }
 
     /// Requests a [`WatchMessage::Progress`] once all earlier events are delivered. As in etcd, the notification may not arrive while the
     /// watch is catching up; in that case request it again.
     pub fn request_progress(&mut self) {
-        match &mut self.source {
+        match &mut self.0.source().source {
             AnyWatch::Direct(watch) => watch.request_progress(),
+            AnyWatch::Mirrored(watch) => watch.request_progress(),
             AnyWatch::Routed(watch) => watch.request_progress(),
         }
     }

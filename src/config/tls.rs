@@ -74,6 +74,8 @@ pub struct TlsFiles {
 }
 
 impl TlsFiles {
+    crate::util::setters::setters! { with_ca(ca: some PathBuf); with_cert(cert: some PathBuf); with_key(key: some PathBuf); }
+
     /// Whether no file is set.
     pub fn is_empty(&self) -> bool {
         *self == TlsFiles::default()

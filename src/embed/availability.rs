@@ -48,8 +48,8 @@ pub enum Access {
     /// A probe failed recently. Requests may take longer, or fail and succeed on retry.
     Degraded,
     /// Writes through [`Node::client`](super::Node::client) fail immediately: with [`Unavailable`](crate::ErrorKind::Unavailable) if no
-    /// quorum responds, in which case nothing was done, or with the servers' own error. Serializable reads still work if
-    /// [`Availability::kv`] is true.
+    /// quorum responds, in which case nothing was done, or with the servers' own error. Without a quorum linearizable reads fail immediately
+    /// too. The [mirror](super::Node::mirror) can be read, and other serializable reads work if [`Availability::kv`] is true.
     ReadOnly,
 }
 
@@ -154,11 +154,13 @@ pub(crate) struct Tracker {
     last_good: Duration,
     /// The time of the last probe with a definite answer, whether success or refusal.
     last_certain: Duration,
+    /// Whether the last probe had no definite answer.
+    has_failed: bool,
 }
 
 impl Tracker {
     pub fn new(now: Duration) -> Tracker {
-        Tracker { access: Access::Starting, reason: NOT_PROBED.into(), good: 0, last_good: now, last_certain: now }
+        Tracker { access: Access::Starting, reason: NOT_PROBED.into(), good: 0, last_good: now, last_certain: now, has_failed: true }
     }
 
     /// Whether no write can succeed, so that clients need not try. A full store still accepts deletes and rejects other writes itself, and
@@ -167,8 +169,14 @@ impl Tracker {
         self.access == Access::ReadOnly && now.saturating_sub(self.last_certain) >= PATIENCE
     }
 
+    /// Whether linearizable reads need not be tried: the store is read-only, and the last probe found no quorum.
+    pub fn is_unreadable(&self) -> bool {
+        self.access == Access::ReadOnly && self.has_failed
+    }
+
     pub fn probed(&mut self, now: Duration, probe: Probe) {
-        if !matches!(probe, Probe::Bad(_)) {
+        self.has_failed = matches!(probe, Probe::Bad(_));
+        if !self.has_failed {
             self.last_certain = now;
         }
         match probe {
@@ -194,6 +202,12 @@ impl Tracker {
             }
         }
         self.passed(now);
+    }
+
+    /// Resumes after a pause in which the store was assumed to be well, so that the pause does not count as an outage.
+    pub fn resume(&mut self, now: Duration) {
+        let assumed = now.saturating_sub(PROBE_INTERVAL);
+        (self.last_good, self.last_certain) = (self.last_good.max(assumed), self.last_certain.max(assumed));
     }
 
     /// Advances the time without a probe.

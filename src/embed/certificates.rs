@@ -2,6 +2,8 @@
 //!
 //! A server signs its own certificate. A client asks for one in its next poll of a server; that poll is sealed with the token, and needs
 //! neither a valid certificate nor a quorum. Both renew at half of the lifetime, and as soon as another CA has become active.
+//!
+//! A client stores its certificate, so that its local etcd endpoint can be reached after a restart while all servers are down.
 
 use std::sync::Mutex;
 use std::time::{Duration, SystemTime};
@@ -43,6 +45,11 @@ impl Certificates {
             |expiry: SystemTime| expiry.duration_since(now).unwrap_or_default() <= now.duration_since(installed).unwrap_or_default();
         // After the clock was set back, the certificate may not be valid yet.
         now < installed || self.expiry(record).is_none_or(is_half_over)
+    }
+
+    /// Uses the stored certificate of a client until it is renewed. Returns whether there is a valid one.
+    pub fn restore(&self, record: &RecordStore) -> bool {
+        lock(&self.installed).is_none() && self.tls.set_certificate(record.certificate().to_vec()).is_ok()
     }
 
     /// # Errors

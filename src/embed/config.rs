@@ -42,6 +42,8 @@
 //! | `KV_PEER_TLS_CA`, `KV_PEER_TLS_CERT`, `KV_PEER_TLS_KEY` | the `KV_TLS_*` files | separate files for the peer port; the CA may be set alone |
 //! | `KV_PLAINTEXT` | `false` | `true` allows traffic in plain text. Required without certificates and token, except on loopback |
 //! | `KV_START_TIMEOUT` | `1m` | how long a start may take; it can be retried |
+//! | `KV_MIRROR` | | prefixes to keep readable on this node, `prefix,...`, or `all`. The node then also serves the etcd API at `127.0.0.1:KV_CLIENT_PORT` |
+//! | `KV_MIRROR_MAX_BYTES` | 1 GiB | the limit of that copy |
 //! | `KV_QUOTA_BYTES` | 2 GiB | bytes of live data until writes are refused; -1: no quota |
 //! | `KV_THREADS` | 1 | how many threads of this node's server serve clients; see [`Config::threads`](crate::Config) |
 //! | `KV_HEALTH_PORT` | | serves `/health`, `/livez`, `/readyz`, `/metrics` and `/v1/health` at `KV_LISTEN_IP`, in plain HTTP; with an external etcd and no such address, on all addresses |
@@ -219,6 +221,11 @@ pub struct EmbedConfig {
     pub password: Secret,
     /// A prefix for every key of [`Node::client`](super::Node::client), with either backend.
     pub namespace: String,
+    /// The prefixes of the node's [mirror](super::Node::mirror), within the namespace. An empty prefix means all keys. Without prefixes the
+    /// node has no mirror, and no local etcd endpoint.
+    pub mirror: Vec<String>,
+    /// The limit of the mirror, in bytes.
+    pub mirror_max_bytes: usize,
     /// The port for health and metrics. `None` disables the port.
     pub health_port: Option<u16>,
     /// Where backups are stored, and when the leader makes them. Should be the same on all nodes. `None` disables backups.
@@ -268,6 +275,8 @@ impl Default for EmbedConfig {
             username: String::new(),
             password: Secret::default(),
             namespace: String::new(),
+            mirror: Vec::new(),
+            mirror_max_bytes: crate::config::MIRROR_BYTES_MAX,
             health_port: None,
             backup: None,
             interceptor: None,
@@ -285,6 +294,30 @@ fn invalid<T>(text: impl Into<String>) -> Result<T> {
 }
 
 impl EmbedConfig {
+    crate::util::setters::setters! {
+        with_backend(backend: Backend);
+        with_addr(addr: each Url);
+        with_join(join: each String);
+        with_servers(servers: Servers);
+        with_hostname(hostname: into String);
+        with_zone(zone: into String);
+        with_eligible(eligible: bool);
+        with_advertise_ip(advertise_ip: some IpAddr);
+        with_listen_ip(listen_ip: some IpAddr);
+        with_client_port(client_port: u16);
+        with_peer_port(peer_port: u16);
+        with_health_port(health_port: some u16);
+        with_data_dir(data_dir: into PathBuf);
+        with_token(token: Token);
+        with_tls(tls: TlsFiles);
+        with_plaintext(plaintext: bool);
+        with_namespace(namespace: into String);
+        with_mirror(mirror: each String);
+        with_mirror_max_bytes(mirror_max_bytes: usize);
+        with_replace_after(replace_after: some Duration);
+        with_backup(backup: some BackupConfig);
+    }
+
     /// Checks every setting by itself and against the others, and normalizes the JOIN list.
     ///
     /// # Errors
@@ -300,12 +333,20 @@ impl EmbedConfig {
             return invalid("KV_START_TIMEOUT is 0s; a start needs some time, such as 1m");
         }
         self.validate_backup()?;
+        if !self.mirror.is_empty() && self.mirror_max_bytes == 0 {
+            return invalid("KV_MIRROR_MAX_BYTES is 0; it must be a positive number of bytes");
+        }
         if self.backend == Backend::Etcd {
             if self.addr.is_empty() {
                 return invalid("KV_ADDR is not set; with KV_BACKEND=etcd it must name the endpoints of etcd");
             }
             if self.replace_after.is_some() {
                 return invalid("KV_REPLACE_AFTER is set, but KV_BACKEND is etcd, which manages its own members; unset it");
+            }
+            let endpoint = super::endpoint::address(self);
+            let is_own = |url: &&Url| url.listen_ip() == Some(endpoint.ip()) && url.port() == Some(endpoint.port());
+            if let Some(url) = self.addr.iter().find(is_own).filter(|_| !self.mirror.is_empty()) {
+                return invalid(format!("KV_ADDR has {url}, where this node serves its mirror; change KV_CLIENT_PORT"));
             }
             return tls::validate(self);
         }

@@ -15,6 +15,7 @@ use super::bootstrap::wire;
 use super::certificates::{self, Certificates};
 use super::config::EmbedConfig;
 use super::member::nodes_of;
+use super::probe::pace::Slowdown;
 use super::record::RecordStore;
 use super::roster::{Contact, Roster};
 use crate::config::Url;
@@ -54,6 +55,7 @@ pub(super) struct NodeContext {
     /// This node's member id if its role is server, or else 0.
     member_id: AtomicU64,
     member: Mutex<Weak<Member>>,
+    slowdown: Mutex<Slowdown>,
 }
 
 impl NodeContext {
@@ -91,6 +93,7 @@ impl NodeContext {
             profile,
             member_id,
             member,
+            slowdown: Mutex::default(),
         }
     }
 
@@ -154,6 +157,15 @@ impl NodeContext {
 
     // ---- The other nodes
 
+    /// The slowdown of this node's polls. A server has none.
+    pub fn slowdown(&self) -> Slowdown {
+        if self.role() == Role::Client { *lock(&self.slowdown) } else { Slowdown::default() }
+    }
+
+    pub fn set_slowdown(&self, slowdown: Slowdown) {
+        *lock(&self.slowdown) = slowdown;
+    }
+
     /// Whether a node is a server of this cluster, or is being promoted to one.
     pub fn is_server(&self, node: NodeId) -> bool {
         let is_in_view = self.known().is_some_and(|known| known.servers.iter().any(|server| server.node == node));
@@ -206,6 +218,7 @@ impl NodeContext {
             record_digest: self.record.digest(),
             origin,
             older_clusters,
+            slowdown_steps: self.slowdown().steps,
             ..self.profile.clone()
         }
     }

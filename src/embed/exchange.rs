@@ -98,7 +98,11 @@ impl NodeContext {
         }
         if let Some(certificates) = self.certificates.as_ref().filter(|_| !extension.certificate.is_empty() && self.role() == Role::Client)
         {
-            self.log_failure("renew this node's certificate", certificates.install(extension.certificate.to_vec()));
+            let stored = async {
+                certificates.install(extension.certificate.to_vec())?;
+                self.record.update_file(|file| file.certificate = extension.certificate.clone()).await
+            };
+            self.log_failure("renew this node's certificate", stored.await);
         }
     }
 
@@ -230,6 +234,7 @@ impl NodeContext {
         response.servers = servers.iter().take(wire::SERVERS_MAX).map(|server| wire::node_to(&server.who)).collect();
         let Some(report) = theirs.report.as_ref().filter(|_| self.role() == Role::Server) else { return };
         response.has_leader = self.member().is_some_and(|member| member.leadership.has_leader());
+        response.nodes = self.roster.count_recent() as u32;
         response.authority_time_ms = unix_ms(self.record.authority_time());
         response.is_member_removed = self.member().is_some_and(|member| lock(&member.machine.members).is_removed(report.member));
         let identity = match identity {

@@ -40,7 +40,7 @@ use super::probe::status::ClientStatus;
 use super::replacement::ReplacementStatus;
 use crate::api::http::{Checks, ExtraPaths, Http, StatusPage, Versions};
 use crate::api::{App, Limits, Listener, ServeOptions, Serving};
-use crate::client::Router;
+use crate::client::{Mirror, Router};
 use crate::config::{Config, ETCD_VERSION, STORAGE_VERSION};
 use crate::error::{Error, Result};
 use crate::metrics::node::WriteAccess;
@@ -77,6 +77,7 @@ pub(super) struct NodeFacts {
     pub progress: Option<watch::Receiver<BootstrapProgress>>,
     pub node: Weak<NodeContext>,
     pub router: Option<Arc<Router>>,
+    pub mirror: Option<Mirror>,
     /// The warning about a switched backend.
     pub backend_switch: Option<String>,
     /// The error with which the server of a supervised node last failed, until it runs again.
@@ -88,7 +89,22 @@ impl Default for NodeFacts {
         let metrics = Metrics::of_client();
         metrics.counters.node.set_bootstrapping(true);
         let (role, cluster, promoted, checks, status, backups, progress, node, router, backend_switch, server_failure) = Default::default();
-        NodeFacts { role, cluster, promoted, checks, status, metrics, backups, progress, node, router, backend_switch, server_failure }
+        let mirror = None;
+        NodeFacts {
+            role,
+            cluster,
+            promoted,
+            checks,
+            status,
+            metrics,
+            backups,
+            progress,
+            node,
+            router,
+            mirror,
+            backend_switch,
+            server_failure,
+        }
     }
 }
 
@@ -126,7 +142,7 @@ impl Report {
 
     pub fn to_json(&self) -> serde_json::Value {
         let mut health = self.availability.borrow().to_json();
-        let NodeFacts { role, cluster, promoted, backups, node, router, .. } = self.facts();
+        let NodeFacts { role, cluster, promoted, backups, node, router, mirror, .. } = self.facts();
         let node = node.upgrade();
         let etcd_cluster = node.as_ref().and_then(|node| raft_cluster_id(&node.known()?.decision));
         let expiry = node.as_ref().and_then(|node| node.certificates.as_ref()?.expiry(&node.record));
@@ -139,6 +155,7 @@ impl Report {
             insert("node", node.map(|node| node.me().node.to_string()).into());
             insert("zone", Some(self.zone.as_str()).filter(|zone| !zone.is_empty()).into());
             insert("route", router.map(|router| if router.uses_member() { "local" } else { "remote" }).into());
+            insert("mirror", mirror.map(|mirror| mirror.to_json()).into());
             insert("certificateExpiresAt", expiry.map(unix_ms).into());
             insert("warnings", warnings.iter().map(NodeWarning::parts).map(|(id, text)| json!({ "id": id, "message": text })).collect());
             insert("servers", self.peers.borrow().iter().map(Peer::to_json).collect());

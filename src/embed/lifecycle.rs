@@ -93,6 +93,7 @@ pub(super) async fn run(config: EmbedConfig, control: &Control, started: &mut St
         never = timer => match never {},
     };
     outputs.close();
+    outputs.close_mirror().await;
     if let Some(port) = supervisor.health_port {
         port.stop(supervisor.limit.left(DRAIN)).await;
     }
@@ -145,9 +146,14 @@ impl Supervisor<'_> {
             let ip = self.config.listen_ip.or(self.config.advertise_ip).unwrap_or(Ipv4Addr::UNSPECIFIED.into());
             self.health_port = health::open(ip, self.config.health_port, &self.outputs.report).await?;
             self.outputs.connect(&self.config, &self.security, None)?;
+            self.outputs.open_mirror(&self.config).await?;
+            let endpoint = self.outputs.open_endpoint(&self.config, None).await?;
             self.outputs.publish(Role::Client, None, self.started, &self.control.stop);
             self.control.stop.cancelled().await;
             self.limit.deadline = *lock(&self.control.deadline);
+            if let Some(endpoint) = endpoint {
+                endpoint.stop(self.limit.left(DRAIN)).await;
+            }
             return Ok(());
         }
         let mut backoff = Backoff::new();
@@ -205,6 +211,7 @@ impl Supervisor<'_> {
         }
         parts.join(&config, &self.late).await?;
         outputs.connect(&config, &self.security, Some(&node))?;
+        outputs.open_mirror(&config).await?;
         let prober = NodeProber::default();
         // These run while the server starts, because it may need the CA from another server.
         let background = async {
@@ -249,6 +256,10 @@ impl Supervisor<'_> {
                 None => {}
             }
             parts.start_backups(&self.config, outputs).await?;
+            match parts.open_endpoint(&self.config, outputs).await {
+                Err(err) if self.started.is_some() && node.role() == Role::Client => return Err(err),
+                opened => node.log_failure("open the local etcd endpoint", opened),
+            }
             outputs.publish(node.role(), parts.server.as_ref(), self.started, &control.stop);
             let is_server_down = node.role() == Role::Server && parts.server.is_none();
             let (mut departure, mut promoted) = (node.departure.subscribe(), node.driver.promoted());
@@ -274,7 +285,9 @@ impl Supervisor<'_> {
     /// Starts the server, if the node's role is server. Stops waiting for other nodes after the start timeout, or a departure.
     async fn start_server(&self, parts: &mut NodeParts) -> Result<()> {
         if parts.node.role() == Role::Client {
-            let _ = timeout(CERTIFICATE_WAIT, parts.wait_for_certificate(&self.config, &self.late)).await;
+            if !parts.node.certificates.as_ref().is_some_and(|certificates| certificates.restore(&parts.node.record)) {
+                let _ = timeout(CERTIFICATE_WAIT, parts.wait_for_certificate(&self.config, &self.late)).await;
+            }
             return Ok(());
         }
         let (cancel, mut departure) = (self.late.child_token(), parts.node.departure.subscribe());

@@ -114,6 +114,7 @@ pub(super) fn server_config(
     member.data_dir = Some(dir.server());
     member.wal_dir = config.log_dir(me.node);
     member.listen_client_urls = vec![config.listen_url(config.client_port)?];
+    member.listen_client_urls.extend(super::endpoint::server_url(config)?);
     member.advertise_client_urls = vec![config.client_url()?];
     member.listen_peer_urls = vec![config.listen_url(config.peer_port)?];
     member.initial_cluster_token = token(&known.decision);

@@ -15,7 +15,7 @@ use super::lifecycle::{self, Control, RunningNode};
 use super::membership::{HostChange, MembershipChange, not_embedded};
 use super::probe::Peer;
 use crate::backup::{self, BackupInfo};
-use crate::client::Client;
+use crate::client::{Client, Mirror};
 use crate::error::{Error, Result};
 use crate::metrics::Metrics;
 use crate::util::sync::lock;
@@ -135,6 +135,12 @@ impl Node {
         &self.running.client
     }
 
+    /// The local copy of the prefixes in `KV_MIRROR`, if that is set. It can be read while the store is out of reach, also right after a
+    /// restart. On a server it reads the server's own store.
+    pub fn mirror(&self) -> Option<&Mirror> {
+        self.running.mirror.as_ref()
+    }
+
     /// The client of the server in this process, if there is one. Its calls involve no socket and no encoding. Always `None` on a
     /// [supervised](Self::supervise) node, whose server comes and goes.
     pub fn local(&self) -> Option<&Client> {
@@ -158,6 +164,7 @@ impl Node {
     /// | `role`, `cluster`, `node`, `zone` | of this node |
     /// | `etcdClusterId` | the id in the headers of etcd's responses |
     /// | `route` | `local` while the [client](Self::client) uses the server in this process, otherwise `remote` |
+    /// | `mirror` | null without one: its `source` (`copy`, `server` or `none`), `revision`, `confirmedAt` in milliseconds since 1970, `fetches` of all keys, `bytes`, `maxBytes`, and the `error` that keeps it from being updated |
     /// | `certificateExpiresAt` | in milliseconds since 1970, for a certificate from the cluster's own CA |
     /// | `warnings` | each with `id` and `message`: `older-cluster`, `backend-switched`, `server-failed` |
     /// | `promoted` | whether this client is a server from its next start on; formerly `enlisted` |

@@ -243,6 +243,11 @@ impl RecordStore {
         read(lock(&self.current).record.get_or_insert_default())
     }
 
+    /// The certificate that this node has last received as a client; empty if there is none.
+    pub fn certificate(&self) -> Bytes {
+        lock(&self.current).certificate.clone()
+    }
+
     /// The time by which the CAs in the record are judged.
     pub fn authority_time(&self) -> SystemTime {
         let now_ms = unix_ms(SystemTime::now()).saturating_add_signed(lock(&self.current).clock_offset_ms);

@@ -9,6 +9,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::bootstrap::paxos::{NodeId, NodeInfo};
+use super::probe::pace::Slowdown;
 use crate::proto::node::Report;
 use crate::util::sync::lock;
 
@@ -30,7 +31,11 @@ pub(super) struct Contact {
 
 impl Contact {
     pub fn is_recent(&self) -> bool {
-        self.last.elapsed() < RECENT
+        self.is_recent_at(Instant::now())
+    }
+
+    fn is_recent_at(&self, now: Instant) -> bool {
+        now - self.last < Slowdown { steps: self.report.slowdown_steps }.stretch(RECENT)
     }
 }
 
@@ -49,6 +54,12 @@ impl Roster {
             oldest.filter(|_| nodes.len() >= NODES_MAX).and_then(|oldest| nodes.remove(&oldest));
         }
         nodes.insert(who.node, Contact { who, report, last: now, since });
+    }
+
+    /// The number of nodes that are up.
+    pub fn count_recent(&self) -> usize {
+        let (nodes, now) = (lock(&self.0), Instant::now());
+        nodes.values().filter(|contact| contact.is_recent_at(now)).count()
     }
 
     pub fn get(&self, node: NodeId) -> Option<Contact> {

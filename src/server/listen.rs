@@ -170,7 +170,7 @@ impl OpenMember {
 
 /// Binds all URLs. `https` URLs use TLS, and an address with both an `http` and an `https` URL accepts both. With `shared`, other processes
 /// may listen on the same ports. With `offers_tls`, every `http` URL accepts TLS too.
-pub(super) async fn bind_all(urls: &[Url], tls: &Option<Acceptor>, shared: bool, offers_tls: bool) -> Result<Vec<Listener>> {
+pub(crate) async fn bind_all(urls: &[Url], tls: &Option<Acceptor>, shared: bool, offers_tls: bool) -> Result<Vec<Listener>> {
     let mut listeners: Vec<Listener> = Vec::new();
     for (at, url) in urls.iter().enumerate() {
         // Two URLs may share an address if one is `http` and the other is `https`.

@@ -18,25 +18,32 @@ use crate::config::{Config, Url, parse_url};
 use crate::dns::{Resolver, normalized};
 use crate::error::{Error, Result};
 
+/// The URLs in the records of a service, with and without TLS, sorted.
+///
+/// # Errors
+/// `Config` if a lookup fails.
+pub(crate) async fn service_urls(resolver: &Resolver, service: &str, name: &str, domain: &str) -> Result<Vec<Url>> {
+    let suffix = if name.is_empty() { String::new() } else { format!("-{name}") };
+    let mut urls = Vec::new();
+    for (scheme, service) in [("https", format!("{service}-ssl")), ("http", service.to_owned())] {
+        let records = resolver.services(&format!("_{service}{suffix}._tcp.{domain}")).await;
+        for (host, port) in records.map_err(|err| Error::Config(format!("error querying DNS SRV records for _{service}: {err}")))? {
+            let url = parse_url(&format!("{scheme}://{host}:{port}"));
+            urls.push(url.map_err(|why| Error::Config(format!("an SRV record of {domain}: {why}")))?);
+        }
+    }
+    urls.sort();
+    urls.dedup();
+    Ok(urls)
+}
+
 /// The configuration with the initial members from DNS.
 ///
 /// # Errors
 /// `Config` if a lookup fails, or no record is this member's.
 pub(super) async fn discover(config: &Config, resolver: &Resolver) -> Result<Config> {
-    let (domain, name) = (&config.discovery.srv, &config.discovery.srv_name);
-    let suffix = if name.is_empty() { String::new() } else { format!("-{name}") };
-    let mut urls = Vec::new();
-    for (scheme, service) in [("https", "etcd-server-ssl"), ("http", "etcd-server")] {
-        let records = resolver.services(&format!("_{service}{suffix}._tcp.{domain}")).await;
-        for (host, port) in records.map_err(|err| Error::Config(format!("error querying DNS SRV records for _{service}: {err}")))? {
-            urls.push(
-                parse_url(&format!("{scheme}://{host}:{port}"))
-                    .map_err(|why| Error::Config(format!("an SRV record of {domain}: {why}")))?,
-            );
-        }
-    }
-    urls.sort();
-    urls.dedup();
+    let domain = &config.discovery.srv;
+    let urls = service_urls(resolver, "etcd-server", &config.discovery.srv_name, domain).await?;
     let own = config.advertised_peer_urls(&config.listen_peer_urls);
     let addresses = async |url: &Url| resolver.addresses(url.host()).await.unwrap_or_default();
     let (own_addresses, found) = tokio::join!(join_all(own.iter().map(addresses)), join_all(urls.iter().map(addresses)));

@@ -108,15 +108,21 @@ pub(crate) fn read_existing(path: &Path) -> io::Result<Option<Vec<u8>>> {
 
 /// Replaces a file atomically and durably: after a power cut it has its old content or the new one.
 pub(crate) fn write_whole(dir: &Path, name: &str, content: &[u8]) -> Result<()> {
+    write_whole_with(dir, name, |file| file.write_all(content))
+}
+
+/// As [`write_whole`], for content that `fill` writes piece by piece.
+pub(crate) fn write_whole_with(dir: &Path, name: &str, fill: impl FnOnce(&mut File) -> io::Result<()>) -> Result<()> {
     let path = dir.join(name);
     let temporary = dir.join(format!("{name}.new"));
     let write = || -> io::Result<()> {
         let mut file = OpenOptions::new().create(true).truncate(true).write(true).mode(0o600).open(&temporary)?;
-        file.write_all(content)?;
+        fill(&mut file)?;
         file.sync_all()?;
         fs::rename(&temporary, &path)
     };
-    write().map_err(|err| Error::io("write", &path, err))?;
+    // A partial file would keep a full disk full.
+    write().inspect_err(|_| drop(fs::remove_file(&temporary))).map_err(|err| Error::io("write", &path, err))?;
     sync_dir(dir)
 }
 

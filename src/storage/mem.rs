@@ -1,4 +1,4 @@
-//! An in-memory backend for tests and simulations, with injectable power cuts, full disks and I/O errors.
+//! An in-memory backend, for mirrors and the test server. Tests and simulations inject power cuts, full disks and I/O errors.
 //!
 //! Readers see the *live* content; the *durable* content is the state at the last sync. The batches applied since that sync are kept in
 //! order, and a crash preserves a prefix of them, like a disk that received only some of the writes:

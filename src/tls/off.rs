@@ -30,6 +30,10 @@ pub(crate) fn connector_without_verification(names: FileNames, files: &TlsFiles)
     connector(names, files)
 }
 
+pub(crate) fn common_name_in(_: &std::path::Path) -> Option<String> {
+    None
+}
+
 pub(crate) fn peers(names: FileNames, _: &Config) -> Result<(Acceptor, Connector)> {
     connector(names, &TlsFiles::default()).map(|connector| match connector {})
 }

@@ -26,7 +26,7 @@ use crate::metrics::InFlight;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A response is abandoned if the peer opens no window for it for this long, even if the peer reads other streams.
-pub(in crate::api) const STREAM_STALL: Duration = Duration::from_secs(60);
+pub(crate) const STREAM_STALL: Duration = Duration::from_secs(60);
 
 /// The first byte of a message's prefix: how the message is encoded.
 const PLAIN: u8 = 0;

@@ -38,6 +38,8 @@ pub const HELP: &str = "Usage:\n\n  quorate embed\n    Run a node of the embedde
   KV_PEER_TLS_CA, KV_PEER_TLS_CERT, KV_PEER_TLS_KEY   separate PEM files for the peer port. Default: the files of the client port\n\
   KV_PLAINTEXT     true: allow traffic in plain text. Required without certificates and token, except on loopback\n\
   KV_START_TIMEOUT how long one attempt to start a server may wait for the others. Failed attempts are retried. Default: 1m\n\
+  KV_MIRROR        prefixes to keep readable on this node, or all. Also serves the etcd API at 127.0.0.1:KV_CLIENT_PORT. Default: none\n\
+  KV_MIRROR_MAX_BYTES   the limit of that copy. Default: 1073741824\n\
   KV_QUOTA_BYTES   bytes of live data until writes are refused. Default: 2147483648\n\
   KV_THREADS       threads that serve clients, at most 256. Default: 1\n\
   KV_HEALTH_PORT   serves /status, /health, /livez, /readyz, /metrics and /v1/health. Default: none\n\

@@ -1,7 +1,7 @@
 //! The binary: it starts a [`Server`] as configured by flags, environment variables or a file, or runs one of its commands.
 //!
 //! `quorate backup`, `restore`, `import` and `inspect` are in `backups.rs`, `quorate embed` in `embedding.rs`, `quorate node` in
-//! `nodes.rs`, `quorate test-server` in `test_server.rs`.
+//! `nodes.rs`, `quorate grpc-proxy` in `proxy.rs`, `quorate test-server` in `test_server.rs`.
 //!
 //! Exit codes: 0 after help, version, a shutdown requested by SIGTERM or SIGINT, or the removal of the member from its cluster; 1 if the
 //! server failed to start or failed later; 2 if the configuration is invalid, before anything was changed. A second signal exits
@@ -12,6 +12,7 @@ mod backups;
 mod embedding;
 mod logging;
 mod nodes;
+mod proxy;
 mod systemd;
 mod test_server;
 
@@ -56,6 +57,9 @@ fn main() -> ExitCode {
     }
     if first.as_ref().is_some_and(|first| first == "test-server") {
         return test_server::run(args);
+    }
+    if first.as_ref().is_some_and(|first| first == "grpc-proxy") {
+        return proxy::run(args);
     }
     if first.is_some_and(|first| first == "embed") {
         return match args.next() {

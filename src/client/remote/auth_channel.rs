@@ -22,6 +22,16 @@ use crate::tls;
 /// The header with a user's token.
 const TOKEN: HeaderName = HeaderName::from_static("token");
 
+/// A server that sees this header of a gateway takes no user name from the connection's certificate.
+const GATEWAY: HeaderName = HeaderName::from_static("grpcgateway-accept");
+
+/// The caller for whom a proxy makes a call.
+#[derive(Clone)]
+pub(super) struct Forwarded {
+    pub token: Option<HeaderValue>,
+    pub hides_certificate: bool,
+}
+
 /// Creates channels to members. Clones share the certificates and the login.
 #[derive(Clone)]
 pub(crate) struct AuthConnector {
@@ -37,6 +47,14 @@ pub(crate) struct AuthChannel {
     pub(super) channel: Channel,
     pub(super) credentials: Credentials,
     cluster: Option<HeaderValue>,
+    forwarded: Option<Forwarded>,
+}
+
+impl AuthChannel {
+    /// Replaces this handle's own credentials with those of a caller.
+    pub(super) fn forward(&mut self, caller: Forwarded) {
+        (self.credentials, self.forwarded) = (Credentials::new("", &Default::default()), Some(caller));
+    }
 }
 
 impl AuthConnector {
@@ -89,7 +107,7 @@ impl AuthConnector {
     }
 
     fn authenticated(&self, channel: Channel) -> AuthChannel {
-        AuthChannel { channel, credentials: self.credentials.clone(), cluster: self.cluster.clone() }
+        AuthChannel { channel, credentials: self.credentials.clone(), cluster: self.cluster.clone(), forwarded: None }
     }
 }
 
@@ -103,7 +121,10 @@ impl Service<Request<Body>> for AuthChannel {
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        if let Some(token) = self.credentials.token() {
+        if self.forwarded.as_ref().is_some_and(|caller| caller.hides_certificate) {
+            request.headers_mut().insert(GATEWAY, HeaderValue::from_static("*/*"));
+        }
+        if let Some(token) = self.forwarded.as_ref().map_or_else(|| self.credentials.token(), |caller| caller.token.clone()) {
             request.headers_mut().insert(TOKEN, token);
         }
         if let Some(cluster) = &self.cluster {

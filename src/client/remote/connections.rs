@@ -74,7 +74,9 @@ impl Connections {
 
     /// Replaces the endpoints from the member list.
     pub fn set_discovered(&self, urls: Vec<Url>) {
-        lock(&self.state).discovered = urls;
+        if std::mem::replace(&mut lock(&self.state).discovered, urls.clone()) != urls {
+            tracing::info!(endpoints = ?urls.iter().map(Url::to_string).collect::<Vec<_>>(), "updated the endpoints from the member list");
+        }
     }
 
     /// The current connection, unless its endpoint was removed.

@@ -8,6 +8,7 @@ use tokio::sync::watch::Receiver;
 use crate::config::tls::FileNames;
 use crate::config::{TlsFiles, Url};
 use crate::error::{Error, Result};
+use crate::util::setters::setters;
 
 /// The client URLs of a cluster: a fixed list, or one that may change.
 ///
@@ -105,12 +106,37 @@ pub struct RemoteOptions {
     pub(crate) cluster: Option<u64>,
     /// Used instead of `tls`.
     pub(crate) connector: Option<crate::tls::Connector>,
+    /// Whether the client certificate is known to have no common name.
+    pub(crate) is_certificate_anonymous: bool,
+    /// The interval between member list requests if `follow_members` is set.
+    pub(crate) member_list_interval: Duration,
 }
 
 /// The names of the files in error messages.
 pub(super) const FILE_NAMES: FileNames = FileNames { ca: "tls.ca", cert: "tls.cert", key: "tls.key" };
 
 impl RemoteOptions {
+    setters! {
+        with_request_timeout(request_timeout: Duration);
+        with_connect_timeout(connect_timeout: Duration);
+        with_keep_alive_interval(keep_alive_interval: Duration);
+        with_keep_alive_timeout(keep_alive_timeout: Duration);
+        with_follow_members(follow_members: bool);
+        with_tls(tls: TlsFiles);
+    }
+
+    /// Sets the user to authenticate as.
+    #[must_use]
+    pub fn with_user(self, username: impl Into<String>, password: impl Into<String>) -> Self {
+        RemoteOptions { username: username.into(), password: Secret::new(password), ..self }
+    }
+
+    /// Whether a server may take a user name from this client's certificate.
+    pub(super) fn may_have_named_certificate(&self) -> bool {
+        let is_of_own_ca = self.connector.is_some() && self.tls.is_empty();
+        !self.is_certificate_anonymous && (self.tls.cert.is_some() || is_of_own_ca)
+    }
+
     /// # Errors
     /// `Config` for an invalid option.
     pub(super) fn validate(&self) -> Result<()> {
@@ -140,6 +166,8 @@ impl Default for RemoteOptions {
             skip_verify: false,
             cluster: None,
             connector: None,
+            is_certificate_anonymous: false,
+            member_list_interval: Duration::from_secs(30),
         }
     }
 }

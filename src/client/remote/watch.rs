@@ -8,6 +8,7 @@
 //! - No event with a revision below `next` is delivered, and no event at or above `next` is skipped.
 //! - `next` advances with the last delivered event or progress notification. It does not follow the header of a message with events,
 //!   because that header carries the current revision even if the member is still catching up.
+//! - Nothing from a stream is delivered before the store has passed the checks of the [`SeenHistory`].
 
 use std::time::Duration;
 
@@ -18,8 +19,10 @@ use tonic::{Status, Streaming};
 use super::auth::{TOKEN_RETRIES_MAX, TokenVersion};
 use super::connections::MemberConnection;
 use super::failure::{CallFailure, classify};
-use super::{Backoff, RemoteBackend, revision_of, with_leader};
+use super::{Backoff, RemoteBackend, with_leader};
+use crate::client::revision_of;
 use crate::client::runtime::Task;
+use crate::client::seen_history::SeenHistory;
 use crate::client::watch::{EventKind, WatchEvent, WatchMessage, cancelled, decode};
 use crate::error::{ApplyError, Error, ErrorKind, Result};
 use crate::proto::KeyValue;
@@ -28,6 +31,7 @@ use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::{WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse};
 use crate::proto::mvccpb::Event;
 use crate::proto::mvccpb::event::EventType;
+use crate::util::sync::lock;
 
 /// Maximum messages buffered for the caller. When full, the stream is not read, and the member buffers events as for any slow client.
 const MESSAGES_MAX: usize = 16;
@@ -51,9 +55,9 @@ pub(in crate::client) struct RemoteWatch {
 }
 
 impl RemoteWatch {
-    pub fn start(remote: RemoteBackend, request: WatchCreateRequest) -> Self {
+    pub fn start(remote: RemoteBackend, request: WatchCreateRequest, seen: SeenHistory) -> Self {
         let runtime = remote.timers.runtime().clone();
-        let (task, mut watch) = WatchTask::new(remote, request);
+        let (task, mut watch) = WatchTask::new(remote, request, seen);
         watch.task = Some(Task::spawn(&runtime, task.run()));
         watch
     }
@@ -99,6 +103,7 @@ struct WatchTask {
     request: WatchCreateRequest,
     /// The first revision that has not been delivered. 0 means the first revision after the watch is created.
     next: i64,
+    seen: SeenHistory,
     messages: mpsc::Sender<Result<WatchMessage>>,
     progress_requests: mpsc::Receiver<()>,
     started: watch::Sender<Option<i64>>,
@@ -126,13 +131,15 @@ enum StreamEnd {
     Finished,
     /// The watch has to be created again with the next member.
     Broken(Error),
+    /// The watch has to be created again, because history that it has already delivered was compacted.
+    ReplayCompacted,
     /// The token or the user was rejected.
     Unauthorized(Error),
 }
 
 impl WatchTask {
     /// Returns the task, which the caller must spawn, and the watch that it feeds.
-    fn new(remote: RemoteBackend, request: WatchCreateRequest) -> (WatchTask, RemoteWatch) {
+    fn new(remote: RemoteBackend, request: WatchCreateRequest, seen: SeenHistory) -> (WatchTask, RemoteWatch) {
         let (messages, message_receiver) = mpsc::channel(MESSAGES_MAX);
         let (progress_sender, progress_requests) = mpsc::channel(1);
         let (started, started_receiver) = watch::channel(None);
@@ -140,6 +147,7 @@ impl WatchTask {
             remote,
             next: request.start_revision,
             request,
+            seen,
             messages,
             progress_requests,
             started,
@@ -162,12 +170,13 @@ impl WatchTask {
     async fn run(mut self) {
         let mut backoff = Backoff::new();
         loop {
-            let err = match self.remote.shared.connections.get(&self.remote.timers).await {
+            let err = match self.remote.connection().await {
                 Err(err) => err,
                 Ok(connection) => {
                     let before = self.next;
                     match self.follow(&connection).await {
                         StreamEnd::Finished => return,
+                        StreamEnd::ReplayCompacted => continue,
                         StreamEnd::Unauthorized(err) => {
                             self.token_retries += 1;
                             let version = self.token_version.filter(|_| self.token_retries <= TOKEN_RETRIES_MAX);
@@ -236,7 +245,8 @@ impl WatchTask {
         receiver: mpsc::Receiver<WatchRequest>,
     ) -> Result<Streaming<WatchResponse>, Status> {
         self.token_version = Some(connection.channel.authenticate().await?);
-        let create = WatchCreateRequest { start_revision: self.next, watch_id: 0, fragment: true, ..self.request.clone() };
+        let start_revision = self.seen.replay_from(self.next);
+        let create = WatchCreateRequest { start_revision, watch_id: 0, fragment: true, ..self.request.clone() };
         // The channel is new, so there is space.
         let _ = requests.try_send(WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) });
         let requests = stream::unfold(receiver, |mut requests| async move { requests.recv().await.map(|request| (request, requests)) });
@@ -262,7 +272,10 @@ impl WatchTask {
     async fn handle(&mut self, response: WatchResponse, requests: &mpsc::Sender<WatchRequest>) -> Option<StreamEnd> {
         let revision = revision_of(&response.header);
         if response.canceled {
-            return Some(if response.compact_revision > 0 {
+            return Some(if (self.seen.replay_from(self.next) + 1..=self.next).contains(&response.compact_revision) {
+                self.seen.quiet_after = response.compact_revision - 1;
+                StreamEnd::ReplayCompacted
+            } else if response.compact_revision > 0 {
                 self.finish(Ok(WatchMessage::Compacted { revision: response.compact_revision })).await
             } else {
                 match cancelled(response.created, response.cancel_reason) {
@@ -277,8 +290,16 @@ impl WatchTask {
             if self.next == 0 {
                 self.next = revision + 1;
             }
+            let divergence = self.seen.find_divergence(&self.remote, &self.request).await;
             let next = self.next;
             self.started.send_if_modified(|started| started.is_none() && started.replace(next).is_none());
+            match divergence {
+                Ok(None) => self.seen.record_start(next, revision),
+                Ok(Some(revision)) => return Some(self.finish_restored(revision).await),
+                Err(err) if err.kind() == ErrorKind::PermissionDenied => return Some(StreamEnd::Unauthorized(err)),
+                Err(err) => return Some(StreamEnd::Broken(err)),
+            }
+            self.seen.cluster = response.header.map_or(0, |header| header.cluster_id);
             if self.wants_progress {
                 request_progress(requests);
             }
@@ -289,25 +310,41 @@ impl WatchTask {
             self.wants_progress = false;
             return self.deliver(WatchMessage::Progress { revision }).await;
         }
-        match self.complete_revisions(response.events, response.fragment) {
+        let events = match response.events.iter().map(decode_event).collect::<Result<Vec<_>>>() {
+            Ok(events) => events,
+            Err(err) => return Some(self.finish(Err(err)).await),
+        };
+        if !self.check_replayed(&events) {
+            return Some(self.finish_restored(revision).await);
+        }
+        match self.complete_revisions(events, response.fragment) {
             Ok(events) if events.is_empty() => None,
             Ok(events) => self.deliver(WatchMessage::Events(events)).await,
             Err(err) => Some(self.finish(Err(err)).await),
         }
     }
 
+    /// Ends the watch of a store that was restored, and has this revision now.
+    async fn finish_restored(&self, revision: i64) -> StreamEnd {
+        tracing::warn!(seen = self.seen.revision, revision, "a watch has ended because the store was restored from a backup");
+        lock(&self.remote.shared.header).revision = revision;
+        self.finish(Ok(WatchMessage::Compacted { revision })).await
+    }
+
+    /// Returns whether the events below `next` agree with the history that the watch has seen.
+    fn check_replayed(&mut self, events: &[WatchEvent]) -> bool {
+        let replayed = &events[..events.partition_point(|event| event.kv.mod_revision < self.next)];
+        let is_known = replayed.last().is_none_or(|last| last.kv.mod_revision <= self.seen.quiet_after.max(self.seen.listed));
+        self.seen.record_events(replayed);
+        is_known
+    }
+
     /// Adds events that were not delivered yet, and returns those of complete revisions. If the message continues in another fragment, its
     /// last revision may be incomplete.
-    fn complete_revisions(&mut self, events: Vec<Event>, is_continued: bool) -> Result<Vec<WatchEvent>> {
-        for event in events {
-            let kv = event.kv.as_ref().ok_or_else(|| Error::Failed("received an event without a key".into()))?;
-            let kv = decode(kv)?;
-            if kv.mod_revision >= self.next {
-                let kind = if event.r#type == EventType::Delete as i32 { EventKind::Delete } else { EventKind::Put };
-                let event = WatchEvent { kind, kv, prev_kv: event.prev_kv.as_ref().map(decode).transpose()? };
-                self.pending_bytes += size_of_event(&event);
-                self.pending.push(event);
-            }
+    fn complete_revisions(&mut self, events: Vec<WatchEvent>, is_continued: bool) -> Result<Vec<WatchEvent>> {
+        for event in events.into_iter().filter(|event| event.kv.mod_revision >= self.next) {
+            self.pending_bytes += size_of_event(&event);
+            self.pending.push(event);
         }
         let complete = match self.pending.last().map(|last| last.kv.mod_revision) {
             // The events are sorted by revision.
@@ -326,9 +363,20 @@ impl WatchTask {
         Ok(events)
     }
 
-    async fn deliver(&self, message: WatchMessage) -> Option<StreamEnd> {
+    async fn deliver(&mut self, message: WatchMessage) -> Option<StreamEnd> {
+        self.seen.record(&message);
+        if message.revision() >= self.seen.listed {
+            // The events before the listing have all been replayed.
+            self.seen.listed = 0;
+        }
         self.messages.send(Ok(message)).await.err().map(|_| StreamEnd::Finished)
     }
+}
+
+fn decode_event(event: &Event) -> Result<WatchEvent> {
+    let kv = decode(event.kv.as_ref().ok_or_else(|| Error::Failed("received an event without a key".into()))?)?;
+    let kind = if event.r#type == EventType::Delete as i32 { EventKind::Delete } else { EventKind::Put };
+    Ok(WatchEvent { kind, kv, prev_kv: event.prev_kv.as_ref().map(decode).transpose()? })
 }
 
 fn request_progress(requests: &mpsc::Sender<WatchRequest>) {
@@ -342,17 +390,16 @@ mod tests {
     use crate::client::remote::RemoteOptions;
     use crate::client::runtime::RuntimeShutdown;
     use crate::config::Url;
-    use crate::proto::EncodedKv;
 
-    fn event(revision: i64, key: &'static str) -> Event {
+    fn event(revision: i64, key: &'static str) -> WatchEvent {
         let kv = KeyValue { key: key.into(), mod_revision: revision, ..KeyValue::default() };
-        Event { kv: Some(EncodedKv::encode(&kv)), ..Event::default() }
+        WatchEvent { kind: EventKind::Put, kv, prev_kv: None }
     }
 
     /// A task that does not run, and its watch.
     fn task(next: i64) -> (WatchTask, RemoteWatch) {
         let remote = RemoteBackend::new(Vec::<Url>::new().into(), RemoteOptions::default(), RuntimeShutdown::default()).unwrap();
-        WatchTask::new(remote, WatchCreateRequest { start_revision: next, ..WatchCreateRequest::default() })
+        WatchTask::new(remote, WatchCreateRequest { start_revision: next, ..WatchCreateRequest::default() }, SeenHistory::default())
     }
 
     #[tokio::test]

@@ -111,6 +111,13 @@ impl NodeClient {
         &self.url
     }
 
+    /// Drops this handle's connection. The next request opens another.
+    pub fn disconnect(&mut self) {
+        if self.channel.is_open() {
+            self.channel = self.dialer.channel(&self.seen);
+        }
+    }
+
     /// Sends a request, addressed to a specific node if `to` is set, and waits for the response.
     ///
     /// # Errors

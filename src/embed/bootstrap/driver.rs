@@ -254,6 +254,9 @@ impl Core {
                 _ = ticks.tick() => {
                     let effects = self.paxos.tick();
                     self.report();
+                    if self.paxos.bound().is_some() {
+                        self.entries.iter_mut().for_each(|entry| entry.client.disconnect());
+                    }
                     self.carry_out(effects, None).await
                 }
             };

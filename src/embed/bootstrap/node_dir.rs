@@ -5,6 +5,7 @@
 //! cluster-record       see `record`
 //! node.key             the node's private key, if the cluster has its own CA
 //! server/              a server's data
+//! mirror/              a client's copy of the keys in KV_MIRROR
 //! removed-<time>/      data that the node has set aside: of its former server, or everything of its former cluster
 //! ```
 //!
@@ -31,6 +32,9 @@ use crate::tls::{self, NodeKey};
 
 /// The directory of a server's data, below the node's directory.
 pub(crate) const SERVER: &str = "server";
+
+/// The directory of a client's mirror.
+pub(crate) const MIRROR: &str = "mirror";
 
 /// The file with the node's private key.
 pub(crate) const KEY: &str = "node.key";

@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::host::{self, host_and_port, port, split_scheme};
 use super::{Backend, EmbedConfig, REPLACE_AFTER_MIN, Servers, TlsMode};
 use crate::client::Secret;
-use crate::config::{BackupConfig, Url, parse_duration, parse_url, without_user};
+use crate::config::{BackupConfig, Url, mirror_prefixes, parse_duration, parse_url, without_user};
 use crate::embed::bootstrap::token::Token;
 use crate::embed::bootstrap::wire::is_name;
 use crate::error::{Error, Result};
@@ -116,6 +116,10 @@ const SETTINGS: &[Setting] = &[
     setting("ETCD_USERNAME", |config, text| put(&mut config.username, Ok(text.into()))),
     setting("ETCD_PASSWORD", |config, text| put(&mut config.password, Ok(Secret::new(text)))),
     setting("ETCD_NAMESPACE", |config, text| put(&mut config.namespace, Ok(text.into()))),
+    setting("KV_MIRROR", |config, text| put(&mut config.mirror, Ok(mirror_prefixes(text)))),
+    setting("KV_MIRROR_MAX_BYTES", |config, text| {
+        put(&mut config.mirror_max_bytes, text.trim().parse().map_err(|_| "it must be a number of bytes".into()))
+    }),
     setting("KV_THREADS", |config, text| {
         put(&mut config.server.threads, text.parse().map_err(|_| "it must be a number of threads; 0 derives it from the CPU count".into()))
     }),

@@ -1,5 +1,6 @@
 //! The state that a node shares with its host: one client, and the signals. It outlives every change of role.
 
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::future::pending;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
@@ -9,12 +10,14 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::Started;
-use crate::client::{AuthConnector, Client, RemoteOptions, Router, RuntimeShutdown};
+use crate::client::{AuthConnector, Client, Mirror, MirrorSaver, RemoteOptions, Router, RuntimeShutdown};
 use crate::config::Url;
 use crate::embed::availability::{Access, Availability};
-use crate::embed::bootstrap::paxos::{NodeId, Role};
+use crate::embed::bootstrap::node_dir::MIRROR;
+use crate::embed::bootstrap::paxos::{NodeId, NodeInfo, Role};
 use crate::embed::config::EmbedConfig;
 use crate::embed::context::NodeContext;
+use crate::embed::endpoint;
 use crate::embed::health::Report;
 use crate::embed::member::raft_cluster_id;
 use crate::embed::membership::{HostRequest, REQUESTS_MAX};
@@ -24,7 +27,9 @@ use crate::embed::probe::store::{AvailabilityPublisher, ProbeHistory, ProbeTarge
 use crate::embed::security::Security;
 use crate::error::{Error, Result};
 use crate::metrics::Metrics;
+use crate::proxy::ProxyPorts;
 use crate::server::Server;
+use crate::tls::NodeTls;
 use crate::util::sync::lock;
 
 /// The host's end of the [`Outputs`].
@@ -32,6 +37,7 @@ pub(in crate::embed) struct RunningNode {
     pub role: watch::Receiver<Role>,
     pub client: Client,
     pub local: Option<Client>,
+    pub mirror: Option<Mirror>,
     pub availability: watch::Receiver<Availability>,
     pub endpoints: watch::Receiver<Vec<String>>,
     pub report: Arc<Report>,
@@ -63,6 +69,7 @@ pub(super) struct Outputs {
     targets: watch::Sender<Option<ProbeTargets>>,
     /// The metrics while no server runs.
     client_metrics: Arc<Metrics>,
+    mirror_saver: Mutex<Option<MirrorSaver>>,
     runtime_end: RuntimeShutdown,
 }
 
@@ -91,6 +98,7 @@ impl Outputs {
             connected_as: Mutex::default(),
             targets: watch::Sender::default(),
             client_metrics,
+            mirror_saver: Mutex::default(),
             runtime_end: RuntimeShutdown::default(),
         };
         (outputs, queue)
@@ -126,7 +134,49 @@ impl Outputs {
         Ok(())
     }
 
-    /// The client, without the host's namespace and write gate.
+    /// Loads the mirror of the store that the client is [connected](Self::connect) to, if the node has one. It is updated from the first
+    /// [`publish`](Self::publish) on, when it is known whether the node's own server has the keys.
+    ///
+    /// # Errors
+    /// `Io` or `Locked` for the mirror's directory.
+    pub async fn open_mirror(&self, config: &EmbedConfig) -> Result<()> {
+        let store = match self.report.facts().cluster {
+            Some(cluster) => format!("{cluster:032x}"),
+            None => format!("{:?} {}", config.addr.iter().map(Url::to_string).collect::<BTreeSet<_>>(), config.username),
+        };
+        if let Some(saver) = &*lock(&self.mirror_saver) {
+            saver.set_store(store);
+            return Ok(());
+        }
+        if config.mirror.is_empty() {
+            return Ok(());
+        }
+        let prefixes = config.mirror.iter().cloned().map(Into::into).collect();
+        let mirror = Mirror::new(&self.store()?.namespaced(self.namespace.clone()), prefixes, config.mirror_max_bytes, true)?;
+        let saver = MirrorSaver::open(&mirror, config.data_dir.join(MIRROR), store).await.map_err(|err| err.of_setting("KV_DATA_DIR"))?;
+        *lock(&self.mirror_saver) = Some(saver);
+        self.report.set(|facts| facts.mirror = Some(self.publisher.gate.mirror.get_or_init(|| mirror).clone()));
+        Ok(())
+    }
+
+    /// Opens the local etcd endpoint, if the node has a mirror.
+    ///
+    /// # Errors
+    /// As [`endpoint::open`].
+    pub async fn open_endpoint(&self, config: &EmbedConfig, own_ca: Option<&NodeTls>) -> Result<Option<ProxyPorts>> {
+        let Some(mirror) = self.publisher.gate.mirror.get() else { return Ok(None) };
+        endpoint::open(config, own_ca, self.store()?.gated(self.publisher.gate.clone()), mirror.clone()).await.map(Some)
+    }
+
+    /// Saves the mirror for the last time.
+    pub async fn close_mirror(&self) {
+        let saver = lock(&self.mirror_saver).take();
+        if let Some(saver) = saver {
+            saver.close().await;
+        }
+    }
+
+    /// The client, without the host's namespace and gate.
     pub fn store(&self) -> Result<Client> {
         self.router.get().map(Router::client).ok_or(Error::Stopped)
     }
@@ -145,12 +195,14 @@ impl Outputs {
         });
         self.role.send_if_modified(|current| std::mem::replace(current, role) != role);
         let Some(started) = started.take() else { return };
+        let mirror = self.publisher.gate.mirror.get().inspect(|mirror| mirror.start()).cloned();
         let running = self.store().map(|store| {
             let client = store.gated(self.publisher.gate.clone());
             RunningNode {
                 role: self.role.subscribe(),
                 client: if self.namespace.is_empty() { client } else { client.namespaced(self.namespace.clone()) },
                 local: server.filter(|_| !self.is_supervised).map(Server::client),
+                mirror,
                 availability: self.publisher.availability.subscribe(),
                 endpoints: self.endpoints.subscribe(),
                 report: self.report.clone(),
@@ -203,17 +255,20 @@ impl Outputs {
     fn update_endpoints(&self, node: &NodeContext) {
         let Some(known) = node.known() else { return };
         let urls = known.servers.into_iter().map(|server| server.client_url).filter(|url| node.dialer.can_dial(url));
-        self.set_endpoints(urls.collect(), Some(&node.me().client_url));
+        self.set_endpoints(urls.collect(), Some(node.me()));
     }
 
-    fn set_endpoints(&self, urls: Vec<String>, own: Option<&String>) {
+    fn set_endpoints(&self, urls: Vec<String>, own: Option<&NodeInfo>) {
         if *self.endpoints.borrow() == urls {
             return;
         }
         if !self.endpoints.borrow().is_empty() {
             tracing::info!(servers = ?urls, "the servers have changed");
         }
-        let others: Vec<String> = urls.iter().filter(|url| Some(*url) != own).cloned().collect();
+        let mut others: Vec<String> = urls.iter().filter(|url| own.is_none_or(|own| own.client_url != **url)).cloned().collect();
+        // The first one is tried first, so the nodes spread over the servers.
+        let first = own.map_or(0, |own| own.node.0 as usize) % others.len().max(1);
+        others.rotate_left(first);
         self.other_urls.send_replace(others.iter().filter_map(|url| url.parse().ok()).collect());
         self.others.send_replace(others);
         self.endpoints.send_replace(urls);
@@ -242,7 +297,7 @@ impl Outputs {
     pub fn fail(&self, err: &Error) {
         tracing::error!(error = %err, "this node has stopped");
         self.targets.send_replace(None);
-        self.publisher.set(Access::ReadOnly, &err.to_string(), false, false, true);
+        self.publisher.set(Access::ReadOnly, &err.to_string(), false, false, true, true);
         self.peers.send_replace(Vec::new());
         self.report.set(|facts| facts.node = Weak::new());
         self.runtime_end.announce();
@@ -252,7 +307,7 @@ impl Outputs {
     /// From here on the client itself reports that the node has stopped.
     pub fn close(&self) {
         self.targets.send_replace(None);
-        self.publisher.gate.set(None);
+        self.publisher.gate.set(None, None);
         self.runtime_end.announce();
     }
 }

@@ -39,6 +39,7 @@ use crate::embed::{advertise, exchange, membership};
 use crate::error::{Error, Result};
 use crate::metrics::Metrics;
 use crate::proto::node::Origin as ClusterOrigin;
+use crate::proxy::ProxyPorts;
 use crate::server::{NodeHooks, Origin, Server};
 use crate::status::unix_ms;
 use crate::tls::{self, Acceptor};
@@ -53,6 +54,8 @@ pub(super) struct NodeParts {
     pub node: Arc<NodeContext>,
     pub server: Option<Server>,
     bootstrap_port: Option<Serving>,
+    /// The local etcd endpoint, while no server has the client port.
+    endpoint: Option<ProxyPorts>,
     acceptor: Option<Acceptor>,
     backups: Option<Arc<NodeBackups>>,
     /// Whether a release without cluster records has used the directory last.
@@ -99,7 +102,17 @@ impl NodeParts {
         let node = Arc::new(NodeContext::new(config, is_supervised, is_drained, driver, security.dialer.clone(), record));
         node.apply_record();
         let acceptor = security.acceptor.clone();
-        Ok(NodeParts { node, server: None, bootstrap_port: None, acceptor, backups: None, lacks_record, saver: thread, dir })
+        Ok(NodeParts {
+            node,
+            server: None,
+            bootstrap_port: None,
+            endpoint: None,
+            acceptor,
+            backups: None,
+            lacks_record,
+            saver: thread,
+            dir,
+        })
     }
 
     /// Opens the peer port, and waits until the node belongs to a cluster or `late` is cancelled.
@@ -152,6 +165,14 @@ impl NodeParts {
         Ok(())
     }
 
+    /// Opens the local etcd endpoint, unless a server runs or the node has no mirror.
+    pub async fn open_endpoint(&mut self, config: &EmbedConfig, outputs: &Outputs) -> Result<()> {
+        if self.server.is_none() && self.endpoint.is_none() {
+            self.endpoint = outputs.open_endpoint(config, self.node.dialer.tls.as_ref()).await?;
+        }
+        Ok(())
+    }
+
     /// Waits until the node has the certificate that it needs for its role, or `cancel` is cancelled. Returns whether it has.
     pub async fn wait_for_certificate(&self, config: &EmbedConfig, cancel: &CancellationToken) -> bool {
         while config.is_tls() && !self.node.has_fresh_certificate() {
@@ -186,6 +207,9 @@ impl NodeParts {
         let origin = grant.map_or(Origin::Founder, |grant| Origin::Promoted(promotion(config, grant, &known, &own)));
         if let Some(port) = self.bootstrap_port.take() {
             port.stop(DRAIN).await;
+        }
+        if let Some(endpoint) = self.endpoint.take() {
+            endpoint.stop(DRAIN).await;
         }
         let server = match Server::start_with(member, Some(hooks), cancel.clone(), origin).await {
             Err(Error::Stopped) if cancel.is_cancelled() => return Err(late("its state")),
@@ -269,6 +293,9 @@ impl NodeParts {
         self.node.clear_member();
         if let Some(port) = self.bootstrap_port {
             port.stop(limit.left(DRAIN)).await;
+        }
+        if let Some(endpoint) = self.endpoint {
+            endpoint.stop(limit.left(DRAIN)).await;
         }
         self.node.driver.stop().await;
         self.saver.stop().await;

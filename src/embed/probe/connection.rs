@@ -86,6 +86,11 @@ impl StoreConnection {
         StoreConnection { endpoint, connector, opening: Mutex::default(), revision: AtomicU64::new(0) }
     }
 
+    /// Closes the connection once the probes in flight have ended. The next probe opens it again.
+    pub fn close(&self) {
+        *lock(&self.opening) = None;
+    }
+
     /// The revision in the server's last answer to a read; 0 before the first.
     pub fn revision(&self) -> u64 {
         self.revision.load(Ordering::Relaxed)

@@ -15,6 +15,8 @@
 //! s1 is silent                             asked: all every second, until s2 answers; then s2 every 2 s
 //! ```
 //!
+//! The clients of a large cluster [stretch](super::pace) these intervals.
+//!
 //! # Invariants
 //! - A client that reaches no server keeps polling all addresses: it never follows itself, another client, or a node of another cluster.
 
@@ -28,6 +30,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use super::foreign::{ForeignCluster, ForeignClusterLog};
+use super::pace::Slowdown;
 use crate::embed::bootstrap::client::{NodeClient, REQUEST_TIMEOUT, Reply};
 use crate::embed::bootstrap::paxos::{ClusterView, JOIN_MAX, NodeId, NodeInfo, NodeResponse, NodeStanding, Role};
 use crate::embed::config::EmbedConfig;
@@ -75,18 +78,22 @@ struct ProbeSchedule {
     frequent: BTreeSet<String>,
     /// The nodes that may replace a dead server.
     candidates: BTreeSet<String>,
-    /// The poll interval for all other addresses.
+    /// The poll interval for all other addresses, and its limit when it is stretched.
     interval: Duration,
+    interval_max: Option<Duration>,
+    slowdown: Slowdown,
 }
 
 impl ProbeSchedule {
-    fn interval(&self, url: &str) -> Duration {
+    /// `announced` is the slowdown in the last poll of that address. The other node expects the next poll accordingly.
+    fn interval(&self, url: &str, announced: Slowdown) -> Duration {
+        let slowdown = self.slowdown.min(announced);
         match &self.followed {
-            Some(followed) if followed == url => FOLLOW_INTERVAL,
+            Some(followed) if followed == url => slowdown.follow_interval(FOLLOW_INTERVAL).min(self.interval_max.unwrap_or(Duration::MAX)),
             None if self.is_leaderless => SEARCH_INTERVAL,
             _ if self.frequent.contains(url) => SEARCH_INTERVAL,
             _ if self.candidates.contains(url) => CANDIDATE_INTERVAL,
-            _ => self.interval,
+            _ => slowdown.stretch(self.interval).min(self.interval_max.unwrap_or(Duration::MAX)),
         }
     }
 }
@@ -100,6 +107,9 @@ struct PeerEntry {
     /// When the address was last polled, and whether that request is still in flight.
     asked: Option<Instant>,
     is_pending: bool,
+    announced: Slowdown,
+    /// The number of nodes that a server has reported.
+    nodes: u32,
     answer: Option<(Instant, PeerAnswer)>,
     /// The time since which the address has answered every request.
     alive_since: Option<Instant>,
@@ -143,11 +153,21 @@ impl PeerTable {
         foreign.map(|(address, cluster)| ForeignCluster { address: address.to_owned(), cluster }).collect()
     }
 
-    /// The server that a client follows: the one that has answered for the longest.
+    /// The server that a client follows: the one that has answered for the longest. In a large cluster the clients spread over all that
+    /// answer.
     fn followed(&self, known: &ClusterView, own: NodeId) -> Option<String> {
         let is_server = |one: &Presented<'_>| one.is_server && known.servers.iter().any(|server| server.peer_url == one.address);
         let servers = self.of_cluster(known.decision.cluster, own).filter(is_server);
+        if self.slowdown().is_sparse() {
+            let servers: Vec<_> = servers.collect();
+            return servers.get(own.0 as usize % servers.len().max(1)).map(|one| one.address.to_owned());
+        }
         servers.min_by_key(|one| one.since).map(|one| one.address.to_owned())
+    }
+
+    /// The slowdown for the cluster's size. A server that has just restarted knows few nodes, so the highest number counts.
+    fn slowdown(&self) -> Slowdown {
+        Slowdown::of_cluster(self.0.values().map(|entry| entry.nodes).max().unwrap_or_default())
     }
 
     /// The addresses to poll.
@@ -172,9 +192,10 @@ impl PeerTable {
         self.0.retain(|url, _| addresses.contains(url));
         let is_due = |url: &String| {
             let entry = self.0.entry(url.clone()).or_default();
-            let is_due = !entry.is_pending && entry.asked.is_none_or(|asked| now.duration_since(asked) >= schedule.interval(url));
+            let is_due =
+                !entry.is_pending && entry.asked.is_none_or(|asked| now.duration_since(asked) >= schedule.interval(url, entry.announced));
             if is_due {
-                (entry.asked, entry.is_pending) = (Some(now), true);
+                (entry.asked, entry.is_pending, entry.announced) = (Some(now), true, schedule.slowdown);
             }
             is_due
         };
@@ -185,6 +206,7 @@ impl PeerTable {
         let Some(entry) = self.0.get_mut(url) else { return };
         entry.servers =
             reply.iter().flat_map(|reply| &reply.extension.servers).take(JOIN_MAX).map(|server| server.peer_url.clone()).collect();
+        entry.nodes = reply.as_ref().map_or(entry.nodes, |reply| reply.extension.nodes);
         let answer = reply.map(|reply| reply.response);
         entry.is_pending = false;
         entry.alive_since = answer.is_ok().then(|| entry.alive_since.unwrap_or(now));
@@ -236,9 +258,11 @@ impl NodeProber {
             let (cluster, now) = (known.decision.cluster, Instant::now());
             let (foreign, due) = {
                 let mut table = lock(&self.table);
+                node.set_slowdown(table.slowdown());
                 let schedule = self.schedule(node, config, &known, &table, began.elapsed());
                 let addresses = table.addresses(&join, &known, me, &(&schedule.candidates | &schedule.frequent));
-                clients.retain(|url, _| addresses.contains(url));
+                let kept = schedule.followed.as_ref().filter(|_| schedule.slowdown.is_sparse());
+                clients.retain(|url, _| addresses.contains(url) && kept.is_none_or(|kept| kept == url));
                 (table.foreign_clusters(cluster, me.node), table.due(addresses, now, &schedule))
             };
             for url in due {
@@ -263,16 +287,24 @@ impl NodeProber {
         uptime: Duration,
     ) -> ProbeSchedule {
         if node.role() == Role::Client {
-            let interval = config.replace_after.map_or(INTERVAL, |after| (after / 3).clamp(ANNOUNCE_INTERVAL_MIN, INTERVAL));
+            let (interval, slowdown) = (INTERVAL, node.slowdown());
+            let interval_max = config.replace_after.map(|after| (after / 3).max(ANNOUNCE_INTERVAL_MIN));
             let followed = table.followed(known, node.me().node).filter(|_| node.has_fresh_certificate());
             let unaware = known.servers.iter().filter(|server| uptime < interval && node.roster.get(server.node).is_none());
             let frequent = unaware.map(|server| server.peer_url.clone()).collect();
-            return ProbeSchedule { followed, is_leaderless: true, frequent, interval, ..ProbeSchedule::default() };
+            return ProbeSchedule { followed, is_leaderless: true, frequent, interval, interval_max, slowdown, ..ProbeSchedule::default() };
         }
         let is_leaderless = node.member().is_none_or(|member| !member.leadership.has_leader());
         let heard = node.roster.select(|contact| contact.report.member != 0 && contact.is_recent()).into_iter().map(|contact| contact.who);
         let frequent = known.servers.iter().cloned().chain(heard).map(|server| server.peer_url).chain(config.join_urls()).collect();
-        ProbeSchedule { followed: None, is_leaderless, frequent, candidates: lock(&self.candidates).clone(), interval: INTERVAL }
+        ProbeSchedule {
+            followed: None,
+            is_leaderless,
+            frequent,
+            candidates: lock(&self.candidates).clone(),
+            interval: INTERVAL,
+            ..ProbeSchedule::default()
+        }
     }
 }
 

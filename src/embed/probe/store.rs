@@ -5,6 +5,8 @@
 //! every 2 s     a serializable read of every server                                                 -> ServerTable -> health, metrics, log
 //! ```
 //!
+//! The clients of a large cluster [stretch](super::pace) both intervals while the store is well.
+//!
 //! The server in this process is probed without a socket. While it is not well, the others are probed too, and the node's client is
 //! [routed](Router) to them if they answer. It returns after [`RECOVERED`] good probes of its own server.
 
@@ -19,8 +21,9 @@ use tokio::time::{Instant, MissedTickBehavior, timeout};
 
 use super::connection::{ProbeFailure, ReadAnswer, StoreConnection, read_request};
 use super::latency::{Latencies, Peer, ServerTable};
+use super::pace::Slowdown;
 use super::status::ClientStatus;
-use crate::client::{AuthConnector, Client, Router, WriteGate};
+use crate::client::{AuthConnector, Client, Gate, Router};
 use crate::embed::availability::{Access, Availability, PROBE_INTERVAL, PROBE_TIMEOUT, Probe, RECOVERED, Tracker};
 use crate::embed::bootstrap::client::CONNECT_TIMEOUT;
 use crate::embed::context::NodeContext;
@@ -45,21 +48,25 @@ const OTHERS_TIMEOUT: Duration = Duration::from_millis(500);
 /// An alarm request makes an external etcd write to its log, so alarms are checked only once per this many probes.
 const ALARMS_EVERY: u32 = 10;
 
+/// The same for the clients of a large cluster.
+const SPARSE_ALARMS_EVERY: u32 = 3;
+
 /// Publishes the availability to the host, the metrics, and the node's own client.
 pub(in crate::embed) struct AvailabilityPublisher {
     pub availability: watch::Sender<Availability>,
-    pub gate: Arc<WriteGate>,
+    pub gate: Arc<Gate>,
     /// The counters of the node's current role.
     pub counters: Mutex<Arc<Counters>>,
 }
 
 impl AvailabilityPublisher {
-    /// Publishes the state. While the store `is_lost`, the client's writes fail at once.
-    pub fn set(&self, access: Access, reason: &str, kv: bool, kv_write: bool, is_lost: bool) {
+    /// Publishes the state. While the store `is_lost` the client's writes fail at once, and so do its linearizable reads while the store
+    /// `is_unreadable`.
+    pub fn set(&self, access: Access, reason: &str, kv: bool, kv_write: bool, is_lost: bool, is_unreadable: bool) {
         let counters = lock(&self.counters).clone();
         counters.node.set_access(kv, kv_write);
         counters.node.set_write_refusal(matches!(access, Access::Starting | Access::ReadOnly).then_some(reason));
-        self.gate.set(is_lost.then_some(reason));
+        self.gate.set(is_lost.then_some(reason), is_unreadable.then_some(reason));
         self.availability.send_if_modified(|now| {
             if now.access != access {
                 match access {
@@ -163,16 +170,28 @@ impl StoreProber {
         };
         let (mut probes, mut measurements) = (interval(PROBE_INTERVAL), interval(MEASURE_INTERVAL));
         let (mut probe, mut measurement) = (pin!(Fuse::terminated()), pin!(Fuse::terminated()));
+        let (mut probed_at, mut measured_at) = (Instant::now(), None::<Instant>);
         loop {
+            let slowdown = self.targets.node.as_ref().filter(|_| tracker.access == Access::ReadWrite).map(|node| node.slowdown());
+            let slowdown = slowdown.filter(|slowdown| slowdown.is_sparse());
             tokio::select! {
                 // Handle a response before the time that has elapsed since, for example while this process was suspended.
                 biased;
-                _ = probes.tick(), if probe.is_terminated() => {
-                    probe.set(self.probe().fuse());
+                tick = probes.tick(), if probe.is_terminated() => {
+                    if slowdown.is_none_or(|slowdown| tick - probed_at >= slowdown.probe_interval()) {
+                        if tracker.access == Access::ReadWrite && tick - probed_at > 2 * PROBE_INTERVAL - UPDATE_INTERVAL {
+                            tracker.resume(began.elapsed());
+                        }
+                        probed_at = tick;
+                        probe.set(self.probe(slowdown).fuse());
+                    }
                     continue;
                 }
-                _ = measurements.tick(), if measurement.is_terminated() => {
-                    measurement.set(self.measure().fuse());
+                tick = measurements.tick(), if measurement.is_terminated() => {
+                    if slowdown.zip(measured_at).is_none_or(|(slowdown, at)| tick - at >= slowdown.stretch(2 * MEASURE_INTERVAL)) {
+                        measured_at = Some(tick);
+                        measurement.set(self.measure().fuse());
+                    }
                     continue;
                 }
                 answers = &mut measurement => {
@@ -180,6 +199,7 @@ impl StoreProber {
                     let figures = |peer: &Peer| EndpointFigures { is_up: peer.is_alive, latency: peer.latency, p99: peer.p99 };
                     lock(&publisher.counters).node.follow(measured.iter().map(|peer| (peer.endpoint.clone(), figures(peer))).collect());
                     peers.send_replace(measured);
+                    slowdown.inspect(|_| self.close_unused());
                     continue;
                 }
                 answer = &mut probe => {
@@ -202,11 +222,12 @@ impl StoreProber {
                         Err(failure) => failure,
                     };
                     (*kv, *kv_write) = (can_read, outcome == Probe::Good);
+                    slowdown.filter(|_| *kv_write && measurement.is_terminated()).inspect(|_| self.close_unused());
                     tracker.probed(began.elapsed(), outcome);
                 }
                 () = tokio::time::sleep(UPDATE_INTERVAL), if !probe.is_terminated() => tracker.passed(began.elapsed()),
             }
-            publisher.set(tracker.access, &tracker.reason, *kv, *kv_write, tracker.is_lost(began.elapsed()));
+            publisher.set(tracker.access, &tracker.reason, *kv, *kv_write, tracker.is_lost(began.elapsed()), tracker.is_unreadable());
         }
     }
 
@@ -221,11 +242,19 @@ impl StoreProber {
         self.connections.clone()
     }
 
-    fn probe(&mut self) -> BoxFuture<'static, ProbeOutcomes> {
+    /// Closes the connections to all servers but the one that is probed.
+    fn close_unused(&self) {
+        self.connections.iter().filter(|connection| Some(&connection.endpoint) != self.last.as_ref()).for_each(|unused| unused.close());
+    }
+
+    fn probe(&mut self, slowdown: Option<Slowdown>) -> BoxFuture<'static, ProbeOutcomes> {
         let local = self.targets.local.clone().map(|client| in_time(probe_local(client)));
         let remote = (local.is_none() || self.well_for == 0 || !self.targets.router.uses_member()).then(|| {
             self.probes = self.probes.wrapping_add(1);
-            let with_alarms = self.targets.node.is_some() || self.probes % ALARMS_EVERY == 1;
+            let with_alarms = match (&self.targets.node, slowdown) {
+                (None, _) => self.probes % ALARMS_EVERY == 1,
+                (Some(_), slowdown) => slowdown.is_none() || self.probes % SPARSE_ALARMS_EVERY == 1,
+            };
             let mut servers = self.connect();
             if let Some(last) = servers.iter().position(|server| Some(&server.endpoint) == self.last.as_ref()) {
                 servers.swap(0, last);

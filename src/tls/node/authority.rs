@@ -118,13 +118,13 @@ impl PublicKeyData for PublicKey<'_> {
 /// `Failed` for a damaged key, or a host that cannot be in a certificate.
 pub(crate) fn issue(authority_key: &[u8], subject: &Subject, now: SystemTime, lifetime: Duration) -> Result<Vec<u8>> {
     let key = KeyPair::try_from(authority_key).map_err(failed)?;
-    let hosts = subject.server.iter().flat_map(|(_, host)| [host, "localhost", "127.0.0.1", "::1"]).map(str::to_owned).collect();
+    // Every node may serve programs on its own machine.
+    let hosts = subject.server.iter().map(|(_, host)| &**host).chain(["localhost", "127.0.0.1", "::1"]).map(str::to_owned).collect();
     let mut params = params(&format!("{:032x}", subject.node), hosts, now, lifetime)?;
-    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth, ExtendedKeyUsagePurpose::ServerAuth];
     params.use_authority_key_identifier_extension = true;
     if let Some((member, _)) = &subject.server {
         params.distinguished_name.push(DnType::OrganizationalUnitName, format!("{member:016x}"));
-        params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
     }
     let issuer = Issuer::new(authority_params(&key)?, key);
     Ok(params.signed_by(&PublicKey(&subject.key), &issuer).map_err(failed)?.der().to_vec())

@@ -1,0 +1,160 @@
+//! A small control plane of a storage platform. Every node runs the same program.
+//!
+//! Each node registers itself, and one is elected to place volumes on nodes. While the store is out of reach the volumes stay readable, also
+//! after a restart. The node is configured by the variables of `quorate embed`:
+//!
+//! ```text
+//! JOIN=127.0.0.1 KV_DATA_DIR=node-data cargo run --example control_plane
+//! ```
+//!
+//! It reads one command per line, and answers each with a line of JSON: `create NAME GIB`, `grow NAME`, `delete NAME`, `view`, `leader`,
+//! and the client's own `put KEY VALUE`, `get KEY`, `stale-get KEY`, `list PREFIX` and `list-watch PREFIX`.
+
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::time::{Duration, Instant};
+
+use quorate::client::{Candidacy, ListUpdate, Mirror, Records, Registration, Tenure};
+use quorate::embed::{EmbedConfig, Node};
+use quorate::proto::etcdserverpb::RangeRequest;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+/// Seconds after which a silent node loses its volumes and its leadership.
+const TTL: i64 = 10;
+
+#[derive(Clone, Serialize, Deserialize)]
+struct Volume {
+    gib: u64,
+    node: Option<String>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Machine {
+    role: String,
+}
+
+struct ControlPlane {
+    node: Node,
+    mirror: Mirror,
+    volumes: Records<Volume>,
+    registration: Registration,
+    scheduler: Candidacy,
+}
+
+impl ControlPlane {
+    async fn start() -> Result<ControlPlane, Box<dyn Error>> {
+        let config = EmbedConfig::from_env()?.with_mirror(["volumes/", "nodes/"]);
+        let name = config.hostname.clone();
+        let node = Node::supervise(config).await?;
+        let (client, mirror) = (node.client(), node.mirror().ok_or("the node has no mirror")?.clone());
+        let machines = client.records("nodes/");
+        let registration = client.register(machines.key(&name), machines.encode(&name, &Machine { role: node.role().to_string() })?, TTL);
+        let (volumes, scheduler) = (client.records("volumes/"), client.candidacy("scheduler", &name, TTL));
+        Ok(ControlPlane { node, mirror, volumes, registration, scheduler })
+    }
+
+    /// Places volumes whenever this node is the scheduler.
+    async fn schedule(&self) -> quorate::Result<()> {
+        loop {
+            let (tenure, mut changes) = (self.scheduler.elected().await?, self.mirror.changes());
+            while !tenure.is_lost() {
+                changes.mark_unchanged();
+                let failure =
+                    self.place_volumes(&tenure).await.inspect_err(|error| tracing::warn!(%error, "failed to place volumes")).err();
+                tokio::select! {
+                    () = tenure.lost() => {}
+                    _ = changes.changed() => {}
+                    () = tokio::time::sleep(Duration::from_secs(1)), if failure.is_some() => {}
+                }
+            }
+        }
+    }
+
+    /// Gives each volume without a living node to the node with the fewest.
+    async fn place_volumes(&self, tenure: &Tenure) -> quorate::Result<()> {
+        // A copy from before the election may lack nodes, or the previous scheduler's work.
+        self.mirror.wait_for(tenure.revision()).await?;
+        let (volumes, machines) = (self.mirror.records::<Volume>("volumes/"), self.mirror.records::<Machine>("nodes/"));
+        let (volumes, machines) = self.mirror.read(|view| Ok((volumes.list_in(view)?, machines.list_in(view)?)))?.value;
+        let mut load: BTreeMap<String, usize> = machines.into_iter().map(|machine| (machine.name, 0)).collect();
+        let mut unplaced = Vec::new();
+        for volume in volumes {
+            match volume.value.node.as_ref().and_then(|node| load.get_mut(node)) {
+                Some(count) => *count += 1,
+                None => unplaced.push(volume),
+            }
+        }
+        for volume in &unplaced {
+            let Some((node, count)) = load.iter_mut().min_by_key(|(_, count)| **count) else { break };
+            *count += 1;
+            let placed = &Volume { node: Some(node.clone()), ..volume.value.clone() };
+            let written = self.node.client().transact(|transaction| async move {
+                transaction.require(tenure.is_held());
+                transaction.require(self.volumes.unchanged(volume));
+                self.volumes.put_in(&transaction, &volume.name, placed)
+            });
+            self.mirror.wait_for(written.await?.revision).await?;
+        }
+        Ok(())
+    }
+
+    async fn execute(&self, line: &str) -> Result<Value, Box<dyn Error>> {
+        let (client, text) = (self.node.client(), |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned());
+        Ok(match line.split_whitespace().collect::<Vec<_>>()[..] {
+            ["view"] => self.view()?,
+            ["create", name, gib] => json!(self.volumes.create(name, &Volume { gib: gib.parse()?, node: None }).await?.value),
+            ["grow", name] => {
+                json!(self.volumes.update(name, |old| old.map(|old| Volume { gib: old.gib + 1, ..old })).await?.value.is_some())
+            }
+            ["delete", name] => json!(self.volumes.delete(name).await?),
+            ["leader"] => json!(client.leader_of("scheduler").await?.map(|leader| text(&leader.value))),
+            ["put", key, value] => json!(client.key(key).put(value).await?.header.map(|header| header.revision)),
+            ["get", key] => json!(client.key(key).get().await?.map(|found| text(&found.value))),
+            ["stale-get", key] => json!(client.range(RangeRequest::key(key).with_serializable(true)).await?.count),
+            ["list", prefix] => json!(client.prefix(prefix).count().await?),
+            ["list-watch", prefix] => json!(matches!(client.prefix(prefix).list_then_watch().next().await?, ListUpdate::Snapshot(_))),
+            _ => return Err("no such command".into()),
+        })
+    }
+
+    /// The volumes and the nodes at one revision. This needs no server.
+    fn view(&self) -> quorate::Result<Value> {
+        let (volumes, machines) = (self.mirror.records::<Volume>("volumes/"), self.mirror.records::<Machine>("nodes/"));
+        let read = self.mirror.read(|view| Ok((volumes.list_in(view)?, machines.list_in(view)?)))?;
+        let placed: BTreeMap<_, _> = read.value.0.into_iter().map(|volume| (volumes.key(&volume.name), volume.value.node)).collect();
+        let nodes: Vec<_> = read.value.1.into_iter().map(|machine| machine.name).collect();
+        let (registered, leading) = (self.registration.current().is_some(), self.scheduler.current().is_some());
+        let health = self.node.health_json();
+        Ok(
+            json!({"volumes": placed, "nodes": nodes, "revision": read.revision, "registered": registered, "leading": leading, "health": health}),
+        )
+    }
+
+    /// Answers commands until standard input is closed.
+    async fn serve(&self) {
+        let (sender, mut lines) = tokio::sync::mpsc::channel(1);
+        std::thread::spawn(move || std::io::stdin().lines().map_while(Result::ok).try_for_each(|line| sender.blocking_send(line)));
+        while let Some(line) = lines.recv().await {
+            let began = Instant::now();
+            let mut answer =
+                self.execute(&line).await.map_or_else(|error| json!({"error": error.to_string()}), |value| json!({"ok": value}));
+            answer["ms"] = json!(began.elapsed().as_millis());
+            println!("{answer}");
+        }
+    }
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Result<(), Box<dyn Error>> {
+    tracing_subscriber::fmt().with_max_level(tracing::Level::WARN).with_writer(std::io::stderr).init();
+    let plane = ControlPlane::start().await?;
+    let ended = tokio::select! {
+        () = plane.serve() => Ok(()),
+        failed = plane.schedule() => failed,
+        stopped = plane.node.stopped() => stopped,
+    };
+    // Another node takes over at once, instead of after the TTL. The registration stays, so that a quick restart moves no volume.
+    let _ = tokio::time::timeout(Duration::from_secs(1), plane.scheduler.close()).await;
+    Ok(ended.and(plane.node.shutdown().await)?)
+}

@@ -1,0 +1,41 @@
+//! `quorate grpc-proxy start`: runs a proxy until a signal arrives.
+
+use std::io::Write;
+use std::process::ExitCode;
+use std::time::SystemTime;
+
+use quorate::Error;
+use quorate::cli::ProxyCommand;
+use quorate::proxy::{GrpcProxy, ProxyConfig};
+
+use super::systemd;
+
+pub fn run(args: impl Iterator<Item = std::ffi::OsString>) -> ExitCode {
+    let served = ProxyCommand::parse(args).and_then(|command| {
+        let Some(command) = command else {
+            let _ = std::io::stdout().write_all(ProxyCommand::help().as_bytes());
+            return Ok(());
+        };
+        let _installed = super::logging::install(&command.log, SystemTime::now)?;
+        command.notes.iter().for_each(|note| tracing::warn!("{}", note.text));
+        super::new_runtime("the main thread")?.block_on(serve(command.config))
+    });
+    match served {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error @ Error::Config(_)) => super::usage(&error, "quorate grpc-proxy --help"),
+        Err(error) => super::failure(&error),
+    }
+}
+
+async fn serve(config: ProxyConfig) -> Result<(), Error> {
+    let signal = super::watch_signals()?;
+    let proxy = GrpcProxy::start(config).await?;
+    systemd::notify("READY=1");
+    tokio::select! {
+        signal = signal => tracing::info!(signal = signal.unwrap_or("none"), "received signal, shutting down"),
+        never = systemd::feed_watchdog(async || {}) => match never {},
+    }
+    systemd::notify("STOPPING=1");
+    proxy.shutdown().await;
+    Ok(())
+}

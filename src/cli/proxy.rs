@@ -1,0 +1,149 @@
+//! The command `quorate grpc-proxy start`, with the flags of etcd's.
+
+use std::ffi::OsString;
+
+use super::args::parse_command;
+use super::flag::ValueKind::{Bool, Duration as Time, List, Number, Text};
+use super::flag::{Flag, FlagEffect, Parsed, boolean, describe, int, list, one_of, path, set, text, uint, undescribed};
+use super::server_flags::{MAX_VERSIONS, MIN_VERSIONS};
+use super::{LogConfig, LogLevel, Note};
+use crate::config::{ProxyConfig, Url, mirror_prefixes, parse_duration, parse_url};
+use crate::error::{Error, Result};
+
+/// A proxy to run.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct ProxyCommand {
+    /// The proxy's validated configuration.
+    pub config: ProxyConfig,
+    /// Where and how to log.
+    pub log: LogConfig,
+    /// Messages to log about the flags.
+    pub notes: Vec<Note>,
+}
+
+/// The flags whose meaning depends on others.
+#[derive(Default)]
+pub(super) struct ProxySettings {
+    config: ProxyConfig,
+    endpoints: Option<Vec<String>>,
+    listen_addr: Option<String>,
+    leasing_prefix: String,
+    debug: bool,
+}
+
+const USAGE: &str = "Usage:
+
+  quorate grpc-proxy start [flags]
+    Serve the etcd API in front of a quorate or etcd cluster. With --mirror, serializable reads and watches of those keys are answered from a
+    local copy, also while the cluster is down.
+";
+
+fn some<T>(parse: impl Fn(&str) -> Parsed<T>) -> impl Fn(&str) -> Parsed<Option<T>> {
+    move |value| parse(value).map(Some)
+}
+
+fn prefixes(value: &str) -> Parsed<Vec<String>> {
+    Ok(mirror_prefixes(value))
+}
+
+fn metrics_urls(value: &str) -> Parsed<Vec<Url>> {
+    Some(value).filter(|value| !value.is_empty()).map(|value| url(value, false)).into_iter().collect()
+}
+
+/// Parses a URL whose scheme may be missing.
+fn url(text: &str, is_tls: bool) -> Parsed<Url> {
+    let scheme = if is_tls { "https" } else { "http" };
+    match text {
+        text if text.contains("://") => parse_url(text),
+        text if text.starts_with(':') => parse_url(&format!("{scheme}://0.0.0.0{text}")),
+        text => parse_url(&format!("{scheme}://{text}")),
+    }
+}
+
+const STORE: &str = "The cluster";
+const LISTEN: &str = "Listening";
+const KEYS: &str = "Keys";
+
+#[rustfmt::skip]
+pub(super) static FLAGS: &[Flag<ProxySettings>] = &[
+    set!(STORE, "endpoints", List, "127.0.0.1:2379", "Comma-separated client addresses of the cluster.", endpoints = some(list)),
+    set!(STORE, "endpoints-auto-sync-interval", Time, "0s", "Interval at which further endpoints are taken from the member list. 0: never.", config.auto_sync_interval = parse_duration),
+    set!(STORE, "discovery-srv", Text, "", "Domain whose SRV records name the endpoints.", config.discovery_srv = text),
+    set!(STORE, "discovery-srv-name", Text, "", "Suffix of the service names of those records.", config.discovery_srv_name = text),
+    set!(STORE, "insecure-discovery", Bool, "false", "Accept records of plain-text endpoints, and of hosts outside the domain.", config.insecure_discovery = boolean),
+    set!(STORE, "cacert", Text, "", "Path of the CA certificates to verify the endpoints with.", config.tls.ca = path),
+    set!(STORE, "cert", Text, "", "Path of the client certificate for the endpoints. It must have no common name.", config.tls.cert = path),
+    set!(STORE, "key", Text, "", "Path of the private key of cert.", config.tls.key = path),
+    set!(STORE, "insecure-skip-tls-verify", Bool, "false", "Do not verify the certificates of the endpoints; for tests only.", config.insecure_skip_tls_verify = boolean),
+    set!(LISTEN, "listen-addr", Text, "127.0.0.1:23790", "Address to listen on.", listen_addr = some(text)),
+    set!(LISTEN, "advertise-client-url", Text, "127.0.0.1:23790", "Address that the member list shows in place of the members. Empty: it shows the members.", config.advertise_client_url = text),
+    set!(LISTEN, "resolver-prefix", Text, "", "Prefix under which the proxies register. The member list then shows all of them.", config.resolver_prefix = text),
+    set!(LISTEN, "resolver-ttl", Number, "0", "TTL of the registration, in seconds.", config.resolver_ttl = int),
+    set!(LISTEN, "metrics-addr", Text, "", "Further URL that serves only health and metrics.", config.server.listen_metrics_urls = metrics_urls),
+    set!(LISTEN, "cert-file", Text, "", "Path of the proxy's certificate. It enables TLS.", config.server.client_transport_security.cert_file = path),
+    set!(LISTEN, "key-file", Text, "", "Path of the private key of cert-file.", config.server.client_transport_security.key_file = path),
+    set!(LISTEN, "trusted-ca-file", Text, "", "Path of the CA certificates from which clients need a certificate.", config.server.client_transport_security.trusted_ca_file = path),
+    set!(LISTEN, "client-crl-file", Text, "", "Path of the list of revoked client certificates.", config.server.client_transport_security.crl_file = path),
+    set!(LISTEN, "auto-tls", Bool, "false", "Generate a certificate if cert-file is not set.", config.server.client_transport_security.auto_tls = boolean),
+    set!(LISTEN, "self-signed-cert-validity", Number, "1", "Validity of the generated certificate, in years.", config.server.self_signed_cert_validity = uint),
+    set!(LISTEN, "tls-min-version", Text, "TLS1.2", "Minimum TLS version: TLS1.2 or TLS1.3.", config.server.tls_min_version = one_of(MIN_VERSIONS)),
+    set!(LISTEN, "tls-max-version", Text, "", "Maximum TLS version: TLS1.2 or TLS1.3. Empty: the newest supported.", config.server.tls_max_version = one_of(MAX_VERSIONS)),
+    set!(LISTEN, "listen-cipher-suites", List, "", "Comma-separated TLS 1.2 cipher suites to allow. Empty: all supported.", config.server.cipher_suites = list),
+    set!(LISTEN, "max-send-bytes", Number, "1572864", "Maximum size of a request.", config.server.max_request_bytes = uint),
+    set!(LISTEN, "max-concurrent-streams", Number, "4294967295", "Maximum number of concurrent streams of a connection; never more than 16384.", config.server.max_concurrent_streams = uint),
+    set!(LISTEN, "grpc-keepalive-interval", Time, "2h", "Time after which an idle client connection is pinged. 0: never.", config.server.grpc_keepalive_interval = parse_duration),
+    set!(LISTEN, "grpc-keepalive-timeout", Time, "20s", "Time to wait for a ping response before the connection is closed. 0: no limit.", config.server.grpc_keepalive_timeout = parse_duration),
+    set!(KEYS, "namespace", Text, "", "Prefix for the keys of all reads, writes and watches.", config.namespace = text),
+    set!(KEYS, "mirror", List, "", "Comma-separated prefixes to keep a local copy of, or all.", config.mirror = prefixes),
+    set!(KEYS, "mirror-max-bytes", Number, "1073741824", "Maximum size of that copy.", config.mirror_max_bytes = uint),
+    set!(KEYS, "data-dir", Text, "default.proxy", "Directory for the copy, and for a generated certificate.", config.server.data_dir = path),
+    set!(KEYS, "experimental-serializable-ordering", Bool, "false", "Keep forwarded serializable reads from going back in time, by making them linearizable.", config.serializable_ordering = boolean),
+    set!(KEYS, "experimental-leasing-prefix", Text, "", "No effect: linearizable reads are always forwarded.", leasing_prefix = text),
+    set!("Logging", "debug", Bool, "false", "Log at the level debug.", debug = boolean),
+];
+
+static UNUSED_FLAGS: &[Flag<ProxySettings>] = undescribed! {
+    FlagEffect::Accepted("the proxy pings its endpoints anyway, and disconnects no client for its pings"), Time, "":
+        "dial-keepalive-time" "dial-keepalive-timeout" "grpc-keepalive-min-time";
+    FlagEffect::Accepted("they tune or debug Go's runtime and libraries"), Bool, "false":
+        "permit-without-stream" "enable-pprof" "experimental-enable-grpc-logging";
+    FlagEffect::Accepted("the size of responses is not limited"), Number, "2147483647": "max-recv-bytes";
+};
+
+impl ProxyCommand {
+    /// The text of `quorate grpc-proxy --help`.
+    pub fn help() -> String {
+        let unused: Vec<String> = UNUSED_FLAGS.iter().map(|flag| format!("  --{}\n", flag.name)).collect();
+        format!("{USAGE}{}\nAccepted for compatibility with etcd:\n{}", describe(FLAGS), unused.concat())
+    }
+
+    /// Parses the arguments after `grpc-proxy`; `None` for help. Environment variables do not apply.
+    ///
+    /// # Errors
+    /// `Config`.
+    pub fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Option<ProxyCommand>> {
+        let mut settings = ProxySettings::default();
+        match parse_command("grpc-proxy", args.into_iter(), FLAGS.iter().chain(UNUSED_FLAGS), &mut settings)? {
+            Some(Some(word)) if word == "start" => {}
+            None | Some(None) => return Ok(None),
+            Some(Some(word)) => {
+                return Err(Error::Config(format!("unexpected argument {word:?}; the command is `quorate grpc-proxy start`")));
+            }
+        }
+        let ProxySettings { mut config, endpoints, listen_addr, leasing_prefix, debug } = settings;
+        let parse = |flag, text: &str, is_tls| url(text, is_tls).map_err(|why| super::flag::invalid(flag, text, &why));
+        let dials_tls = !config.tls.is_empty() || config.insecure_skip_tls_verify;
+        let endpoints = endpoints.unwrap_or_else(|| vec!["127.0.0.1:2379".into()]);
+        config.endpoints = endpoints.iter().map(|text| parse("--endpoints", text, dials_tls)).collect::<Result<_>>()?;
+        let security = &config.server.client_transport_security;
+        let serves_tls =
+            security.cert_file.is_some() || security.key_file.is_some() || security.trusted_ca_file.is_some() || security.auto_tls;
+        config.server.listen_client_urls = vec![parse("--listen-addr", listen_addr.as_deref().unwrap_or("127.0.0.1:23790"), serves_tls)?];
+        config.validate()?;
+        let ignored = "ignored --experimental-leasing-prefix: linearizable reads are forwarded; --mirror keeps keys readable";
+        let notes = (!leasing_prefix.is_empty()).then(|| Note::warning(ignored.into())).into_iter().collect();
+        let log = LogConfig { level: if debug { LogLevel::Debug } else { LogLevel::Info }, ..LogConfig::default() };
+        Ok(Some(ProxyCommand { config, log, notes }))
+    }
+}

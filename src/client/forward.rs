@@ -1,0 +1,123 @@
+//! The client of a [proxy](crate::proxy): it makes calls on behalf of others, and answers from a mirror where it may.
+//!
+//! # Invariants
+//! - A forwarded call carries only its caller's token. Neither the proxy's own login nor the name in its certificate applies.
+
+use std::sync::Arc;
+
+use futures_util::stream::BoxStream;
+use http::HeaderValue;
+use tonic::metadata::MetadataMap;
+
+use super::backend::ClientBackend;
+use super::mirror::watcher::MirrorWatch;
+use super::remote::{CallKind, RemoteBackend};
+use super::watch::AnyWatch;
+use super::{Client, Gate, Mirror, Watcher};
+use crate::error::{ApplyError, Result};
+use crate::member::Member;
+use crate::proto::RawMessage;
+use crate::proto::etcdserverpb::{
+    LeaseKeepAliveRequest, LeaseKeepAliveResponse, RangeRequest, RangeResponse, ResponseHeader, WatchCreateRequest,
+};
+
+impl Client {
+    /// A client with the same connection, for a caller with this token. An in-process client stays as it is.
+    pub(crate) fn on_behalf_of(&self, token: Option<HeaderValue>) -> Client {
+        let backend =
+            self.remote_backend().map_or_else(|_| self.backend.clone(), |remote| ClientBackend::Remote(remote.on_behalf_of(token)));
+        Client { backend, namespace: self.namespace.clone(), gate: self.gate.clone() }
+    }
+
+    fn remote_backend(&self) -> Result<RemoteBackend> {
+        match &self.backend {
+            ClientBackend::Remote(remote) => Ok(remote.clone()),
+            ClientBackend::Routed(router) => Ok(router.route().remote.clone()),
+            ClientBackend::InProcess(_) => Err(ApplyError::Unimplemented.into()),
+        }
+    }
+
+    /// Forwards a unary call.
+    pub(crate) async fn forward(&self, kind: CallKind, path: &str, request: RawMessage) -> Result<RawMessage> {
+        if kind.needs_leader {
+            self.check_writable().await?;
+        }
+        self.remote_backend()?.unary(kind, path, request).await
+    }
+
+    /// Forwards a call with one request and a stream of responses.
+    pub(crate) async fn forward_stream(
+        &self,
+        kind: CallKind,
+        path: &str,
+        request: RawMessage,
+        metadata: &MetadataMap,
+    ) -> Result<BoxStream<'static, Result<RawMessage>>> {
+        self.remote_backend()?.stream(kind, path, request, metadata).await
+    }
+
+    /// Forwards one message of a LeaseKeepAlive stream.
+    pub(crate) async fn forward_renewal(&self, request: LeaseKeepAliveRequest) -> Result<LeaseKeepAliveResponse> {
+        self.remote_backend()?.keep_alive(request.id).await
+    }
+
+    /// Whether the store is known to be out of reach.
+    pub(crate) fn is_store_lost(&self) -> bool {
+        self.gate.as_deref().is_some_and(Gate::refuses_reads)
+    }
+
+    /// Answers a serializable Range from a mirror, if that has the keys and any caller may see them.
+    pub(crate) async fn range_from(&self, mirror: &Mirror, request: &RangeRequest) -> Option<RangeResponse> {
+        let prefixed = self.namespace.as_ref().map(|namespace| namespace.range(request.clone())).transpose().ok()?;
+        let request = prefixed.as_ref().unwrap_or(request);
+        if !mirror.was_public() {
+            return None;
+        }
+        let response = mirror.answer(request).await?;
+        if !mirror.is_public(self.is_store_lost()).await {
+            return None;
+        }
+        match &self.namespace {
+            Some(namespace) => namespace.strip_range(response).ok(),
+            None => Some(response),
+        }
+    }
+
+    /// Creates a watch on a mirror, if that has the keys and any caller may see them. Also returns the mirror's revision. As at the store,
+    /// the watch outlives the permission.
+    pub(crate) async fn watch_from(&self, mirror: &Mirror, request: &WatchCreateRequest) -> Option<(Watcher, i64)> {
+        let request = self.namespace.as_ref().map_or_else(|| request.clone(), |namespace| namespace.watch(request.clone()));
+        let watch = mirror.was_public().then(|| MirrorWatch::new(mirror, Client { namespace: None, ..self.clone() }, &request))??;
+        let revision = watch.created_at;
+        let is_public = mirror.is_public(self.is_store_lost()).await;
+        is_public.then(|| (Watcher::new(AnyWatch::Mirrored(Box::new(watch)), self.namespace.clone()), revision))
+    }
+
+    /// A response header with a revision, and the ids of the member in this process or of the one that has answered last.
+    pub(crate) fn header(&self, revision: i64) -> Option<ResponseHeader> {
+        match &self.backend {
+            ClientBackend::InProcess(local) => Some(local.member.header(revision)),
+            _ => Some(ResponseHeader { revision, ..self.remote_backend().ok()?.last_header() }),
+        }
+    }
+
+    /// The member in this process, if calls go to it with unlimited permissions.
+    pub(super) fn own_member(&self) -> Option<Arc<Member>> {
+        match self.backend.target() {
+            super::Target::InProcess(local) if matches!(local.identity, super::Identity::Host) => Some(local.member),
+            _ => None,
+        }
+    }
+
+    /// Returns when [`own_member`](Self::own_member) differs from `member`.
+    pub(super) async fn own_member_changed(&self, member: Option<&Arc<Member>>) {
+        let ClientBackend::Routed(router) = &self.backend else { return std::future::pending().await };
+        loop {
+            let replaced = router.route().replaced.clone();
+            if self.own_member().as_ref().map(Arc::as_ptr) != member.map(Arc::as_ptr) {
+                return;
+            }
+            replaced.cancelled().await;
+        }
+    }
+}

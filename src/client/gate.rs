@@ -1,0 +1,68 @@
+//! Fails the calls of a node's client at once while the store is known to be out of reach.
+
+use std::sync::OnceLock;
+
+use tokio::sync::watch;
+
+use super::Mirror;
+use crate::error::{Error, Result};
+
+/// The start of every refusal.
+pub(crate) const READ_ONLY: &str = "the store is read-only";
+
+/// The reasons for refusing calls; `None` admits them.
+#[derive(Debug, Default)]
+pub(crate) struct Gate {
+    writes: watch::Sender<Option<String>>,
+    linearizable_reads: watch::Sender<Option<String>>,
+    /// Answers serializable reads while linearizable ones are refused.
+    pub mirror: OnceLock<Mirror>,
+}
+
+impl Gate {
+    pub fn set(&self, writes: Option<&str>, linearizable_reads: Option<&str>) {
+        for (current, reason) in [(&self.writes, writes), (&self.linearizable_reads, linearizable_reads)] {
+            if current.borrow().as_deref() != reason {
+                current.send_replace(reason.map(str::to_owned));
+            }
+        }
+    }
+
+    pub fn refuses_reads(&self) -> bool {
+        self.linearizable_reads.borrow().is_some()
+    }
+
+    /// # Errors
+    /// `Unavailable` while writes are refused.
+    pub(super) async fn check_write(&self) -> Result<()> {
+        let Some(reason) = self.writes.borrow().clone() else { return Ok(()) };
+        refuse(reason).await
+    }
+
+    /// Runs a linearizable read, and abandons it when such reads are refused.
+    ///
+    /// # Errors
+    /// `Unavailable` while they are refused; the read's error.
+    pub(super) async fn read<T>(&self, read: impl Future<Output = Result<T>>) -> Result<T> {
+        if !self.refuses_reads() {
+            let refused = async { drop(self.linearizable_reads.subscribe().wait_for(Option::is_some).await) };
+            tokio::select! {
+                biased;
+                outcome = read => return outcome,
+                () = refused => {}
+            }
+        }
+        let reason = self.linearizable_reads.borrow().clone().unwrap_or_default();
+        let hint = match self.mirror.get() {
+            Some(_) => "read the mirror instead, with Node::mirror or a serializable read",
+            None => "set KV_MIRROR to keep a mirror of the keys readable on this node",
+        };
+        refuse(format!("{reason}; linearizable reads need a quorum: {hint}")).await
+    }
+}
+
+async fn refuse<T>(reason: String) -> Result<T> {
+    // A caller that retries in a loop must not starve other tasks.
+    tokio::task::yield_now().await;
+    Err(Error::Unavailable(format!("{READ_ONLY}: {reason}")))
+}

@@ -1,0 +1,464 @@
+//! Mirrors: local copies of key prefixes, which stay readable while the store is out of reach.
+//!
+//! ```text
+//! store ── a listing, then one watch per prefix ──> follower ──> Replica ──> get, list, read; a proxy's reads and watches
+//!                                                                   └──> saver ──> a file, loaded at the next start
+//! ```
+//!
+//! While the client calls a member in this process, that member's store takes the replica's place, and nothing is copied.
+//!
+//! # Invariants
+//! - Every read returns the store's content at the revision that it reports.
+//! - The revision decreases only if the store itself went back, that is, after a restore from a backup.
+//! - Without a complete copy, reads fail.
+
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, RwLock};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use bytes::Bytes;
+use tokio::sync::{Notify, watch};
+use tokio_util::sync::CancellationToken;
+
+use super::namespace::Namespace;
+use super::requests::copied;
+use super::runtime::Task;
+use super::watch::decode;
+use super::{Client, prefix_end};
+use crate::error::{ApplyError, Error, ErrorKind, Result};
+use crate::member::{Health, Member};
+use crate::mvcc::range::{self, RangeScan};
+use crate::mvcc::replica::Replica;
+use crate::mvcc::{Pin, Store};
+use crate::proto::KeyValue;
+use crate::proto::etcdserverpb::{RangeRequest, RangeResponse};
+use crate::util::sync::{lock, read};
+
+mod access;
+mod file;
+mod follower;
+mod saver;
+pub(super) mod watcher;
+
+use access::PublicAccess;
+pub(crate) use saver::MirrorSaver;
+
+/// The first and the longest pause between two requests for progress, while a revision is awaited. A server may drop such a request.
+const PROGRESS_RETRY_MIN: Duration = Duration::from_millis(20);
+const PROGRESS_RETRY_MAX: Duration = Duration::from_millis(500);
+
+/// A local copy of the keys with some prefixes, kept up to date in the background. Created by [`Client::mirror`], or by a node with
+/// `KV_MIRROR`. Clones share the copy, which is updated until the last one is dropped.
+///
+/// Reads are synchronous, and need no server. Each sees one revision of the store, and a later read never sees an earlier revision, unless
+/// the store was restored from a backup.
+#[derive(Clone)]
+pub struct Mirror {
+    shared: Arc<Shared>,
+    namespace: Option<Namespace>,
+    follower: Arc<Mutex<Option<Task>>>,
+}
+
+/// The result of a read of a [`Mirror`], with its age.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct MirrorRead<T> {
+    /// The result.
+    pub value: T,
+    /// The revision of the store that was read.
+    pub revision: i64,
+    /// The read includes every write that was acknowledged before this time. While there is a quorum, it advances every five seconds. It is
+    /// `None` on a server that has not reached a quorum since its start.
+    pub confirmed: Option<SystemTime>,
+}
+
+/// One revision of a [`Mirror`], for several reads. See [`Mirror::read`].
+pub struct MirrorView<'a> {
+    mirror: &'a Mirror,
+    pin: Pin,
+}
+
+struct Shared {
+    /// Has neither a namespace nor a gate.
+    client: Client,
+    /// Sorted, with the namespace. None begins with another.
+    prefixes: Vec<Bytes>,
+    bytes_max: usize,
+    source: RwLock<Source>,
+    /// The highest revision that was read from a member. Its store may be gone when the next source is compared with it.
+    member_revision: AtomicI64,
+    /// How often the keys were listed.
+    fetches: AtomicU64,
+    /// Microseconds since 1970; 0 for never.
+    confirmed: AtomicU64,
+    /// Signals a change of the source, its revision, the confirmation, or `error`.
+    updated: watch::Sender<()>,
+    /// The revision of the last change to the keys: set before the change can be read, and sent after that.
+    changing: AtomicI64,
+    changes: watch::Sender<i64>,
+    /// Asks the follower to request progress notifications.
+    refresh: Notify,
+    /// The reason that the mirror is not being updated.
+    error: Mutex<Option<Error>>,
+    /// Set if the mirror is served to other programs.
+    access: Option<PublicAccess>,
+}
+
+#[derive(Clone)]
+enum Source {
+    Loading,
+    Copy(Arc<LocalCopy>),
+    Member(Arc<Member>),
+    TooLarge,
+}
+
+/// A replica, and the signals for its watches.
+struct LocalCopy {
+    replica: Replica,
+    /// Cancelled when the replica gets no further changes.
+    retired: CancellationToken,
+    /// Cancelled before that if the watch of the store could not continue.
+    invalidated: CancellationToken,
+}
+
+impl LocalCopy {
+    fn new(replica: Replica) -> Arc<LocalCopy> {
+        Arc::new(LocalCopy { replica, retired: CancellationToken::new(), invalidated: CancellationToken::new() })
+    }
+}
+
+impl Client {
+    /// Copies the keys with a prefix into memory, and keeps them up to date. An empty prefix means all keys. The limit is 1 GiB. The client
+    /// of a member in this process reads that member's store instead of a copy.
+    ///
+    /// # Errors
+    /// As [`list`](Self::list); `MirrorTooLarge`.
+    pub async fn mirror(&self, prefix: impl AsRef<[u8]>) -> Result<Mirror> {
+        self.mirror_with([prefix], crate::config::MIRROR_BYTES_MAX).await
+    }
+
+    /// As [`mirror`](Self::mirror), for several prefixes at one revision, and with a limit in bytes. A key counts 100 bytes more than its
+    /// name and value.
+    ///
+    /// # Errors
+    /// As [`mirror`](Self::mirror); `Config` without a prefix.
+    pub async fn mirror_with(&self, prefixes: impl IntoIterator<Item = impl AsRef<[u8]>>, bytes_max: usize) -> Result<Mirror> {
+        let mirror = Mirror::new(self, prefixes.into_iter().map(copied).collect(), bytes_max, false)?;
+        self.linearizable(async {
+            mirror.start();
+            mirror.until(|| mirror.revision().is_ok(), true).await
+        })
+        .await?;
+        Ok(mirror)
+    }
+}
+
+impl Mirror {
+    /// An empty mirror that is not updated until it is [started](Self::start). `is_served` means that a proxy shows it to others.
+    pub(crate) fn new(client: &Client, prefixes: Vec<Bytes>, bytes_max: usize, is_served: bool) -> Result<Mirror> {
+        let namespace = client.namespace.clone();
+        let mut prefixes: Vec<Bytes> =
+            prefixes.into_iter().map(|prefix| namespace.as_ref().map_or(prefix.clone(), |namespace| namespace.prefixed(&prefix))).collect();
+        prefixes.sort();
+        prefixes.dedup_by(|prefix, earlier| prefix.starts_with(earlier));
+        if prefixes.is_empty() {
+            return Err(Error::Config("a mirror needs a prefix; an empty prefix means all keys".into()));
+        }
+        let shared = Shared {
+            client: Client { backend: client.backend.clone(), namespace: None, gate: None },
+            prefixes,
+            bytes_max,
+            source: RwLock::new(Source::Loading),
+            member_revision: AtomicI64::new(0),
+            fetches: AtomicU64::new(0),
+            confirmed: AtomicU64::new(0),
+            updated: watch::Sender::default(),
+            changing: AtomicI64::new(0),
+            changes: watch::Sender::default(),
+            refresh: Notify::new(),
+            error: Mutex::default(),
+            access: is_served.then(PublicAccess::default),
+        };
+        Ok(Mirror { shared: Arc::new(shared), namespace, follower: Arc::default() })
+    }
+
+    pub(crate) fn start(&self) {
+        lock(&self.follower).get_or_insert_with(|| self.shared.client.backend.spawn(follower::run(self.shared.clone())));
+    }
+
+    /// Reads a key.
+    ///
+    /// # Errors
+    /// `NotMirrored` for a key outside the prefixes; `Unavailable` until the keys were fetched for the first time; `MirrorTooLarge`. A
+    /// mirror that reads a member's store also has the errors of a serializable read there.
+    pub fn get(&self, key: impl AsRef<[u8]>) -> Result<MirrorRead<Option<KeyValue>>> {
+        let key = key.as_ref();
+        self.stamped(|store| {
+            loop {
+                let revision = store.revision();
+                match self.get_at(store, key, revision) {
+                    // A compaction has passed that revision since.
+                    Err(Error::Apply(ApplyError::Compacted)) => {}
+                    found => return Ok((found?, revision)),
+                }
+            }
+        })
+    }
+
+    /// The keys with a prefix, sorted.
+    ///
+    /// # Errors
+    /// As [`get`](Self::get).
+    pub fn list(&self, prefix: impl AsRef<[u8]>) -> Result<MirrorRead<Vec<KeyValue>>> {
+        self.read(|view| view.list(prefix))
+    }
+
+    /// Makes several reads at one revision. Updates continue meanwhile, but old history is not freed until `reads` returns.
+    ///
+    /// # Errors
+    /// As [`get`](Self::get); the error of `reads`.
+    pub fn read<T>(&self, reads: impl FnOnce(&MirrorView<'_>) -> Result<T>) -> Result<MirrorRead<T>> {
+        self.pin(0)?.try_map(|pin| reads(&MirrorView { mirror: self, pin }))
+    }
+
+    /// The revision that a read would see now.
+    ///
+    /// # Errors
+    /// As [`get`](Self::get).
+    pub fn revision(&self) -> Result<i64> {
+        Ok(self.stamped(|store| Ok(((), store.revision())))?.revision)
+    }
+
+    /// Waits until reads see at least this revision, such as that of the caller's own write. With 0, waits until reads succeed. There is no
+    /// timeout.
+    ///
+    /// Cancel-safe.
+    ///
+    /// # Errors
+    /// `MirrorTooLarge`; `PermissionDenied` if the mirror cannot be updated for that reason; `Stopped` if the client has stopped.
+    pub async fn wait_for(&self, revision: i64) -> Result<()> {
+        self.until(|| self.revision().is_ok_and(|current| current >= revision), false).await
+    }
+
+    /// The revision of the last change to the mirrored keys. The receiver is notified after each change can be read; changes in quick
+    /// succession may be merged.
+    pub fn changes(&self) -> watch::Receiver<i64> {
+        self.shared.changes.subscribe()
+    }
+
+    /// Waits for a condition. A lasting error ends the wait, and with `fails_early` any error does.
+    async fn until(&self, is_done: impl Fn() -> bool, fails_early: bool) -> Result<()> {
+        if is_done() {
+            return Ok(());
+        }
+        let (shared, mut updated) = (&self.shared, self.shared.updated.subscribe());
+        let done = async {
+            while !is_done() {
+                if let Some(err) = shared.error().filter(|err| fails_early || !err.is_transient()) {
+                    return Err(err);
+                }
+                let _ = updated.changed().await;
+            }
+            Ok(())
+        };
+        // No event announces a revision that wrote only other keys.
+        let refresh = async {
+            let mut pause = PROGRESS_RETRY_MIN;
+            loop {
+                shared.refresh.notify_one();
+                shared.client.sleep(pause).await?;
+                pause = (2 * pause).min(PROGRESS_RETRY_MAX);
+            }
+        };
+        tokio::select! {
+            biased;
+            done = done => done,
+            stopped = refresh => stopped,
+        }
+    }
+
+    /// Runs a short read, which also returns its revision, on the current source.
+    fn stamped<T>(&self, read_store: impl FnOnce(&Arc<Store>) -> Result<(T, i64)>) -> Result<MirrorRead<T>> {
+        let shared = &*self.shared;
+        // Loaded first, because a later confirmation may cover a later revision.
+        let confirmed = shared.confirmed();
+        let (value, revision) = match &*read(&shared.source) {
+            Source::Copy(copy) => read_store(copy.replica.store())?,
+            Source::Member(member) if member.is_quarantined() => return Err(ApplyError::Corrupt.into()),
+            Source::Member(member) if !matches!(*member.health().borrow(), Health::Running) => return Err(Error::Stopped),
+            Source::Member(member) => {
+                let (value, revision) = read_store(&member.store())?;
+                shared.member_revision.fetch_max(revision, Ordering::Relaxed);
+                (value, revision)
+            }
+            Source::TooLarge => return Err(Error::MirrorTooLarge { limit: shared.bytes_max }),
+            Source::Loading => {
+                let cause = shared.error().map_or_else(String::new, |err| format!(": {err}"));
+                return Err(Error::Unavailable(format!("the mirror has not fetched its keys yet{cause}")));
+            }
+        };
+        Ok(MirrorRead { value, revision, confirmed })
+    }
+
+    /// Pins a revision; 0 means the newest.
+    fn pin(&self, revision: i64) -> Result<MirrorRead<Pin>> {
+        self.stamped(|store| {
+            let pin = store.pin(revision)?;
+            let newest = if revision > 0 { store.revision() } else { pin.at() };
+            Ok((pin, newest))
+        })
+    }
+
+    fn get_at(&self, store: &Store, key: &[u8], revision: i64) -> Result<Option<KeyValue>> {
+        let prefixed = self.namespace.as_ref().map(|namespace| namespace.prefixed(key));
+        let whole = prefixed.as_deref().unwrap_or(key);
+        if !self.shared.covers(whole, &[]) {
+            return Err(not_mirrored(key));
+        }
+        store.get(whole, revision)?.map(|kv| Ok(self.strip(decode(&kv)?))).transpose()
+    }
+
+    fn strip(&self, kv: KeyValue) -> KeyValue {
+        let Some(namespace) = &self.namespace else { return kv };
+        KeyValue { key: namespace.strip(&kv.key), ..kv }
+    }
+
+    /// Whether the mirror has all keys of a range, which includes the namespace.
+    pub(super) fn covers(&self, key: &[u8], range_end: &[u8]) -> bool {
+        self.shared.covers(key, range_end)
+    }
+
+    /// Answers a serializable Range whose keys include the namespace; `None` if the store has to be asked.
+    pub(super) async fn answer(&self, request: &RangeRequest) -> Option<RangeResponse> {
+        if !self.covers(&request.key, &request.range_end) || range::check(request).is_err() {
+            return None;
+        }
+        let MirrorRead { value: pin, revision, .. } = self.pin(request.revision).ok()?;
+        let response = if request.range_end.is_empty() {
+            scan(&pin, request).ok()?
+        } else {
+            let request = request.clone();
+            self.shared.client.backend.runtime().spawn_blocking(move || scan(&pin, &request)).await.ok()?.ok()?
+        };
+        Some(RangeResponse { header: self.shared.client.header(revision), ..response })
+    }
+
+    /// The state, for a health page.
+    pub(crate) fn to_json(&self) -> serde_json::Value {
+        let source = read(&self.shared.source).clone();
+        let (kind, bytes) = match &source {
+            Source::Copy(copy) => ("copy", copy.replica.bytes()),
+            Source::Member(_) => ("server", 0),
+            Source::Loading | Source::TooLarge => ("none", 0),
+        };
+        serde_json::json!({
+            "source": kind,
+            "revision": self.revision().ok(),
+            "confirmedAt": self.shared.confirmed().map(crate::status::unix_ms),
+            "fetches": self.shared.fetches.load(Ordering::Relaxed),
+            "bytes": bytes,
+            "maxBytes": self.shared.bytes_max,
+            "error": self.shared.error().map(|err| err.to_string()),
+        })
+    }
+}
+
+impl MirrorView<'_> {
+    /// As [`Mirror::get`].
+    ///
+    /// # Errors
+    /// `NotMirrored`.
+    pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<KeyValue>> {
+        let key = key.as_ref();
+        match self.mirror.get_at(self.pin.store(), key, self.pin.at()) {
+            // Only a scan reads a pinned revision below the compaction mark.
+            Err(err) if err.kind() == ErrorKind::Compacted => Ok(self.range(RangeRequest::key(key))?.pop()),
+            found => found,
+        }
+    }
+
+    /// As [`Mirror::list`].
+    ///
+    /// # Errors
+    /// `NotMirrored`.
+    pub fn list(&self, prefix: impl AsRef<[u8]>) -> Result<Vec<KeyValue>> {
+        self.range(RangeRequest::prefix(prefix))
+    }
+
+    /// Reads a range with its limit, order and filters. The request's revision is ignored.
+    ///
+    /// # Errors
+    /// `NotMirrored` unless the range lies within one prefix; etcd's errors for an invalid request.
+    pub fn range(&self, request: RangeRequest) -> Result<Vec<KeyValue>> {
+        range::check(&request)?;
+        let key = request.key.clone();
+        let request = match &self.mirror.namespace {
+            Some(namespace) => namespace.range(request)?,
+            None => request,
+        };
+        if !self.mirror.covers(&request.key, &request.range_end) {
+            return Err(not_mirrored(key.strip_suffix(&[0]).unwrap_or(&key)));
+        }
+        scan(&self.pin, &request)?.kvs.iter().map(|kv| Ok(self.mirror.strip(decode(kv)?))).collect()
+    }
+}
+
+fn scan(pin: &Pin, request: &RangeRequest) -> Result<RangeResponse> {
+    let result = RangeScan::new(request, pin.at(), usize::MAX).run(pin)?;
+    let kvs = result.hits.into_iter().map(|hit| hit.fetch(Some(pin), request.keys_only)).collect::<Result<_>>()?;
+    Ok(RangeResponse { header: None, kvs, more: result.more, count: result.count })
+}
+
+fn not_mirrored(key: &[u8]) -> Error {
+    Error::NotMirrored(String::from_utf8_lossy(key).into_owned())
+}
+
+impl Shared {
+    fn covers(&self, key: &[u8], range_end: &[u8]) -> bool {
+        let reaches_end = |prefix: &Bytes| match (range_end, &prefix_end(prefix)[..]) {
+            (_, [0]) => true,
+            ([0], _) => false,
+            (end, limit) => end <= limit,
+        };
+        self.prefixes.iter().any(|prefix| key.starts_with(prefix) && (range_end.is_empty() || reaches_end(prefix)))
+    }
+
+    fn confirmed(&self) -> Option<SystemTime> {
+        Some(self.confirmed.load(Ordering::Acquire)).filter(|micros| *micros > 0).map(|micros| UNIX_EPOCH + Duration::from_micros(micros))
+    }
+
+    fn confirm(&self, at: SystemTime) {
+        self.confirmed.store(at.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_micros() as u64), Ordering::Release);
+        self.updated.send_replace(());
+    }
+
+    fn error(&self) -> Option<Error> {
+        lock(&self.error).clone()
+    }
+
+    fn set_error(&self, error: Option<Error>) {
+        let before = std::mem::replace(&mut *lock(&self.error), error.clone());
+        if let Some(err) = error.filter(|err| !err.is_transient() && before.is_none_or(|before| before.kind() != err.kind())) {
+            tracing::warn!(error = %err, "failed to update the mirror");
+        }
+        self.updated.send_replace(());
+    }
+}
+
+impl<T> MirrorRead<T> {
+    pub(super) fn try_map<U>(self, convert: impl FnOnce(T) -> Result<U>) -> Result<MirrorRead<U>> {
+        Ok(MirrorRead { value: convert(self.value)?, revision: self.revision, confirmed: self.confirmed })
+    }
+}
+
+impl std::fmt::Debug for Mirror {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Mirror").field("prefixes", &self.shared.prefixes).field("revision", &self.revision().ok()).finish_non_exhaustive()
+    }
+}
+
+impl std::fmt::Debug for MirrorView<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("MirrorView").field("revision", &self.pin.at()).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,333 @@
+//! The task that keeps a mirror up to date.
+//!
+//! Each prefix has its own watch, because a user may lack permission for the keys between two prefixes. A revision is applied once every
+//! watch has reached it, by an event or by a progress notification, so a transaction across prefixes appears whole:
+//!
+//! ```text
+//! volumes/   event 12                    pending: 12     applied: 9
+//! nodes/     (asked for) progress 12                     applied: 12
+//! ```
+//!
+//! A linearizable read confirms the mirror at intervals: once it has that read's revision, it has every write acknowledged before the read.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::Poll;
+use std::time::{Duration, SystemTime};
+
+use futures_util::StreamExt;
+use tokio::time::Instant;
+
+use super::{LocalCopy, PROGRESS_RETRY_MAX, PROGRESS_RETRY_MIN, Shared, Source};
+use crate::client::remote::Backoff;
+use crate::client::seen_history::SeenHistory;
+use crate::client::{EventKind, WatchMessage, Watcher, first_key, revision_of};
+use crate::error::{Error, Result};
+use crate::member::Member;
+use crate::mvcc::replica::{Replica, size_of_pair};
+use crate::proto::KeyValue;
+use crate::proto::etcdserverpb::{RangeRequest, WatchCreateRequest};
+use crate::util::sync::{read, write};
+
+const CONFIRM_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The pause between two cleanups of a replica that changes.
+const TIDY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The pause before keys that exceeded the limit are fetched again. Each attempt transfers the whole limit.
+const TOO_LARGE_PAUSE: Duration = Duration::from_secs(30);
+
+/// Updates the mirror until its client has stopped.
+pub(super) async fn run(shared: Arc<Shared>) {
+    let mut backoff = Backoff::new();
+    loop {
+        let (member, began) = (shared.client.own_member(), Instant::now());
+        let outcome = tokio::select! {
+            outcome = follow(&shared, member.clone()) => outcome,
+            () = shared.client.own_member_changed(member.as_ref()) => continue,
+        };
+        if began.elapsed() > CONFIRM_INTERVAL {
+            backoff = Backoff::new();
+        }
+        let is_too_large = matches!(outcome, Err(Error::MirrorTooLarge { .. }));
+        if is_too_large {
+            shared.install(Source::TooLarge, true);
+        }
+        shared.set_error(outcome.err());
+        tokio::select! {
+            slept = shared.client.sleep(if is_too_large { TOO_LARGE_PAUSE } else { backoff.next() }) => if slept.is_err() { return },
+            () = shared.client.own_member_changed(member.as_ref()) => {}
+        }
+    }
+}
+
+/// Follows the store until the keys have to be fetched again.
+async fn follow(shared: &Shared, member: Option<Arc<Member>>) -> Result<()> {
+    let began = SystemTime::now();
+    let (source, seen) = match member {
+        Some(member) => (Source::Member(member), vec![SeenHistory::default(); shared.prefixes.len()]),
+        None => {
+            let before = shared.revision_of(&read(&shared.source));
+            let (replica, seen) = fetch(shared).await?;
+            let is_restored = replica.store().revision() < before;
+            let source = Source::Copy(LocalCopy::new(replica));
+            if is_restored {
+                tracing::warn!(before, now = shared.revision_of(&source), "the store was restored: the mirror returns to its revision");
+                shared.install(source.clone(), true);
+            }
+            (source, seen)
+        }
+    };
+    let start = source.store_revision();
+    let watch = |(prefix, seen)| {
+        let request = WatchCreateRequest::prefix(prefix).with_start_revision(start + 1).with_progress_notify(true);
+        PrefixWatch { watcher: shared.client.watch_after(request, seen), position: start, requested: 0, has_request: false }
+    };
+    let watches = shared.prefixes.iter().zip(seen).map(watch).collect();
+    let confirmation = matches!(source, Source::Copy(_)).then_some((began, start));
+    let (pending, pending_bytes) = Default::default();
+    let mut follower = Follower { shared, source: source.clone(), is_installed: false, watches, pending, pending_bytes, confirmation };
+    tokio::select! {
+        outcome = follower.run() => outcome,
+        Err(err) = tidy(shared, &source) => Err(err),
+    }
+}
+
+/// Lists all prefixes at one revision.
+async fn fetch(shared: &Shared) -> Result<(Replica, Vec<SeenHistory>)> {
+    let (mut kvs, mut seen, mut revision, mut bytes) = (Vec::new(), Vec::new(), 0, 0);
+    for prefix in &shared.prefixes {
+        let (mut pages, first) = (shared.client.pages(RangeRequest::prefix(prefix).with_revision(revision))?, kvs.len());
+        while let Some(page) = pages.next().await? {
+            bytes += page.iter().map(size_of_pair).sum::<usize>();
+            shared.check_size(bytes)?;
+            kvs.extend(page);
+        }
+        revision = pages.revision();
+        seen.push(SeenHistory::of_listing(revision, kvs[first..].iter().max_by_key(|kv| kv.mod_revision)));
+    }
+    shared.fetches.fetch_add(1, Ordering::Relaxed);
+    Ok((blocking(move || Replica::new(revision, kvs)).await?, seen))
+}
+
+pub(super) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
+    tokio::task::spawn_blocking(work).await.map_err(|err| if err.is_cancelled() { Error::Stopped } else { Error::failed(err) })?
+}
+
+async fn tidy(shared: &Shared, source: &Source) -> Result<Infallible> {
+    let Source::Copy(copy) = source else { return std::future::pending().await };
+    let mut changes = shared.changes.subscribe();
+    loop {
+        let _ = changes.changed().await;
+        shared.client.sleep(TIDY_INTERVAL).await?;
+        changes.mark_unchanged();
+        let copy = copy.clone();
+        blocking(move || copy.replica.tidy()).await?;
+    }
+}
+
+/// Waits for `pause`, and makes a linearizable read. Returns the time before the read and its revision; `None` if the store went back.
+async fn confirm(shared: &Shared, source: &Source, pause: Duration) -> Result<Option<(SystemTime, i64)>> {
+    shared.client.sleep(pause).await?;
+    if let (Some(access), Source::Copy(_)) = (&shared.access, source) {
+        access.check_if_due(shared).await;
+    }
+    let (began, before) = (SystemTime::now(), source.store_revision());
+    let key = shared.prefixes.first().map(first_key).unwrap_or_default();
+    let revision = revision_of(&shared.client.range(RangeRequest::key(key).with_count_only(true)).await?.header);
+    Ok((revision >= before).then_some((began, revision)))
+}
+
+struct PrefixWatch {
+    watcher: Watcher,
+    /// All events up to this revision were received.
+    position: i64,
+    /// The revision for whose sake progress was requested last, and whether that request is unanswered.
+    requested: i64,
+    has_request: bool,
+}
+
+struct Follower<'a> {
+    shared: &'a Shared,
+    source: Source,
+    /// Whether reads go to `source`. They do not while it is behind the previous source.
+    is_installed: bool,
+    watches: Vec<PrefixWatch>,
+    /// The changes of revisions that some watch has not reached. They count against the mirror's limit.
+    pending: BTreeMap<i64, Vec<KeyValue>>,
+    pending_bytes: usize,
+    /// A time, and the revision that the mirror needs to be confirmed as of that time.
+    confirmation: Option<(SystemTime, i64)>,
+}
+
+impl Follower<'_> {
+    async fn run(&mut self) -> Result<()> {
+        let (shared, source) = (self.shared, self.source.clone());
+        let mut confirming = pin!(confirm(shared, &source, Duration::ZERO));
+        let (mut retry_pause, mut retry_at) = (PROGRESS_RETRY_MIN, None);
+        loop {
+            self.apply()?;
+            if !self.request_progress() {
+                (retry_pause, retry_at) = (PROGRESS_RETRY_MIN, None);
+            } else if retry_at.is_none() {
+                retry_at = Some(Instant::now() + retry_pause);
+            }
+            tokio::select! {
+                (index, message) = next_message(&mut self.watches) => if !self.receive(index, message.transpose()?) {
+                    break;
+                },
+                () = shared.refresh.notified() => self.watches.iter_mut().for_each(|watch| watch.watcher.request_progress()),
+                slept = shared.client.sleep(retry_at.map_or(Duration::ZERO, |at| at - Instant::now())), if retry_at.is_some() => {
+                    slept?;
+                    (retry_pause, retry_at) = ((2 * retry_pause).min(PROGRESS_RETRY_MAX), None);
+                    self.watches.iter_mut().for_each(|watch| (watch.requested, watch.has_request) = (0, false));
+                }
+                confirmed = &mut confirming => {
+                    match confirmed {
+                        Ok(None) => break,
+                        // An older confirmation is reached first, so a mirror that lags still gets confirmed.
+                        Ok(confirmation) => self.confirmation = self.confirmation.or(confirmation),
+                        Err(err @ Error::Stopped) => return Err(err),
+                        Err(ref err) => shared.set_error(Some(err.clone())),
+                    }
+                    confirming.set(confirm(shared, &source, CONFIRM_INTERVAL));
+                }
+            }
+        }
+        if let Source::Copy(copy) = &source {
+            copy.invalidated.cancel();
+        }
+        tracing::info!("the store was compacted or restored: fetching the mirror's keys again");
+        Ok(())
+    }
+
+    /// Takes a watch's message. Returns whether the watch continues.
+    fn receive(&mut self, index: usize, message: Option<WatchMessage>) -> bool {
+        let watch = &mut self.watches[index];
+        match message {
+            Some(WatchMessage::Events(events)) => {
+                for event in events {
+                    let version = if event.kind == EventKind::Delete { 0 } else { event.kv.version };
+                    watch.position = event.kv.mod_revision;
+                    self.pending_bytes += size_of_pair(&event.kv);
+                    self.pending.entry(watch.position).or_default().push(KeyValue { version, ..event.kv });
+                }
+            }
+            Some(WatchMessage::Progress { revision }) => (watch.position, watch.has_request) = (watch.position.max(revision), false),
+            Some(WatchMessage::Compacted { .. }) | None => return false,
+        }
+        true
+    }
+
+    /// Applies the revisions that all watches have reached.
+    fn apply(&mut self) -> Result<()> {
+        let shared = self.shared;
+        let reached = self.watches.iter().map(|watch| watch.position).min().unwrap_or_default();
+        let mut changed = None;
+        while let Some(entry) = self.pending.first_entry().filter(|entry| *entry.key() <= reached) {
+            let (revision, changes) = entry.remove_entry();
+            let bytes = changes.iter().map(size_of_pair).sum::<usize>();
+            if let Source::Copy(copy) = &self.source {
+                if copy.replica.bytes() + bytes > shared.bytes_max {
+                    shared.check_size(copy.replica.bytes_after(&changes)?)?;
+                }
+                shared.changing.store(revision, Ordering::SeqCst);
+                copy.replica.apply(&changes)?;
+            }
+            (self.pending_bytes, changed) = (self.pending_bytes - bytes, Some(revision));
+        }
+        if self.pending_bytes > shared.bytes_max {
+            return Err(Error::Unavailable("the watch of one prefix is too far behind that of another".into()));
+        }
+        if let Source::Copy(copy) = &self.source {
+            copy.replica.advance(reached);
+        }
+        self.is_installed = self.is_installed || shared.install(self.source.clone(), false);
+        if !self.is_installed {
+            return Ok(());
+        }
+        if let Some((at, _)) = self.confirmation.take_if(|(_, revision)| *revision <= reached) {
+            shared.confirm(at);
+            shared.set_error(None);
+        }
+        changed.map(|revision| shared.changes.send_replace(revision));
+        shared.updated.send_replace(());
+        Ok(())
+    }
+
+    /// Asks the watches that hold up a revision for their progress. Returns whether there are any.
+    fn request_progress(&mut self) -> bool {
+        let newest = self.watches.iter().map(|watch| watch.position).max().unwrap_or_default();
+        let pending = self.pending.last_key_value().map(|(revision, _)| *revision);
+        let wanted = pending.max(self.confirmation.map(|(_, revision)| revision)).max((!self.is_installed).then_some(newest + 1));
+        let mut is_waiting = false;
+        for (watch, wanted) in self.watches.iter_mut().filter_map(|watch| Some((watch, wanted?))) {
+            is_waiting |= watch.position < wanted;
+            if watch.position.max(watch.requested) < wanted && !watch.has_request {
+                (watch.requested, watch.has_request) = (wanted, true);
+                watch.watcher.request_progress();
+            }
+        }
+        is_waiting
+    }
+}
+
+/// The next message of any watch, with that watch's index. Those that are behind are read first.
+async fn next_message(watches: &mut [PrefixWatch]) -> (usize, Option<Result<WatchMessage>>) {
+    watches.sort_by_key(|watch| watch.position);
+    poll_fn(|cx| {
+        let polled = watches.iter_mut().map(|watch| watch.watcher.poll_next_unpin(cx)).enumerate();
+        polled.map(|(index, poll)| poll.map(|message| (index, message))).find(Poll::is_ready).unwrap_or(Poll::Pending)
+    })
+    .await
+}
+
+impl Source {
+    fn store_revision(&self) -> i64 {
+        match self {
+            Source::Copy(copy) => copy.replica.store().revision(),
+            Source::Member(member) => member.store().revision(),
+            Source::Loading | Source::TooLarge => 0,
+        }
+    }
+}
+
+impl Shared {
+    /// The highest revision that reads of a source may have seen.
+    fn revision_of(&self, source: &Source) -> i64 {
+        if matches!(source, Source::Member(_)) { self.member_revision.load(Ordering::Relaxed) } else { source.store_revision() }
+    }
+
+    /// Directs reads to a source, unless that is behind the current one and `is_forced` is not set. Returns whether it did.
+    pub(super) fn install(&self, source: Source, is_forced: bool) -> bool {
+        let (mut current, revision) = (write(&self.source), source.store_revision());
+        if !is_forced && revision < self.revision_of(&current) {
+            return false;
+        }
+        self.member_revision.store(revision, Ordering::Relaxed);
+        self.changing.store(revision, Ordering::SeqCst);
+        let previous = std::mem::replace(&mut *current, source.clone());
+        drop(current);
+        match (previous, source) {
+            (Source::Copy(previous), Source::Copy(copy)) if Arc::ptr_eq(&previous, &copy) => return true,
+            (Source::Copy(previous), source) => {
+                if is_forced && matches!(source, Source::Copy(_)) {
+                    previous.invalidated.cancel();
+                }
+                previous.retired.cancel();
+            }
+            _ => {}
+        }
+        self.changes.send_replace(revision);
+        self.set_error(None);
+        true
+    }
+
+    pub(super) fn check_size(&self, bytes: usize) -> Result<()> {
+        if bytes > self.bytes_max { Err(Error::MirrorTooLarge { limit: self.bytes_max }) } else { Ok(()) }
+    }
+}

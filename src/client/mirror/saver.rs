@@ -1,0 +1,161 @@
+//! Keeps a mirror's copy in a [file](super::file), and loads it at the start.
+//!
+//! Saving trails the mirror and never delays it. The changes come from the replica's own history, so nothing is queued; if that history is
+//! gone, the file is written anew.
+
+use std::path::PathBuf;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use prost::encoding::bytes::encode_repeated;
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+
+use super::file::{self, MirrorFile, Stamp};
+use super::follower::blocking;
+use super::{LocalCopy, Mirror, Shared, Source};
+use crate::error::{Error, Result};
+use crate::storage::files::{DirLock, lock_dir};
+use crate::util::log_limiter::LogLimiter;
+use crate::util::sync::{lock, read};
+
+/// The pause between two saves, and after a failed one.
+const SAVE_PAUSE: Duration = Duration::from_millis(100);
+const FAILURE_PAUSE: Duration = Duration::from_secs(5);
+
+/// How often an unchanged mirror saves its confirmation.
+const CONFIRMATION_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The file is written anew when its changes exceed both this size and that of the mirror.
+const APPENDED_BYTES_MIN: u64 = 4 << 20;
+
+/// The task that saves a mirror.
+pub(crate) struct MirrorSaver {
+    saver: Arc<Saver>,
+    stop: CancellationToken,
+    task: JoinHandle<()>,
+}
+
+struct Saver {
+    shared: Arc<Shared>,
+    dir: PathBuf,
+    /// Identifies the store.
+    store: Mutex<String>,
+    saved: Mutex<Option<Saved>>,
+    _lock: DirLock,
+}
+
+/// The content of the file.
+struct Saved {
+    copy: Weak<LocalCopy>,
+    stamp: Stamp,
+    /// `None` after loading, because the file may end in a torn frame.
+    file: Option<MirrorFile>,
+}
+
+impl MirrorSaver {
+    /// Fills a mirror that was not started yet with the copy in a directory, and starts saving. A copy that is damaged, too large, or from
+    /// another `store` is discarded.
+    ///
+    /// # Errors
+    /// `Io` or `Locked` for the directory.
+    pub async fn open(mirror: &Mirror, dir: PathBuf, store: String) -> Result<MirrorSaver> {
+        let shared = mirror.shared.clone();
+        let saver = blocking(move || {
+            let saver = Saver { shared, _lock: lock_dir(&dir)?, dir, store: Mutex::new(store), saved: Mutex::default() };
+            if let Err(err) = saver.load() {
+                tracing::warn!(error = %err, "discarded the mirror on disk; it is fetched again");
+                file::remove(&saver.dir).unwrap_or_else(|err| tracing::warn!(error = %err, "failed to remove the discarded mirror"));
+            }
+            Ok(Arc::new(saver))
+        });
+        let (saver, stop) = (saver.await?, CancellationToken::new());
+        Ok(MirrorSaver { task: tokio::spawn(run(saver.clone(), stop.clone())), saver, stop })
+    }
+
+    /// Names the store of the copies that are fetched from now on.
+    pub fn set_store(&self, store: String) {
+        *lock(&self.saver.store) = store;
+    }
+
+    /// Saves for the last time, and unlocks the directory.
+    pub async fn close(self) {
+        self.stop.cancel();
+        let _ = self.task.await;
+    }
+}
+
+async fn run(saver: Arc<Saver>, stop: CancellationToken) {
+    let (mut updated, failures) = (saver.shared.updated.subscribe(), LogLimiter::default());
+    loop {
+        let is_last = stop.run_until_cancelled(updated.changed()).await.is_none();
+        let saving = saver.clone();
+        let saved = blocking(move || saving.save(is_last)).await;
+        if let Err(err) = &saved {
+            if let Some(unreported) = failures.admit() {
+                tracing::warn!(error = %err, unreported, "failed to save the mirror: after a restart it is older or missing");
+            }
+            updated.mark_changed();
+        }
+        if is_last {
+            return;
+        }
+        stop.run_until_cancelled(tokio::time::sleep(if saved.is_ok() { SAVE_PAUSE } else { FAILURE_PAUSE })).await;
+    }
+}
+
+impl Saver {
+    fn origin(&self) -> Bytes {
+        let mut origin = lock(&self.store).clone().into_bytes();
+        encode_repeated(1, &self.shared.prefixes, &mut origin);
+        origin.into()
+    }
+
+    fn load(&self) -> Result<()> {
+        let shared = &self.shared;
+        let Some((replica, stamp)) = file::load(&self.dir, &self.origin())? else { return file::remove(&self.dir) };
+        shared.check_size(replica.bytes())?;
+        let copy = LocalCopy::new(replica);
+        *lock(&self.saved) = Some(Saved { copy: Arc::downgrade(&copy), stamp, file: None });
+        shared.access.iter().for_each(|access| access.restore(stamp.is_public));
+        shared.install(Source::Copy(copy), true);
+        shared.confirmed.store(stamp.confirmed, Ordering::Release);
+        tracing::info!(revision = stamp.revision, "loaded the mirror from disk");
+        Ok(())
+    }
+
+    fn save(&self, is_last: bool) -> Result<()> {
+        let confirmed = self.shared.confirmed.load(Ordering::Acquire);
+        let (source, mut saved) = (read(&self.shared.source).clone(), lock(&self.saved));
+        let copy = match source {
+            Source::Copy(copy) => copy,
+            Source::Loading => return Ok(()),
+            Source::Member(_) | Source::TooLarge => return saved.take().map_or(Ok(()), |_| file::remove(&self.dir)),
+        };
+        let pin = copy.replica.store().pin(0).map_err(Error::from)?;
+        let stamp =
+            Stamp { revision: pin.at(), confirmed, is_public: self.shared.access.as_ref().is_some_and(|access| access.is_public()) };
+        if let Some(saved) = saved.as_mut().filter(|saved| saved.copy.as_ptr() == Arc::as_ptr(&copy))
+            && let Ok(since) = copy.replica.store().pin(saved.stamp.revision)
+        {
+            let mut changes = Vec::new();
+            since.changes_upto(stamp.revision, |change| changes.push(change))?;
+            let is_old = stamp.confirmed.abs_diff(saved.stamp.confirmed) > CONFIRMATION_INTERVAL.as_micros() as u64;
+            let is_needed = !changes.is_empty() || stamp.is_public != saved.stamp.is_public || saved.stamp.confirmed == 0;
+            if stamp == saved.stamp || !(is_needed || is_old || is_last) {
+                return Ok(());
+            }
+            let appended_max = APPENDED_BYTES_MIN.max(copy.replica.bytes() as u64);
+            if let Some(mut file) = saved.file.take().filter(|file| file.appended_bytes < appended_max) {
+                file.append(changes, stamp)?;
+                (saved.file, saved.stamp) = (Some(file), stamp);
+                return Ok(());
+            }
+        }
+        let file = MirrorFile::create(&self.dir, self.origin(), &pin, stamp)?;
+        *saved = Some(Saved { copy: Arc::downgrade(&copy), stamp, file: Some(file) });
+        Ok(())
+    }
+}

@@ -1,0 +1,233 @@
+//! Registrations and candidacies: keys of a session that are created again after the session, or the key, was lost.
+//!
+//! ```text
+//!  ┌──> a session ──> put the key, or campaign ──> a Tenure ──> the session is lost, or the key deleted ──┐
+//!  └───────────────────────────────────────────────────────────────────────────────────────────────────────┘
+//! ```
+//!
+//! # Invariants
+//! - The lease of a lost session is left to expire. Revoking it would cut the margin in which the host stops its work.
+
+use bytes::Bytes;
+use tokio::sync::{oneshot, watch};
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use super::queue::wait_deleted;
+use super::remote::Backoff;
+use super::requests::copied;
+use super::{Client, Session, revision_of};
+use crate::error::{Error, Result};
+use crate::proto::etcdserverpb::{Compare, PutRequest, TxnRequest};
+
+/// One uninterrupted period of a [`Registration`], or of a [`Candidacy`]'s leadership.
+#[derive(Clone, Debug)]
+pub struct Tenure {
+    session: Session,
+    revision: i64,
+    is_held: Compare,
+    ended: CancellationToken,
+}
+
+impl Tenure {
+    /// Returns when the tenure has ended: the session is [lost](Session::lost), the key was deleted, or its owner was closed.
+    pub async fn lost(&self) {
+        self.ended.cancelled().await;
+    }
+
+    /// Whether the tenure has ended.
+    pub fn is_lost(&self) -> bool {
+        self.ended.is_cancelled() || self.session.is_lost()
+    }
+
+    /// A transaction condition that holds only while the store has this tenure's key.
+    pub fn is_held(&self) -> Compare {
+        self.is_held.clone()
+    }
+
+    /// The fencing token: every later tenure of the same key or election has a higher revision.
+    pub fn revision(&self) -> i64 {
+        self.revision
+    }
+
+    /// The session, for further keys and locks that should expire with it.
+    pub fn session(&self) -> &Session {
+        &self.session
+    }
+}
+
+/// A key that exists while this value does and the store can be reached. Created by [`Client::register`]. Dropping it deletes the key in the
+/// background, on a best-effort basis.
+#[derive(Debug)]
+pub struct Registration(Keeper);
+
+/// A candidate that campaigns again whenever it has lost its leadership or its place in the queue. Created by [`Client::candidacy`].
+/// Dropping it resigns in the background, on a best-effort basis.
+#[derive(Debug)]
+pub struct Candidacy(Keeper);
+
+impl Client {
+    /// Keeps a key in the store, attached to a [session](Self::session) of `ttl` seconds. The work is done in the background.
+    pub fn register(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>, ttl: i64) -> Registration {
+        Registration(Keeper::start(self, ttl, Claim::Key(PutRequest::new(key, value))))
+    }
+
+    /// Campaigns in an [election](Session::election), with a [session](Self::session) of `ttl` seconds. The work is done in the background.
+    pub fn candidacy(&self, election: impl AsRef<[u8]>, value: impl AsRef<[u8]>, ttl: i64) -> Candidacy {
+        Candidacy(Keeper::start(self, ttl, Claim::Leadership { election: copied(election), value: copied(value) }))
+    }
+}
+
+macro_rules! keeper_methods {
+    ($type:ident, $(#[$doc:meta])* $wait:ident) => {
+        impl $type {
+            $(#[$doc])*
+            ///
+            /// Cancel-safe.
+            ///
+            /// # Errors
+            /// The error of the last attempt if it needs an operator, such as `PermissionDenied`; attempts continue. `Stopped` if the
+            /// client's member or node has stopped.
+            pub async fn $wait(&self) -> Result<Tenure> {
+                self.0.tenure().await
+            }
+
+            /// The tenure at this moment, if there is one.
+            pub fn current(&self) -> Option<Tenure> {
+                self.0.state.borrow().as_ref()?.clone().ok().filter(|tenure| !tenure.is_lost())
+            }
+
+            /// Ends the tenure, and deletes the key by revoking its lease.
+            ///
+            /// # Errors
+            /// As [`Session::close`].
+            pub async fn close(self) -> Result<()> {
+                drop(self.0.stop);
+                self.0.closed.await.unwrap_or(Err(Error::Stopped))
+            }
+        }
+    };
+}
+
+keeper_methods!(
+    Registration,
+    #[doc = "Waits until the key is in the store."]
+    registered
+);
+keeper_methods!(
+    Candidacy,
+    #[doc = "Waits until this candidate is the leader."]
+    elected
+);
+
+enum Claim {
+    Key(PutRequest),
+    Leadership { election: Bytes, value: Bytes },
+}
+
+/// The last tenure or lasting error; `None` while an attempt is in progress.
+type State = Option<Result<Tenure>>;
+
+/// The handle of the task that maintains a claim.
+#[derive(Debug)]
+struct Keeper {
+    state: watch::Receiver<State>,
+    stop: DropGuard,
+    closed: oneshot::Receiver<Result<()>>,
+}
+
+impl Keeper {
+    fn start(client: &Client, ttl: i64, claim: Claim) -> Keeper {
+        let ((state, receiver), (result, closed), stop) = (watch::channel(None), oneshot::channel(), CancellationToken::new());
+        let keeper = Keeper { state: receiver, stop: stop.clone().drop_guard(), closed };
+        let mut task = KeeperTask { client: client.clone(), ttl, claim, state, stop, session: None, backoff: Backoff::new() };
+        let run = async move {
+            task.stop.clone().run_until_cancelled(task.run()).await;
+            if let Some(session) = task.session {
+                let _ = result.send(session.close().await);
+            } else {
+                let _ = result.send(Ok(()));
+            }
+        };
+        client.backend.spawn(run).detach();
+        keeper
+    }
+
+    async fn tenure(&self) -> Result<Tenure> {
+        let is_final = |state: &State| state.as_ref().is_some_and(|outcome| !outcome.as_ref().is_ok_and(Tenure::is_lost));
+        let outcome = self.state.clone().wait_for(is_final).await.ok().and_then(|state| state.clone());
+        // A caller that retries in a loop must not starve the task.
+        tokio::task::yield_now().await;
+        outcome.unwrap_or(Err(Error::Stopped))
+    }
+}
+
+struct KeeperTask {
+    client: Client,
+    ttl: i64,
+    claim: Claim,
+    state: watch::Sender<State>,
+    stop: CancellationToken,
+    session: Option<Session>,
+    backoff: Backoff,
+}
+
+impl KeeperTask {
+    /// Returns when the client has stopped.
+    async fn run(&mut self) {
+        loop {
+            match self.attempt().await {
+                Ok(()) => tracing::warn!("the key of a registration or a leader was deleted; creating it again"),
+                // The store may no longer know a lease that still seems valid here.
+                Err(Error::SessionLost) => self.session = None,
+                Err(err) if err.is_transient() => tracing::debug!(error = %err, "failed to register or campaign; retrying"),
+                Err(err) => {
+                    if !matches!(self.state.send_replace(Some(Err(err.clone()))), Some(Err(_))) {
+                        tracing::warn!(error = %err, "failed to register or campaign; retrying");
+                    }
+                }
+            }
+            if self.client.sleep(self.backoff.next()).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Begins a tenure, and returns when it has ended.
+    async fn attempt(&mut self) -> Result<()> {
+        let session = match self.session.take().filter(|session| !session.is_lost()) {
+            Some(session) => session,
+            None => self.client.session(self.ttl).await?,
+        };
+        self.session = Some(session.clone());
+        let (_leadership, revision, is_held) = match &self.claim {
+            Claim::Key(put) => {
+                let response = session.retry(|| self.client.put_with(put.clone().with_lease(session.lease()))).await?;
+                (None, revision_of(&response.header), Compare::lease_is(&put.key, session.lease()))
+            }
+            Claim::Leadership { election, value } => {
+                self.state.send_replace(None);
+                let leadership = session.election(election.clone()).campaign(value.clone()).await?;
+                let (revision, is_held) = (leadership.revision(), leadership.is_held());
+                (Some(leadership), revision, is_held)
+            }
+        };
+        let tenure = Tenure { session, revision, is_held, ended: self.stop.child_token() };
+        let _end = tenure.ended.clone().drop_guard();
+        self.backoff = Backoff::new();
+        self.state.send_replace(Some(Ok(tenure.clone())));
+        tenure.session.unless_lost(self.until_deleted(&tenure)).await?
+    }
+
+    async fn until_deleted(&self, tenure: &Tenure) -> Result<()> {
+        let (check, mut held_at) = (TxnRequest::new().when(tenure.is_held()), tenure.revision);
+        // The wait also ends after a compaction or a restore, so the key has to be checked.
+        while !wait_deleted(&self.client, tenure.is_held.key.clone(), held_at + 1).await? {
+            let response = tenure.session.retry(|| self.client.txn(check.clone())).await?;
+            if !response.succeeded {
+                break;
+            }
+            held_at = revision_of(&response.header);
+        }
+        Ok(())
+    }
+}

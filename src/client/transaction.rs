@@ -1,0 +1,270 @@
+//! Optimistic transactions that are retried on conflict, and applied at most once.
+//!
+//! The caller's code reads at one revision, and its writes are buffered. The commit is one Txn, on condition that no key that was read has
+//! changed.
+//!
+//! # Unknown outcomes
+//! If the response to a commit is lost, the keys themselves cannot settle the outcome: another client may have written the same values, and
+//! the request may still be on its way. Two more keys do:
+//!
+//! ```text
+//! commit    if the reads and FENCE are unchanged: the writes, and MARKER = a random id
+//! settle    put FENCE and MARKER            the commit can no longer succeed
+//!           watch MARKER up to that put     the commit was applied if, and only if, its id occurs
+//! ```
+//!
+//! The fence also fails other commits in flight, which are then retried. A user who may not write these keys commits without them, and gets
+//! unknown outcomes as errors.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::remote::Backoff;
+use super::requests::copied;
+use super::watch::{WatchMessage, decode};
+use super::{Client, revision_of};
+use crate::error::{ApplyError, Error, ErrorKind, Result};
+use crate::proto::KeyValue;
+use crate::proto::etcdserverpb::compare::CompareResult;
+use crate::proto::etcdserverpb::response_op::Response;
+use crate::proto::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest};
+use crate::util::sync::lock;
+
+const MARKER: &str = "quorate-transaction/last";
+const FENCE: &str = "quorate-transaction/fence";
+
+/// How long to try to settle an unknown outcome. It covers several elections.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The limit of the random pause after a conflict. It starts at a millisecond, and doubles.
+const CONFLICT_PAUSE_MAX: Duration = Duration::from_millis(100);
+
+/// The result of a transaction.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Committed<T> {
+    /// The value that the last attempt returned.
+    pub value: T,
+    /// The revision of the writes or, if there were none, of the reads. Pass it to [`Mirror::wait_for`](super::Mirror::wait_for).
+    pub revision: i64,
+}
+
+/// One attempt of [`Client::transact`]. Clones belong to the same attempt.
+#[derive(Clone, Debug)]
+pub struct Transaction(Arc<Attempt>);
+
+#[derive(Debug)]
+struct Attempt {
+    client: Client,
+    /// The revision of all reads; 0 before the first. Locked during the first read.
+    revision: tokio::sync::Mutex<i64>,
+    changes: Mutex<Changes>,
+}
+
+#[derive(Debug, Default)]
+struct Changes {
+    /// The `mod_revision` of each key that was read; 0 if it was missing.
+    reads: BTreeMap<Bytes, i64>,
+    /// The new value and lease of each key; `None` deletes it.
+    writes: BTreeMap<Bytes, Option<(Bytes, i64)>>,
+    conditions: Vec<Compare>,
+    /// Whether the revision of the reads was compacted.
+    is_compacted: bool,
+}
+
+impl Client {
+    /// Runs `body`, and commits its writes atomically, unless a key that it has read has changed meanwhile. In that case `body` runs again,
+    /// so it should have no other effects. Nothing is written if it returns an error.
+    ///
+    /// The writes are applied exactly once, even if a response is lost. For that, each commit also writes a key under the prefix
+    /// `quorate-transaction/`. The server's `max-txn-ops` limits the keys that are read, and those that are written, to 127 by default.
+    ///
+    /// # Errors
+    /// The error of `body`; `ConditionFailed`; otherwise as [`txn`](Self::txn). The outcome is unknown only if the store stays out of reach
+    /// for 20 s after the commit, if history is compacted meanwhile, or if the user may not read and write that prefix.
+    pub async fn transact<T, F>(&self, mut body: impl FnMut(Transaction) -> F) -> Result<Committed<T>>
+    where
+        F: Future<Output = Result<T>>,
+    {
+        let mut pause = Duration::from_millis(1);
+        loop {
+            let attempt = Arc::new(Attempt { client: self.clone(), revision: Default::default(), changes: Mutex::default() });
+            let outcome = body(Transaction(attempt.clone())).await;
+            let changes = std::mem::take(&mut *lock(&attempt.changes));
+            if !changes.is_compacted {
+                let (value, read_at) = (outcome?, *attempt.revision.lock().await);
+                if let Some(revision) = Box::pin(self.commit(&changes, read_at)).await? {
+                    return Ok(Committed { value, revision });
+                }
+            }
+            self.sleep(rand::random_range(Duration::ZERO..pause)).await?;
+            pause = (2 * pause).min(CONFLICT_PAUSE_MAX);
+        }
+    }
+
+    /// Replaces a key's value with the result of `change`, in a [transaction](Self::transact), and returns the new value. `None` stands for
+    /// a missing key, so `change` can also create and delete it. The key keeps its lease. An unchanged value is not written.
+    ///
+    /// # Errors
+    /// As [`transact`](Self::transact).
+    pub async fn update(
+        &self,
+        key: impl AsRef<[u8]>,
+        mut change: impl FnMut(Option<&[u8]>) -> Option<Vec<u8>>,
+    ) -> Result<Committed<Option<Bytes>>> {
+        let change = |old: Option<&KeyValue>| {
+            let new = change(old.map(|kv| &kv.value[..])).map(Bytes::from);
+            Ok((new.clone(), new))
+        };
+        self.update_with(copied(key), change).await
+    }
+
+    /// As [`update`](Self::update). `change` returns the new value, and the caller's result.
+    pub(super) async fn update_with<T>(
+        &self,
+        key: Bytes,
+        change: impl FnMut(Option<&KeyValue>) -> Result<(Option<Bytes>, T)>,
+    ) -> Result<Committed<T>> {
+        let (key, change) = (&key, &Mutex::new(change));
+        self.transact(|transaction| async move {
+            let old = transaction.get(key).await?;
+            let (new, result) = lock(change)(old.as_ref())?;
+            if new.as_ref() != old.as_ref().map(|kv| &kv.value) {
+                transaction.write(key.clone(), new.map(|value| (value, old.map_or(0, |kv| kv.lease))));
+            }
+            Ok(result)
+        })
+        .await
+    }
+
+    /// Returns the revision of the commit; `None` if it was certainly not applied, and has to be attempted again.
+    async fn commit(&self, changes: &Changes, read_at: i64) -> Result<Option<i64>> {
+        if changes.writes.is_empty() && changes.conditions.is_empty() {
+            return Ok(Some(read_at));
+        }
+        if !changes.writes.is_empty() {
+            match self.commit_marked(changes, read_at).await {
+                Err(Error::Apply(ApplyError::PermissionDenied)) => {}
+                outcome => return outcome,
+            }
+        }
+        self.send_commit(changes, TxnRequest::new()).await
+    }
+
+    async fn commit_marked(&self, changes: &Changes, mut read_at: i64) -> Result<Option<i64>> {
+        if read_at == 0 {
+            read_at = revision_of(&self.range(RangeRequest::key(FENCE)).await?.header);
+        }
+        let id = format!("{:032x}", rand::random::<u128>());
+        let is_unfenced = Compare::mod_revision_is(FENCE, read_at + 1).with_result(CompareResult::Less);
+        let unknown = match self.send_commit(changes, TxnRequest::new().when(is_unfenced).then(PutRequest::new(MARKER, &id))).await {
+            Err(err) if err.kind() == ErrorKind::OutcomeUnknown => err,
+            outcome => return outcome,
+        };
+        let settled = tokio::select! {
+            settled = self.settle(&id, read_at) => settled,
+            _ = self.sleep(SETTLE_TIMEOUT) => Err(Error::Timeout),
+        };
+        settled.inspect_err(|err| tracing::debug!(error = %err, "failed to settle the outcome of a transaction")).or(Err(unknown))
+    }
+
+    /// Adds the changes to `txn`, and executes it.
+    async fn send_commit(&self, changes: &Changes, mut txn: TxnRequest) -> Result<Option<i64>> {
+        txn.compare.extend(changes.reads.iter().map(|(key, revision)| Compare::mod_revision_is(key.clone(), *revision)));
+        txn.success.extend(changes.writes.iter().map(|(key, write)| match write.clone() {
+            Some((value, lease)) => RequestOp::from(PutRequest { key: key.clone(), value, lease, ..PutRequest::default() }),
+            None => DeleteRangeRequest::key(key).into(),
+        }));
+        if !changes.conditions.is_empty() {
+            txn.compare.extend(changes.conditions.iter().cloned());
+            // This tells a false condition from a conflict.
+            txn = txn.otherwise(TxnRequest { compare: changes.conditions.clone(), ..TxnRequest::new() });
+        }
+        let response = self.txn(txn).await?;
+        match response.responses.first().and_then(|operation| operation.response.as_ref()) {
+            _ if response.succeeded => Ok(Some(revision_of(&response.header))),
+            Some(Response::ResponseTxn(conditions)) if !conditions.succeeded => Err(Error::ConditionFailed),
+            _ => Ok(None),
+        }
+    }
+
+    /// Fences off the commit with this id, and returns its revision if it was applied.
+    async fn settle(&self, id: &str, read_at: i64) -> Result<Option<i64>> {
+        let fence = TxnRequest::new().then(PutRequest::new(FENCE, "")).then(PutRequest::new(MARKER, ""));
+        let mut backoff = Backoff::new();
+        let fenced_at = loop {
+            match self.txn(fence.clone()).await {
+                Err(err) if err.is_transient() => self.sleep(backoff.next()).await?,
+                response => break revision_of(&response?.header),
+            }
+        };
+        if fenced_at <= read_at {
+            return Err(Error::Failed("the store was restored from a backup".into()));
+        }
+        let mut markers = self.watch(WatchCreateRequest::key(MARKER).with_start_revision(read_at + 1))?;
+        loop {
+            let events = match markers.next().await? {
+                Some(WatchMessage::Events(events)) => events,
+                Some(WatchMessage::Progress { .. }) => continue,
+                Some(WatchMessage::Compacted { .. }) | None => return Err(ApplyError::Compacted.into()),
+            };
+            if let Some(last) = events.iter().find(|event| event.kv.value == id || event.kv.mod_revision >= fenced_at) {
+                return Ok((last.kv.value == id).then_some(last.kv.mod_revision));
+            }
+        }
+    }
+}
+
+impl Transaction {
+    /// Reads a key. All reads of an attempt see the same revision, and its own writes. A key that the attempt has written has no revisions
+    /// and no version yet.
+    ///
+    /// # Errors
+    /// As [`Client::get`].
+    pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<KeyValue>> {
+        let (attempt, key) = (&*self.0, copied(key));
+        if let Some(write) = lock(&attempt.changes).writes.get(&key).cloned() {
+            return Ok(write.map(|(value, lease)| KeyValue { key, value, lease, ..KeyValue::default() }));
+        }
+        let revision = attempt.revision.lock().await;
+        let request = RangeRequest { key: key.clone(), revision: *revision, ..RangeRequest::default() };
+        let first_read = (request.revision == 0).then_some(revision);
+        let response = attempt.client.range(request).await.inspect_err(|err| {
+            lock(&attempt.changes).is_compacted |= err.kind() == ErrorKind::Compacted;
+        })?;
+        if let Some(mut revision) = first_read {
+            *revision = revision_of(&response.header);
+        }
+        let found = response.kvs.first().map(decode).transpose()?;
+        lock(&attempt.changes).reads.insert(key, found.as_ref().map_or(0, |kv| kv.mod_revision));
+        Ok(found)
+    }
+
+    /// Puts a key with the commit.
+    pub fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) {
+        self.put_with_lease(key, value, 0);
+    }
+
+    /// As [`put`](Self::put). The key is deleted when the lease expires.
+    pub fn put_with_lease(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>, lease: i64) {
+        self.write(copied(key), Some((copied(value), lease)));
+    }
+
+    /// Deletes a key with the commit.
+    pub fn delete(&self, key: impl AsRef<[u8]>) {
+        self.write(copied(key), None);
+    }
+
+    /// Adds a condition for the commit, such as [`Lock::is_held`](super::Lock::is_held). If it is false, the transaction fails with
+    /// [`Error::ConditionFailed`], and is not retried.
+    pub fn require(&self, condition: Compare) {
+        lock(&self.0.changes).conditions.push(condition);
+    }
+
+    fn write(&self, key: Bytes, write: Option<(Bytes, i64)>) {
+        lock(&self.0.changes).writes.insert(key, write);
+    }
+}

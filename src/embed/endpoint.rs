@@ -1,0 +1,77 @@
+//! The local etcd endpoint of a node with a mirror: the port `KV_CLIENT_PORT` on loopback.
+//!
+//! A node's server listens there itself. Without a server the node runs a [proxy](crate::proxy), which admits the same clients as the
+//! store:
+//!
+//! | store | callers need | the endpoint presents |
+//! |---|---|---|
+//! | embedded, with TLS | a certificate from the cluster's CA | the node's certificate |
+//! | etcd, and the node has a client certificate | a certificate from `TLS_ETCD_CA` | `KV_TLS_CERT`, or else that client certificate |
+//! | any other | nothing | plain text |
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+
+use super::bootstrap::client::node_url;
+use super::config::{Backend, EmbedConfig};
+use crate::api::Listener;
+use crate::client::{Client, Mirror};
+use crate::config::{Config, TransportSecurity, Url};
+use crate::error::Result;
+use crate::proxy::{Proxy, ProxyPorts};
+use crate::tls::{NodeTls, Tls};
+
+/// The endpoint's address. Nodes that share a machine's loopback network each keep their own.
+pub(super) fn address(config: &EmbedConfig) -> SocketAddr {
+    let own = config.listen_ip.or_else(|| config.listening_ip().ok()).filter(IpAddr::is_loopback);
+    SocketAddr::new(own.unwrap_or(Ipv4Addr::LOCALHOST.into()), config.client_port)
+}
+
+/// The URL on which a node's server has to listen in addition to its own address, if any.
+pub(super) fn server_url(config: &EmbedConfig) -> Result<Option<Url>> {
+    let own = config.listening_ip()?;
+    let is_needed = !config.mirror.is_empty() && !own.is_loopback() && !own.is_unspecified();
+    is_needed.then(|| node_url(&address(config).to_string(), config.is_tls()).parse()).transpose()
+}
+
+/// Opens the endpoint of a node without a server. `own_ca` is set if the cluster has its own CA.
+///
+/// # Errors
+/// `Io` for the port; `Config` for a certificate file.
+pub(super) async fn open(config: &EmbedConfig, own_ca: Option<&NodeTls>, client: Client, mirror: Mirror) -> Result<ProxyPorts> {
+    let (address, mut server) = (address(config), config.member());
+    if config.backend == Backend::Etcd {
+        server.client_transport_security = security_of_etcd(config, &server);
+    }
+    server.peer_transport_security = TransportSecurity::default();
+    let acceptor = match own_ca {
+        Some(tls) => tls.for_server()?.client,
+        None if server.client_transport_security.cert_file.is_some() => {
+            server.listen_client_urls = vec![node_url(&address.to_string(), true).parse()?];
+            Tls::open(&server)?.client
+        }
+        None => None,
+    };
+    let listener = Listener::tcp(address, false).await.map_err(|err| err.of_setting("KV_CLIENT_PORT"))?;
+    let listener = match acceptor {
+        Some(acceptor) if own_ca.is_some() && !config.is_tls() => listener.with_optional_tls(acceptor),
+        Some(acceptor) => listener.with_tls(acceptor),
+        None => listener,
+    };
+    tracing::info!(%address, "serving the etcd API to this machine");
+    Proxy::new(client, Some(mirror)).serve(&server, vec![listener], Vec::new())
+}
+
+/// An etcd that wants a certificate from this node would want one from the endpoint's callers too.
+fn security_of_etcd(config: &EmbedConfig, server: &Config) -> TransportSecurity {
+    if config.etcd_tls.cert.is_none() {
+        return server.client_transport_security.clone();
+    }
+    let pair = if config.tls.cert.is_some() { &config.tls } else { &config.etcd_tls };
+    TransportSecurity {
+        cert_file: pair.cert.clone(),
+        key_file: pair.key.clone(),
+        trusted_ca_file: config.etcd_tls.ca.clone(),
+        client_cert_auth: true,
+        ..server.client_transport_security.clone()
+    }
+}

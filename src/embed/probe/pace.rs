@@ -1,0 +1,58 @@
+//! Slows the polls of healthy clients in a large cluster, so that the servers' load hardly grows with the number of nodes.
+//!
+//! Servers report how many nodes they know. A client derives a *slowdown* from that, stretches its intervals by it, and stays connected only
+//! to the servers that it uses:
+//!
+//! | interval | up to 32 nodes | 500 nodes |
+//! |---|---|---|
+//! | probe of the store | 0.5 s | 5 s |
+//! | poll of the followed server | 2 s | 10 s |
+//! | poll of any other address | 10 s | 160 s |
+//! | latency of each server | 2 s | 64 s |
+//!
+//! # Invariants
+//! - A client that finds the store unwell probes at the full rate, and one that reaches no server polls at the full rate.
+
+use std::time::Duration;
+
+use crate::embed::availability::PROBE_INTERVAL;
+
+/// The number of nodes for each step of the slowdown.
+const NODES_PER_STEP: u32 = 32;
+const SLOWDOWN_MAX: u32 = 32;
+
+/// The longest probe interval. A client notices an outage this much later.
+const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(5);
+
+/// The longest poll interval for the followed server. A client has to learn of a new CA before that becomes active.
+const FOLLOW_INTERVAL_MAX: Duration = Duration::from_secs(10);
+
+/// The factor by which a node's intervals are stretched.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::embed) struct Slowdown {
+    /// The factor minus one.
+    pub steps: u32,
+}
+
+impl Slowdown {
+    pub fn of_cluster(nodes: u32) -> Slowdown {
+        Slowdown { steps: nodes.saturating_sub(1) / NODES_PER_STEP }
+    }
+
+    /// Whether connections to other servers are closed between their uses.
+    pub fn is_sparse(self) -> bool {
+        self.steps > 0
+    }
+
+    pub fn stretch(self, interval: Duration) -> Duration {
+        interval * self.steps.saturating_add(1).min(SLOWDOWN_MAX)
+    }
+
+    pub fn probe_interval(self) -> Duration {
+        self.stretch(PROBE_INTERVAL).min(PROBE_INTERVAL_MAX)
+    }
+
+    pub fn follow_interval(self, interval: Duration) -> Duration {
+        self.stretch(interval).min(FOLLOW_INTERVAL_MAX)
+    }
+}

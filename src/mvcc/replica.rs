@@ -1,0 +1,220 @@
+//! A [`Store`] in memory that copies some keys of another store, with their revisions.
+//!
+//! It starts from a listing, which counts as a compaction, and then takes the original's events. Its history has gaps where other keys were
+//! written. Ranges and watches run on it as on a member's store.
+//!
+//! # Invariants
+//! - One task at a time [applies](Replica::apply) changes. [`tidy`](Replica::tidy) may run concurrently, on another thread.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex};
+
+use bytes::Bytes;
+
+use super::index::Meta;
+use super::watch::{Session, WatchHub};
+use super::{Committed, Event, Pin, Store, deleted, write_entry};
+use crate::error::Result;
+use crate::proto::{EncodedKv, KeyValue};
+use crate::storage::history::HistoryOptions;
+use crate::storage::mem::Mem;
+use crate::storage::{Record, Revision};
+use crate::util::sync::{lock, write};
+
+/// The history that is kept for watches and reads in the past. It is compacted to half of these limits when it exceeds one.
+const HISTORY_REVISIONS_MAX: usize = 20_000;
+const HISTORY_BYTES_MAX: usize = 64 << 20;
+
+/// The memory of a key in addition to its name and value: its metadata, and its entries in the index and in a block.
+const KEY_OVERHEAD_BYTES: usize = 100;
+
+/// Bytes of blocks that one step of [`Replica::tidy`] rewrites.
+const COLLECT_BYTES: usize = 4 << 20;
+
+/// The size of a pair, for [`Replica::bytes`].
+pub(crate) fn size_of_pair(kv: &KeyValue) -> usize {
+    kv.key.len() + kv.value.len() + KEY_OVERHEAD_BYTES
+}
+
+pub(crate) struct Replica {
+    store: Arc<Store>,
+    hub: Arc<WatchHub>,
+    sizes: Mutex<Sizes>,
+}
+
+#[derive(Default)]
+struct Sizes {
+    /// Of the pairs at the newest revision.
+    live: usize,
+    /// The revisions since the last compaction, each with the size of the pairs that it has superseded.
+    history: VecDeque<(i64, usize)>,
+    superseded: usize,
+}
+
+impl Replica {
+    /// A replica of the keys that exist at `revision`.
+    ///
+    /// # Errors
+    /// Only those of a bug in the history.
+    pub fn new(revision: i64, mut kvs: Vec<KeyValue>) -> Result<Replica> {
+        // The cache shares its blocks with the backend, so it need not be limited.
+        let options = HistoryOptions { cache_bytes: usize::MAX / 2, log_barrier: None };
+        let (mut store, _) = Store::open(Arc::new(Mem::new()), options, &mut |_, _| ())?;
+        // No other member compares hashes with this store, so compactions compute none.
+        store.restored = i64::MAX;
+        let live = kvs.iter().map(size_of_pair).sum();
+        kvs.sort_by_key(|kv| kv.mod_revision);
+        for pairs in kvs.chunk_by(|a, b| a.mod_revision == b.mod_revision) {
+            store.replay(pairs);
+        }
+        drop(kvs);
+        let mut state = write(&store.state);
+        (state.revision, state.compacted) = (revision, revision);
+        drop(state);
+        lock(&store.compaction).done = revision;
+        store.history.sync()?;
+        let (hub, sizes) = (Arc::new(WatchHub::new(revision, Arc::default())), Mutex::new(Sizes { live, ..Sizes::default() }));
+        Ok(Replica { store: Arc::new(store), hub, sizes })
+    }
+
+    pub fn store(&self) -> &Arc<Store> {
+        &self.store
+    }
+
+    /// The memory that the newest revision takes.
+    pub fn bytes(&self) -> usize {
+        lock(&self.sizes).live
+    }
+
+    /// The value that [`bytes`](Self::bytes) would have after one revision's changes.
+    ///
+    /// # Errors
+    /// As [`new`](Self::new).
+    pub fn bytes_after(&self, changes: &[KeyValue]) -> Result<usize> {
+        let mut bytes = self.bytes() + changes.iter().filter(|kv| kv.version > 0).map(size_of_pair).sum::<usize>();
+        for change in changes {
+            let old = self.store.get(&change.key, 0)?;
+            bytes = bytes.saturating_sub(old.and_then(|kv| kv.decode().ok()).map_or(0, |kv| size_of_pair(&kv)));
+        }
+        Ok(bytes)
+    }
+
+    /// Applies all changes of one revision. A change with version 0 is a deletion. A revision that is not new is ignored.
+    ///
+    /// # Errors
+    /// As [`new`](Self::new).
+    pub fn apply(&self, changes: &[KeyValue]) -> Result<()> {
+        let Some(revision) = changes.first().map(|kv| kv.mod_revision).filter(|at| *at > self.store.revision()) else { return Ok(()) };
+        let live = self.bytes_after(changes)?;
+        let events = self.store.replay(changes);
+        self.hub.publish(&Committed { revision, events, leases: Vec::new() });
+        let mut sizes = lock(&self.sizes);
+        let superseded = (sizes.live + changes.iter().map(size_of_pair).sum::<usize>()).saturating_sub(live);
+        (sizes.live, sizes.superseded) = (live, sizes.superseded + superseded);
+        sizes.history.push_back((revision, superseded));
+        Ok(())
+    }
+
+    /// Records that the keys have no further changes up to a revision.
+    pub fn advance(&self, revision: i64) {
+        if revision > self.store.revision() {
+            write(&self.store.state).revision = revision;
+            self.hub.publish(&Committed { revision, events: Vec::new(), leases: Vec::new() });
+        }
+    }
+
+    pub fn watch(&self) -> Session {
+        Session::new(self.hub.clone(), self.store.clone())
+    }
+
+    /// Removes old history, and packs new records into blocks. It takes time in proportion to the number of keys.
+    ///
+    /// # Errors
+    /// As [`new`](Self::new).
+    pub fn tidy(&self) -> Result<()> {
+        let compacted = lock(&self.sizes).trim();
+        compacted.map(|revision| self.store.compact(revision)).transpose()?;
+        while self.store.compact_step()?.is_some() {}
+        self.store.history.sync()?;
+        while self.store.history.collect(COLLECT_BYTES)? {}
+        self.store.history.sync().map(drop)
+    }
+}
+
+impl Sizes {
+    /// Returns the revision to compact at, if the history is too long.
+    fn trim(&mut self) -> Option<i64> {
+        let exceeds = |sizes: &Sizes, divisor| {
+            sizes.history.len() > HISTORY_REVISIONS_MAX / divisor || sizes.superseded > HISTORY_BYTES_MAX / divisor
+        };
+        let mut compacted = None;
+        while exceeds(self, if compacted.is_some() { 2 } else { 1 }) {
+            let (revision, bytes) = self.history.pop_front()?;
+            (compacted, self.superseded) = (Some(revision), self.superseded - bytes);
+        }
+        compacted
+    }
+}
+
+impl Store {
+    /// Writes the changes of one revision as they are, and returns their events.
+    fn replay(&self, changes: &[KeyValue]) -> Vec<Event> {
+        let encode = |(sub, kv): (u32, &KeyValue)| {
+            let (revision, delete) = (Revision { main: kv.mod_revision, sub }, kv.version == 0);
+            let encoded = if delete { deleted(&kv.key, kv.mod_revision) } else { EncodedKv::encode(kv) };
+            Event { key: kv.key.clone(), revision, delete, kv: encoded }
+        };
+        let events: Vec<Event> = (0..).zip(changes).map(encode).collect();
+        for event in &events {
+            self.history.append(event.revision, Record { bytes: event.kv.to_bytes(), tombstone: event.delete });
+        }
+        let mut state = write(&self.state);
+        for (event, kv) in events.iter().zip(changes) {
+            let meta = (!event.delete).then_some(Meta { created: kv.create_revision, version: kv.version, lease: kv.lease });
+            state.index.update(&kv.key, |entry| write_entry(entry, event.revision, meta));
+            state.revision = kv.mod_revision;
+        }
+        drop(state);
+        self.history.commit(Bytes::new());
+        events
+    }
+}
+
+impl Pin {
+    /// Visits the encoded changes after the pinned revision, up to and including `upto`. Only valid for a [`Replica`], whose deletions
+    /// carry their revisions.
+    ///
+    /// # Errors
+    /// If a record cannot be read.
+    pub fn changes_upto(&self, upto: i64, mut visit: impl FnMut(Bytes)) -> Result<()> {
+        let [from, to] = [self.at, upto].map(|revision| Revision { main: revision + 1, sub: 0 });
+        self.store.history.scan(from, to, &mut |_, record| {
+            visit(record.bytes.clone());
+            Ok(true)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn put(key: &'static str, revision: i64, value: Bytes) -> KeyValue {
+        KeyValue { key: key.into(), create_revision: 2, mod_revision: revision, version: 1, value, lease: 0 }
+    }
+
+    #[test]
+    fn memory_stays_bounded_under_overwrites() {
+        let replica = Replica::new(9, vec![put("a", 2, "old".into()), put("b", 5, "kept".into())]).unwrap();
+        let value = Bytes::from(vec![7; 1 << 20]);
+        for revision in (10..610).step_by(3) {
+            replica.apply(&[put("a", revision, value.clone())]).unwrap();
+            replica.tidy().unwrap();
+            assert!(replica.store.history.live_bytes() < (HISTORY_BYTES_MAX + 2 * value.len()) as u64);
+        }
+        replica.apply(&[KeyValue { key: "a".into(), mod_revision: 700, ..KeyValue::default() }]).unwrap();
+        assert_eq!(replica.bytes(), size_of_pair(&put("b", 5, "kept".into())));
+        assert_eq!(replica.store.get(b"b", 0).unwrap().unwrap().decode().unwrap(), put("b", 5, "kept".into()));
+        assert!(replica.store.get(b"a", 699).unwrap().is_some() && replica.store.get(b"a", 700).unwrap().is_none());
+    }
+}

@@ -1,0 +1,139 @@
+//! Serves the etcd API in front of a cluster: as the local endpoint of a client node, and as `quorate grpc-proxy start`.
+//!
+//! ```text
+//! caller ── serializable read or watch within the mirror ──> the mirror, if the store would show those keys to anyone
+//!        ── any other call ────────────────────────────────> the store, with the caller's token, and with failover
+//! ```
+//!
+//! | module | job |
+//! |---|---|
+//! | `services` | the list of methods, and how each is forwarded |
+//! | `watch` | watch streams, whose watches may be local or forwarded |
+//! | `standalone` | [`GrpcProxy`]: endpoints, listeners, registration |
+//!
+//! # Invariants
+//! - The proxy lends its own credentials to no caller.
+//! - No write is executed twice: one whose outcome is unknown fails, as at a member.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicI64;
+
+use futures_util::future::BoxFuture;
+use http::HeaderValue;
+use tokio_util::sync::CancellationToken;
+
+use crate::api::http::{Access, Checks, Http, Versions};
+use crate::api::{App, Credentials, Limits, Listener, ServeOptions, Serving};
+use crate::client::{Client, Mirror};
+use crate::config::{Config, ETCD_VERSION, STORAGE_VERSION};
+use crate::error::{ErrorKind, Result};
+use crate::metrics::Metrics;
+use crate::proto::etcdserverpb::RangeRequest;
+
+mod services;
+mod standalone;
+mod watch;
+
+pub use crate::config::ProxyConfig;
+pub use standalone::GrpcProxy;
+use standalone::Proxies;
+
+/// The state that a proxy's services share.
+pub(crate) struct Proxy {
+    client: Client,
+    mirror: Option<Mirror>,
+    /// Replaces the member list, if set.
+    proxies: Option<Proxies>,
+    has_namespace: bool,
+    orders_reads: bool,
+    /// The revision of the last write through this proxy. Reads of the mirror wait briefly for it.
+    written: AtomicI64,
+    stop: CancellationToken,
+}
+
+impl Proxy {
+    /// A proxy for a client without a namespace.
+    pub fn new(client: Client, mirror: Option<Mirror>) -> Proxy {
+        let (written, stop) = Default::default();
+        Proxy { client, mirror, proxies: None, has_namespace: false, orders_reads: false, written, stop }
+    }
+
+    fn client_for(&self, credentials: &Credentials) -> Client {
+        self.client.on_behalf_of(credentials.token.clone())
+    }
+
+    /// Serves clients on `listeners`, and only health and metrics on `monitoring`. `config` supplies the limits.
+    ///
+    /// # Errors
+    /// `Failed` if a service cannot be built.
+    pub fn serve(self, config: &Config, listeners: Vec<Listener>, monitoring: Vec<Listener>) -> Result<ProxyPorts> {
+        let (proxy, metrics) = (Arc::new(self), Metrics::of_client());
+        let grpc = Arc::new(services::router(&proxy, config, &metrics));
+        let http = || {
+            let versions = Versions { server: ETCD_VERSION, cluster: STORAGE_VERSION, storage: STORAGE_VERSION };
+            let own_metrics = metrics.clone();
+            Http::new(proxy.clone(), metrics.clone(), versions).with_paths(Arc::new(move |path| match path {
+                "/proxy/health" => Some((HeaderValue::from_static("application/json"), r#"{"health":"true","reason":""}"#.into())),
+                "/proxy/metrics" => Some((HeaderValue::from_static(crate::metrics::TEXT_TYPE), own_metrics.text())),
+                _ => None,
+            }))
+        };
+        #[cfg(feature = "gateway")]
+        let gateway = config.enable_grpc_gateway.then(|| crate::api::gateway::Gateway::new(grpc.clone(), config.max_request_bytes));
+        #[cfg(not(feature = "gateway"))]
+        let gateway: Option<Result<_>> = None;
+        let access = Access { origins: config.cors.clone(), hosts: config.host_whitelist.clone() };
+        let http_of_clients = Arc::new(http().with_access(access).with_gateway(gateway.transpose()?));
+        let options = ServeOptions { max_concurrent_streams: config.max_concurrent_streams, keepalive: config.grpc_keepalive() };
+        let ports = [
+            (listeners, Limits::new(options.clone()), App { grpc: Some(grpc), http: Some(http_of_clients), uncertified: None }),
+            (monitoring, Limits::for_monitoring(options), App { grpc: None, http: Some(Arc::new(http())), uncertified: None }),
+        ];
+        let mut serving = Vec::new();
+        for (listeners, limits, app) in ports {
+            serving.extend(listeners.into_iter().map(|listener| Serving::start(listener, limits.clone(), app.clone())));
+        }
+        Ok(ProxyPorts { serving, stop: proxy.stop.clone() })
+    }
+}
+
+/// A proxy's open ports. Dropping it closes them.
+pub(crate) struct ProxyPorts {
+    serving: Vec<Serving>,
+    stop: CancellationToken,
+}
+
+impl ProxyPorts {
+    /// Ends all streams, and gives other calls `drain` to finish.
+    pub async fn stop(self, drain: std::time::Duration) {
+        self.stop.cancel();
+        futures_util::future::join_all(self.serving.iter().map(|serving| serving.stop(drain))).await;
+    }
+}
+
+/// The proxy is live while it answers, and healthy while the store does.
+impl Checks for Proxy {
+    fn alarms(&self) -> Vec<i32> {
+        Vec::new()
+    }
+
+    fn has_leader(&self) -> bool {
+        true
+    }
+
+    fn is_learner(&self) -> bool {
+        false
+    }
+
+    fn read(&self, serializable: bool) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            if serializable {
+                return Ok(());
+            }
+            match self.client.on_behalf_of(None).range(RangeRequest::key("health").with_count_only(true)).await {
+                Err(err) if err.kind() != ErrorKind::PermissionDenied => Err(err),
+                _ => Ok(()),
+            }
+        })
+    }
+}

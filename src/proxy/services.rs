@@ -1,0 +1,193 @@
+//! The methods of a proxy. Those with keys are decoded, for the mirror and the namespace; all others are forwarded as they are.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures_util::{StreamExt, stream};
+use tonic::metadata::MetadataMap;
+use tonic::service::Routes;
+use tonic::{Code, Status};
+
+use super::Proxy;
+use super::watch::WatchService;
+use crate::api::maintenance::BACKUP;
+use crate::api::services::OTHER_CLUSTER;
+use crate::api::{Admission, CallInfo, MESSAGE_OVERHEAD, Responses, Router, STREAM_STALL};
+use crate::client::{CallKind, Client, READ_ONLY};
+use crate::config::Config;
+use crate::error::{Error, Result};
+use crate::metrics::Metrics;
+use crate::peer::unary::CLUSTER as CLUSTER_HEADER;
+use crate::proto::RawMessage;
+use crate::proto::etcdserverpb::watch_server::WatchServer;
+use crate::proto::etcdserverpb::{
+    LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, RangeRequest, RangeResponse, RangeStreamResponse, ResponseHeader,
+};
+use crate::proto::health::health_check_response::ServingStatus;
+use crate::proto::health::{HealthCheckRequest, HealthCheckResponse};
+
+const KV: &str = "etcdserverpb.KV";
+const LEASE: &str = "etcdserverpb.Lease";
+const CLUSTER: &str = "etcdserverpb.Cluster";
+const MAINTENANCE: &str = "etcdserverpb.Maintenance";
+const AUTH: &str = "etcdserverpb.Auth";
+const LOCK: &str = "v3lockpb.Lock";
+const ELECTION: &str = "v3electionpb.Election";
+
+/// How long a read of the mirror waits for an earlier write through the same proxy.
+const OWN_WRITE_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// The unary methods that are forwarded as they are, by service and by their rules for retries.
+const FORWARDED: &[(&str, CallKind, &[&str])] = &[
+    (LEASE, CallKind::WRITE, &["LeaseGrant", "LeaseRevoke"]),
+    (LEASE, CallKind::LOCAL_READ, &["LeaseLeases"]),
+    (CLUSTER, CallKind::WRITE, &["MemberAdd", "MemberRemove", "MemberUpdate", "MemberPromote"]),
+    (MAINTENANCE, CallKind::WRITE, &["Alarm", "Downgrade"]),
+    (MAINTENANCE, CallKind::FOR_LEADER, &["MoveLeader"]),
+    (MAINTENANCE, CallKind::LOCAL_READ, &["Status"]),
+    (MAINTENANCE, CallKind::LOCAL_READ.unlimited(), &["Defragment", "Hash", "HashKV"]),
+    (AUTH, CallKind::READ, &["Authenticate", "AuthStatus", "UserGet", "UserList", "RoleGet", "RoleList"]),
+    (AUTH, CallKind::WRITE, &["AuthEnable", "AuthDisable", "UserAdd", "UserDelete", "UserChangePassword", "UserGrantRole"]),
+    (AUTH, CallKind::WRITE, &["UserRevokeRole", "RoleAdd", "RoleDelete", "RoleGrantPermission", "RoleRevokePermission"]),
+    (LOCK, CallKind::WRITE.unlimited(), &["Lock"]),
+    (LOCK, CallKind::WRITE, &["Unlock"]),
+    (ELECTION, CallKind::WRITE.unlimited(), &["Campaign"]),
+    (ELECTION, CallKind::WRITE, &["Proclaim", "Resign"]),
+    (ELECTION, CallKind::READ, &["Leader"]),
+];
+
+pub(super) fn router(proxy: &Arc<Proxy>, config: &Config, metrics: &Arc<Metrics>) -> Router {
+    let limit = config.max_request_bytes + MESSAGE_OVERHEAD;
+    let watch = WatchServer::new(WatchService(proxy.clone())).max_decoding_message_size(limit);
+    let stop = proxy.stop.clone();
+    // Locks and campaigns wait for as long as it takes, and the store logs slow requests itself.
+    let mut router = Router::new(limit, Duration::MAX, metrics.clone())
+        .guard(|_, headers, _| match headers.contains_key(CLUSTER_HEADER) {
+            // Another node takes this one for a server. Two former servers would forward to each other without end.
+            true => Err(Status::failed_precondition(format!("{OTHER_CLUSTER}: this node is not a server"))),
+            false => Ok(Admission::Admitted(Default::default())),
+        })
+        .stream_end(move |_| {
+            let stop = stop.clone();
+            Box::pin(async move {
+                stop.cancelled().await;
+                Error::Stopped
+            })
+        })
+        .unary(KV, "Range", proxy, |proxy, call, request| async move { proxy.range(proxy.caller(&call), request).await })
+        .unary(KV, "Put", proxy, |proxy, call, request| async move {
+            proxy.caller(&call).put_with(request).await.inspect(|response| proxy.note_write(&response.header))
+        })
+        .unary(KV, "DeleteRange", proxy, |proxy, call, request| async move {
+            proxy.caller(&call).delete_with(request).await.inspect(|response| proxy.note_write(&response.header))
+        })
+        .unary(KV, "Txn", proxy, |proxy, call, request| async move {
+            proxy.caller(&call).txn(request).await.inspect(|response| proxy.note_write(&response.header))
+        })
+        .unary(KV, "Compact", proxy, |proxy, call, request| async move { proxy.caller(&call).compact_with(request).await })
+        .server_stream(KV, "RangeStream", Some(STREAM_STALL), proxy, |proxy, call, request| async move {
+            proxy.range_stream(proxy.caller(&call), request).await
+        })
+        .service_stream("etcdserverpb.Watch", "Watch")
+        .unary(
+            LEASE,
+            "LeaseTimeToLive",
+            proxy,
+            |proxy, call, request| async move { proxy.time_to_live(proxy.caller(&call), request).await },
+        )
+        .bidi_stream(LEASE, "LeaseKeepAlive", proxy, |proxy, credentials, request| async move {
+            proxy.client_for(&credentials).forward_renewal(request).await
+        })
+        .unary(CLUSTER, "MemberList", proxy, |proxy, call, request| async move {
+            match &proxy.proxies {
+                Some(proxies) => Ok(RawMessage::of(&proxies.list().await)),
+                None => proxy.caller(&call).forward(CallKind::LOCAL_READ, "/etcdserverpb.Cluster/MemberList", request).await,
+            }
+        })
+        .server_stream(MAINTENANCE, "Snapshot", Some(STREAM_STALL), proxy, |proxy, call, request| async move {
+            let mut metadata = MetadataMap::new();
+            metadata
+                .as_mut()
+                .extend(call.headers.iter().filter(|(name, _)| *name == BACKUP).map(|(name, value)| (name.clone(), value.clone())));
+            let kind = CallKind::LOCAL_READ.unlimited();
+            proxy.caller(&call).forward_stream(kind, "/etcdserverpb.Maintenance/Snapshot", request, &metadata).await
+        })
+        .server_stream(ELECTION, "Observe", None, proxy, |proxy, call, request| async move {
+            let kind = CallKind::LOCAL_READ.unlimited();
+            proxy.caller(&call).forward_stream(kind, "/v3electionpb.Election/Observe", request, &MetadataMap::new()).await
+        })
+        .unary("grpc.health.v1.Health", "Check", proxy, |_, _, _: HealthCheckRequest| async {
+            Ok::<_, Error>(HealthCheckResponse { status: ServingStatus::Serving as i32 })
+        })
+        .services(Routes::new(watch));
+    for &(service, kind, methods) in FORWARDED {
+        for method in methods {
+            let state = (proxy.clone(), Arc::<str>::from(format!("/{service}/{method}")));
+            router = router.unary(service, method, &state, move |(proxy, path), call, request| async move {
+                proxy.caller(&call).forward(kind, &path, request).await
+            });
+        }
+    }
+    router
+}
+
+impl Proxy {
+    fn caller(&self, call: &CallInfo) -> Client {
+        self.client_for(&call.credentials())
+    }
+
+    fn note_write(&self, header: &Option<ResponseHeader>) {
+        self.written.fetch_max(header.map_or(0, |header| header.revision), Ordering::Relaxed);
+    }
+
+    /// Lets the mirror reach the last write through this proxy, unless that takes long.
+    pub(super) async fn await_own_writes(&self) {
+        let written = self.written.load(Ordering::Relaxed);
+        if let Some(mirror) = self.mirror.as_ref().filter(|_| written > 0) {
+            let _ = tokio::time::timeout(OWN_WRITE_TIMEOUT, mirror.wait_for(written)).await;
+            let _ = self.written.compare_exchange(written, 0, Ordering::Relaxed, Ordering::Relaxed);
+        }
+    }
+
+    async fn range_locally(&self, client: &Client, request: &RangeRequest) -> Option<RangeResponse> {
+        let mirror = self.mirror.as_ref().filter(|_| request.serializable)?;
+        self.await_own_writes().await;
+        client.range_from(mirror, request).await
+    }
+
+    async fn range(&self, client: Client, request: RangeRequest) -> Result<RangeResponse> {
+        if let Some(response) = self.range_locally(&client, &request).await {
+            return Ok(response);
+        }
+        let serializable = request.serializable && !self.orders_reads;
+        client.range(RangeRequest { serializable, ..request }).await.map_err(|err| match err {
+            // etcd's Go client would retry a read for seconds after `Unavailable`, instead of showing the error.
+            Error::Unavailable(message) if message.starts_with(READ_ONLY) => {
+                Error::Refused { code: Code::FailedPrecondition as i32, message }
+            }
+            err => err,
+        })
+    }
+
+    async fn range_stream(&self, client: Client, request: RangeRequest) -> Result<Responses<RawMessage>> {
+        let response = match self.range_locally(&client, &request).await {
+            Some(response) => response,
+            None if self.has_namespace || self.orders_reads || client.is_store_lost() => self.range(client, request).await?,
+            None => {
+                let kind = if request.serializable { CallKind::LOCAL_READ } else { CallKind::READ };
+                return client.forward_stream(kind, "/etcdserverpb.KV/RangeStream", RawMessage::of(&request), &MetadataMap::new()).await;
+            }
+        };
+        Ok(stream::iter([Ok(RawMessage::of(&RangeStreamResponse { range_response: Some(response) }))]).boxed())
+    }
+
+    async fn time_to_live(&self, client: Client, request: LeaseTimeToLiveRequest) -> Result<RawMessage> {
+        if !self.has_namespace || !request.keys {
+            return client.forward(CallKind::READ, "/etcdserverpb.Lease/LeaseTimeToLive", RawMessage::of(&request)).await;
+        }
+        let lease = client.lease_time_to_live(request.id).await?;
+        let (ttl, granted_ttl, keys) = lease.map_or((-1, 0, Vec::new()), |lease| (lease.remaining, lease.granted, lease.keys));
+        Ok(RawMessage::of(&LeaseTimeToLiveResponse { header: client.header(client.revision()), id: request.id, ttl, granted_ttl, keys }))
+    }
+}

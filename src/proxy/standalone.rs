@@ -1,0 +1,161 @@
+//! [`GrpcProxy`]: a proxy with its own client, as `quorate grpc-proxy start` runs it.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use super::{Proxy, ProxyPorts};
+use crate::api::Listener;
+use crate::client::{Client, Mirror, MirrorSaver, Registration, RemoteOptions};
+use crate::config::{ProxyConfig, Url};
+use crate::error::{Error, Result};
+use crate::proto::etcdserverpb::{Member, MemberListResponse};
+use crate::server::bind_all;
+use crate::tls::{self, Tls};
+
+/// How long calls may take to finish at shutdown.
+const DRAIN: Duration = Duration::from_secs(1);
+
+/// A running proxy. It runs on the runtime that has started it. Dropping it closes its ports.
+pub struct GrpcProxy {
+    ports: ProxyPorts,
+    addrs: Vec<SocketAddr>,
+    saver: Option<MirrorSaver>,
+    registration: Option<Registration>,
+}
+
+impl GrpcProxy {
+    /// Opens the ports. The cluster need not be reachable yet.
+    ///
+    /// # Errors
+    /// `Config`; `Io` for a port or the data directory; `Locked` if another proxy keeps its mirror there.
+    pub async fn start(config: ProxyConfig) -> Result<GrpcProxy> {
+        config.validate()?;
+        if let Some(name) = config.tls.cert.as_deref().and_then(tls::common_name_in).filter(|name| !name.is_empty()) {
+            let why = "the store would take every caller for that user; use a certificate without one";
+            return Err(Error::Config(format!("cert has non empty Common Name ({name}): {why}")));
+        }
+        let options = RemoteOptions {
+            follow_members: !config.auto_sync_interval.is_zero(),
+            member_list_interval: config.auto_sync_interval,
+            skip_verify: config.insecure_skip_tls_verify,
+            is_certificate_anonymous: true,
+            ..RemoteOptions::default().with_tls(config.tls.clone())
+        };
+        let store = Client::remote(endpoints(&config).await?, options)?;
+        let client = store.namespaced(config.namespace.clone());
+        let (mut mirror, mut saver) = (None, None);
+        if !config.mirror.is_empty() {
+            let prefixes = config.mirror.iter().cloned().map(Into::into).collect();
+            let mirror = mirror.insert(Mirror::new(&client, prefixes, config.mirror_max_bytes, true)?);
+            let store = format!("{:?} {}", config.endpoints, config.discovery_srv);
+            saver = Some(MirrorSaver::open(mirror, config.server.effective_data_dir().join("mirror"), store).await?);
+            mirror.start();
+        }
+        let mut acceptors = Tls::open(&config.server)?;
+        acceptors.open_generated(&config.server)?;
+        let bind = async |urls, setting| bind_all(urls, &acceptors.client, false, false).await.map_err(|err| err.of_setting(setting));
+        let listeners = bind(&config.server.listen_client_urls, "listen-addr").await?;
+        let monitoring = bind(&config.server.listen_metrics_urls, "metrics-addr").await?;
+        let addrs: Vec<_> = listeners.iter().filter_map(Listener::local_addr).collect();
+        let proxies = (!config.advertise_client_url.is_empty()).then(|| Proxies::new(&config, client.clone()));
+        let registration = proxies.as_ref().and_then(|proxies| proxies.register(config.resolver_ttl));
+        let (has_namespace, orders_reads) = (!config.namespace.is_empty(), config.serializable_ordering);
+        let proxy = Proxy { proxies, has_namespace, orders_reads, ..Proxy::new(client, mirror) };
+        let ports = proxy.serve(&config.server, listeners, monitoring)?;
+        tracing::info!(address = ?addrs, "started gRPC proxy");
+        Ok(GrpcProxy { ports, addrs, saver, registration })
+    }
+
+    /// The addresses at which clients are served.
+    pub fn client_addrs(&self) -> &[SocketAddr] {
+        &self.addrs
+    }
+
+    /// Withdraws the registration, closes the ports, and saves the mirror.
+    pub async fn shutdown(self) {
+        if let Some(registration) = self.registration {
+            // After a failure the registration expires.
+            let _ = tokio::time::timeout(DRAIN, registration.close()).await;
+        }
+        self.ports.stop(DRAIN).await;
+        if let Some(saver) = self.saver {
+            saver.close().await;
+        }
+    }
+}
+
+impl std::fmt::Debug for GrpcProxy {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("GrpcProxy").field("addrs", &self.addrs).finish_non_exhaustive()
+    }
+}
+
+/// The endpoints from DNS, or else the configured ones.
+async fn endpoints(config: &ProxyConfig) -> Result<Vec<Url>> {
+    let found = if config.discovery_srv.is_empty() { Vec::new() } else { discover(config).await? };
+    Ok(if found.is_empty() { config.endpoints.clone() } else { found })
+}
+
+#[cfg(feature = "dns")]
+async fn discover(config: &ProxyConfig) -> Result<Vec<Url>> {
+    use crate::dns::{Resolver, normalized};
+    let (domain, name) = (&config.discovery_srv, &config.discovery_srv_name);
+    let urls = crate::server::service_urls(&Resolver::system(), "etcd-client", name, domain).await?;
+    // A forged record must not direct the proxy to a host for which anyone can get a certificate.
+    let is_secure = |url: &Url| url.is_tls() && format!(".{}", normalized(url.host())).ends_with(&format!(".{}", normalized(domain)));
+    let (accepted, ignored): (Vec<Url>, Vec<Url>) = urls.into_iter().partition(|url| config.insecure_discovery || is_secure(url));
+    if !ignored.is_empty() {
+        tracing::warn!(?ignored, "ignored SRV records without TLS or outside the domain; insecure-discovery accepts them");
+    }
+    Ok(accepted)
+}
+
+#[cfg(not(feature = "dns"))]
+async fn discover(_: &ProxyConfig) -> Result<Vec<Url>> {
+    Err(Error::Config("discovery-srv needs the cargo feature `dns`".into()))
+}
+
+/// The proxies that callers see in place of the members, so that those which follow the member list keep using a proxy.
+pub(super) struct Proxies {
+    client: Client,
+    own: Member,
+    /// The prefix of the registrations, with its slash.
+    prefix: Option<String>,
+}
+
+impl Proxies {
+    fn new(config: &ProxyConfig, client: Client) -> Proxies {
+        let name = rustix::system::uname().nodename().to_string_lossy().into_owned();
+        let own = Member { name, client_urls: vec![config.advertise_client_url.clone()], ..Member::default() };
+        Proxies {
+            client,
+            own,
+            prefix: Some(&config.resolver_prefix).filter(|prefix| !prefix.is_empty()).map(|prefix| format!("{prefix}/")),
+        }
+    }
+
+    /// Registers this proxy in the format of etcd's naming package.
+    fn register(&self, ttl: i64) -> Option<Registration> {
+        let (prefix, address) = (self.prefix.as_ref()?, self.own.client_urls.first()?);
+        let value = json!({ "Op": 0, "Addr": address, "Metadata": json!({ "name": self.own.name }).to_string() });
+        Some(self.client.register(format!("{prefix}{address}"), value.to_string(), ttl))
+    }
+
+    /// The registered proxies, or else this one.
+    pub async fn list(&self) -> MemberListResponse {
+        let parse = |value: &[u8]| {
+            let entry: Value = serde_json::from_slice(value).ok()?;
+            let metadata: Value = entry["Metadata"].as_str().and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default();
+            let name = metadata["name"].as_str().unwrap_or_default().to_owned();
+            Some(Member { name, client_urls: vec![entry["Addr"].as_str()?.to_owned()], ..Member::default() })
+        };
+        let registered = match &self.prefix {
+            Some(prefix) => self.client.on_behalf_of(None).prefix(prefix).list().await.ok(),
+            None => None,
+        };
+        let members: Vec<Member> = registered.iter().flat_map(|listing| &listing.kvs).filter_map(|kv| parse(&kv.value)).collect();
+        MemberListResponse { header: self.client.header(0), members: if members.is_empty() { vec![self.own.clone()] } else { members } }
+    }
+}

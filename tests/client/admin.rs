@@ -1,0 +1,81 @@
+//! Administration, through an in-process and a remote client.
+
+use quorate::client::{RemoteOptions, Secret};
+use quorate::proto::authpb::{Permission, permission};
+use quorate::testing::TestCluster;
+use quorate::{ApplyError, Client, Config, Error, ErrorKind, Server};
+
+use crate::{remote, url};
+
+/// Adds a user whose password, and whose only role, have the user's name.
+pub async fn add_user(client: &Client, name: &str, permissions: impl IntoIterator<Item = Permission>) {
+    client.user_add(name, Some(&Secret::new(name))).await.unwrap();
+    client.role_add(name).await.unwrap();
+    client.user_grant_role(name, name).await.unwrap();
+    for permission in permissions {
+        client.role_grant_permission(name, permission).await.unwrap();
+    }
+}
+
+/// `root` has to log in once authentication is enabled; `alice` makes that user's client.
+pub async fn check_users(root: &Client, alice: &Client) {
+    let volumes = Permission::prefix("volumes/").with_access(permission::Type::Readwrite);
+    add_user(root, "root", []).await;
+    add_user(root, "alice", [volumes.clone()]).await;
+    assert!(!root.is_auth_enabled().await.unwrap());
+    root.auth_enable().await.unwrap();
+    assert!(root.is_auth_enabled().await.unwrap());
+    assert_eq!(
+        (root.user_list().await.unwrap(), root.role_list().await.unwrap()),
+        (vec!["alice".into(), "root".into()], vec!["alice".into(), "root".into()])
+    );
+    assert_eq!(
+        (root.user_roles("alice").await.unwrap(), root.role_permissions("alice").await.unwrap()),
+        (vec!["alice".into()], vec![volumes.clone()])
+    );
+    alice.put("volumes/a", "1").await.unwrap();
+    assert_eq!(alice.role_add("more").await.unwrap_err().kind(), ErrorKind::PermissionDenied);
+    assert_eq!(alice.member_remove(7).await.unwrap_err().kind(), ErrorKind::PermissionDenied);
+    root.role_revoke_permission("alice", volumes).await.unwrap();
+    assert_eq!(alice.get("volumes/a").await.unwrap_err().kind(), ErrorKind::PermissionDenied);
+    root.user_change_password("alice", &Secret::new("new")).await.unwrap();
+    root.user_revoke_role("alice", "alice").await.unwrap();
+    root.role_delete("alice").await.unwrap();
+    root.user_delete("alice").await.unwrap();
+    assert!(matches!(root.user_roles("alice").await, Err(Error::Apply(ApplyError::UserNotFound))));
+    root.auth_disable().await.unwrap();
+}
+
+#[tokio::test]
+async fn users_and_roles_are_managed_in_process_and_remotely() {
+    for is_remote in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut config = Config::default().with_data_dir(dir.path()).without_listeners();
+        (config.bcrypt_cost, config.listen_client_urls) = (4, vec!["http://127.0.0.1:0".parse().unwrap()]);
+        let server = Server::start(config).await.unwrap();
+        let login = |name| Client::remote(url(server.client_addrs()[0]), RemoteOptions::default().with_user(name, name)).unwrap();
+        let (root, alice) =
+            if is_remote { (login("root"), login("alice")) } else { (server.client(), server.client().as_user("alice").unwrap()) };
+        check_users(&root, &alice).await;
+        server.shutdown().await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn members_and_leadership_are_managed() {
+    let cluster = TestCluster::start(3).await.unwrap();
+    let client = remote(cluster.endpoints());
+    for member in client.member_list().await.unwrap() {
+        client.move_leader(member.id).await.unwrap();
+        assert_eq!(client.leader().await.unwrap(), Some(member));
+    }
+    let [first, second] = harness::free_addresses(2).try_into().map(|addresses: [_; 2]| addresses.map(url)).unwrap();
+    let add = async || client.member_add_learner(std::slice::from_ref(&first)).await;
+    let learner = harness::eventually("the members have been connected for long enough", crate::TIMEOUT, add).await;
+    assert!(learner.is_learner && learner.peer_urls == [first.to_string()]);
+    assert!(matches!(client.member_promote(learner.id).await, Err(Error::Apply(ApplyError::LearnerNotReady))));
+    client.member_update(learner.id, std::slice::from_ref(&second)).await.unwrap();
+    assert!(client.member_list().await.unwrap().iter().any(|member| member.peer_urls == [second.to_string()]));
+    client.member_remove(learner.id).await.unwrap();
+    assert_eq!(client.member_list().await.unwrap().len(), 3);
+}

@@ -1,0 +1,100 @@
+//! Borrowed keys, builders, streams and typed records.
+
+use futures_util::{StreamExt, TryStreamExt};
+use quorate::client::{ListUpdate, WatchMessage};
+use quorate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use quorate::proto::etcdserverpb::watch_create_request::FilterType;
+use quorate::proto::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest, WatchCreateRequest};
+use quorate::testing::TestServer;
+use quorate::{Config, Error, Server};
+use serde::{Deserialize, Serialize};
+
+use crate::{put, text, within};
+
+#[tokio::test]
+async fn keys_can_be_borrowed() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = Server::start(Config::default().with_data_dir(dir.path()).without_listeners()).await.unwrap();
+    let (client, name) = (server.client(), String::from("volumes/a"));
+    let lease = client.lease_grant(0, 600).await.unwrap().id;
+    client.key(&name).put_with_lease(&name[8..], lease).await.unwrap();
+    let found = client.key(name.as_bytes()).get().await.unwrap().unwrap();
+    assert_eq!((&found.value[..], found.lease), (&b"a"[..], lease));
+    assert!(!client.key(name.as_str()).create("b").await.unwrap().is_done());
+    assert!(client.key(&name).compare_and_swap(found.mod_revision, "c").await.unwrap().is_done());
+    assert_eq!(text(&client.prefix(&name[..8]).list().await.unwrap().kvs), "volumes/a=c");
+    assert_eq!((client.prefix("").delete().await.unwrap(), client.prefix("").count().await.unwrap()), (1, 0));
+    server.shutdown().await.unwrap();
+}
+
+#[tokio::test]
+async fn builders_make_transactions_and_ranges() {
+    let server = TestServer::start().await.unwrap();
+    let client = server.client();
+    let create = TxnRequest::new().when(Compare::missing("a")).then(PutRequest::new("a", "1")).then(PutRequest::new("b", "2"));
+    let create = create.otherwise(RangeRequest::prefix("").with_sort(SortTarget::Key, SortOrder::Descend).with_limit(1));
+    assert!(client.txn(create.clone()).await.unwrap().succeeded);
+    assert_eq!(text(&client.txn(create).await.unwrap().range(0).unwrap().key_values().unwrap()), "b=2");
+    let a = client.get("a").await.unwrap().unwrap();
+    let true_ones = [Compare::exists("a"), Compare::value_is("a", "1"), Compare::version_is("a", 1), Compare::unchanged(&a)];
+    let false_ones = [Compare::exists("c"), Compare::value_is("a", "2"), Compare::version_is("a", 2), Compare::lease_is("a", 7)];
+    for (condition, holds) in true_ones.map(|one| (one, true)).into_iter().chain(false_ones.map(|one| (one, false))) {
+        assert_eq!(client.txn(TxnRequest::new().when(condition.clone())).await.unwrap().succeeded, holds, "{condition:?}");
+    }
+    assert_eq!(client.delete_with(DeleteRangeRequest::range("a", "b")).await.unwrap().deleted, 1);
+}
+
+#[tokio::test]
+async fn watchers_are_streams() {
+    let server = TestServer::start().await.unwrap();
+    let client = server.client();
+    let mut watcher = client.watch(WatchCreateRequest::prefix("a/").with_filter(FilterType::Nodelete)).unwrap();
+    watcher.started().await.unwrap();
+    // A pending poll must not lose a message when the other interface is used next.
+    assert!(futures_util::FutureExt::now_or_never(StreamExt::next(&mut watcher)).is_none());
+    let first = put(client, "a/1", "").await;
+    assert_eq!(within(watcher.next()).await.unwrap().unwrap().revision(), first);
+    client.delete("a/1").await.unwrap();
+    let second = put(client, "a/2", "").await;
+    let revisions = tokio::spawn(watcher.map_ok(|message| message.revision()).take(1).try_collect::<Vec<_>>());
+    assert_eq!(within(revisions).await.unwrap().unwrap(), [second]);
+    let update = within(client.list_then_watch("a/").try_next()).await.unwrap();
+    assert!(matches!(update, Some(ListUpdate::Snapshot(listing)) if text(&listing.kvs) == "a/2="));
+    client.compact(second).await.unwrap();
+    let compacted = client.watch(WatchCreateRequest::key("a/1").with_start_revision(first)).unwrap();
+    assert_eq!(within(compacted.try_collect::<Vec<_>>()).await.unwrap(), [WatchMessage::Compacted { revision: second }]);
+}
+
+#[tokio::test]
+async fn stream_of_a_stopped_member_ends() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = Server::start(Config::default().with_data_dir(dir.path()).without_listeners()).await.unwrap();
+    let updates = server.client().list_then_watch("");
+    server.shutdown().await.unwrap();
+    assert!(matches!(within(updates.collect::<Vec<_>>()).await[..], [Err(Error::Stopped)]));
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+struct Volume {
+    gib: u64,
+}
+
+#[tokio::test]
+async fn records_are_typed_in_the_store_and_in_a_mirror() {
+    let server = TestServer::start().await.unwrap();
+    let client = server.client();
+    let (volumes, mirror) = (client.records::<Volume>("volumes/"), client.mirror("volumes/").await.unwrap());
+    assert!(volumes.create("a", &Volume { gib: 1 }).await.unwrap().value);
+    assert!(!volumes.create("a", &Volume { gib: 9 }).await.unwrap().value);
+    let grown = volumes.update("a", |old| old.map(|old| Volume { gib: old.gib + 1 })).await.unwrap();
+    assert_eq!(grown.value, Some(Volume { gib: 2 }));
+    within(mirror.wait_for(grown.revision)).await.unwrap();
+    let mirrored = mirror.records::<Volume>("volumes/");
+    assert_eq!(mirrored.list().unwrap().value, volumes.list().await.unwrap());
+    assert_eq!(mirrored.get("a").unwrap().value.map(|record| (record.name, record.mod_revision)), Some(("a".into(), grown.revision)));
+    assert_eq!(volumes.update("a", |_| None).await.unwrap().value, None);
+    assert_eq!(volumes.get("a").await.unwrap(), None);
+    put(client, "volumes/b", "not JSON").await;
+    let error = volumes.update("b", |old| old).await.unwrap_err();
+    assert!(matches!(&error, Error::InvalidRecord { key, .. } if key == "volumes/b"), "{error}");
+}

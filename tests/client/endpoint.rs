@@ -1,0 +1,117 @@
+//! The local etcd endpoint of a node.
+
+use std::time::Duration;
+
+use harness::{eventually, free_addresses};
+use quorate::client::{RemoteOptions, Secret, TlsFiles};
+use quorate::embed::{Access, Backend, EmbedConfig, Node, TlsMode, Token};
+use quorate::proto::authpb::Permission;
+use quorate::proto::etcdserverpb::RangeRequest;
+use quorate::proto::etcdserverpb::kv_client::KvClient;
+use quorate::testing::{TestCluster, TestNodes, TestOptions, TestServer, TestTls};
+use quorate::{Client, ErrorKind, Url};
+use tempfile::TempDir;
+
+use crate::admin::add_user;
+use crate::{TIMEOUT, channel, put, text, until_mirrored, url, within};
+
+pub async fn read_stale(client: &Client, prefix: &str) -> quorate::Result<String> {
+    Ok(text(&client.range(RangeRequest::prefix(prefix).with_serializable(true)).await?.key_values()?))
+}
+
+/// Waits until the node knows that the store has no users, which it finds out right after it has fetched the keys.
+pub async fn until_answered_locally(node: &Node) {
+    let (mirror, now) = (node.mirror().unwrap(), Some(std::time::SystemTime::now()));
+    eventually("the mirror is confirmed", TIMEOUT, async || mirror.read(|_| Ok(())).ok().filter(|read| read.confirmed > now).ok_or("no"))
+        .await;
+}
+
+/// A node that takes a test cluster for an external etcd, and the URL of its endpoint.
+fn node_config(cluster: &TestCluster, dir: &TempDir) -> (EmbedConfig, Url) {
+    let own = free_addresses(1)[0];
+    let config = EmbedConfig::default().with_backend(Backend::Etcd).with_addr(cluster.endpoints().to_vec()).with_data_dir(dir.path());
+    (config.with_mirror(["a/"]).with_listen_ip(own.ip()).with_client_port(own.port()), url(own))
+}
+
+#[tokio::test]
+async fn endpoint_hides_the_mirror_once_the_store_has_users() {
+    let (server, dir) = (TestServer::start().await.unwrap(), tempfile::tempdir().unwrap());
+    let (mut config, endpoint) = node_config(&server, &dir);
+    (config.username, config.password) = ("root".into(), Secret::new("root"));
+    let node = Node::supervise(config.clone()).await.unwrap();
+    let login = |name| Client::remote(endpoint.clone(), RemoteOptions::default().with_user(name, name)).unwrap();
+    let anonymous = Client::remote(endpoint.clone(), RemoteOptions::default().with_request_timeout(Duration::from_secs(30))).unwrap();
+    put(&anonymous, "a/public", "1").await;
+    assert_eq!(read_stale(&anonymous, "a/").await.unwrap(), "a/public=1");
+    add_user(&anonymous, "root", []).await;
+    add_user(&anonymous, "alice", [Permission::key("a/public")]).await;
+    until_answered_locally(&node).await;
+    anonymous.auth_enable().await.unwrap();
+    put(&login("root"), "a/secret", "2").await;
+    until_mirrored(node.mirror().unwrap(), "a/", "a/public=1 a/secret=2").await;
+    for caller in [&anonymous, &login("alice")] {
+        assert_eq!(read_stale(caller, "a/").await.unwrap_err().kind(), ErrorKind::PermissionDenied);
+        assert_eq!(within(caller.prefix("a/").watch().unwrap().next()).await.unwrap_err().kind(), ErrorKind::PermissionDenied);
+        assert_eq!(caller.put("a/secret", "3").await.unwrap_err().kind(), ErrorKind::PermissionDenied);
+    }
+    assert_eq!(read_stale(&login("root"), "a/").await.unwrap(), "a/public=1 a/secret=2");
+    drop(server);
+    node.shutdown().await.unwrap();
+    let node = Node::supervise(config).await.unwrap();
+    assert!(node.mirror().unwrap().get("a/secret").unwrap().value.is_some());
+    let mut plain = KvClient::new(channel(&endpoint).await);
+    within(node.availability().wait_for(|now| now.access == Access::ReadOnly)).await.unwrap();
+    assert_eq!(plain.range(RangeRequest::prefix("a/").with_serializable(true)).await.unwrap_err().code(), tonic::Code::Unavailable);
+}
+
+#[tokio::test]
+async fn endpoint_needs_a_certificate_and_does_not_lend_the_nodes() {
+    let mut options = TestOptions::default();
+    options.tls = Some(TestTls::Mutual);
+    let (cluster, dir) = (TestCluster::start_with(options).await.unwrap(), tempfile::tempdir().unwrap());
+    let (mut config, _) = node_config(&cluster, &dir);
+    let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    (config.etcd_tls, config.listen_ip, config.client_port) = (cluster.tls_files().clone(), None, port);
+    let node = Node::supervise(config).await.unwrap();
+    put(node.client(), "a/1", "1").await;
+    let connect = |scheme, tls, seconds| {
+        let options = RemoteOptions::default().with_tls(tls).with_request_timeout(Duration::from_secs(seconds));
+        Client::remote(format!("{scheme}://127.0.0.1:{port}").parse::<Url>().unwrap(), options).unwrap()
+    };
+    let without_certificate = TlsFiles { ca: cluster.tls_files().ca.clone(), ..TlsFiles::default() };
+    for refused in [connect("http", TlsFiles::default(), 1), connect("https", without_certificate, 1)] {
+        assert_eq!(read_stale(&refused, "a/").await.unwrap_err().kind(), ErrorKind::Unavailable);
+    }
+    let certified = connect("https", cluster.tls_files().clone(), 30);
+    assert!(certified.get("a/1").await.unwrap().is_some());
+    // The test cluster's certificate names the user root.
+    add_user(cluster.client(), "root", []).await;
+    cluster.client().auth_enable().await.unwrap();
+    assert!(node.client().get("a/1").await.unwrap().is_some());
+    assert_eq!(certified.get("a/1").await.unwrap_err().kind(), ErrorKind::PermissionDenied);
+}
+
+#[tokio::test]
+async fn endpoint_with_the_clusters_own_ca_survives_a_restart_without_servers() {
+    let mut configs = Vec::new();
+    let configure = |_, config: &mut EmbedConfig| {
+        (config.token, config.tls_mode) = (Token::new(b"a token that is long enough for TLS"), TlsMode::Required);
+        config.mirror = vec![String::new()];
+        configs.push(config.clone());
+    };
+    let mut nodes = TestNodes::start_with(2, configure).await.unwrap();
+    put(nodes.node(1).unwrap().client(), "a/1", "1").await;
+    until_mirrored(nodes.node(1).unwrap().mirror().unwrap(), "a/", "a/1=1").await;
+    until_answered_locally(nodes.node(1).unwrap()).await;
+    let dir = tempfile::tempdir().unwrap();
+    quorate::embed::admin::Admin::new(&configs[1]).unwrap().write_credentials(dir.path()).await.unwrap();
+    let tls = TlsFiles::default()
+        .with_ca(dir.path().join("ca.crt"))
+        .with_cert(dir.path().join("client.crt"))
+        .with_key(dir.path().join("client.key"));
+    nodes.lose_quorum().await.unwrap();
+    nodes.stop_node(1).await.unwrap();
+    nodes.start_node(1).await.unwrap();
+    let endpoint: Url = format!("https://127.0.0.1:{}", configs[1].client_port).parse().unwrap();
+    assert_eq!(read_stale(&Client::remote(endpoint, RemoteOptions::default().with_tls(tls)).unwrap(), "a/").await.unwrap(), "a/1=1");
+}

@@ -1,0 +1,152 @@
+//! Nodes with `KV_BACKEND=etcd`, against a real etcd.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::process::Command;
+use std::time::Duration;
+
+use harness::{Process, eventually, free_addresses};
+use quorate::Client;
+use quorate::client::RemoteOptions;
+use quorate::embed::{Access, Backend, EmbedConfig, Node};
+use rand::RngExt;
+use tempfile::TempDir;
+
+use crate::audit::{Audit, PREFIXES, series};
+use crate::{TIMEOUT, put, remote, until_mirrored, url, within};
+
+fn reference(program: &str) -> PathBuf {
+    PathBuf::from(std::env::var_os("QUORATE_REFERENCE_DIR").expect("set QUORATE_REFERENCE_DIR; see .ci/reference")).join(program)
+}
+
+/// Runs etcdctl, and returns its output or its error output.
+pub async fn etcdctl(endpoint: impl ToString, args: &[&str]) -> Result<String, String> {
+    let mut command = Command::new(reference("etcdctl"));
+    command.arg(format!("--endpoints={}", endpoint.to_string())).arg("--command-timeout=60s").arg("--dial-timeout=60s").args(args);
+    let output = tokio::task::spawn_blocking(move || command.output()).await.unwrap().unwrap();
+    let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
+    if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
+}
+
+struct Etcd {
+    process: Option<Process>,
+    client: SocketAddr,
+    peer: SocketAddr,
+    dir: TempDir,
+}
+
+impl Etcd {
+    async fn new() -> Etcd {
+        let addresses = free_addresses(2);
+        let mut etcd = Etcd { process: None, client: addresses[0], peer: addresses[1], dir: tempfile::tempdir().unwrap() };
+        etcd.start().await;
+        etcd
+    }
+
+    fn path(&self, name: &str) -> String {
+        self.dir.path().join(name).display().to_string()
+    }
+
+    /// The flags from which the cluster's id is derived. A restore with them keeps it.
+    fn identity(&self) -> [String; 3] {
+        let peer = url(self.peer);
+        [
+            format!("--data-dir={}", self.path("data")),
+            format!("--initial-cluster=default={peer}"),
+            format!("--initial-advertise-peer-urls={peer}"),
+        ]
+    }
+
+    async fn start(&mut self) {
+        let (client, peer) = (url(self.client), url(self.peer));
+        let urls =
+            [format!("--listen-client-urls={client}"), format!("--advertise-client-urls={client}"), format!("--listen-peer-urls={peer}")];
+        let args = [&self.identity()[..], &urls, &["--bcrypt-cost=4".into()]].concat();
+        self.process = Some(Process::spawn(&reference("etcd"), &args, self.path("log").as_ref()).unwrap());
+        eventually("etcd serves", TIMEOUT, async || remote(std::slice::from_ref(&client)).get("a").await).await;
+    }
+
+    async fn restore(&mut self) {
+        self.process = None;
+        std::fs::remove_dir_all(self.path("data")).unwrap();
+        let restored =
+            Command::new(reference("etcdutl")).args(["snapshot", "restore", &self.path("snapshot")]).args(self.identity()).output();
+        assert!(restored.as_ref().unwrap().status.success(), "{restored:?}");
+        self.start().await;
+    }
+
+    fn node_config(&self, name: &str) -> (EmbedConfig, SocketAddr) {
+        let own = free_addresses(1)[0];
+        let config = EmbedConfig::default().with_backend(Backend::Etcd).with_addr([url(self.client)]).with_data_dir(self.path(name));
+        (config.with_mirror(PREFIXES).with_listen_ip(own.ip()).with_client_port(own.port()), own)
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
+async fn mirrors_equal_an_etcd_that_is_compacted_killed_and_restored() {
+    let mut etcd = Etcd::new().await;
+    let client = remote(&[url(etcd.client)]);
+    let mut audit = Audit::start(client.clone());
+    let steady = Node::supervise(etcd.node_config("steady").0).await.unwrap();
+    let config = etcd.node_config("restarted").0;
+    let mut restarted = Node::supervise(config.clone()).await.unwrap();
+    [&steady, &restarted].iter().for_each(|node| audit.observe(node.mirror().unwrap()));
+    let (rounds, mut rng) = series();
+    for round in 0..rounds {
+        audit.converge(&[steady.mirror().unwrap(), restarted.mirror().unwrap()]).await;
+        if round % 2 == 0 {
+            etcd.process = None;
+            restarted.shutdown().await.unwrap();
+            restarted = Node::supervise(config.clone()).await.unwrap();
+            assert!(restarted.mirror().unwrap().list(PREFIXES[0]).is_ok());
+            audit.observe(restarted.mirror().unwrap());
+            etcd.start().await;
+            tokio::time::sleep(Duration::from_millis(rng.random_range(0..500))).await;
+            let _ = client.compact(audit.record().await).await;
+            continue;
+        }
+        let paused = audit.writing.clone().lock_owned().await;
+        let saved = audit.record().await;
+        etcdctl(etcd.client, &["snapshot", "save", &etcd.path("snapshot")]).await.unwrap();
+        drop(paused);
+        tokio::time::sleep(Duration::from_millis(rng.random_range(50..500))).await;
+        let _paused = audit.writing.clone().lock_owned().await;
+        audit.record().await;
+        etcd.restore().await;
+        audit.restored(saved);
+        // These writes race with the mirrors' reconnects, and may carry the store past its old revision.
+        for number in 0..rng.random_range(0..40) {
+            let _ = client.put(format!("{}/{}", ["a", "b", "b"][number % 3], number % 8), "restored").await;
+        }
+    }
+    audit.converge(&[steady.mirror().unwrap(), restarted.mirror().unwrap()]).await;
+    audit.finish().await;
+}
+
+#[tokio::test]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
+async fn etcdctl_reads_a_restarted_node_without_etcd() {
+    let mut etcd = Etcd::new().await;
+    let (config, endpoint) = etcd.node_config("node");
+    let node = Node::supervise(config.clone()).await.unwrap();
+    assert_eq!(etcdctl(endpoint, &["put", "a/1", "one"]).await.unwrap(), "OK\n");
+    until_mirrored(node.mirror().unwrap(), "a/", "a/1=one").await;
+    crate::endpoint::until_answered_locally(&node).await;
+    etcd.process = None;
+    node.shutdown().await.unwrap();
+    let node = Node::supervise(config).await.unwrap();
+    assert_eq!(etcdctl(endpoint, &["get", "--consistency=s", "--prefix", "a/"]).await.unwrap(), "a/1\none\n");
+    assert!(etcdctl(endpoint, &["put", "a/2", "two"]).await.unwrap_err().contains("no member can be reached"));
+    within(node.availability().wait_for(|now| now.access == Access::ReadOnly)).await.unwrap();
+    assert!(etcdctl(endpoint, &["get", "a/1"]).await.unwrap_err().contains("read the mirror instead"));
+}
+
+#[tokio::test]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
+async fn users_are_managed_at_etcd() {
+    let etcd = Etcd::new().await;
+    let login = |name| Client::remote(url(etcd.client), RemoteOptions::default().with_user(name, name)).unwrap();
+    crate::admin::check_users(&login("root"), &login("alice")).await;
+    put(&remote(&[url(etcd.client)]), "a", "anyone may write again").await;
+}

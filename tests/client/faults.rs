@@ -1,0 +1,84 @@
+//! Mirrors under faults of members, links and nodes.
+
+use std::time::Duration;
+
+use harness::Cluster;
+use quorate::testing::TestNodes;
+use rand::RngExt;
+use tokio::time::sleep;
+
+use crate::audit::{Audit, PREFIXES, series};
+use crate::{remote, url};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn mirrors_equal_the_store_while_members_are_killed_and_paused() {
+    let mut cluster = Cluster::builder(env!("CARGO_BIN_EXE_quorate")).parent_dir(env!("CARGO_TARGET_TMPDIR")).start().await;
+    let mut urls: Vec<_> = cluster.all().into_iter().map(|member| url(cluster[member].client().address())).collect();
+    let client = remote(&urls);
+    let (mut audit, mut mirrors) = (Audit::start(client.clone()), Vec::new());
+    for _ in 0..urls.len() {
+        urls.rotate_left(1);
+        mirrors.push(remote(&urls).mirror_with(PREFIXES, usize::MAX).await.unwrap());
+    }
+    mirrors.iter().for_each(|mirror| audit.observe(mirror));
+    let (rounds, mut rng) = series();
+    for round in 0..rounds {
+        let (victim, outage) = (rng.random_range(0..3), Duration::from_millis(rng.random_range(200..2500)));
+        match round % 3 {
+            0 => {
+                cluster[victim].kill();
+                sleep(outage).await;
+                // A mirror that has not found another member yet loses its history.
+                let _ = client.compact(audit.record().await).await;
+                cluster[victim].start();
+            }
+            1 => tokio::task::block_in_place(|| cluster[victim].process().while_paused(|| std::thread::sleep(outage))),
+            _ => {
+                cluster.all().into_iter().for_each(|member| cluster[member].kill());
+                sleep(outage).await;
+                assert!(mirrors.iter().all(|mirror| mirror.list(PREFIXES[0]).is_ok()));
+                cluster.all().into_iter().for_each(|member| cluster[member].start());
+            }
+        }
+        cluster.wait_until_ready().await;
+        audit.converge(&mirrors.iter().collect::<Vec<_>>()).await;
+    }
+    audit.finish().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_mirrors_equal_the_store_through_restarts_and_a_change_of_role() {
+    let mut urls = Vec::new();
+    let configure = |_, config: &mut quorate::embed::EmbedConfig| {
+        config.mirror = PREFIXES.map(String::from).into();
+        config.server.auto_compaction_retention = "0".into();
+        urls.push(config.client_url().unwrap());
+    };
+    let mut nodes = TestNodes::start_with(4, configure).await.unwrap();
+    let mut audit = Audit::start(remote(&urls));
+    let mirror = |nodes: &TestNodes, node| nodes.node(node).unwrap().mirror().unwrap().clone();
+    (0..4).for_each(|node| audit.observe(&mirror(&nodes, node)));
+    let (rounds, mut rng) = series();
+    for round in 0..rounds {
+        let victim = rng.random_range(0..4);
+        if round == 1 {
+            // The client becomes a server, and the reverse. Both keep their mirrors.
+            let drain = async || nodes.node(0).unwrap().drain().await;
+            harness::eventually("the server is drained", crate::TIMEOUT, drain).await;
+        } else {
+            nodes.stop_node(victim).await.unwrap();
+            let _ = remote(&urls).compact(audit.record().await).await;
+            nodes.start_node(victim).await.unwrap();
+            audit.observe(&mirror(&nodes, victim));
+        }
+        audit.converge(&(0..4).map(|node| mirror(&nodes, node)).collect::<Vec<_>>().iter().collect::<Vec<_>>()).await;
+    }
+    for (node, source) in [(0, "copy"), (3, "server")] {
+        let has_source = async || {
+            let found = nodes.node(node).unwrap().health_json()["mirror"].clone();
+            if found["source"] == source { Ok(()) } else { Err(found) }
+        };
+        harness::eventually(source, crate::TIMEOUT, has_source).await;
+    }
+    audit.finish().await;
+}

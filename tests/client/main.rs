@@ -1,0 +1,65 @@
+//! The client's higher-level calls, mirrors, and the proxy that serves them.
+//!
+//! Tests that need a real etcd are ignored: set `QUORATE_REFERENCE_DIR`, and pass `--include-ignored`. `QUORATE_MIRROR_ROUNDS` sets the
+//! number of faults in each series (default 6), and `QUORATE_MIRROR_SEED` their seed.
+#![cfg(all(feature = "cli", feature = "tls"))]
+#![forbid(unsafe_code)]
+
+mod admin;
+mod audit;
+mod builders;
+mod endpoint;
+mod etcd;
+mod faults;
+mod mirror;
+mod proxy;
+mod restores;
+mod tenures;
+mod transactions;
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use harness::eventually;
+use quorate::client::{Mirror, RemoteOptions};
+use quorate::proto::KeyValue;
+use quorate::{Client, Url};
+
+/// Ends a wait that would never succeed.
+const TIMEOUT: Duration = Duration::from_secs(90);
+
+async fn within<T>(future: impl Future<Output = T>) -> T {
+    tokio::time::timeout(TIMEOUT, future).await.expect("the wait timed out")
+}
+
+fn url(address: SocketAddr) -> Url {
+    format!("http://{address}").parse().unwrap()
+}
+
+fn remote(endpoints: &[Url]) -> Client {
+    Client::remote(endpoints.to_vec(), RemoteOptions::default()).unwrap()
+}
+
+/// A connection for etcd's generated clients, which neither retry nor interpret.
+async fn channel(url: &impl ToString) -> tonic::transport::Channel {
+    tonic::transport::Endpoint::from_shared(url.to_string()).unwrap().connect().await.unwrap()
+}
+
+/// The pairs as `key=value`, separated by spaces.
+fn text(kvs: &[KeyValue]) -> String {
+    let pairs = kvs.iter().map(|kv| format!("{}={}", kv.key.escape_ascii(), kv.value.escape_ascii()));
+    pairs.collect::<Vec<_>>().join(" ")
+}
+
+/// Puts a key, and returns the revision.
+async fn put(client: &Client, key: &str, value: &str) -> i64 {
+    client.key(key).put(value).await.unwrap().header.unwrap().revision
+}
+
+async fn until_mirrored(mirror: &Mirror, prefix: &str, expected: &str) {
+    eventually(expected, TIMEOUT, async || match mirror.list(prefix).map(|read| text(&read.value)) {
+        Ok(found) if found == expected => Ok(()),
+        other => Err(format!("{other:?}")),
+    })
+    .await;
+}

@@ -1,0 +1,229 @@
+//! The standalone proxy, and the services that it shares with a node's endpoint.
+
+use harness::eventually;
+use quorate::cli::ProxyCommand;
+use quorate::client::{ListUpdate, WatchMessage};
+use quorate::proto::etcdserverpb::kv_client::KvClient;
+use quorate::proto::etcdserverpb::watch_client::WatchClient;
+use quorate::proto::etcdserverpb::watch_request::RequestUnion;
+use quorate::proto::etcdserverpb::{
+    PutRequest, RangeRequest, WatchCancelRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
+};
+use quorate::proto::v3lockpb::lock_client::LockClient;
+use quorate::proto::v3lockpb::{LockRequest, UnlockRequest};
+use quorate::proxy::GrpcProxy;
+use quorate::testing::{Fault, TestCluster, TestServer};
+use quorate::{ApplyError, Client, ErrorKind};
+use tempfile::TempDir;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::UnboundedReceiverStream;
+
+use crate::endpoint::read_stale;
+use crate::{TIMEOUT, channel, put, remote, text, url, within};
+
+struct Running {
+    proxy: GrpcProxy,
+    url: String,
+    client: Client,
+    _dir: TempDir,
+}
+
+async fn start(cluster: &TestCluster, flags: &[&str]) -> Running {
+    let (dir, endpoints) =
+        (tempfile::tempdir().unwrap(), cluster.endpoints().iter().map(ToString::to_string).collect::<Vec<_>>().join(","));
+    let args = ["start", "--listen-addr=127.0.0.1:0", "--endpoints", &endpoints, "--data-dir", dir.path().to_str().unwrap()];
+    let proxy = GrpcProxy::start(ProxyCommand::parse(args.iter().chain(flags).map(Into::into)).unwrap().unwrap().config).await.unwrap();
+    let address = url(proxy.client_addrs()[0]);
+    Running { proxy, url: address.to_string(), client: remote(&[address]), _dir: dir }
+}
+
+/// Waits until a read under `a/` no longer reaches the store.
+async fn until_local(cluster: &TestCluster, running: &Running, prefix: &str) {
+    cluster.inject(Fault::fail(ApplyError::NotCapable).method("Range").prefix(format!("{prefix}a/probe")).count(1_000_000)).unwrap();
+    eventually("the mirror answers", TIMEOUT, async || read_stale(&running.client, "a/probe").await).await;
+    cluster.clear_faults();
+}
+
+#[tokio::test]
+async fn every_service_is_forwarded_across_a_failover() {
+    let cluster = TestCluster::start(3).await.unwrap();
+    let running = start(&cluster, &["--advertise-client-url", "proxy.example:1"]).await;
+    let client = &running.client;
+    let mut watcher = client.prefix("a/").watch().unwrap();
+    within(watcher.started()).await.unwrap();
+    let session = client.session(600).await.unwrap();
+    cluster.stop_member(0).await.unwrap();
+    assert_eq!(client.lease_keep_alive(session.lease()).await.unwrap(), 600);
+    let written = client.key("a/1").put_with_lease("1", session.lease()).await.unwrap().header.unwrap().revision;
+    assert_eq!(within(watcher.next()).await.unwrap().unwrap().revision(), written);
+    assert_eq!(client.lease_time_to_live(session.lease()).await.unwrap().unwrap().keys, ["a/1"]);
+    let mut locks = LockClient::new(channel(&running.url).await);
+    let key = locks.lock(LockRequest { name: "lock".into(), lease: session.lease() }).await.unwrap().into_inner().key;
+    locks.unlock(UnlockRequest { key }).await.unwrap();
+    assert_eq!(client.member_list().await.unwrap()[0].client_urls, ["proxy.example:1"]);
+    assert!(client.member_status().await.unwrap().leader != 0 && client.backup_to(&mut Vec::new()).await.unwrap() > 0);
+    assert_eq!(client.compact(written + 100).await.unwrap_err().kind(), ErrorKind::FutureRevision);
+    running.proxy.shutdown().await;
+}
+
+#[tokio::test]
+async fn lost_write_is_not_repeated() {
+    let server = TestServer::start().await.unwrap();
+    let running = start(&server, &[]).await;
+    server.inject(Fault::lose_response().method("Put")).unwrap();
+    assert_eq!(running.client.put("a", "1").await.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
+    assert_eq!(running.client.get("a").await.unwrap().unwrap().version, 1);
+}
+
+#[tokio::test]
+async fn local_answers_equal_those_of_the_store() {
+    let server = TestServer::start().await.unwrap();
+    let running = start(&server, &["--namespace=tenant/", "--mirror=a/"]).await;
+    until_local(&server, &running, "tenant/").await;
+    let store = server.client().namespaced("tenant/");
+    let mut revisions = Vec::new();
+    for (key, value) in [("a/2", "x"), ("a/1", "z"), ("b", "y"), ("a/3", "y"), ("a/2", "w")] {
+        revisions.push(put(&running.client, key, value).await);
+    }
+    eventually("the mirror is up to date", TIMEOUT, async || {
+        read_stale(&running.client, "a/2").await.ok().filter(|found| found == "a/2=w").ok_or("no")
+    })
+    .await;
+    let all = RangeRequest::prefix("a/").with_serializable(true);
+    let mut requests = vec![RangeRequest::key("a/1").with_serializable(true), all.clone().with_count_only(true)];
+    for (sort_target, sort_order, limit, revision) in
+        (0..5).flat_map(|target| [(target, 0, 2, 0), (target, 1, 0, revisions[2]), (target, 2, 2, 0)])
+    {
+        requests.push(RangeRequest { sort_target, sort_order, limit, revision, keys_only: sort_target == 1, ..all.clone() });
+    }
+    let mut expected = Vec::new();
+    for request in &requests {
+        expected.push(store.range(request.clone()).await.unwrap());
+    }
+    server.stop_member(0).await.unwrap();
+    for (request, expected) in requests.into_iter().zip(expected) {
+        let found = running.client.range(request.clone()).await.unwrap();
+        assert_eq!(
+            (found.key_values().unwrap(), found.count, found.more),
+            (expected.key_values().unwrap(), expected.count, expected.more),
+            "{request:?}"
+        );
+    }
+    let mut plain = WatchStream::open(&running).await;
+    plain.send(RequestUnion::CreateRequest(WatchCreateRequest::key("a/2").with_start_revision(revisions[4]).with_prev_kv(true)));
+    assert!(plain.next().await.created);
+    assert_eq!(text(&[plain.next().await.events[0].prev_kv.as_ref().unwrap().decode().unwrap()]), "a/2=x");
+    let put = KvClient::new(channel(&running.url).await).put(PutRequest::new("a/1", "")).await;
+    assert_eq!(put.unwrap_err().code(), tonic::Code::Unavailable);
+}
+
+struct WatchStream {
+    requests: mpsc::UnboundedSender<WatchRequest>,
+    responses: tonic::Streaming<WatchResponse>,
+}
+
+impl WatchStream {
+    async fn open(running: &Running) -> WatchStream {
+        let (requests, queue) = mpsc::unbounded_channel();
+        let responses = WatchClient::new(channel(&running.url).await).watch(UnboundedReceiverStream::new(queue)).await;
+        WatchStream { requests, responses: responses.unwrap().into_inner() }
+    }
+
+    fn send(&self, request: RequestUnion) {
+        self.requests.send(WatchRequest { request_union: Some(request) }).unwrap();
+    }
+
+    async fn next(&mut self) -> WatchResponse {
+        within(self.responses.message()).await.unwrap().unwrap()
+    }
+}
+
+#[tokio::test]
+async fn one_stream_mixes_local_and_forwarded_watches() {
+    let server = TestServer::start().await.unwrap();
+    let running = start(&server, &["--mirror=a/"]).await;
+    until_local(&server, &running, "").await;
+    let mut stream = WatchStream::open(&running).await;
+    let with_id = |watch_id, request| WatchCreateRequest { watch_id, ..request };
+    let (local, forwarded) = (WatchCreateRequest::prefix("a/"), WatchCreateRequest::prefix("b/"));
+    for request in [forwarded.clone(), with_id(7, local), with_id(7, forwarded), WatchCreateRequest::range("a/2", "a/1")] {
+        stream.send(RequestUnion::CreateRequest(request));
+    }
+    for (id, reason) in
+        [(0, ""), (7, ""), (-1, "mvcc: duplicate watch ID provided on the WatchStream"), (-1, "mvcc: watcher range is empty")]
+    {
+        let response = stream.next().await;
+        assert_eq!((response.created, response.watch_id, response.cancel_reason.as_str()), (true, id, reason));
+    }
+    let mut written = 0;
+    for (key, id) in [("a/1", 7), ("b/1", 0)] {
+        written = put(server.client(), key, "").await;
+        let response = stream.next().await;
+        assert_eq!((response.watch_id, response.header.unwrap().revision, response.events.len()), (id, written, 1));
+    }
+    // The stream reports no progress until the mirror has caught up with the forwarded event.
+    let progress = eventually("a progress response", TIMEOUT, async || {
+        stream.send(RequestUnion::ProgressRequest(WatchProgressRequest {}));
+        tokio::time::timeout(std::time::Duration::from_millis(100), stream.next()).await
+    });
+    assert!(matches!(progress.await, WatchResponse { watch_id: -1, header: Some(header), .. } if header.revision == written));
+    stream.send(RequestUnion::CancelRequest(WatchCancelRequest { watch_id: 7 }));
+    while !stream.next().await.canceled {}
+    put(server.client(), "a/2", "").await;
+    put(server.client(), "b/2", "").await;
+    loop {
+        let response = stream.next().await;
+        if !response.events.is_empty() {
+            break assert_eq!(response.watch_id, 0);
+        }
+    }
+}
+
+#[tokio::test]
+async fn restore_reaches_the_proxys_watchers() {
+    let server = TestServer::start().await.unwrap();
+    let running = start(&server, &["--mirror=a/"]).await;
+    until_local(&server, &running, "").await;
+    let mut updates = running.client.list_then_watch("a/");
+    assert!(matches!(within(updates.next()).await.unwrap(), ListUpdate::Snapshot(_)));
+    let mut forwarded = running.client.prefix("b/").watch().unwrap();
+    within(forwarded.started()).await.unwrap();
+    put(server.client(), "b/lost", "").await;
+    put(server.client(), "a/lost", "").await;
+    while !matches!(within(updates.next()).await.unwrap(), ListUpdate::Events(_)) {}
+    within(forwarded.next()).await.unwrap();
+    server.reset().await.unwrap();
+    assert!(matches!(within(forwarded.next()).await.unwrap(), Some(WatchMessage::Compacted { .. })));
+    while !matches!(within(updates.next()).await.unwrap(), ListUpdate::Snapshot(listing) if listing.kvs.is_empty()) {}
+}
+
+#[tokio::test]
+async fn registered_proxies_are_the_member_list() {
+    let server = TestServer::start().await.unwrap();
+    let flags = |address| ["--resolver-prefix=proxies", "--resolver-ttl=600", "--advertise-client-url", address];
+    let (first, second) = (start(&server, &flags("first:1")).await, start(&server, &flags("second:1")).await);
+    let until_listed = async |expected: &[&str]| {
+        let is_listed = async || {
+            let listed: Vec<_> = first.client.member_list().await.unwrap().into_iter().flat_map(|member| member.client_urls).collect();
+            if listed == expected { Ok(()) } else { Err(listed.join(" ")) }
+        };
+        eventually("the proxies are listed", TIMEOUT, is_listed).await;
+    };
+    until_listed(&["first:1", "second:1"]).await;
+    second.proxy.shutdown().await;
+    until_listed(&["first:1"]).await;
+}
+
+#[test]
+fn invalid_flags_are_named() {
+    for (flags, expected) in [
+        (&["start", "--resolver-prefix=a"][..], "resolver-ttl"),
+        (&["start", "--listen-addr=a b"], "--listen-addr"),
+        (&["start", "--trusted-ca-file=ca.crt"], "cert"),
+        (&["start", "--endpoints="], "endpoints"),
+        (&["stop"], "grpc-proxy start"),
+    ] {
+        let error = ProxyCommand::parse(flags.iter().map(Into::into)).unwrap_err().to_string();
+        assert!(error.contains(expected), "{flags:?}: {error}");
+    }
+}

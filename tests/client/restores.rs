@@ -1,0 +1,104 @@
+//! Watches of a store that goes back to an earlier state.
+
+use quorate::Client;
+use quorate::client::{ListUpdate, ListWatch, WatchMessage};
+use quorate::proto::etcdserverpb::WatchCreateRequest;
+use quorate::testing::TestServer;
+
+use crate::{put, remote, text, within};
+
+/// Executes writes such as `+a/1` and `-a/1`.
+async fn write(client: &Client, writes: &str, value: &str) {
+    for (sign, key) in writes.split_whitespace().map(|write| write.split_at(1)) {
+        match sign {
+            "+" => drop(put(client, key, value).await),
+            _ => assert!(client.key(key).delete().await.unwrap()),
+        }
+    }
+}
+
+async fn catch_up(client: &Client, watcher: &mut quorate::client::Watcher) {
+    let newest = client.prefix("").list().await.unwrap().revision;
+    loop {
+        watcher.request_progress();
+        let message = tokio::time::timeout(std::time::Duration::from_millis(100), watcher.next()).await;
+        if message.is_ok_and(|message| matches!(message.unwrap().unwrap(), WatchMessage::Progress { revision } if revision >= newest)) {
+            return;
+        }
+    }
+}
+
+#[tokio::test]
+async fn restore_is_detected_even_if_the_store_has_caught_up() {
+    // The writes that are lost, and those that the restored store takes before the watch reconnects.
+    for (lost, new) in [
+        ("+b/1 +b/2", ""),
+        ("+a/2", "+b/1 +b/2"),
+        ("+a/2", "+a/2 +b/2"),
+        ("-a/1", "+b/1 +b/2"),
+        ("+b/1 +b/2", "+a/3 +b/2 +b/3"),
+        ("+b/1 +b/2", "-a/1 +b/2 +b/3"),
+    ] {
+        let server = TestServer::start().await.unwrap();
+        let start = put(server.client(), "a/1", "first").await;
+        let backup = server.checkpoint().await.unwrap();
+        write(&remote(server.endpoints()), new, "new").await;
+        let restored_and_written = server.checkpoint().await.unwrap();
+        server.restore(&backup).await.unwrap();
+        let client = remote(server.endpoints());
+        let mut watcher = client.watch(WatchCreateRequest::prefix("a/").with_start_revision(start)).unwrap();
+        write(&client, lost, "lost").await;
+        within(catch_up(&client, &mut watcher)).await;
+        server.restore(&restored_and_written).await.unwrap();
+        let message = within(async {
+            loop {
+                match watcher.next().await.unwrap().unwrap() {
+                    WatchMessage::Progress { .. } => {}
+                    other => return other,
+                }
+            }
+        });
+        assert!(matches!(message.await, WatchMessage::Compacted { .. }), "lost: {lost}; new: {new}");
+    }
+}
+
+async fn next_change(updates: &mut ListWatch) -> ListUpdate {
+    loop {
+        match within(updates.next()).await.unwrap() {
+            ListUpdate::Progress { .. } => {}
+            update => return update,
+        }
+    }
+}
+
+#[tokio::test]
+async fn list_then_watch_lists_again_after_a_restore() {
+    let server = TestServer::start().await.unwrap();
+    let client = remote(server.endpoints()).namespaced("tenant/");
+    write(&client, "+a/old", "1").await;
+    let checkpoint = server.checkpoint().await.unwrap();
+    write(&server.client().namespaced("tenant/"), "+a/lost", "1").await;
+    let mut updates = client.list_then_watch("a/");
+    assert!(matches!(next_change(&mut updates).await, ListUpdate::Snapshot(listing) if text(&listing.kvs) == "a/lost=1 a/old=1"));
+    server.restore(&checkpoint).await.unwrap();
+    write(&server.client().namespaced("tenant/"), "+b/1 +b/2", "2").await;
+    assert!(matches!(next_change(&mut updates).await, ListUpdate::Snapshot(listing) if text(&listing.kvs) == "a/old=1"));
+}
+
+/// Deletions before the listing, and a compaction of delivered history, are no restore.
+#[tokio::test]
+async fn reconnects_do_not_list_again() {
+    let server = TestServer::start().await.unwrap();
+    let client = remote(server.endpoints());
+    write(&client, "+a/1 +a/2 +a/3 -a/3 -a/1 +b/1", "1").await;
+    let mut updates = client.list_then_watch("a/");
+    assert!(matches!(next_change(&mut updates).await, ListUpdate::Snapshot(_)));
+    for (round, writes) in ["+a/4", "-a/4", "+a/4", "-a/2", "+a/5"].into_iter().enumerate() {
+        server.drop_connections().await;
+        write(&remote(server.endpoints()), writes, "2").await;
+        assert!(matches!(next_change(&mut updates).await, ListUpdate::Events(events) if events.len() == 1), "{writes}");
+        if round >= 2 {
+            server.compact().await.unwrap();
+        }
+    }
+}

@@ -1,0 +1,75 @@
+//! Registrations and candidacies.
+
+use std::time::Duration;
+
+use harness::eventually;
+use quorate::client::{RemoteOptions, Secret};
+use quorate::proto::etcdserverpb::TxnRequest;
+use quorate::testing::{TestCluster, TestOptions, TestServer};
+use quorate::{Client, ErrorKind};
+
+use crate::{TIMEOUT, within};
+
+const TTL: i64 = 600;
+
+#[tokio::test]
+async fn registration_comes_back_after_expiry_deletion_and_restore() {
+    let server = TestServer::start().await.unwrap();
+    let client = server.client();
+    let registration = client.register("nodes/a", "up", TTL);
+    let mut tenure = within(registration.registered()).await.unwrap();
+    for fault in 0..3 {
+        match fault {
+            0 => server.advance(Duration::from_secs(TTL as u64)).await.unwrap(),
+            1 => assert!(client.delete("nodes/a").await.unwrap()),
+            _ => server.reset().await.unwrap(),
+        }
+        within(tenure.lost()).await;
+        tenure = within(registration.registered()).await.unwrap();
+        let found = client.get("nodes/a").await.unwrap().unwrap();
+        assert_eq!((&found.value[..], found.lease), (&b"up"[..], tenure.session().lease()));
+    }
+    registration.close().await.unwrap();
+    assert!(tenure.is_lost() && client.get("nodes/a").await.unwrap().is_none());
+}
+
+#[tokio::test]
+async fn deposed_leader_is_told_and_campaigns_again() {
+    let server = TestServer::start().await.unwrap();
+    let client = server.client();
+    let first = client.candidacy("scheduler", "first", TTL);
+    let old = within(first.elected()).await.unwrap();
+    let second = client.candidacy("scheduler", "second", TTL);
+    let is_queued = async || (client.prefix("scheduler/").count().await.unwrap() == 2).then_some(()).ok_or("it is not");
+    eventually("the second candidate is queued", TIMEOUT, is_queued).await;
+    assert!(second.current().is_none());
+    client.lease_revoke(old.session().lease()).await.unwrap();
+    within(old.lost()).await;
+    let new = within(second.elected()).await.unwrap();
+    assert!(new.revision() > old.revision() && first.current().is_none());
+    assert!(!client.txn(TxnRequest::new().when(old.is_held())).await.unwrap().succeeded);
+    drop(second);
+    assert!(within(first.elected()).await.unwrap().revision() > new.revision() && new.is_lost());
+}
+
+#[tokio::test]
+async fn leader_is_told_during_an_outage() {
+    let cluster = TestCluster::start(3).await.unwrap();
+    let candidacy = cluster.client().candidacy("scheduler", "only", 4);
+    let tenure = within(candidacy.elected()).await.unwrap();
+    cluster.lose_quorum().await.unwrap();
+    within(tenure.lost()).await;
+    assert!(candidacy.current().is_none());
+    cluster.restore_quorum().await.unwrap();
+    assert!(within(candidacy.elected()).await.unwrap().revision() > tenure.revision());
+}
+
+#[tokio::test]
+async fn missing_permission_is_reported() {
+    let mut options = TestOptions::default();
+    options.root_password = Some(Secret::new("secret"));
+    let cluster = TestCluster::start_with(options).await.unwrap();
+    crate::admin::add_user(cluster.client(), "alice", []).await;
+    let alice = Client::remote(cluster.endpoints().to_vec(), RemoteOptions::default().with_user("alice", "alice")).unwrap();
+    assert_eq!(within(alice.register("nodes/a", "", TTL).registered()).await.unwrap_err().kind(), ErrorKind::PermissionDenied);
+}

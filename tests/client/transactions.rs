@@ -1,0 +1,151 @@
+//! `update` and `transact`.
+
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use quorate::client::{RemoteOptions, Secret};
+use quorate::proto::authpb::{Permission, permission};
+use quorate::proto::etcdserverpb::Compare;
+use quorate::testing::{Fault, TestCluster, TestOptions, TestServer};
+use quorate::{ApplyError, Client, Error, ErrorKind};
+
+use crate::{put, text};
+
+fn number(value: Option<&[u8]>) -> i64 {
+    value.map_or(0, |value| std::str::from_utf8(value).unwrap().parse().unwrap())
+}
+
+fn increment(old: Option<&[u8]>) -> Option<Vec<u8>> {
+    Some((number(old) + 1).to_string().into_bytes())
+}
+
+async fn counter(client: &Client) -> i64 {
+    number(client.get("counter").await.unwrap().as_ref().map(|kv| &kv.value[..]))
+}
+
+/// Competing increments write equal values, so only the marker can tell whose was applied.
+#[tokio::test]
+async fn increments_are_applied_exactly_once_despite_lost_responses() {
+    let server = TestServer::start().await.unwrap();
+    let (lost, unsent) = (Fault::lose_response(), Fault::fail(ApplyError::Timeout));
+    for fault in [&lost, &unsent, &lost, &unsent] {
+        server.inject(fault.clone().method("Txn").prefix("counter").count(5)).unwrap();
+    }
+    let tasks = (0..4).map(|_| {
+        let client = server.client().clone();
+        tokio::spawn(async move {
+            for _ in 0..10 {
+                client.update("counter", increment).await.unwrap();
+            }
+        })
+    });
+    try_join_all(tasks.collect::<Vec<_>>()).await.unwrap();
+    assert_eq!((counter(server.client()).await, server.pending_faults()), (40, 0));
+}
+
+/// A commit in flight must not be applied once another has been settled, even if the keys that it has read are unchanged.
+#[tokio::test]
+async fn fence_fails_commits_in_flight() {
+    let server = TestServer::start().await.unwrap();
+    let (client, attempts) = (server.client(), &AtomicU32::new(0));
+    server.inject(Fault::fail(ApplyError::Timeout).method("Txn").prefix("counter")).unwrap();
+    let committed = client.transact(|transaction| async move {
+        transaction.get("a").await?;
+        if attempts.fetch_add(1, Ordering::Relaxed) == 0 {
+            client.update("counter", increment).await?;
+        }
+        transaction.put("a", "1");
+        Ok(())
+    });
+    committed.await.unwrap();
+    assert_eq!((counter(client).await, attempts.load(Ordering::Relaxed)), (1, 2));
+}
+
+#[tokio::test]
+async fn unsettled_outcome_is_reported_as_unknown() {
+    let server = TestServer::start().await.unwrap();
+    server.inject(Fault::lose_response().method("Txn").prefix("counter")).unwrap();
+    server.inject(Fault::fail(ApplyError::NoSpace).method("Txn").prefix("quorate-transaction/fence")).unwrap();
+    assert_eq!(server.client().update("counter", increment).await.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
+    assert_eq!(counter(server.client()).await, 1);
+}
+
+#[tokio::test]
+async fn transfers_keep_the_sum_and_read_one_revision() {
+    let server = TestServer::start().await.unwrap();
+    let client = server.client();
+    let transfer = |index: usize| {
+        client.transact(move |transaction| async move {
+            let mut balances = Vec::new();
+            for account in ["a", "b", "c"] {
+                balances.push(number(transaction.get(account).await?.as_ref().map(|kv| &kv.value[..])));
+            }
+            assert_eq!(balances.iter().sum::<i64>(), 0);
+            let to = 1 + index % 2;
+            transaction.put("a", (balances[0] - 1).to_string());
+            transaction.put(["a", "b", "c"][to], (balances[to] + 1).to_string());
+            assert_eq!(number(transaction.get("a").await?.as_ref().map(|kv| &kv.value[..])), balances[0] - 1);
+            Ok(())
+        })
+    };
+    try_join_all((0..20).map(transfer)).await.unwrap();
+    assert_eq!(text(&client.list("").await.unwrap().kvs[..3]), "a=-20 b=10 c=10");
+}
+
+#[tokio::test]
+async fn compaction_between_reads_repeats_the_attempt() {
+    let server = TestServer::start().await.unwrap();
+    let (client, attempts) = (server.client(), &AtomicU32::new(0));
+    let committed = client.transact(|transaction| async move {
+        transaction.get("a").await?;
+        if attempts.fetch_add(1, Ordering::Relaxed) == 0 {
+            client.compact(put(client, "b", "new").await).await?;
+        }
+        transaction.get("b").await
+    });
+    assert_eq!(committed.await.unwrap().value.unwrap().value, "new");
+    assert_eq!(attempts.load(Ordering::Relaxed), 2);
+}
+
+#[tokio::test]
+async fn false_condition_or_error_writes_nothing() {
+    let server = TestServer::start().await.unwrap();
+    let client = server.client();
+    let refused = client.transact(|transaction| async move {
+        transaction.require(Compare::exists("lock"));
+        transaction.put("a", "1");
+        Ok(())
+    });
+    assert!(matches!(refused.await, Err(Error::ConditionFailed)));
+    let failed = client.transact::<(), _>(|transaction| async move {
+        transaction.put("a", "1");
+        Err(Error::SessionLost)
+    });
+    assert!(matches!(failed.await, Err(Error::SessionLost)));
+    assert_eq!(client.prefix("").count().await.unwrap(), 0);
+}
+
+#[tokio::test]
+async fn update_keeps_the_lease_and_skips_equal_values() {
+    let server = TestServer::start().await.unwrap();
+    let client = server.client();
+    client.key("counter").put_with_lease("1", client.lease_grant(0, 3600).await.unwrap().id).await.unwrap();
+    let revision = client.update("counter", increment).await.unwrap().revision;
+    assert_eq!(client.update("counter", |old| old.map(<[u8]>::to_vec)).await.unwrap().revision, revision);
+    server.advance(Duration::from_secs(3600)).await.unwrap();
+    assert_eq!(client.get("counter").await.unwrap(), None);
+}
+
+#[tokio::test]
+async fn user_without_access_to_the_marker_can_update() {
+    let mut options = TestOptions::default();
+    options.root_password = Some(Secret::new("secret"));
+    let cluster = TestCluster::start_with(options).await.unwrap();
+    crate::admin::add_user(cluster.client(), "alice", [Permission::key("counter").with_access(permission::Type::Readwrite)]).await;
+    let alice = Client::remote(cluster.endpoints().to_vec(), RemoteOptions::default().with_user("alice", "alice")).unwrap();
+    alice.update("counter", increment).await.unwrap();
+    cluster.inject(Fault::lose_response().method("Txn").prefix("counter").count(2)).unwrap();
+    assert_eq!(alice.update("counter", increment).await.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
+    assert_eq!(alice.update("other", increment).await.unwrap_err().kind(), ErrorKind::PermissionDenied);
+}
