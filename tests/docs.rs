@@ -80,6 +80,7 @@ pages! {
         embedding: "docs/embedding.md",
         getting_started: "docs/getting-started.md",
         migration: "docs/migration.md",
+        mirror: "docs/mirror.md",
         recovery: "docs/recovery.md",
         status_page: "docs/status-page.md",
         test_server: "docs/test-server.md",
@@ -88,6 +89,7 @@ pages! {
     }
     without_commands {
         architecture: "docs/architecture.md",
+        client: "docs/client.md",
         compatibility: "docs/compatibility.md",
         contributing: "docs/CONTRIBUTING.md",
         installation: "docs/installation.md",

@@ -5,8 +5,9 @@
 //!
 //! After each round all faults are healed, and the clients' records are checked (see `checkers/mod.rs`): are they linearizable; is nothing lost,
 //! invented or duplicated; did watchers get every event once and in order; are members consistent with their own earlier responses, and with
-//! each other; does replaying a member's log give the same events as the watches; did leases last as long as promised, and not much longer. And
-//! the cluster must make progress: each member has to accept a write and to serve a read.
+//! each other; does replaying a member's log give the same events as the watches; did leases last as long as promised, and not much longer; did
+//! mirrors equal the store at every revision that they reported. And the cluster must make progress: each member has to accept a write and
+//! to serve a read.
 //!
 //! Disk faults need root, because each member has a file system on a loop device. Without root these faults are left out; the test prints
 //! `skipped: ...`, and fails when `CI` is `true`.
@@ -41,6 +42,8 @@ mod load;
 #[allow(dead_code, reason = "shared with the crash tests")]
 #[path = "crash/member.rs"]
 mod member;
+#[path = "faults/mirrors.rs"]
+mod mirrors;
 #[path = "faults/order.rs"]
 mod order;
 #[path = "common/requests.rs"]
@@ -122,6 +125,7 @@ fn test(plan: Plan, name: &str, rounds: u64) {
             held: vec![None; HOLDERS],
             order: Order::default(),
             witnesses: Vec::new(),
+            mirrors: Vec::new(),
             sums: Sums::default(),
         };
         // A paused leader that serves no read proves nothing, so the test runs extra rounds if needed.
@@ -241,6 +245,7 @@ struct Sums {
     revisions: i64,
     ordered: usize,
     watched: usize,
+    mirrored: usize,
     /// The number of reads that a leader served after it was paused.
     answered_late: usize,
     errors: BTreeMap<String, u64>,
@@ -249,9 +254,9 @@ struct Sums {
 impl Sums {
     fn text(&self) -> String {
         let errors: String = self.errors.iter().map(|(text, times)| format!("\n  {times} x {text}")).collect();
-        let Sums { answered, refused, unknown, revisions, ordered, watched, .. } = self;
+        let Sums { answered, refused, unknown, revisions, ordered, watched, mirrored, .. } = self;
         format!(
-            "{answered} requests answered, {refused} refused, {unknown} without an answer, {revisions} revisions, {ordered} of them checked against a member's log, {watched} events watched; errors:{errors}"
+            "{answered} requests answered, {refused} refused, {unknown} without an answer, {revisions} revisions, {ordered} of them checked against a member's log, {watched} events watched, {mirrored} states of mirrors checked; errors:{errors}"
         )
     }
 }
@@ -292,6 +297,7 @@ struct Run {
     held: Vec<Option<Held>>,
     order: Order,
     witnesses: Vec<tokio::task::JoinHandle<()>>,
+    mirrors: Vec<mirrors::Sampled>,
     sums: Sums,
 }
 
@@ -377,6 +383,7 @@ impl Run {
             let url = urls[witness % MEMBERS].clone();
             self.witnesses.push(tokio::spawn(load::witness(self.record.clone(), witness, url, self.base + 1)));
         }
+        self.mirrors = mirrors::start(&urls).await?;
         Ok(())
     }
 
@@ -404,6 +411,12 @@ impl Run {
         }
         seen.log = Log { base: self.base, start: self.start.clone(), revisions: BTreeMap::new(), end };
         self.read_log(rng.random_range(0..MEMBERS), &mut seen.log).await?;
+        for (at, mirror) in self.mirrors.iter().enumerate() {
+            match mirror.check(&seen.log).await {
+                Ok(states) => self.sums.mirrored += states,
+                Err(wrong) => seen.wrong.push(format!("mirror {at}: {wrong}")),
+            }
+        }
         // Logs that are purged early lack the first entries.
         if !self.cluster.members[0].program.is_etcd && !matches!(plan, Plan::CutOffPastTheLog | Plan::Soak(_)) {
             self.compare_order(rng, seen).await?;

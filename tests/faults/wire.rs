@@ -194,9 +194,12 @@ fn found(answer: &RangeResponse) -> Option<Item> {
     answer.kvs.first().map(|kv| decode(kv).1)
 }
 
-/// A deletion has no value, which counts as 0.
 fn decode(kv: &EncodedKv) -> (String, Item) {
-    let kv = kv.decode().expect("a member sends well-formed pairs");
+    item_of(&kv.decode().expect("a member sends well-formed pairs"))
+}
+
+/// A deletion has no value, which counts as 0.
+pub fn item_of(kv: &quorate::proto::KeyValue) -> (String, Item) {
     let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).expect("only texts are written");
     let value = text(&kv.value).parse().unwrap_or(0);
     (text(&kv.key), Item { value, modified: kv.mod_revision, created: kv.create_revision, version: kv.version })

@@ -56,3 +56,19 @@ impl Slowdown {
         self.stretch(interval).min(FOLLOW_INTERVAL_MAX)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn intervals_stretch_with_the_cluster_up_to_their_limits() {
+        let seconds = |nodes| {
+            let (slowdown, poll) = (Slowdown::of_cluster(nodes), Duration::from_secs(2));
+            [slowdown.probe_interval(), slowdown.follow_interval(poll), slowdown.stretch(poll)].map(|interval| interval.as_secs_f64())
+        };
+        assert_eq!([seconds(0), seconds(32), seconds(33)], [[0.5, 2.0, 2.0], [0.5, 2.0, 2.0], [1.0, 4.0, 4.0]]);
+        assert_eq!([seconds(500), seconds(u32::MAX)], [[5.0, 10.0, 32.0], [5.0, 10.0, 64.0]]);
+        assert!(!Slowdown::of_cluster(32).is_sparse() && Slowdown::of_cluster(33).is_sparse());
+    }
+}

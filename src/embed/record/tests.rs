@@ -83,7 +83,8 @@ fn full_record_fits_a_message() {
 fn damaged_and_newer_files_are_refused() {
     let dir = tempfile::tempdir().unwrap();
     assert_eq!(read(dir.path()).unwrap(), None);
-    let file = RecordFile { format: FORMAT, record: Some(diverged()[0].clone()), has_joined: true, successor: id(9), clock_offset_ms: -5 };
+    let record = Some(diverged()[0].clone());
+    let file = RecordFile { format: FORMAT, record, has_joined: true, successor: id(9), clock_offset_ms: -5, certificate: id(3) };
     write(dir.path(), &file).unwrap();
     assert_eq!(read(dir.path()).unwrap(), Some(file));
     let (path, mut newer) = (dir.path().join(FILE), RecordFile { format: FORMAT + 1, ..RecordFile::default() }.encode_to_vec());
