@@ -74,7 +74,7 @@ impl ControlPlane {
     /// Gives each volume without a living node to the node with the fewest.
     async fn place_volumes(&self, tenure: &Tenure) -> quorate::Result<()> {
         // A copy from before the election may lack nodes, or the previous scheduler's work.
-        self.mirror.wait_for(tenure.revision()).await?;
+        self.mirror.wait_for(tenure.began_at()).await?;
         let (volumes, machines) = (self.mirror.records::<Volume>("volumes/"), self.mirror.records::<Machine>("nodes/"));
         let (volumes, machines) = self.mirror.read(|view| Ok((volumes.list_in(view)?, machines.list_in(view)?)))?.value;
         let mut load: BTreeMap<String, usize> = machines.into_iter().map(|machine| (machine.name, 0)).collect();
@@ -125,10 +125,8 @@ impl ControlPlane {
         let placed: BTreeMap<_, _> = read.value.0.into_iter().map(|volume| (volumes.key(&volume.name), volume.value.node)).collect();
         let nodes: Vec<_> = read.value.1.into_iter().map(|machine| machine.name).collect();
         let (registered, leading) = (self.registration.current().is_some(), self.scheduler.current().is_some());
-        let health = self.node.health_json();
-        Ok(
-            json!({"volumes": placed, "nodes": nodes, "revision": read.revision, "registered": registered, "leading": leading, "health": health}),
-        )
+        let (revision, health) = (read.revision, self.node.health_json());
+        Ok(json!({"volumes": placed, "nodes": nodes, "revision": revision, "registered": registered, "leading": leading, "health": health}))
     }
 
     /// Answers commands until standard input is closed.

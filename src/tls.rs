@@ -92,6 +92,15 @@ pub(crate) fn common_name_in(path: &std::path::Path) -> Option<String> {
     certificate::common_name(blocks.iter().find(|block| block.tag() == "CERTIFICATE")?.contents())
 }
 
+/// Whether a certificate in the file `chain` names one in the file `authorities` as its issuer. No signature is verified.
+pub(crate) fn names_issuer(chain: &std::path::Path, authorities: &std::path::Path) -> bool {
+    let [chain, authorities] = [chain, authorities].map(|path| pem_file::blocks(&std::fs::read(path).unwrap_or_default()));
+    let [chain, authorities] = [&chain, &authorities].map(|blocks| {
+        blocks.iter().filter_map(|block| Some(x509_parser::parse_x509_certificate(block.contents()).ok()?.1)).collect::<Vec<_>>()
+    });
+    chain.iter().any(|issued| authorities.iter().any(|authority| authority.subject() == issued.issuer()))
+}
+
 /// Creates the peer acceptor and connector for a node without a server. Both use the peer settings of `config`, as the node's server will
 /// later. `names` are the names of the file settings, for error messages.
 ///

@@ -74,6 +74,11 @@ impl Leadership {
         self.0.own.revision
     }
 
+    /// The revision of the store at which this candidate was found to lead.
+    pub(super) fn elected_at(&self) -> i64 {
+        self.0.first_at
+    }
+
     /// A transaction condition that holds only while this is the leader.
     pub fn is_held(&self) -> Compare {
         self.0.own.is_held()

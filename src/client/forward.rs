@@ -69,28 +69,19 @@ impl Client {
     /// Answers a serializable Range from a mirror, if that has the keys and any caller may see them.
     pub(crate) async fn range_from(&self, mirror: &Mirror, request: &RangeRequest) -> Option<RangeResponse> {
         let prefixed = self.namespace.as_ref().map(|namespace| namespace.range(request.clone())).transpose().ok()?;
-        let request = prefixed.as_ref().unwrap_or(request);
-        if !mirror.was_public() {
-            return None;
-        }
-        let response = mirror.answer(request).await?;
-        if !mirror.is_public(self.is_store_lost()).await {
-            return None;
-        }
+        let response = mirror.answer_publicly(prefixed.as_ref().unwrap_or(request), self.is_store_lost()).await?;
         match &self.namespace {
             Some(namespace) => namespace.strip_range(response).ok(),
             None => Some(response),
         }
     }
 
-    /// Creates a watch on a mirror, if that has the keys and any caller may see them. Also returns the mirror's revision. As at the store,
-    /// the watch outlives the permission.
+    /// Creates a watch on a mirror, if that has the keys and any caller may see them. Also returns the mirror's revision.
     pub(crate) async fn watch_from(&self, mirror: &Mirror, request: &WatchCreateRequest) -> Option<(Watcher, i64)> {
         let request = self.namespace.as_ref().map_or_else(|| request.clone(), |namespace| namespace.watch(request.clone()));
-        let watch = mirror.was_public().then(|| MirrorWatch::new(mirror, Client { namespace: None, ..self.clone() }, &request))??;
+        let watch = MirrorWatch::new(mirror, Client { namespace: None, ..self.clone() }, &request).await?;
         let revision = watch.created_at;
-        let is_public = mirror.is_public(self.is_store_lost()).await;
-        is_public.then(|| (Watcher::new(AnyWatch::Mirrored(Box::new(watch)), self.namespace.clone()), revision))
+        Some((Watcher::new(AnyWatch::Mirrored(Box::new(watch)), self.namespace.clone()), revision))
     }
 
     /// A response header with a revision, and the ids of the member in this process or of the one that has answered last.

@@ -9,7 +9,8 @@
 //!
 //! # Invariants
 //! - Every read returns the store's content at the revision that it reports.
-//! - The revision decreases only if the store itself went back, that is, after a restore from a backup.
+//! - The revision decreases only if the store itself went back, that is, after a restore from a backup. A copy on disk trails
+//!   the mirror, so after a crash the next process may start at an earlier revision.
 //! - Without a complete copy, reads fail.
 
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
@@ -93,15 +94,14 @@ struct Shared {
     confirmed: AtomicU64,
     /// Signals a change of the source, its revision, the confirmation, or `error`.
     updated: watch::Sender<()>,
-    /// The revision of the last change to the keys: set before the change can be read, and sent after that.
-    changing: AtomicI64,
+    /// The revision of the last change to the keys, sent after the change can be read.
     changes: watch::Sender<i64>,
     /// Asks the follower to request progress notifications.
     refresh: Notify,
     /// The reason that the mirror is not being updated.
     error: Mutex<Option<Error>>,
-    /// Set if the mirror is served to other programs.
-    access: Option<PublicAccess>,
+    /// Whether a proxy serves the mirror, and the store may have users.
+    checks_access: bool,
 }
 
 #[derive(Clone)]
@@ -115,6 +115,7 @@ enum Source {
 /// A replica, and the signals for its watches.
 struct LocalCopy {
     replica: Replica,
+    access: PublicAccess,
     /// Cancelled when the replica gets no further changes.
     retired: CancellationToken,
     /// Cancelled before that if the watch of the store could not continue.
@@ -122,8 +123,10 @@ struct LocalCopy {
 }
 
 impl LocalCopy {
-    fn new(replica: Replica) -> Arc<LocalCopy> {
-        Arc::new(LocalCopy { replica, retired: CancellationToken::new(), invalidated: CancellationToken::new() })
+    /// `public` is the revision up to which anyone may read it.
+    fn new(replica: Replica, public: i64) -> Arc<LocalCopy> {
+        let access = PublicAccess::new(replica.store().revision(), public);
+        Arc::new(LocalCopy { replica, access, retired: CancellationToken::new(), invalidated: CancellationToken::new() })
     }
 }
 
@@ -154,8 +157,9 @@ impl Client {
 }
 
 impl Mirror {
-    /// An empty mirror that is not updated until it is [started](Self::start). `is_served` means that a proxy shows it to others.
-    pub(crate) fn new(client: &Client, prefixes: Vec<Bytes>, bytes_max: usize, is_served: bool) -> Result<Mirror> {
+    /// An empty mirror that is not updated until it is [started](Self::start). Set `checks_access` if a proxy serves it, and the store may
+    /// have users.
+    pub(crate) fn new(client: &Client, prefixes: Vec<Bytes>, bytes_max: usize, checks_access: bool) -> Result<Mirror> {
         let namespace = client.namespace.clone();
         let mut prefixes: Vec<Bytes> =
             prefixes.into_iter().map(|prefix| namespace.as_ref().map_or(prefix.clone(), |namespace| namespace.prefixed(&prefix))).collect();
@@ -173,16 +177,17 @@ impl Mirror {
             fetches: AtomicU64::new(0),
             confirmed: AtomicU64::new(0),
             updated: watch::Sender::default(),
-            changing: AtomicI64::new(0),
             changes: watch::Sender::default(),
             refresh: Notify::new(),
             error: Mutex::default(),
-            access: is_served.then(PublicAccess::default),
+            checks_access,
         };
         Ok(Mirror { shared: Arc::new(shared), namespace, follower: Arc::default() })
     }
 
     pub(crate) fn start(&self) {
+        // So that the first read succeeds at once.
+        self.shared.client.own_member().map(|member| self.shared.install(Source::Member(member), false));
         lock(&self.follower).get_or_insert_with(|| self.shared.client.backend.spawn(follower::run(self.shared.clone())));
     }
 
@@ -254,7 +259,9 @@ impl Mirror {
         let (shared, mut updated) = (&self.shared, self.shared.updated.subscribe());
         let done = async {
             while !is_done() {
-                if let Some(err) = shared.error().filter(|err| fails_early || !err.is_transient()) {
+                // A listing that was overtaken by a compaction is repeated.
+                let error = shared.error().filter(|err| err.kind() != ErrorKind::Compacted);
+                if let Some(err) = error.filter(|err| fails_early || !err.is_transient()) {
                     return Err(err);
                 }
                 let _ = updated.changed().await;
@@ -330,10 +337,16 @@ impl Mirror {
 
     /// Answers a serializable Range whose keys include the namespace; `None` if the store has to be asked.
     pub(super) async fn answer(&self, request: &RangeRequest) -> Option<RangeResponse> {
-        if !self.covers(&request.key, &request.range_end) || range::check(request).is_err() {
-            return None;
-        }
-        let MirrorRead { value: pin, revision, .. } = self.pin(request.revision).ok()?;
+        let MirrorRead { value: pin, revision, .. } = self.can_answer(request).then(|| self.pin(request.revision))?.ok()?;
+        self.answer_at(pin, revision, request).await
+    }
+
+    fn can_answer(&self, request: &RangeRequest) -> bool {
+        self.covers(&request.key, &request.range_end) && range::check(request).is_ok()
+    }
+
+    /// `revision` is that of the response's header.
+    async fn answer_at(&self, pin: Pin, revision: i64, request: &RangeRequest) -> Option<RangeResponse> {
         let response = if request.range_end.is_empty() {
             scan(&pin, request).ok()?
         } else {
@@ -354,6 +367,7 @@ impl Mirror {
         serde_json::json!({
             "source": kind,
             "revision": self.revision().ok(),
+            "servedRevision": self.copy().map(|copy| copy.public_revision(&self.shared)).filter(|public| *public > 0),
             "confirmedAt": self.shared.confirmed().map(crate::status::unix_ms),
             "fetches": self.shared.fetches.load(Ordering::Relaxed),
             "bytes": bytes,

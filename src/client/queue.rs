@@ -69,7 +69,7 @@ pub(super) struct QueueEntry {
     value: Bytes,
     /// The store revisions at which the queue was entered, and at which this entry was seen to be first.
     entered_at: i64,
-    first_at: i64,
+    pub first_at: i64,
     /// `None` if the key is not to be deleted when the entry is dropped.
     guard: Option<KeyGuard>,
 }
@@ -343,7 +343,7 @@ impl Client {
 }
 
 /// Waits until a key is deleted at or after revision `from`. Returns false if the watch ends first; the caller then reads the key again.
-pub(super) async fn wait_deleted(client: &Client, key: Bytes, from: i64) -> Result<bool> {
+async fn wait_deleted(client: &Client, key: Bytes, from: i64) -> Result<bool> {
     let mut watcher = client.watch(WatchCreateRequest { key, start_revision: from, ..WatchCreateRequest::default() })?;
     while let Some(message) = watcher.next().await? {
         match message {

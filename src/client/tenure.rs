@@ -1,35 +1,38 @@
 //! Registrations and candidacies: keys of a session that are created again after the session, or the key, was lost.
 //!
 //! ```text
-//!  ┌──> a session ──> put the key, or campaign ──> a Tenure ──> the session is lost, or the key deleted ──┐
-//!  └───────────────────────────────────────────────────────────────────────────────────────────────────────┘
+//!  ┌──> a session ──> put the key, or campaign ──> a Tenure ──> the session is lost, or the key taken away ──┐
+//!  └──────────────────────────────────────────────────────────────────────────────────────────────────────────┘
 //! ```
 //!
 //! # Invariants
 //! - The lease of a lost session is left to expire. Revoking it would cut the margin in which the host stops its work.
+//! - Of two registrations of one key the later holds it, and the earlier waits until it is gone.
 
 use bytes::Bytes;
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::queue::wait_deleted;
 use super::remote::Backoff;
 use super::requests::copied;
-use super::{Client, Session, revision_of};
+use super::{Client, EventKind, Session, WatchMessage, revision_of};
 use crate::error::{Error, Result};
-use crate::proto::etcdserverpb::{Compare, PutRequest, TxnRequest};
+use crate::proto::KeyValue;
+use crate::proto::etcdserverpb::{Compare, PutRequest, RangeRequest, WatchCreateRequest};
 
 /// One uninterrupted period of a [`Registration`], or of a [`Candidacy`]'s leadership.
 #[derive(Clone, Debug)]
 pub struct Tenure {
     session: Session,
     revision: i64,
+    began_at: i64,
     is_held: Compare,
     ended: CancellationToken,
 }
 
 impl Tenure {
-    /// Returns when the tenure has ended: the session is [lost](Session::lost), the key was deleted, or its owner was closed.
+    /// Returns when the tenure has ended: the session is [lost](Session::lost), the key was deleted or overwritten without the session's
+    /// lease, or its owner was closed.
     pub async fn lost(&self) {
         self.ended.cancelled().await;
     }
@@ -47,6 +50,12 @@ impl Tenure {
     /// The fencing token: every later tenure of the same key or election has a higher revision.
     pub fn revision(&self) -> i64 {
         self.revision
+    }
+
+    /// A revision at which the tenure had begun. It includes all guarded writes of earlier tenures: pass it to
+    /// [`Mirror::wait_for`](super::Mirror::wait_for) before acting on a mirror.
+    pub fn began_at(&self) -> i64 {
+        self.began_at
     }
 
     /// The session, for further keys and locks that should expire with it.
@@ -176,7 +185,7 @@ impl KeeperTask {
     async fn run(&mut self) {
         loop {
             match self.attempt().await {
-                Ok(()) => tracing::warn!("the key of a registration or a leader was deleted; creating it again"),
+                Ok(()) => tracing::warn!("the key of a registration or a leader was deleted or overwritten; creating it again"),
                 // The store may no longer know a lease that still seems valid here.
                 Err(Error::SessionLost) => self.session = None,
                 Err(err) if err.is_transient() => tracing::debug!(error = %err, "failed to register or campaign; retrying"),
@@ -199,35 +208,46 @@ impl KeeperTask {
             None => self.client.session(self.ttl).await?,
         };
         self.session = Some(session.clone());
-        let (_leadership, revision, is_held) = match &self.claim {
+        let (_leadership, revision, began_at, is_held) = match &self.claim {
             Claim::Key(put) => {
                 let response = session.retry(|| self.client.put_with(put.clone().with_lease(session.lease()))).await?;
-                (None, revision_of(&response.header), Compare::lease_is(&put.key, session.lease()))
+                let revision = revision_of(&response.header);
+                (None, revision, revision, Compare::lease_is(&put.key, session.lease()))
             }
             Claim::Leadership { election, value } => {
                 self.state.send_replace(None);
                 let leadership = session.election(election.clone()).campaign(value.clone()).await?;
-                let (revision, is_held) = (leadership.revision(), leadership.is_held());
-                (Some(leadership), revision, is_held)
+                let (revision, began_at, is_held) = (leadership.revision(), leadership.elected_at(), leadership.is_held());
+                (Some(leadership), revision, began_at, is_held)
             }
         };
-        let tenure = Tenure { session, revision, is_held, ended: self.stop.child_token() };
-        let _end = tenure.ended.clone().drop_guard();
+        let tenure = Tenure { session, revision, began_at, is_held, ended: self.stop.child_token() };
+        let end = tenure.ended.clone().drop_guard();
         self.backoff = Backoff::new();
         self.state.send_replace(Some(Ok(tenure.clone())));
-        tenure.session.unless_lost(self.until_deleted(&tenure)).await?
+        let (session, key) = (&tenure.session, &tenure.is_held.key);
+        let is_own = |kv: &KeyValue| kv.lease == session.lease();
+        session.unless_lost(self.wait_while(session, key, is_own)).await??;
+        drop(end);
+        // Taking the key back from another session would start a fight over it.
+        session.unless_lost(self.wait_while(session, key, |kv| kv.lease != 0 && !is_own(kv))).await?
     }
 
-    async fn until_deleted(&self, tenure: &Tenure) -> Result<()> {
-        let (check, mut held_at) = (TxnRequest::new().when(tenure.is_held()), tenure.revision);
-        // The wait also ends after a compaction or a restore, so the key has to be checked.
-        while !wait_deleted(&self.client, tenure.is_held.key.clone(), held_at + 1).await? {
-            let response = tenure.session.retry(|| self.client.txn(check.clone())).await?;
-            if !response.succeeded {
-                break;
+    /// Returns when a key was deleted, or no longer satisfies a condition.
+    async fn wait_while(&self, session: &Session, key: &Bytes, condition: impl Fn(&KeyValue) -> bool) -> Result<()> {
+        // A watch ends after a compaction or a restore. The key is then read again.
+        loop {
+            let response = session.retry(|| self.client.range(RangeRequest::key(key))).await?;
+            if !response.key_values()?.first().is_some_and(&condition) {
+                return Ok(());
             }
-            held_at = revision_of(&response.header);
+            let mut watcher = self.client.watch(WatchCreateRequest::key(key).with_start_revision(revision_of(&response.header) + 1))?;
+            while let Some(message) = watcher.next().await? {
+                let WatchMessage::Events(events) = message else { continue };
+                if events.iter().any(|event| event.kind == EventKind::Delete || !condition(&event.kv)) {
+                    return Ok(());
+                }
+            }
         }
-        Ok(())
     }
 }

@@ -14,7 +14,7 @@
 //! ```
 //!
 //! The fence also fails other commits in flight, which are then retried. A user who may not write these keys commits without them, and gets
-//! unknown outcomes as errors.
+//! unknown outcomes as errors. So does a commit that only deletes, while the store is full.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -148,6 +148,8 @@ impl Client {
         if !changes.writes.is_empty() {
             match self.commit_marked(changes, read_at).await {
                 Err(Error::Apply(ApplyError::PermissionDenied)) => {}
+                // A full store accepts deletions, but not the marker.
+                Err(Error::Apply(ApplyError::NoSpace)) if changes.writes.values().all(Option::is_none) => {}
                 outcome => return outcome,
             }
         }
@@ -162,6 +164,7 @@ impl Client {
         let is_unfenced = Compare::mod_revision_is(FENCE, read_at + 1).with_result(CompareResult::Less);
         let unknown = match self.send_commit(changes, TxnRequest::new().when(is_unfenced).then(PutRequest::new(MARKER, &id))).await {
             Err(err) if err.kind() == ErrorKind::OutcomeUnknown => err,
+            Err(Error::Apply(ApplyError::NoSpace)) => return self.settle_without_space(&id, read_at).await.map(Some),
             outcome => return outcome,
         };
         let settled = tokio::select! {
@@ -204,6 +207,26 @@ impl Client {
         if fenced_at <= read_at {
             return Err(Error::Failed("the store was restored from a backup".into()));
         }
+        self.find_marker(id, read_at, fenced_at).await
+    }
+
+    /// etcd applies the write that exceeds its quota, and then reports `NoSpace`. That commit is no longer in flight, so it needs no fence.
+    async fn settle_without_space(&self, id: &str, read_at: i64) -> Result<i64> {
+        let find = async {
+            match self.get(MARKER).await?.filter(|marker| marker.mod_revision > read_at) {
+                Some(marker) => self.find_marker(id, read_at, marker.mod_revision).await,
+                None => Ok(None),
+            }
+        };
+        let found = tokio::select! {
+            found = find => found,
+            _ = self.sleep(SETTLE_TIMEOUT) => Err(Error::Timeout),
+        };
+        found.map_err(|err| Error::OutcomeUnknown(format!("{}; {err}", ApplyError::NoSpace)))?.ok_or(ApplyError::NoSpace.into())
+    }
+
+    /// The revision at which the marker was set to this id, after `read_at` and up to its write at `last_written`.
+    async fn find_marker(&self, id: &str, read_at: i64, last_written: i64) -> Result<Option<i64>> {
         let mut markers = self.watch(WatchCreateRequest::key(MARKER).with_start_revision(read_at + 1))?;
         loop {
             let events = match markers.next().await? {
@@ -211,7 +234,7 @@ impl Client {
                 Some(WatchMessage::Progress { .. }) => continue,
                 Some(WatchMessage::Compacted { .. }) | None => return Err(ApplyError::Compacted.into()),
             };
-            if let Some(last) = events.iter().find(|event| event.kv.value == id || event.kv.mod_revision >= fenced_at) {
+            if let Some(last) = events.iter().find(|event| event.kv.value == id || event.kv.mod_revision >= last_written) {
                 return Ok((last.kv.value == id).then_some(last.kv.mod_revision));
             }
         }

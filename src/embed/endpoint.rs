@@ -6,7 +6,8 @@
 //! | store | callers need | the endpoint presents |
 //! |---|---|---|
 //! | embedded, with TLS | a certificate from the cluster's CA | the node's certificate |
-//! | etcd, and the node has a client certificate | a certificate from `TLS_ETCD_CA` | `KV_TLS_CERT`, or else that client certificate |
+//! | etcd, and the node has a client certificate | a certificate from `KV_TLS_CA`, or else `TLS_ETCD_CA` | `KV_TLS_CERT`, or else that client certificate |
+//! | etcd, with `KV_TLS_*` only | as those settings say | `KV_TLS_CERT` |
 //! | any other | nothing | plain text |
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -16,9 +17,9 @@ use super::config::{Backend, EmbedConfig};
 use crate::api::Listener;
 use crate::client::{Client, Mirror};
 use crate::config::{Config, TransportSecurity, Url};
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::proxy::{Proxy, ProxyPorts};
-use crate::tls::{NodeTls, Tls};
+use crate::tls::{self, NodeTls, Tls};
 
 /// The endpoint's address. Nodes that share a machine's loopback network each keep their own.
 pub(super) fn address(config: &EmbedConfig) -> SocketAddr {
@@ -40,7 +41,7 @@ pub(super) fn server_url(config: &EmbedConfig) -> Result<Option<Url>> {
 pub(super) async fn open(config: &EmbedConfig, own_ca: Option<&NodeTls>, client: Client, mirror: Mirror) -> Result<ProxyPorts> {
     let (address, mut server) = (address(config), config.member());
     if config.backend == Backend::Etcd {
-        server.client_transport_security = security_of_etcd(config, &server);
+        server.client_transport_security = security_of_etcd(config, &server)?;
     }
     server.peer_transport_security = TransportSecurity::default();
     let acceptor = match own_ca {
@@ -62,16 +63,19 @@ pub(super) async fn open(config: &EmbedConfig, own_ca: Option<&NodeTls>, client:
 }
 
 /// An etcd that wants a certificate from this node would want one from the endpoint's callers too.
-fn security_of_etcd(config: &EmbedConfig, server: &Config) -> TransportSecurity {
-    if config.etcd_tls.cert.is_none() {
-        return server.client_transport_security.clone();
-    }
+fn security_of_etcd(config: &EmbedConfig, server: &Config) -> Result<TransportSecurity> {
+    let Some(own) = &config.etcd_tls.cert else { return Ok(server.client_transport_security.clone()) };
+    // The CA of etcd's own certificate need not be the one of its clients.
+    let ca = config.tls.ca.as_ref().or(config.etcd_tls.ca.as_ref().filter(|ca| tls::names_issuer(own, ca))).ok_or_else(|| {
+        let why = "TLS_ETCD_CLIENT_CERT was not issued by TLS_ETCD_CA, so the local endpoint cannot tell which clients etcd admits";
+        Error::Config(format!("{why}; set KV_TLS_CA to the CA of etcd's clients, with KV_TLS_CERT and KV_TLS_KEY"))
+    })?;
     let pair = if config.tls.cert.is_some() { &config.tls } else { &config.etcd_tls };
-    TransportSecurity {
+    Ok(TransportSecurity {
         cert_file: pair.cert.clone(),
         key_file: pair.key.clone(),
-        trusted_ca_file: config.etcd_tls.ca.clone(),
+        trusted_ca_file: Some(ca.clone()),
         client_cert_auth: true,
         ..server.client_transport_security.clone()
-    }
+    })
 }

@@ -45,6 +45,12 @@ impl GrpcProxy {
         };
         let store = Client::remote(endpoints(&config).await?, options)?;
         let client = store.namespaced(config.namespace.clone());
+        let mut acceptors = Tls::open(&config.server)?;
+        acceptors.open_generated(&config.server)?;
+        let bind = async |urls, setting| bind_all(urls, &acceptors.client, false, false).await.map_err(|err| err.of_setting(setting));
+        let listeners = bind(&config.server.listen_client_urls, "listen-addr").await?;
+        let monitoring = bind(&config.server.listen_metrics_urls, "metrics-addr").await?;
+        let addrs: Vec<_> = listeners.iter().filter_map(Listener::local_addr).collect();
         let (mut mirror, mut saver) = (None, None);
         if !config.mirror.is_empty() {
             let prefixes = config.mirror.iter().cloned().map(Into::into).collect();
@@ -53,12 +59,6 @@ impl GrpcProxy {
             saver = Some(MirrorSaver::open(mirror, config.server.effective_data_dir().join("mirror"), store).await?);
             mirror.start();
         }
-        let mut acceptors = Tls::open(&config.server)?;
-        acceptors.open_generated(&config.server)?;
-        let bind = async |urls, setting| bind_all(urls, &acceptors.client, false, false).await.map_err(|err| err.of_setting(setting));
-        let listeners = bind(&config.server.listen_client_urls, "listen-addr").await?;
-        let monitoring = bind(&config.server.listen_metrics_urls, "metrics-addr").await?;
-        let addrs: Vec<_> = listeners.iter().filter_map(Listener::local_addr).collect();
         let proxies = (!config.advertise_client_url.is_empty()).then(|| Proxies::new(&config, client.clone()));
         let registration = proxies.as_ref().and_then(|proxies| proxies.register(config.resolver_ttl));
         let (has_namespace, orders_reads) = (!config.namespace.is_empty(), config.serializable_ordering);

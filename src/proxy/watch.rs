@@ -226,6 +226,10 @@ impl WatchStream {
             }
             Ok(WatchMessage::Progress { .. }) => {}
             Ok(WatchMessage::Compacted { revision }) => self.end(WatchResponse { compact_revision: revision, ..canceled }),
+            // The watch was created again after a failover. On a new stream the caller sends a new token.
+            Err(err @ Error::Apply(ApplyError::InvalidAuthToken | ApplyError::AuthOldRevision | ApplyError::UserEmpty)) => {
+                return Err(Status::unavailable(format!("the watch needs a new login: {err}")));
+            }
             Err(err) => self.end(WatchResponse { cancel_reason: cancel_reason(err)?, ..canceled }),
         }
         Ok(())

@@ -34,6 +34,10 @@ pub(crate) fn common_name_in(_: &std::path::Path) -> Option<String> {
     None
 }
 
+pub(crate) fn names_issuer(_: &std::path::Path, _: &std::path::Path) -> bool {
+    false
+}
+
 pub(crate) fn peers(names: FileNames, _: &Config) -> Result<(Acceptor, Connector)> {
     connector(names, &TlsFiles::default()).map(|connector| match connector {})
 }

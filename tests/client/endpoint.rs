@@ -3,27 +3,29 @@
 use std::time::Duration;
 
 use harness::{eventually, free_addresses};
-use quorate::client::{RemoteOptions, Secret, TlsFiles};
+use quorate::client::{RemoteOptions, Secret, TlsFiles, WatchMessage};
 use quorate::embed::{Access, Backend, EmbedConfig, Node, TlsMode, Token};
 use quorate::proto::authpb::Permission;
-use quorate::proto::etcdserverpb::RangeRequest;
 use quorate::proto::etcdserverpb::kv_client::KvClient;
-use quorate::testing::{TestCluster, TestNodes, TestOptions, TestServer, TestTls};
-use quorate::{Client, ErrorKind, Url};
+use quorate::proto::etcdserverpb::{RangeRequest, WatchCreateRequest};
+use quorate::testing::{Fault, TestCluster, TestNodes, TestOptions, TestServer, TestTls};
+use quorate::{ApplyError, Client, ErrorKind, Url};
 use tempfile::TempDir;
 
 use crate::admin::add_user;
-use crate::{TIMEOUT, channel, put, text, until_mirrored, url, within};
+use crate::{TIMEOUT, channel, put, remote, text, until_mirrored, url, within};
 
 pub async fn read_stale(client: &Client, prefix: &str) -> quorate::Result<String> {
     Ok(text(&client.range(RangeRequest::prefix(prefix).with_serializable(true)).await?.key_values()?))
 }
 
-/// Waits until the node knows that the store has no users, which it finds out right after it has fetched the keys.
+/// Waits until the endpoint may show all that the mirror has.
 pub async fn until_answered_locally(node: &Node) {
-    let (mirror, now) = (node.mirror().unwrap(), Some(std::time::SystemTime::now()));
-    eventually("the mirror is confirmed", TIMEOUT, async || mirror.read(|_| Ok(())).ok().filter(|read| read.confirmed > now).ok_or("no"))
-        .await;
+    let is_served = async || match node.health_json()["mirror"].clone() {
+        mirror if mirror["revision"].is_i64() && mirror["servedRevision"] == mirror["revision"] => Ok(()),
+        mirror => Err(mirror),
+    };
+    eventually("the mirror is served", TIMEOUT, is_served).await;
 }
 
 /// A node that takes a test cluster for an external etcd, and the URL of its endpoint.
@@ -46,8 +48,11 @@ async fn endpoint_hides_the_mirror_once_the_store_has_users() {
     add_user(&anonymous, "root", []).await;
     add_user(&anonymous, "alice", [Permission::key("a/public")]).await;
     until_answered_locally(&node).await;
+    let mut earlier = anonymous.prefix("a/").watch().unwrap();
+    within(earlier.started()).await.unwrap();
     anonymous.auth_enable().await.unwrap();
     put(&login("root"), "a/secret", "2").await;
+    assert_eq!(within(earlier.next()).await.unwrap_err().kind(), ErrorKind::PermissionDenied);
     until_mirrored(node.mirror().unwrap(), "a/", "a/public=1 a/secret=2").await;
     for caller in [&anonymous, &login("alice")] {
         assert_eq!(read_stale(caller, "a/").await.unwrap_err().kind(), ErrorKind::PermissionDenied);
@@ -62,6 +67,61 @@ async fn endpoint_hides_the_mirror_once_the_store_has_users() {
     let mut plain = KvClient::new(channel(&endpoint).await);
     within(node.availability().wait_for(|now| now.access == Access::ReadOnly)).await.unwrap();
     assert_eq!(plain.range(RangeRequest::prefix("a/").with_serializable(true)).await.unwrap_err().code(), tonic::Code::Unavailable);
+}
+
+#[tokio::test]
+async fn endpoint_withholds_changes_that_the_store_has_not_shown_to_be_public() {
+    let (server, dir) = (TestServer::start().await.unwrap(), tempfile::tempdir().unwrap());
+    let (config, endpoint) = node_config(&server, &dir);
+    let mut node = Node::supervise(config.clone()).await.unwrap();
+    within(node.mirror().unwrap().wait_for(put(server.client(), "a/1", "checked").await)).await.unwrap();
+    until_answered_locally(&node).await;
+    server.inject(Fault::fail(ApplyError::NotCapable).method("Range").prefix("health").count(1_000_000)).unwrap();
+    // A check that has passed the fault already could cover the next write.
+    let is_checking = async || {
+        assert_eq!(read_stale(&remote(std::slice::from_ref(&endpoint)), "a/").await.unwrap(), "a/1=checked");
+        (server.pending_faults() < 1_000_000).then_some(()).ok_or("no check has failed")
+    };
+    eventually("a check fails", TIMEOUT, is_checking).await;
+    within(node.mirror().unwrap().wait_for(put(server.client(), "a/1", "unchecked").await)).await.unwrap();
+    drop(server);
+    for _ in 0..2 {
+        assert_eq!(read_stale(&remote(std::slice::from_ref(&endpoint)), "a/").await.unwrap(), "a/1=checked");
+        node.shutdown().await.unwrap();
+        node = Node::supervise(config.clone()).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn endpoint_shows_no_history_that_the_store_has_compacted() {
+    let (server, dir) = (TestServer::start().await.unwrap(), tempfile::tempdir().unwrap());
+    let (config, endpoint) = node_config(&server, &dir);
+    let (node, caller) = (Node::supervise(config).await.unwrap(), remote(&[endpoint]));
+    until_answered_locally(&node).await;
+    let (old, new) = (put(&caller, "a/1", "old").await, put(&caller, "a/1", "new").await);
+    within(node.mirror().unwrap().wait_for(new)).await.unwrap();
+    caller.compact(new).await.unwrap();
+    // An answer that takes too long counts as an outage, in which the history is shown.
+    let is_refused = async || {
+        let read = caller.range(RangeRequest::key("a/1").with_serializable(true).with_revision(old)).await.map_err(|error| error.kind());
+        let watched = caller.watch(WatchCreateRequest::key("a/1").with_start_revision(old)).unwrap().next().await.unwrap();
+        let is_refused = read == Err(ErrorKind::Compacted) && watched == Some(WatchMessage::Compacted { revision: new });
+        is_refused.then_some(()).ok_or(format!("{read:?}, {watched:?}"))
+    };
+    eventually("the history is refused", TIMEOUT, is_refused).await;
+}
+
+#[tokio::test]
+async fn endpoint_does_not_guess_the_ca_of_etcds_clients() {
+    let mut options = TestOptions::default();
+    options.tls = Some(TestTls::Mutual);
+    let (cluster, dir) = (TestCluster::start_with(options).await.unwrap(), tempfile::tempdir().unwrap());
+    let (mut config, _) = node_config(&cluster, &dir);
+    let (other, [cert, key]) =
+        (rcgen::generate_simple_self_signed(["other".into()]).unwrap(), ["crt", "key"].map(|name| dir.path().join(name)));
+    std::fs::write(&cert, other.cert.pem()).and_then(|()| std::fs::write(&key, other.signing_key.serialize_pem())).unwrap();
+    config.etcd_tls = cluster.tls_files().clone().with_cert(cert).with_key(key);
+    assert!(within(Node::start(config)).await.unwrap_err().to_string().contains("set KV_TLS_CA"));
 }
 
 #[tokio::test]

@@ -67,6 +67,32 @@ async fn every_service_is_forwarded_across_a_failover() {
 }
 
 #[tokio::test]
+async fn dropped_proxy_releases_its_directory() {
+    let server = TestServer::start().await.unwrap();
+    let Running { proxy, _dir: dir, .. } = start(&server, &["--mirror=all"]).await;
+    drop(proxy);
+    let args = ["start", "--listen-addr=127.0.0.1:0", "--mirror=all", "--endpoints", &server.endpoints()[0].to_string(), "--data-dir"];
+    let config = ProxyCommand::parse(args.iter().map(Into::into).chain([dir.path().into()])).unwrap().unwrap().config;
+    eventually("another proxy starts", TIMEOUT, async || GrpcProxy::start(config.clone()).await).await.shutdown().await;
+}
+
+#[tokio::test]
+async fn watch_with_an_expired_token_continues_after_a_failover() {
+    let server = TestServer::start().await.unwrap();
+    let running = start(&server, &[]).await;
+    crate::admin::add_user(&running.client, "root", []).await;
+    running.client.auth_enable().await.unwrap();
+    let login = |url| Client::remote(url, quorate::client::RemoteOptions::default().with_user("root", "root")).unwrap();
+    let mut watcher = login(url(running.proxy.client_addrs()[0])).prefix("a/").watch().unwrap();
+    within(watcher.started()).await.unwrap();
+    server.advance(std::time::Duration::from_secs(3600)).await.unwrap();
+    server.stop_member(0).await.unwrap();
+    server.start_member(0).await.unwrap();
+    let written = put(&login(server.endpoints()[0].clone()), "a/1", "1").await;
+    assert_eq!(within(watcher.next()).await.unwrap().unwrap().revision(), written);
+}
+
+#[tokio::test]
 async fn lost_write_is_not_repeated() {
     let server = TestServer::start().await.unwrap();
     let running = start(&server, &[]).await;

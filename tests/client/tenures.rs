@@ -13,15 +13,16 @@ use crate::{TIMEOUT, within};
 const TTL: i64 = 600;
 
 #[tokio::test]
-async fn registration_comes_back_after_expiry_deletion_and_restore() {
+async fn registration_comes_back_after_expiry_deletion_overwrite_and_restore() {
     let server = TestServer::start().await.unwrap();
     let client = server.client();
     let registration = client.register("nodes/a", "up", TTL);
     let mut tenure = within(registration.registered()).await.unwrap();
-    for fault in 0..3 {
+    for fault in 0..4 {
         match fault {
             0 => server.advance(Duration::from_secs(TTL as u64)).await.unwrap(),
             1 => assert!(client.delete("nodes/a").await.unwrap()),
+            2 => drop(client.put("nodes/a", "without a lease").await.unwrap()),
             _ => server.reset().await.unwrap(),
         }
         within(tenure.lost()).await;
@@ -31,6 +32,20 @@ async fn registration_comes_back_after_expiry_deletion_and_restore() {
     }
     registration.close().await.unwrap();
     assert!(tenure.is_lost() && client.get("nodes/a").await.unwrap().is_none());
+}
+
+#[tokio::test]
+async fn earlier_registration_yields_to_a_later_one() {
+    let server = TestServer::start().await.unwrap();
+    let client = server.client();
+    let earlier = client.register("nodes/a", "earlier", TTL);
+    let first = within(earlier.registered()).await.unwrap();
+    let later = client.register("nodes/a", "later", TTL);
+    let second = within(later.registered()).await.unwrap();
+    within(first.lost()).await;
+    later.close().await.unwrap();
+    // One revision for the deletion, and none for a fight.
+    assert_eq!(within(earlier.registered()).await.unwrap().revision(), second.revision() + 2);
 }
 
 #[tokio::test]
@@ -46,6 +61,7 @@ async fn deposed_leader_is_told_and_campaigns_again() {
     client.lease_revoke(old.session().lease()).await.unwrap();
     within(old.lost()).await;
     let new = within(second.elected()).await.unwrap();
+    assert!(new.began_at() > new.revision());
     assert!(new.revision() > old.revision() && first.current().is_none());
     assert!(!client.txn(TxnRequest::new().when(old.is_held())).await.unwrap().succeeded);
     drop(second);

@@ -149,3 +149,17 @@ async fn user_without_access_to_the_marker_can_update() {
     assert_eq!(alice.update("counter", increment).await.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
     assert_eq!(alice.update("other", increment).await.unwrap_err().kind(), ErrorKind::PermissionDenied);
 }
+
+#[tokio::test]
+async fn full_store_settles_commits_and_accepts_deletions() {
+    let server = TestServer::start().await.unwrap();
+    let (client, append) = (server.client(), |old: Option<&[u8]>| Some([old.unwrap_or_default(), b"x"].concat()));
+    // As etcd answers the write that exceeds its quota.
+    server.inject(Fault::lose_response_with(quorate::ApplyError::NoSpace).method("Txn")).unwrap();
+    client.update("a", append).await.unwrap();
+    server.set_no_space(true).await.unwrap();
+    assert_eq!(client.update("a", append).await.unwrap_err().kind(), ErrorKind::NoSpace);
+    assert_eq!(client.get("a").await.unwrap().unwrap().value, "x");
+    client.update("a", |_| None).await.unwrap();
+    assert_eq!(client.get("a").await.unwrap(), None);
+}

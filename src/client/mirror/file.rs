@@ -54,8 +54,9 @@ pub(super) struct Stamp {
     /// Microseconds since 1970.
     #[prost(uint64, tag = "2")]
     pub confirmed: u64,
-    #[prost(bool, tag = "3")]
-    pub is_public: bool,
+    /// The revision up to which anyone may read the keys; 0 for none.
+    #[prost(int64, tag = "3")]
+    pub public: i64,
 }
 
 impl Frame {
@@ -184,7 +185,7 @@ mod tests {
     /// Writes a file with the revisions 5, 7 and 9, and returns its bytes.
     fn sample(dir: &Path) -> Vec<u8> {
         let replica = Replica::new(5, vec![pair("a", 2, 1), pair("b", 4, 1)]).unwrap();
-        let stamp = |revision| Stamp { revision, confirmed: 1, is_public: true };
+        let stamp = |revision| Stamp { revision, confirmed: 1, public: revision };
         let mut file = MirrorFile::create(dir, "origin".into(), &replica.store().pin(0).unwrap(), stamp(5)).unwrap();
         for (revision, changes) in [(7, vec![pair("a", 7, 0), pair("c", 7, 1)]), (9, vec![pair("d", 8, 1)])] {
             file.append(changes.iter().map(|kv| kv.encode_to_vec().into()).collect(), stamp(revision)).unwrap();

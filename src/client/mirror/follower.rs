@@ -22,6 +22,7 @@ use std::time::{Duration, SystemTime};
 use futures_util::StreamExt;
 use tokio::time::Instant;
 
+use super::access::keep_checked;
 use super::{LocalCopy, PROGRESS_RETRY_MAX, PROGRESS_RETRY_MIN, Shared, Source};
 use crate::client::remote::Backoff;
 use crate::client::seen_history::SeenHistory;
@@ -74,7 +75,7 @@ async fn follow(shared: &Shared, member: Option<Arc<Member>>) -> Result<()> {
             let before = shared.revision_of(&read(&shared.source));
             let (replica, seen) = fetch(shared).await?;
             let is_restored = replica.store().revision() < before;
-            let source = Source::Copy(LocalCopy::new(replica));
+            let source = Source::Copy(LocalCopy::new(replica, 0));
             if is_restored {
                 tracing::warn!(before, now = shared.revision_of(&source), "the store was restored: the mirror returns to its revision");
                 shared.install(source.clone(), true);
@@ -94,6 +95,7 @@ async fn follow(shared: &Shared, member: Option<Arc<Member>>) -> Result<()> {
     tokio::select! {
         outcome = follower.run() => outcome,
         Err(err) = tidy(shared, &source) => Err(err),
+        Err(err) = keep_checked(shared, &source) => Err(err),
     }
 }
 
@@ -133,10 +135,7 @@ async fn tidy(shared: &Shared, source: &Source) -> Result<Infallible> {
 /// Waits for `pause`, and makes a linearizable read. Returns the time before the read and its revision; `None` if the store went back.
 async fn confirm(shared: &Shared, source: &Source, pause: Duration) -> Result<Option<(SystemTime, i64)>> {
     shared.client.sleep(pause).await?;
-    if let (Some(access), Source::Copy(_)) = (&shared.access, source) {
-        access.check_if_due(shared).await;
-    }
-    let (began, before) = (SystemTime::now(), source.store_revision());
+    let (began, before) = (SystemTime::now(), source.store_revision().max(shared.revision_of(&read(&shared.source))));
     let key = shared.prefixes.first().map(first_key).unwrap_or_default();
     let revision = revision_of(&shared.client.range(RangeRequest::key(key).with_count_only(true)).await?.header);
     Ok((revision >= before).then_some((began, revision)))
@@ -188,7 +187,13 @@ impl Follower<'_> {
                 }
                 confirmed = &mut confirming => {
                     match confirmed {
-                        Ok(None) => break,
+                        Ok(None) => {
+                            // A member has the restored keys already.
+                            if matches!(source, Source::Member(_)) {
+                                shared.install(source.clone(), true);
+                            }
+                            break;
+                        }
                         // An older confirmation is reached first, so a mirror that lags still gets confirmed.
                         Ok(confirmation) => self.confirmation = self.confirmation.or(confirmation),
                         Err(err @ Error::Stopped) => return Err(err),
@@ -235,7 +240,7 @@ impl Follower<'_> {
                 if copy.replica.bytes() + bytes > shared.bytes_max {
                     shared.check_size(copy.replica.bytes_after(&changes)?)?;
                 }
-                shared.changing.store(revision, Ordering::SeqCst);
+                copy.access.changed.store(revision, Ordering::SeqCst);
                 copy.replica.apply(&changes)?;
             }
             (self.pending_bytes, changed) = (self.pending_bytes - bytes, Some(revision));
@@ -309,13 +314,12 @@ impl Shared {
             return false;
         }
         self.member_revision.store(revision, Ordering::Relaxed);
-        self.changing.store(revision, Ordering::SeqCst);
         let previous = std::mem::replace(&mut *current, source.clone());
         drop(current);
         match (previous, source) {
             (Source::Copy(previous), Source::Copy(copy)) if Arc::ptr_eq(&previous, &copy) => return true,
             (Source::Copy(previous), source) => {
-                if is_forced && matches!(source, Source::Copy(_)) {
+                if is_forced && !matches!(source, Source::TooLarge) {
                     previous.invalidated.cancel();
                 }
                 previous.retired.cancel();

@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost::encoding::bytes::encode_repeated;
 use tokio::task::JoinHandle;
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::file::{self, MirrorFile, Stamp};
 use super::follower::blocking;
@@ -31,10 +31,10 @@ const CONFIRMATION_INTERVAL: Duration = Duration::from_secs(60);
 /// The file is written anew when its changes exceed both this size and that of the mirror.
 const APPENDED_BYTES_MIN: u64 = 4 << 20;
 
-/// The task that saves a mirror.
+/// The task that saves a mirror. Dropping this closes it in the background.
 pub(crate) struct MirrorSaver {
     saver: Arc<Saver>,
-    stop: CancellationToken,
+    stop: DropGuard,
     task: JoinHandle<()>,
 }
 
@@ -72,7 +72,7 @@ impl MirrorSaver {
             Ok(Arc::new(saver))
         });
         let (saver, stop) = (saver.await?, CancellationToken::new());
-        Ok(MirrorSaver { task: tokio::spawn(run(saver.clone(), stop.clone())), saver, stop })
+        Ok(MirrorSaver { task: tokio::spawn(run(saver.clone(), stop.clone())), saver, stop: stop.drop_guard() })
     }
 
     /// Names the store of the copies that are fetched from now on.
@@ -82,7 +82,7 @@ impl MirrorSaver {
 
     /// Saves for the last time, and unlocks the directory.
     pub async fn close(self) {
-        self.stop.cancel();
+        drop(self.stop);
         let _ = self.task.await;
     }
 }
@@ -117,9 +117,8 @@ impl Saver {
         let shared = &self.shared;
         let Some((replica, stamp)) = file::load(&self.dir, &self.origin())? else { return file::remove(&self.dir) };
         shared.check_size(replica.bytes())?;
-        let copy = LocalCopy::new(replica);
+        let copy = LocalCopy::new(replica, stamp.public);
         *lock(&self.saved) = Some(Saved { copy: Arc::downgrade(&copy), stamp, file: None });
-        shared.access.iter().for_each(|access| access.restore(stamp.is_public));
         shared.install(Source::Copy(copy), true);
         shared.confirmed.store(stamp.confirmed, Ordering::Release);
         tracing::info!(revision = stamp.revision, "loaded the mirror from disk");
@@ -135,15 +134,15 @@ impl Saver {
             Source::Member(_) | Source::TooLarge => return saved.take().map_or(Ok(()), |_| file::remove(&self.dir)),
         };
         let pin = copy.replica.store().pin(0).map_err(Error::from)?;
-        let stamp =
-            Stamp { revision: pin.at(), confirmed, is_public: self.shared.access.as_ref().is_some_and(|access| access.is_public()) };
+        let stamp = Stamp { revision: pin.at(), confirmed, public: copy.public_revision(&self.shared).min(pin.at()) };
         if let Some(saved) = saved.as_mut().filter(|saved| saved.copy.as_ptr() == Arc::as_ptr(&copy))
             && let Ok(since) = copy.replica.store().pin(saved.stamp.revision)
         {
             let mut changes = Vec::new();
             since.changes_upto(stamp.revision, |change| changes.push(change))?;
             let is_old = stamp.confirmed.abs_diff(saved.stamp.confirmed) > CONFIRMATION_INTERVAL.as_micros() as u64;
-            let is_needed = !changes.is_empty() || stamp.is_public != saved.stamp.is_public || saved.stamp.confirmed == 0;
+            let has_new_access = stamp.public != saved.stamp.public && (stamp.public == 0 || saved.stamp.public < saved.stamp.revision);
+            let is_needed = !changes.is_empty() || has_new_access || saved.stamp.confirmed == 0;
             if stamp == saved.stamp || !(is_needed || is_old || is_last) {
                 return Ok(());
             }

@@ -4,6 +4,7 @@ use h2::Reason;
 use tonic::{Code, ConnectError, Status};
 
 use crate::api::services::OTHER_CLUSTER;
+use crate::client::READ_ONLY;
 use crate::error::{ApplyError, Error};
 
 #[derive(Debug)]
@@ -51,6 +52,10 @@ pub(super) fn classify(status: &Status) -> CallFailure {
     // This member belongs to another cluster and rejects every request; the next member may belong to the expected cluster.
     if status.code() == Code::FailedPrecondition && text.starts_with(OTHER_CLUSTER) {
         return CallFailure::NotExecuted(Error::Unavailable(text.into()));
+    }
+    // The endpoint of a read-only node forwards nothing.
+    if let Some(start) = text.find(READ_ONLY).filter(|_| matches!(status.code(), Code::Unavailable | Code::FailedPrecondition)) {
+        return CallFailure::NotExecuted(Error::Unavailable(text[start..].into()));
     }
     // etcd has several timeout messages.
     if text.starts_with("etcdserver: request timed out") {

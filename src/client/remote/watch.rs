@@ -297,7 +297,8 @@ impl WatchTask {
                 Ok(None) => self.seen.record_start(next, revision),
                 Ok(Some(revision)) => return Some(self.finish_restored(revision).await),
                 Err(err) if err.kind() == ErrorKind::PermissionDenied => return Some(StreamEnd::Unauthorized(err)),
-                Err(err) => return Some(StreamEnd::Broken(err)),
+                Err(err) if err.is_transient() || err.kind() == ErrorKind::FutureRevision => return Some(StreamEnd::Broken(err)),
+                Err(err) => return Some(self.finish(Err(err)).await),
             }
             self.seen.cluster = response.header.map_or(0, |header| header.cluster_id);
             if self.wants_progress {

@@ -15,7 +15,7 @@ use crate::config::Url;
 use crate::embed::availability::{Access, Availability};
 use crate::embed::bootstrap::node_dir::MIRROR;
 use crate::embed::bootstrap::paxos::{NodeId, NodeInfo, Role};
-use crate::embed::config::EmbedConfig;
+use crate::embed::config::{Backend, EmbedConfig};
 use crate::embed::context::NodeContext;
 use crate::embed::endpoint;
 use crate::embed::health::Report;
@@ -152,7 +152,8 @@ impl Outputs {
             return Ok(());
         }
         let prefixes = config.mirror.iter().cloned().map(Into::into).collect();
-        let mirror = Mirror::new(&self.store()?.namespaced(self.namespace.clone()), prefixes, config.mirror_max_bytes, true)?;
+        let client = self.store()?.namespaced(self.namespace.clone());
+        let mirror = Mirror::new(&client, prefixes, config.mirror_max_bytes, config.backend == Backend::Etcd)?;
         let saver = MirrorSaver::open(&mirror, config.data_dir.join(MIRROR), store).await.map_err(|err| err.of_setting("KV_DATA_DIR"))?;
         *lock(&self.mirror_saver) = Some(saver);
         self.report.set(|facts| facts.mirror = Some(self.publisher.gate.mirror.get_or_init(|| mirror).clone()));

@@ -95,6 +95,8 @@ async fn hand_over_vote(node: &NodeContext) -> Result<()> {
     let staying: Vec<Placement> = staying.iter().map(|server| Placement::from(&server.report)).collect();
     let mut clients = node.clients();
     clients.retain(|client| !client.report.is_ineligible);
+    // In a large cluster a dead client counts as up for minutes.
+    clients.sort_by_key(|client| std::cmp::Reverse(client.last));
     clients.sort_by_key(|client| (!client.report.accepts_promotion, Placement::from(&client.report).rank(&staying)));
     let mut failure = ineligible(NO_CLIENT, "no eligible client is up to take this server's place");
     for client in clients.iter().take(DRAIN_ATTEMPTS) {

@@ -195,7 +195,10 @@ impl PeerTable {
             let is_due =
                 !entry.is_pending && entry.asked.is_none_or(|asked| now.duration_since(asked) >= schedule.interval(url, entry.announced));
             if is_due {
-                (entry.asked, entry.is_pending, entry.announced) = (Some(now), true, schedule.slowdown);
+                // A server of an earlier release reports no number of nodes, and expects polls at the full rate.
+                let is_server = matches!(entry.answer, Some((_, Ok(NodeResponse::Present { standing: NodeStanding::Server, .. }))));
+                let announced = if is_server && entry.nodes == 0 { Slowdown::default() } else { schedule.slowdown };
+                (entry.asked, entry.is_pending, entry.announced) = (Some(now), true, announced);
             }
             is_due
         };

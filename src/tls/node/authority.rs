@@ -112,7 +112,7 @@ impl PublicKeyData for PublicKey<'_> {
 }
 
 /// Issues a certificate with a CA's key. The common name is the node's id; a server's member id is the organizational unit. Only a
-/// server's certificate is valid for a TLS server, so that etcd's clients accept no other node.
+/// server's certificate is valid for its host, so that etcd's clients accept no other node there.
 ///
 /// # Errors
 /// `Failed` for a damaged key, or a host that cannot be in a certificate.
