@@ -24,6 +24,7 @@ use tokio::time::sleep;
 
 const KEYS: usize = 100_000;
 const VALUE: [u8; 100] = [b'v'; 100];
+const HISTORY: usize = 1000;
 const ROUNDS: usize = 5;
 const TIMEOUT: Duration = Duration::from_secs(300);
 
@@ -208,6 +209,11 @@ async fn nodes(count: usize, is_tls: bool) {
     println!("{count} idle client nodes: {median:.2} connections each (at most {most:.2}); CPU of the servers: {}", shares.join(", "));
 
     let client = nodes[0].client();
+    // A watch that resumes reads the history since its last event again.
+    for _ in 0..HISTORY {
+        client.put("other", VALUE.to_vec()).await.unwrap();
+    }
+    sleep(SETTLE).await;
     let fetches = || nodes.iter().map(|node| node.health_json()["mirror"]["fetches"].as_u64().unwrap()).sum::<u64>();
     let (fetched, term, leader) = (fetches(), client.member_status().await.unwrap().raft_term, client.leader().await.unwrap().unwrap());
     servers.processes[leader.name.parse::<usize>().unwrap()] = None;

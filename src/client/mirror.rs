@@ -197,7 +197,12 @@ impl Mirror {
     /// `NotMirrored` for a key outside the prefixes; `Unavailable` until the keys were fetched for the first time; `MirrorTooLarge`. A
     /// mirror that reads a member's store also has the errors of a serializable read there.
     pub fn get(&self, key: impl AsRef<[u8]>) -> Result<MirrorRead<Option<KeyValue>>> {
-        let key = key.as_ref();
+        let (key, confirmed) = (key.as_ref(), self.shared.confirmed());
+        if let Source::Copy(copy) = &*read(&self.shared.source)
+            && let Some((kv, revision)) = copy.replica.get_quickly(self.prefixed(key).as_deref().unwrap_or(key))
+        {
+            return Ok(MirrorRead { value: Some(self.strip(kv)), revision, confirmed });
+        }
         self.stamped(|store| {
             loop {
                 let revision = store.revision();
@@ -317,12 +322,17 @@ impl Mirror {
     }
 
     fn get_at(&self, store: &Store, key: &[u8], revision: i64) -> Result<Option<KeyValue>> {
-        let prefixed = self.namespace.as_ref().map(|namespace| namespace.prefixed(key));
+        let prefixed = self.prefixed(key);
         let whole = prefixed.as_deref().unwrap_or(key);
         if !self.shared.covers(whole, &[]) {
             return Err(not_mirrored(key));
         }
         store.get(whole, revision)?.map(|kv| Ok(self.strip(decode(&kv)?))).transpose()
+    }
+
+    /// The key with the namespace, if there is one.
+    fn prefixed(&self, key: &[u8]) -> Option<Bytes> {
+        self.namespace.as_ref().map(|namespace| namespace.prefixed(key))
     }
 
     fn strip(&self, kv: KeyValue) -> KeyValue {

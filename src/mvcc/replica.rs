@@ -7,7 +7,7 @@
 //! - One task at a time [applies](Replica::apply) changes. [`tidy`](Replica::tidy) may run concurrently, on another thread.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, RwLock};
 
 use bytes::Bytes;
 
@@ -20,6 +20,10 @@ use crate::storage::history::HistoryOptions;
 use crate::storage::mem::Mem;
 use crate::storage::{Record, Revision};
 use crate::util::sync::{lock, write};
+
+mod current;
+
+use current::CurrentPairs;
 
 /// The history that is kept for watches and reads in the past. It is compacted to half of these limits when it exceeds one.
 const HISTORY_REVISIONS_MAX: usize = 20_000;
@@ -39,6 +43,8 @@ pub(crate) fn size_of_pair(kv: &KeyValue) -> usize {
 pub(crate) struct Replica {
     store: Arc<Store>,
     hub: Arc<WatchHub>,
+    /// Locked for writing while a revision is applied to the store.
+    current: RwLock<CurrentPairs>,
     sizes: Mutex<Sizes>,
 }
 
@@ -62,7 +68,7 @@ impl Replica {
         let (mut store, _) = Store::open(Arc::new(Mem::new()), options, &mut |_, _| ())?;
         // No other member compares hashes with this store, so compactions compute none.
         store.restored = i64::MAX;
-        let live = kvs.iter().map(size_of_pair).sum();
+        let (live, current) = (kvs.iter().map(size_of_pair).sum(), RwLock::new(CurrentPairs::new(&kvs)));
         kvs.sort_by_key(|kv| kv.mod_revision);
         for pairs in kvs.chunk_by(|a, b| a.mod_revision == b.mod_revision) {
             store.replay(pairs);
@@ -74,11 +80,17 @@ impl Replica {
         lock(&store.compaction).done = revision;
         store.history.sync()?;
         let (hub, sizes) = (Arc::new(WatchHub::new(revision, Arc::default())), Mutex::new(Sizes { live, ..Sizes::default() }));
-        Ok(Replica { store: Arc::new(store), hub, sizes })
+        Ok(Replica { store: Arc::new(store), hub, current, sizes })
     }
 
     pub fn store(&self) -> &Arc<Store> {
         &self.store
+    }
+
+    /// A key's current pair, and the revision. It never waits; `None` means that the [store](Self::store) has to be read.
+    pub fn get_quickly(&self, key: &[u8]) -> Option<(KeyValue, i64)> {
+        let current = self.current.try_read().ok()?;
+        Some((current.get(key)?, self.store.revision()))
     }
 
     /// The memory that the newest revision takes.
@@ -106,7 +118,10 @@ impl Replica {
     pub fn apply(&self, changes: &[KeyValue]) -> Result<()> {
         let Some(revision) = changes.first().map(|kv| kv.mod_revision).filter(|at| *at > self.store.revision()) else { return Ok(()) };
         let live = self.bytes_after(changes)?;
+        let mut current = write(&self.current);
+        changes.iter().for_each(|change| current.apply(change));
         let events = self.store.replay(changes);
+        drop(current);
         self.hub.publish(&Committed { revision, events, leases: Vec::new() });
         let mut sizes = lock(&self.sizes);
         let superseded = (sizes.live + changes.iter().map(size_of_pair).sum::<usize>()).saturating_sub(live);
@@ -201,6 +216,19 @@ mod tests {
 
     fn put(key: &'static str, revision: i64, value: Bytes) -> KeyValue {
         KeyValue { key: key.into(), create_revision: 2, mod_revision: revision, version: 1, value, lease: 0 }
+    }
+
+    #[test]
+    fn quick_reads_are_never_stale() {
+        let replica = Replica::new(9, vec![put("a", 2, "listed".into())]).unwrap();
+        assert_eq!(replica.get_quickly(b"a"), Some((put("a", 2, "listed".into()), 9)));
+        let deletion = KeyValue { key: "a".into(), mod_revision: 13, ..KeyValue::default() };
+        let large = put("a", 11, vec![7; 1000].into());
+        for (change, is_quick) in [(put("a", 10, "small".into()), true), (large, false), (put("a", 12, "".into()), true), (deletion, false)]
+        {
+            replica.apply(std::slice::from_ref(&change)).unwrap();
+            assert_eq!(replica.get_quickly(b"a"), is_quick.then_some((change.clone(), change.mod_revision)));
+        }
     }
 
     #[test]

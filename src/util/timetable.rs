@@ -5,6 +5,16 @@ use std::time::{Duration, SystemTime};
 use chrono::{DateTime, Utc};
 use croner::Cron;
 
+/// The polls of idle clients fall on multiples of this interval by the wall clock. A server then wakes once for many of them, and confirms
+/// their linearizable reads together.
+pub(crate) const POLL_SLOT: Duration = Duration::from_millis(500);
+
+/// The time until the next multiple of [`POLL_SLOT`].
+pub(crate) fn until_poll_slot() -> Duration {
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    POLL_SLOT - Duration::from_nanos((now.as_nanos() % POLL_SLOT.as_nanos()) as u64)
+}
+
 #[derive(Clone, Debug)]
 pub(crate) enum Timetable {
     /// A cron expression, in UTC.

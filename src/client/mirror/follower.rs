@@ -33,6 +33,7 @@ use crate::mvcc::replica::{Replica, size_of_pair};
 use crate::proto::KeyValue;
 use crate::proto::etcdserverpb::{RangeRequest, WatchCreateRequest};
 use crate::util::sync::{read, write};
+use crate::util::timetable::{POLL_SLOT, until_poll_slot};
 
 const CONFIRM_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -199,7 +200,7 @@ impl Follower<'_> {
                         Err(err @ Error::Stopped) => return Err(err),
                         Err(ref err) => shared.set_error(Some(err.clone())),
                     }
-                    confirming.set(confirm(shared, &source, CONFIRM_INTERVAL));
+                    confirming.set(confirm(shared, &source, CONFIRM_INTERVAL - POLL_SLOT + until_poll_slot()));
                 }
             }
         }

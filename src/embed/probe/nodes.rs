@@ -247,7 +247,10 @@ impl NodeProber {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
-                _ = ticks.tick() => node.apply_record(),
+                _ = ticks.tick() => {
+                    node.slowdown().align(&mut ticks);
+                    node.apply_record();
+                }
                 Some((client, reply)) = requests.next() => {
                     let (client, reply): (NodeClient, Result<Reply, String>) = (client, reply);
                     if let Ok(reply) = &reply {

@@ -10,12 +10,17 @@
 //! | poll of any other address | 10 s | 160 s |
 //! | latency of each server | 2 s | 64 s |
 //!
+//! Such clients also make their polls at common [instants](crate::util::timetable::POLL_SLOT).
+//!
 //! # Invariants
 //! - A client that finds the store unwell probes at the full rate, and one that reaches no server polls at the full rate.
 
 use std::time::Duration;
 
+use tokio::time::Interval;
+
 use crate::embed::availability::PROBE_INTERVAL;
+use crate::util::timetable::{POLL_SLOT, until_poll_slot};
 
 /// The number of nodes for each step of the slowdown.
 const NODES_PER_STEP: u32 = 32;
@@ -42,6 +47,13 @@ impl Slowdown {
     /// Whether connections to other servers are closed between their uses.
     pub fn is_sparse(self) -> bool {
         self.steps > 0
+    }
+
+    /// Moves the next tick, of an interval that has just ticked, to a slot for polls.
+    pub fn align(self, ticks: &mut Interval) {
+        if self.is_sparse() {
+            ticks.reset_after(ticks.period().saturating_sub(POLL_SLOT) + until_poll_slot());
+        }
     }
 
     pub fn stretch(self, interval: Duration) -> Duration {

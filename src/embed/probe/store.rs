@@ -178,7 +178,8 @@ impl StoreProber {
                 // Handle a response before the time that has elapsed since, for example while this process was suspended.
                 biased;
                 tick = probes.tick(), if probe.is_terminated() => {
-                    if slowdown.is_none_or(|slowdown| tick - probed_at >= slowdown.probe_interval()) {
+                    slowdown.inspect(|slowdown| slowdown.align(&mut probes));
+                    if slowdown.is_none_or(|slowdown| tick - probed_at + UPDATE_INTERVAL >= slowdown.probe_interval()) {
                         if tracker.access == Access::ReadWrite && tick - probed_at > 2 * PROBE_INTERVAL - UPDATE_INTERVAL {
                             tracker.resume(began.elapsed());
                         }
@@ -188,6 +189,7 @@ impl StoreProber {
                     continue;
                 }
                 tick = measurements.tick(), if measurement.is_terminated() => {
+                    slowdown.inspect(|slowdown| slowdown.align(&mut measurements));
                     if slowdown.zip(measured_at).is_none_or(|(slowdown, at)| tick - at >= slowdown.stretch(2 * MEASURE_INTERVAL)) {
                         measured_at = Some(tick);
                         measurement.set(self.measure().fuse());

@@ -1,0 +1,85 @@
+//! A hash table of a replica's current pairs. A read through the index and the history misses the CPU's cache about three times as often.
+//!
+//! # Invariants
+//! - A pair in the table is its key's current one. A key that is not in the table may still exist.
+#![allow(clippy::disallowed_types, reason = "the table is never iterated")]
+
+use std::borrow::Borrow;
+use std::collections::HashSet;
+use std::hash::{Hash, Hasher};
+
+use bytes::Bytes;
+
+use crate::proto::KeyValue;
+
+/// The table holds copies, so it is limited to this many pairs, of at most this many bytes.
+const PAIRS_MAX: usize = 200_000;
+const PAIR_BYTES_MAX: usize = 512;
+
+pub(super) struct CurrentPairs(HashSet<Pair>);
+
+/// Compared and hashed by its key.
+struct Pair {
+    /// The key, followed by the value.
+    bytes: Bytes,
+    key_len: usize,
+    create_revision: i64,
+    mod_revision: i64,
+    version: i64,
+    lease: i64,
+}
+
+impl CurrentPairs {
+    pub fn new(kvs: &[KeyValue]) -> CurrentPairs {
+        let mut pairs = CurrentPairs(HashSet::with_capacity(kvs.len().min(PAIRS_MAX)));
+        kvs.iter().for_each(|kv| pairs.insert(kv));
+        pairs
+    }
+
+    pub fn get(&self, key: &[u8]) -> Option<KeyValue> {
+        let &Pair { ref bytes, key_len, create_revision, mod_revision, version, lease } = self.0.get(key)?;
+        Some(KeyValue { key: bytes.slice(..key_len), value: bytes.slice(key_len..), create_revision, mod_revision, version, lease })
+    }
+
+    /// Applies a change. One with version 0 is a deletion.
+    pub fn apply(&mut self, change: &KeyValue) {
+        self.0.remove(&change.key[..]);
+        if change.version > 0 {
+            self.insert(change);
+        }
+    }
+
+    fn insert(&mut self, kv: &KeyValue) {
+        let &KeyValue { ref key, ref value, create_revision, mod_revision, version, lease } = kv;
+        if self.0.len() < PAIRS_MAX && key.len() + value.len() <= PAIR_BYTES_MAX {
+            let bytes = [&key[..], value].concat().into();
+            self.0.insert(Pair { bytes, key_len: key.len(), create_revision, mod_revision, version, lease });
+        }
+    }
+}
+
+impl Pair {
+    fn key(&self) -> &[u8] {
+        &self.bytes[..self.key_len]
+    }
+}
+
+impl Borrow<[u8]> for Pair {
+    fn borrow(&self) -> &[u8] {
+        self.key()
+    }
+}
+
+impl Hash for Pair {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.key().hash(state);
+    }
+}
+
+impl PartialEq for Pair {
+    fn eq(&self, other: &Pair) -> bool {
+        self.key() == other.key()
+    }
+}
+
+impl Eq for Pair {}
