@@ -43,8 +43,8 @@ struct ControlPlane {
 }
 
 impl ControlPlane {
-    async fn start() -> Result<ControlPlane, Box<dyn Error>> {
-        let config = EmbedConfig::from_env()?.with_mirror(["volumes/", "nodes/"]);
+    async fn start(config: EmbedConfig) -> Result<ControlPlane, Box<dyn Error>> {
+        let config = config.with_mirror(["volumes/", "nodes/"]);
         let name = config.hostname.clone();
         let node = Node::supervise(config).await?;
         let (client, mirror) = (node.client(), node.mirror().ok_or("the node has no mirror")?.clone());
@@ -146,7 +146,7 @@ impl ControlPlane {
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn Error>> {
     tracing_subscriber::fmt().with_max_level(tracing::Level::WARN).with_writer(std::io::stderr).init();
-    let plane = ControlPlane::start().await?;
+    let plane = ControlPlane::start(EmbedConfig::from_env()?).await?;
     let ended = tokio::select! {
         () = plane.serve() => Ok(()),
         failed = plane.schedule() => failed,
@@ -156,3 +156,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let _ = tokio::time::timeout(Duration::from_secs(1), plane.scheduler.close()).await;
     Ok(ended.and(plane.node.shutdown().await)?)
 }
+
+#[cfg(test)]
+#[path = "control_plane/tests.rs"]
+mod tests;
