@@ -1,6 +1,6 @@
 //! The client port's methods: every RPC, in one list.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use http::HeaderMap;
@@ -36,6 +36,13 @@ fn check_cluster(ours: u64, headers: &HeaderMap) -> Result<(), Status> {
     }
 }
 
+/// The reflection services. They never change, and take milliseconds to build, so all servers in the process share them.
+static REFLECTION: LazyLock<Result<Routes>> = LazyLock::new(|| {
+    let builder = || tonic_reflection::server::Builder::configure().register_encoded_file_descriptor_set(FILE_DESCRIPTOR_SET);
+    let unusable = |err: tonic_reflection::server::Error| Error::Failed(format!("failed to build the reflection service: {err}"));
+    Ok(Routes::new(builder().build_v1().map_err(unusable)?).add_service(builder().build_v1alpha().map_err(unusable)?))
+});
+
 /// The router of a client port. Unary requests that take longer than `slow` are logged.
 ///
 /// # Errors
@@ -49,11 +56,7 @@ pub(crate) fn router(api: &Api, slow: Duration, metrics: &Arc<Metrics>) -> Resul
     let ending = api.clone();
     let api = &Arc::new(api.clone());
     let limit = api.member.options.max_request_bytes + MESSAGE_OVERHEAD;
-    let reflection = || tonic_reflection::server::Builder::configure().register_encoded_file_descriptor_set(FILE_DESCRIPTOR_SET);
-    let unusable = |err: tonic_reflection::server::Error| Error::Failed(format!("failed to build the reflection service: {err}"));
-    let services = Routes::new(WatchService { api: api.clone(), max_request_bytes: limit })
-        .add_service(reflection().build_v1().map_err(unusable)?)
-        .add_service(reflection().build_v1alpha().map_err(unusable)?);
+    let services = REFLECTION.clone()?.add_service(WatchService { api: api.clone(), max_request_bytes: limit });
     let member = api.member.clone();
     let router = Router::new(limit, slow, metrics.clone())
         .guard(move |path, headers, certificate| {

@@ -21,6 +21,9 @@ use crate::util::sync::lock;
 const TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_micros(500);
 
+/// How long a control polls without sleeping. Most effects take less than the timer's resolution of a millisecond.
+const SPIN: Duration = Duration::from_millis(1);
+
 /// Control over the time, the requests and the state of a test's members.
 ///
 /// Methods that need a leader wait for an election, and fail with `NoLeader` if a majority of the members is stopped, as it is
@@ -208,8 +211,13 @@ impl Controls {
 }
 
 pub(super) async fn until(goal: &str, mut is_reached: impl FnMut() -> bool) -> Result<()> {
-    let deadline = Instant::now() + TIMEOUT;
+    let (deadline, began) = (Instant::now() + TIMEOUT, std::time::Instant::now());
     while !is_reached() {
+        if began.elapsed() < SPIN {
+            std::thread::yield_now();
+            tokio::task::yield_now().await;
+            continue;
+        }
         if Instant::now() > deadline {
             return Err(Error::Unavailable(format!("timed out after {TIMEOUT:?} while waiting for {goal}")));
         }
