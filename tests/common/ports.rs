@@ -1,20 +1,35 @@
 //! Ports for members that must know each other's addresses before they listen.
 
 use std::net::TcpListener;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::ops::Range;
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
+use std::sync::Mutex;
 
-/// A port that is free at this moment. It is below the range of ephemeral ports, and each test process starts at a different port, so another
-/// process rarely takes it before the member binds it.
+/// Below the range of ephemeral ports.
+const PORTS: Range<u16> = 20_000..32_000;
+const BLOCK: u16 = 100;
+
+/// A free port that no other test gets, in this process or in another.
 pub fn free_port() -> u16 {
-    const FIRST: u32 = 20_000;
-    const COUNT: u32 = 12_000;
-    static NEXT: AtomicU32 = AtomicU32::new(0);
-    for _ in 0..COUNT {
-        let step = NEXT.fetch_add(1, Ordering::Relaxed);
-        let port = (FIRST + std::process::id().wrapping_mul(37).wrapping_add(step) % COUNT) as u16;
-        if TcpListener::bind(("127.0.0.1", port)).is_ok() {
+    static UNUSED: Mutex<Range<u16>> = Mutex::new(0..0);
+    let mut unused = UNUSED.lock().unwrap();
+    loop {
+        if let Some(port) = unused.find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok()) {
             return port;
         }
+        *unused = reserve_block();
     }
-    panic!("no free port on loopback");
+}
+
+/// Reserves ports by binding an abstract socket, which ends with the process. The search starts at a different block in each process, so
+/// that late calls for an earlier test's members rarely arrive.
+fn reserve_block() -> Range<u16> {
+    let blocks = PORTS.step_by(BLOCK.into());
+    let reserve = |first: u16| {
+        let name = SocketAddr::from_abstract_name(format!("quorate-test-ports-{first}")).ok()?;
+        UnixDatagram::bind_addr(&name).map(std::mem::forget).ok().map(|()| first..first + BLOCK)
+    };
+    let count = blocks.len();
+    blocks.cycle().skip(std::process::id() as usize % count).take(count).find_map(reserve).expect("no free port on loopback")
 }
