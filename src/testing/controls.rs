@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::faults::{Fault, Faults};
+use super::faults::{Fault, Faults, is_probe};
 use crate::api::intercept::{Interceptor, Interference};
 use crate::error::{ApplyError, Error, Result};
 use crate::member::{Health, Member};
@@ -31,6 +31,8 @@ const SPIN: Duration = Duration::from_millis(1);
 #[derive(Debug, Default)]
 pub struct Controls {
     state: Mutex<State>,
+    /// Set for embedded nodes, whose probes would use up the faults.
+    spares_probes: bool,
 }
 
 #[derive(Debug, Default)]
@@ -54,6 +56,9 @@ impl Interceptor for Controls {
     }
 
     fn intercept(&self, path: &str, request: Option<&[u8]>) -> Option<Interference> {
+        if self.spares_probes && is_probe(path, request) {
+            return None;
+        }
         lock(&self.state).faults.take(path, request)
     }
 
@@ -64,6 +69,10 @@ impl Interceptor for Controls {
 }
 
 impl Controls {
+    pub(super) fn for_nodes() -> Controls {
+        Controls { spares_probes: true, ..Controls::default() }
+    }
+
     /// Moves the clock of leases and tokens forward, and returns when all running members have revoked the leases that expire.
     ///
     /// No renewal happens meanwhile: a lease with less time left expires even if a client keeps it alive.

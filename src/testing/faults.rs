@@ -116,6 +116,11 @@ impl Fault {
 #[derive(Debug, Default)]
 pub(super) struct Faults(Vec<Fault>);
 
+/// Whether a request is a node's probe of the store.
+pub(super) fn is_probe(path: &str, request: Option<&[u8]>) -> bool {
+    path.ends_with("/Range") && request.and_then(|request| Keyed::decode(request).ok()).is_some_and(|request| request.key == b"health")
+}
+
 impl Faults {
     pub fn push(&mut self, fault: Fault) -> Result<()> {
         fault.validate()?;

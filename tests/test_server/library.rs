@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use harness::eventually;
-use quorate::client::{Client, RemoteOptions, Secret, WatchMessage};
+use quorate::client::{Client, ListUpdate, RemoteOptions, Secret, WatchMessage};
 use quorate::embed::Role;
 use quorate::proto::etcdserverpb::{PutRequest, RangeRequest, WatchCreateRequest};
 use quorate::testing::{Fault, TestCluster, TestNodes, TestOptions, TestServer, TestTls};
@@ -30,7 +30,10 @@ async fn until_metric(cluster: &TestCluster, member: usize, name: &str, value: u
 
 #[tokio::test]
 async fn advance_expires_leases_on_all_members_without_an_election() {
-    let cluster = TestCluster::start(3).await.unwrap();
+    // A busy machine must not cause one either.
+    let mut options = TestOptions::default();
+    (options.members, options.config.election_timeout_ms) = (3, 10_000);
+    let cluster = TestCluster::start_with(options).await.unwrap();
     let client = plain(&cluster, 1);
     let (short, long) = (client.grant_lease(HOUR).await.unwrap(), client.grant_lease(2 * HOUR).await.unwrap());
     client.put_with_lease("short", "", short).await.unwrap();
@@ -110,6 +113,19 @@ async fn compaction_cancels_watches_and_no_space_refuses_puts() {
     watcher.next().await.unwrap();
     assert_eq!(server.compact().await.unwrap(), 2);
     assert!(matches!(watcher.next().await, Ok(Some(WatchMessage::Compacted { revision: 2 }))));
+
+    // This watch begins before its listing, to check the history.
+    client.put("other", "").await.unwrap();
+    let mut updates = client.list_then_watch("key");
+    assert!(matches!(updates.next().await, Ok(ListUpdate::Snapshot(_))));
+    let is_listed_again = async || {
+        server.compact().await.unwrap();
+        match tokio::time::timeout(Duration::from_millis(200), updates.next()).await {
+            Ok(Ok(ListUpdate::Snapshot(_))) => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    };
+    eventually("a second listing", TIMEOUT, is_listed_again).await;
 
     server.set_no_space(true).await.unwrap();
     assert_eq!(client.put("key", "").await.unwrap_err().kind(), ErrorKind::NoSpace);
@@ -200,6 +216,11 @@ async fn nodes_become_read_only_and_recover() {
     nodes.move_leader(Some(1)).await.unwrap();
     nodes.inject(Fault::lose_response().method("Put").prefix("key")).unwrap();
     assert_eq!(client.put("key", "").await.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
+
+    nodes.inject(Fault::fail(ApplyError::PermissionDenied)).unwrap();
+    client.get("health").await.unwrap();
+    assert_eq!(nodes.pending_faults(), 1);
+    nodes.clear_faults();
 
     nodes.lose_quorum().await.unwrap();
     assert_eq!(client.put("key", "").await.unwrap_err().kind(), ErrorKind::Unavailable);

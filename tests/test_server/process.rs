@@ -94,7 +94,9 @@ async fn two_hundred_servers_run_side_by_side_and_end_with_their_parent() {
     let mut command = Command::new("sh");
     command.args(["-c", &script]).arg(binary()).current_dir(&dir).envs(["TMPDIR", "HOME"].map(|name| (name, dir.path())));
     let mut parent = command.stdout(Stdio::piped()).spawn().unwrap();
-    let lines = BufReader::new(parent.stdout.take().unwrap()).lines().take(2 * COUNT).map(Result::unwrap);
+    let (output, (sender, lines)) = (BufReader::new(parent.stdout.take().unwrap()), std::sync::mpsc::channel());
+    std::thread::spawn(move || output.lines().map_while(Result::ok).try_for_each(|line| sender.send(line)));
+    let lines = std::iter::from_fn(|| lines.recv_timeout(2 * TIMEOUT).ok()).take(2 * COUNT);
     let (ready, pids): (Vec<_>, Vec<_>) = lines.partition(|line| line.starts_with('{'));
     let ports: BTreeSet<u16> = pids.iter().flat_map(|pid| listening_ports(pid.parse().unwrap())).collect();
     let open_files = pids.iter().flat_map(|pid| open_files(pid.parse().unwrap()));

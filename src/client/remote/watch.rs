@@ -272,7 +272,9 @@ impl WatchTask {
     async fn handle(&mut self, response: WatchResponse, requests: &mpsc::Sender<WatchRequest>) -> Option<StreamEnd> {
         let revision = revision_of(&response.header);
         if response.canceled {
-            return Some(if (self.seen.replay_from(self.next) + 1..=self.next).contains(&response.compact_revision) {
+            // With a reason, a test server has canceled a watch that was not behind.
+            let is_replayed = (self.seen.replay_from(self.next) + 1..=self.next).contains(&response.compact_revision);
+            return Some(if is_replayed && response.cancel_reason.is_empty() {
                 self.seen.quiet_after = response.compact_revision - 1;
                 StreamEnd::ReplayCompacted
             } else if response.compact_revision > 0 {

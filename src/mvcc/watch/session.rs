@@ -278,13 +278,20 @@ impl Session {
         true
     }
 
-    /// Cancels a watch whose next revision was compacted.
-    fn end_compacted(&mut self, id: i64, compacted: i64) {
+    /// Cancels a watch whose next revision was compacted. `next` is 0 if a test has rewound the watch.
+    fn end_compacted(&mut self, id: i64, next: i64, compacted: i64) {
         let Some(watcher) = self.watchers.get_mut(&id) else { return };
         watcher.compacted = true;
         self.hub.remove(&watcher.range, watcher.filters, &self.queue, id);
         self.forget(id);
-        self.answers.push_back(WatchAnswer { watch_id: id, canceled: true, compact_revision: compacted, ..WatchAnswer::default() });
+        let cancel_reason = if next == 0 { crate::error::ApplyError::Compacted.to_string() } else { String::new() };
+        self.answers.push_back(WatchAnswer {
+            watch_id: id,
+            canceled: true,
+            compact_revision: compacted,
+            cancel_reason,
+            ..WatchAnswer::default()
+        });
     }
 
     fn forget(&self, id: i64) {
@@ -410,7 +417,7 @@ impl Session {
         behind.retain(|&id, next| {
             let gone = *next < compacted;
             if gone {
-                self.end_compacted(id, compacted);
+                self.end_compacted(id, *next, compacted);
             }
             !gone
         });
@@ -490,7 +497,7 @@ impl Session {
                 continue;
             }
             if next < compacted {
-                self.end_compacted(id, compacted);
+                self.end_compacted(id, next, compacted);
             } else if let Some(history) = histories.get(group) {
                 done.push((id, next, history));
             }
