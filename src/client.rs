@@ -391,8 +391,8 @@ impl Client {
     /// Executes one of two lists of operations, depending on comparisons, as one atomic transaction.
     ///
     /// # Errors
-    /// As [`put`](Self::put): if the outcome is unknown, either all or none of the operations were executed. After any other error, no
-    /// operation was executed.
+    /// As [`put`](Self::put): if the outcome is unknown, either all or none of the operations were executed. That includes `NoSpace`
+    /// from etcd. After any other error, no operation was executed.
     pub async fn txn(&self, request: TxnRequest) -> Result<TxnResponse> {
         // A transaction that only reads may succeed on a read-only store.
         let is_read_only = crate::mvcc::txn::is_read_only(&request);

@@ -102,6 +102,7 @@ struct Shared {
     error: Mutex<Option<Error>>,
     /// Whether a proxy serves the mirror, and the store may have users.
     checks_access: bool,
+    check_requested: Notify,
 }
 
 #[derive(Clone)]
@@ -181,6 +182,7 @@ impl Mirror {
             refresh: Notify::new(),
             error: Mutex::default(),
             checks_access,
+            check_requested: Notify::new(),
         };
         Ok(Mirror { shared: Arc::new(shared), namespace, follower: Arc::default() })
     }
@@ -377,7 +379,7 @@ impl Mirror {
         serde_json::json!({
             "source": kind,
             "revision": self.revision().ok(),
-            "servedRevision": self.copy().map(|copy| copy.public_revision(&self.shared)).filter(|public| *public > 0),
+            "servedRevision": self.shared.copy().map(|copy| copy.public_revision(&self.shared)).filter(|public| *public > 0),
             "confirmedAt": self.shared.confirmed().map(crate::status::unix_ms),
             "fetches": self.shared.fetches.load(Ordering::Relaxed),
             "bytes": bytes,

@@ -241,6 +241,8 @@ impl RemoteBackend {
                             continue;
                         }
                         match err {
+                            // Such a node has already waited for the store.
+                            Error::Unavailable(ref reason) if reason.starts_with(super::READ_ONLY) => return Err(err),
                             // The attempt timed out: the previous attempt's error is more informative.
                             Error::Timeout if kind.is_idempotent => last_error.take().unwrap_or(Error::Timeout),
                             err => err,

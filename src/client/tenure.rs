@@ -148,7 +148,8 @@ impl Keeper {
     fn start(client: &Client, ttl: i64, claim: Claim) -> Keeper {
         let ((state, receiver), (result, closed), stop) = (watch::channel(None), oneshot::channel(), CancellationToken::new());
         let keeper = Keeper { state: receiver, stop: stop.clone().drop_guard(), closed };
-        let mut task = KeeperTask { client: client.clone(), ttl, claim, state, stop, session: None, backoff: Backoff::new() };
+        let mut task =
+            KeeperTask { client: client.clone(), ttl, claim, state, stop, session: None, held_with: None, backoff: Backoff::new() };
         let run = async move {
             task.stop.clone().run_until_cancelled(task.run()).await;
             if let Some(session) = task.session {
@@ -177,6 +178,8 @@ struct KeeperTask {
     state: watch::Sender<State>,
     stop: CancellationToken,
     session: Option<Session>,
+    /// The lease of the last tenure.
+    held_with: Option<i64>,
     backoff: Backoff,
 }
 
@@ -210,6 +213,11 @@ impl KeeperTask {
         self.session = Some(session.clone());
         let (_leadership, revision, began_at, is_held) = match &self.claim {
             Claim::Key(put) => {
+                if let Some(held_with) = self.held_with {
+                    // Taking the key back from another session would start a fight over it.
+                    let is_taken = |kv: &KeyValue| ![0, held_with, session.lease()].contains(&kv.lease);
+                    session.unless_lost(self.wait_while(&session, &put.key, is_taken)).await??;
+                }
                 let response = session.retry(|| self.client.put_with(put.clone().with_lease(session.lease()))).await?;
                 let revision = revision_of(&response.header);
                 (None, revision, revision, Compare::lease_is(&put.key, session.lease()))
@@ -222,15 +230,11 @@ impl KeeperTask {
             }
         };
         let tenure = Tenure { session, revision, began_at, is_held, ended: self.stop.child_token() };
-        let end = tenure.ended.clone().drop_guard();
-        self.backoff = Backoff::new();
+        let _end = tenure.ended.clone().drop_guard();
+        (self.backoff, self.held_with) = (Backoff::new(), Some(tenure.session.lease()));
         self.state.send_replace(Some(Ok(tenure.clone())));
         let (session, key) = (&tenure.session, &tenure.is_held.key);
-        let is_own = |kv: &KeyValue| kv.lease == session.lease();
-        session.unless_lost(self.wait_while(session, key, is_own)).await??;
-        drop(end);
-        // Taking the key back from another session would start a fight over it.
-        session.unless_lost(self.wait_while(session, key, |kv| kv.lease != 0 && !is_own(kv))).await?
+        session.unless_lost(self.wait_while(session, key, |kv| kv.lease == session.lease())).await?
     }
 
     /// Returns when a key was deleted, or no longer satisfies a condition.

@@ -84,7 +84,8 @@ impl Client {
     ///
     /// # Errors
     /// The error of `body`; `ConditionFailed`; otherwise as [`txn`](Self::txn). The outcome is unknown only if the store stays out of reach
-    /// for 20 s after the commit, if history is compacted meanwhile, or if the user may not read and write that prefix.
+    /// for 20 s after the commit, if history is compacted meanwhile, if the store is full, or if the user may not read and write
+    /// that prefix.
     pub async fn transact<T, F>(&self, mut body: impl FnMut(Transaction) -> F) -> Result<Committed<T>>
     where
         F: Future<Output = Result<T>>,

@@ -67,6 +67,11 @@ async fn endpoint_hides_the_mirror_once_the_store_has_users() {
     let mut plain = KvClient::new(channel(&endpoint).await);
     within(node.availability().wait_for(|now| now.access == Access::ReadOnly)).await.unwrap();
     assert_eq!(plain.range(RangeRequest::prefix("a/").with_serializable(true)).await.unwrap_err().code(), tonic::Code::Unavailable);
+    // Its timeout is beyond the test's, so a client that retried would not return.
+    let caller = Client::remote(endpoint, RemoteOptions::default().with_request_timeout(2 * TIMEOUT)).unwrap();
+    for refused in [within(caller.put("a/1", "")).await.unwrap_err(), within(caller.get("a/1")).await.unwrap_err()] {
+        assert!(refused.kind() == ErrorKind::Unavailable && refused.to_string().contains("read-only"), "{refused}");
+    }
 }
 
 #[tokio::test]
@@ -76,7 +81,7 @@ async fn endpoint_withholds_changes_that_the_store_has_not_shown_to_be_public() 
     let mut node = Node::supervise(config.clone()).await.unwrap();
     within(node.mirror().unwrap().wait_for(put(server.client(), "a/1", "checked").await)).await.unwrap();
     until_answered_locally(&node).await;
-    server.inject(Fault::fail(ApplyError::NotCapable).method("Range").prefix("health").count(1_000_000)).unwrap();
+    server.inject(Fault::fail(ApplyError::NoLeader).method("Range").prefix("quorate-access").count(1_000_000)).unwrap();
     // A check that has passed the fault already could cover the next write.
     let is_checking = async || {
         assert_eq!(read_stale(&remote(std::slice::from_ref(&endpoint)), "a/").await.unwrap(), "a/1=checked");

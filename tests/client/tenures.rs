@@ -43,6 +43,7 @@ async fn earlier_registration_yields_to_a_later_one() {
     let later = client.register("nodes/a", "later", TTL);
     let second = within(later.registered()).await.unwrap();
     within(first.lost()).await;
+    client.lease_revoke(first.session().lease()).await.unwrap();
     later.close().await.unwrap();
     // One revision for the deletion, and none for a fight.
     assert_eq!(within(earlier.registered()).await.unwrap().revision(), second.revision() + 2);

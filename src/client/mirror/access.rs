@@ -7,6 +7,7 @@
 //! # Invariants
 //! - A change is shown only after the store has allowed such a read at that revision or later. Until then callers see an earlier revision.
 //! - While the store does not answer, its last answer applies, also after a restart.
+//! - Checks of one copy never overlap, and no call makes one itself: a caller that stalls must not hold up the others.
 
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -17,7 +18,7 @@ use tokio::time::Instant;
 
 use super::{LocalCopy, Mirror, Shared, Source};
 use crate::client::revision_of;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, Result};
 use crate::proto::etcdserverpb::{RangeRequest, RangeResponse};
 use crate::util::sync::{lock, read};
 
@@ -28,74 +29,93 @@ const VALIDITY: Duration = Duration::from_secs(1);
 const CHECK_PAUSE: Duration = Duration::from_millis(250);
 const IDLE_INTERVAL: Duration = Duration::from_secs(30);
 
-/// How long a call waits for the store's answer.
+/// How long after its start a check is waited for.
 const CALL_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The key that is read. It need not exist.
+const CHECKED_KEY: &str = "quorate-access";
 
 pub(super) struct PublicAccess {
     /// The revision of the last change to the copy. It is set before the change can be read.
     pub changed: AtomicI64,
     last: Mutex<LastCheck>,
-    /// Lets concurrent calls share a check.
-    checking: tokio::sync::Mutex<()>,
 }
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Default)]
 struct LastCheck {
     ended: Option<Instant>,
     /// The last change before the check began.
     changed: i64,
     /// The revision up to which anyone may read; 0 if the store has refused, or has never answered.
     public: i64,
+    /// The start of the next check, if that is in flight.
+    next_began: Option<Instant>,
 }
 
 impl PublicAccess {
     pub fn new(revision: i64, public: i64) -> PublicAccess {
-        let last = Mutex::new(LastCheck { ended: None, changed: 0, public });
-        PublicAccess { changed: AtomicI64::new(revision), last, checking: Default::default() }
+        PublicAccess { changed: AtomicI64::new(revision), last: Mutex::new(LastCheck { public, ..LastCheck::default() }) }
     }
 
+    /// Whether a call has to wait for a check that covers the change at this revision.
     fn is_due(&self, changed: i64) -> bool {
         let last = *lock(&self.last);
-        last.ended.is_none_or(|ended| ended.elapsed() > VALIDITY) || last.public.max(last.changed) < changed
+        let is_outdated = last.ended.is_none_or(|ended| ended.elapsed() > VALIDITY) || last.public.max(last.changed) < changed;
+        is_outdated && last.next_began.is_none_or(|began| began.elapsed() < CALL_TIMEOUT)
     }
 
-    /// Asks the store, and returns whether it has refused.
-    async fn check(&self, shared: &Shared, timeout: Option<Duration>) -> bool {
+    /// Asks the store, and returns whether it has refused. Any lasting error counts as a refusal.
+    pub async fn check(&self, shared: &Shared) -> bool {
         let changed = self.changed.load(Ordering::SeqCst);
-        let answer = read_anonymously(shared, 0, timeout).await;
-        let is_refused = answer.as_ref().is_err_and(|err| err.kind() == ErrorKind::PermissionDenied);
+        lock(&self.last).next_began = Some(Instant::now());
+        let answer = read_anonymously(shared, 0).await;
+        let refusal = answer.as_ref().err().filter(|err| is_lasting(err));
         let mut last = lock(&self.last);
-        let public = if is_refused { 0 } else { last.public.max(answer.unwrap_or_default()) };
-        *last = LastCheck { ended: Some(Instant::now()), changed, public };
+        if let Some(err) = refusal.filter(|_| last.public > 0 || last.ended.is_none()) {
+            tracing::info!(error = %err, "the store has refused a read without a login: calls are forwarded, not answered from the mirror");
+        }
+        let public = if refusal.is_some() { 0 } else { last.public.max(*answer.as_ref().unwrap_or(&0)) };
+        *last = LastCheck { ended: Some(Instant::now()), changed, public, next_began: None };
         drop(last);
         shared.updated.send_replace(());
-        is_refused
+        refusal.is_some()
     }
+}
+
+fn is_lasting(err: &Error) -> bool {
+    !err.is_transient() && !matches!(err, Error::Stopped)
 }
 
 /// Makes a read at a revision without credentials, and returns the store's revision.
-async fn read_anonymously(shared: &Shared, revision: i64, timeout: Option<Duration>) -> Result<i64> {
-    let anonymous = shared.client.on_behalf_of(None);
-    let request = RangeRequest::key("health").with_count_only(true).with_serializable(true).with_revision(revision);
-    tokio::select! {
-        response = anonymous.range(request) => Ok(revision_of(&response?.header)),
-        _ = shared.client.sleep(timeout.unwrap_or_default()), if timeout.is_some() => Err(Error::Timeout),
-    }
+async fn read_anonymously(shared: &Shared, revision: i64) -> Result<i64> {
+    let request = RangeRequest::key(CHECKED_KEY).with_count_only(true).with_serializable(true).with_revision(revision);
+    Ok(revision_of(&shared.client.on_behalf_of(None).range(request).await?.header))
 }
 
-/// Keeps the store's answer fresh, for an outage.
-pub(super) async fn keep_checked(shared: &Shared, source: &Source) -> Result<Infallible> {
-    let (Source::Copy(copy), true) = (source, shared.checks_access) else { return std::future::pending().await };
+/// Checks the current copy for calls, and after changes so that the answer is fresh in an outage.
+pub(super) async fn keep_checked(shared: &Shared) -> Result<Infallible> {
+    if !shared.checks_access {
+        return std::future::pending().await;
+    }
     let mut changes = shared.changes.subscribe();
     loop {
-        let is_refused = copy.access.check(shared, None).await;
-        shared.client.sleep(CHECK_PAUSE).await?;
         changes.mark_unchanged();
-        if is_refused || copy.public_revision(shared) >= copy.access.changed.load(Ordering::SeqCst) {
+        let (mut is_refused, mut is_behind) = (false, false);
+        if let Some(copy) = shared.copy() {
+            is_refused = copy.access.check(shared).await;
+            is_behind = copy.public_revision(shared) < copy.access.changed.load(Ordering::SeqCst);
+        }
+        let due = async {
+            shared.client.sleep(CHECK_PAUSE).await?;
             tokio::select! {
-                slept = shared.client.sleep(IDLE_INTERVAL) => slept?,
-                _ = changes.changed(), if !is_refused => {}
+                slept = shared.client.sleep(IDLE_INTERVAL) => slept,
+                _ = changes.changed(), if !is_refused => Ok(()),
+                () = std::future::ready(()), if !is_refused && is_behind => Ok(()),
             }
+        };
+        tokio::select! {
+            due = due => due?,
+            () = shared.check_requested.notified() => {}
         }
     }
 }
@@ -116,36 +136,39 @@ impl LocalCopy {
 
     /// The newest revision that a call may see, which also reads the revision `past` unless that is 0; `None` if the store has to answer it.
     pub async fn admit(&self, shared: &Shared, past: i64, is_store_lost: bool) -> Option<i64> {
-        let (access, public) = (&self.access, Some(self.public_revision(shared)).filter(|public| *public > 0)?);
-        if is_store_lost {
-            return Some(public);
-        }
-        let changed = access.changed.load(Ordering::SeqCst);
-        if shared.checks_access && access.is_due(changed) {
-            let _checking = access.checking.lock().await;
-            if access.is_due(changed) {
-                access.check(shared, Some(CALL_TIMEOUT)).await;
-            }
-        }
-        // The copy's history outlives the store's compactions.
-        if (1..self.replica.store().revision()).contains(&past)
-            && read_anonymously(shared, past, Some(CALL_TIMEOUT)).await.is_err_and(|err| !err.is_transient())
-        {
+        if self.public_revision(shared) == 0 {
             return None;
         }
-        Some(self.public_revision(shared)).filter(|public| *public > 0)
+        let (changed, mut updated) = (self.access.changed.load(Ordering::SeqCst), shared.updated.subscribe());
+        let is_refused = async {
+            if shared.checks_access && self.access.is_due(changed) {
+                shared.check_requested.notify_one();
+                while self.access.is_due(changed) && !self.retired.is_cancelled() && updated.changed().await.is_ok() {}
+            }
+            // The copy's history outlives the store's compactions.
+            (1..self.replica.store().revision()).contains(&past) && read_anonymously(shared, past).await.is_err_and(|err| is_lasting(&err))
+        };
+        let is_refused = !is_store_lost
+            && tokio::select! {
+                biased;
+                is_refused = is_refused => is_refused,
+                _ = shared.client.sleep(CALL_TIMEOUT) => false,
+            };
+        Some(self.public_revision(shared)).filter(|public| *public > 0 && !is_refused)
+    }
+}
+
+impl Shared {
+    /// The copy, if a proxy can answer from one. A member's store is never shown: its server does that.
+    pub(super) fn copy(&self) -> Option<Arc<LocalCopy>> {
+        if let Source::Copy(copy) = &*read(&self.source) { Some(copy.clone()) } else { None }
     }
 }
 
 impl Mirror {
-    /// The copy, if a proxy can answer from one. A member's store is never shown: its server does that.
-    pub(super) fn copy(&self) -> Option<Arc<LocalCopy>> {
-        if let Source::Copy(copy) = &*read(&self.shared.source) { Some(copy.clone()) } else { None }
-    }
-
     /// As [`answer`](Self::answer), for any caller of a proxy.
     pub(in crate::client) async fn answer_publicly(&self, request: &RangeRequest, is_store_lost: bool) -> Option<RangeResponse> {
-        let copy = self.copy().filter(|_| self.can_answer(request))?;
+        let copy = self.shared.copy().filter(|_| self.can_answer(request))?;
         let public = copy.admit(&self.shared, request.revision, is_store_lost).await.filter(|public| request.revision <= *public)?;
         let pin = copy.replica.store().pin(if request.revision > 0 { request.revision } else { public }).ok()?;
         self.answer_at(pin, public, request).await

@@ -45,11 +45,18 @@ const TOO_LARGE_PAUSE: Duration = Duration::from_secs(30);
 
 /// Updates the mirror until its client has stopped.
 pub(super) async fn run(shared: Arc<Shared>) {
+    tokio::select! {
+        () = keep_following(&shared) => {}
+        _ = keep_checked(&shared) => {}
+    }
+}
+
+async fn keep_following(shared: &Shared) {
     let mut backoff = Backoff::new();
     loop {
         let (member, began) = (shared.client.own_member(), Instant::now());
         let outcome = tokio::select! {
-            outcome = follow(&shared, member.clone()) => outcome,
+            outcome = follow(shared, member.clone()) => outcome,
             () = shared.client.own_member_changed(member.as_ref()) => continue,
         };
         if began.elapsed() > CONFIRM_INTERVAL {
@@ -76,7 +83,11 @@ async fn follow(shared: &Shared, member: Option<Arc<Member>>) -> Result<()> {
             let before = shared.revision_of(&read(&shared.source));
             let (replica, seen) = fetch(shared).await?;
             let is_restored = replica.store().revision() < before;
-            let source = Source::Copy(LocalCopy::new(replica, 0));
+            let copy = LocalCopy::new(replica, 0);
+            if shared.checks_access {
+                copy.access.check(shared).await;
+            }
+            let source = Source::Copy(copy);
             if is_restored {
                 tracing::warn!(before, now = shared.revision_of(&source), "the store was restored: the mirror returns to its revision");
                 shared.install(source.clone(), true);
@@ -96,7 +107,6 @@ async fn follow(shared: &Shared, member: Option<Arc<Member>>) -> Result<()> {
     tokio::select! {
         outcome = follower.run() => outcome,
         Err(err) = tidy(shared, &source) => Err(err),
-        Err(err) = keep_checked(shared, &source) => Err(err),
     }
 }
 

@@ -153,7 +153,17 @@ impl Saver {
                 return Ok(());
             }
         }
-        let file = MirrorFile::create(&self.dir, self.origin(), &pin, stamp)?;
+        // A proxy shows the public revision, so the file has to begin no later.
+        let earlier = (1..stamp.revision).contains(&stamp.public).then(|| copy.replica.store().pin(stamp.public).ok()).flatten();
+        let file = match earlier {
+            None => MirrorFile::create(&self.dir, self.origin(), &pin, stamp)?,
+            Some(earlier) => {
+                let (first, mut changes) = (Stamp { revision: stamp.public, confirmed: 0, ..stamp }, Vec::new());
+                earlier.changes_upto(stamp.revision, |change| changes.push(change))?;
+                let mut file = MirrorFile::create(&self.dir, self.origin(), &earlier, first)?;
+                file.append(changes, stamp).map(|()| file)?
+            }
+        };
         *saved = Some(Saved { copy: Arc::downgrade(&copy), stamp, file: Some(file) });
         Ok(())
     }

@@ -47,21 +47,22 @@ struct LocalWatch {
 impl MirrorWatch {
     /// Creates a watch whose keys include the namespace; `None` if the store has to be asked.
     pub async fn new(mirror: &Mirror, client: Client, request: &WatchCreateRequest) -> Option<MirrorWatch> {
-        let copy = mirror.copy().filter(|_| mirror.covers(&first_key(&request.key), &request.range_end))?;
+        let copy = mirror.shared.copy().filter(|_| mirror.covers(&first_key(&request.key), &request.range_end))?;
         // A listing has no deletions, so its own revision cannot be watched.
         let has_history = request.start_revision == 0 || request.start_revision > copy.replica.store().revisions().1;
         if !has_history || copy.invalidated.is_cancelled() {
             return None;
         }
-        copy.admit(&mirror.shared, request.start_revision, client.is_store_lost()).await?;
+        // Reads see this revision too, so a caller that watches and then lists misses nothing.
+        let public = copy.admit(&mirror.shared, request.start_revision, client.is_store_lost()).await?;
+        let start = if request.start_revision == 0 { public + 1 } else { request.start_revision };
         let mut session = copy.replica.watch();
-        session.create(&WatchCreateRequest { watch_id: 0, fragment: false, ..request.clone() });
+        session.create(&WatchCreateRequest { start_revision: start, watch_id: 0, fragment: false, ..request.clone() });
         let Poll::Ready(Ok(created)) = session.poll_next(&mut Context::from_waker(Waker::noop())) else { return None };
-        let start = if request.start_revision == 0 { created.revision + 1 } else { request.start_revision };
         let (mirror, request, mut seen) = (mirror.clone(), request.clone().with_start_revision(start), SeenHistory::default());
-        seen.record_start(start, created.revision);
+        seen.record_start(start, public);
         let state = State::Local(Box::new(LocalWatch { copy, session, held: None }));
-        (!created.canceled).then_some(MirrorWatch { mirror, state, start, created_at: created.revision, request, seen, client })
+        (!created.canceled).then_some(MirrorWatch { mirror, state, start, created_at: public, request, seen, client })
     }
 
     pub async fn next(&mut self) -> Result<Option<WatchMessage>> {
