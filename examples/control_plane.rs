@@ -1,17 +1,21 @@
 //! A small control plane of a storage platform. Every node runs the same program.
 //!
-//! Each node registers itself, and one is elected to place volumes on nodes. While the store is out of reach the volumes stay readable, also
-//! after a restart. The node is configured by the variables of `quorate embed`:
+//! Each node registers itself, and one is elected to place volumes on nodes. While the store is out of reach the volumes stay readable,
+//! also after a restart. The node is configured by the variables of `quorate embed`:
 //!
 //! ```text
 //! JOIN=127.0.0.1 KV_DATA_DIR=node-data cargo run --example control_plane
+//! JOIN=127.0.0.1 ADVERTISE_IP=127.0.0.2 HOSTNAME=n2 KV_DATA_DIR=n2-data cargo run --example control_plane    # a second node
 //! ```
+//!
+//! It sets the mirror's prefixes itself. Besides quorate and tokio it needs serde, serde_json, tracing and tracing-subscriber.
 //!
 //! It reads one command per line, and answers each with a line of JSON: `create NAME GIB`, `grow NAME`, `delete NAME`, `view`, `leader`,
 //! and the client's own `put KEY VALUE`, `get KEY`, `stale-get KEY`, `list PREFIX` and `list-watch PREFIX`.
 
 use std::collections::BTreeMap;
 use std::error::Error;
+use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use quorate::client::{Candidacy, ListUpdate, Mirror, Records, Registration, Tenure};
@@ -114,7 +118,7 @@ impl ControlPlane {
             ["stale-get", key] => json!(client.range(RangeRequest::key(key).with_serializable(true)).await?.count),
             ["list", prefix] => json!(client.prefix(prefix).count().await?),
             ["list-watch", prefix] => json!(matches!(client.prefix(prefix).list_then_watch().next().await?, ListUpdate::Snapshot(_))),
-            _ => return Err("no such command".into()),
+            _ => return Err("no such command; try view, leader, create NAME GIB, grow NAME or delete NAME".into()),
         })
     }
 
@@ -144,8 +148,12 @@ impl ControlPlane {
 }
 
 #[tokio::main(flavor = "current_thread")]
-async fn main() -> Result<(), Box<dyn Error>> {
+async fn main() -> ExitCode {
     tracing_subscriber::fmt().with_max_level(tracing::Level::WARN).with_writer(std::io::stderr).init();
+    run().await.inspect_err(|error| eprintln!("error: {error}")).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
+}
+
+async fn run() -> Result<(), Box<dyn Error>> {
     let plane = ControlPlane::start(EmbedConfig::from_env()?).await?;
     let ended = tokio::select! {
         () = plane.serve() => Ok(()),

@@ -361,12 +361,20 @@ impl Client {
             return gate.read(self.backend.range(request)).await;
         }
         // Only the node's own client is routed: those of other callers have permissions of their own.
-        if let Some(mirror) = gate.mirror.get().filter(|_| gate.refuses_reads() && matches!(self.backend, ClientBackend::Routed(_)))
-            && let Some(response) = mirror.answer(&request).await
-        {
-            return Ok(response);
+        let Some(mirror) = gate.mirror.get().filter(|_| matches!(self.backend, ClientBackend::Routed(_))) else {
+            return self.backend.range(request).await;
+        };
+        let mirrored = async {
+            if !gate.refuses_reads() {
+                self.sleep(gate::MIRROR_DELAY).await.ok()?;
+            }
+            mirror.answer(&request).await
+        };
+        tokio::select! {
+            biased;
+            Some(response) = mirrored => Ok(response),
+            response = self.backend.range(request.clone()) => response,
         }
-        self.backend.range(request).await
     }
 
     /// Deletes a key, and returns whether it existed.

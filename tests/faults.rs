@@ -3,11 +3,11 @@
 //! a disk that stalls longer than the election timeout, a full disk, and a member that is removed, wiped and added again. Some of the keys
 //! are attached to leases.
 //!
-//! After each round all faults are healed, and the clients' records are checked (see `checkers/mod.rs`): are they linearizable; is nothing lost,
-//! invented or duplicated; did watchers get every event once and in order; are members consistent with their own earlier responses, and with
-//! each other; does replaying a member's log give the same events as the watches; did leases last as long as promised, and not much longer; did
-//! mirrors equal the store at every revision that they reported. And the cluster must make progress: each member has to accept a write and
-//! to serve a read.
+//! After each round all faults are healed, and the clients' records are checked (see `checkers/mod.rs`): are they linearizable; is nothing
+//! lost, invented or duplicated; did watchers get every event once and in order; are members consistent with their own earlier responses,
+//! and with each other; does replaying a member's log give the same events as the watches; did leases last as long as promised, and not
+//! much longer; did mirrors equal the store at every revision that they reported. And the cluster must make progress: each member has to
+//! accept a write and to serve a read.
 //!
 //! Disk faults need root, because each member has a file system on a loop device. Without root these faults are left out; the test prints
 //! `skipped: ...`, and fails when `CI` is `true`.

@@ -1,6 +1,7 @@
 //! Fails the calls of a node's client at once while the store is known to be out of reach.
 
 use std::sync::OnceLock;
+use std::time::Duration;
 
 use tokio::sync::watch;
 
@@ -10,12 +11,15 @@ use crate::error::{Error, Result};
 /// The start of every refusal.
 pub(crate) const READ_ONLY: &str = "the store is read-only";
 
+/// How long a serializable read waits for a server before the mirror answers it.
+pub(super) const MIRROR_DELAY: Duration = Duration::from_millis(500);
+
 /// The reasons for refusing calls; `None` admits them.
 #[derive(Debug, Default)]
 pub(crate) struct Gate {
     writes: watch::Sender<Option<String>>,
     linearizable_reads: watch::Sender<Option<String>>,
-    /// Answers serializable reads while linearizable ones are refused.
+    /// Answers serializable reads while linearizable ones are refused, or no server answers in time.
     pub mirror: OnceLock<Mirror>,
 }
 
@@ -54,7 +58,7 @@ impl Gate {
         }
         let reason = self.linearizable_reads.borrow().clone().unwrap_or_default();
         let hint = match self.mirror.get() {
-            Some(_) => "read the mirror instead, with Node::mirror or a serializable read",
+            Some(_) => "read the mirror instead, with Node::mirror or a serializable read (etcdctl: --consistency=s)",
             None => "set KV_MIRROR to keep a mirror of the keys readable on this node",
         };
         refuse(format!("{reason}; linearizable reads need a quorum: {hint}")).await

@@ -368,6 +368,13 @@ impl Mirror {
         Some(RangeResponse { header: self.shared.client.header(revision), ..response })
     }
 
+    /// The error that keeps the mirror from being updated, if it needs an operator.
+    pub(crate) fn failure(&self) -> Option<Error> {
+        self.shared
+            .error()
+            .filter(|err| !err.is_transient() && !matches!(err.kind(), ErrorKind::Compacted) && !matches!(err, Error::Stopped))
+    }
+
     /// The state, for a health page.
     pub(crate) fn to_json(&self) -> serde_json::Value {
         let source = read(&self.shared.source).clone();

@@ -64,8 +64,8 @@ impl Tenure {
     }
 }
 
-/// A key that exists while this value does and the store can be reached. Created by [`Client::register`]. Dropping it deletes the key in the
-/// background, on a best-effort basis.
+/// A key that exists while this value does and the store can be reached. Created by [`Client::register`]. Dropping it deletes the key in
+/// the background, on a best-effort basis.
 #[derive(Debug)]
 pub struct Registration(Keeper);
 

@@ -48,8 +48,8 @@ pub enum Access {
     /// A probe failed recently. Requests may take longer, or fail and succeed on retry.
     Degraded,
     /// Writes through [`Node::client`](super::Node::client) fail immediately: with [`Unavailable`](crate::ErrorKind::Unavailable) if no
-    /// quorum responds, in which case nothing was done, or with the servers' own error. Without a quorum linearizable reads fail immediately
-    /// too. The [mirror](super::Node::mirror) can be read, and other serializable reads work if [`Availability::kv`] is true.
+    /// quorum responds, in which case nothing was done, or with the servers' own error. Without a quorum linearizable reads fail
+    /// immediately too. The [mirror](super::Node::mirror) can be read, and other serializable reads work if [`Availability::kv`] is true.
     ReadOnly,
 }
 

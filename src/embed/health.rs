@@ -177,13 +177,14 @@ impl Report {
 
     /// The node's additions to the status page.
     pub fn notes(&self) -> NodeNotes {
-        let NodeFacts { cluster, node, backend_switch, server_failure, .. } = self.facts();
+        let NodeFacts { cluster, node, backend_switch, server_failure, mirror, .. } = self.facts();
         let node = node.upgrade();
         let older = node.as_ref().and_then(|node| node.record.get(|record| record.read_only_reason()));
         let warnings = [
             older.map(NodeWarning::OlderCluster),
             backend_switch.map(NodeWarning::BackendSwitched),
             server_failure.map(NodeWarning::ServerFailed),
+            mirror.and_then(|mirror| mirror.failure()).map(|err| NodeWarning::MirrorFailed(err.to_string())),
         ];
         let reports = node.iter().flat_map(|node| node.server_reports());
         NodeNotes {

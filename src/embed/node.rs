@@ -166,7 +166,7 @@ impl Node {
     /// | `route` | `local` while the [client](Self::client) uses the server in this process, otherwise `remote` |
     /// | `mirror` | null without one: its `source` (`copy`, `server` or `none`), `revision`, `confirmedAt` in milliseconds since 1970, `fetches` of all keys, `bytes`, `maxBytes`, and the `error` that keeps it from being updated |
     /// | `certificateExpiresAt` | in milliseconds since 1970, for a certificate from the cluster's own CA |
-    /// | `warnings` | each with `id` and `message`: `older-cluster`, `backend-switched`, `server-failed` |
+    /// | `warnings` | each with `id` and `message`: `older-cluster`, `backend-switched`, `server-failed`, `mirror-failed` |
     /// | `promoted` | whether this client is a server from its next start on; formerly `enlisted` |
     /// | `bootstrap` | before there is a cluster: which nodes are missing, and why; formerly `founding` |
     /// | `servers` | as [`peers`](Self::peers) |

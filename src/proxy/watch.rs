@@ -1,8 +1,8 @@
 //! A proxy's Watch service. Each watch of a stream is a [`Watcher`] of its own, on the mirror or on the store.
 //!
 //! # Invariants
-//! - Creations are answered in the order of their requests, because clients match them by that order. So no request is read while a creation
-//!   waits for the store.
+//! - Creations are answered in the order of their requests, because clients match them by that order. So no request is read while a
+//!   creation waits for the store.
 //! - A progress response for the stream follows all events up to its revision, and no event beyond it. Clients resume from that revision.
 
 use std::collections::{BTreeMap, VecDeque};

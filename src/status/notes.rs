@@ -27,6 +27,7 @@ pub(crate) enum NodeWarning {
     BackendSwitched(String),
     /// A supervised node goes on without its server.
     ServerFailed(String),
+    MirrorFailed(String),
 }
 
 impl NodeWarning {
@@ -36,6 +37,7 @@ impl NodeWarning {
             NodeWarning::OlderCluster(text) => ("older-cluster", text),
             NodeWarning::BackendSwitched(text) => ("backend-switched", text),
             NodeWarning::ServerFailed(text) => ("server-failed", text),
+            NodeWarning::MirrorFailed(text) => ("mirror-failed", text),
         }
     }
 }

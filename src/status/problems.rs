@@ -58,6 +58,10 @@ fn node_problem(found: &NodeWarning) -> Problem {
         NodeWarning::BackendSwitched(_) => {
             warning(id, "The backend was switched", detail, "Migrate the keys, or switch `KV_BACKEND` back.")
         }
+        NodeWarning::MirrorFailed(_) => {
+            let action = "Raise `KV_MIRROR_MAX_BYTES`, narrow `KV_MIRROR`, or let the node's user read these prefixes.";
+            warning(id, "This node's mirror is not updated", detail, action)
+        }
         NodeWarning::ServerFailed(_) => {
             let action = "The node uses the other servers, and retries. Remove the cause, or run `quorate node replace`.";
             warning(id, "This node's server does not run", detail, action)

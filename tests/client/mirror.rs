@@ -105,8 +105,10 @@ async fn restarted_node_reads_its_mirror_without_servers() {
     let read = nodes.node(1).unwrap().mirror().unwrap().list("volumes/").unwrap();
     assert!(text(&read.value) == "volumes/a=1" && read.revision >= written && read.confirmed.is_some(), "{read:?}");
 
-    // A read in flight fails too, when the node becomes read-only.
+    // The node does not know yet that it is read-only.
     let client = nodes.node(1).unwrap().client();
+    assert_eq!(crate::endpoint::read_stale(client, "volumes/").await.unwrap(), "volumes/a=1");
+    // A read in flight fails too, when the node becomes read-only.
     let refused = eventually("the node is read-only", TIMEOUT, async || match client.get("volumes/a").await.unwrap_err().to_string() {
         error if error.contains("read-only") => Ok(error),
         error => Err(error),
@@ -124,4 +126,13 @@ async fn restarted_node_reads_its_mirror_without_servers() {
     assert_eq!(mirror.get("volumes/a").unwrap_err().kind(), ErrorKind::Unavailable);
     nodes.restore_quorum().await.unwrap();
     until_mirrored(&mirror, "volumes/", "volumes/a=1").await;
+}
+
+#[tokio::test]
+async fn node_warns_of_a_mirror_beyond_its_limit() {
+    let nodes = TestNodes::start_with(2, |_, config| (config.mirror, config.mirror_max_bytes) = (vec!["a/".into()], 50)).await.unwrap();
+    let node = nodes.node(1).unwrap();
+    put(node.client(), "a/1", "1").await;
+    let warns = async || Some(node.health_json()["warnings"][0]["id"].clone()).filter(|id| id == "mirror-failed").ok_or("it does not");
+    eventually("the node warns", TIMEOUT, warns).await;
 }

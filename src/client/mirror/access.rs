@@ -1,8 +1,8 @@
 //! Decides how much of its mirror a proxy may show to callers.
 //!
 //! The mirror was fetched with the proxy's own credentials, and only the store knows a caller's permissions. So it is shown only while the
-//! store has no authentication, which a read without credentials finds out. Otherwise every call is forwarded. The servers of embedded nodes
-//! cannot enable authentication, so their mirrors need no such checks.
+//! store has no authentication, which a read without credentials finds out. Otherwise every call is forwarded. The servers of embedded
+//! nodes cannot enable authentication, so their mirrors need no such checks.
 //!
 //! # Invariants
 //! - A change is shown only after the store has allowed such a read at that revision or later. Until then callers see an earlier revision.
@@ -134,7 +134,8 @@ impl LocalCopy {
         last.public.min(newest)
     }
 
-    /// The newest revision that a call may see, which also reads the revision `past` unless that is 0; `None` if the store has to answer it.
+    /// The newest revision that a call may see, which also reads the revision `past` unless that is 0; `None` if the store has to answer
+    /// it.
     pub async fn admit(&self, shared: &Shared, past: i64, is_store_lost: bool) -> Option<i64> {
         if self.public_revision(shared) == 0 {
             return None;

@@ -104,6 +104,7 @@ pub(super) fn load(dir: &Path, origin: &[u8]) -> Result<Option<(Replica, Stamp)>
     let (mut pairs, mut loaded, mut is_first) = (Vec::new(), None::<(Replica, Stamp)>, true);
     while let Some(frame) = Frame::read(&mut rest).map_err(|what| damaged(&rest, what))? {
         if std::mem::take(&mut is_first) && frame.origin != origin {
+            tracing::warn!(path = %path.display(), "discarded the mirror on disk: it belongs to another store, or to other prefixes");
             return Ok(None);
         }
         for pair in frame.pairs {
@@ -121,6 +122,9 @@ pub(super) fn load(dir: &Path, origin: &[u8]) -> Result<Option<(Replica, Stamp)>
             }
         };
         loaded = Some((replica, stamp));
+    }
+    if let Some((_, stamp)) = loaded.as_ref().filter(|_| !rest.is_empty()) {
+        tracing::warn!(path = %path.display(), revision = stamp.revision, "ignored the torn or damaged end of the mirror on disk");
     }
     loaded.map(Some).ok_or_else(|| damaged(&rest, "the listing is incomplete".into()))
 }

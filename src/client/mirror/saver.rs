@@ -63,6 +63,10 @@ impl MirrorSaver {
     /// `Io` or `Locked` for the directory.
     pub async fn open(mirror: &Mirror, dir: PathBuf, store: String) -> Result<MirrorSaver> {
         let shared = mirror.shared.clone();
+        tracing::info!(prefixes = ?shared.prefixes, "mirroring the keys with these prefixes");
+        for prefix in shared.prefixes.iter().filter(|prefix| prefix.ends_with(b"*") || [&b"true"[..], b"false"].contains(&&prefix[..])) {
+            tracing::warn!(?prefix, "a mirror's prefix is taken literally; `all` stands for all keys");
+        }
         let saver = blocking(move || {
             let saver = Saver { shared, _lock: lock_dir(&dir)?, dir, store: Mutex::new(store), saved: Mutex::default() };
             if let Err(err) = saver.load() {

@@ -1,7 +1,7 @@
 //! Slows the polls of healthy clients in a large cluster, so that the servers' load hardly grows with the number of nodes.
 //!
-//! Servers report how many nodes they know. A client derives a *slowdown* from that, stretches its intervals by it, and stays connected only
-//! to the servers that it uses:
+//! Servers report how many nodes they know. A client derives a *slowdown* from that, stretches its intervals by it, and stays connected
+//! only to the servers that it uses:
 //!
 //! | interval | up to 32 nodes | 500 nodes |
 //! |---|---|---|
