@@ -259,11 +259,17 @@ impl Member {
     /// may not have started yet; its requests wait for a quorum instead. A joining member does not wait either, because the leader contacts
     /// it.
     pub async fn ready(&self) -> Result<()> {
+        let mut metrics = self.ctx.raft.metrics();
         while !(self.leadership.is_sole_voter() || self.leadership.has_peers() || self.identity.joined) {
             if let Health::Failed(err) = &*self.ctx.health.borrow() {
                 return Err(err.clone());
             }
-            self.ctx.pause(READY_POLL_INTERVAL).await?;
+            tokio::select! {
+                biased;
+                paused = self.ctx.pause(READY_POLL_INTERVAL) => paused?,
+                // The leadership is updated from the same metrics, by another task.
+                Ok(()) = metrics.changed() => tokio::task::yield_now().await,
+            }
         }
         Ok(())
     }
