@@ -30,7 +30,7 @@ const TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Long enough for every node to learn the cluster's size, and for one of each poll to be measured.
 const SETTLE: Duration = Duration::from_secs(30);
-const MEASURED: Duration = Duration::from_secs(64);
+const MEASURED: Duration = Duration::from_secs(160);
 
 /// Three servers. Every node has a loopback address of its own.
 struct Servers {

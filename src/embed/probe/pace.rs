@@ -8,7 +8,7 @@
 //! | probe of the store | 0.5 s | 5 s |
 //! | poll of the followed server | 2 s | 10 s |
 //! | poll of any other address | 10 s | 160 s |
-//! | latency of each server | 2 s | 64 s |
+//! | latency of each server | 2 s | 160 s |
 //!
 //! Such clients also make their polls at common [instants](crate::util::timetable::POLL_SLOT).
 //!

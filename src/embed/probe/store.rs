@@ -36,6 +36,9 @@ use crate::util::sync::lock;
 /// How often the latency of each server is measured.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(2);
 
+/// The same for the clients of a large cluster, before it is stretched. They connect anew for each measurement.
+const SPARSE_MEASURE_INTERVAL: Duration = Duration::from_secs(10);
+
 /// How often the state is updated while a probe is in flight.
 const UPDATE_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -190,7 +193,7 @@ impl StoreProber {
                 }
                 tick = measurements.tick(), if measurement.is_terminated() => {
                     slowdown.inspect(|slowdown| slowdown.align(&mut measurements));
-                    if slowdown.zip(measured_at).is_none_or(|(slowdown, at)| tick - at >= slowdown.stretch(2 * MEASURE_INTERVAL)) {
+                    if slowdown.zip(measured_at).is_none_or(|(slowdown, at)| tick - at >= slowdown.stretch(SPARSE_MEASURE_INTERVAL)) {
                         measured_at = Some(tick);
                         measurement.set(self.measure().fuse());
                     }
