@@ -370,9 +370,7 @@ impl Mirror {
 
     /// The error that keeps the mirror from being updated, if it needs an operator.
     pub(crate) fn failure(&self) -> Option<Error> {
-        self.shared
-            .error()
-            .filter(|err| !err.is_transient() && !matches!(err.kind(), ErrorKind::Compacted) && !matches!(err, Error::Stopped))
+        self.shared.error().filter(|err| is_lasting(err) && err.kind() != ErrorKind::Compacted)
     }
 
     /// The state, for a health page.
@@ -440,6 +438,11 @@ fn scan(pin: &Pin, request: &RangeRequest) -> Result<RangeResponse> {
     let result = RangeScan::new(request, pin.at(), usize::MAX).run(pin)?;
     let kvs = result.hits.into_iter().map(|hit| hit.fetch(Some(pin), request.keys_only)).collect::<Result<_>>()?;
     Ok(RangeResponse { header: None, kvs, more: result.more, count: result.count })
+}
+
+/// Whether the store would answer the same request with this error again.
+fn is_lasting(err: &Error) -> bool {
+    !err.is_transient() && !matches!(err, Error::Stopped)
 }
 
 fn not_mirrored(key: &[u8]) -> Error {

@@ -34,6 +34,7 @@ use crate::storage::dir::Identity;
 use crate::storage::history::HistoryOptions;
 use crate::storage::wal::Wal;
 use crate::util::environment;
+use crate::util::timetable::until_multiple;
 
 /// The initial and maximum delay before a request retries the leader.
 pub(super) const LEADER_RETRY: Duration = Duration::from_millis(10);
@@ -333,25 +334,5 @@ impl MemberContext {
             Ok(())
         };
         self.by(deadline, reached).await?
-    }
-}
-
-/// The time from `elapsed` to the next greater multiple of `period`.
-fn until_multiple(elapsed: Duration, period: Duration) -> Duration {
-    let past = elapsed.as_nanos().checked_rem(period.as_nanos()).unwrap_or(0);
-    period.saturating_sub(Duration::from_nanos(u64::try_from(past).unwrap_or(u64::MAX)))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn ticks_of_different_periods_coincide() {
-        let next =
-            |elapsed, period| elapsed + until_multiple(Duration::from_millis(elapsed), Duration::from_millis(period)).as_millis() as u64;
-        assert_eq!([next(901, 100), next(630, 500), next(0, 1000)], [1000; 3]);
-        // The current tick and missed ticks are skipped.
-        assert_eq!([next(1000, 100), next(1750, 100)], [1100, 1800]);
     }
 }

@@ -11,8 +11,13 @@ pub(crate) const POLL_SLOT: Duration = Duration::from_millis(500);
 
 /// The time until the next multiple of [`POLL_SLOT`].
 pub(crate) fn until_poll_slot() -> Duration {
-    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-    POLL_SLOT - Duration::from_nanos((now.as_nanos() % POLL_SLOT.as_nanos()) as u64)
+    until_multiple(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default(), POLL_SLOT)
+}
+
+/// The time from `elapsed` to the next greater multiple of `period`.
+pub(crate) fn until_multiple(elapsed: Duration, period: Duration) -> Duration {
+    let past = elapsed.as_nanos().checked_rem(period.as_nanos()).unwrap_or(0);
+    period.saturating_sub(Duration::from_nanos(u64::try_from(past).unwrap_or(u64::MAX)))
 }
 
 #[derive(Clone, Debug)]
@@ -33,5 +38,19 @@ impl Timetable {
                 SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs((passed + 1).checked_mul(*seconds)?))
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ticks_of_different_periods_coincide() {
+        let next =
+            |elapsed, period| elapsed + until_multiple(Duration::from_millis(elapsed), Duration::from_millis(period)).as_millis() as u64;
+        assert_eq!([next(901, 100), next(630, 500), next(0, 1000)], [1000; 3]);
+        // The current tick and missed ticks are skipped.
+        assert_eq!([next(1000, 100), next(1750, 100)], [1100, 1800]);
     }
 }

@@ -16,9 +16,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{LocalCopy, Mirror, Shared, Source};
+use super::{LocalCopy, Mirror, Shared, Source, is_lasting};
 use crate::client::revision_of;
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::proto::etcdserverpb::{RangeRequest, RangeResponse};
 use crate::util::sync::{lock, read};
 
@@ -80,10 +80,6 @@ impl PublicAccess {
         shared.updated.send_replace(());
         refusal.is_some()
     }
-}
-
-fn is_lasting(err: &Error) -> bool {
-    !err.is_transient() && !matches!(err, Error::Stopped)
 }
 
 /// Makes a read at a revision without credentials, and returns the store's revision.
