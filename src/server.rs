@@ -74,6 +74,7 @@ mod status;
 pub(crate) use listen::bind_all;
 #[cfg(feature = "dns")]
 pub(crate) use srv::service_urls;
+
 /// The number of threads for long reads and backup steps. Further work is queued; no job waits for a client. Password hashing gets
 /// additional threads, because it would otherwise occupy all of these threads while clients log in.
 const BLOCKING_THREADS: usize = 4;

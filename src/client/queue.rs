@@ -342,16 +342,18 @@ impl Client {
     }
 }
 
-/// Waits until a key is deleted at or after revision `from`. Returns false if the watch ends first; the caller then reads the key again.
-async fn wait_deleted(client: &Client, key: Bytes, from: i64) -> Result<bool> {
+/// Waits until a key is deleted at or after revision `from`.
+async fn wait_deleted(client: &Client, key: Bytes, from: i64) -> Result<()> {
     let mut watcher = client.watch(WatchCreateRequest { key, start_revision: from, ..WatchCreateRequest::default() })?;
     while let Some(message) = watcher.next().await? {
         match message {
-            WatchMessage::Events(events) if events.iter().any(|event| event.kind == EventKind::Delete) => return Ok(true),
-            WatchMessage::Events(_) | WatchMessage::Progress { .. } | WatchMessage::Compacted { .. } => {}
+            WatchMessage::Events(events) if events.iter().any(|event| event.kind == EventKind::Delete) => return Ok(()),
+            // The caller reads the queue again.
+            WatchMessage::Compacted { .. } => return Ok(()),
+            WatchMessage::Events(_) | WatchMessage::Progress { .. } => {}
         }
     }
-    Ok(false)
+    Ok(())
 }
 
 #[cfg(test)]

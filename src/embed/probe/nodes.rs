@@ -78,8 +78,7 @@ struct ProbeSchedule {
     frequent: BTreeSet<String>,
     /// The nodes that may replace a dead server.
     candidates: BTreeSet<String>,
-    /// The poll interval for all other addresses, and its limit when it is stretched.
-    interval: Duration,
+    /// The limit of a client's intervals, if it may have to replace a server.
     interval_max: Option<Duration>,
     slowdown: Slowdown,
 }
@@ -93,7 +92,7 @@ impl ProbeSchedule {
             None if self.is_leaderless => SEARCH_INTERVAL,
             _ if self.frequent.contains(url) => SEARCH_INTERVAL,
             _ if self.candidates.contains(url) => CANDIDATE_INTERVAL,
-            _ => slowdown.stretch(self.interval).min(self.interval_max.unwrap_or(Duration::MAX)),
+            _ => slowdown.stretch(INTERVAL).min(self.interval_max.unwrap_or(Duration::MAX)),
         }
     }
 }
@@ -293,24 +292,17 @@ impl NodeProber {
         uptime: Duration,
     ) -> ProbeSchedule {
         if node.role() == Role::Client {
-            let (interval, slowdown) = (INTERVAL, node.slowdown());
+            let slowdown = node.slowdown();
             let interval_max = config.replace_after.map(|after| (after / 3).max(ANNOUNCE_INTERVAL_MIN));
             let followed = table.followed(known, node.me().node).filter(|_| node.has_fresh_certificate());
-            let unaware = known.servers.iter().filter(|server| uptime < interval && node.roster.get(server.node).is_none());
+            let unaware = known.servers.iter().filter(|server| uptime < INTERVAL && node.roster.get(server.node).is_none());
             let frequent = unaware.map(|server| server.peer_url.clone()).collect();
-            return ProbeSchedule { followed, is_leaderless: true, frequent, interval, interval_max, slowdown, ..ProbeSchedule::default() };
+            return ProbeSchedule { followed, is_leaderless: true, frequent, interval_max, slowdown, ..ProbeSchedule::default() };
         }
         let is_leaderless = node.member().is_none_or(|member| !member.leadership.has_leader());
         let heard = node.roster.select(|contact| contact.report.member != 0 && contact.is_recent()).into_iter().map(|contact| contact.who);
         let frequent = known.servers.iter().cloned().chain(heard).map(|server| server.peer_url).chain(config.join_urls()).collect();
-        ProbeSchedule {
-            followed: None,
-            is_leaderless,
-            frequent,
-            candidates: lock(&self.candidates).clone(),
-            interval: INTERVAL,
-            ..ProbeSchedule::default()
-        }
+        ProbeSchedule { followed: None, is_leaderless, frequent, candidates: lock(&self.candidates).clone(), ..ProbeSchedule::default() }
     }
 }
 
@@ -352,7 +344,7 @@ mod tests {
                 self.seconds += 1;
                 let now = self.start + Duration::from_secs(self.seconds);
                 let followed = self.table.followed(&self.known, me.node);
-                let schedule = ProbeSchedule { followed, is_leaderless: true, interval: INTERVAL, ..ProbeSchedule::default() };
+                let schedule = ProbeSchedule { followed, is_leaderless: true, ..ProbeSchedule::default() };
                 let addresses = self.table.addresses(&join, &self.known, &me, &schedule.candidates);
                 for url in self.table.due(addresses, now, &schedule) {
                     *asked.entry(url.clone()).or_default() += 1;
