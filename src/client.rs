@@ -339,7 +339,8 @@ impl Client {
     /// Reads keys. The response contains [`EncodedKv`](crate::proto::EncodedKv)s; `decode` them.
     ///
     /// A `serializable` read returns the data of one member, even without a leader. After a failover, the data may be older than the result
-    /// of an earlier read. The client of a node that has no quorum answers such a read from the node's mirror, if that has the keys.
+    /// of an earlier read. A node's client answers such a read from the node's mirror, if that has the keys, while there is no quorum or
+    /// when no server answers within 0.5 s.
     ///
     /// # Errors
     /// etcd's errors as [`Error::Apply`].

@@ -164,7 +164,7 @@ impl Node {
     /// | `role`, `cluster`, `node`, `zone` | of this node |
     /// | `etcdClusterId` | the id in the headers of etcd's responses |
     /// | `route` | `local` while the [client](Self::client) uses the server in this process, otherwise `remote` |
-    /// | `mirror` | null without one: its `source` (`copy`, `server` or `none`), `revision`, `confirmedAt` in milliseconds since 1970, `fetches` of all keys, `bytes`, `maxBytes`, and the `error` that keeps it from being updated |
+    /// | `mirror` | null without one: its `source` (`copy`, `server` or `none`), `revision`, the local endpoint's `servedRevision`, `confirmedAt` in milliseconds since 1970, `fetches` of all keys, `bytes`, `maxBytes`, and the `error` that keeps it from being updated |
     /// | `certificateExpiresAt` | in milliseconds since 1970, for a certificate from the cluster's own CA |
     /// | `warnings` | each with `id` and `message`: `older-cluster`, `backend-switched`, `server-failed`, `mirror-failed` |
     /// | `promoted` | whether this client is a server from its next start on; formerly `enlisted` |

@@ -1,7 +1,7 @@
 //! A [`Store`] in memory that copies some keys of another store, with their revisions.
 //!
 //! It starts from a listing, which counts as a compaction, and then takes the original's events. Its history has gaps where other keys were
-//! written. Ranges and watches run on it as on a member's store.
+//! written. Ranges and watches run on it as on a member's store. Reads of a single key try a [hash table](current) first.
 //!
 //! # Invariants
 //! - One task at a time [applies](Replica::apply) changes. [`tidy`](Replica::tidy) may run concurrently, on another thread.

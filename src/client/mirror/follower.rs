@@ -8,6 +8,8 @@
 //! nodes/     (asked for) progress 12                     applied: 12
 //! ```
 //!
+//! The same task keeps the [checks of access](super::access) fresh.
+//!
 //! A linearizable read confirms the mirror at intervals: once it has that read's revision, it has every write acknowledged before the read.
 
 use std::collections::BTreeMap;
