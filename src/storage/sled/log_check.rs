@@ -220,6 +220,8 @@ pub(crate) fn fuzz(input: &[u8]) {
 
 #[cfg(test)]
 mod tests {
+    use std::ops::Range;
+
     use super::*;
 
     const SEGMENT: usize = 8 * 1024;
@@ -261,28 +263,41 @@ mod tests {
         assert_eq!(check_bytes(dir.path(), &[]), LogFindings::default());
     }
 
+    /// The bytes of a log's segment headers and messages, in the order of their log positions. sled's threads decide how much of the
+    /// file lies outside them, in freed segments and behind the last messages.
+    fn used_ranges(log: &[u8]) -> Vec<Range<usize>> {
+        let mut ranges = Vec::new();
+        for (start, segment) in (0..).step_by(SEGMENT).zip(log.chunks(SEGMENT)) {
+            let Some(position) = segment.get(..SEGMENT_HEADER).and_then(segment_position) else { continue };
+            ranges.push((position, start..start + SEGMENT_HEADER));
+            let mut at = SEGMENT_HEADER;
+            while let Some((_, end)) = message(segment, at, number(position, SEGMENT)) {
+                ranges.push((position, start + at..start + end));
+                at = end;
+            }
+        }
+        ranges.sort_by_key(|(position, range)| (*position, range.start));
+        ranges.into_iter().map(|(_, range)| range).collect()
+    }
+
     #[test]
     fn detects_flipped_bit() {
         let dir = tempfile::tempdir().unwrap();
         let bytes = log(dir.path());
-        let (mut seen, mut doubtful, mut unused) = (0, 0, 0);
+        let used = used_ranges(&bytes);
+        assert!(used.iter().map(Range::len).sum::<usize>() > 2 * SEGMENT, "{used:?}");
+        let (last, earlier) = used.split_last().unwrap();
         for at in (0..bytes.len()).step_by(59) {
             let mut bytes = bytes.clone();
             bytes[at] ^= 1 << (at % 8);
             let findings = check_bytes(dir.path(), &bytes);
             match findings.suspect {
-                Some((offset, _)) => {
-                    assert!(offset <= at as u64 && at as u64 - offset < SEGMENT as u64, "{at}: {findings:?}");
-                    seen += 1;
-                }
-                None if findings.ambiguous_end => doubtful += 1,
-                // The last bytes of a segment, in which no message begins.
-                None => unused += usize::from(at % SEGMENT >= SEGMENT - MESSAGE_HEADER_MAX - SEGMENT_HEADER),
+                Some((offset, _)) => assert!(offset <= at as u64 && at as u64 - offset < SEGMENT as u64, "{at}: {findings:?}"),
+                // Damage to the very last message looks like the end of the log.
+                None if last.contains(&at) => assert!(findings.ambiguous_end, "{at}: {findings:?}"),
+                None => assert!(!earlier.iter().any(|range| range.contains(&at)), "{at} is in use: {findings:?}"),
             }
         }
-        let all = bytes.len().div_ceil(59);
-        // Undetected flips are in the newest segment, at the end of the log, or in unused bytes.
-        assert!(seen + doubtful + unused == all && doubtful * 59 <= SEGMENT, "{seen} + {doubtful} + {unused} of {all}");
     }
 
     #[test]
