@@ -9,8 +9,9 @@
 //! # Direct I/O
 //! A frame is written with one direct write of whole blocks that returns when they are durable (`O_DIRECT`, `O_DSYNC`), if the file system
 //! supports that: 100 us instead of 116 for a frame of 400 bytes, and 46 us of CPU instead of 62, because nothing is copied to the page
-//! cache and written back from there. The block in which a frame begins is written again, as it would be from the page cache. Everything
-//! else is read and written through the page cache, which the kernel keeps consistent.
+//! cache and written back from there. The block in which a frame begins is written again, as it would be from the page cache. The zeros
+//! of a new segment are written directly too, so they take no memory. Everything else is read and written through the page cache, which the
+//! kernel keeps consistent.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -62,6 +63,16 @@ pub(super) trait DiskFile: Send + Sync {
         self.write_at(buf, offset)?;
         self.sync()
     }
+    /// Writes zeros, so that a later sync finds every block allocated and initialised. Fails like `write_at`.
+    fn write_zeros(&self, from: u64, to: u64) -> io::Result<()> {
+        write_cached_zeros(self, from, to)
+    }
+}
+
+/// Writes one block at a time. The page cache keeps the pages of one write in one folio, and writes back the whole folio when any byte of
+/// it changes. With large folios, each small frame would later cost a megabyte of I/O.
+fn write_cached_zeros(file: &(impl DiskFile + ?Sized), from: u64, to: u64) -> io::Result<()> {
+    (from..to).step_by(BLOCK).try_for_each(|at| file.write_at(&[0; BLOCK][..(to - at).min(BLOCK as u64) as usize], at))
 }
 
 /// The real directory.
@@ -188,16 +199,36 @@ impl DirectFile {
         head.copy_from_slice(&self.tail);
         body.copy_from_slice(buf);
         padding.fill(0);
-        match self.file.write_all_at(blocks, from) {
-            Ok(()) => {}
-            Err(e) if matches!(Errno::from_io_error(&e), Some(Errno::INVAL | Errno::OPNOTSUPP)) => return Ok(false),
-            Err(e) => return Err(e),
+        if !write_direct(&self.file, blocks, from)? {
+            return Ok(false);
         }
         self.end = end;
         self.tail.clear();
         let last = end - end % BLOCK as u64 - from;
         self.tail.extend_from_slice(blocks.get(last as usize..(end - from) as usize).unwrap_or_default());
         Ok(true)
+    }
+
+    /// Writes zeros. Returns `false` if that is not possible with one direct write.
+    fn write_zeros(&mut self, from: u64, to: u64) -> io::Result<bool> {
+        let len = (to - from) as usize;
+        if !from.is_multiple_of(BLOCK as u64) || !len.is_multiple_of(BLOCK) || !self.can_write(len, from)? {
+            return Ok(false);
+        }
+        // The copy of the last block may become stale.
+        self.end = u64::MAX;
+        let zeros = vec![0; len + BLOCK];
+        let at = zeros.as_ptr().align_offset(BLOCK);
+        zeros.get(at..at.saturating_add(len)).map_or(Ok(false), |blocks| write_direct(&self.file, blocks, from))
+    }
+}
+
+/// Writes aligned blocks to a file that is open for direct writes. Returns `false` if the file system does not support that.
+fn write_direct(file: &File, blocks: &[u8], offset: u64) -> io::Result<bool> {
+    match file.write_all_at(blocks, offset) {
+        Ok(()) => Ok(true),
+        Err(e) if matches!(Errno::from_io_error(&e), Some(Errno::INVAL | Errno::OPNOTSUPP)) => Ok(false),
+        Err(e) => Err(e),
     }
 }
 
@@ -235,6 +266,11 @@ impl DiskFile for RealFile {
         self.sync()
     }
 
+    fn write_zeros(&self, from: u64, to: u64) -> io::Result<()> {
+        let is_written = lock(&self.direct).as_mut().map_or(Ok(false), |direct| direct.write_zeros(from, to))?;
+        if is_written { Ok(()) } else { write_cached_zeros(self, from, to) }
+    }
+
     #[cfg(any(target_os = "linux", target_os = "android"))]
     fn reserve(&self, len: u64) -> io::Result<()> {
         if !self.fsync {
@@ -262,6 +298,21 @@ impl DiskFile for RealFile {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn zeros_replace_exactly_their_range() {
+        let here = tempfile::tempdir_in(".").unwrap();
+        let file = Directory::new(here.path(), true).create("file").unwrap();
+        for (from, to) in [(BLOCK, 3 * BLOCK), (0, BLOCK + 10), (10, BLOCK + 10), (0, DIRECT_BYTES_MAX + BLOCK)] {
+            let mut expected = vec![1; 2 * DIRECT_BYTES_MAX];
+            file.write_at(&expected, 0).unwrap();
+            file.write_zeros(from as u64, to as u64).unwrap();
+            expected[from..to].fill(0);
+            let mut found = vec![2; expected.len()];
+            file.read_at(&mut found, 0).unwrap();
+            assert!(found == expected, "{from}..{to}");
+        }
+    }
 
     /// Appends of all sizes read back correctly, including after marks and other writes through the page cache.
     #[test]

@@ -21,10 +21,6 @@ pub(super) const NEW_NAME: &str = "new.tmp";
 /// Bytes of zeros written between syncs: large enough to be fast, but small enough not to delay a concurrent frame sync for long.
 const ZERO_CHUNK: u64 = 1 << 20;
 
-/// Bytes of zeros per write. The page cache keeps the pages of one write in one folio, and writes back the whole folio when any byte of it
-/// changes. With large folios, each small frame would later cost a megabyte of I/O.
-const ZERO_WRITE: usize = 4 << 10;
-
 /// If the disk has no room for two full segments, smaller segments are created, down to the usual size divided by this number. The
 /// remaining space is left for the state, which must be written before the log can be purged.
 const MIN_SEGMENT_DIVISOR: u64 = 8;
@@ -260,7 +256,7 @@ fn prepare(shared: &WalShared, sequence: u64, capacity: u64, spare: Option<&str>
             let file = disk.create(from).map_err(failure(disk, "create", from))?;
             file.reserve(capacity).map_err(failure(disk, RESERVE, from))?;
             for at in (0..capacity).step_by(ZERO_CHUNK as usize).filter(|_| shared.options.fsync) {
-                write_zeros(&*file, at, capacity.min(at + ZERO_CHUNK)).map_err(failure(disk, "write zeros to", from))?;
+                file.write_zeros(at, capacity.min(at + ZERO_CHUNK)).map_err(failure(disk, "write zeros to", from))?;
                 if shared.lock().stopped {
                     return Err(SpaceFailure::Stopped);
                 }
@@ -282,19 +278,13 @@ fn prepare(shared: &WalShared, sequence: u64, capacity: u64, spare: Option<&str>
     Ok(Segment { sequence, salt: header.salt, capacity, file })
 }
 
-/// Writes zeros, so that a later sync finds every block allocated and initialised.
-fn write_zeros(file: &dyn DiskFile, from: u64, to: u64) -> io::Result<()> {
-    let zeros = [0; ZERO_WRITE];
-    (from..to).step_by(ZERO_WRITE).try_for_each(|at| file.write_at(&zeros[..(to - at).min(ZERO_WRITE as u64) as usize], at))
-}
-
 /// Creates the first file of a new log, under a temporary name: a header followed by `frame`.
 pub(super) fn create_first(disk: &dyn Disk, header: SegmentHeader, frame: &[u8], fsync: bool) -> Result<Arc<dyn DiskFile>> {
     let fail = |operation| move |e| Error::io(operation, disk.path(NEW_NAME), e);
     let file = disk.create(NEW_NAME).map_err(fail("create"))?;
     file.reserve(header.capacity).map_err(fail(RESERVE))?;
     if fsync {
-        write_zeros(&*file, 0, header.capacity).map_err(fail("write zeros to"))?;
+        file.write_zeros(0, header.capacity).map_err(fail("write zeros to"))?;
     }
     file.write_at(&header.encode(), 0).map_err(fail("write to"))?;
     file.write_at(frame, SEGMENT_HEADER_LEN as u64).map_err(fail("write to"))?;
