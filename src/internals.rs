@@ -107,7 +107,7 @@ impl Member {
     /// The log's next entry, with these commands.
     pub fn entry(&mut self, commands: Vec<Command>) -> Entry {
         self.index += 1;
-        let payload = EntryPayload::Normal(Proposal { commands: Arc::new(commands) });
+        let payload = EntryPayload::Normal(Proposal::new(commands));
         Entry(RaftEntry { log_id: log_id(1, self.index), payload })
     }
 

@@ -124,7 +124,7 @@ fn write_entry(entry: &RaftEntry, is_committed: bool, json: bool, out: &mut Stri
             (vec![text], "membership", value)
         }
         EntryPayload::Normal(proposal) => {
-            let (texts, values): (_, Vec<Value>) = proposal.commands.iter().map(describe).unzip();
+            let (texts, values): (_, Vec<Value>) = proposal.commands().iter().map(describe).unzip();
             (texts, "commands", values.into())
         }
     };
@@ -320,7 +320,6 @@ mod tests {
     use crate::raft::{Proposal, encode_payload};
     use crate::storage::wal::{LogEntry, LogId, Wal, WalOptions};
     use std::collections::{BTreeMap, BTreeSet};
-    use std::sync::Arc;
 
     /// Writes a log with one request of each kind. Entry 4 is not committed.
     fn log(dir: &Path) -> Wal {
@@ -358,8 +357,8 @@ mod tests {
         let payloads = [
             EntryPayload::Membership(membership),
             EntryPayload::Blank,
-            EntryPayload::Normal(Proposal { commands: Arc::new(commands) }),
-            EntryPayload::Normal(Proposal { commands: Arc::new(vec![internal::Command::default()]) }),
+            EntryPayload::Normal(Proposal::new(commands)),
+            EntryPayload::Normal(Proposal::new(vec![internal::Command::default()])),
         ];
         let (wal, _) = Wal::open(dir, WalOptions { segment_bytes: 1 << 20, ..WalOptions::default() }).unwrap();
         let entries = payloads

@@ -17,7 +17,8 @@
 //! |---|---|
 //! | [`context`], [`leadership`] | shared state: identity, log, state machine, timeouts; the current leader |
 //! | [`proposal_queue`], [`proposer`], [`leader_client`], [`batcher`] | proposing commands, locally or through the leader |
-//! | [`read_index`], [`leases`], [`requests`], [`catch_up_queue`] | linearizable reads; leases; client requests; lagging watches |
+//! | [`read_index`], [`leader_check`] | linearizable reads; their confirmation by a quorum |
+//! | [`leases`], [`requests`], [`catch_up_queue`] | leases; client requests; lagging watches |
 //! | [`users`] | logins, changes to users and roles, identifying callers |
 //! | [`membership`], [`peer_monitor`], [`peer_store`] | member list, membership changes, member health |
 //! | [`raft_service`], [`heartbeat`], [`election`] | a leader's messages; its heartbeats; candidacy and votes |
@@ -79,6 +80,7 @@ mod corruption;
 mod election;
 mod fitness;
 mod heartbeat;
+mod leader_check;
 mod leader_client;
 mod leadership;
 mod leases;

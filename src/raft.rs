@@ -9,6 +9,7 @@
 //! | [`apply`] | applies entries to the state |
 //! | [`config`] | openraft's settings |
 //! | [`network`], [`rpc`], [`replication`] | clients of the other members; Raft's messages; pipelined appends |
+//! | [`commit_notice`] | delays the appends that only announce a commit |
 //! | [`transfer`] | snapshots from one member to another |
 //! | [`restored`] | the initial state of a cluster that is restored from a backup |
 //!
@@ -27,7 +28,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use openraft::EntryPayload;
@@ -38,6 +39,7 @@ use crate::proto::internal;
 
 pub(crate) mod alarms;
 pub(crate) mod apply;
+mod commit_notice;
 pub(crate) mod config;
 pub(crate) mod log;
 pub(crate) mod machine;
@@ -84,16 +86,44 @@ pub(crate) type StoredMembership = openraft::alias::StoredMembershipOf<TypeConfi
 pub(crate) type SnapshotMeta = openraft::alias::SnapshotMetaOf<TypeConfig>;
 pub(crate) type Raft = openraft::Raft<TypeConfig, apply::Applier>;
 
-/// A batch of commands on its way through the log. Cheap to clone: the log's cache and the applier share it.
-#[derive(Clone, PartialEq)]
-pub(crate) struct Proposal {
-    pub commands: Arc<Vec<internal::Command>>,
+/// A batch of commands on its way through the log. Cheap to clone: the log's cache, the appends and the applier share it.
+#[derive(Clone)]
+pub(crate) struct Proposal(Arc<SharedProposal>);
+
+struct SharedProposal {
+    commands: Vec<internal::Command>,
+    /// The entry's payload, which is encoded once for the log and all members.
+    encoded: OnceLock<Bytes>,
+}
+
+impl Proposal {
+    pub fn new(commands: Vec<internal::Command>) -> Proposal {
+        Proposal(Arc::new(SharedProposal { commands, encoded: OnceLock::new() }))
+    }
+
+    pub fn commands(&self) -> &[internal::Command] {
+        &self.0.commands
+    }
+
+    /// The kind, and the same bytes as an `internal::Entry` of these commands, without moving them into one.
+    fn encode(&self) -> Bytes {
+        let mut out = BytesMut::with_capacity(1 + prost::encoding::message::encoded_len_repeated(1, self.commands()));
+        out.put_u8(kind::COMMANDS);
+        prost::encoding::message::encode_repeated(1, self.commands(), &mut out);
+        out.freeze()
+    }
+}
+
+impl PartialEq for Proposal {
+    fn eq(&self, other: &Proposal) -> bool {
+        self.commands() == other.commands()
+    }
 }
 
 // openraft prints payloads in its log lines, so omit the commands to keep client data out of the logs.
 impl fmt::Debug for Proposal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} commands", self.commands.len())
+        write!(f, "{} commands", self.commands().len())
     }
 }
 
@@ -132,43 +162,29 @@ mod kind {
 
 /// Encodes a payload for the log.
 pub(crate) fn encode_payload(payload: &EntryPayload<Proposal, u64, internal::Member>) -> Bytes {
-    let (kind, len) = match payload {
-        EntryPayload::Blank => return Bytes::from_static(&[kind::BLANK]),
-        EntryPayload::Normal(proposal) => {
-            // The same bytes as an `internal::Entry` of these commands, without moving them into one.
-            let field = |len: usize| 1 + prost::length_delimiter_len(len) + len;
-            (kind::COMMANDS, proposal.commands.iter().map(|command| field(command.encoded_len())).sum())
-        }
-        EntryPayload::Membership(membership) => (kind::MEMBERSHIP, membership_to_proto(membership).encoded_len()),
-    };
-    let mut out = BytesMut::with_capacity(1 + len);
-    out.put_u8(kind);
     match payload {
-        EntryPayload::Blank => {}
-        EntryPayload::Normal(proposal) => {
-            for command in proposal.commands.iter() {
-                prost::encoding::message::encode(1, command, &mut out);
-            }
+        EntryPayload::Blank => Bytes::from_static(&[kind::BLANK]),
+        EntryPayload::Normal(proposal) => proposal.0.encoded.get_or_init(|| proposal.encode()).clone(),
+        EntryPayload::Membership(membership) => {
+            let mut out = vec![kind::MEMBERSHIP];
+            membership_to_proto(membership).encode_raw(&mut out);
+            out.into()
         }
-        EntryPayload::Membership(membership) => membership_to_proto(membership).encode_raw(&mut out),
     }
-    out.freeze()
 }
 
 /// Reads back what [`encode_payload`] wrote; keys and values share the given bytes.
 ///
 /// # Errors
 /// A description of the defect; the caller adds which entry it is.
-pub(crate) fn decode_payload(mut bytes: Bytes) -> Result<EntryPayload<Proposal, u64, internal::Member>, String> {
-    if bytes.is_empty() {
-        return Err("the entry has no kind byte".into());
-    }
-    let kind = bytes.split_to(1)[0];
+pub(crate) fn decode_payload(encoded: Bytes) -> Result<EntryPayload<Proposal, u64, internal::Member>, String> {
+    let kind = *encoded.first().ok_or("the entry has no kind byte")?;
+    let bytes = encoded.slice(1..);
     match kind {
         kind::BLANK => Ok(EntryPayload::Blank),
         kind::COMMANDS => {
-            let entry = internal::Entry::decode(bytes).map_err(|err| err.to_string())?;
-            Ok(EntryPayload::Normal(Proposal { commands: Arc::new(entry.commands) }))
+            let commands = internal::Entry::decode(bytes).map_err(|err| err.to_string())?.commands;
+            Ok(EntryPayload::Normal(Proposal(Arc::new(SharedProposal { commands, encoded: encoded.into() }))))
         }
         kind::MEMBERSHIP => {
             let membership = internal::Membership::decode(bytes).map_err(|err| err.to_string())?;

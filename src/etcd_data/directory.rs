@@ -17,7 +17,6 @@
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use openraft::EntryPayload;
 use rustix::fs::{AtFlags, CWD, FlockOperation, StatxFlags, statx};
@@ -182,7 +181,7 @@ impl EtcdDirectory {
         let mut entries = self.log.entries(None).map(|entry| {
             let (log_id, payload) = entry?;
             let payload = match payload {
-                Payload::Command(command) => EntryPayload::Normal(Proposal { commands: Arc::new(vec![*command]) }),
+                Payload::Command(command) => EntryPayload::Normal(Proposal::new(vec![*command])),
                 Payload::ConfChange(change) if members.change(&change, self.max_learners) => {
                     EntryPayload::Membership(members.membership()?)
                 }

@@ -6,19 +6,35 @@
 //! push f, g          queued until a batch completes and its permit is dropped
 //! ```
 //!
+//! Over a distant link, waiting for a batch to complete would cost a request up to another round trip. Further batches are then *paced*:
+//! they leave at intervals that are a small part of the round trip. Their number is bounded too, so a stalled receiver gets only a few
+//! round trips' worth.
+//!
 //! # Invariants
 //! - Requests are dispatched in arrival order, each once.
 //! - A request that is cancelled before dispatch is dropped.
 //! - A request's reserved bytes are released when it is answered or dropped.
 
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use tokio::runtime::Handle;
 use tokio::sync::{AcquireError, Notify, OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::time::Instant;
 
 use crate::error::ApplyError;
 use crate::util::environment;
 use crate::util::sync::lock;
+
+/// The shortest round trip for which batches are paced, and the shortest interval between them.
+const PACED_ROUND_TRIP_MIN: Duration = Duration::from_millis(1);
+const PACE_MIN: Duration = Duration::from_micros(500);
+
+/// Maximum number of paced batches in one round trip. The batches of two round trips may be in flight.
+const PACED_PER_ROUND_TRIP_MAX: u32 = 64;
+
+/// The permits that the paced batches share. Each takes the fraction that its interval is of two round trips.
+const PACED_PERMITS: u32 = 1 << 16;
 
 pub(super) struct BatchLimits {
     /// Maximum number of queued requests. Further ones are rejected with `too many requests`.
@@ -28,7 +44,7 @@ pub(super) struct BatchLimits {
     /// Maximum request count and total size of a batch; an oversized request forms a batch of its own. The rest wait for the next batch.
     pub batch_len: usize,
     pub batch_size: usize,
-    /// Maximum number of batches in flight.
+    /// Maximum number of batches in flight, besides the paced ones.
     pub in_flight: usize,
 }
 
@@ -39,6 +55,9 @@ pub(super) struct Batcher<T, R> {
     pushed: Notify,
     free_bytes: Arc<Semaphore>,
     in_flight: Arc<Semaphore>,
+    paced: Arc<Semaphore>,
+    /// When the last batch was dispatched.
+    dispatched: Mutex<Instant>,
 }
 
 /// Delivers the response to a request's caller.
@@ -53,6 +72,11 @@ pub(super) struct ReplySender<R> {
 impl<R> ReplySender<R> {
     pub fn is_gone(&self) -> bool {
         self.reply.is_closed()
+    }
+
+    /// Waits until the caller has stopped waiting.
+    pub async fn until_gone(&mut self) {
+        self.reply.closed().await;
     }
 
     fn answer(self, reply: R) {
@@ -82,7 +106,8 @@ pub(super) fn answer_all<R: Send + 'static>(answers: impl IntoIterator<Item = (R
 impl<T, R> Batcher<T, R> {
     pub fn new(limits: BatchLimits) -> Self {
         let (free_bytes, in_flight) = (Arc::new(Semaphore::new(limits.queue_bytes)), Arc::new(Semaphore::new(limits.in_flight)));
-        Batcher { limits, waiting: Mutex::default(), pushed: Notify::new(), free_bytes, in_flight }
+        let (paced, dispatched) = (Arc::new(Semaphore::new(PACED_PERMITS as usize)), Mutex::new(Instant::now()));
+        Batcher { limits, waiting: Mutex::default(), pushed: Notify::new(), free_bytes, in_flight, paced, dispatched }
     }
 
     /// The number of queued requests.
@@ -126,21 +151,42 @@ impl<T, R> Batcher<T, R> {
         Ok(answer)
     }
 
-    /// Waits for a free in-flight slot and for requests. The batch is in flight until the permit is dropped. Only one task may call this.
-    /// Never returns `None`.
-    pub async fn next(&self) -> Option<(Vec<(T, ReplySender<R>)>, OwnedSemaphorePermit)> {
-        let in_flight = self.in_flight.clone().acquire_owned().await.ok()?;
+    /// Waits for requests and for a free in-flight slot. The batch is in flight until the permit is dropped. `round_trip` is the time that
+    /// a batch spends on the network. Only one task may call this. Cancel safe, and never returns `None`.
+    pub async fn next(&self, round_trip: impl Fn() -> Duration) -> Option<(Vec<(T, ReplySender<R>)>, OwnedSemaphorePermit)> {
         loop {
-            let batch = self.take();
-            if !batch.is_empty() {
-                return Some((batch, in_flight));
-            }
-            if self.len() == 0 {
+            while self.len() == 0 {
                 #[cfg(test)]
                 crate::util::sync::interleavings::switch();
                 self.pushed.notified().await;
             }
+            let in_flight = tokio::select! {
+                biased;
+                permit = self.in_flight.clone().acquire_owned() => permit.ok()?,
+                Some(permit) = async { self.paced_slot(round_trip()).await } => permit,
+            };
+            let batch = self.take();
+            if !batch.is_empty() {
+                *lock(&self.dispatched) = Instant::now();
+                return Some((batch, in_flight));
+            }
         }
+    }
+
+    /// Waits until a paced batch may leave; `None` if the link is too short for pacing.
+    async fn paced_slot(&self, round_trip: Duration) -> Option<OwnedSemaphorePermit> {
+        if round_trip < PACED_ROUND_TRIP_MIN {
+            return None;
+        }
+        let pace = PACE_MIN.max(round_trip / PACED_PER_ROUND_TRIP_MAX);
+        let share = (pace.div_duration_f64(2 * round_trip) * f64::from(PACED_PERMITS)) as u32;
+        let permit = self.paced.clone().acquire_many_owned(share).await.ok()?;
+        let due = *lock(&self.dispatched) + pace;
+        // A timer would wait for the next millisecond, even if it is due.
+        if Instant::now() < due {
+            tokio::time::sleep_until(due).await;
+        }
+        Some(permit)
     }
 
     /// Takes a batch of queued requests, which may be empty.
@@ -179,7 +225,7 @@ mod tests {
 
     /// The next batch and its permit, if one is ready.
     fn next(batcher: &Batcher<u32, u32>) -> Option<(Vec<u32>, OwnedSemaphorePermit)> {
-        match poll(batcher.next()) {
+        match poll(batcher.next(|| Duration::ZERO)) {
             Poll::Ready(next) => next.map(|(batch, permit)| (batch.into_iter().map(|(request, _)| request).collect(), permit)),
             Poll::Pending => None,
         }
@@ -205,10 +251,30 @@ mod tests {
         assert_eq!(next(&batcher).unwrap().0, [8]);
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn distant_link_gets_a_bounded_number_of_paced_batches() {
+        let (batcher, pace) = (Batcher::<u32, u32>::new(LIMITS), Duration::from_millis(4));
+        let round_trip = PACED_PER_ROUND_TRIP_MAX * pace;
+        let (began, mut in_flight) = (Instant::now(), Vec::new());
+        let waiting = loop {
+            let answer = batcher.push(0, 0, None).unwrap();
+            match tokio::time::timeout(round_trip, batcher.next(|| round_trip)).await {
+                Ok(batch) => in_flight.push((batch, began.elapsed())),
+                Err(_) => break answer,
+            }
+        };
+        assert_eq!(in_flight.len(), LIMITS.in_flight + 2 * PACED_PER_ROUND_TRIP_MAX as usize);
+        let times: Vec<_> = in_flight.iter().take(4).map(|(_, at)| *at).collect();
+        assert_eq!(times, [Duration::ZERO, Duration::ZERO, pace, 2 * pace]);
+        in_flight.pop();
+        assert_eq!(batcher.next(|| round_trip).await.unwrap().0.len(), 1);
+        drop(waiting);
+    }
+
     #[test]
     fn push_wakes_waiting_task() {
         let batcher = Batcher::new(LIMITS);
-        let mut waits = pin!(batcher.next());
+        let mut waits = pin!(batcher.next(|| Duration::ZERO));
         let mut poll = || waits.as_mut().poll(&mut Context::from_waker(Waker::noop()));
         assert!(poll().is_pending());
         let mut answer = batcher.push(1, 0, None).unwrap();
@@ -226,7 +292,7 @@ mod tests {
         let mut waits = pin!(batcher.reserve(60));
         assert!(poll(&mut waits).is_pending());
         // The bytes stay reserved until the response, not just until dispatch.
-        let (batch, _) = match poll(batcher.next()) {
+        let (batch, _) = match poll(batcher.next(|| Duration::ZERO)) {
             Poll::Ready(Some(next)) => next,
             _ => panic!("expected a batch"),
         };
@@ -270,7 +336,7 @@ mod tests {
             });
             let mut answered = 0;
             while answered < 6 {
-                let (batch, _in_flight) = block_on(batcher.next()).unwrap();
+                let (batch, _in_flight) = block_on(batcher.next(|| Duration::ZERO)).unwrap();
                 answered += batch.len();
                 answer_all(batch.into_iter().map(|(request, caller): (u32, _)| (caller, request + 1)));
             }

@@ -10,10 +10,11 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
+use openraft::raft::AppendEntriesRequest;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -27,9 +28,9 @@ use crate::config::AutoCompaction;
 use crate::error::{ApplyError, Error, Result};
 use crate::metrics::Counters;
 use crate::mvcc::Store;
-use crate::raft::Raft;
 use crate::raft::machine::StateMachine;
 use crate::raft::network::Network;
+use crate::raft::{LogId, Raft, Vote, log};
 use crate::storage::dir::Identity;
 use crate::storage::history::HistoryOptions;
 use crate::storage::wal::Wal;
@@ -45,6 +46,10 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How often a request polls while storage is backlogged.
 pub(super) const BACKLOG_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// A reported commit is passed to Raft only if it is fewer than this many entries beyond the log's end. Raft queues its response to each
+/// one while the disk is stalled, and a member that lags this far gains nothing from them.
+const REPORTED_AHEAD_MAX: u64 = 256;
 
 /// The configuration settings that a member's components use.
 #[derive(Clone, Debug)]
@@ -128,6 +133,8 @@ pub(super) struct MemberContext {
     /// Whether this member's state is known to be corrupt, in which case it serves no clients.
     pub quarantined: AtomicBool,
     pub controls: NodeControls,
+    /// The highest index that [`commit_and_apply`](Self::commit_and_apply) has passed to Raft.
+    reported_commit: AtomicU64,
     tasks: TaskTracker,
     stop: CancellationToken,
 }
@@ -163,6 +170,7 @@ impl MemberContext {
             ended,
             quarantined,
             controls: NodeControls::default(),
+            reported_commit: AtomicU64::new(0),
             tasks,
             stop,
         })
@@ -180,6 +188,11 @@ impl MemberContext {
 
     pub fn counters(&self) -> &Counters {
         &self.machine.counters
+    }
+
+    /// This member's vote. Unlike Raft's metrics, it never lags behind the messages that this member has sent.
+    pub fn vote(&self) -> Option<Vote> {
+        log::vote(&self.wal).ok().flatten()
     }
 
     // ---- Background tasks
@@ -318,6 +331,28 @@ impl MemberContext {
         let waited = self.within(*pause, self.leadership.changed()).await;
         *pause = LEADER_RETRY_MAX.min(2 * *pause);
         if let Err(Error::Stopped) = waited { Err(Error::Stopped) } else { Ok(()) }
+    }
+
+    /// Waits until this member has applied an entry that the leader has reported as committed. The report is passed to Raft, because the
+    /// leader's own notice may be delayed. The term is 0 if the leader is of a release that does not report it.
+    pub async fn commit_and_apply(&self, committed: LogId, deadline: Instant) -> Result<()> {
+        let commit = async {
+            // Raft commits only as far as its log is known to match the log of the vote's leader, which wrote this entry.
+            if let Some(vote) = self.vote()
+                && (vote.committed && vote.leader_id.term == *committed.leader_id && vote.leader_id.voted_for != self.id())
+                && committed.index < self.wal.log_state().next() + REPORTED_AHEAD_MAX
+                && self.reported_commit.fetch_max(committed.index, Ordering::Relaxed) < committed.index
+            {
+                let notice = AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: Some(committed) };
+                let _ = self.raft.append_entries(notice).await;
+            }
+            std::future::pending().await
+        };
+        tokio::select! {
+            biased;
+            applied = self.applied_upto(committed.index, deadline) => applied,
+            never = commit => never,
+        }
     }
 
     /// Waits until this member has applied the log up to an index.

@@ -5,12 +5,13 @@
 
 use std::future::pending;
 use std::sync::Arc;
+use std::time::Duration;
 
+use openraft::LinearizerOption;
 use tokio::time::Instant;
 
 use super::context::MemberContext;
 use super::leadership::Role;
-use super::read_index::quorum_round;
 
 /// Sends heartbeats whenever this member is the leader and has peers.
 pub(super) async fn run(ctx: Arc<MemberContext>) {
@@ -38,7 +39,7 @@ async fn send_to_voters(ctx: &MemberContext) {
     loop {
         let last = Instant::now();
         let round = async {
-            let _ = ctx.raft.get_read_linearizer(quorum_round(2 * every)).await;
+            let _ = ctx.raft.get_read_linearizer(LinearizerOption::new(Some(Duration::ZERO), true).with_wait_timeout(2 * every)).await;
             pending().await
         };
         tokio::select! {

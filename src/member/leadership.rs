@@ -12,6 +12,7 @@
 //! - A member stops acting as the sole voter *before* another voter is appended to the log; see [`LeaderTracker::adding_voters`]. The new
 //!   voter could be elected before this member's tasks have noticed it.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -320,6 +321,15 @@ impl LeaderTracker {
         // Read the metrics instead of `leader()`, which may be updated only after this check. The next change of the metrics could be far
         // off.
         while metrics.borrow_and_update().current_leader == Some(leader) && metrics.changed().await.is_ok() {}
+    }
+
+    /// Estimates the time that a request of this member spends on the network: to the leader and back, and between the leader and a quorum.
+    /// A follower substitutes its own distance from a quorum for the leader's.
+    pub(super) fn round_trip(&self) -> Duration {
+        let to = |id: u64| if id == self.id { Some(Duration::ZERO) } else { self.network.transport.get(id)?.round_trip() };
+        let membership = self.raft.metrics().borrow_watched().membership_config.clone();
+        let to_quorum = newest_of_quorum(membership.membership().get_joint_config(), |id| to(*id).map(Reverse));
+        to(self.leader()).unwrap_or_default() + to_quorum.map_or(Duration::ZERO, |Reverse(round_trip)| round_trip)
     }
 
     // ---- The leader's view of other members

@@ -200,7 +200,7 @@ impl LeaseKeeper {
 
     /// Sends queued renewals to the leader in batches.
     pub(super) async fn forward_renewals(self: Arc<Self>) {
-        while let Some((batch, _in_flight)) = self.renewals.next().await {
+        while let Some((batch, _in_flight)) = self.renewals.next(|| Duration::ZERO).await {
             let (ids, callers): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
             // Callers that get no response retry.
             let Some(answer) = self.ask_leader(RenewRequest { id: 0, ids }).await else { continue };

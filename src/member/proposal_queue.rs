@@ -144,7 +144,7 @@ impl ProposalQueue {
 
     /// Proposes each batch of commands as one log entry.
     pub async fn run(self: Arc<Self>) {
-        while let Some((batch, in_flight)) = self.commands.next().await {
+        while let Some((batch, in_flight)) = self.commands.next(|| self.ctx.leadership.round_trip()).await {
             let (commands, callers): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
             let answer = Callback(Box::new(move |result: ClientWriteResult<TypeConfig>| {
                 drop(in_flight);
@@ -158,7 +158,7 @@ impl ProposalQueue {
                 };
                 answer_all(callers.into_iter().map(|caller| (caller, Err(failed))));
             }));
-            if let Err(err) = self.ctx.raft.client_write_ff(Proposal { commands: Arc::new(commands) }, Some(answer)).await {
+            if let Err(err) = self.ctx.raft.client_write_ff(Proposal::new(commands), Some(answer)).await {
                 self.ctx.fail(Error::failed(err));
                 return;
             }

@@ -34,7 +34,7 @@ use crate::proto::etcdserverpb::{RequestOp, TxnRequest};
 use crate::proto::internal::command::{Op, Users};
 use crate::proto::internal::{AuthChange, Command};
 use crate::proto::peer::{Nothing, ProposeRequest, ProposeResponse, Proposed};
-use crate::raft::{Outcome, Reply};
+use crate::raft::{Outcome, Reply, log_id};
 
 /// Maximum estimated bytes of responses to one message. A command whose response may be larger is sent alone.
 const RESPONSE_BYTES: usize = MESSAGE_BYTES_MAX / 2;
@@ -177,7 +177,7 @@ impl Proposer {
 
     /// Forwards the queued commands, one message per batch.
     pub(super) async fn run(self: Arc<Self>) {
-        while let Some((batch, in_flight)) = self.forwarded.next().await {
+        while let Some((batch, in_flight)) = self.forwarded.next(|| self.ctx.leadership.round_trip()).await {
             let proposer = self.clone();
             self.ctx.spawn(async move { proposer.forward_batch(batch, in_flight).await });
         }
@@ -201,7 +201,8 @@ impl Proposer {
         };
         let (replies, otherwise) = match sent {
             Sent::Done(answer)
-                if answer.outcomes.len() == callers.len() && self.ctx.applied_upto(answer.index, self.ctx.deadline()).await.is_ok() =>
+                if answer.outcomes.len() == callers.len()
+                    && self.ctx.commit_and_apply(log_id(answer.term, answer.index), self.ctx.deadline()).await.is_ok() =>
             {
                 (answer.outcomes, Reply::Unknown(Nothing {}))
             }
@@ -220,7 +221,7 @@ impl Proposer {
         // Refuse if quarantined, because the outcomes could be wrong. A quarantined member leads only until it is replaced.
         if !self.ctx.leadership.is_leader() || self.ctx.is_quarantined() {
             let outcomes = request.commands.iter().map(|_| Proposed { outcome: Some(Reply::NotLeader(Nothing {})) }).collect();
-            return Ok(ProposeResponse { index: 0, outcomes });
+            return Ok(ProposeResponse { index: 0, term: 0, outcomes });
         }
         self.ctx.check_running()?;
         let deadline = self.ctx.deadline();
@@ -257,8 +258,8 @@ impl Proposer {
             bytes += outcome.encoded_len();
             outcomes.push(outcome);
         }
-        let index = self.ctx.machine.applied_log_id().map_or(0, |id| id.index);
-        Ok(ProposeResponse { index, outcomes })
+        let (term, index) = self.ctx.machine.applied_log_id().map_or((0, 0), |id| (*id.leader_id, id.index));
+        Ok(ProposeResponse { index, term, outcomes })
     }
 
     /// Validates a command again, although the sender should already have done so. A command cannot be rejected once it is in the log, and

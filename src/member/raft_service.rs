@@ -86,6 +86,11 @@ impl RaftService {
             return self.append(request).await;
         }
         let (vote, previous) = (request.vote.map(vote_from_proto), request.previous.map(log_id_from_proto));
+        // A read confirmation asks only about the vote, which takes no turn of Raft's loop.
+        if previous.is_none() && request.committed.is_none() && vote.is_some() && vote == self.ctx.vote() {
+            self.ctx.leadership.hear_leader();
+            return Ok(rpc::append_answer(AppendEntriesResponse::Success));
+        }
         let is_disk_busy = self.ctx.wal.waits_at().is_some();
         let mut answer = pin!(self.pass_to_raft(request));
         // openraft answers only when all earlier entries are on disk. A heartbeat confirms no more than the vote, so it need not wait.

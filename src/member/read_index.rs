@@ -1,46 +1,45 @@
 //! Linearizable reads: finds the log index that this member must apply to see every write acknowledged before a read.
 //!
 //! ```text
-//! get at b:   b --ReadIndex--> a: confirms its leadership with a quorum   --index 17-->   b applies 17, then reads locally
+//! get at b:   b --ReadIndex--> a: confirms its leadership   --index 17-->   b applies 17, then reads locally
 //! ```
 //!
-//! A sole voter reads immediately, because a write is acknowledged only after it was applied there.
+//! See [`leader_check`](super::leader_check) for the confirmation. A sole voter reads immediately, because a write is acknowledged
+//! only after it was applied there.
 //!
 //! # Invariants
 //! - A confirmation serves all reads that are waiting when it starts, but no read that arrives later.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use openraft::LinearizerOption;
-use openraft::async_runtime::watch::WatchReceiver;
-use tokio::time::{Instant, timeout_at};
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::Instant;
 
-use super::batcher::{BatchLimits, Batcher, answer_all};
+use super::batcher::{BatchLimits, Batcher, ReplySender, answer_all};
 use super::context::{LEADER_RETRY, MemberContext};
+use super::leader_check::{LeaderCheck, Witness};
 use super::leader_client::LeaderClient;
 use crate::error::{Error, Result};
 use crate::proto::peer::{ReadIndexRequest, ReadIndexResponse};
+use crate::raft::{LogId, log_id};
 use crate::util::environment;
 
 /// All waiting reads share one confirmation. Their number is bounded by the connections' request limits.
 const LIMITS: BatchLimits = BatchLimits { queue_len: usize::MAX, queue_bytes: 0, batch_len: usize::MAX, batch_size: 0, in_flight: 1 };
 
-/// Options that make openraft confirm leadership with a new round of heartbeats, rather than trust a lease.
-pub(super) fn quorum_round(timeout: Duration) -> LinearizerOption {
-    LinearizerOption::new(Some(Duration::ZERO), true).with_wait_timeout(timeout)
-}
-
 /// Confirms linearizable reads in batches.
 pub(crate) struct ReadIndex {
     ctx: Arc<MemberContext>,
     leader: Arc<LeaderClient>,
-    reads: Batcher<(), u64>,
+    check: LeaderCheck,
+    reads: Batcher<(), ()>,
 }
 
 impl ReadIndex {
     pub(super) fn new(ctx: Arc<MemberContext>, leader: Arc<LeaderClient>) -> Arc<ReadIndex> {
-        Arc::new(ReadIndex { ctx, leader, reads: Batcher::new(LIMITS) })
+        Arc::new(ReadIndex { check: LeaderCheck::new(ctx.clone()), ctx, leader, reads: Batcher::new(LIMITS) })
     }
 
     /// Waits until every write acknowledged before this call is readable here.
@@ -68,63 +67,76 @@ impl ReadIndex {
 
     async fn wait_for_confirmation(&self, deadline: Instant) -> Result<()> {
         let wait = self.reads.push((), 0, None)?;
-        let index = match self.ctx.by(deadline, wait).await {
-            Ok(index) => index.map_err(|_| Error::Stopped)?,
-            Err(err) => {
-                if matches!(err, Error::Timeout) {
-                    self.ctx.counters().slow_read_indexes.inc();
-                }
-                return Err(err);
-            }
-        };
-        self.ctx.applied_upto(index, deadline).await
+        let confirmed = self.ctx.by(deadline, wait).await;
+        if matches!(confirmed, Err(Error::Timeout)) {
+            self.ctx.counters().slow_read_indexes.inc();
+        }
+        confirmed?.map_err(|_| self.ctx.check_running().err().unwrap_or(Error::Timeout))
     }
 
     /// Confirms all waiting reads, one round per batch.
     pub(super) async fn run(self: Arc<Self>) {
-        while let Some((mut reads, _in_flight)) = self.reads.next().await {
-            while !reads.is_empty() {
-                if let Some(index) = self.confirm().await {
-                    answer_all(reads.drain(..).map(|((), caller)| (caller, index)));
-                    continue;
+        let mut rounds = FuturesUnordered::new();
+        loop {
+            tokio::select! {
+                biased;
+                Some(()) = rounds.next() => {}
+                Some((reads, in_flight)) = self.reads.next(|| self.ctx.leadership.round_trip()) => {
+                    rounds.push(self.confirm_batch(reads, in_flight));
                 }
-                self.ctx.counters().read_indexes_failed.inc();
-                if self.ctx.pause(LEADER_RETRY).await.is_err() {
-                    return;
-                }
-                reads.append(&mut self.reads.take());
-                reads.retain(|(_, caller)| !caller.is_gone());
             }
         }
     }
 
-    /// Returns the read index for reads that started before this call; `None` if no leader confirms it.
-    async fn confirm(&self) -> Option<u64> {
+    /// Releases the reads once this member has applied their read index.
+    async fn confirm_batch(&self, mut reads: Vec<((), ReplySender<()>)>, in_flight: OwnedSemaphorePermit) {
+        let entry = loop {
+            if let Some(entry) = self.confirm().await {
+                break entry;
+            }
+            self.ctx.counters().read_indexes_failed.inc();
+            if self.ctx.pause(LEADER_RETRY).await.is_err() {
+                return;
+            }
+            reads.append(&mut self.reads.take());
+            reads.retain(|(_, caller)| !caller.is_gone());
+            if reads.is_empty() {
+                return;
+            }
+        };
+        drop(in_flight);
+        let all_gone = async {
+            for (_, caller) in &mut reads {
+                caller.until_gone().await;
+            }
+        };
+        let is_applied = tokio::select! {
+            biased;
+            applied = self.ctx.commit_and_apply(entry, self.ctx.deadline()) => applied.is_ok(),
+            () = all_gone => false,
+        };
+        if is_applied {
+            answer_all(reads.into_iter().map(|((), caller)| (caller, ())));
+        }
+    }
+
+    /// Returns the entry to apply for reads that started before this call; `None` if no leader confirms it.
+    async fn confirm(&self) -> Option<LogId> {
         if self.ctx.leadership.is_leader() {
-            return self.confirm_as_leader().await;
+            return self.check.read_entry(None).await;
         }
         // The leader may take two election timeouts, and its response must still count on a slow link.
         let limit = 4 * self.ctx.options.election_timeout;
-        let sending = self.leader.send(ReadIndexRequest {}, limit);
-        self.leader.response(sending).await.filter(|response| !response.not_leader).map(|response| response.index)
-    }
-
-    async fn confirm_as_leader(&self) -> Option<u64> {
-        let limit = 2 * self.ctx.options.election_timeout;
-        let asked = Instant::now();
-        loop {
-            let linearizer = timeout_at(asked + limit, self.ctx.raft.get_read_linearizer(quorum_round(limit))).await.ok()?.ok()?;
-            let entry = linearizer.read_log_id();
-            // openraft may have counted a reply to an earlier message.
-            if self.ctx.leadership.confirmed(&self.ctx.raft.metrics().borrow_watched(), *entry.log_id().leader_id) >= Some(asked) {
-                return Some(entry.index());
-            }
-        }
+        let request = ReadIndexRequest { member: self.ctx.id(), term: self.ctx.vote().map_or(0, |vote| vote.leader_id.term) };
+        let response = self.leader.response(self.leader.send(request, limit)).await?;
+        (!response.not_leader).then(|| log_id(response.term, response.index))
     }
 
     /// Serves another member's read index request.
-    pub async fn serve(&self, _: ReadIndexRequest) -> Result<ReadIndexResponse> {
-        let index = if self.ctx.leadership.is_leader() { self.confirm_as_leader().await } else { None };
-        Ok(ReadIndexResponse { index: index.unwrap_or(0), not_leader: index.is_none() })
+    pub async fn serve(&self, ReadIndexRequest { member, term }: ReadIndexRequest) -> Result<ReadIndexResponse> {
+        Ok(match self.check.read_entry(Some(Witness { member, term })).await {
+            Some(entry) => ReadIndexResponse { index: entry.index, term: *entry.leader_id, not_leader: false },
+            None => ReadIndexResponse { not_leader: true, ..ReadIndexResponse::default() },
+        })
     }
 }

@@ -190,6 +190,11 @@ impl Link {
         round_trip >= limit && !state.streams.iter().filter_map(|stream| stream.transferred()).any(is_recent)
     }
 
+    /// The shortest recent round trip of pings; `None` without a control stream.
+    pub fn round_trip(&self) -> Option<Duration> {
+        lock(&self.state).stream(Lane::Control).map(|stream| stream.round_trip())
+    }
+
     /// Records the round trip of a small call. Without streams there are no pings, so these calls show whether the link is slow.
     pub fn record_probe(&self, round_trip: Duration) {
         lock(&self.state).probes.record(round_trip);

@@ -312,9 +312,9 @@ impl Driver<'_> {
 
     fn receive_ping(&self, ping: Ping) {
         let mut state = lock(&self.stream.state);
-        state.last_ping = Some((ping.clock_ms, Instant::now()));
-        if let Some(echo_ms) = ping.echo_ms {
-            state.round_trips.record(self.link.local.epoch.elapsed().saturating_sub(Duration::from_millis(echo_ms)));
+        state.last_ping = Some((ping.clock_us, Instant::now()));
+        if let Some(echo_us) = ping.echo_us {
+            state.round_trips.record(self.link.local.epoch.elapsed().saturating_sub(Duration::from_micros(echo_us)));
         }
         if ping.receiving {
             state.transferred = Some(Instant::now());
@@ -431,9 +431,9 @@ impl Driver<'_> {
             let mut state = lock(&self.stream.state);
             let receiving = std::mem::take(&mut state.is_receiving);
             if (condition.is_some() || receiving || state.served > 0) && !state.is_drained() {
-                let clock_ms = local.epoch.elapsed().as_millis() as u64;
-                let echo_ms = state.last_ping.map(|(clock_ms, arrived)| clock_ms.saturating_add(arrived.elapsed().as_millis() as u64));
-                Header::of(kind::PING).put(&Ping { condition, receiving, missing, clock_ms, echo_ms }, state.output());
+                let clock_us = local.epoch.elapsed().as_micros() as u64;
+                let echo_us = state.last_ping.map(|(clock_us, arrived)| clock_us.saturating_add(arrived.elapsed().as_micros() as u64));
+                Header::of(kind::PING).put(&Ping { condition, receiving, missing, clock_us, echo_us }, state.output());
             }
         }
     }

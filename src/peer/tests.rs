@@ -121,7 +121,7 @@ async fn slow_transfer_outlasts_its_limit_and_delays_no_control_call() {
     let (pair, began) = (pair(), Instant::now());
     let large = tokio::spawn(start(&pair.links[0], 2_000_000, 0).await);
     sleep(LIMIT).await;
-    pair.links[0].call(Method::ReadIndex, ReadIndexRequest {}, Duration::from_millis(50)).await.unwrap();
+    pair.links[0].call(Method::ReadIndex, ReadIndexRequest::default(), Duration::from_millis(50)).await.unwrap();
     assert_eq!(large.await.unwrap().unwrap(), 2_000_000);
     assert!(began.elapsed() > 5 * LIMIT);
 }

@@ -75,19 +75,20 @@ const ENTRY_WORK_MAX: u64 = 16 << 20;
 impl StateMachine {
     /// Applies an entry. Returns the outcomes of its commands if they are wanted.
     pub(crate) fn apply_entry(&self, entry: &RaftEntry, wants_outcomes: bool) -> Result<Vec<Outcome>> {
+        self.expose(entry.log_id);
         let began = self.now();
         let mut outcomes = Vec::new();
         let mut commands = 0;
         match &entry.payload {
             EntryPayload::Blank => {}
             EntryPayload::Normal(proposal) => {
-                commands = proposal.commands.len();
+                commands = proposal.commands().len();
                 outcomes.reserve(if wants_outcomes { commands } else { 0 });
                 let mut tally = Tally::default();
                 // Count the bytes even if the outcomes are not wanted, so that the outcomes are the same on every member and in every
                 // replay.
                 let mut response_bytes = 0;
-                for command in proposal.commands.iter() {
+                for command in proposal.commands() {
                     let is_full = response_bytes > ENTRY_RESPONSE_BYTES_MAX || tally.work > ENTRY_WORK_MAX;
                     let outcome = if is_full && reads(command) {
                         Err(ApplyError::TooManyRequests)
@@ -124,7 +125,7 @@ impl StateMachine {
     /// # Errors
     /// A fault. The state is unusable afterwards.
     pub(crate) fn replay(&self, command: internal::Command, log_id: LogId) -> Result<()> {
-        let payload = EntryPayload::Normal(Proposal { commands: Arc::new(vec![command]) });
+        let payload = EntryPayload::Normal(Proposal::new(vec![command]));
         self.apply_entry(&RaftEntry { log_id, payload }, false).map(drop)
     }
 
@@ -489,8 +490,8 @@ mod tests {
         let lessor = Lessor::new(LessorOptions { min_ttl, ..LessorOptions::default() });
         let clock = Arc::new(|| Duration::ZERO);
         let machine = StateMachine::new(Arc::new(store), saved, Vec::new(), lessor, clock, Duration::MAX, Arc::default()).unwrap();
-        let commands = Arc::new(vec![internal::Command { id, op: Some(op), ..Default::default() }]);
-        let entry = RaftEntry { log_id: log_id(1, 1), payload: EntryPayload::Normal(Proposal { commands }) };
+        let commands = vec![internal::Command { id, op: Some(op), ..Default::default() }];
+        let entry = RaftEntry { log_id: log_id(1, 1), payload: EntryPayload::Normal(Proposal::new(commands)) };
         machine.apply_entry(&entry, true).unwrap().remove(0)
     }
 

@@ -30,7 +30,7 @@ pub(crate) fn config(cluster_id: u64) -> Result<openraft::Config> {
         // `member::maintenance` decides how much of the log is purged.
         max_in_snapshot_log_to_keep: u64::MAX,
         purge_batch_size: 1,
-        // A leader restarted in its own term would confirm reads using that term's first entry as the read index, without knowing what was
+        // A leader restarted in its own term would take its applied index for the read index, without knowing what was
         // committed since. It must be elected again, and commit an entry of a new term, before it serves reads.
         enable_leader_restore: Some(environment::has_fault(Fault::RestoredLeader)),
         ..openraft::Config::default()

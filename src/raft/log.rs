@@ -29,9 +29,8 @@ use super::{
     vote_from_proto, vote_to_proto,
 };
 
-/// Maximum number of cached entries, far more than are ever in flight. Beyond it the oldest are evicted, and read from the segments if
-/// needed.
-const RECENT_ENTRIES: usize = 64;
+/// Maximum number of cached entries, more than are ever in flight. Beyond it the oldest are evicted, and read from the segments if needed.
+const RECENT_ENTRIES: usize = 256;
 
 /// Maximum payload bytes of cached entries. Beyond it the oldest are evicted; the newest is always kept.
 const RECENT_BYTES: usize = 4 << 20;
@@ -137,6 +136,11 @@ fn decode_vote(bytes: Bytes) -> io::Result<Vote> {
     internal::Vote::decode(bytes).map(vote_from_proto).map_err(io::Error::other)
 }
 
+/// This member's vote. A new vote is returned from the time it is queued for the disk, which is before any other member hears of it.
+pub(crate) fn vote(wal: &Wal) -> io::Result<Option<Vote>> {
+    wal.vote().map(decode_vote).transpose()
+}
+
 /// Runs a change of the log and waits until it is durable.
 async fn durable(change: impl FnOnce(wal::WriteCallback) -> Result<()>) -> Result<()> {
     let (done, wait) = oneshot::channel();
@@ -186,7 +190,7 @@ pub(crate) fn newest_membership(wal: &Wal, from: u64) -> Result<Option<Membershi
 /// As [`Wal::append`], or a failed write.
 pub(crate) async fn append_forced(wal: &Wal, id: u64, member: internal::Member) -> Result<()> {
     let state = wal.log_state();
-    let voted = wal.vote().map(decode_vote).transpose().map_err(Error::failed)?;
+    let voted = vote(wal).map_err(Error::failed)?;
     let term = 1 + voted.map_or(0, |vote| vote.leader_id.term).max(state.last.map_or(0, |last| last.term));
     durable(|done| wal.save_vote(encode_vote(&Vote::new_committed(term, id)), done)).await?;
     let membership = Membership::new(vec![[id].into()], BTreeMap::from([(id, member)])).map_err(Error::failed)?;
@@ -208,7 +212,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
-        self.wal.vote().map(decode_vote).transpose()
+        vote(&self.wal)
     }
 }
 
@@ -227,7 +231,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         // The term and candidate are already on disk, and it is harmless to forget that the candidate won. Not waiting saves two syncs per
         // election.
-        if self.wal.vote().map(decode_vote).transpose()?.is_some_and(|saved| saved.leader_id == vote.leader_id) {
+        if self::vote(&self.wal)?.is_some_and(|saved| saved.leader_id == vote.leader_id) {
             return self.wal.save_vote(encode_vote(vote), Box::new(drop)).map_err(to_io);
         }
         durable(|done| self.wal.save_vote(encode_vote(vote), done)).await.map_err(to_io)
@@ -285,21 +289,21 @@ mod tests {
     fn recent_entries_are_bounded_in_number_and_bytes() {
         let mut recent = RecentEntries::default();
         assert_eq!(recent.get(1, 9, 100), None);
-        recent.extend(entries(1..101), std::iter::repeat(10));
+        recent.extend(entries(1..301), std::iter::repeat(10));
         assert_eq!((recent.entries.len(), recent.bytes), (RECENT_ENTRIES, 10 * RECENT_ENTRIES));
-        assert_eq!(indexes(recent.get(36, 40, usize::MAX)), None);
-        assert_eq!(indexes(recent.get(37, 40, usize::MAX)), Some(vec![37, 38, 39]));
-        assert_eq!(indexes(recent.get(98, 200, usize::MAX)), Some(vec![98, 99, 100]));
-        assert_eq!(indexes(recent.get(101, 200, usize::MAX)), Some(vec![]));
+        assert_eq!(indexes(recent.get(44, 48, usize::MAX)), None);
+        assert_eq!(indexes(recent.get(45, 48, usize::MAX)), Some(vec![45, 46, 47]));
+        assert_eq!(indexes(recent.get(298, 400, usize::MAX)), Some(vec![298, 299, 300]));
+        assert_eq!(indexes(recent.get(301, 400, usize::MAX)), Some(vec![]));
         // The byte limit applies, but the first entry is always returned.
         assert_eq!(indexes(recent.get(90, 101, 29)), Some(vec![90, 91]));
         assert_eq!(indexes(recent.get(90, 101, 1)), Some(vec![90]));
-        recent.truncate_after(Some(99));
-        assert_eq!((indexes(recent.get(99, 200, usize::MAX)), recent.bytes), (Some(vec![99]), 10 * (RECENT_ENTRIES - 1)));
+        recent.truncate_after(Some(299));
+        assert_eq!((indexes(recent.get(299, 400, usize::MAX)), recent.bytes), (Some(vec![299]), 10 * (RECENT_ENTRIES - 1)));
         // Large entries evict all but the newest entry.
-        recent.extend(entries(100..102), [RECENT_BYTES, RECENT_BYTES + 1].into_iter());
+        recent.extend(entries(300..302), [RECENT_BYTES, RECENT_BYTES + 1].into_iter());
         assert_eq!((recent.entries.len(), recent.bytes), (1, RECENT_BYTES + 1));
-        assert_eq!(indexes(recent.get(101, 102, 1)), Some(vec![101]));
+        assert_eq!(indexes(recent.get(301, 302, 1)), Some(vec![301]));
         // A jump, as after a snapshot.
         recent.extend(entries(500..502), std::iter::repeat(1));
         assert_eq!((indexes(recent.get(500, 502, usize::MAX)), recent.bytes), (Some(vec![500, 501]), 2));

@@ -76,6 +76,8 @@ pub(crate) struct StateMachine {
     /// The applied position, and the durable one.
     pub(super) applied: Mutex<Position>,
     durable: Mutex<Position>,
+    /// See [`StateMachine::exposed`].
+    exposed: Mutex<Option<LogId>>,
     /// See [`StateMachine::installed`].
     installed: Option<LogId>,
     /// Stores that were replaced. Each is kept until its last reader is done.
@@ -166,6 +168,7 @@ impl StateMachine {
             slow_log: LogLimiter::default(),
             applied: Mutex::new(position.clone()),
             durable: Mutex::new(position),
+            exposed: Mutex::default(),
             installed,
             retired: Mutex::default(),
             transfers,
@@ -272,6 +275,18 @@ impl StateMachine {
     /// The last entry that has been applied.
     pub fn applied_log_id(&self) -> Option<LogId> {
         lock(&self.applied).log_id
+    }
+
+    /// The newest committed entry that this member has begun to apply, or has announced to another member. At a leader that has applied an
+    /// entry of its term, no reader at any member can have seen a later one.
+    pub fn exposed(&self) -> Option<LogId> {
+        self.applied_log_id().max(*lock(&self.exposed))
+    }
+
+    /// Records a committed entry, before any reader can see its effects.
+    pub(super) fn expose(&self, committed: LogId) {
+        let mut exposed = lock(&self.exposed);
+        *exposed = exposed.max(Some(committed));
     }
 
     /// The position that would survive a power failure without the log.

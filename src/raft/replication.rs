@@ -54,7 +54,6 @@ pub(super) fn pipeline<T>(
 #[cfg(test)]
 mod tests {
     use std::cell::RefCell;
-    use std::sync::Arc;
 
     use openraft::EntryPayload;
     use tokio::sync::oneshot;
@@ -67,7 +66,7 @@ mod tests {
     fn appends(value_bytes: usize) -> impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin {
         let put =
             Command { op: Some(Op::Put(PutRequest { value: vec![0; value_bytes].into(), ..Default::default() })), ..Default::default() };
-        let entry = RaftEntry { log_id: log_id(1, 1), payload: EntryPayload::Normal(Proposal { commands: Arc::new(vec![put]) }) };
+        let entry = RaftEntry { log_id: log_id(1, 1), payload: EntryPayload::Normal(Proposal::new(vec![put])) };
         stream::repeat(AppendEntriesRequest {
             vote: Vote::new_committed(1, 1),
             prev_log_id: None,

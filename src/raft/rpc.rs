@@ -25,6 +25,7 @@ use crate::proto::peer::{self, AppendRequest, AppendResponse, LogEntry};
 use crate::util::environment::{self, Fault};
 
 use super::apply::SnapshotHandle;
+use super::commit_notice::coalesce;
 use super::network::{Acknowledged, MemberClient, Network};
 use super::replication::pipeline;
 use super::{
@@ -72,6 +73,8 @@ impl NetStreamAppend<TypeConfig> for MemberClient {
                 self.link.wait_until_connected(method.lane()).await;
             }
             let route = self.link.connect(method.lane()).await.map_err(|status| unreachable(self.id(), &status))?;
+            // Releases without streams do not learn of commits from replies.
+            let requests = if route.keeps_order() { coalesce(requests).left_stream() } else { requests.right_stream() };
             Ok(pipeline(requests, route.keeps_order(), move |request| self.append(&route, method, request)).boxed())
         })
     }
@@ -148,9 +151,20 @@ impl MemberClient {
         if environment::has_fault(Fault::LateRepliesDropped) { self.network.election_timeout * 3 / 8 } else { self.reply_limit() }
     }
 
+    /// Asks the member whether it still accepts this leader's vote. `None` if the call fails. The reply does not count as contact, because
+    /// a member gives it even while its Raft is blocked.
+    pub async fn accepts(&self, vote: Vote) -> Option<bool> {
+        let request = AppendRequest { vote: Some(vote_to_proto(&vote)), ..AppendRequest::default() };
+        let response = self.link.call(Method::Heartbeat, request, self.reply_limit()).await.ok()?;
+        Some(matches!(response.outcome?, Outcome::Success(_)))
+    }
+
     /// Sends an append or a heartbeat now, and returns its reply.
     fn append(&self, route: &Route, method: Method, request: AppendRequest) -> BoxFuture<'static, AppendReply> {
         let (client, vote, sent) = (self.clone(), request.vote, Instant::now());
+        if let (Some(machine), Some(committed)) = (&self.network.machine, request.committed) {
+            machine.expose(log_id_from_proto(committed));
+        }
         let previous = request.previous.map(log_id_from_proto);
         let last = request.entries.last().and_then(|entry| entry.id).map(log_id_from_proto).or(previous);
         let drops_late = self.sends_heartbeats && environment::has_fault(Fault::LateRepliesDropped);

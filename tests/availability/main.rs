@@ -14,3 +14,4 @@ mod disks;
 mod lifecycle;
 mod links;
 mod partitions;
+mod reads;

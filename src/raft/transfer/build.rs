@@ -176,7 +176,7 @@ mod tests {
 
     fn commands(ops: impl IntoIterator<Item = Op>) -> EntryPayload<Proposal, u64, internal::Member> {
         let commands = ops.into_iter().map(|op| Command { id: 0, op: Some(op), ..Command::default() }).collect();
-        EntryPayload::Normal(Proposal { commands: Arc::new(commands) })
+        EntryPayload::Normal(Proposal::new(commands))
     }
 
     fn put(key: String, lease: i64) -> Op {

@@ -1,0 +1,174 @@
+//! Confirms with a quorum that this member still leads, for linearizable reads. No clock is trusted.
+//!
+//! If a quorum is still in this leader's term after a read has begun, no later leader was elected before the read, because its voters would
+//! have left the term. Any evidence of a member's term counts:
+//!
+//! ```text
+//! read at the leader a:    a --heartbeat--> b                 a and b are a quorum of three
+//! read at the follower b:  b --ReadIndex, term 7--> a         so are b and a, without a further message
+//! ```
+//!
+//! The leader asks only as many members as it needs, beginning with those that responded first recently. It asks the rest if one of them
+//! fails or is late. Once in each heartbeat interval it asks all of them, to learn which are fastest.
+//!
+//! # Invariants
+//! - Only messages sent after the check began count.
+//! - The returned entry is at least as new as any that a client has seen at any member before the check began.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
+use openraft::ServerState;
+use openraft::async_runtime::watch::WatchReceiver;
+use tokio::time::{Instant, sleep_until, timeout};
+
+use super::context::MemberContext;
+use super::leadership::{has_applied_own_term, is_quorum};
+use crate::raft::{LogId, Membership, StoredMembership, Vote};
+use crate::util::sync::lock;
+
+/// A member is late after twice the usual round trip plus this margin, which covers the scheduling of a busy machine.
+const LATE_MARGIN: Duration = Duration::from_millis(5);
+
+/// A member that was in a term after the check's reads had begun.
+#[derive(Clone, Copy)]
+pub(super) struct Witness {
+    pub member: u64,
+    pub term: u64,
+}
+
+pub(super) struct LeaderCheck {
+    ctx: Arc<MemberContext>,
+    fastest: Mutex<Option<Fastest>>,
+}
+
+/// The result of the last check that asked all voters.
+#[derive(Clone)]
+struct Fastest {
+    /// The members that completed the quorum, in the order of their replies.
+    members: Arc<[u64]>,
+    round_trip: Duration,
+    measured: Instant,
+}
+
+impl LeaderCheck {
+    pub fn new(ctx: Arc<MemberContext>) -> LeaderCheck {
+        LeaderCheck { ctx, fastest: Mutex::default() }
+    }
+
+    /// Returns the entry that a member must apply before it serves reads that began before this call. `None` if this member does not lead,
+    /// or no quorum confirms it within two election timeouts.
+    pub async fn read_entry(&self, witness: Option<Witness>) -> Option<LogId> {
+        let checking = async {
+            let (vote, membership) = self.established().await?;
+            let entry = self.ctx.machine.exposed()?;
+            let witness = witness.filter(|witness| witness.term == vote.leader_id.term).map(|witness| witness.member);
+            let confirmed = witness.into_iter().chain([self.ctx.id()]).collect();
+            tokio::select! {
+                biased;
+                is_confirmed = self.ask_quorum(vote, membership.membership(), confirmed) => is_confirmed.then_some(entry),
+                // The reads can go to the next leader, although the calls to silent members are still pending.
+                () = self.ctx.leadership.until_deposed(self.ctx.id()) => None,
+            }
+        };
+        timeout(2 * self.ctx.options.election_timeout, checking).await.ok().flatten()
+    }
+
+    /// Waits until this leader has applied an entry of its term, and so knows all earlier commits. `None` if it does not lead.
+    async fn established(&self) -> Option<(Vote, Arc<StoredMembership>)> {
+        let mut metrics = self.ctx.raft.metrics();
+        loop {
+            {
+                let now = metrics.borrow_and_update();
+                let vote = Vote::new_committed(now.current_term, self.ctx.id());
+                if now.state != ServerState::Leader || self.ctx.vote()?.leader_id != vote.leader_id {
+                    return None;
+                }
+                if has_applied_own_term(&now) {
+                    return Some((vote, now.membership_config.clone()));
+                }
+            }
+            metrics.changed().await.ok()?;
+        }
+    }
+
+    /// Asks voters until they form a quorum with the `confirmed` members. Returns `false` if that fails.
+    async fn ask_quorum(&self, vote: Vote, membership: &Membership, mut confirmed: BTreeSet<u64>) -> bool {
+        let voter_sets = membership.get_joint_config();
+        if is_quorum(&confirmed, voter_sets) {
+            return true;
+        }
+        let ask = |id: u64| self.ask(id, membership, vote).map(move |reply| (id, reply));
+        let began = Instant::now();
+        let fastest = lock(&self.fastest).clone().filter(|fastest| began < fastest.measured + self.ctx.options.heartbeat);
+        let first = fastest.as_ref().and_then(|fastest| fewest(&fastest.members, &confirmed, voter_sets));
+        let mut calls: FuturesUnordered<_> = first.iter().flatten().map(|id| ask(*id)).collect();
+        if let (Some(fastest), Some(_)) = (&fastest, &first) {
+            let mut late = std::pin::pin!(sleep_until(began + 2 * fastest.round_trip + LATE_MARGIN));
+            loop {
+                tokio::select! {
+                    biased;
+                    reply = calls.next() => match reply {
+                        Some((id, Some(true))) => drop(confirmed.insert(id)),
+                        Some((_, Some(false))) => return false,
+                        Some((_, None)) => break,
+                        None => return true,
+                    },
+                    () = &mut late => break,
+                }
+            }
+        }
+        let (asked, mut members) = (Instant::now(), Vec::new());
+        let is_new = |id: &u64| !confirmed.contains(id) && !first.iter().flatten().any(|first| first == id);
+        calls.extend(membership.voter_ids().filter(is_new).map(ask));
+        while !is_quorum(&confirmed, voter_sets) {
+            match calls.next().await {
+                Some((id, Some(true))) => {
+                    confirmed.insert(id);
+                    members.push(id);
+                }
+                Some((_, None)) => {}
+                Some((_, Some(false))) | None => return false,
+            }
+        }
+        *lock(&self.fastest) = Some(Fastest { members: members.into(), round_trip: asked.elapsed(), measured: Instant::now() });
+        true
+    }
+
+    async fn ask(&self, id: u64, membership: &Membership, vote: Vote) -> Option<bool> {
+        self.ctx.network.client(id, membership.get_node(&id)?).accepts(vote).await
+    }
+}
+
+/// The first of `ranked` that complete a quorum with `confirmed`; `None` if all of them do not.
+fn fewest(ranked: &[u64], confirmed: &BTreeSet<u64>, voter_sets: &[BTreeSet<u64>]) -> Option<Vec<u64>> {
+    let (mut all, mut chosen) = (confirmed.clone(), Vec::new());
+    for id in ranked.iter().filter(|id| !confirmed.contains(id)) {
+        all.insert(*id);
+        chosen.push(*id);
+        if is_quorum(&all, voter_sets) {
+            return Some(chosen);
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fewest_members_complete_each_quorum() {
+        let five = [BTreeSet::from([1, 2, 3, 4, 5])];
+        assert_eq!(fewest(&[4, 2, 3], &[1].into(), &five), Some(vec![4, 2]));
+        assert_eq!(fewest(&[4, 2, 3], &[1, 4].into(), &five), Some(vec![2]));
+        // A member that was removed since it was ranked does not count.
+        assert_eq!(fewest(&[9, 2], &[1].into(), &five), None);
+        let joint = [BTreeSet::from([1, 2, 3]), BTreeSet::from([1, 4, 5])];
+        assert_eq!(fewest(&[2], &[1].into(), &joint), None);
+        assert_eq!(fewest(&[2, 5, 3], &[1].into(), &joint), Some(vec![2, 5]));
+    }
+}
