@@ -4,8 +4,12 @@
 
 #[path = "../benches/versus/args.rs"]
 mod args;
+#[path = "../benches/versus/delay.rs"]
+mod delay;
 #[path = "../benches/versus/embedded.rs"]
 mod embedded;
+#[path = "../benches/versus/floor.rs"]
+mod floor;
 #[path = "../benches/versus/limits.rs"]
 mod limits;
 #[path = "../benches/versus/load.rs"]
@@ -14,6 +18,8 @@ mod load;
 mod machine;
 #[path = "../benches/versus/member.rs"]
 mod member;
+#[path = "../benches/versus/nodes.rs"]
+mod nodes;
 #[path = "../benches/versus/pause.rs"]
 mod pause;
 #[path = "../benches/versus/plot.rs"]

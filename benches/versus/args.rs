@@ -3,7 +3,9 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::rows::{EMBEDDED_ROWS, LIMITS, MEMORY_AND_START, PAUSES, ROWS, Row, USER_ROWS};
+use crate::rows::{
+    DELAY_LARGE_ROW, DELAY_ROWS, EMBEDDED_ROWS, LIMITS, MEMORY_AND_START, NODE_ROWS, PAUSES, ROWS, Row, THREE_ROWS, USER_ROWS,
+};
 use crate::wire::Result;
 
 pub const USAGE: &str = "\
@@ -14,7 +16,7 @@ Compares two etcd-compatible servers: A, which is etcd, and B, which is quorate.
 servers
   --etcd PATH             binary of A
   --quorate PATH          binary of B [the one of this package]
-  --members N             members on each side, 1 or 3 [1]
+  --members N             members on each side, 1 or 3; three have rows of their own [1]
   --args-a, --args-b ARGS further flags for A or B, separated by spaces
   --endpoints-a, --endpoints-b URL,...
                           use running servers instead; keys below /versus/ are overwritten and deleted
@@ -174,6 +176,17 @@ impl Args {
             _ if self.rounds == 0 || self.connections == 0 || self.threads == 0 => {
                 invalid("--rounds, --connections, --threads: at least 1")
             }
+            _ if self.members == 1
+                && self.rows.iter().any(|name| !names_of_one().any(|known| matches(name, known)))
+                && self.rows.iter().all(|name| all_names().any(|known| matches(name, known))) =>
+            {
+                invalid("--rows: some of these need --members 3")
+            }
+            _ if self.sides.iter().any(|side| !side.endpoints.is_empty())
+                && self.rows.iter().any(|name| name.starts_with("delay") || name.starts_with("nodes")) =>
+            {
+                invalid("--rows: delay and nodes are for members that the harness starts")
+            }
             _ if self.measured < Duration::from_millis(100) => invalid("--seconds: at least 0.1"),
             _ => match self.rows.iter().find(|name| !all_names().any(|known| matches(name, known))) {
                 Some(name) => Err(format!("--rows: there is no {name}; there are {}", all_names().collect::<Vec<_>>().join(" ")).into()),
@@ -182,9 +195,20 @@ impl Args {
         }
     }
 
-    /// Whether a row or section was selected.
+    /// Whether a row or section was selected, or belongs to a whole run with this number of members.
     pub fn wants(&self, name: &str) -> bool {
-        self.rows.is_empty() || self.rows.iter().any(|wanted| matches(wanted, name))
+        match self.members {
+            _ if !self.rows.is_empty() => self.rows.iter().any(|wanted| matches(wanted, name)),
+            1 => names_of_one().any(|known| known == name),
+            _ => names_of_three().any(|known| known == name),
+        }
+    }
+
+    /// The selected rows of the main comparison.
+    pub fn compared_rows(&self) -> Vec<&'static Row> {
+        let own = if self.members == 1 { &[] } else { THREE_ROWS };
+        let others = ROWS.iter().filter(|row| own.iter().all(|own| own.name != row.name));
+        own.iter().chain(others).filter(|row| self.wants(row.name)).collect()
     }
 
     /// Returns the selected rows, or a section's default rows if none were selected. Rows that write come last, so that the read-only rows
@@ -198,6 +222,14 @@ impl Args {
 }
 
 fn all_names() -> impl Iterator<Item = &'static str> {
+    names_of_one().chain(names_of_three().filter(|name| names_of_one().all(|known| known != *name)))
+}
+
+fn names_of_three() -> impl Iterator<Item = &'static str> {
+    THREE_ROWS.iter().chain(DELAY_ROWS).chain([&DELAY_LARGE_ROW]).chain(NODE_ROWS).map(|row| row.name).chain([LIMITS])
+}
+
+fn names_of_one() -> impl Iterator<Item = &'static str> {
     ROWS.iter().chain(EMBEDDED_ROWS).chain(USER_ROWS).map(|row| row.name).chain([LIMITS, MEMORY_AND_START]).chain(PAUSES)
 }
 
@@ -230,6 +262,8 @@ mod tests {
         let args = parse("--etcd etcd --rows put,get-64 --rounds=2 --quick --keys 5000 --bench").unwrap().unwrap();
         assert!(args.wants("put-1000") && args.wants("get-64") && !args.wants("get-1") && !args.wants("sget-64"));
         assert_eq!((args.rounds, args.keys, args.measured), (2, 5000, Duration::from_millis(500)));
+        let three = parse("--etcd etcd --members 3").unwrap().unwrap();
+        assert!(three.wants("delay-put-1") && !three.wants("memory") && three.compared_rows().len() == THREE_ROWS.len());
         let args = parse("--endpoints-a http://a:1,http://b:2 --pids-a 7,8 --growth-keys 3000").unwrap().unwrap();
         assert_eq!((args.sides[0].endpoints.len(), args.sides[0].pids.len()), (2, 2));
         assert_eq!(args.growth.unwrap().keys, [3000]);
@@ -243,6 +277,8 @@ mod tests {
             "--etcd x --rounds 0",
             "--etcd x --keys 10",
             "--etcd x --members 2",
+            "--etcd x --rows delay",
+            "--endpoints-a http://a:1 --members 3 --rows nodes",
             "--etcd x --seconds -1",
             "--etcd x --server-threads 2 --members 3",
             "--etcd x --what 1",

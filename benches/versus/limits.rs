@@ -7,17 +7,20 @@
 //!   it responds is no faster than this.
 
 use std::fs::File;
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader, Lines, Write};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::{ChildStdout, Command, Stdio};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use http::{HeaderMap, Response};
 use quorate::proto::etcdserverpb::{PutResponse, RangeResponse, ResponseHeader};
 use quorate::proto::{EncodedKv, KeyValue};
+use tempfile::NamedTempFile;
 
+use crate::floor::Relay;
 use crate::member::{Cluster, Guard};
 use crate::requests::{RANGE, key, value};
 use crate::rows::RANGE_KEYS;
@@ -27,22 +30,23 @@ use crate::wire::{Result, frame};
 /// The argument that makes this program the server without a store.
 pub const SERVE_NOTHING: &str = "serve-nothing";
 /// Bytes of one append: a put of 256 bytes with its metadata in a log.
-const APPEND_BYTES: usize = 320;
+pub const APPEND_BYTES: usize = 320;
 /// Length of the file; when the end is reached, appending starts again at the beginning.
-const FILE_BYTES: usize = 64 << 20;
+pub const FILE_BYTES: usize = 64 << 20;
 /// Bytes of a response to send at once: one HTTP/2 frame of default size.
 const CHUNK_BYTES: usize = 16 << 10;
 
-/// Runs the server without a store: prints its port to the standard output, then responds until it is killed.
-pub fn serve_nothing() -> Result<()> {
+/// Runs the server without a store: prints its port to the standard output, then responds until it is killed. With a `relay`, it is one
+/// of three such servers.
+pub fn serve_nothing(relay: Option<Arc<Relay>>) -> Result<()> {
     crate::wire::block_on(async {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
         writeln!(std::io::stdout(), "{}", listener.local_addr()?.port())?;
-        serve(listener).await
+        serve(listener, relay).await
     })
 }
 
-async fn serve(listener: tokio::net::TcpListener) -> Result<()> {
+async fn serve(listener: tokio::net::TcpListener, relay: Option<Arc<Relay>>) -> Result<()> {
     let header = || Some(ResponseHeader { cluster_id: 1 << 60, member_id: 1 << 61, revision: 100_000, raft_term: 2 });
     let put = frame(&PutResponse { header: header(), prev_kv: None });
     let pair = |number| KeyValue {
@@ -53,16 +57,21 @@ async fn serve(listener: tokio::net::TcpListener) -> Result<()> {
         value: value(256).into(),
         lease: 0,
     };
-    let kvs: Vec<_> = (0..RANGE_KEYS).map(|number| EncodedKv::encode(&pair(number))).collect();
+    let kvs: Vec<_> = (0..if relay.is_some() { 1 } else { RANGE_KEYS }).map(|number| EncodedKv::encode(&pair(number))).collect();
     let range = frame(&RangeResponse { header: header(), count: kvs.len().try_into()?, kvs, more: false });
     loop {
         let (tcp, _) = listener.accept().await?;
         tcp.set_nodelay(true)?;
-        let (put, range) = (put.clone(), range.clone());
+        let (put, range, relay) = (put.clone(), range.clone(), relay.clone());
         tokio::spawn(async move {
             let Ok(mut connection) = h2::server::handshake(tcp).await else { return };
             while let Some(Ok((request, respond))) = connection.accept().await {
-                let answer = if request.uri().path() == RANGE { range.clone() } else { put.clone() };
+                let is_read = request.uri().path() == RANGE;
+                // This blocks the thread, which saves a wake-up and suffices for one client.
+                if relay.as_ref().is_some_and(|relay| relay.execute(is_read).is_err()) {
+                    return;
+                }
+                let answer = if is_read { range.clone() } else { put.clone() };
                 tokio::spawn(answer_one(request.into_body(), respond, answer));
             }
         });
@@ -84,12 +93,27 @@ async fn answer_one(mut body: h2::RecvStream, mut respond: h2::server::SendRespo
 
 /// Starts the server without a store in its own process.
 pub fn start_nothing() -> Result<(Cluster, Guard)> {
-    let mut command = Command::new(std::env::current_exe()?);
-    let mut guard = Guard::start(command.arg(SERVE_NOTHING).stdin(Stdio::null()).stdout(Stdio::piped()))?;
-    let mut port = String::new();
-    BufReader::new(guard.output().ok_or("no output")?).read_line(&mut port)?;
-    let endpoint = format!("http://127.0.0.1:{}", port.trim());
+    let (guard, mut ports) = start_self(&[SERVE_NOTHING])?;
+    let endpoint = format!("http://127.0.0.1:{}", ports.next().ok_or("no port")??);
     Ok((Cluster::join("nothing", &[endpoint], &[guard.pid()])?, guard))
+}
+
+/// Starts this program with other arguments, and returns the lines of its output.
+pub fn start_self(args: &[&str]) -> Result<(Guard, Lines<BufReader<ChildStdout>>)> {
+    let mut command = Command::new(std::env::current_exe()?);
+    let mut guard = Guard::start(command.args(args).stdin(Stdio::null()).stdout(Stdio::piped()))?;
+    let output = BufReader::new(guard.output().ok_or("no output")?).lines();
+    Ok((guard, output))
+}
+
+/// Creates a file of [`FILE_BYTES`] zeros below `dir`, so that a sync need not update the file system's metadata.
+pub fn zeroed_file(dir: &Path) -> Result<NamedTempFile> {
+    let file = NamedTempFile::new_in(dir)?;
+    for start in (0..FILE_BYTES).step_by(1 << 20) {
+        file.as_file().write_all_at(&[0; 1 << 20], start as u64)?;
+    }
+    file.as_file().sync_all()?;
+    Ok(file)
 }
 
 /// The measured limit of the disk.
@@ -102,12 +126,8 @@ pub struct Syncs {
 
 /// Appends and calls `fdatasync` for this long, in a file below `dir`.
 pub fn syncs(dir: &Path, time: Duration) -> Result<Syncs> {
-    let path = tempfile::NamedTempFile::new_in(dir)?;
+    let path = zeroed_file(dir)?;
     let file: &File = path.as_file();
-    for start in (0..FILE_BYTES).step_by(1 << 20) {
-        file.write_all_at(&[0; 1 << 20], start as u64)?;
-    }
-    file.sync_all()?;
     let mut record = BytesMut::new();
     record.put_bytes(b'x', APPEND_BYTES);
     let (mut histogram, mut count, mut at) = (Histogram::new(), 0_u64, 0);
@@ -137,11 +157,12 @@ mod tests {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
         let endpoint = format!("http://{}", listener.local_addr().unwrap());
-        runtime.spawn(serve(listener));
+        runtime.spawn(serve(listener, None));
         let cluster = Cluster::join("nothing", &[endpoint], &[]).unwrap();
         let time = Duration::from_millis(50);
         for threads in [1, 2] {
-            let settings = Settings { keys: 2000, value_bytes: 256, connections: 4, threads, warm: time, measured: time };
+            let settings =
+                Settings { keys: 2000, value_bytes: 256, connections: 4, threads, warm: time, measured: time, stagger: Duration::ZERO };
             for row in NULL_ROWS {
                 let round = load::run(&cluster, row, &settings).unwrap();
                 assert_eq!(round.first_error, None, "{}", row.name);
@@ -150,7 +171,8 @@ mod tests {
         }
         // A response of another kind than expected is an error, and is never counted.
         let get = ROWS.iter().find(|row| row.name == "get-64").unwrap();
-        let settings = Settings { keys: 2000, value_bytes: 256, connections: 4, threads: 1, warm: time, measured: time };
+        let settings =
+            Settings { keys: 2000, value_bytes: 256, connections: 4, threads: 1, warm: time, measured: time, stagger: Duration::ZERO };
         let round = load::run(&cluster, get, &settings).unwrap();
         assert!(round.errors > 0 && round.operations == 0 && round.first_error.is_some(), "{round:?}");
     }

@@ -15,7 +15,7 @@
 //! The clients of one thread share a few connections and one current-thread runtime. Every response is checked; an unexpected one counts as an
 //! error, and a row with errors has no result.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
@@ -62,6 +62,8 @@ pub struct Settings {
     pub threads: usize,
     pub warm: Duration,
     pub measured: Duration,
+    /// The clients start at even intervals within this part of the warm-up, so that they do not move in lockstep over a slow link.
+    pub stagger: Duration,
 }
 
 /// The result of one round of one row.
@@ -125,6 +127,9 @@ pub struct Shared {
     phase: watch::Receiver<Phase>,
     tally: Mutex<Tally>,
     signals: Sender<Signal>,
+    /// The interval between the starts of two clients, and the number of those that have started.
+    stagger: Duration,
+    started: AtomicU32,
 }
 
 impl Shared {
@@ -177,6 +182,9 @@ async fn drive(mut client: impl Client, shared: Arc<Shared>) {
             if phase.wait_for(|phase| *phase > Phase::SetUp).await.is_err() {
                 return;
             }
+            if !shared.stagger.is_zero() {
+                tokio::time::sleep(shared.stagger * shared.started.fetch_add(1, Ordering::Relaxed)).await;
+            }
             while *phase.borrow() < Phase::Last {
                 let began = Instant::now();
                 match client.step().await {
@@ -206,17 +214,24 @@ pub fn run(cluster: &Cluster, row: &Row, settings: &Settings) -> Result<Round> {
         Work::Get { .. } if cluster.direct.is_some() => (2 * settings.threads).min(row.clients),
         _ => settings.threads.clamp(1, row.clients),
     };
-    let mut workers = Vec::new();
+    let (endpoints, mut workers) = (cluster.endpoints_at(row.at)?, Vec::new());
     for thread in 0..threads {
         let job = Job {
             row: *row,
             settings: settings.clone(),
-            endpoints: cluster.endpoints.clone(),
+            endpoints: endpoints.clone(),
             direct: cluster.direct.clone(),
             clients: (thread..row.clients).step_by(threads).collect(),
             connections: settings.connections.div_ceil(threads),
         };
-        let shared = Shared { phase: watcher.clone(), tally: Mutex::new(Tally::new()), signals: signals.clone() };
+        let stagger = settings.stagger / u32::try_from(job.clients.len().max(1))?;
+        let shared = Shared {
+            phase: watcher.clone(),
+            tally: Mutex::new(Tally::new()),
+            signals: signals.clone(),
+            stagger,
+            started: AtomicU32::new(0),
+        };
         workers.push(thread::Builder::new().name(format!("load-{thread}")).spawn(move || job.work(Arc::new(shared)))?);
     }
     drop((signals, watcher));

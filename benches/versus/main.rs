@@ -6,6 +6,7 @@
 //!
 //! ```text
 //! cargo bench --bench versus -- --etcd etcd                                 everything, about half an hour
+//! cargo bench --bench versus -- --etcd etcd --members 3                     three members, their floor, and delayed links
 //! cargo bench --bench versus -- --etcd etcd --rows put,get-64 --rounds 3    some rows
 //! cargo bench --bench versus -- --etcd etcd --quick                         smoke test
 //! cargo bench --bench versus -- --etcd etcd --growth                        10k to 5M keys, 1 to 100 versions
@@ -24,13 +25,16 @@
 //! | `embedded` | the library in the process, compared with itself over gRPC |
 //! | `users` | users with passwords, compared with the same server without |
 //! | `pause` | latency during compaction, defragmentation, snapshot, logins: an open load |
-//! | `limits` | transport and disk alone |
+//! | `limits`, `floor` | transport and disk alone; three processes that only relay and sync |
+//! | `delay` | delayed links between members |
+//! | `nodes` | the clients of an embedded cluster, with TLS |
 //! | `stats`, `report`, `plot`, `machine` | counting; Markdown, JSON, SVG; facts about the machine |
 //!
 //! # Fairness, and its limits
 //!
 //! - Rounds alternate and ratios are calculated within a round, so a disturbance that lasts for minutes affects both servers.
-//! - Rows that write get fresh members; rows that only read follow each other on the same members.
+//! - Rows that write get fresh members; rows that only read follow each other on the same members. The rows of the floor, of
+//!   delayed links and of nodes share the members of their section.
 //! - A faster server stores more revisions in the same time, so its later rounds run on more data. That is to its disadvantage.
 //! - Server and generator share the machine; the table has the generator's CPU time per operation. While one server is measured, the other
 //!   is suspended (SIGSTOP), so that its deferred work falls into its own rounds. This applies only to a single member that the harness has
@@ -44,11 +48,14 @@
 #![forbid(unsafe_code)]
 
 mod args;
+mod delay;
 mod embedded;
+mod floor;
 mod limits;
 mod load;
 mod machine;
 mod member;
+mod nodes;
 mod pause;
 mod plot;
 mod report;
@@ -61,6 +68,7 @@ mod threads;
 mod users;
 mod wire;
 
+use std::borrow::Borrow;
 use std::fs;
 use std::io::IsTerminal;
 use std::process::ExitCode;
@@ -72,14 +80,18 @@ use quorate::proto::etcdserverpb::{
 use rustix::process::Signal;
 
 use crate::args::{Args, Growth, Side, USAGE};
+use crate::delay::{Delayed, ROUND_TRIPS_MS};
 use crate::embedded::Embedded;
+use crate::floor::Relays;
 use crate::load::{Round, Settings};
 use crate::member::{Cluster, Program};
+use crate::nodes::Nodes;
 use crate::pause::Event;
 use crate::report::{Finding, Measured, Report, Size, count, time, whole};
 use crate::requests::{COMPACT, DELETE_RANGE, PREFIX, PREFIX_END, RANGE, key};
 use crate::rows::{
-    EMBEDDED_ROWS, GROWTH_ROWS, LIMITS, MEMORY, MEMORY_AND_START, Metric, NULL_ROWS, PAUSES, ROWS, Row, SCALING_ROWS, START, USER_ROWS,
+    At, DELAY_LARGE_ROW, DELAY_ROWS, EMBEDDED_ROWS, GROWTH_ROWS, LIMITS, MEMORY, MEMORY_AND_START, Metric, NODE_ROWS, NULL_ROWS, PAUSES,
+    Row, SCALING_ROWS, START, THREE_ROWS, USER_ROWS,
 };
 use crate::scaling::Scaling;
 use crate::wire::{Channel, Result, block_on};
@@ -98,12 +110,22 @@ const GROWTH_SETTLE: Duration = Duration::from_secs(20);
 /// The pause after half of the keys were deleted and compacted, before disk usage is measured, because space is freed in the background.
 const DISK_SETTLE: Duration = Duration::from_secs(15);
 
+/// The pause after the round trip has changed, in which the members measure it.
+const DELAY_SETTLE: Duration = Duration::from_secs(3);
+
+/// The length of the values of [`DELAY_LARGE_ROW`].
+const LARGE_VALUE_BYTES: usize = 100_000;
+
 /// Time limit of one call, for example a compaction of half of all keys.
 const TIMEOUT: Duration = Duration::from_secs(600);
 
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
-    let outcome = if args.first().is_some_and(|arg| arg == limits::SERVE_NOTHING) { limits::serve_nothing() } else { compare(&args) };
+    let outcome = match args.split_first() {
+        Some((first, _)) if first == limits::SERVE_NOTHING => limits::serve_nothing(None),
+        Some((first, rest)) if first == floor::SERVE_RELAY => floor::serve(rest),
+        _ => compare(&args),
+    };
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -135,6 +157,8 @@ struct Run {
     settings: Settings,
     report: Report,
     began: Instant,
+    /// Whether new clusters get proxies between their members.
+    is_proxied: bool,
 }
 
 impl Run {
@@ -147,13 +171,14 @@ impl Run {
             threads: args.threads,
             warm: (measured / 4).min(Duration::from_millis(500)),
             measured,
+            stagger: Duration::ZERO,
         };
         let mut report = Report { facts: machine::facts(&args.dir), is_quick: args.is_quick, ..Report::default() };
         report.facts.push(("members on each side", args.members.to_string()));
         report.facts.push(("data", format!("{} keys with values of {} bytes", args.keys, args.value_bytes)));
         report.facts.push(("rounds", format!("{} of {} s, in turn", args.rounds, measured.as_secs_f64())));
         report.facts.push(("command", format!("`{}`", machine::command_line(words))));
-        let mut run = Self { args, settings, report, began: Instant::now() };
+        let mut run = Self { args, settings, report, began: Instant::now(), is_proxied: false };
         for side in [0, 1] {
             let name = run.name(side)?;
             run.report.names[side] = name;
@@ -190,6 +215,12 @@ impl Run {
             self.limits()?;
         }
         self.rows()?;
+        // These sections start three members of their own.
+        if self.args.members == 3 && self.args.sides.iter().all(|side| side.endpoints.is_empty()) {
+            self.floor()?;
+            self.delays()?;
+            self.nodes()?;
+        }
         self.embedded()?;
         self.users()?;
         if self.args.wants(MEMORY_AND_START) {
@@ -231,7 +262,8 @@ impl Run {
         let began = Instant::now();
         let cluster = if given.endpoints.is_empty() {
             let binary = given.binary.clone().ok_or("neither binary nor endpoints")?;
-            let program = Program { name: name.into(), binary, flags: given.flags.clone(), members: self.args.members };
+            let program =
+                Program { name: name.into(), binary, flags: given.flags.clone(), members: self.args.members, is_proxied: self.is_proxied };
             Cluster::start(&program, &self.args.dir)?
         } else {
             let cluster = Cluster::join(name, &given.endpoints, &given.pids)?;
@@ -272,7 +304,7 @@ impl Run {
     }
 
     fn rows(&mut self) -> Result<()> {
-        let wanted: Vec<&Row> = ROWS.iter().filter(|row| self.args.wants(row.name)).collect();
+        let wanted = self.args.compared_rows();
         let mut clusters = None;
         for (index, row) in wanted.iter().enumerate() {
             self.log(&format!("row {} of {}: {}", index + 1, wanted.len(), row.title));
@@ -290,23 +322,83 @@ impl Run {
         Ok(())
     }
 
-    fn measure(&self, clusters: &[Cluster; 2], row: &Row) -> Result<Measured> {
+    fn measure(&self, clusters: &[impl Borrow<Cluster>; 2], row: &Row) -> Result<Measured> {
         let sides = self.in_turn(clusters, row)?.try_into().map_err(|_| "there are not two sides")?;
         Ok(Measured { row: *row, sides })
     }
 
     /// Measures a row on the clusters in turn, and returns the rounds of each cluster.
-    fn in_turn(&self, clusters: &[Cluster], row: &Row) -> Result<Vec<Vec<Round>>> {
+    fn in_turn(&self, clusters: &[impl Borrow<Cluster>], row: &Row) -> Result<Vec<Vec<Round>>> {
+        let clusters: Vec<&Cluster> = clusters.iter().map(Borrow::borrow).collect();
         let mut measured = vec![Vec::new(); clusters.len()];
         for round in 0..self.args.rounds {
-            for (cluster, rounds) in clusters.iter().zip(&mut measured) {
-                let _paused: Vec<_> = clusters.iter().filter(|other| !std::ptr::eq(*other, cluster)).map(Cluster::pause).collect();
+            for (&cluster, rounds) in clusters.iter().zip(&mut measured) {
+                let _paused: Vec<_> = clusters.iter().copied().filter(|other| !std::ptr::eq(*other, cluster)).map(Cluster::pause).collect();
                 let result = load::run(cluster, row, &self.settings).map_err(|error| format!("{}, {}: {error}", row.name, cluster.name))?;
                 self.log_round(row.name, round, self.args.rounds, &cluster.name, &result);
                 rounds.push(result);
             }
         }
         Ok(measured)
+    }
+
+    fn floor(&mut self) -> Result<()> {
+        if !self.args.wants(LIMITS) {
+            return Ok(());
+        }
+        self.log("the floor of three members");
+        let (relays, cluster) = (Relays::start(&self.args.dir)?, self.fresh_side(1, self.settings.keys, 1)?);
+        for row in THREE_ROWS.iter().filter(|row| row.clients == 1) {
+            let floor = if row.at == At::Leader { &relays.leader } else { &relays.follower };
+            let measured = self.measure(&[floor, &cluster], row)?;
+            self.report.floor.push(measured);
+        }
+        Ok(())
+    }
+
+    fn delays(&mut self) -> Result<()> {
+        let rows: Vec<&Row> = DELAY_ROWS.iter().chain([&DELAY_LARGE_ROW]).filter(|row| self.args.wants(row.name)).collect();
+        if rows.is_empty() {
+            return Ok(());
+        }
+        self.is_proxied = true;
+        let (clusters, usual) = (self.fresh(self.settings.keys, 1)?, self.settings.clone());
+        self.is_proxied = false;
+        for round_trip_ms in ROUND_TRIPS_MS {
+            self.log(&format!("a round trip of {round_trip_ms} ms"));
+            let round_trip = Duration::from_millis(round_trip_ms);
+            clusters.iter().flat_map(|cluster| &cluster.proxies).for_each(|proxies| proxies.set_round_trip(round_trip));
+            std::thread::sleep(DELAY_SETTLE);
+            for row in &rows {
+                let (warm, measured) = (usual.warm.max(2 * round_trip), usual.measured.max(6 * round_trip));
+                self.settings = Settings { warm, measured, stagger: round_trip, ..usual };
+                if row.name == DELAY_LARGE_ROW.name {
+                    if Some(&round_trip_ms) != ROUND_TRIPS_MS.last() {
+                        continue;
+                    }
+                    self.settings.value_bytes = LARGE_VALUE_BYTES;
+                }
+                let measured = self.measure(&clusters, row)?;
+                self.report.delayed.push(Delayed { round_trip_ms, measured });
+            }
+        }
+        self.settings = usual;
+        Ok(())
+    }
+
+    fn nodes(&mut self) -> Result<()> {
+        let rows: Vec<&Row> = NODE_ROWS.iter().filter(|row| self.args.wants(row.name)).collect();
+        if rows.is_empty() {
+            return Ok(());
+        }
+        self.log("the nodes of an embedded cluster");
+        let etcd = self.fresh_side(0, self.settings.keys, 1)?;
+        let nodes = Nodes::start(&self.args.dir, self.settings.keys, self.settings.value_bytes)?;
+        for row in rows {
+            let measured = self.measure(&nodes.sides(&etcd, row.at)?, row)?;
+            self.report.nodes.push(measured);
+        }
+        Ok(())
     }
 
     fn embedded(&mut self) -> Result<()> {
@@ -458,7 +550,8 @@ impl Run {
         fs::create_dir_all(out)?;
         self.report.facts.push(("took", time(self.began.elapsed().as_micros() as f64)));
         let plots = [
-            ("versus-clients.svg", plot::clients(&self.report)),
+            ("versus-clients.svg", plot::clients(&self.report).filter(|_| self.args.members == 1)),
+            ("versus-delays.svg", plot::delays(&self.report)),
             ("versus-pauses.svg", plot::pauses(&self.report)),
             ("versus-growth.svg", plot::growth(&self.report)),
             ("versus-threads.svg", plot::threads(&self.report)),
@@ -473,6 +566,7 @@ impl Run {
         let file = match &self.args {
             Args { growth: Some(_), .. } => "growth",
             args if !args.server_threads.is_empty() => "threads",
+            Args { members: 3, .. } => "three",
             _ => "versus",
         };
         fs::write(out.join(format!("{file}.md")), &text)?;

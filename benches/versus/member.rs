@@ -25,8 +25,10 @@ use quorate::proto::etcdserverpb::{StatusRequest, StatusResponse};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
+use crate::delay::Proxies;
 use crate::machine::device_written;
 use crate::requests::{RANGE, STATUS, Stamp};
+use crate::rows::At;
 use crate::threads::ThreadTimes;
 use crate::wire::{Channel, Result, block_on};
 
@@ -123,6 +125,8 @@ pub struct Program {
     /// Flags in addition to those of every member.
     pub flags: Vec<String>,
     pub members: usize,
+    /// Whether the members reach each other through [`Proxies`].
+    pub is_proxied: bool,
 }
 
 /// One side of the comparison, running and responding.
@@ -136,6 +140,7 @@ pub struct Cluster {
     dir: Option<DataDir>,
     /// Set when the member runs in this process and is called directly.
     pub direct: Option<quorate::Client>,
+    pub proxies: Option<Proxies>,
 }
 
 struct Member {
@@ -189,10 +194,13 @@ impl Cluster {
         let dir = DataDir::new(parent)?;
         // All listeners are kept until every port is known, so that no port is used twice.
         let listeners = (0..program.members * 2).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<std::io::Result<Vec<_>>>()?;
-        let urls = listeners.iter().map(|l| Ok(format!("http://{}", l.local_addr()?))).collect::<Result<Vec<_>>>()?;
+        let addresses = listeners.iter().map(TcpListener::local_addr).collect::<std::io::Result<Vec<_>>>()?;
+        let proxies = program.is_proxied.then(|| Proxies::start(&addresses[program.members..])).transpose()?;
         drop(listeners);
+        let urls: Vec<_> = addresses.iter().map(|address| format!("http://{address}")).collect();
         let (clients, peers) = urls.split_at(program.members);
-        let everyone: Vec<_> = peers.iter().enumerate().map(|(index, url)| format!("m{index}={url}")).collect();
+        let advertised = proxies.as_ref().map_or_else(|| peers.to_vec(), Proxies::urls);
+        let everyone: Vec<_> = advertised.iter().enumerate().map(|(index, url)| format!("m{index}={url}")).collect();
         let mut members = Vec::new();
         for (index, (client, peer)) in clients.iter().zip(peers).enumerate() {
             let data = dir.path().join(format!("m{index}"));
@@ -201,7 +209,7 @@ impl Cluster {
                 format!("--listen-client-urls={client}"),
                 format!("--advertise-client-urls={client}"),
                 format!("--listen-peer-urls={peer}"),
-                format!("--initial-advertise-peer-urls={peer}"),
+                format!("--initial-advertise-peer-urls={}", advertised[index]),
                 format!("--initial-cluster={}", everyone.join(",")),
                 "--initial-cluster-state=new".to_string(),
                 "--log-level=error".to_string(),
@@ -213,23 +221,45 @@ impl Cluster {
             args.push([OsString::from("--data-dir="), data.into()].into_iter().collect());
             members.push(Member { binary: program.binary.clone(), args, log: dir.path().join(format!("m{index}.log")), process: None });
         }
-        let mut cluster =
-            Self { name: program.name.clone(), endpoints: clients.to_vec(), pids: Vec::new(), members, dir: Some(dir), direct: None };
+        let mut cluster = Self {
+            name: program.name.clone(),
+            endpoints: clients.to_vec(),
+            pids: Vec::new(),
+            members,
+            dir: Some(dir),
+            direct: None,
+            proxies,
+        };
         cluster.run()?;
         Ok(cluster)
     }
 
     /// Uses external members, and the ids of their processes if they are to be measured.
     pub fn join(name: &str, endpoints: &[String], pids: &[u32]) -> Result<Self> {
-        let cluster =
-            Self { name: name.into(), endpoints: endpoints.into(), pids: pids.into(), members: Vec::new(), dir: None, direct: None };
+        let cluster = Self {
+            name: name.into(),
+            endpoints: endpoints.into(),
+            pids: pids.into(),
+            members: Vec::new(),
+            dir: None,
+            direct: None,
+            proxies: None,
+        };
         cluster.first_read()?;
         Ok(cluster)
     }
 
     /// Uses a member that runs in this process.
     pub fn embedded(name: &str, client: quorate::Client) -> Self {
-        Self { name: name.into(), endpoints: Vec::new(), pids: Vec::new(), members: Vec::new(), dir: None, direct: Some(client) }
+        Self {
+            name: name.into(),
+            endpoints: Vec::new(),
+            pids: Vec::new(),
+            members: Vec::new(),
+            dir: None,
+            direct: Some(client),
+            proxies: None,
+        }
     }
 
     /// Whether the harness started the members, and so may stop them.
@@ -312,11 +342,26 @@ impl Cluster {
 
     /// The release that the first member reports.
     pub fn version(&self) -> Result<String> {
-        block_on(async {
-            let endpoint = self.endpoints.first().ok_or("no endpoints")?;
-            let status: StatusResponse = Channel::connect(endpoint).await?.call(STATUS, &StatusRequest {}).await?;
-            Ok(status.version)
-        })
+        Ok(status(self.endpoints.first().ok_or("no endpoints")?)?.version)
+    }
+
+    /// The endpoints of the members that currently have a role.
+    pub fn endpoints_at(&self, at: At) -> Result<Vec<String>> {
+        if self.endpoints.len() < 2 {
+            return Ok(self.endpoints.clone());
+        }
+        let (mut leaders, mut followers) = (Vec::new(), Vec::new());
+        for endpoint in &self.endpoints {
+            let status = status(endpoint)?;
+            let leads = status.header.is_some_and(|header| header.member_id == status.leader);
+            if leads { &mut leaders } else { &mut followers }.push(endpoint.clone());
+        }
+        match at {
+            At::All => Ok([leaders, followers].concat()),
+            At::Leader if leaders.is_empty() => Err(format!("no endpoint of {} is the leader", self.name).into()),
+            At::Leader => Ok(leaders),
+            At::Follower => Ok(followers.into_iter().take(1).collect()),
+        }
     }
 
     fn first_read(&self) -> Result<()> {
@@ -336,6 +381,10 @@ impl Cluster {
         }
         Ok(())
     }
+}
+
+fn status(endpoint: &str) -> Result<StatusResponse> {
+    block_on(async { Channel::connect(endpoint).await?.call(STATUS, &StatusRequest {}).await })
 }
 
 /// A server may accept a request before it has a leader and never respond to it.

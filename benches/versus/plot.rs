@@ -5,7 +5,7 @@ use std::fmt::Write;
 use crate::load::Round;
 use crate::pause::{Event, Phase};
 use crate::report::{Report, time, whole};
-use crate::rows::{Metric, Work};
+use crate::rows::{DELAY_ROWS, Metric, Work};
 use crate::scaling::{Scaling, ThreadCosts};
 
 const PANEL_WIDTH: f64 = 380.0;
@@ -68,6 +68,24 @@ pub fn clients(report: &Report) -> Option<String> {
     }
     let columns = panels.len() / 2;
     (!panels.is_empty()).then(|| document("Throughput and latency over clients", &report.names, &panels, columns))
+}
+
+/// The median latency over the round trip between the members.
+pub fn delays(report: &Report) -> Option<String> {
+    let panels = DELAY_ROWS.iter().filter_map(|row| {
+        let points = || report.delayed.iter().filter(|point| point.measured.row.name == row.name && point.round_trip_ms > 0);
+        points().next()?;
+        let line = |side| points().filter_map(|at| Some((at.round_trip_ms as f64, at.measured.median(side, Metric::P50)?))).collect();
+        Some(Panel {
+            title: row.title.to_string(),
+            x: Axis { title: "round trip, ms", scale: Scale::Log, show: brief_count },
+            y: Axis { title: "p50", scale: Scale::Log, show: brief_time },
+            lines: [vec![line(0)], vec![line(1)]],
+            marks: [None, None],
+        })
+    });
+    let panels: Vec<_> = panels.collect();
+    (!panels.is_empty()).then(|| document("Latency over the round trip between three members", &report.names, &panels, 2))
 }
 
 /// Latency over time around each event, of the last round: the maximum of every tenth of a second.

@@ -7,6 +7,7 @@ use std::fmt::Write;
 
 use serde_json::{Value, json};
 
+use crate::delay::{self, Delayed};
 use crate::limits::Syncs;
 use crate::load::Round;
 use crate::pause::Phase;
@@ -199,6 +200,11 @@ pub struct Report {
     pub embedded: Vec<Measured>,
     /// The second server without and with authentication.
     pub users: Vec<Measured>,
+    /// The first server through the library's client, and the nodes of an embedded cluster.
+    pub nodes: Vec<Measured>,
+    /// The floor of three members, and the second server.
+    pub floor: Vec<Measured>,
+    pub delayed: Vec<Delayed>,
     /// Findings for memory and start time, which are not measured in load rounds.
     pub findings: Vec<Finding>,
     /// The phases of the pause measurements, for each round and side.
@@ -256,6 +262,11 @@ impl Report {
         self.comparison(&mut text);
         self.details(&mut text);
         self.threads(&mut text);
+        self.floor(&mut text);
+        if !self.delayed.is_empty() {
+            text += &delay::markdown(&self.delayed, &self.names);
+        }
+        self.nodes(&mut text);
         self.embedded(&mut text);
         self.users(&mut text);
         self.pause_table(&mut text);
@@ -337,6 +348,41 @@ impl Report {
             let ceilings = CORES.map(|cores| count(ceiling(cores, all, busiest))).join(" | ");
             let _ = writeln!(text, "| {} | {} | {} | {last} | {ceilings} |", measured.row.title, time(all), time(busiest));
         }
+    }
+
+    fn floor(&self, text: &mut String) {
+        if self.floor.is_empty() {
+            return;
+        }
+        let b = &self.names[1];
+        let _ = writeln!(
+            text,
+            "\n## The floor\n\nThree processes that only relay, sync and acknowledge. Medians over the rounds.\n\n\
+             | workload | p50, floor | p50, {b} | multiple | CPU, floor | CPU, {b} |\n|---|---|---|---|---|---|"
+        );
+        for row in &self.floor {
+            let ([floor, server], cpu) =
+                [Metric::P50, Metric::Cpu].map(|metric| [0, 1].map(|side| row.median(side, metric).unwrap_or(f64::NAN))).into();
+            let cells = [time(floor), time(server), three_digits(server / floor), time(cpu[0]), time(cpu[1])];
+            let _ = writeln!(text, "| {} | {} |", row.row.title, cells.join(" | "));
+        }
+        self.errors(text, &self.floor);
+    }
+
+    fn nodes(&self, text: &mut String) {
+        if self.nodes.is_empty() {
+            return;
+        }
+        let a = &self.names[0];
+        let _ = writeln!(
+            text,
+            "\n## Nodes\n\nOperations/s of one task with `Node::client`, with TLS, against the same client at {a} without TLS.\n\n\
+             | workload | {a} | node | ratio |\n|---|---|---|---|"
+        );
+        for finding in self.nodes.iter().flat_map(Measured::findings) {
+            let _ = writeln!(text, "| {} |", finding.cells()[..4].join(" | "));
+        }
+        self.errors(text, &self.nodes);
     }
 
     fn embedded(&self, text: &mut String) {
@@ -477,6 +523,8 @@ impl Report {
         json!({
             "a": self.names[0], "b": self.names[1], "is_quick": self.is_quick,
             "machine": self.facts.iter().map(|(name, fact)| ((*name).to_string(), json!(fact))).collect::<serde_json::Map<_, _>>(),
+            "floor": rows(&self.floor), "nodes": rows(&self.nodes),
+            "delayed": self.delayed.iter().map(|row| json!({ "round_trip_ms": row.round_trip_ms, "row": measured(&row.measured) })).collect::<Vec<_>>(),
             "comparison": self.findings().iter().map(Finding::json).collect::<Vec<_>>(),
             "rows": rows(&self.rows),
             "in_process": {
@@ -610,11 +658,11 @@ mod tests {
 
     #[test]
     fn rounds_are_paired_and_checked_against_bounds() {
-        let measured = put_64(&[10_000, 20_000, 10_000], &[25_000, 50_000, 29_000]);
+        let measured = put_64(&[10_000, 20_000, 10_000], &[28_000, 56_000, 29_000]);
         let findings = measured.findings();
-        assert_eq!(findings[0].ratio(), Some(Spread { median: 2.5, min: 2.5, max: 2.9 }));
+        assert_eq!(findings[0].ratio(), Some(Spread { median: 2.8, min: 2.8, max: 2.9 }));
         let verdicts: Vec<_> = findings.iter().map(Finding::verdict).collect();
-        // The ratios, with (must, aim): throughput 2.5 (2.2, 3); CPU 0.4 (0.45, 0.25); p99 0.5 (0.6, 0.3); bytes 0.4 (1, 0.5).
+        // The ratios, with (must, aim): throughput 2.8 (2.6, 3.5); CPU 0.36 (0.45, 0.25); p99 0.5 (0.6, 0.3); bytes 0.36 (1, 0.5).
         assert_eq!(verdicts, [Verdict::Pass, Verdict::Pass, Verdict::Pass, Verdict::Aim]);
         assert_eq!(put_64(&[10_000], &[15_000]).findings()[0].verdict(), Verdict::Miss);
         assert_eq!(put_64(&[], &[15_000]).findings()[0].verdict(), Verdict::Unknown);
@@ -646,7 +694,7 @@ mod tests {
     fn report_has_every_table_and_valid_json() {
         let report = Report {
             names: ["etcd".into(), "quorate".into()],
-            rows: vec![put_64(&[10_000], &[25_000])],
+            rows: vec![put_64(&[10_000], &[28_000])],
             embedded: vec![put_64(&[10_000], &[15_000])],
             sizes: vec![Size { keys: 10_000, versions: 1, rows: vec![put_64(&[1], &[2])] }],
             syncs: Some(Syncs { per_second: 1.0, p50_us: 1.0, p99_us: 1.0 }),
@@ -660,7 +708,7 @@ mod tests {
             "## Limits",
             "## Growth",
             "6 of 8 bounds hold",
-            "2.50 (2.50 to 2.50) | ≥ 2.2 | ≥ 3 | pass |",
+            "2.80 (2.80 to 2.80) | ≥ 2.6 | ≥ 3.5 | pass |",
         ] {
             assert!(text.contains(part), "no {part} in\n{text}");
         }

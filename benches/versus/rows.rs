@@ -105,6 +105,15 @@ pub struct Bound {
     pub aim: f64,
 }
 
+/// The members that a row's clients connect to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum At {
+    /// All members in turn, beginning with the leader.
+    All,
+    Leader,
+    Follower,
+}
+
 /// One line of the comparison.
 #[derive(Clone, Copy, Debug)]
 pub struct Row {
@@ -112,10 +121,15 @@ pub struct Row {
     pub title: &'static str,
     pub work: Work,
     pub clients: usize,
+    pub at: At,
     pub bounds: &'static [Bound],
 }
 
 impl Row {
+    const fn at(self, at: At) -> Row {
+        Row { at, ..self }
+    }
+
     /// Whether a row leaves the keys unchanged, so that the next row can use the same members.
     pub fn only_reads(&self) -> bool {
         matches!(self.work, Work::Get { .. } | Work::Range | Work::KeepAlive)
@@ -129,8 +143,10 @@ const fn faster(must: f64, aim: f64) -> Bound {
 /// The server's CPU time for a put.
 const CPU: Bound = Bound { metric: Metric::Cpu, must: 0.45, aim: 0.25 };
 
+const WRITTEN: Bound = Bound { metric: Metric::Written, must: 1.0, aim: 0.5 };
+
 const fn row(name: &'static str, title: &'static str, work: Work, clients: usize, bounds: &'static [Bound]) -> Row {
-    Row { name, title, work, clients, bounds }
+    Row { name, title, work, clients, at: At::All, bounds }
 }
 
 const LINEARIZABLE: Work = Work::Get { serializable: false };
@@ -139,18 +155,7 @@ const SERIALIZABLE: Work = Work::Get { serializable: true };
 /// Every row that is a load of several seconds.
 pub const ROWS: &[Row] = &[
     row("put-1", "put, 1 client", Work::Put, 1, &[faster(1.4, 2.0)]),
-    row(
-        "put-64",
-        "put, 64 clients",
-        Work::Put,
-        64,
-        &[
-            faster(2.2, 3.0),
-            CPU,
-            Bound { metric: Metric::P99, must: 0.6, aim: 0.3 },
-            Bound { metric: Metric::Written, must: 1.0, aim: 0.5 },
-        ],
-    ),
+    row("put-64", "put, 64 clients", Work::Put, 64, &[faster(2.6, 3.5), CPU, Bound { metric: Metric::P99, must: 0.6, aim: 0.3 }, WRITTEN]),
     row("put-256", "put, 256 clients", Work::Put, 256, &[faster(1.8, 2.5), CPU]),
     row("put-1000", "put, 1000 clients", Work::Put, 1000, &[faster(1.6, 2.2), CPU]),
     row("get-1", "linearizable get, 1 client", LINEARIZABLE, 1, &[faster(2.0, 4.0)]),
@@ -168,6 +173,44 @@ pub const ROWS: &[Row] = &[
     row("watch-100", "watch fan-out, 100 watchers", Work::Fan { watchers: 100 }, FAN_SLOTS, &[faster(2.0, 5.0)]),
     row("watch-1000", "watch fan-out, 1000 watchers", Work::Fan { watchers: 1000 }, FAN_SLOTS, &[faster(2.0, 5.0)]),
     row("mixed-64", "mixed, as a Kubernetes control plane, 64 clients", Work::Mixed, 64, &[faster(2.0, 3.0)]),
+];
+
+/// The CPU time of three members for a put.
+const CPU_OF_THREE: Bound = Bound { metric: Metric::Cpu, must: 0.3, aim: 0.2 };
+
+/// The default rows for three members. They replace the [`ROWS`] of the same names.
+pub const THREE_ROWS: &[Row] = &[
+    row("put-1", "put, 1 client at the leader", Work::Put, 1, &[faster(1.6, 2.5)]).at(At::Leader),
+    row("put-1-follower", "put, 1 client at a follower", Work::Put, 1, &[faster(1.6, 2.5)]).at(At::Follower),
+    row("put-64", "put, 64 clients", Work::Put, 64, &[faster(3.0, 4.0), CPU_OF_THREE, WRITTEN]),
+    row("put-1000", "put, 1000 clients", Work::Put, 1000, &[faster(3.0, 4.0), CPU_OF_THREE]),
+    row("get-1", "linearizable get, 1 client at the leader", LINEARIZABLE, 1, &[faster(2.5, 4.0)]).at(At::Leader),
+    row("get-1-follower", "linearizable get, 1 client at a follower", LINEARIZABLE, 1, &[faster(2.5, 4.0)]).at(At::Follower),
+    row("get-64", "linearizable get, 64 clients", LINEARIZABLE, 64, &[faster(3.5, 5.0)]),
+    row("txn-64", "txn (compare, put, get), 64 clients", Work::Txn, 64, &[faster(3.0, 4.0)]),
+    row("txn-1000", "txn (compare, put, get), 1000 clients", Work::Txn, 1000, &[faster(3.0, 4.0)]),
+    row("mixed-64", "mixed, as a Kubernetes control plane, 64 clients", Work::Mixed, 64, &[faster(3.0, 5.0)]),
+];
+
+/// The rows that are measured at each round trip between three members.
+pub const DELAY_ROWS: &[Row] = &[
+    row("delay-put-1", "put, 1 client at the leader", Work::Put, 1, &[]).at(At::Leader),
+    row("delay-put-32", "put, 32 clients at the leader", Work::Put, 32, &[]).at(At::Leader),
+    row("delay-put-32-follower", "put, 32 clients at a follower", Work::Put, 32, &[]).at(At::Follower),
+    row("delay-get-32", "linearizable get, 32 clients at the leader", LINEARIZABLE, 32, &[]).at(At::Leader),
+];
+
+/// The row with large values, which is measured at the longest round trip.
+pub const DELAY_LARGE_ROW: Row = row("delay-large", "put of 100 kB, 32 clients at the leader", Work::Put, 32, &[]).at(At::Leader);
+
+/// `Node::client` of an embedded cluster with TLS. [`At::All`] stands for a client node.
+pub const NODE_ROWS: &[Row] = &[
+    row("nodes-get", "linearizable get at the leader", LINEARIZABLE, 1, &[]).at(At::Leader),
+    row("nodes-get-follower", "linearizable get at a follower", LINEARIZABLE, 1, &[]).at(At::Follower),
+    row("nodes-get-client", "linearizable get at a client node", LINEARIZABLE, 1, &[]),
+    row("nodes-put", "put at the leader", Work::Put, 1, &[]).at(At::Leader),
+    row("nodes-put-follower", "put at a follower", Work::Put, 1, &[]).at(At::Follower),
+    row("nodes-put-client", "put at a client node", Work::Put, 1, &[]),
 ];
 
 /// The rows that measure the transport alone, using the server that has no store.
@@ -194,8 +237,8 @@ pub const USER_ROWS: &[Row] = &[
 ];
 
 /// Memory with a million keys, and the time to start with them.
-pub const MEMORY: Bound = Bound { metric: Metric::Memory, must: 0.7, aim: 0.5 };
-pub const START: Bound = Bound { metric: Metric::StartTime, must: 0.6, aim: 0.3 };
+pub const MEMORY: Bound = Bound { metric: Metric::Memory, must: 0.5, aim: 0.3 };
+pub const START: Bound = Bound { metric: Metric::StartTime, must: 0.4, aim: 0.1 };
 /// p99 of puts during an event, relative to p99 at rest.
 pub const PAUSE: Bound = Bound { metric: Metric::Pause, must: 2.0, aim: 1.2 };
 /// p99 of puts while many users log in, relative to p99 at rest.
