@@ -33,7 +33,8 @@ use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{RequestOp, TxnRequest};
 use crate::proto::internal::command::{Op, Users};
 use crate::proto::internal::{AuthChange, Command};
-use crate::proto::peer::{Nothing, ProposeRequest, ProposeResponse, Proposed};
+use crate::proto::peer::{Nothing, ProposeRequest, Proposed};
+use crate::proto::stream::ProposeResponse;
 use crate::raft::{Outcome, Reply, log_id};
 
 /// Maximum estimated bytes of responses to one message. A command whose response may be larger is sent alone.

@@ -3,7 +3,7 @@
 use prost::Message;
 
 use crate::proto::peer::*;
-use crate::proto::stream::Lane;
+use crate::proto::stream::{Lane, ProposeResponse, ReadIndexRequest, ReadIndexResponse};
 
 /// A request message of the peer service.
 pub(crate) trait Request: Message + Sized + 'static {

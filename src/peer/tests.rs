@@ -11,7 +11,8 @@ use tonic::Code;
 use super::frame::{Decoder, Header, kind};
 use super::handshake::Opened;
 use super::*;
-use crate::proto::peer::{PutSnapshotRequest, PutSnapshotResponse, ReadIndexRequest};
+use crate::proto::peer::{PutSnapshotRequest, PutSnapshotResponse};
+use crate::proto::stream::ReadIndexRequest;
 
 const LIMIT: Duration = Duration::from_secs(3);
 
