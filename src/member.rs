@@ -2,8 +2,9 @@
 //!
 //! # A write
 //! [`Member::put`] validates the request, checks the space quota in [`maintenance`], and queues a command. One task batches the queued
-//! commands into a Raft entry, with at most two entries in flight: while the disk syncs one batch, the next accumulates. The applier
-//! responds to each caller with its own outcome. A follower forwards its commands to the leader in the same way; see [`proposer`].
+//! commands into a Raft entry, with two entries in flight, or more if the members are distant: while the disk syncs one batch, the next
+//! accumulates. The applier responds to each caller with its own outcome. A follower forwards its commands to the leader in the same way;
+//! see [`proposer`].
 //!
 //! # A read
 //! A linearizable read waits for the [read index](read_index). A write is acknowledged only after it was applied locally, so a sole voter
