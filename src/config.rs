@@ -389,7 +389,8 @@ impl Config {
     }
 
     /// The maximum size of the value cache in bytes: [`value_cache_bytes`](Config::value_cache_bytes), or else half of the quota, but at
-    /// most a quarter of the memory that the machine and cgroup allow. Memory is used only as values fill the cache.
+    /// most a quarter of the memory that the machine and cgroup allow. Values that are written, or loaded at startup, take at most 96 MiB
+    /// of it; the cache grows further only for values that are read.
     ///
     /// Reading a value costs about 100 us of CPU time if it is not cached, and 1 us if it is. Even with all values cached, a member uses
     /// less memory than etcd, whose memory use grows with the size of its database file.

@@ -37,7 +37,7 @@ use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use bytes::Bytes;
 
 use crate::error::{ApplyError, Error, Result};
-use crate::proto::{EncodedKv, KeyValue};
+use crate::proto::{EncodedKv, KeyValue, KeyValueRef};
 pub(crate) use crate::storage::history::Saved;
 use crate::storage::history::{History, HistoryOptions, Reader};
 use crate::storage::{Backend, Record, Revision};
@@ -261,7 +261,7 @@ impl Store {
                 offset: None,
                 what: format!("record {}.{}: {what}", rev.main, rev.sub),
             };
-            let kv = EncodedKv::from_encoded(record.bytes.clone()).decode().map_err(|err| damaged(err.to_string()))?;
+            let kv = KeyValueRef::parse(&record.bytes).map_err(|err| damaged(err.to_string()))?;
             let meta = Meta { created: kv.create_revision, version: kv.version, lease: kv.lease };
             if !record.tombstone
                 && (kv.mod_revision != rev.main || kv.create_revision < 1 || kv.create_revision > rev.main || kv.version < 1)
@@ -272,7 +272,7 @@ impl Store {
                 )));
             }
             let meta = (!record.tombstone).then_some(meta);
-            index.update(&kv.key, |entry| write_entry(entry, rev, meta));
+            index.update(kv.key, |entry| write_entry(entry, rev, meta));
             revision = rev.main;
             Ok(())
         })?;

@@ -101,7 +101,7 @@ mod quorate {
     }
 }
 
-/// The messages that manage a stream between members.
+/// The messages that manage a stream between members, and the extended forms of some messages in [`peer`].
 #[allow(clippy::all, clippy::pedantic)]
 pub(crate) mod stream {
     tonic::include_proto!("quorate.stream");
@@ -338,7 +338,7 @@ impl KeyValue {
 }
 
 impl<'a> KeyValueRef<'a> {
-    fn parse(mut rest: &'a [u8]) -> Result<Self, DecodeError> {
+    pub(crate) fn parse(mut rest: &'a [u8]) -> Result<Self, DecodeError> {
         let mut kv = Self::default();
         while !rest.is_empty() {
             let (tag, wire_type) = decode_key(&mut rest)?;

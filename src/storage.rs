@@ -155,7 +155,8 @@ pub trait Backend: Send + Sync + 'static {
     /// As [`get`](Backend::get), and whatever `visit` returns.
     fn scan(&self, start: &[u8], end: &[u8], visit: &mut ScanVisitor<'_>) -> Result<()>;
 
-    /// Applies a batch atomically. Readers see it at once; until the next [`sync`](Backend::sync) a power cut may undo it.
+    /// Applies a batch atomically. Readers see it at once; until the next [`sync`](Backend::sync) a crash may undo it, and a later call
+    /// may report that its write has failed.
     ///
     /// # Errors
     /// After any error [`reopen`](Backend::reopen) must be called before anything else is applied or synced. After an error with
@@ -172,6 +173,11 @@ pub trait Backend: Send + Sync + 'static {
     /// The file that holds the live state, for error messages; empty if the backend has no such file.
     fn path(&self) -> PathBuf {
         PathBuf::new()
+    }
+
+    /// Whether the values are held in memory, so that a cache shares them with the backend and costs nothing.
+    fn is_in_memory(&self) -> bool {
+        false
     }
 
     /// The size of the files on disk, in bytes, including both generations during a rewrite. Cheap enough to be called every second.

@@ -82,6 +82,7 @@ mod large;
 mod map;
 mod open;
 mod read;
+mod read_ahead;
 mod tail;
 #[cfg(test)]
 mod tests;
@@ -118,6 +119,10 @@ struct HistoryLimits {
     unsynced_bytes: usize,
     /// See [`TAIL_BYTES_HIGH`].
     behind_bytes: usize,
+    /// The limit of the block cache until readers miss it. It holds all of a typical store, and the recent revisions of a large one.
+    initial_cache_bytes: usize,
+    /// A history with at least this many blocks is read by a second thread at startup.
+    read_ahead_blocks: u64,
 }
 
 const LIMITS: HistoryLimits = HistoryLimits {
@@ -125,12 +130,15 @@ const LIMITS: HistoryLimits = HistoryLimits {
     batch_bytes: 4 * 1024 * 1024,
     unsynced_bytes: 4 * 1024 * 1024,
     behind_bytes: TAIL_BYTES_HIGH,
+    initial_cache_bytes: 96 * 1024 * 1024,
+    read_ahead_blocks: 1024,
 };
 
 /// Options for opening a history.
 #[derive(Clone, Debug)]
 pub struct HistoryOptions {
-    /// Size of the caches in bytes: a quarter for large records, the rest for blocks. One block is kept even if it exceeds the limit.
+    /// Maximum size of the caches in bytes: a quarter for large records, the rest for blocks. One block is kept even if it exceeds
+    /// the limit.
     pub cache_bytes: usize,
     /// Called before committed changes are written; blocks until they may be written.
     pub log_barrier: Option<LogBarrier>,
@@ -280,7 +288,8 @@ impl History {
         opts: HistoryOptions,
         visit: &mut dyn FnMut(Revision, &Record) -> Result<()>,
     ) -> Result<(History, Saved)> {
-        History::open_limited(backend, opts, LIMITS, visit)
+        let limits = if backend.is_in_memory() { HistoryLimits { initial_cache_bytes: usize::MAX, ..LIMITS } } else { LIMITS };
+        History::open_limited(backend, opts, limits, visit)
     }
 
     fn open_limited(
@@ -290,7 +299,7 @@ impl History {
         visit: &mut dyn FnMut(Revision, &Record) -> Result<()>,
     ) -> Result<(History, Saved)> {
         let large_bytes = opts.cache_bytes / 4;
-        let open::LoadedHistory { map, writer, saved, last } = open::load(&backend, opts.cache_bytes - large_bytes, visit)?;
+        let open::LoadedHistory { map, writer, saved, last } = open::load(&backend, opts.cache_bytes - large_bytes, &limits, visit)?;
         let totals = writer.totals;
         tracing::debug!(blocks = totals.blocks, records = totals.records, live_bytes = totals.live_bytes, "history opened");
         let unsynced = UnsyncedBatches { synced: writer.sequence, ..UnsyncedBatches::default() };

@@ -282,6 +282,10 @@ impl Backend for Mem {
         PATH.into()
     }
 
+    fn is_in_memory(&self) -> bool {
+        true
+    }
+
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
         let mut inner = self.lock();
         inner.readable()?;

@@ -4,9 +4,13 @@
 //! cached. Eviction is second chance. Cached blocks queue in a ring, and the block at the front is evicted unless it was used since it was
 //! last at the front, in which case it moves to the back. Recording a use costs one relaxed store and does not reorder the ring.
 //!
+//! The cache grows on demand. Blocks that are written, or loaded at startup, fill it only up to its current limit, and each block that a
+//! reader had to fetch raises that limit. Data that nobody reads is thus left to the kernel's page cache.
+//!
 //! # Invariants
 //! - Blocks do not overlap: every record of a block lies below the next block's first revision.
-//! - `cached_bytes` is the sum over the cached blocks, and at most `capacity`, or the size of one block if that is larger.
+//! - `cached_bytes` is the sum over the cached blocks, and at most `limit`, or the size of one block if that is larger.
+//! - `limit` never shrinks, and is at most `capacity`.
 //! - Each cached block is in the ring once. The ring may also hold removed blocks; they are skipped, and
 //!   removed when they make up more than half of the ring.
 
@@ -110,13 +114,14 @@ pub(super) struct BlockMap {
     ring: VecDeque<(Revision, u64)>,
     cached: usize,
     cached_bytes: usize,
+    limit: usize,
     capacity: usize,
 }
 
 impl BlockMap {
-    /// An empty map whose cached blocks take at most `capacity` bytes.
-    pub fn new(capacity: usize) -> BlockMap {
-        BlockMap { blocks: BTreeMap::new(), ring: VecDeque::new(), cached: 0, cached_bytes: 0, capacity }
+    /// An empty map whose cache has a limit of `initial` bytes, and may grow to `capacity`.
+    pub fn new(initial: usize, capacity: usize) -> BlockMap {
+        BlockMap { blocks: BTreeMap::new(), ring: VecDeque::new(), cached: 0, cached_bytes: 0, limit: initial.min(capacity), capacity }
     }
 
     pub fn len(&self) -> usize {
@@ -127,7 +132,7 @@ impl BlockMap {
         self.cached_bytes
     }
 
-    /// Whether `bytes` more can be cached without an eviction.
+    /// Whether `bytes` more of fetched blocks can be cached without an eviction.
     pub fn has_room(&self, bytes: usize) -> bool {
         self.cached_bytes + bytes <= self.capacity
     }
@@ -166,7 +171,8 @@ impl BlockMap {
             }
         }
         if let Some(block) = block {
-            self.cache(first, meta.id, block);
+            self.insert(first, meta.id, block);
+            self.evict();
         }
     }
 
@@ -178,19 +184,25 @@ impl BlockMap {
         }
     }
 
-    /// Puts a block into the cache, unless it was replaced meanwhile.
+    /// Caches a block that a reader had to fetch, and grows the cache for it.
     pub fn cache(&mut self, first: Revision, id: u64, block: Block) {
+        self.insert(first, id, block);
+        self.limit = self.limit.max(self.cached_bytes).min(self.capacity);
+        self.evict();
+    }
+
+    /// Puts a block into the cache, unless it was replaced meanwhile.
+    fn insert(&mut self, first: Revision, id: u64, block: Block) {
         let Some(slot) = self.blocks.get_mut(&first).filter(|slot| slot.meta.id == id && slot.cached.is_none()) else { return };
         self.cached_bytes += weight(&block);
         self.cached += 1;
         slot.cached = Some(Box::new(block));
         slot.used = AtomicBool::new(false);
         self.ring.push_back((first, id));
-        self.evict();
     }
 
     fn evict(&mut self) {
-        while self.cached_bytes > self.capacity && self.cached > 1 {
+        while self.cached_bytes > self.limit && self.cached > 1 {
             let Some((first, id)) = self.ring.pop_front() else { return };
             let Some(slot) = self.blocks.get_mut(&first).filter(|slot| slot.meta.id == id) else { continue };
             if std::mem::take(slot.used.get_mut()) {
@@ -212,7 +224,8 @@ impl BlockMap {
         let cached: Vec<_> = self.range(..).filter_map(|(first, slot)| slot.cached.as_ref().map(|block| (first, slot, block))).collect();
         assert_eq!(cached.len(), self.cached, "count of cached blocks");
         assert_eq!(cached.iter().map(|(.., block)| weight(block)).sum::<usize>(), self.cached_bytes, "bytes of cached blocks");
-        assert!(self.cached_bytes <= self.capacity || self.cached == 1, "{} bytes cached, {} allowed", self.cached_bytes, self.capacity);
+        assert!(self.cached_bytes <= self.limit || self.cached == 1, "{} bytes cached, {} allowed", self.cached_bytes, self.limit);
+        assert!(self.limit <= self.capacity, "a limit of {} bytes, {} allowed", self.limit, self.capacity);
         for (first, slot, _) in cached {
             let occurrences = self.ring.iter().filter(|entry| **entry == (first, slot.meta.id)).count();
             assert_eq!(occurrences, 1, "occurrences of block {first:?} in the ring");

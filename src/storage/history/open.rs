@@ -1,6 +1,6 @@
 //! Loads a stored history at startup: verifies every value, and checks that no value is missing.
 //!
-//! Values are streamed one at a time. Only the block descriptions, the blocks that fit in the cache, the meta values and, while the blocks
+//! Values are streamed. Only the block descriptions, the blocks that fit in the cache, the meta values and, while the blocks
 //! are read, the dead-record bitmaps stay in memory. The load order is: manifest, bitmaps, meta values, then blocks together with the
 //! chunks of their large records, since both are sorted by revision.
 
@@ -11,7 +11,8 @@ use bytes::Bytes;
 
 use super::block::{self, Block, DeadBits, LargeRecord, Manifest, Totals};
 use super::map::{BlockMap, BlockMeta};
-use super::{RECORD_OVERHEAD, Saved, WriterState, successor};
+use super::read_ahead::scan_ahead;
+use super::{HistoryLimits, RECORD_OVERHEAD, Saved, WriterState, successor};
 use crate::error::{Error, Result};
 use crate::storage::keys::{self, Key, tag};
 use crate::storage::{Backend, Record, Revision};
@@ -31,10 +32,15 @@ type Checksums = BTreeMap<Box<[u8]>, u32>;
 type RecordVisitor<'a> = &'a mut dyn FnMut(Revision, &Record) -> Result<()>;
 
 /// Reads and checks everything. See [`History::open`](super::History::open).
-pub(super) fn load(backend: &Arc<dyn Backend>, cache_bytes: usize, visit: RecordVisitor<'_>) -> Result<LoadedHistory> {
+pub(super) fn load(
+    backend: &Arc<dyn Backend>,
+    cache_bytes: usize,
+    limits: &HistoryLimits,
+    visit: RecordVisitor<'_>,
+) -> Result<LoadedHistory> {
     let mut loader = Loader {
         backend: &**backend,
-        map: BlockMap::new(cache_bytes),
+        map: BlockMap::new(limits.initial_cache_bytes, cache_bytes),
         found: Totals::default(),
         chunk_from: keys::range(tag::CHUNK).0.to_vec(),
         last: None,
@@ -43,7 +49,8 @@ pub(super) fn load(backend: &Arc<dyn Backend>, cache_bytes: usize, visit: Record
     let manifest = loader.manifest()?;
     let mut dead = loader.dead_bitmaps()?;
     let (meta, metas) = loader.meta_values()?;
-    loader.blocks(&mut dead, visit)?;
+    let reads_ahead = manifest.as_ref().is_some_and(|manifest| manifest.totals.blocks >= limits.read_ahead_blocks);
+    loader.blocks(&mut dead, reads_ahead, visit)?;
     loader.no_chunks_below(None)?;
     if let Some((first, _)) = dead.first_key_value() {
         return Err(loader.corrupt(format!("found a bitmap of dead records for the missing block {first:?}")));
@@ -128,17 +135,21 @@ impl Loader<'_> {
         Ok((values, crcs))
     }
 
-    fn blocks(&mut self, dead: &mut BTreeMap<Revision, DeadBits>, visit: RecordVisitor<'_>) -> Result<()> {
+    fn blocks(&mut self, dead: &mut BTreeMap<Revision, DeadBits>, reads_ahead: bool, visit: RecordVisitor<'_>) -> Result<()> {
         let backend = self.backend;
         let (start, end) = keys::range(tag::BLOCK);
-        backend.scan(&start, &end, &mut |key, value| {
+        let mut load = |key: &[u8], value: Bytes| {
             let Some(Key::Block(first)) = Key::decode(key) else {
                 return Err(self.corrupt(format!("key {key:02x?} is malformed")));
             };
             // The chunks of the block's large records are read from within the scan.
-            self.block(first, Bytes::copy_from_slice(value), dead.remove(&first).unwrap_or(0), visit)?;
-            Ok(true)
-        })
+            self.block(first, value, dead.remove(&first).unwrap_or(0), visit)
+        };
+        if reads_ahead {
+            scan_ahead(backend, &start, &end, &mut load)
+        } else {
+            backend.scan(&start, &end, &mut |key, value| load(key, Bytes::copy_from_slice(value)).map(|()| true))
+        }
     }
 
     fn block(&mut self, first: Revision, value: Bytes, dead: DeadBits, visit: RecordVisitor<'_>) -> Result<()> {

@@ -29,7 +29,14 @@ fn memory(content: Content) -> Arc<Mem> {
     Arc::new(Mem::with(content))
 }
 
-const SMALL: HistoryLimits = HistoryLimits { change_set_bytes: 4000, batch_bytes: 12_000, unsynced_bytes: 100_000, behind_bytes: 20_000 };
+const SMALL: HistoryLimits = HistoryLimits {
+    change_set_bytes: 4000,
+    batch_bytes: 12_000,
+    unsynced_bytes: 100_000,
+    behind_bytes: 20_000,
+    initial_cache_bytes: 40_000,
+    read_ahead_blocks: 4,
+};
 
 fn rev(main: i64) -> Revision {
     Revision { main, sub: 0 }

@@ -24,6 +24,7 @@
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::{io, thread};
 
 use crate::error::{Error, Result};
 
@@ -35,6 +36,9 @@ const MESSAGE_HEADER_MAX: usize = 32;
 /// The kind that terminates a segment early, and the highest kind.
 const KIND_CAP: u8 = 2;
 const KIND_MAX: u8 = 11;
+
+/// A log with at least this many segments is checked by two threads.
+const PARALLEL_SEGMENTS: usize = if cfg!(test) { 3 } else { 16 };
 
 /// The result of [`check_log`].
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -55,30 +59,34 @@ pub(super) fn check_log(path: &Path, segment: usize) -> Result<LogFindings> {
     let fault = |err| Error::io("read", path, err);
     let file = File::open(path).map_err(fault)?;
     let len = file.metadata().map_err(fault)?.len();
+    let offsets: Vec<u64> = (0..len).step_by(segment.max(1)).collect();
+    let check = |offsets| check_segments(&file, offsets, segment);
+    let segments = if offsets.len() < PARALLEL_SEGMENTS {
+        check(&offsets)
+    } else {
+        let (first, second) = offsets.split_at(offsets.len() / 2);
+        thread::scope(|threads| {
+            let other = thread::Builder::new().name("quorate-check".into()).spawn_scoped(threads, || check(second))?;
+            let first = check(first);
+            let second = other.join().map_err(|_| io::Error::other("the thread checking the file panicked"))?;
+            Ok([first?, second?].concat())
+        })
+    };
     let mut findings = LogFindings::default();
-    let mut buffer = vec![0; segment];
     let mut newest: Option<(i64, u64)> = None;
     // The places where a segment's messages end early. In the newest segment, that place is the end of the log.
     let mut ends: Vec<(i64, u64, usize)> = Vec::new();
-    for at in (0..len).step_by(segment.max(1)) {
-        let bytes = read_segment(&file, at, &mut buffer).map_err(fault)?;
-        let Some(head) = bytes.get(..SEGMENT_HEADER) else {
-            if bytes.iter().any(|byte| *byte != 0) {
-                findings.suspect.get_or_insert((at, "a segment's header is truncated"));
+    for (at, found) in offsets.iter().copied().zip(segments.map_err(fault)?) {
+        match found {
+            Segment::Unused => {}
+            Segment::Damaged(what) => findings.suspect = findings.suspect.or(Some((at, what))),
+            Segment::Used { position, early_end } => {
+                newest = newest.max(Some((position, at)));
+                ends.extend(early_end.map(|end| (position, at, end)));
             }
-            continue;
-        };
-        let Some(position) = segment_position(head) else {
-            if head.iter().any(|byte| *byte != 0) {
-                findings.suspect.get_or_insert((at, "a segment's header does not match its checksum"));
-            }
-            continue;
-        };
-        newest = newest.max(Some((position, at)));
-        if let Some(end) = walk(bytes, segment, number(position, segment)) {
-            ends.push((position, at, end));
         }
     }
+    let mut buffer = vec![0; segment];
     for (position, at, end) in ends {
         if newest != Some((position, at)) {
             findings.suspect.get_or_insert((at + end as u64, "a message does not match its checksum"));
@@ -94,14 +102,43 @@ pub(super) fn check_log(path: &Path, segment: usize) -> Result<LogFindings> {
     Ok(findings)
 }
 
+/// The result of checking one segment on its own.
+#[derive(Clone, Copy)]
+enum Segment {
+    Unused,
+    Damaged(&'static str),
+    /// `early_end` is the offset of the first bytes that are neither a message nor zeros.
+    Used {
+        position: i64,
+        early_end: Option<usize>,
+    },
+}
+
+/// Checks the segments at these offsets.
+fn check_segments(file: &File, offsets: &[u64], segment: usize) -> io::Result<Vec<Segment>> {
+    let mut buffer = vec![0; segment];
+    let check = |at: &u64| {
+        let bytes = read_segment(file, *at, &mut buffer)?;
+        let head = bytes.get(..SEGMENT_HEADER).unwrap_or(bytes);
+        let is_whole = head.len() == SEGMENT_HEADER;
+        Ok(match segment_position(head).filter(|_| is_whole) {
+            Some(position) => Segment::Used { position, early_end: walk(bytes, segment, number(position, segment)) },
+            None if head.iter().all(|byte| *byte == 0) => Segment::Unused,
+            None if is_whole => Segment::Damaged("a segment's header does not match its checksum"),
+            None => Segment::Damaged("a segment's header is truncated"),
+        })
+    };
+    offsets.iter().map(check).collect()
+}
+
 /// Reads a segment, or as much of it as the file holds.
-fn read_segment<'a>(file: &File, at: u64, buffer: &'a mut [u8]) -> std::io::Result<&'a [u8]> {
+fn read_segment<'a>(file: &File, at: u64, buffer: &'a mut [u8]) -> io::Result<&'a [u8]> {
     let mut filled = 0;
     while let Some(rest) = buffer.get_mut(filled..).filter(|rest| !rest.is_empty()) {
         match file.read_at(rest, at + filled as u64) {
             Ok(0) => break,
             Ok(read) => filled += read,
-            Err(err) if err.kind() == std::io::ErrorKind::Interrupted => {}
+            Err(err) if err.kind() == io::ErrorKind::Interrupted => {}
             Err(err) => return Err(err),
         }
     }

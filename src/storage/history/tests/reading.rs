@@ -201,3 +201,27 @@ fn readers_miss_nothing_while_records_move() {
     assert_eq!(records.into_iter().collect::<Vec<_>>(), all(history, rev(0), END));
     assert_eq!(again.stats().live_bytes, history.stats().live_bytes);
 }
+
+#[test]
+fn cache_grows_only_for_blocks_that_are_read() {
+    let (backend, initial) = (memory(Content::new()), SMALL.initial_cache_bytes as u64);
+    let read_all = |history: &History| {
+        (2..1000).for_each(|main| assert_eq!(history.get(rev(main)).unwrap(), Some(record(rev(main), 300))));
+        history.check_invariants();
+    };
+    let (history, ..) = open(&backend, 1 << 20).unwrap();
+    (2..1000).for_each(|main| history.append(rev(main), record(rev(main), 300)));
+    history.commit(Bytes::from_static(b"999"));
+    history.sync().unwrap();
+    let (reopened, ..) = open(&backend, 1 << 20).unwrap();
+    for history in [history, reopened] {
+        assert_eq!(all(&history, rev(0), END).len(), 998);
+        assert!((initial / 2..=initial).contains(&history.stats().cache_bytes), "{:?}", history.stats());
+        assert!(history.get_cached(rev(999)).is_some() && history.get_cached(rev(2)).is_none());
+        read_all(&history);
+        assert!((2..1000).all(|main| history.get_cached(rev(main)).is_some()));
+    }
+    let (bounded, ..) = open(&backend, 200_000).unwrap();
+    read_all(&bounded);
+    assert!((3 * initial..=150_000).contains(&bounded.stats().cache_bytes), "{:?}", bounded.stats());
+}
