@@ -30,7 +30,7 @@ use crate::bolt::{BoltFile, Cursor};
 use crate::error::{Error, Result};
 use crate::lease::Lease;
 use crate::mvcc::META_COMPACTED;
-use crate::proto::KeyValue;
+use crate::proto::KeyValueRef;
 use crate::proto::authpb::{Role, User};
 use crate::proto::etcdserverpb::AlarmMember;
 use crate::raft::alarms::alarm_name;
@@ -154,13 +154,13 @@ impl EtcdSnapshot {
         if bytes.len() > ITEM_MAX {
             return Err(damaged(&format!("it has {} bytes; at most {ITEM_MAX} are allowed", bytes.len())));
         }
-        let kv = KeyValue::decode(bytes.clone()).map_err(|err| damaged(&err.to_string()))?;
+        let kv = KeyValueRef::parse(&bytes).map_err(|err| damaged(&err.to_string()))?;
         let is_put = kv.mod_revision == main && kv.version > 0 && (1..=main).contains(&kv.create_revision);
         if kv.key.is_empty() || !(tombstone || is_put) {
             return Err(damaged("the record has an empty key or inconsistent revisions"));
         }
         self.checksum.advance(bytes.len() as u64).map_err(|err| Error::io("read", &self.path, err))?;
-        self.writes.push((BuildHasherDefault::<DefaultHasher>::new().hash_one(&kv.key), tombstone));
+        self.writes.push((BuildHasherDefault::<DefaultHasher>::new().hash_one(kv.key), tombstone));
         self.summary.records += 1;
         self.summary.content_bytes += bytes.len() as u64;
         Ok(Some(Item::Record { main, sub, tombstone, bytes }))

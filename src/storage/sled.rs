@@ -19,7 +19,7 @@
 //! Therefore a rewrite of the old store and the building of its replacement do not conflict.
 //!
 //! # Locks
-//! Writers hold the `changing` lock from the first check of a batch until its sync, or for one step of a rewrite. The lock order is
+//! Writers hold the `changing` lock from the first check of a batch until its barrier, or for one step of a rewrite. The lock order is
 //! `changing`, the `RwLock`, then the lock on the current store. The `RwLock` is held for reading during a get, one chunk of a scan (never
 //! a visitor), a flush, an fsync, and the copy of one chunk; and for writing while a batch is passed to sled or the generation changes.
 //! Readers therefore never see a partial batch, even if it fails halfway, and wait a few milliseconds at most. Reopening and removing old
@@ -230,14 +230,14 @@ impl Backend for Sled {
             let state = self.read();
             let live = state.live()?;
             // Earlier writes must be on disk before sled recycles the space that they replaced.
-            live.sync_reads()?;
+            live.recycling_barrier()?;
             live.reserve(bytes)?;
             live.insert_placeholders(batch.puts.iter().map(|(key, value)| (key.as_slice(), value.as_ref())))?;
         }
         let changes = sled_batch(&batch.puts, &batch.deletes);
         self.write().live()?.change(changes, bytes)?;
-        // Sync immediately: a read that merges a page also writes, and may recycle what this batch has replaced.
-        self.read().live()?.sync()?;
+        // Also afterwards: a read that merges a page also writes, and may recycle what this batch has replaced.
+        self.read().live()?.recycling_barrier()?;
         yield_if_throttled();
         self.apply_to_copy(batch, bytes);
         Ok(())
@@ -256,14 +256,10 @@ impl Backend for Sled {
     fn reopen(&self) -> Result<()> {
         let _changing = lock(&self.changing);
         self.abort_rewrite(None);
-        let mut state = self.write();
-        let cause = match state.live().map(drop) {
-            // Nothing reached sled: the handle is still usable.
-            Ok(()) => return Ok(()),
-            Err(error) => error,
-        };
-        let old = std::mem::replace(&mut state.live, Err(cause));
-        drop(state);
+        // Without fsync, a write may have failed after its `apply` returned. Only a flush reveals that.
+        let usable = self.read().live().and_then(|live| if self.fsync { Ok(()) } else { live.flush() });
+        let Err(cause) = usable else { return Ok(()) };
+        let old = std::mem::replace(&mut self.write().live, Err(cause));
         // While the generation is reopened, readers get the error instead of waiting.
         drop(old);
         let number = read_current(&self.dir)?.unwrap_or(0);

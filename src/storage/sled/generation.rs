@@ -4,9 +4,9 @@
 //!   of a grown file. [`Generation::sync`] follows it with fdatasync on `db`, through a descriptor of our own.
 //! - **sled recycles segments that it believes durable.** After a page moves to another segment, its old location may be overwritten while
 //!   the new one is still in a cache, and a power cut then loses data from an *earlier* sync. Within a batch, sled recycles nothing that
-//!   predates the batch. The owner therefore syncs after every batch, and again right before the next batch, because reads also merge and
-//!   write pages. sled's own flusher thread, which moves pages at any time, is disabled. Likewise, `db` is synced before it is opened,
-//!   since recovery clears the segments that it finds unused.
+//!   predates the batch. The owner therefore sets a [barrier](Generation::recycling_barrier) after every batch, and again right before
+//!   the next batch, because reads also merge and write pages. sled's own flusher thread, which moves pages at any time, is disabled.
+//!   Likewise, `db` is synced before it is opened, since recovery clears the segments that it finds unused.
 //! - **A full disk wedges sled** until reopened, with half a batch in memory. Space is therefore reserved (fallocate past the end of `db`)
 //!   before sled gets a batch: a batch that does not fit is refused without any change. Part of the reserve is kept for very small batches,
 //!   so that deletes still work on a full disk and free space inside the file. If sled runs out of space anyway, the handle can no longer
@@ -338,7 +338,7 @@ impl Generation {
     }
 
     /// Allocates pages for large values that are about to be inserted after all existing keys; see the module docs. Readers see no change.
-    /// Syncs before returning, because sled may recycle the pages that the splits replaced while it applies the batch.
+    /// Ends with a barrier, because sled may recycle the pages that the splits replaced while it applies the batch.
     pub(super) fn insert_placeholders<'a>(&self, puts: impl Iterator<Item = (&'a [u8], &'a [u8])>) -> Result<()> {
         let is_large = |(key, value): &(&[u8], &[u8])| value.len() >= PLACEHOLDER_VALUE_BYTES && key.len() < KEY_BYTES_MAX;
         let mut large: Vec<&[u8]> = puts.filter(is_large).map(|(key, _)| key).collect();
@@ -361,7 +361,7 @@ impl Generation {
             Ok(!new.is_empty())
         });
         match made {
-            Ok(true) => self.sync(),
+            Ok(true) => self.recycling_barrier(),
             Ok(false) => Ok(()),
             Err(error) => Err(self.fail(error)),
         }
@@ -417,10 +417,11 @@ impl Generation {
         }
     }
 
-    /// As [`sync`](Self::sync), but also covers writes caused by reads: sled merges pages when it reads them.
-    pub(super) fn sync_reads(&self) -> Result<()> {
+    /// Syncs all writes, including the page merges that reads cause, so that sled recycles no space whose replacement a power cut could
+    /// lose. Without fsync it does not wait, because sled's own ordering suffices for a process crash.
+    pub(super) fn recycling_barrier(&self) -> Result<()> {
         self.applied.fetch_add(1, Ordering::SeqCst);
-        self.sync()
+        if self.fsync { self.sync() } else { self.check() }
     }
 
     /// Returns when every batch handed to sled before the call is on disk. Does nothing if those batches are already synced.

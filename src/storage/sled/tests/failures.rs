@@ -243,16 +243,27 @@ fn partially_applied_batch_is_never_accepted() {
     assert_corrupt(&open_error(dir.path()), "gen-0000001/DAMAGED");
 }
 
-/// The child process that the next test kills. It is not a test by itself.
+/// The batches between two syncs of a victim without fsync. With fsync, each batch is synced.
+const UNSYNCED_BATCHES: u64 = 7;
+
+/// The child process that the next tests kill. It is not a test by itself.
 #[test]
 #[ignore = "run by another test"]
 fn victim() {
     let Some(dir) = std::env::var_os("QUORATE_VICTIM") else { return };
-    let backend = Sled::open(Path::new(&dir)).unwrap();
+    let fsync = std::env::var("QUORATE_VICTIM_FSYNC").unwrap().parse().unwrap();
+    let backend = Sled::open_with(Path::new(&dir), fsync).unwrap();
+    // Otherwise the next open would restore a retained copy, if this one has made one.
+    backend.accept().unwrap();
     let from = dump(&backend).unwrap().get(&b"n"[..]).map_or(0, |value| u64::from_be_bytes(value[..].try_into().unwrap()));
     for n in from + 1.. {
         backend.apply(&victim_batch(n)).unwrap();
-        println!("applied {n}");
+        if fsync {
+            println!("synced {n}");
+        } else if n % UNSYNCED_BATCHES == 0 {
+            backend.sync().unwrap();
+            println!("synced {n}");
+        }
         if n % 40 == 0 {
             backend.start_rewrite().unwrap();
         }
@@ -273,25 +284,35 @@ fn victim_batch(n: u64) -> WriteBatch {
 
 #[test]
 fn kill_preserves_applied_batches_atomically() {
+    kill_repeatedly(true);
+}
+
+#[test]
+fn kill_without_fsync_preserves_synced_batches_atomically() {
+    kill_repeatedly(false);
+}
+
+fn kill_repeatedly(fsync: bool) {
     use std::io::{BufRead, BufReader};
-    let dir = tempdir();
-    for round in 1..=6u32 {
+    let (dir, step) = (tempdir(), if fsync { 1 } else { UNSYNCED_BATCHES });
+    for round in 1..=6 {
         let mut child = Command::new(std::env::current_exe().unwrap())
             .args(["--exact", "storage::sled::tests::failures::victim", "--ignored", "--nocapture"])
             .env("QUORATE_VICTIM", dir.path())
+            .env("QUORATE_VICTIM_FSYNC", fsync.to_string())
             .stdout(std::process::Stdio::piped())
             .spawn()
             .unwrap();
         let mut lines = BufReader::new(child.stdout.take().unwrap()).lines().map_while(|line| line.ok());
-        let number = |line: String| line.rsplit_once("applied ").and_then(|(_, n)| n.parse::<u64>().ok());
-        let seen = lines.by_ref().filter_map(number).nth(20 + round as usize * 13).unwrap();
+        let number = |line: String| line.rsplit_once("synced ").and_then(|(_, n)| n.parse::<u64>().ok());
+        let seen = lines.by_ref().filter_map(number).nth(((20 + round * 13) / step) as usize).unwrap();
         child.kill().unwrap();
         let seen = lines.filter_map(number).last().unwrap_or(seen);
         child.wait().unwrap();
 
         let found = dump(&Sled::open(dir.path()).unwrap()).unwrap();
         let n = u64::from_be_bytes(found[&b"n"[..]][..].try_into().unwrap());
-        assert!(n == seen || n == seen + 1, "{seen} applied, {n} found");
+        assert!((seen..=seen + step).contains(&n), "{seen} synced, {n} found");
         assert_eq!(found, replay((1..=n).map(victim_batch).collect::<Vec<_>>().iter()), "round {round}");
     }
 }
