@@ -52,8 +52,9 @@ use crate::util::throttle::{Activity, PAUSE, is_throttled, throttled, yield_if_t
 /// How often the thread checks for work.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The poll interval while idle: long enough to let the CPU sleep, and short enough to bound how long the next writes wait in memory.
-const IDLE_INTERVAL: Duration = Duration::from_millis(500);
+/// The poll interval while idle. It is only a fallback, because the member calls [`BackgroundWriter::poll`] after it has applied entries.
+/// In tests it never expires, so that a missing call is noticed.
+const IDLE_INTERVAL: Duration = Duration::from_secs(if cfg!(test) { 3600 } else { 5 });
 
 /// Applied state is written after this time, or at the next poll once it exceeds this size. Larger writes share fewer pages with old data,
 /// so less data is written twice. Together with sled's placeholders for upcoming keys, this batching cut the bytes written per put at 64
@@ -111,6 +112,7 @@ pub(crate) trait WriterEvents: Send + 'static {
 struct Requests {
     stop: bool,
     wake: bool,
+    poll: bool,
     defragment: Vec<oneshot::Sender<Result<()>>>,
 }
 
@@ -219,6 +221,12 @@ impl BackgroundWriter {
     /// Wakes the thread to write, or to begin a compaction.
     pub fn wake(&self) {
         lock(&self.shared.requests).wake = true;
+        self.shared.notify();
+    }
+
+    /// Makes the thread check for work, and write only if a write is due.
+    pub fn poll(&self) {
+        lock(&self.shared.requests).poll = true;
         self.shared.notify();
     }
 
@@ -333,7 +341,7 @@ impl Worker {
 
     /// Does the work that is due. Returns the pause before the next turn, or `None` after the last turn.
     fn turn(&mut self, full: bool, requests: Requests) -> Option<Duration> {
-        let Requests { stop, wake, defragment } = requests;
+        let Requests { stop, wake, defragment, poll: _ } = requests;
         if stop && self.shared.skip_last_write.load(Ordering::Relaxed) {
             return None;
         }
@@ -426,10 +434,11 @@ impl Worker {
     /// Sleeps for `wait`, or until there is a request.
     fn wait(&self, wait: Duration) -> Requests {
         let mut requests = lock(&self.shared.requests);
-        if !requests.stop && !requests.wake && requests.defragment.is_empty() && !wait.is_zero() {
+        if !requests.stop && !requests.wake && !requests.poll && requests.defragment.is_empty() && !wait.is_zero() {
             requests = self.shared.woken.wait_timeout(requests, wait).unwrap_or_else(std::sync::PoisonError::into_inner).0;
         }
-        Requests { stop: requests.stop, wake: std::mem::take(&mut requests.wake), defragment: std::mem::take(&mut requests.defragment) }
+        let rest = Requests { stop: requests.stop, ..Requests::default() };
+        std::mem::replace(&mut *requests, rest)
     }
 
     /// Writes the applied changes, and syncs if `sync` is set. After a full disk, the storage is reopened first.

@@ -208,6 +208,7 @@ impl Member {
         ctx.spawn(heartbeat::run(ctx.clone()));
         ctx.spawn(self.election.clone().run());
         ctx.spawn(self.fitness.clone().monitor());
+        ctx.spawn(self.maintenance.clone().poll_writer());
         ctx.spawn(self.maintenance.clone().purge_log(durable));
         if !self.options.corrupt_check_time.is_zero() {
             ctx.spawn(self.corruption.clone().check_history());

@@ -117,12 +117,16 @@ fn throttled_work_completes() {
             let applying = lock(&applier);
             let wanted = compact(&store);
             drop(applying);
+            background.poll();
             wait_for("the compaction", || *compacted.borrow() >= wanted);
             runtime.block_on(background.defragment()).unwrap();
         }
         // Wait until the thread has seen the writes before stopping it.
         let (written, before) = (|| store.history().stats().written_bytes, store.history().stats().written_bytes);
-        wait_for("a write", || written() > before);
+        wait_for("a write", || {
+            background.poll();
+            written() > before
+        });
         background.stop();
     });
     assert!(lock(&failure.0).is_none() && disk.calls().rewrites >= 3);
@@ -142,6 +146,7 @@ fn full_disk_does_not_stop_compaction() {
     let background = start(&store, &failure, real_clock());
     let compacted = background.compacted();
     write(&store, 200);
+    background.poll();
     wait_for("the disk to be full", || background.is_full());
     // These records are in no batch yet, and need never be written.
     write(&store, 300);
@@ -184,6 +189,7 @@ fn failed_rewrite_is_not_fatal() {
         std::thread::sleep(3 * POLL_INTERVAL);
         assert_eq!(begun(), 1);
         now.store(REWRITE_PAUSE.as_secs() + 1, Ordering::Relaxed);
+        background.poll();
         wait_for("the next attempt", || begun() > 1);
         std::thread::sleep(3 * POLL_INTERVAL);
         assert_eq!(begun(), 2, "another rewrite started without a pause");
@@ -209,11 +215,12 @@ fn large_write_triggers_early_sync() {
     }
     let (store, (sender, durable)) = (open(&Arc::new(Mem::new())), std::sync::mpsc::channel());
     let (current, clock) = (Arc::new(Current::new(store.clone())), Arc::new(|| Duration::ZERO));
-    let _background = BackgroundWriter::start(current, Durable(sender), "test", clock, Arc::default()).unwrap();
+    let background = BackgroundWriter::start(current, Durable(sender), "test", clock, Arc::default()).unwrap();
     let mut writer = store.begin();
     writer.put(&Bytes::from_static(b"key"), &vec![b'v'; SYNC_BYTES as usize].into(), 0);
     writer.finish().unwrap();
     store.history().commit(Bytes::from_static(b"large"));
+    background.poll();
     // The first sync may have come before the commit.
     assert!(std::iter::from_fn(|| durable.recv_timeout(TIMEOUT).ok()).any(|applied| applied == "large"));
 }

@@ -32,7 +32,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::context::MemberContext;
-use super::fitness::Fitness;
+use super::fitness::{Fitness, IDLE_POLLS};
 use super::leadership::is_quorum;
 use crate::error::{Error, Result};
 use crate::proto::peer::{VoteRequest, VoteResponse};
@@ -113,13 +113,14 @@ impl Election {
                 continue;
             }
             // Recheck periodically, because the wait may shorten when this member's condition improves, and a learner may be promoted.
-            let recheck = Instant::now() + timeout;
+            // While heartbeats arrive, the tick precedes the due time, and shares its wake-up with the fitness monitor's.
             tokio::select! {
                 biased;
                 _ = roles.changed() => {}
                 _ = links.changed() => {}
                 _ = is_hurried.changed() => {}
-                () = sleep_until(due.map_or(recheck, |due| due.min(recheck))) => {}
+                () = self.ctx.next_tick(timeout / IDLE_POLLS) => {}
+                () = sleep_until(due.unwrap_or(started)), if due.is_some() => {}
             }
         }
     }

@@ -28,7 +28,7 @@ mod verdict;
 
 /// The number of polls per election timeout. `POLLS` applies on a leader or while a disk is busy; `IDLE_POLLS` applies on an idle follower.
 pub(super) const POLLS: u32 = 10;
-const IDLE_POLLS: u32 = 2;
+pub(super) const IDLE_POLLS: u32 = 2;
 
 /// The number of election timeouts without progress after which a disk counts as stalled. A shorter delay may just be a slow sync.
 const STALL_TIMEOUTS: u32 = 3;

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -161,6 +162,21 @@ impl Maintenance {
     }
 
     // ---- The log
+
+    /// Makes the background writer poll within [`POLL_INTERVAL`] of each applied entry or installed snapshot, so that it can sleep while
+    /// the member is idle.
+    pub async fn poll_writer(self: Arc<Self>) {
+        let (mut metrics, mut seen) = (self.ctx.raft.metrics(), None);
+        loop {
+            let applied = metrics.borrow_and_update().last_applied;
+            if std::mem::replace(&mut seen, applied) != applied {
+                self.ctx.next_tick(POLL_INTERVAL).await;
+                self.background.poll();
+            } else if metrics.changed().await.is_err() {
+                return;
+            }
+        }
+    }
 
     /// Purges the log below the durable state as the durable state advances. Nothing is purged during a snapshot transfer and for a while
     /// after it, because the receiver will need the entries written meanwhile. Otherwise, if there are other members, the configured number
