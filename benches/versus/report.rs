@@ -267,8 +267,10 @@ impl Report {
             text += &delay::markdown(&self.delayed, &self.names);
         }
         self.nodes(&mut text);
-        self.embedded(&mut text);
-        self.users(&mut text);
+        let embedded = "In the process\n\nThe library called directly, without a socket, against the same server over gRPC.";
+        self.variants(&mut text, embedded, "over gRPC | in the process", &self.embedded);
+        let users = "Users\n\nThe second server with authentication, each request with a user's token, against the same server without.";
+        self.variants(&mut text, users, "without users | with users", &self.users);
         self.pause_table(&mut text);
         self.limits(&mut text);
         self.growth(&mut text);
@@ -385,28 +387,17 @@ impl Report {
         self.errors(text, &self.nodes);
     }
 
-    fn embedded(&self, text: &mut String) {
-        if self.embedded.is_empty() {
+    /// A section that compares the second server with itself, in the two ways that `columns` names.
+    fn variants(&self, text: &mut String, introduction: &str, columns: &str, rows: &[Measured]) {
+        if rows.is_empty() {
             return;
         }
-        *text += "\n## In the process\n\nThe library called directly, without a socket, against the same server over gRPC. Medians over the rounds.\n\n\
-                  | workload | over gRPC | in the process | ratio | must | aim | |\n|---|---|---|---|---|---|---|\n";
-        for finding in self.embedded.iter().flat_map(Measured::findings) {
+        let _ = writeln!(text, "\n## {introduction} Medians over the rounds.\n");
+        let _ = writeln!(text, "| workload | {columns} | ratio | must | aim | |\n|---|---|---|---|---|---|---|");
+        for finding in rows.iter().flat_map(Measured::findings) {
             let _ = writeln!(text, "| {} |", finding.cells().join(" | "));
         }
-        self.errors(text, &self.embedded);
-    }
-
-    fn users(&self, text: &mut String) {
-        if self.users.is_empty() {
-            return;
-        }
-        *text += "\n## Users\n\nThe second server with authentication, each request with a user's token, against the same server without. Medians \
-                  over the rounds.\n\n| workload | without users | with users | ratio | must | aim | |\n|---|---|---|---|---|---|---|\n";
-        for finding in self.users.iter().flat_map(Measured::findings) {
-            let _ = writeln!(text, "| {} |", finding.cells().join(" | "));
-        }
-        self.errors(text, &self.users);
+        self.errors(text, rows);
     }
 
     fn errors(&self, text: &mut String, rows: &[Measured]) {
