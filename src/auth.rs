@@ -18,9 +18,9 @@
 //! # Invariants
 //! - A write is checked when it is applied, against the users and roles at that log position. A permission change therefore cannot race
 //!   with the write, and all members reach the same result.
-//! - Each change has a revision. A caller carries the revision at which its credentials were checked. Once there is a newer revision, the
-//!   caller must present its credentials again before it can read or write keys. Operations that require the role `root` are checked by
-//!   user name only, as in etcd.
+//! - Each change to users or roles increments the auth revision. A caller carries the auth revision at which its credentials were checked.
+//!   Once there is a newer revision, the caller must present its credentials again before it can read or write keys. Operations that
+//!   require the role `root` check only the user name and ignore the revision, as in etcd.
 //! - The log contains neither passwords nor tokens, only a password's bcrypt hash and a token's SHA-256.
 
 use std::fmt;
@@ -75,7 +75,7 @@ impl TokenProvider {
     }
 }
 
-/// The revision of a caller whose token is invalid.
+/// The sentinel revision that marks a caller whose token is invalid.
 const INVALID: u64 = u64::MAX;
 
 /// The identity on whose behalf a request is made. The default is a client without credentials, which has no permissions once
@@ -86,8 +86,8 @@ impl Caller {
         Caller { is_host: true, ..Caller::default() }
     }
 
-    /// A client whose token is invalid. As in etcd, the invalid token is reported only where credentials matter, and after any other error
-    /// in the request.
+    /// A client whose token is invalid. As in etcd, the invalid token is reported only if the request needs credentials, and any other
+    /// error in the request takes precedence.
     pub fn invalid() -> Caller {
         Caller { revision: INVALID, ..Caller::default() }
     }

@@ -11,8 +11,8 @@
 //! All numbers are little-endian, as on every processor that etcd supports except s390x. The first two pages are meta pages, and the newer
 //! of the valid meta pages is used.
 //!
-//! The crate `bbolt-rs` (1.3.10) refuses to open a file without a freelist, and etcd on Linux writes none. It also maps the file into
-//! memory and panics on a page of an unknown kind, and has no way to write a file as a stream.
+//! The crate `bbolt-rs` (1.3.10) refuses to open a file without a freelist, and etcd on Linux writes none. That crate also maps the file
+//! into memory, panics on a page of an unknown kind, and cannot write a file as a stream.
 
 mod read;
 #[cfg(test)]
@@ -36,7 +36,7 @@ const LEAF: u16 = 2;
 const META: u16 = 4;
 const BUCKET: u32 = 1;
 
-/// The checksum of a meta: FNV-1a.
+/// The checksum of a meta page (FNV-1a).
 fn checksum(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |sum, byte| (sum ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3))
 }

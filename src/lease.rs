@@ -21,8 +21,8 @@
 //! grant ──► waiting ──── expired() offers it ──► revoking ──── revoke ──► gone
 //! ```
 //!
-//! A lease that `expired` has returned, or whose expiry has passed, cannot be renewed any more. `renew` then returns [`Renewal::Expired`],
-//! since the revocation may already be in the log. The lease returns to `waiting` only through [`promote`](Lessor::promote).
+//! A lease can no longer be renewed once its expiry has passed or `expired` has returned it. `renew` then returns [`Renewal::Expired`],
+//! since the revocation may already be in the log. The lease moves back to `waiting` only through [`promote`](Lessor::promote).
 //!
 //! # Example, in the commands of `tests/scripts/lease/*.txt`
 //!
@@ -45,16 +45,17 @@
 //!
 //! - `Lessor::each_lease_queued_once`: on the primary each lease is in exactly one of the queues `waiting` and `revoking`, at the time
 //!   recorded in its entry; on other members the queues are empty.
-//! - `Lessor::keys_point_back`: a lease lists a key if and only if the store has this lease for the key.
+//! - `Lessor::keys_point_back`: a lease lists a key if and only if the key carries that lease's id in the store.
 //! - `expired` returns a lease at or after its expiry, never before; a renewal never moves an expiry backwards.
 //!
 //! # Caveats
 //!
-//! - `min_ttl` follows from the election timeout and may differ between members, so `grant` does not use it. The member that proposes a
+//! - `min_ttl` is derived from the election timeout and may differ between members, so `grant` does not use it. The member that proposes a
 //!   grant calls [`raised_ttl`](Lessor::raised_ttl) first.
 //! - This module does not limit the number of leases. The member enforces the limit by refusing grants before it proposes them.
-//! - etcd spreads expiries on promotion if more than 750 fall into one second, because it revokes one lease per log entry. Here one entry
-//!   revokes many leases and each call of `expired` has a `max`, so an expired lease waits only for the proposals to be applied.
+//! - On promotion, etcd spreads out expiries if more than 750 fall within one second, because etcd revokes one lease per log entry. This
+//!   module does not, because one entry revokes many leases and `max` bounds each call of `expired`. An expired lease is therefore delayed
+//!   only by the time that it takes to apply the proposals.
 //! - `attach` keeps the `Bytes` that it receives, and a slice of a request would keep the whole request in memory. Pass the store's own
 //!   copy of the key.
 
@@ -65,7 +66,8 @@ use bytes::{Buf, Bytes};
 
 use crate::error::ApplyError;
 
-/// The id that means "no lease" on a key, and "choose an id" in a grant request (the proposer chooses it before it proposes).
+/// The id that means "no lease" on a key, and "choose an id" in a grant request. The proposing member chooses the id before it proposes the
+/// grant.
 pub const NO_LEASE: i64 = 0;
 
 /// The largest TTL in seconds; a grant that asks for more is refused.
@@ -92,7 +94,8 @@ impl Default for LessorOptions {
     }
 }
 
-/// The persistent part of a lease. The attached keys are not stored with the lease, because the store finds them by their lease ids.
+/// The persistent part of a lease. The attached keys are not stored with the lease, because each key in the store records the id of its
+/// lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lease {
     /// The lease's id. It is never [`NO_LEASE`], but may be negative.
@@ -131,7 +134,7 @@ impl Lease {
     /// Decodes the result of [`encode`](Lease::encode).
     ///
     /// # Errors
-    /// A description of the defect. The caller wraps it in an `Error::Corrupt` with the location of the bytes.
+    /// A description of why the bytes are invalid. The caller wraps the description in an `Error::Corrupt` with the location of the bytes.
     pub fn decode(bytes: &[u8]) -> Result<Lease, String> {
         if bytes.len() != Lease::ENCODED {
             return Err(format!("a stored lease has {} bytes instead of {}", bytes.len(), Lease::ENCODED));
@@ -156,8 +159,8 @@ pub enum Renewal {
     /// The lease expires `ttl` seconds from now. If `clear_checkpoint` is set, the response must wait until `set_checkpoint(id, 0)` has
     /// been proposed and applied, because until then a new leader would count from the checkpoint and expire the lease too early.
     Renewed { ttl: i64, clear_checkpoint: bool },
-    /// The lease is past its expiry and about to be revoked. The response must wait until the revocation is applied (and is then "not
-    /// found"), or until leadership is lost (the lease may then survive, and the request goes to the new leader).
+    /// The lease is past its expiry and about to be revoked. The response must wait until the revocation is applied or leadership is lost.
+    /// In the first case, the response is "not found". In the second case, the lease may survive, and the request goes to the new leader.
     Expired,
 }
 
@@ -189,8 +192,8 @@ struct Entry {
     remaining_ttl: i64,
     /// `Some` if and only if this member is the primary.
     clock: Option<Clock>,
-    /// Whether a checkpoint may still be in the log: `checkpoints_due` has returned one since the promotion, and no checkpoint has been
-    /// applied since then.
+    /// Whether a checkpoint may be in the log but not yet applied: `checkpoints_due` has returned a checkpoint for this lease since the
+    /// promotion, and no checkpoint has been applied since then.
     checkpoint_offered: bool,
     keys: BTreeSet<Bytes>,
 }
@@ -235,7 +238,7 @@ impl Queues {
         }
     }
 
-    /// The lease that expires or must be revoked again next, and when.
+    /// The earliest deadline, either an expiry or a revocation retry, with the id of its lease.
     fn next(&self) -> Option<(Duration, i64)> {
         let (waiting, revoking) = (self.waiting.first().copied(), self.revoking.first().copied());
         waiting.into_iter().chain(revoking).min()
@@ -265,15 +268,15 @@ impl Lessor {
         Lessor::new(self.options)
     }
 
-    /// The TTL to propose for a requested TTL, in seconds. It is at least this member's minimum.
+    /// The TTL to propose, in seconds: the requested TTL, raised to this member's minimum if necessary.
     pub fn raised_ttl(&self, ttl: i64) -> i64 {
         ttl.max(self.options.min_ttl)
     }
 
     // Replicated state.
 
-    /// Whether a grant would succeed, and the TTL in seconds that it would give. This is the part of [`grant`](Lessor::grant) on which all
-    /// members must agree.
+    /// Checks whether a grant would succeed, and returns the TTL in seconds that the lease would get. This is the part of
+    /// [`grant`](Lessor::grant) on which all members must agree.
     ///
     /// # Errors
     /// `LeaseNotFound` for id 0, `LeaseTtlTooLarge` for a TTL above [`MAX_TTL`], and `LeaseExists` if the id is in use. They are checked in
@@ -335,8 +338,9 @@ impl Lessor {
         self.leases.get_mut(&id).is_some_and(|entry| entry.keys.remove(key))
     }
 
-    /// Sets the remaining time of a lease, in seconds, for the next promotion; 0 means its full TTL. Expiries do not move. Values are
-    /// clamped to between 0 and the TTL. Returns the lease to store, or `None` if the lease no longer exists, which is not an error.
+    /// Sets the remaining time, in seconds, that the next promotion gives the lease; 0 means its full TTL. The current expiry does not
+    /// change. Values are clamped to between 0 and the TTL. Returns the lease to store, or `None` if the lease no longer exists, which is
+    /// not an error.
     pub fn set_checkpoint(&mut self, id: i64, remaining_ttl: i64) -> Option<Lease> {
         let entry = self.leases.get_mut(&id)?;
         entry.remaining_ttl = remaining_ttl.clamp(0, entry.ttl);
@@ -441,7 +445,7 @@ impl Lessor {
         self.queues.disarm(id, old);
         self.queues.arm(id, new);
         entry.clock = Some(new);
-        // A checkpoint that is still in the log would be applied after this renewal and undo the renewal.
+        // A checkpoint that is still in flight would be applied after this renewal, and would undo it.
         Ok(Renewal::Renewed { ttl: entry.ttl, clear_checkpoint: entry.remaining_ttl > 0 || entry.checkpoint_offered })
     }
 
@@ -485,8 +489,9 @@ impl Lessor {
         self.queues.next().map(|(at, _)| at)
     }
 
-    /// Returns up to [`MAX_CHECKPOINTS`] checkpoints to propose: (id, remaining seconds, rounded up). Each lease is returned again after
-    /// another interval, whether or not the checkpoint was applied, as long as more than an interval remains and no client renews it.
+    /// Returns up to [`MAX_CHECKPOINTS`] checkpoints to propose: (id, remaining seconds, rounded up). Each lease is returned again one
+    /// checkpoint interval later, whether or not its checkpoint was applied. This repeats as long as the lease has more than one interval
+    /// left and no client renews it.
     pub fn checkpoints_due(&mut self, now: Duration) -> Vec<(i64, i64)> {
         let mut due = Vec::new();
         while due.len() < MAX_CHECKPOINTS
@@ -499,8 +504,9 @@ impl Lessor {
             clock.checkpoint = new_clock(self.options.checkpoint_interval, now, clock.expiry).checkpoint;
             self.queues.checkpoints.extend(clock.checkpoint.map(|at| (at, id)));
             let left = clock.expiry.saturating_sub(now);
-            let left = whole(left) + i64::from(left.subsec_nanos() > 0);
-            // Overdue leases are revoked instead. A lease that a promotion gave more than its TTL needs no checkpoint.
+            let left = whole_seconds(left) + i64::from(left.subsec_nanos() > 0);
+            // Overdue leases are revoked instead. A lease that still has its full TTL or more left, as after a promotion, needs no
+            // checkpoint.
             if left > 0 && left < entry.ttl {
                 entry.checkpoint_offered = true;
                 due.push((id, left));
@@ -517,12 +523,12 @@ impl Lessor {
     /// The TTL of a lease, and its keys if `want_keys`; `None` if it does not exist, which etcd's API reports as TTL -1 and no error.
     pub fn time_to_live(&self, id: i64, now: Duration, want_keys: bool) -> Option<TimeToLive> {
         let entry = self.leases.get(&id)?;
-        let remaining = entry.clock.map_or(entry.full(), |clock| whole(clock.expiry.saturating_sub(now)));
+        let remaining = entry.clock.map_or(entry.full(), |clock| whole_seconds(clock.expiry.saturating_sub(now)));
         let keys = if want_keys { entry.keys.iter().cloned().collect() } else { Vec::new() };
         Some(TimeToLive { granted: entry.ttl, remaining, keys })
     }
 
-    /// All ids: on the primary in the order of expiry, as in etcd; on other members by id.
+    /// The ids of all leases. The primary sorts them by expiry, as etcd does; other members sort them by id.
     pub fn leases(&self) -> Vec<i64> {
         if !self.primary {
             return self.leases.keys().copied().collect();
@@ -537,8 +543,8 @@ impl Lessor {
 
     // Invariants, for tests. Each check scans all leases and keys.
 
-    /// On the primary each lease is in exactly one of the queues `waiting` and `revoking`, at its own time, and in the checkpoint queue if
-    /// it has a checkpoint time; on other members all queues are empty.
+    /// Checks that on the primary each lease is in exactly one of the queues `waiting` and `revoking`, under the deadline recorded in its
+    /// entry, and is in the checkpoint queue if it has a checkpoint time. On other members all queues must be empty.
     ///
     /// # Errors
     /// A description of the first violation.
@@ -564,10 +570,11 @@ impl Lessor {
         Ok(())
     }
 
-    /// `attached` is the store's view: each live key and its lease id, which may be [`NO_LEASE`]. Both views must be the same.
+    /// Checks that the lessor and the store agree on which keys are attached to which leases. `attached` is the store's view: each live key
+    /// and its lease id, which may be [`NO_LEASE`].
     ///
     /// # Errors
-    /// A description of the first key, or the counts, in which the views differ.
+    /// A description of the first key on which the two views differ, or of their different key counts.
     #[cfg(any(test, fuzzing))]
     pub fn keys_point_back<'a>(&self, attached: impl IntoIterator<Item = (&'a [u8], i64)>) -> Result<(), String> {
         let mut count = 0;
@@ -593,7 +600,7 @@ fn seconds(ttl: i64) -> Duration {
     Duration::from_secs(u64::try_from(ttl).unwrap_or(0))
 }
 
-fn whole(left: Duration) -> i64 {
+fn whole_seconds(left: Duration) -> i64 {
     i64::try_from(left.as_secs()).unwrap_or(i64::MAX)
 }
 

@@ -10,9 +10,9 @@
 //! them on to leases and watches.
 //!
 //! # Concurrency
-//! One thread at a time writes, through [`Store::begin`]; it holds the state's lock for one request and publishes the new revision at the
-//! end, so that no reader ever sees half a transaction. Any thread may read. Reads of more than a few keys work in steps and release the
-//! lock in between; a [`Pin`] prevents compaction from removing the revision that they read.
+//! One thread at a time writes, through [`Store::begin`]; the writer holds the state lock for one request and publishes the new revision at
+//! the end, so that no reader ever sees half a transaction. Any thread may read. Reads of more than a few keys work in steps and release
+//! the lock in between; a [`Pin`] prevents compaction from removing the revision that they read.
 //!
 //! # Example
 //! ```text
@@ -71,7 +71,7 @@ use txn::Tally;
 /// steps.
 pub(crate) const STEP_KEYS: usize = if cfg!(any(test, fuzzing)) { 3 } else { 1024 };
 
-/// The number of revisions (16 MiB) that a compaction collects before it marks them as dead. The limit may be exceeded by the revisions of
+/// The number of revisions (16 MiB) that a compaction collects before marking them as dead. The limit may be exceeded by the revisions of
 /// one step or of one key.
 const DYING_MAX: usize = if cfg!(any(test, fuzzing)) { 20 } else { 1 << 20 };
 
@@ -81,8 +81,8 @@ const COMPACT_KEYS: usize = if cfg!(any(test, fuzzing)) { 2 } else { 128 };
 /// The bytes of records that one step of a compaction's hash reads. The limit may be exceeded by one record.
 const STEP_BYTES: usize = if cfg!(any(test, fuzzing)) { 100 } else { 1 << 20 };
 
-/// Name of the stored compaction mark: the requested revision, as 8 bytes, big-endian. Reads below it are refused at once; the background
-/// tasks remove the records later, even across a restart.
+/// Name of the stored compaction mark: the requested revision, as 8 bytes, big-endian. Reads below the mark are refused immediately.
+/// Background tasks remove the records later, and resume that work after a restart.
 pub(crate) const META_COMPACTED: &[u8] = b"mvcc/compacted";
 
 /// The revision of an empty store, as in etcd.
@@ -139,7 +139,7 @@ pub(crate) struct Committed {
     pub revision: i64,
     /// The request's writes, in order.
     pub events: Vec<Event>,
-    /// Keys whose lease changed, in order: the key, the lease it left (0: none), the lease it joined (0: none).
+    /// Keys whose lease changed, in order: the key, its old lease and its new lease. 0 means no lease.
     pub leases: Vec<(Bytes, i64, i64)>,
 }
 
@@ -173,8 +173,8 @@ struct Pass {
     /// Revisions that are no longer in the index but not yet marked as dead in the history. The pass collects up to [`DYING_MAX`] of them
     /// from many keys, and then marks them in revision order. A history block is thus marked once, and usually removed whole, instead of
     /// once for each key that has a record in it. Marking proceeds in steps, so that the history can be written out in between. If a crash
-    /// loses some marks, the next pass finds those revisions again. Keys stay valid after the restart, since each key's revisions are
-    /// marked in ascending order: the remaining revisions are a suffix of its history.
+    /// loses some marks, the next pass finds those revisions again. Each key's history stays consistent after the restart, because its
+    /// revisions are marked in ascending order, so the unmarked revisions form a suffix of that history.
     dying: Vec<Revision>,
     /// Whether `dying` is sorted for marking: in descending order, so that each step takes its revisions off the end.
     is_sorted: bool,
@@ -191,14 +191,15 @@ pub(crate) struct Store {
     compaction: Mutex<Compaction>,
     /// The hashes of the last compactions.
     hashes: Mutex<VecDeque<KvHash>>,
-    /// The last requested compactions. They run one by one, because each one's hash depends on the previous one. Older ones are merged.
+    /// The revisions of the most recently requested compactions. Compactions run one at a time, because the hash of each compaction depends
+    /// on the previous compaction. When the queue is full, the oldest request is dropped, and the next compaction covers its work.
     requested: Mutex<VecDeque<i64>>,
-    /// The responses that apply keeps for requests that this member has forwarded to the leader.
+    /// Locally computed responses to requests that this member has forwarded to the leader.
     pub claims: Claims,
 }
 
-/// The store that holds a member's current state. Installing a snapshot replaces the store. A caller that reads in several steps keeps the
-/// store with which it began, and a caller that needs the newest state calls [`get`](Self::get) each time.
+/// The store that holds a member's current state. Installing a snapshot replaces the store. A caller that reads in several steps keeps
+/// using the store that it started with, and a caller that needs the newest state calls [`get`](Self::get) each time.
 pub(crate) struct Current(RwLock<Arc<Store>>);
 
 impl Current {
@@ -221,7 +222,7 @@ impl Current {
     }
 }
 
-/// Protects a revision from compaction while a read in several steps uses it.
+/// Protects a revision from compaction while a multi-step read uses it.
 pub(crate) struct Pin {
     store: Arc<Store>,
     at: i64,
@@ -316,7 +317,7 @@ impl Store {
         read(&self.state).index.live()
     }
 
-    /// The number of keys in a range that the index still has, deleted keys included; at most `max`.
+    /// Counts the index entries in a range, including those of deleted keys, up to `max`.
     fn count_entries(&self, range: &KeyRange, max: usize) -> usize {
         let Some((start, end)) = range.span() else { return 1 };
         let (mut count, mut from) = (0, start.to_vec());
@@ -345,7 +346,7 @@ impl Store {
         Ok(self.state().index.get(key).is_some_and(|entry| entry.kept_at(at) == Some(revision)))
     }
 
-    /// Pins revision `at` (0: the newest) for a read in several steps.
+    /// Pins revision `at` (0: the newest) for a multi-step read.
     pub fn pin(self: &Arc<Self>, at: i64) -> Result<Pin, ApplyError> {
         // Check and pin under one lock, so that either this check sees a compaction's new mark, or the compaction sees this pin.
         let state = read(&self.state);
@@ -354,7 +355,7 @@ impl Store {
         Ok(self.pin_locked(&state, at))
     }
 
-    /// Pins a revision that the caller has checked against `_state`, whose lock it still holds.
+    /// Pins a revision that the caller has checked against `_state`. The caller must still hold the state lock.
     fn pin_locked(self: &Arc<Self>, _state: &StoreState, at: i64) -> Pin {
         *lock(&self.pins).entry(at).or_default() += 1;
         Pin { store: self.clone(), at }
@@ -484,9 +485,9 @@ impl Store {
                 if upto <= compaction.done {
                     return Ok(None);
                 }
-                // Hash up to the requested revision even if a pin stops the pass earlier, because other members have no such pin and
-                // compare this hash with their own. After a restart, part of the history below the mark may be missing, and the cached
-                // hashes are lost.
+                // Hash up to the requested revision even if a pin stops the pass earlier, because pins are local and other members compare
+                // this hash with their own. A compaction that was restored at startup is not hashed: part of the history below the mark may
+                // be missing, and the cached hashes are lost.
                 let is_hashed = wanted <= compaction.hashed.max(self.restored).max(0);
                 let hash = (!is_hashed).then(|| HashScan::of_compaction(wanted, compaction.done.max(self.restored)));
                 compaction.hashed = wanted;
@@ -626,7 +627,7 @@ pub(crate) struct Writer<'a> {
 }
 
 impl Writer<'_> {
-    /// The revision at which this request reads: the newest, or the revision that it creates once it has written.
+    /// The revision at which this request reads: the newest, or, after its first write, the revision that it creates.
     pub fn at(&self) -> i64 {
         if self.events.is_empty() { self.state.revision } else { self.main }
     }

@@ -54,7 +54,7 @@
 //! padding  0 to 511 zero bytes
 //! ```
 //!
-//! So the total size is 32 more than a multiple of 512, with a sha256 at the end, as `etcdctl snapshot save` requires. The magic is
+//! The total size is thus a multiple of 512 plus 32 bytes, with a sha256 at the end, as `etcdctl snapshot save` requires. The magic is
 //! modelled on that of PNG: its first byte is not a text character, and a transfer in text mode alters its last two bytes.
 //!
 //! # Example
@@ -71,7 +71,8 @@
 //!
 //! - [`Decoder::next_item`] returns `None` only if every frame's checksum, the sequence, the order of the items, the counts, the padding
 //!   and the sha256 are valid and no data follows. A truncated stream is an error.
-//! - Encoder and decoder check the order of items with the same code, so the decoder accepts whatever the encoder accepts.
+//! - Encoder and decoder check the order of items with the same code, so the decoder accepts every sequence of items that the encoder
+//!   accepts.
 //! - For any input, the decoder neither panics nor allocates more than about twice the number of bytes that it has read from the current
 //!   frame.
 //!

@@ -1,4 +1,4 @@
-//! JWT tokens, signed with a key from a file, which each member can verify on its own.
+//! JWT tokens. They are signed with a key from a file, so each member can verify them on its own.
 //!
 //! ```text
 //! auth-token = "jwt,pub-key=app.rsa.pub,priv-key=app.rsa,sign-method=RS256,ttl=10m"
@@ -44,7 +44,7 @@ const TOKEN_BYTES_MAX: usize = 1 << 20;
 /// How long a token without an expiry is cached before it is verified again.
 const NO_EXPIRY_CACHE_TTL: Duration = Duration::from_secs(3600);
 
-/// Capacity of each cache, for verified and for rejected tokens. Beyond it, some tokens are verified again.
+/// Capacity of each of the two caches (verified tokens and rejected tokens). An evicted token is verified again on its next use.
 const CACHE_MAX: usize = 4096;
 
 /// How long a rejected token is cached. A token that becomes valid in the meantime (`nbf`) is still rejected until the entry expires.

@@ -71,7 +71,7 @@ impl KeySet {
         self.ranges.get(after.checked_sub(1)?).filter(|range| range.reaches(key))
     }
 
-    /// Whether the keys that a request selects with these two fields are all in the set.
+    /// Whether the set contains every key that a request's `key` and `range_end` select.
     pub fn covers(&self, key: &[u8], range_end: &[u8]) -> bool {
         match range_end {
             [] => self.containing(key).is_some(),

@@ -11,8 +11,10 @@
 //!
 //! # Invariants
 //! - While callers are waiting, hashing is [throttled](crate::util::throttle).
-//! - At most one hash per processor runs at a time, except that one processor is left for other work.
-//! - Each hash has its own salt. Changing a password therefore produces a new hash, which cached results for the old hash do not match.
+//! - The number of concurrent hashes is limited to the number of processors minus one (but at least 1), which leaves a processor for other
+//!   work.
+//! - Each hash has its own salt. Changing a password therefore always produces a new hash, so cached results for the old hash no longer
+//!   apply.
 //! - Passwords never appear in errors or logs, and stay in memory only for the duration of their request.
 //!
 //! # Caveats
@@ -40,20 +42,20 @@ pub(super) use recent::{Digest, Recent};
 /// The longest password, as in Go's bcrypt.
 const PASSWORD_BYTES_MAX: usize = 72;
 
-/// Maximum callers waiting for a thread. Further callers are refused, because at the default cost one thread needs more than a minute for a
-/// full queue, and clients time out before that.
+/// Maximum callers waiting for a thread. Further callers are refused, because at the default cost one thread needs more than a minute to
+/// drain a full queue, and clients would time out first.
 const WAITING_MAX: usize = 512;
 
 /// Lifetime and capacity of the cache of verified passwords.
 const CACHE_TTL: Duration = Duration::from_secs(60);
 const CACHE_MAX: usize = 4096;
 
-/// Niceness of hashing threads. At this value, hashing gets a quarter of a processor that it shares with a busy thread. With a smaller
-/// share, a login on a busy machine exceeds etcdctl's 2 s timeout.
+/// Niceness of hashing threads. At this value, hashing gets a quarter of the CPU time when it shares a processor with a busy thread. With a
+/// smaller share, a login on a busy machine exceeds etcdctl's 2 s timeout.
 const NICENESS: i32 = 5;
 
 /// Niceness of hashing threads while other logins are queued. Logins are slow in that case anyway.
-const CROWDED_NICENESS: i32 = 15;
+const THROTTLED_NICENESS: i32 = 15;
 
 /// Hashes a password. This is slow: see [`PasswordPool::hash`].
 ///
@@ -84,7 +86,7 @@ fn at_low_priority<T: Send>(work: impl Fn() -> T + Sync) -> Option<T> {
     std::thread::scope(|scope| {
         let lowered = || {
             // If the priority cannot be lowered, do the work anyway.
-            let _ = rustix::process::nice(if throttle { CROWDED_NICENESS } else { NICENESS });
+            let _ = rustix::process::nice(if throttle { THROTTLED_NICENESS } else { NICENESS });
             throttled(throttle, &work)
         };
         match std::thread::Builder::new().name("quorate-password".into()).spawn_scoped(scope, lowered) {
@@ -110,7 +112,7 @@ pub(crate) struct PasswordPool {
     /// One permit for each password that may be hashed now.
     threads: Arc<Semaphore>,
     /// One permit for each caller that may wait.
-    places: Semaphore,
+    slots: Semaphore,
     verified: Arc<Recent<(), Instant>>,
 }
 
@@ -125,8 +127,8 @@ impl PasswordPool {
     }
 
     fn with_threads(threads: usize, spawn: impl Fn(Work) -> JoinHandle<()> + Send + Sync + 'static) -> PasswordPool {
-        let (threads, places) = (Arc::new(Semaphore::new(threads)), Semaphore::new(WAITING_MAX));
-        PasswordPool { spawn: Box::new(spawn), threads, places, verified: Arc::new(Recent::new(CACHE_MAX)) }
+        let (threads, slots) = (Arc::new(Semaphore::new(threads)), Semaphore::new(WAITING_MAX));
+        PasswordPool { spawn: Box::new(spawn), threads, slots, verified: Arc::new(Recent::new(CACHE_MAX)) }
     }
 
     /// Hashes a password for storage.
@@ -172,14 +174,15 @@ impl PasswordPool {
 
     /// Waits for a thread.
     async fn thread(&self) -> Result<OwnedSemaphorePermit> {
-        let _place = self.places.try_acquire().map_err(|_| ApplyError::TooManyRequests)?;
+        let _slot = self.slots.try_acquire().map_err(|_| ApplyError::TooManyRequests)?;
         self.threads.clone().acquire_owned().await.map_err(|_| Error::Stopped)
     }
 
     async fn run<T: Send + 'static>(&self, thread: OwnedSemaphorePermit, work: impl FnOnce() -> T + Send + 'static) -> Result<T> {
         let (sender, receiver) = oneshot::channel();
-        // A single login may use a whole processor. Throttle when logins queue up, or requests would constantly wait for a processor.
-        let is_crowded = self.places.available_permits() < WAITING_MAX;
+        // A single login may use a whole processor. Throttle when logins queue up, because other requests would otherwise constantly wait
+        // for a processor.
+        let is_crowded = self.slots.available_permits() < WAITING_MAX;
         let work = Box::new(move || {
             // Hold the permit until the work finishes, even if the caller is cancelled.
             let _thread = thread;

@@ -46,10 +46,11 @@ const PART_BYTES: usize = 4096;
 /// Maximum length of a user or role name, which becomes part of a storage name.
 const NAME_BYTES_MAX: usize = 960;
 
-/// A marker entry, stored from the first auth change on, that keeps the first release of quorate from loading this state. That release
-/// ignores the names above, so it would serve all data to any client and apply commands that other members reject. It parses this name as a
-/// removed member with an invalid id, and so rejects any snapshot that contains the marker. A data directory with users is rejected even
-/// before the state is read: see [`dir`](crate::storage::dir). This name must never change.
+/// A marker entry that prevents the first release of quorate from loading this state. The marker is stored with the first auth change. The
+/// first release ignores the auth entries above, so it would serve all data to any client and apply commands that other members reject.
+/// However, that release parses the marker's name as a removed member with an invalid id, and therefore rejects any snapshot that contains
+/// the marker. A data directory with users is rejected even before the state is read: see [`dir`](crate::storage::dir). This name must
+/// never change.
 pub(crate) const META_FENCE: &[u8] = b"member/removed/: users need a newer release";
 
 /// The revision before the first change, as in etcd.
@@ -97,11 +98,11 @@ impl AuthStore {
     /// Loads a stored entry, and returns whether it belongs to this store. Load entries in name order, then call [`loaded`](Self::loaded).
     ///
     /// # Errors
-    /// A description of the defect.
+    /// A description of why the entry is malformed.
     pub fn load(&mut self, name: &[u8], value: &Bytes) -> Result<bool, String> {
         let text = |name: &[u8]| String::from_utf8(name.to_vec()).map_err(|err| err.to_string());
         if name == META_FENCE {
-            // There is nothing to load, because the revision already implies the marker.
+            // There is nothing to load: the marker exists exactly when the revision is above its initial value.
         } else if name == META_ENABLED {
             self.is_enabled = true;
         } else if name == META_REVISION {
@@ -111,10 +112,10 @@ impl AuthStore {
             let whole = part.get(4..).ok_or("a continuation part of a user or role has no name")?;
             self.parts.entry(whole.to_vec()).or_default().extend_from_slice(value);
         } else if let Some(user) = name.strip_prefix(META_USER) {
-            let value = self.whole(name, value);
+            let value = self.join_parts(name, value);
             self.users.insert(text(user)?, User::decode(value).map_err(|err| err.to_string())?);
         } else if let Some(role) = name.strip_prefix(META_ROLE) {
-            let value = self.whole(name, value);
+            let value = self.join_parts(name, value);
             self.roles.insert(text(role)?, Role::decode(value).map_err(|err| err.to_string())?);
         } else {
             return Ok(false);
@@ -123,7 +124,7 @@ impl AuthStore {
     }
 
     /// Joins a value with its continuation parts.
-    fn whole(&mut self, name: &[u8], first: &Bytes) -> Bytes {
+    fn join_parts(&mut self, name: &[u8], first: &Bytes) -> Bytes {
         match self.parts.remove(name) {
             Some(rest) => [&first[..], &rest[..]].concat().into(),
             None => first.clone(),
@@ -178,7 +179,8 @@ fn stored_name(prefix: &[u8], name: &str) -> Vec<u8> {
     [prefix, name.as_bytes()].concat()
 }
 
-/// The changes that store a user or role whose previous encoding was `old_len` bytes.
+/// Returns the metadata changes that store a user or role. `old_len` is the size in bytes of the previous encoding, and determines which
+/// leftover parts are deleted.
 fn in_parts(name: &[u8], value: &impl Message, old_len: usize) -> Vec<StoredChange> {
     let value = Bytes::from(value.encode_to_vec());
     let part = |(name, number): (Vec<u8>, usize)| {
@@ -189,7 +191,7 @@ fn in_parts(name: &[u8], value: &impl Message, old_len: usize) -> Vec<StoredChan
     part_names(name, value.len().max(old_len)).map(part).collect()
 }
 
-/// The changes that remove a user or role whose encoding is `len` bytes.
+/// Returns the metadata changes that remove a user or role whose encoding is `len` bytes long.
 fn removed(name: &[u8], len: usize) -> Vec<StoredChange> {
     part_names(name, len).map(|(name, _)| (name, None)).collect()
 }
@@ -214,7 +216,7 @@ impl AuthStore {
         self.revision
     }
 
-    /// Whether no change has ever been applied. If so, a member of a release without users loses nothing.
+    /// Whether no auth change has ever been applied. If so, a member that runs a release without auth support misses no state.
     pub fn is_unused(&self) -> bool {
         self.revision == FIRST_REVISION
     }
@@ -448,7 +450,7 @@ impl AuthStore {
             return Err(ApplyError::InvalidAuthMgmt);
         }
         let mut role = self.roles.get(&request.name).ok_or(ApplyError::RoleNotFound)?.clone();
-        // Like etcd, check only the first permission with this key, which may add a duplicate for the same range.
+        // Like etcd, check only the first permission with this key. As a result, a role can end up with two permissions for the same range.
         let at = role.key_permission.partition_point(|known| known.key < granted.key);
         match role.key_permission.get_mut(at) {
             Some(known) if known.key == granted.key && known.range_end == granted.range_end => known.perm_type = granted.perm_type,
@@ -538,7 +540,7 @@ impl AuthStore {
     /// Checks that the caller's credentials are still current. Used after a read whose permission was checked beforehand.
     ///
     /// # Errors
-    /// `InvalidAuthToken` (for a Txn without operations, this is the only place that detects it); `AuthOldRevision`.
+    /// `InvalidAuthToken` (for a Txn without operations, no other check detects an invalid token); `AuthOldRevision`.
     pub fn check_current(&self, caller: &Caller) -> Result<(), ApplyError> {
         caller.check_token()?;
         if caller.revision != 0 && caller.revision != self.revision { Err(ApplyError::AuthOldRevision) } else { Ok(()) }
@@ -579,7 +581,7 @@ impl AuthStore {
         if is_covered { Ok(()) } else { Err(ApplyError::PermissionDenied) }
     }
 
-    /// Checks that the caller may write all keys of a lease, as revoking it requires.
+    /// Checks that the caller may write all keys of a lease. Revoking the lease requires this permission.
     ///
     /// # Errors
     /// As [`check_range`](Self::check_range).
@@ -587,7 +589,7 @@ impl AuthStore {
         self.check_lease(caller, lease, leases, Access::Write)
     }
 
-    /// Checks that the caller may read all keys of a lease, as listing them requires.
+    /// Checks that the caller may read all keys of a lease. Listing the lease's keys requires this permission.
     ///
     /// # Errors
     /// As [`check_range`](Self::check_range).

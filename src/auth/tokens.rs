@@ -6,8 +6,8 @@
 //! ```
 //!
 //! Each member fills its own table from the log, and expires the tokens that were not used on that member. After a restart, a member knows
-//! only the logins that it replays from the log, and treats them as new; a member restored from a snapshot knows no tokens. The client then
-//! gets `invalid auth token` and logs in again, which etcd's clients do automatically.
+//! only the logins that it replays from the log, and treats their tokens as newly issued. A member restored from a snapshot knows no
+//! tokens. A client whose token is unknown gets `invalid auth token` and logs in again, which etcd's clients do automatically.
 //!
 //! # Invariants
 //! - A token cannot be recovered from the log, a snapshot or a member's memory.
@@ -24,14 +24,15 @@ use crate::util::sync::lock;
 /// The number of letters in a token, which gives 91 random bits.
 const LETTERS: usize = 16;
 
-/// Maximum length of a token: letters, a dot and a number. Longer ones are rejected without hashing, which would delay other requests.
+/// Maximum length of a token: letters, a dot and a number. Longer tokens are rejected without being hashed, because hashing them would
+/// delay other requests.
 const TOKEN_BYTES_MAX: usize = 64;
 
-/// Maximum tokens per member. Beyond it, the least recently used half is evicted.
+/// Maximum number of tokens per member. When the table is full, the least recently used half is evicted.
 const TOKENS_MAX: usize = 1 << 18;
 
 /// Expired tokens are not swept while the table is smaller than this.
-const SWEPT_MIN: usize = 1024;
+const SWEEP_THRESHOLD_MIN: usize = 1024;
 
 /// The hash under which a token is stored.
 pub(crate) type TokenHash = [u8; 32];
@@ -66,7 +67,7 @@ struct KnownTokens {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ParsedToken<'a> {
     letters: &'a str,
-    /// The log index of the login. A member that has not applied it does not know the token yet.
+    /// The log index of the login. A member that has not applied this index does not know the token yet.
     pub index: u64,
 }
 
@@ -104,7 +105,7 @@ impl SimpleTokens {
     pub fn insert(&self, hash: TokenHash, user: String, index: u64, now: Duration) {
         let KnownTokens { by_hash: tokens, sweep_at, .. } = &mut *lock(&self.tokens);
         if let Some(ttl) = self.ttl.get()
-            && tokens.len() >= SWEPT_MIN.max(*sweep_at)
+            && tokens.len() >= SWEEP_THRESHOLD_MIN.max(*sweep_at)
         {
             tokens.retain(|_, token| now.saturating_sub(token.used) <= *ttl);
             *sweep_at = 2 * tokens.len();
@@ -211,7 +212,7 @@ mod tests {
             let mut hash = [0; 32];
             hash[..8].copy_from_slice(&number.to_be_bytes());
             tokens.insert(hash, String::new(), 1, seconds(number));
-            assert!(lock(&tokens.tokens).by_hash.len() <= SWEPT_MIN);
+            assert!(lock(&tokens.tokens).by_hash.len() <= SWEEP_THRESHOLD_MIN);
         }
     }
 

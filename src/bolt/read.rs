@@ -99,7 +99,8 @@ impl BoltFile {
             file.read_exact_at(&mut page, at).ok().and_then(|()| meta(&page))
         };
         let first = read(0);
-        // The offset of the second meta depends on the page size, and the first meta, which records it, may be damaged.
+        // The offset of the second meta page depends on the page size. The first meta page records that size but may be damaged, so try
+        // every valid size.
         let sizes = std::iter::successors(Some(*PAGE_BYTES.start()), |size| Some(size * 2)).take_while(|size| PAGE_BYTES.contains(size));
         let second = sizes.filter_map(|size| read(size.into()).filter(|(page_bytes, ..)| *page_bytes == size)).next();
         let newest = first.into_iter().chain(second).max_by_key(|(.., transaction)| *transaction);

@@ -124,7 +124,7 @@ fn every_branch_has_two_children() {
     }
 }
 
-/// The file is sparse, and long enough for the size that its page claims.
+/// The test file is sparse and long enough to contain the oversized page, so only the page size limit can reject it.
 #[test]
 fn rejects_oversized_page() {
     let dir = tempfile::tempdir().unwrap();
@@ -147,7 +147,7 @@ fn rejects_oversized_page() {
 }
 
 #[test]
-fn big_endian_file_is_named_as_such() {
+fn big_endian_file_gets_specific_error() {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, [&[0; super::HEADER_BYTES][..], &super::MAGIC.to_be_bytes(), &[0; 8192]].concat()).unwrap();
     assert!(super::is_bolt(file.path()));

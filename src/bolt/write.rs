@@ -1,7 +1,7 @@
 //! Writes a bbolt file sequentially, from keys that arrive in order.
 //!
-//! bbolt itself seeks back to the meta pages to record the root. Here the page count is fixed in advance from an upper bound, and the root
-//! is the last page:
+//! bbolt itself seeks back to the meta pages to record the root. This writer instead fixes the page count in advance from an upper bound,
+//! and puts the root on the last page:
 //!
 //! ```text
 //! page 0, 1     metas: 42 pages, the root is on page 41

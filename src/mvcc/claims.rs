@@ -1,10 +1,10 @@
-//! Responses that a member keeps from its own apply, for commands that it has forwarded to the leader.
+//! Responses that a member computes when it applies a command, kept for the commands that it has forwarded to the leader.
 //!
-//! The leader cannot send a response that exceeds the size of a peer message, and reports the outcome as unknown. However, every member
-//! computes the same response. So the proposing member claims the response by the command's id, and apply leaves a copy here.
+//! If a response exceeds the maximum size of a peer message, the leader cannot send it and reports the outcome as unknown. However, every
+//! member computes the same response. So the proposing member claims the response by the command's id, and apply leaves a copy here.
 //!
 //! # Invariants
-//! - A response is kept only while its [`Claim`] exists, so the requests in flight bound the memory.
+//! - A response is kept only while its [`Claim`] exists, so memory use is bounded by the number of requests in flight.
 //! - Claims never change the outcome of a command.
 //!
 //! # Caveats

@@ -1,10 +1,11 @@
 //! HashKV: a checksum of the history that is equal on all members with the same history, and equal to etcd's.
 //!
 //! # What is hashed
-//! The hash is a CRC-32C over the bytes `key`, and then over each record up to a revision, in order: its revision as etcd encodes it in its
-//! store (main and sub as 8 bytes each, separated by `_`, and followed by `t` for a tombstone), and the record itself. Of the records at or
-//! below the last compaction, the hash includes only those that a compaction at the hashed revision would also keep, so that the hash does
-//! not depend on the progress of the compaction. If that compaction would keep no record, the hash includes all records that still exist.
+//! The hash is a CRC-32C over the bytes `key`, and then over each record up to the hashed revision, in order. Each record contributes its
+//! revision in etcd's storage encoding (main and sub as 8 bytes each, separated by `_`, and followed by `t` for a tombstone), followed by
+//! its bytes. A record at or below the last compaction is included only if a compaction at the hashed revision would also keep it, so the
+//! hash does not depend on how far the last compaction has progressed. If a compaction at the hashed revision would keep no record, the
+//! hash includes all records that still exist.
 //!
 //! ```text
 //! records   2 {a}  3 {b}  4 {a}  5+ {b}      compacted at 3, hashed up to 5
@@ -13,7 +14,7 @@
 //!
 //! # Cached hashes
 //! A compaction at *C* hashes the history up to *C* before it removes any record, and caches that hash along with the previous compaction's
-//! revision. Members compare these hashes, which are equal no matter when each member compacts. HashKV of such a revision returns the
+//! revision. Members compare these hashes, which are equal no matter when each member compacts. HashKV at revision *C* then returns the
 //! cached hash.
 //!
 //! # Source

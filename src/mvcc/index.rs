@@ -1,6 +1,6 @@
 //! The index: for each key, the revisions at which it was written.
 //!
-//! The whole index is in memory; the values are in the [history](crate::storage::history) under the revisions found here. The *current*
+//! The whole index is in memory; the values are stored in the [history](crate::storage::history), keyed by these revisions. The *current*
 //! state of a key is stored inline, with all fields that compares, filters and counts need, so that only the value itself is ever fetched.
 //! Older revisions are in a separate list, which takes no memory for a key that was written once.
 //!
@@ -144,7 +144,7 @@ impl KeyIndex {
         (!tombstone || revision.main == at).then_some(revision)
     }
 
-    /// Whether [`compact`](Self::compact) at this revision may drop anything. The common case, false, costs two comparisons.
+    /// Whether [`compact`](Self::compact) at this revision may drop anything. In the common case it returns false after two comparisons.
     pub fn compactable(&self, at: i64) -> bool {
         self.older.is_some() || (self.created == 0 && self.main < at)
     }

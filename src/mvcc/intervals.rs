@@ -3,12 +3,13 @@
 //! # Design
 //!
 //! A range is half-open, `[start, end)`; without an end it is unbounded. The ranges are in an AVL tree, ordered by start and then by end
-//! (an unbounded end sorts last). Each node also stores which range in its subtree, itself included, ends last ([`IntervalNode::reach`]),
-//! and which range ends last if the right subtree is left out ([`IntervalNode::lower`]).
+//! (an unbounded end sorts last). Each node also refers to the range with the greatest end in its subtree, including the node itself
+//! ([`IntervalNode::reach`]), and to the range with the greatest end if the right subtree is left out ([`IntervalNode::lower`]).
 //!
-//! A search for a key follows one path, to the key's position among the starts. All ranges to the left of the path start at or before the
-//! key, so only their ends matter: the search enters a subtree if its reach ends after the key, that is, if it contains a hit. This visits
-//! O(log n) nodes on the path and at most O(log n) more per hit; neighbouring hits share nodes.
+//! A search for a key descends along one path, to the position where the key would sort among the range starts. All ranges to the left of
+//! the path start at or before the key, so only their ends matter: the search enters a subtree only if the subtree's `reach` ends after the
+//! key, which means that the subtree contains a hit. This visits O(log n) nodes on the path and at most O(log n) more per hit; neighbouring
+//! hits share nodes.
 //!
 //! The nodes are in one vector and refer to each other by index. A removal moves the last node into the gap, so there is no free list, and
 //! each element of the vector is a node of the tree.
@@ -31,8 +32,8 @@
 //! # Invariants (`Intervals::check`, in the tests)
 //!
 //! - Each node of the vector is in the tree exactly once, and ranges ascend strictly from left to right.
-//! - The heights of a node's two subtrees differ by at most one, so the height, and with it the depth of all recursion, is below 1.45
-//!   log2(n + 2): 46 for 2^32 nodes.
+//! - The heights of a node's two subtrees differ by at most one, so the height of the tree is below 1.45 log2(n + 2), or 46 for 2^32 nodes.
+//!   The height also bounds the depth of all recursion.
 //! - `reach` refers to the range that ends last among the non-empty ranges of a subtree, or to no range if all are empty. `lower` is
 //!   defined likewise, but covers only the node and its left subtree.
 //!
@@ -40,8 +41,8 @@
 //!
 //! - A range that ends at or before its start is empty: the map stores and finds it like any other range, but it contains no key. `reach`
 //!   ignores empty ranges, so that even thousands of them, wherever they start, do not slow a search down.
-//! - The bounds of a new range are copied into one allocation. A search spends most of its time on cache misses, so both bounds should be
-//!   adjacent. Also, a `Bytes` that is a slice of a large message would keep the whole message in memory.
+//! - The bounds of a new range are copied into one allocation. A search spends most of its time on cache misses, so the two bounds should
+//!   be adjacent in memory. Also, a `Bytes` that is a slice of a large message would keep the whole message in memory.
 //! - Values move within the vector when ranges are added or removed, so their addresses are valid only while the map is borrowed.
 
 use std::cmp::Ordering;
@@ -344,7 +345,8 @@ impl<T> Intervals<T> {
         if at == NIL { NIL } else { self.node(at).reach }
     }
 
-    /// The node whose range ends later; either may be `NIL`. On a tie, returns `a`, which is the nearer node.
+    /// The node whose range ends later; either may be `NIL`. On a tie, returns `a`, which callers choose to be the node's own range or one
+    /// from its left subtree.
     fn last_to_end(&self, a: u32, b: u32) -> u32 {
         if b == NIL || (a != NIL && self.order_ends(a, b).is_ge()) { a } else { b }
     }

@@ -21,8 +21,8 @@
 //!
 //! # Caveats
 //! - The store and the model share the message types of requests and responses, but no code that executes a request, and the model
-//!   interprets key ranges itself, without [`KeyRange`](super::KeyRange). A misreading of etcd that both share goes unnoticed here; the
-//!   differential test against etcd covers that.
+//!   interprets key ranges itself, without [`KeyRange`](super::KeyRange). If both misinterpret etcd's behaviour in the same way, this
+//!   comparison does not notice; the differential test against etcd covers that case.
 //! - Time is not simulated: leases are granted and revoked, and never expire.
 
 use std::cmp::Ordering;
@@ -52,7 +52,7 @@ use source::Source;
 /// Maximum number of operations in one Txn. It is small so that tests reach the limit.
 const MAX_OPS: usize = 6;
 
-/// The keys in use: prefixes of each other, the lowest and the highest bytes, and the empty key, which is invalid.
+/// The test keys. They include keys that are prefixes of each other, the lowest and highest byte values, and the invalid empty key.
 const KEYS: [&[u8]; 14] = [b"a", b"a\0", b"a/", b"a/b", b"a/b/c", b"a0", b"b", b"ba", b"c", b"d", b"\0", b"\xff", b"\xff\xff", b""];
 
 const LEASES: [i64; 4] = [1, 2, -3, i64::MAX];
@@ -216,8 +216,8 @@ fn check_request(request: &Request, budget: usize) -> Result<(), ApplyError> {
     }
 }
 
-/// Keys put and ranges deleted by a list of operations, or an error if two of them write one key in a way that etcd detects: on each level
-/// etcd checks all deletes first, then the nested Txns in order, then the puts.
+/// Returns the keys that a list of operations puts and the ranges that it deletes, or an error if two operations write the same key in a
+/// way that etcd detects. On each nesting level, etcd checks all deletes first, then the nested Txns in order, then the puts.
 #[allow(clippy::type_complexity)]
 fn written(ops: &[RequestOp]) -> Result<(BTreeSet<Bytes>, Vec<(Bytes, Bytes)>), ApplyError> {
     let (mut puts, mut deletes) = (BTreeSet::new(), Vec::new());
@@ -353,7 +353,7 @@ impl Model {
         &self.changes[revision as usize - 1]
     }
 
-    /// Resolves the revision of a read at `at`.
+    /// Returns the revision that a read at `at` sees.
     fn readable(&self, at: i64) -> Result<i64, ApplyError> {
         match at {
             at if at <= 0 => Ok(self.newest()),
@@ -419,8 +419,8 @@ impl Model {
         Ok(answer)
     }
 
-    /// The records that must exist when everything up to revision `upto` has been compacted, and whether each is a tombstone: all later
-    /// writes, and each key's last earlier write, unless that write is a deletion below `upto`.
+    /// The records that must exist after a compaction at `upto`, each with a flag that is true for a tombstone. These are all writes after
+    /// `upto`, and each key's last write up to `upto`, unless that write is a deletion below `upto`.
     fn records(&self, upto: i64) -> BTreeMap<Revision, bool> {
         let mut records = BTreeMap::new();
         let mut last: BTreeMap<&Bytes, (Revision, bool)> = BTreeMap::new();
@@ -439,7 +439,7 @@ impl Model {
     }
 }
 
-/// Executes the operations that the bytes encode on the store and on the model.
+/// Decodes operations from `bytes`, and executes them on both the store and the model.
 ///
 /// # Panics
 /// If the store and the model differ, or an invariant is violated.

@@ -1,8 +1,8 @@
 //! Bounds the bytes that a Txn reads back from its own puts, before the Txn is proposed.
 //!
 //! Apply measures a response against the state before the Txn, so it misses these bytes. For example, one put of 1 MB and 4000 ranges over
-//! its key produce a response of 4 GB. Apply cannot start to count these bytes, because released versions have accepted such Txns. If it
-//! did, replay would drop acknowledged writes, and a mixed cluster would diverge.
+//! its key produce a response of 4 GB. Apply cannot be changed to count these bytes, because released versions have accepted Txns like
+//! this. If apply counted them, replay would drop acknowledged writes, and a mixed cluster would diverge.
 //!
 //! The bound depends on the request alone. It assumes the costlier branch of every Txn, and ignores revision filters.
 
@@ -15,12 +15,13 @@ use crate::proto::etcdserverpb::{RangeRequest, RequestOp, TxnRequest};
 
 use super::txn::{ANSWER_BYTES_MAX, PAIR_OVERHEAD_BYTES};
 
-/// The maximum number of matches between ranges and puts that one check visits. A Txn with more matches is refused as having too many
-/// operations. A single path through a Txn exceeds [`ANSWER_BYTES_MAX`] first, so only a Txn with many alternative branches reaches this
-/// limit.
+/// The maximum number of matches that one check visits, where a match is a put whose key lies in a later range. A Txn with more matches is
+/// refused as having too many operations. A single path through a Txn would exceed [`ANSWER_BYTES_MAX`] before reaching this limit, so only
+/// a Txn with many alternative branches can reach it.
 const MATCHES_MAX: usize = 1 << 20;
 
-/// Refuses a Txn that may read more than [`ANSWER_BYTES_MAX`] from its own puts. No path through the Txn may put a key twice.
+/// Refuses a Txn that may read more than [`ANSWER_BYTES_MAX`] from its own puts. The caller must have checked that no path through the Txn
+/// puts a key twice.
 pub(super) fn check(txn: &TxnRequest) -> Result<(), ApplyError> {
     let (put_bytes, ranges) = totals(txn);
     if put_bytes.saturating_mul(ranges) <= ANSWER_BYTES_MAX {

@@ -1,8 +1,9 @@
 //! Range: reads the keys of a range as of one revision, in steps.
 //!
-//! A Range has three phases. *Walk* over the index and collect the revision of each key's record; with a limit the walk stops as soon as it
-//! has enough keys, since at the newest revision the index counts the remaining keys without visiting them. *Choose*: filter, sort, and
-//! apply the limit, from the index alone where it has the fields. *Fetch* the values of the chosen keys.
+//! A Range has three phases. The *walk* iterates over the index and collects the revision of each key's record. At the newest revision, a
+//! walk with a limit stops as soon as it has enough keys, because the index can count the remaining keys without visiting them. The
+//! *choose* phase filters, sorts and applies the limit, and reads records only for fields that the index lacks. The *fetch* phase reads the
+//! values of the chosen keys.
 //!
 //! ```text
 //! range a..z limit=2 at 7      walk: a@3 c@7 d@5, stop      count: 9, by the tree
@@ -29,25 +30,26 @@ use super::index::{KeyIndex, KeyState, Meta};
 use super::txn::{Budget, PAIR_OVERHEAD_BYTES, READ_COST, VISIT_COST};
 use super::{KeyRange, Pin, STEP_KEYS, Store, StoreState, Writer};
 
-/// Bytes of values that one Range holds in memory. Values beyond this are fetched again when the response is written.
+/// The maximum total size of the values that one Range holds in memory, in bytes. Values beyond this limit are fetched again when the
+/// response is written.
 pub(crate) const HOLD_BYTES: usize = 8 << 20;
 
-/// Bytes of values that a sort by value holds.
+/// The maximum total size of the complete values that a sort by value holds in memory, in bytes.
 const SORT_HOLD_BYTES: usize = 64 << 20;
 
-/// Bytes of each value that a sort holds once [`SORT_HOLD_BYTES`] is reached.
+/// The length of the prefix that a sort keeps of each further value once [`SORT_HOLD_BYTES`] is reached.
 const SORT_PREFIX_BYTES: usize = 64;
 
-/// Keys that [`RangeScan::start`] visits on the calling thread; see [`STEP_KEYS`].
+/// The maximum number of keys that [`RangeScan::start`] visits on the calling thread; see [`STEP_KEYS`].
 pub(crate) const INLINE_KEYS: usize = STEP_KEYS;
 
 /// The limits on how many records [`RangeScan::start`] reads from the backend, and how many bytes it fetches in total. A Range that needs
-/// more continues on a thread that may block. One read takes about 0.1 ms; large values, which take up to 10 ms, are always read on that
-/// thread.
+/// more continues on a thread that may block. One read takes about 0.1 ms; large values, which take up to 10 ms, are always read on the
+/// blocking thread.
 const INLINE_READS: usize = 2;
 const INLINE_BYTES: usize = 1 << 20;
 
-/// The remaining inline limits, shared by all reads of one Txn.
+/// The remaining budget for work on the calling thread, shared by all reads of one Txn.
 pub(super) struct InlineBudget<'a> {
     state: &'a StoreState,
     reader: Reader<'a>,
@@ -116,9 +118,10 @@ pub(crate) fn check(request: &RangeRequest) -> Result<(), ApplyError> {
 #[derive(Debug)]
 pub(crate) struct Hit {
     pub revision: Revision,
-    /// The key's metadata. It is known if the record is the key's current record, or once the record has been read.
+    /// The key's metadata. The index provides it for the key's current record; for an older record it is `None` until the record has been
+    /// read.
     meta: Option<Meta>,
-    /// The key-value pair of the response, if it is held.
+    /// The key-value pair for the response, if the scan holds it in memory.
     pub kv: Option<EncodedKv>,
     /// Size of the pair in bytes, once it has been fetched.
     pub len: usize,
@@ -192,13 +195,13 @@ pub(crate) struct RangeResult {
     pub more: bool,
     /// Number of keys in the range, regardless of the limit and the filters.
     pub count: i64,
-    /// Whether all `hits` hold their pairs; if not, the missing pairs must be fetched a second time.
+    /// Whether every hit has its pair in memory. If not, the missing pairs must be fetched a second time.
     pub held: bool,
 }
 
 impl RangeResult {
     /// The fast path for the most frequent request: one key at the newest revision, whose record is in memory. Returns the result and its
-    /// revision. It takes two lookups and no pin. Returns `None` if the request needs the full path.
+    /// revision. This path needs two lookups and no pin. Returns `None` if the request needs the full path.
     pub fn of_one(store: &Store, request: &RangeRequest) -> Option<(RangeResult, i64)> {
         let RangeRequest { keys_only, count_only, .. } = *request;
         let filtered = request.min_mod_revision | request.max_mod_revision | request.min_create_revision | request.max_create_revision != 0;
@@ -284,8 +287,8 @@ impl RangeScan {
         budget.visit(&self.range, self.at, self.wanted(), |found| needs_values || found.meta.is_none())
     }
 
-    /// Visits at most `max` keys. `newest` is the only revision at which the index can count keys without visiting them. Returns whether
-    /// more keys remain.
+    /// Visits at most `max` keys. `newest` is the store's newest revision; only at that revision can the index count keys without visiting
+    /// them. Returns whether more keys remain.
     fn walk(&mut self, state: &StoreState, newest: i64, max: usize) -> bool {
         let Some((start, end)) = self.range.span() else {
             let key = self.range.start();
@@ -338,7 +341,7 @@ impl RangeScan {
         Ok(more)
     }
 
-    /// Sorts by the target; keys with equal targets stay in the order of keys, also when descending, as in etcd.
+    /// Sorts by the target field. As in etcd, ties stay in ascending key order, even in a descending sort.
     fn sort(&mut self, target: SortTarget, descending: bool, store: &Store) -> Result<()> {
         let number = |hit: &Hit| match target {
             SortTarget::Version => hit.meta.map_or(0, |meta| meta.version),
@@ -451,12 +454,12 @@ impl RangeScan {
         self.finish(writer.store)
     }
 
-    /// Subtracts the size of the response, and the cost of measuring it, from a Txn's bounds.
+    /// Charges the size of the response, and the cost of measuring it, to a Txn's budget.
     pub(super) fn measure_in(mut self, writer: &Writer<'_>, budget: &mut Budget) -> Result<()> {
         self.walk(&writer.state, writer.at(), usize::MAX);
         let unknown = self.hits.iter().filter(|hit| hit.meta.is_none()).count();
         let by_value = matches!(self.sort, Some((SortTarget::Value, _)));
-        // Each record is read here and again by the execution.
+        // Each record is read twice: here, and again when the Txn executes.
         budget.work(
             2 * READ_COST
                 * if by_value {
@@ -483,7 +486,7 @@ impl RangeScan {
 
     /// Walks in steps and chooses the keys, within a Txn's budget. The caller has pinned the revision, and fetches the pairs.
     pub(super) fn select(mut self, store: &Store, budget: &mut Budget) -> Result<RangeResult> {
-        // As in apply, neither a single key nor the key beyond the limit costs work.
+        // As in apply, no work is charged for a single-key read, or for the one extra key that is collected beyond the limit.
         let mut free = usize::from(self.range.span().is_none() || self.wanted() != usize::MAX);
         while self.walking {
             let (state, before) = (store.state(), self.hits.len());

@@ -1,13 +1,13 @@
 //! Read-only Txns. A short Txn runs on the calling thread, and a long Txn runs in steps on a thread that may block.
 //!
-//! [`start`] estimates the cost of a Txn under the store's shared lock. If the cost is within the inline limits of a Range, it evaluates
-//! the Txn under that same lock, with the code that apply uses. Otherwise it pins the revision and returns a [`LongTxn`].
+//! [`start`] estimates the cost of a Txn under the store's shared lock. If the cost is within the inline limits of a Range, `start`
+//! evaluates the Txn under that same lock, with the code that apply uses. Otherwise it pins the revision and returns a [`LongTxn`].
 //!
 //! # Invariants
 //! - A long Txn holds the lock for one step of [`STEP_KEYS`] keys at a time, and reads records without the lock. Moving the Txn to another
 //!   thread would not be enough, because apply runs on Raft's thread, which would block on the lock.
 //! - All compares and ranges see the revision and the compaction mark as of the call to [`start`], regardless of later writes.
-//! - A long Txn is never refused for a limit under which [`txn::txn`] would accept it.
+//! - If a Txn is within the limits that [`txn::txn`] enforces, it is also within the limits when it runs as a long Txn.
 
 use std::sync::Arc;
 
@@ -22,7 +22,7 @@ use super::range::{InlineBudget, RangeScan};
 use super::txn::{self, ANSWER_BYTES_MAX, Budget, PAIR_OVERHEAD_BYTES, PAIRS_UNMEASURED, Tally};
 use super::{KeyRange, Pin, STEP_KEYS, Store, StoreState};
 
-/// The outcome of a read-only Txn, and its operations for the metrics.
+/// The outcome of a read-only Txn, and its operation counts for the metrics.
 pub(crate) type Evaluated = (Result<TxnResponse>, Tally);
 
 /// The result of [`start`].

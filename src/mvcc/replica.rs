@@ -1,7 +1,8 @@
-//! A [`Store`] in memory that copies some keys of another store, with their revisions.
+//! An in-memory [`Store`] that replicates a subset of another store's keys, with their original revisions.
 //!
-//! It starts from a listing, which counts as a compaction, and then takes the original's events. Its history has gaps where other keys were
-//! written. Ranges and watches run on it as on a member's store. Reads of a single key try a [hash table](current) first.
+//! A replica starts from a listing of the keys, and is treated as compacted at the listing's revision. It then applies the events of the
+//! source store. Its history has gaps at the revisions that wrote only other keys. Ranges and watches work on a replica as they do on a
+//! member's store. Reads of a single key try a [hash table](current) first.
 //!
 //! # Invariants
 //! - One task at a time [applies](Replica::apply) changes. [`tidy`](Replica::tidy) may run concurrently, on another thread.
@@ -25,14 +26,15 @@ mod current;
 
 use current::CurrentPairs;
 
-/// The history that is kept for watches and reads in the past. It is compacted to half of these limits when it exceeds one.
+/// Limits on the history that is kept for watches and for reads at old revisions. When the history exceeds either limit, it is compacted
+/// until it is within half of both limits.
 const HISTORY_REVISIONS_MAX: usize = 20_000;
 const HISTORY_BYTES_MAX: usize = 64 << 20;
 
-/// The memory of a key in addition to its name and value: its metadata, and its entries in the index and in a block.
+/// The memory overhead per pair, in addition to its key and value: its metadata, and its entries in the index and in a block.
 const KEY_OVERHEAD_BYTES: usize = 100;
 
-/// Bytes of blocks that one step of [`Replica::tidy`] rewrites.
+/// The number of bytes of history blocks that one step of [`Replica::tidy`] rewrites.
 const COLLECT_BYTES: usize = 4 << 20;
 
 /// The size of a pair, for [`Replica::bytes`].
@@ -50,7 +52,7 @@ pub(crate) struct Replica {
 
 #[derive(Default)]
 struct Sizes {
-    /// Of the pairs at the newest revision.
+    /// The total size of the pairs at the newest revision.
     live: usize,
     /// The revisions since the last compaction, each with the size of the pairs that it has superseded.
     history: VecDeque<(i64, usize)>,
@@ -58,15 +60,15 @@ struct Sizes {
 }
 
 impl Replica {
-    /// A replica of the keys that exist at `revision`.
+    /// Creates a replica from `kvs`, the pairs that exist at `revision`.
     ///
     /// # Errors
-    /// Only those of a bug in the history.
+    /// Fails only if the in-memory history has a bug.
     pub fn new(revision: i64, mut kvs: Vec<KeyValue>) -> Result<Replica> {
         // The cache shares its blocks with the backend, so it need not be limited.
         let options = HistoryOptions { cache_bytes: usize::MAX / 2, log_barrier: None };
         let (mut store, _) = Store::open(Arc::new(Mem::new()), options, &mut |_, _| ())?;
-        // No other member compares hashes with this store, so compactions compute none.
+        // No other member compares hashes with this store, so compactions skip hashing.
         store.restored = i64::MAX;
         let (live, current) = (kvs.iter().map(size_of_pair).sum(), RwLock::new(CurrentPairs::new(&kvs)));
         kvs.sort_by_key(|kv| kv.mod_revision);
@@ -87,13 +89,14 @@ impl Replica {
         &self.store
     }
 
-    /// A key's current pair, and the revision. It never waits; `None` means that the [store](Self::store) has to be read.
+    /// Returns a key's current pair and the replica's revision, without waiting for a change that is being applied. `None` means that the
+    /// caller must read the [store](Self::store) instead.
     pub fn get_quickly(&self, key: &[u8]) -> Option<(KeyValue, i64)> {
         let current = self.current.try_read().ok()?;
         Some((current.get(key)?, self.store.revision()))
     }
 
-    /// The memory that the newest revision takes.
+    /// The memory used by the pairs at the newest revision, in bytes.
     pub fn bytes(&self) -> usize {
         lock(&self.sizes).live
     }
@@ -111,7 +114,8 @@ impl Replica {
         Ok(bytes)
     }
 
-    /// Applies all changes of one revision. A change with version 0 is a deletion. A revision that is not new is ignored.
+    /// Applies all changes of one revision. A change with version 0 is a deletion. A revision that is not newer than the replica's revision
+    /// is ignored.
     ///
     /// # Errors
     /// As [`new`](Self::new).
@@ -130,7 +134,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Records that the keys have no further changes up to a revision.
+    /// Advances the replica to `revision`. The replicated keys must have no unapplied changes up to that revision.
     pub fn advance(&self, revision: i64) {
         if revision > self.store.revision() {
             write(&self.store.state).revision = revision;
@@ -142,7 +146,7 @@ impl Replica {
         Session::new(self.hub.clone(), self.store.clone())
     }
 
-    /// Removes old history, and packs new records into blocks. It takes time in proportion to the number of keys.
+    /// Removes old history, and packs new records into blocks. The cost is proportional to the number of keys.
     ///
     /// # Errors
     /// As [`new`](Self::new).
@@ -172,7 +176,7 @@ impl Sizes {
 }
 
 impl Store {
-    /// Writes the changes of one revision as they are, and returns their events.
+    /// Writes the changes of one revision, keeping their original metadata, and returns their events.
     fn replay(&self, changes: &[KeyValue]) -> Vec<Event> {
         let encode = |(sub, kv): (u32, &KeyValue)| {
             let (revision, delete) = (Revision { main: kv.mod_revision, sub }, kv.version == 0);
@@ -196,11 +200,11 @@ impl Store {
 }
 
 impl Pin {
-    /// Visits the encoded changes after the pinned revision, up to and including `upto`. Only valid for a [`Replica`], whose deletions
-    /// carry their revisions.
+    /// Visits the encoded changes after the pinned revision, up to and including `upto`. Only valid for a [`Replica`], whose tombstone
+    /// records contain the revision of the deletion.
     ///
     /// # Errors
-    /// If a record cannot be read.
+    /// Fails if a record cannot be read.
     pub fn changes_upto(&self, upto: i64, mut visit: impl FnMut(Bytes)) -> Result<()> {
         let [from, to] = [self.at, upto].map(|revision| Revision { main: revision + 1, sub: 0 });
         self.store.history.scan(from, to, &mut |_, record| {

@@ -1,5 +1,5 @@
-//! Golden scripts for requests (`tests/scripts/txn`) and watches (`tests/scripts/watch`), whose commands are described in each directory's
-//! README.txt; a comparison of the store with its [model]; and watches during concurrent writes.
+//! Tests of the store: golden scripts for requests (`tests/scripts/txn`) and watches (`tests/scripts/watch`), a comparison with the
+//! [model], and watches during concurrent writes. The README.txt in each script directory describes the commands.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -21,7 +21,7 @@ mod commands;
 mod interleavings;
 mod read_txns;
 
-/// Nested Txns multiply the walks. Without a bound, a one-megabyte request could stall all members for minutes.
+/// Nested Txns multiply the number of index walks. Without a bound, a one-megabyte request could stall all members for minutes.
 #[test]
 fn walks_at_old_revisions_are_counted() {
     let store = open(&Arc::new(Mem::new()));
@@ -413,11 +413,11 @@ proptest! {
 
 // ---- Concurrent writes
 
-/// The number of puts. It is more than the queue ever holds.
+/// The number of puts, which is far more than the watch's queue can hold.
 const PUTS: i64 = 3000;
 
-/// The watcher has its own thread, and a queue for a few events; the writer never waits for it, and another thread writes the history out
-/// of memory at the same time.
+/// The watcher runs on its own thread, with a queue that holds only a few events. The writer never waits for the watcher. Meanwhile, a
+/// third thread writes the history out to the backend.
 #[test]
 fn watch_receives_every_event_during_writes() {
     let store = open(&Arc::new(Mem::new()));
@@ -482,7 +482,7 @@ fn all_keys() -> RangeRequest {
     RangeRequest { key: "k".into(), range_end: "l".into(), ..RangeRequest::default() }
 }
 
-/// Txns whose work or response size multiplies are refused early, whatever their operations.
+/// A Txn that repeats expensive compares or ranges is refused early, when its work or its response size exceeds the limit.
 #[test]
 fn txn_work_and_response_are_bounded() {
     let store = filled(20_000);

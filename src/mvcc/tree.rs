@@ -2,10 +2,10 @@
 //!
 //! # Design
 //!
-//! A B+ tree. Leaves hold up to 64 entries: the keys packed without their common prefix (`keys`), the values in an array in the same order,
-//! and one bit per entry that says whether its value is *live* ([`Weighted::live`]; a key whose newest revision is a deletion stays in the
-//! index but is not live). Inner nodes (`inner`) store the number of live entries below each child. So the number of live entries before a
-//! key is a sum along one path, and the count of a range is the difference of two such sums.
+//! A B+ tree. A leaf holds up to 64 entries. It stores the keys packed without their common prefix (`keys`), the values in an array in the
+//! same order, and one bit per entry that says whether the value is *live* ([`Weighted::live`]). For example, a key whose newest revision
+//! is a deletion stays in the index but is not live. Inner nodes (`inner`) store the number of live entries below each child. So the number
+//! of live entries before a key is a sum along one path, and the count of a range is the difference of two such sums.
 //!
 //! Nodes are in two pools and refer to each other by index; leaves also link to their neighbours, so that an iterator steps from leaf to
 //! leaf without the inner nodes.
@@ -43,17 +43,18 @@
 //!
 //! - Keys ascend strictly within a leaf and from leaf to leaf, and are between the separators above them.
 //! - All leaves are at the same depth. No leaf is empty, unless it is the root.
-//! - A bit of `Leaf::live` equals `Weighted::live` of its value; a count in an inner node equals the bits below it.
+//! - A bit of `Leaf::live` equals `Weighted::live` of its value; a count in an inner node equals the number of set bits in the leaves below
+//!   that child.
 //!
 //! # Caveats
 //!
-//! - `live()` must depend on the value alone and change only through [`Tree::update`]; a value that changes it through a `Cell` makes the
-//!   counts wrong.
+//! - `live()` must depend on the value alone and change only through [`Tree::update`]; changing a value's liveness through a `Cell`
+//!   corrupts the counts.
 //! - Keys are not contiguous in memory, so an iterator yields [`TreeKey`], which can be copied to a byte string.
 //! - The pool reuses the memory of removed nodes for new nodes, and shrinks only when the tree becomes empty.
 //! - Leaves with few entries are merged with a neighbour only if the result is at most three quarters full, so a tree that has shrunk can
-//!   stay at a quarter of its capacity. Only the fixed part of a leaf (about 8 bytes per possible entry) is wasted then; the memory of
-//!   values and keys is released.
+//!   stay at a quarter of its capacity. In that case only the fixed part of a leaf (about 8 bytes per possible entry) is wasted; the memory
+//!   of values and keys is released.
 
 mod inner;
 mod keys;
@@ -68,7 +69,7 @@ use keys::{KEYS_MAX, Keys, separator};
 use leaf::{Leaf, NONE};
 use pool::Pool;
 
-/// A value that is live or not.
+/// A value in the tree, which is either live or not live.
 pub trait Weighted {
     /// Whether [`Tree::count_live`] counts the entry.
     fn live(&self) -> bool;
@@ -86,7 +87,7 @@ pub enum Bound<'a> {
 /// What [`Tree::update`] does with the entry after the closure has seen (and perhaps changed) its value.
 #[derive(Debug)]
 pub enum Edit<V> {
-    /// Keeps the entry, or its absence, as it is.
+    /// Neither inserts nor removes an entry.
     Keep,
     /// Inserts the value, or replaces the old one.
     Set(V),
@@ -349,8 +350,8 @@ impl<V: Weighted> Tree<V> {
         self.adopt(id, self.leaves.at(id).live_count(), added, at_end);
     }
 
-    /// Inserts new siblings after the node at the end of `path`, which now has `live` live entries, and splits the nodes above as
-    /// necessary. `at_end` is true if the last new sibling is the last node of the tree.
+    /// Inserts the new siblings `added` after node `id`, and splits its ancestors as necessary. `path` leads to node `id`, which now has
+    /// `live` live entries. `at_end` is true if the last new sibling is the last node of the tree.
     fn adopt(&mut self, mut id: u32, mut live: usize, mut added: Vec<Child>, at_end: bool) {
         while let Some(DescentStep { node, at }) = self.path.pop() {
             let inner = self.inners.at_mut(node);
@@ -516,8 +517,8 @@ struct Child {
     live: usize,
 }
 
-/// A position between two entries of a leaf, or at its start or end: `at` entries of the leaf are before it. The end of a leaf and the
-/// start of the next are the same position.
+/// A position between two entries of a leaf, or at the leaf's start or end. `at` is the number of the leaf's entries before the position.
+/// The end of a leaf and the start of the next leaf are the same position.
 #[derive(Clone, Copy)]
 struct Gap {
     leaf: u32,

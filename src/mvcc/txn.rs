@@ -14,9 +14,9 @@
 //! ```
 //!
 //! # Caveats
-//! - Two operations may write one key in one case only: a delete up to the end of all keys (`range_end` of one zero byte), then a put of a
-//!   key of that range. etcd's check for overlaps does not detect this case, so the behaviour is part of the API. The put then finds the
-//!   key deleted, and with `ignore_value` or `ignore_lease` it has no old value or lease to keep, and fails with `key not found`.
+//! - Two operations may write one key in one case only: a delete with no upper bound (`range_end` is one zero byte), followed by a put of a
+//!   key in that range. etcd's check for overlaps does not detect this case, so the behaviour is part of the API. The put sees the key as
+//!   deleted. If the put sets `ignore_value` or `ignore_lease`, there is no old value or lease to keep, so it fails with `key not found`.
 //! - Responses within a Txn have a header with the revision alone, as in etcd.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,8 +38,8 @@ use super::range::{self, INLINE_KEYS, RangeScan};
 use super::tree::Bound;
 use super::{KeyRange, Store, Writer, own_reads};
 
-/// The maximum depth of nested Txns; a deeper Txn is refused as having too many operations. Protobuf decoding stops at a depth of 100, each
-/// Txn takes two levels and the enclosing log entry a few more, and every entry in the log must be decodable.
+/// The maximum depth of nested Txns; a deeper Txn is refused as having too many operations. The limit ensures that every log entry can be
+/// decoded: protobuf decoding stops at a depth of 100, each Txn takes two levels, and the enclosing log entry takes a few more.
 pub(crate) const NESTING_MAX: usize = 32;
 
 /// Maximum bytes of key-value pairs in the response to one Txn or DeleteRange. The pairs are held in memory until the response is sent
@@ -54,9 +54,9 @@ pub(super) const PAIRS_UNMEASURED: usize = 32;
 /// outcome of apply.
 pub(super) const PAIR_OVERHEAD_BYTES: usize = 96;
 
-/// The maximum cost of evaluating one Txn: visiting a key costs 1, reading a record [`READ_COST`]. This is about a second of work; a Txn
-/// that needs more is refused as having too many operations before it has changed anything. All members evaluate the Txn at the same log
-/// position, so all of them refuse it.
+/// The maximum cost of evaluating one Txn: visiting a key costs 1, and reading a record costs [`READ_COST`]. This is about a second of
+/// work; a Txn that needs more is refused as having too many operations before it has changed anything. All members evaluate the Txn at the
+/// same log position, so all of them refuse it.
 const WORK_MAX: usize = 8 << 20;
 
 /// The cost of reading a record, in addition to the cost of visiting its key.
@@ -79,7 +79,7 @@ impl Budget {
     /// Charges work to the budget.
     pub(super) fn work(&mut self, work: usize) -> Result<()> {
         let left = self.work.checked_sub(work);
-        // The work up to the bound has been done, so the tally counts it.
+        // If the budget is exceeded, the work up to the limit has still been done, so the tally must count it.
         self.work = left.unwrap_or(0);
         left.map(drop).ok_or_else(|| ApplyError::TooManyOps.into())
     }
@@ -99,7 +99,7 @@ pub(crate) struct Tally {
     pub deletes: u64,
     pub ranges: u64,
     pub txns: u64,
-    /// Keys and values of the puts, in bytes.
+    /// The total size of the puts' keys and values, in bytes.
     pub put_bytes: u64,
     /// The cost of evaluating Txns; see [`WORK_MAX`].
     pub work: u64,
@@ -235,15 +235,16 @@ struct Writes<'a> {
     deleted: KeySet<'a>,
 }
 
-/// The keys that the operations write, or an error if two of them write one key. Deletes may overlap each other, and only one of the two
-/// branches of a nested Txn is ever taken.
+/// The keys that the operations write, or an error if two operations write the same key. Deletes may overlap each other, and only one of
+/// the two branches of a nested Txn is ever taken.
 fn writes(ops: &[RequestOp]) -> Result<Writes<'_>, ApplyError> {
     let mut all = Writes::default();
     for op in ops {
         if let Some(Request::RequestDeleteRange(delete)) = &op.request {
             match &delete.range_end[..] {
                 b"" => _ = all.deleted.keys.insert(&delete.key),
-                // In this check only, etcd takes an end of one zero byte literally, so no key is below that end. See the module docs.
+                // In this check only, etcd treats a `range_end` of one zero byte as a literal bound, which makes the range empty. See the
+                // module docs.
                 end => all.deleted.add_span(&delete.key, Some(end)),
             }
         }
@@ -279,7 +280,8 @@ pub(crate) fn check_walks(txn: &TxnRequest, store: &Store) -> Result<(), ApplyEr
     subtract_walks(txn, store, WORK_MAX).map(drop).ok_or(ApplyError::TooManyOps)
 }
 
-/// Whether the ranges at old revisions visit so few keys that [`check_walks`] is not needed. This takes one step at most.
+/// Whether the ranges at old revisions visit so few keys that [`check_walks`] is not needed. This check holds the lock for one step at
+/// most.
 pub(crate) fn has_short_walks(txn: &TxnRequest, store: &Store) -> bool {
     subtract_walks(txn, store, INLINE_KEYS).is_some()
 }
@@ -424,7 +426,8 @@ fn txn_within(
     Ok(response)
 }
 
-/// Executes the writes of a Txn that etcd has applied, or will. It builds no response, and is exempt from the limits that etcd lacks.
+/// Executes the writes of a Txn that etcd has already applied or will apply. Builds no response, and does not enforce the limits on work
+/// and response size, which etcd does not have.
 pub(crate) fn unanswered_txn(writer: &mut Writer<'_>, request: &TxnRequest, lease_exists: &dyn Fn(i64) -> bool) -> Result<()> {
     for op in checked_branches(writer, request, lease_exists, &mut Budget { work: usize::MAX, bytes: usize::MAX })?.ops {
         match op {
@@ -628,7 +631,7 @@ fn count(writer: &Writer<'_>, ops: &[&Request], budget: &mut Budget) -> Result<u
 /// Counts the keys of a range that existed at a revision, up to `limit`. Only these keys are charged as work, because the number of other
 /// keys in the index depends on the progress of this member's compaction, and the outcome must be the same on all members.
 fn count_range(writer: &Writer<'_>, range: &KeyRange, limit: usize, at: i64, budget: &mut Budget) -> Result<usize> {
-    // The bound on operations covers the cost of a single key.
+    // A single key is not charged, because the limit on the number of operations already bounds that cost.
     let Some((start, end)) = range.span() else { return Ok(1) };
     let found = writer.state.index.range(start, end).filter(|(_, entry)| entry.at(at).is_some());
     let count = found.take(limit.min(WORK_MAX)).count();

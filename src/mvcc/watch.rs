@@ -1,8 +1,8 @@
 //! Watches: event delivery, and catch-up for watchers that fall behind.
 //!
 //! The [`WatchHub`] knows which ranges are watched. Apply [publishes](WatchHub::publish) each commit once; the hub finds the groups of
-//! watchers whose range the commit matches and hands each watcher a pointer to one shared [`Batch`], which is encoded once and copied into
-//! each stream. A [`Session`] is the receiving side: the watches of one client stream, polled by the task that sends to the client.
+//! watchers whose range the commit matches and hands each watcher a pointer to one shared [`Batch`], which is encoded once and then copied
+//! into each stream. A [`Session`] is the receiving side: the watches of one client stream, polled by the task that sends to the client.
 //!
 //! | file | purpose |
 //! |---|---|
@@ -15,9 +15,9 @@
 //! # Two states
 //! A watch is either *synced*, and receives published events, or *behind*, and reads the history from its own `next` revision. It starts
 //! behind if its start revision is in the past, and falls behind when the session's queue is full; its queued events are then dropped,
-//! since the history has them. A slow client therefore costs the writer only the check for a full queue. The watch is synced again when,
-//! *under the hub's lock*, it has read up to the last published revision: later events will be queued and earlier events were read, so
-//! there are no gaps or duplicates.
+//! since the history has them. A slow client therefore costs the writer only the check for a full queue. The watch becomes synced again
+//! once it has read up to the last published revision, which is checked *under the hub's lock*. At that point all earlier events have been
+//! read and all later events will be queued, so there are no gaps or duplicates.
 //!
 //! ```text
 //! publish 7 8 9 10 11        the queue holds 7 8 and is full at 9: the watch is behind, from 7 on
@@ -27,18 +27,20 @@
 //! # Snapshots
 //! When an installed snapshot replaces the store ([`WatchHub::replace`]), every watch falls behind at its current position and continues in
 //! the new history. A watch receives the same events as it otherwise would, unless the new history starts after its position, in which case
-//! the watch is canceled as after a compaction. A step read from the old store stays valid, since the new history continues the old one.
+//! the watch is canceled as after a compaction. The result of a catch-up step that read the old store stays valid, since the new history
+//! continues the old one.
 //!
 //! # The cost of catching up
-//! Catch-up proceeds in steps. A step reads for all watches of a stream that are behind: it visits each record once, matches its key
+//! Catch-up proceeds in steps. One step serves all of a stream's watches that are behind. The step visits each record once, matches its key
 //! against the watches as publishing does, and reads the rest of a large value only if a watch matches. It stops after 512 records or 256
 //! KiB, which takes 1 to 2 ms when everything comes from disk. Only indivisible work takes longer: one large value (5 ms per MiB), one
 //! revision with many records, and one extra read for each requested previous pair. A member's sessions run their steps on threads that may
 //! block ([`Session::reading_elsewhere`]); the runtime only delivers the results. Sessions take turns, so that requests are served in
 //! between: see `member/catch_up_queue.rs`.
 //!
-//! While a step is in flight, its watches stay behind and only its result advances them; the next step reads the events published in the
-//! meantime. A watch that was canceled in the meantime, recognised by its serial number, receives nothing.
+//! While a step is in flight, its watches stay in the *behind* state, and only the step's result advances them; the next step reads the
+//! events published in the meantime. A watch that is canceled during the step receives none of the step's events. Serial numbers
+//! distinguish it from a new watch with the same id.
 //!
 //! # Invariants
 //! A watch receives each matching event exactly once, in revision order. The events of one revision arrive in one response, unless the
@@ -68,7 +70,7 @@ pub(crate) struct WatchLimits {
     pub queue_bytes: usize,
     /// Maximum number of revisions in one response, as in etcd. Further revisions go into the next response.
     pub response_revisions: usize,
-    /// Bytes of events after which a response takes no further revision. A single revision is not split at this bound.
+    /// Once a response holds this many bytes of events, no further revision is added to it. This limit never splits a single revision.
     pub response_bytes: usize,
     /// A response with more bytes of events is split if the watch requested fragments.
     pub fragment_bytes: usize,

@@ -21,7 +21,7 @@ pub struct Decoder<R> {
     /// The rest of the current items frame, and the offset of its end in the stream.
     frame: Bytes,
     frame_end: u64,
-    /// Whether the current frame is so large that it may hold only one item.
+    /// Whether the current frame exceeds the normal frame size, in which case it must contain exactly one item.
     single: bool,
     state: DecoderState,
 }

@@ -45,7 +45,7 @@ fn sample() -> Vec<Item> {
     ]
 }
 
-/// The stream of `items` with frames of `frame_max`, so that a small sample has many frames.
+/// Encodes `items` with a frame size of `frame_max` bytes, so that a small sample can have many frames.
 fn stream_with(header: &Header, items: &[Item], frame_max: usize) -> Vec<u8> {
     let mut encoder = Encoder::with_frame_max(header, frame_max).unwrap();
     let mut out = vec![];
@@ -124,7 +124,7 @@ fn forge(frames: &[Part]) -> Vec<u8> {
     out
 }
 
-/// The frames of a stream, to be changed and forged again.
+/// Splits a stream into its frames, so that a test can modify them and pass them to `forge`.
 fn parts(bytes: &[u8]) -> Vec<Part> {
     frames(bytes).into_iter().map(|at| (bytes[at.start + 4], bytes[at.start + FRAME_HEAD..at.end].to_vec())).collect()
 }

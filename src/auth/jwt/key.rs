@@ -173,7 +173,7 @@ impl Signer {
 }
 
 impl Scheme {
-    /// Describes the content required in the file of an option.
+    /// Describes the content that the key file of `option` must have, for error messages.
     fn needs(self, option: &str) -> String {
         let kind = match self {
             Scheme::Hmac(_) => "a secret",

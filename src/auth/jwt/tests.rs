@@ -19,7 +19,7 @@ fn path(file: &str) -> String {
     format!("{}/src/auth/jwt/vectors/{file}", env!("CARGO_MANIFEST_DIR"))
 }
 
-/// Opens `method`, with further options.
+/// Opens the keys for `setting`, which is a signing method followed by further options.
 fn open_whole(setting: &str) -> Result<JwtTokens> {
     match TokenSetting::parse(&format!("jwt,sign-method={setting}")) {
         Ok(TokenSetting::Jwt(options)) => JwtTokens::open(&options),
@@ -32,7 +32,7 @@ fn open(setting: &str) -> Result<JwtTokens> {
     open_whole(&setting.replace("-key=", &format!("-key={}", path(""))))
 }
 
-/// Method, private key and token of each line.
+/// The signing method, private key file and token from each line of `tokens.txt`.
 fn vectors() -> Vec<[&'static str; 3]> {
     let lines = include_str!("vectors/tokens.txt").lines();
     lines.map(|line| line.split(' ').collect::<Vec<_>>().try_into().unwrap()).collect()

@@ -8,7 +8,7 @@
 //! # Invariants
 //! - The cache stores only an HMAC of the checked input, under a random per-process key. The input therefore cannot be guessed from a copy
 //!   of the entries, and lookup timing reveals nothing about the entries.
-//! - There are never more entries than the given limit.
+//! - The cache never holds more than `entries_max` entries.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;

@@ -125,7 +125,7 @@ async fn passwords_are_hashed_a_few_at_a_time() {
     let pool = &pool;
     let hashes = join_all((0..20_u8).map(|number| async move { pool.hash(&[number], COST).await }));
     let opened = async {
-        while pool.places.available_permits() != WAITING_MAX - 18 {
+        while pool.slots.available_permits() != WAITING_MAX - 18 {
             tokio::task::yield_now().await;
         }
         assert_eq!(gate.begun.load(SeqCst), 2);
@@ -186,7 +186,7 @@ async fn waiting_is_bounded() {
         tokio::spawn(async move { pool.verify(b"secret", &hash).await })
     };
     let mut logins: Vec<_> = (0..=WAITING_MAX).map(|_| login()).collect();
-    while pool.places.available_permits() > 0 || pool.threads.available_permits() > 0 {
+    while pool.slots.available_permits() > 0 || pool.threads.available_permits() > 0 {
         tokio::task::yield_now().await;
     }
     for refused in [pool.verify(b"secret", &hash).await.map(drop), pool.hash(b"secret", COST).await.map(drop)] {

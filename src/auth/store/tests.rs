@@ -46,7 +46,7 @@ fn changed(store: &mut AuthStore, changes: &[Change]) {
     }
 }
 
-/// A store with authentication enabled, root, and alice, who may read `a` to `c` and write `b`.
+/// A store with authentication enabled and the users root and alice. Alice may read `a` to `c` and write `b`.
 fn enabled() -> AuthStore {
     let mut store = AuthStore::default();
     let reader = [permit("ops", PermissionType::Read, "a", "d"), permit("ops", PermissionType::Readwrite, "b", "")];

@@ -1,7 +1,7 @@
 use super::*;
 use proptest::prelude::*;
 
-/// Methods on the whole map.
+/// Test-only methods that inspect the whole map.
 impl<T> Intervals<T> {
     /// Number of ranges, empty ones included.
     pub fn len(&self) -> usize {
@@ -12,7 +12,7 @@ impl<T> Intervals<T> {
         self.nodes.is_empty()
     }
 
-    /// All ranges, start and end, with their values, in the order of (start, end).
+    /// The start, end and value of every range, ordered by (start, end).
     pub fn iter(&self) -> impl Iterator<Item = (&Bytes, Option<&Bytes>, &T)> {
         let mut above = Vec::new();
         let mut at = self.root;

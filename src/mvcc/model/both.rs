@@ -1,4 +1,4 @@
-//! Runs the same operations on a member without a network and on its model.
+//! Runs the same operations on the model and on a simplified member that has no network.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -28,8 +28,8 @@ use crate::storage::mem::{Fault, Mem};
 use crate::storage::{Backend, Revision};
 use crate::util::sync::lock;
 
-/// The expected state of a watch: it has yet to receive the events from `next` on. After a cancellation by a compaction it receives no
-/// events, but its id stays in use until the client cancels it too.
+/// The expected state of a watch. `next` is the first revision that the watch has not received yet. A watch that a compaction has canceled
+/// receives no more events, but its id stays in use until the client also cancels the watch.
 struct Watch {
     request: WatchCreateRequest,
     next: i64,
@@ -122,7 +122,7 @@ impl Wake for Called {
     }
 }
 
-/// The next response of a session, if it has one without further input.
+/// Polls a session for its next response. Returns `None` if the session cannot produce a response without further input.
 pub(crate) fn poll(session: &mut Session) -> Option<WatchAnswer> {
     let called = Arc::new(Called::default());
     let waker = Waker::from(called.clone());
@@ -148,7 +148,7 @@ pub(in crate::mvcc) fn collect(result: RangeResult, pin: &Pin, keys_only: bool, 
     RangeResponse { header: None, kvs: result.hits.into_iter().map(fetch).collect(), more: result.more, count: result.count }
 }
 
-/// Opens a member's storage. Returns its state and the number of log commands that the state includes.
+/// Opens a member's storage. Returns the store, the lessor, and the number of log commands that have been applied to them.
 fn open(mem: &Arc<Mem>) -> (Arc<Store>, Lessor, usize) {
     let mut attached = Vec::new();
     let options = HistoryOptions { cache_bytes: 1, ..HistoryOptions::default() };
@@ -185,8 +185,7 @@ impl Both {
         Both { deferred, mem, store, hub, lessor, limits, model: Model::new(), log: Vec::new(), stream, long: None }
     }
 
-    /// Runs the steps that the session deferred to another thread; a later poll returns their results. Returns whether there were any such
-    /// steps.
+    /// Runs the steps that the session deferred to another thread; a later poll returns their results. Returns whether any step ran.
     fn run_deferred(&self) -> bool {
         let steps = self.deferred.as_ref().map(|deferred| std::mem::take(&mut *lock(deferred))).unwrap_or_default();
         let any = !steps.is_empty();
@@ -353,7 +352,7 @@ impl Both {
 
     // Background work of a member.
 
-    /// Ends a log entry.
+    /// Marks the end of a log entry by committing the applied position.
     fn commit(&mut self) {
         let applied = [(self.log.len() as u64).to_be_bytes(), self.store.revision().to_be_bytes()].concat();
         self.store.history().commit(applied.into());
@@ -381,7 +380,7 @@ impl Both {
         self.store.history().write_out().expect("write out after space was freed");
     }
 
-    /// Simulates a power failure, which loses some of the unsynced data; restarts, and applies the log from the stored position on.
+    /// Simulates a power failure, which loses some of the unsynced data; then restarts, and replays the log from the stored position.
     fn crash(&mut self, source: &mut Source<'_>) {
         self.finish_long();
         let hash = self.store.hash(0).expect("read the history");
@@ -400,7 +399,7 @@ impl Both {
         self.check_records(false);
     }
 
-    /// Completes all pending work: then the watches have received every event, and the history holds no unneeded records.
+    /// Completes all pending work. Afterwards the watches have received every event, and the history holds no unneeded records.
     pub fn quiesce(&mut self) {
         self.finish_long();
         while self.compact_step() {}
@@ -492,7 +491,7 @@ impl Both {
         }
     }
 
-    /// Compares a response with the requests of the stream and the changes since.
+    /// Checks a response against the stream's requests and the changes in the model.
     fn check_response(&mut self, answer: &WatchAnswer) {
         let response = on_the_wire(answer, &self.store);
         let (id, revision) = (response.watch_id, response.header.as_ref().unwrap().revision);

@@ -1,7 +1,8 @@
-//! A hash table of a replica's current pairs. A read through the index and the history misses the CPU's cache about three times as often.
+//! A hash table of a replica's current pairs, for fast single-key reads. A read through the index and the history causes about three times
+//! as many CPU cache misses.
 //!
 //! # Invariants
-//! - A pair in the table is its key's current one. A key that is not in the table may still exist.
+//! - Every pair in the table is up to date. A key that is not in the table may still exist in the store.
 #![allow(clippy::disallowed_types, reason = "the table is never iterated")]
 
 use std::borrow::Borrow;
@@ -12,13 +13,13 @@ use bytes::Bytes;
 
 use crate::proto::KeyValue;
 
-/// The table holds copies, so it is limited to this many pairs, of at most this many bytes.
+/// Limits on the number of pairs and on the size of each pair, because the table holds copies. Pairs beyond these limits are left out.
 const PAIRS_MAX: usize = 200_000;
 const PAIR_BYTES_MAX: usize = 512;
 
 pub(super) struct CurrentPairs(HashSet<Pair>);
 
-/// Compared and hashed by its key.
+/// A table entry. Equality and hashing use only the key.
 struct Pair {
     /// The key, followed by the value.
     bytes: Bytes,
@@ -41,7 +42,7 @@ impl CurrentPairs {
         Some(KeyValue { key: bytes.slice(..key_len), value: bytes.slice(key_len..), create_revision, mod_revision, version, lease })
     }
 
-    /// Applies a change. One with version 0 is a deletion.
+    /// Applies a change. A change with version 0 is a deletion.
     pub fn apply(&mut self, change: &KeyValue) {
         self.0.remove(&change.key[..]);
         if change.version > 0 {

@@ -1,4 +1,4 @@
-//! The commands of the golden scripts: parses requests, and prints responses.
+//! Parses the requests in the golden scripts, and formats the responses.
 
 use bytes::Bytes;
 
@@ -45,7 +45,7 @@ impl<'a> Words<'a> {
     }
 }
 
-/// `""` is empty, `\0` and `\xff` are those bytes, and `v*300` is 300 times v.
+/// Parses a byte string: `""` is empty, `\0` and `\xff` are byte escapes, and `v*300` is `v` repeated 300 times.
 pub(super) fn bytes(text: &str) -> Bytes {
     if let Some((byte, times)) = text.split_once('*') {
         return byte.repeat(times.parse().unwrap()).into();
@@ -65,7 +65,7 @@ pub(super) fn bytes(text: &str) -> Bytes {
     bytes.into()
 }
 
-/// `a` is one key, `a..c` ends before c, and `a..` has no end.
+/// Parses a key range: `a` is one key, `a..c` ends before c, and `a..` has no end.
 pub(super) fn key_range(text: &str) -> (Bytes, Bytes) {
     match text.split_once("..") {
         None => (bytes(text), Bytes::new()),
@@ -127,7 +127,7 @@ pub(super) fn parse_get(words: &mut Words<'_>) -> RangeRequest {
     get
 }
 
-/// `version(a)>0`, `value(a..c)=x`, `created(a)!=2`, `modified(a)<3`, `lease(a)=7`.
+/// Parses a compare such as `version(a)>0`, `value(a..c)=x`, `created(a)!=2`, `modified(a)<3` or `lease(a)=7`.
 pub(super) fn parse_compare(text: &str) -> Compare {
     let (target, rest) = text.split_once('(').unwrap();
     let (keys, rest) = rest.split_once(')').unwrap();
@@ -148,7 +148,7 @@ pub(super) fn parse_compare(text: &str) -> Compare {
     Compare { result, target, key, range_end, target_union: Some(target_union) }
 }
 
-/// `[if COMPARE and COMPARE] [then OP; OP] [else OP; OP]`
+/// Parses a Txn of the form `[if COMPARE and COMPARE] [then OP; OP] [else OP; OP]`.
 pub(super) fn parse_txn(words: &mut Words<'_>) -> TxnRequest {
     let mut txn = TxnRequest::default();
     if words.take("if") {
@@ -226,7 +226,7 @@ pub(super) fn show_kv(kv: &EncodedKv) -> String {
     format!("{}={}  created {create_revision}, modified {mod_revision}, version {version}{lease}", show(&kv.key), show(&kv.value))
 }
 
-/// The response to a whole request has no header; within a Txn each response has a header with its revision.
+/// Formats the revision in a response header. Returns an empty string if the response has no header.
 pub(super) fn at(header: &Option<ResponseHeader>) -> String {
     header.as_ref().map_or_else(String::new, |header| format!(", revision {}", header.revision))
 }

@@ -1,5 +1,5 @@
-//! Tests the store under [many schedules](crate::util::sync::interleavings) of the threads that share it: the applier, the background writer and
-//! readers.
+//! Tests the store under [many schedules](crate::util::sync::interleavings) of the threads that share it: the applier, the background
+//! writer and readers.
 //!
 //! Each revision puts all keys with the revision number as their value, so a reader can check that it saw exactly one revision.
 
@@ -34,7 +34,8 @@ struct Running {
 }
 
 impl Running {
-    /// The cache holds one block, and a watch's queue two revisions. The applier compacts at each revision in `compactions`.
+    /// Starts the applier and the background writer. The cache holds one block, and a watch's queue holds two revisions. The applier
+    /// compacts at each revision in `compactions`.
     fn start(compactions: &'static [i64]) -> Running {
         let options = HistoryOptions { cache_bytes: 1, ..HistoryOptions::default() };
         let store = Arc::new(Store::open(Arc::new(Mem::new()), options, &mut |_, _| {}).unwrap().0);
@@ -114,7 +115,7 @@ fn unpinned_get_is_never_stale() {
     });
 }
 
-/// Waits as a connection does, so that a lost wake-up is a deadlock.
+/// Blocks until the next response, relying on the waker as a connection does, so that a lost wake-up shows up as a deadlock.
 fn next(session: &mut Session) -> WatchAnswer {
     let answer = shuttle::future::block_on(poll_fn(|cx| {
         shuttle::thread::yield_now();

@@ -114,7 +114,7 @@ fn branch() -> impl Strategy<Value = Vec<RequestOp>> {
 }
 
 proptest! {
-    /// The writes and the compaction between the start and the run also show that a waiting Txn holds no lock.
+    /// The test writes and compacts between `LongTxn::new` and `run`, which also shows that a waiting Txn holds no lock.
     #[test]
     fn long_txn_sees_state_at_start(
         before in changes(),

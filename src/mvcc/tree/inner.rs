@@ -3,11 +3,12 @@
 //! Child `i` holds the keys from separator `i - 1` (included) to separator `i` (excluded); the first child has no lower limit, and the last
 //! child has no upper limit. Separators are byte strings, as short as possible, that need not be keys.
 //!
-//! As in a leaf, a search compares integers stored in the node itself, because each separator that it reads costs a cache miss. `heads`
-//! holds the eight bytes after the prefix that all separators share. If a node has keys of several directories, these bytes are often equal
-//! too: with `/registry/pods/...` and `/registry/services/...` in one node, many separators have the head `pods/def`. So each group with
-//! the same head has its own shared length (`depth`) and the eight bytes after that (`deeper`). The search then reads one separator for the
-//! shared bytes, and almost never a second separator:
+//! As in a leaf, a search compares integers stored in the node itself, because reading a separator costs a cache miss. For each separator,
+//! `heads` holds the eight bytes that follow the prefix shared by all separators. If a node has keys from several directories, many heads
+//! are equal. For example, with `/registry/pods/...` and `/registry/services/...` in one node, many separators have the head `pods/def`.
+//! For each group of separators with the same head, the node therefore also stores the length of the group's common prefix (`depth`) and
+//! each separator's next eight bytes (`deeper`). A search then reads one separator to compare the group's prefix, and almost never needs a
+//! second separator:
 //!
 //! ```text
 //! separators  /registry/pods/default/a7   /registry/pods/default/c   /registry/services/b
@@ -17,7 +18,7 @@
 //! ```
 //!
 //! Invariants: separators ascend strictly, and there is one separator fewer than there are children; there is at least one child, and at
-//! most [`CHILDREN_MAX`] after a split; the fields for the search match the separators.
+//! most [`CHILDREN_MAX`] after a split; the search fields (`heads`, `depth`, `deeper` and the prefix) are consistent with the separators.
 
 use super::keys::common;
 
@@ -27,10 +28,10 @@ pub(super) const CHILDREN_MAX: usize = 128;
 /// The capacity for children. Splitting a child adds up to two children before the node itself is split.
 const SLOTS: usize = CHILDREN_MAX + 2;
 
-/// Bytes of the prefix that a node stores inline.
+/// The number of prefix bytes that a node stores inline.
 const FRONT: usize = 48;
 
-/// The first eight bytes as a number with the same order; a missing byte counts as zero.
+/// The first eight bytes as a big-endian integer, which sorts like the bytes. Missing bytes count as zero.
 #[inline]
 fn head(rest: &[u8]) -> u64 {
     match rest.first_chunk() {
@@ -216,7 +217,7 @@ impl Inner {
         group.end
     }
 
-    /// Computes all fields for the search from the separators.
+    /// Recomputes all search fields from the separators.
     fn refresh(&mut self) {
         let shared = match &*self.separators {
             [] => 0,

@@ -1,4 +1,4 @@
-//! The keys of one leaf, packed: their common prefix is stored once, followed by the rest of each key.
+//! The keys of one leaf, packed: their common prefix is stored once, followed by each key's remaining bytes, called its *rest*.
 //!
 //! ```text
 //! keys    /registry/pods/a   /registry/pods/b1   /registry/pods/b2
@@ -25,7 +25,7 @@ pub(super) const KEYS_MAX: usize = 64;
 /// these bytes on average. A leaf that would need more is split, however few keys it has.
 pub(super) const RESTS_BYTES_MAX: usize = 16 * 1024;
 
-/// A reference to a key in the tree. It is cheap to copy, and reads nothing of the key until a method needs it.
+/// A reference to a key in the tree. It is cheap to copy, and does not read the key's bytes until a method needs them.
 #[derive(Clone, Copy)]
 pub struct TreeKey<'a> {
     keys: &'a Keys,
@@ -112,7 +112,7 @@ pub(super) fn common(a: &[u8], b: &[u8]) -> usize {
     equal + a[equal..].iter().zip(&b[equal..]).take_while(|(a, b)| a == b).count()
 }
 
-/// The first four bytes as a number with the same order; a missing byte counts as zero.
+/// The first four bytes as a big-endian integer, which sorts like the bytes. Missing bytes count as zero.
 #[inline]
 fn head(rest: &[u8]) -> u32 {
     match rest.first_chunk() {
@@ -216,7 +216,8 @@ impl Keys {
         }
         let shared = if key.starts_with(self.prefix()) { self.prefix_len } else { common(self.prefix(), key) };
         let rest = &key[shared..];
-        // The size of the other rests once the prefix ends at `shared`. Saturates, so that extreme lengths cannot overflow.
+        // The total size of the existing keys' rests after the prefix is shortened to `shared` bytes. The arithmetic saturates, so that
+        // extreme lengths cannot overflow.
         let others = self.rests_bytes().saturating_add(self.len.saturating_mul(self.prefix_len - shared));
         if self.len == KEYS_MAX || others.saturating_add(rest.len()) > RESTS_BYTES_MAX {
             return false;
@@ -263,7 +264,7 @@ impl Keys {
         }
     }
 
-    /// Whether `key` lacks the prefix, and is therefore before or after all keys.
+    /// Whether `key` does not start with the leaf's prefix, and therefore sorts before or after all keys of the leaf.
     pub(super) fn is_outside(&self, key: &[u8]) -> bool {
         !key.starts_with(self.prefix())
     }

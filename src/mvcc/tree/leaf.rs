@@ -74,11 +74,12 @@ impl<V: Weighted> Leaf<V> {
         right
     }
 
-    /// Inserts an entry into a leaf that has no room for it, by splitting the leaf in two or, around a very long key, three. `self` keeps
-    /// the first part; the other parts are returned in order.
+    /// Inserts an entry into a leaf that has no room for it, by splitting the leaf in two. For a very long key, the leaf may be split in
+    /// three, with the new key alone in the middle leaf. `self` keeps the first part; the other parts are returned in order.
     pub(super) fn insert_divided(&mut self, i: usize, key: &[u8], value: V) -> Vec<Leaf<V>> {
-        // At either end of the tree the full leaf stays full, since keys that are inserted in order will continue that way. A key without
-        // the leaf's prefix also gets a leaf of its own, since it would undo the savings of the prefix.
+        // A key at either end of the tree starts a new leaf and leaves the full leaf intact, because further keys will probably arrive in
+        // the same order. A key without the leaf's prefix also gets a leaf of its own, because it would shorten the shared prefix and undo
+        // the memory savings.
         let at_end = i == self.len() && self.next == NONE || i == 0 && self.prev == NONE || self.keys.is_outside(key);
         if !at_end && let Some(cut) = self.keys.cut_for(i, key) {
             let mut right = self.split_off(cut);

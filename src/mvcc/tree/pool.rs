@@ -1,6 +1,6 @@
 //! A pool of nodes that refer to each other by index instead of by reference.
 
-/// Nodes by index. Their addresses never change, and growth never copies them.
+/// An arena of nodes, addressed by index. Nodes never move, even when the pool grows.
 pub(super) struct Pool<T> {
     chunks: Vec<Vec<T>>,
     free: Vec<u32>,

@@ -55,7 +55,7 @@ impl Both {
         }
     }
 
-    /// The edits of a write and of a compaction, in one descent each.
+    /// Sets or removes an entry through `update`, as a write or a compaction does.
     fn set_or_take(&mut self, key: &[u8], set: bool) {
         let value = self.value(true);
         let edit = if set { Edit::Set(value.clone()) } else { Edit::Remove };
@@ -255,7 +255,7 @@ fn worked_example() {
     assert_eq!(step(b"pods/a").as_deref(), Some(&b"pods/b"[..]));
 }
 
-/// Builds a tree that is large enough for three levels, and fills and empties it in every order.
+/// Builds a tree that is large enough for three levels, and fills and empties it in ascending, descending and random order.
 #[test]
 fn grows_and_shrinks_through_all_levels() {
     let n = 12_000usize;

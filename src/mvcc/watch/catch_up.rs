@@ -1,5 +1,5 @@
-//! One bounded [`CatchUpStep`]: reads the history for the watches of a stream that are behind, on any thread, and returns the events by
-//! group. The [watch](super) module docs describe the cost.
+//! A [`CatchUpStep`] reads a bounded part of the history for those watches of a stream that are behind, and returns the events for each
+//! group of watches. It can run on any thread. The [watch](super) module docs describe the cost.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -17,7 +17,7 @@ use crate::proto::{EncodedKv, leading_key};
 use crate::storage::Revision;
 use crate::util::sync::lock;
 
-/// The watches that a step reads for, indexed by key range.
+/// The watches that a catch-up step serves, indexed by key range.
 pub(super) struct BehindWatches {
     /// The ids and serial numbers of the watches, ascending by id.
     pub(super) watches: Vec<(i64, u64)>,
@@ -25,7 +25,7 @@ pub(super) struct BehindWatches {
     pub(super) groups: Vec<usize>,
     /// For each group its filter, and whether any of its watches wants previous key-values.
     pub(super) options: Vec<(EventFilter, bool)>,
-    /// The groups by their ranges.
+    /// The groups, indexed by single key (`keys`) or by key range (`spans`).
     pub(super) keys: BTreeMap<Bytes, Vec<usize>>,
     pub(super) spans: Intervals<Vec<usize>>,
 }
@@ -202,9 +202,10 @@ pub(crate) struct PendingStep {
     pub(super) step: Option<CatchUpStep>,
     pub(super) result: PendingResult,
     pub(super) queue: Arc<EventQueue>,
-    /// The step is overdue once the store has this revision. If the step waited longer, its watches would fall further behind.
+    /// The step is overdue once the store reaches this revision. If the step waited longer, its watches would fall further behind.
     pub due_revision: i64,
-    /// The events of the session's last step. Freeing them takes as long as sending them, so the reading thread does it.
+    /// The events of the session's last step. Freeing them takes as long as sending them, so they are freed on the thread that runs the
+    /// step.
     pub(super) delivered_events: Vec<GroupHistory<Arc<Batch>>>,
 }
 

@@ -14,11 +14,12 @@ use crate::proto::EncodedKv;
 /// Bytes charged for each queued batch, in addition to its events.
 pub(super) const BATCH_OVERHEAD: usize = 64;
 
-/// Maximum number of events with previous pairs that the sending thread encodes. Larger batches are encoded on another thread.
+/// Maximum number of events in a batch that the sending thread encodes with their previous pairs. Larger batches are encoded on another
+/// thread.
 const PREV_INLINE: usize = 256;
 
-/// Once the events of one revision reach this many bytes, previous pairs are omitted. Deleting all keys would otherwise load the whole
-/// store.
+/// Once the events of one revision reach this many bytes, previous pairs are omitted. Otherwise, deleting all keys would load the whole
+/// store into memory.
 const PREV_BYTES_MAX: usize = 256 << 20;
 
 /// Field numbers for the hand-written encoding of `WatchResponse.events` and `Event`.
@@ -42,7 +43,7 @@ pub(crate) struct Batch {
 #[derive(Debug, Clone)]
 pub(crate) struct EncodedEvents {
     pub bytes: Bytes,
-    /// Where each event ends.
+    /// The end offset of each event in `bytes`.
     pub(super) ends: Vec<usize>,
 }
 

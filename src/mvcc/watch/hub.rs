@@ -21,8 +21,8 @@ use crate::mvcc::intervals::Intervals;
 use crate::mvcc::{Committed, KeyRange, Store};
 use crate::util::sync::lock;
 
-/// Limit on the events of one commit collected for all matching groups together, as a multiple of the queue size. Beyond this limit, groups
-/// that match further events fall behind.
+/// Limit on the total size of the events that one commit collects for all matching groups, as a multiple of the queue size. Beyond this
+/// limit, groups that match further events fall behind.
 pub(super) const COMMIT_QUEUES: usize = 8;
 
 /// The watchers that have the same range and filters, identified by session and watch id.
@@ -80,8 +80,8 @@ pub(super) struct Registry {
 impl Registry {
     /// Collects the events of a commit by the groups that they match.
     ///
-    /// Ranges may overlap, so an event can be collected many times. A group's events are dropped as soon as they exceed one queue, or if
-    /// the group matches another event after the total has exceeded [`COMMIT_QUEUES`] queues.
+    /// Ranges may overlap, so an event can be collected many times. A group's events are dropped as soon as they exceed the queue size, or
+    /// if the group matches another event after the total for all groups has exceeded [`COMMIT_QUEUES`] times the queue size.
     pub(super) fn match_events(&self, committed: &Committed, limits: WatchLimits) -> Vec<MatchedEvents<'_>> {
         let mut shares: Vec<MatchedEvents<'_>> = Vec::new();
         let mut total = 0usize;
@@ -133,7 +133,7 @@ impl WatchHub {
         WatchHub { limits, ..WatchHub::new(revision, Arc::default()) }
     }
 
-    /// Counts the watches. It visits each stream, so it is not for hot paths.
+    /// Collects the watch statistics. This visits every stream, so do not call it on a hot path.
     pub fn figures(&self) -> WatchFigures {
         let (watches, queues) = {
             let registry = lock(&self.registry);
@@ -203,7 +203,7 @@ impl WatchHub {
         }
     }
 
-    /// Makes all watches lag behind the last compaction, so that they are canceled.
+    /// Rewinds all watches to before the last compaction, so that they are canceled.
     #[cfg(feature = "testing")]
     pub fn rewind_all(&self) {
         let registry = lock(&self.registry);
@@ -269,7 +269,8 @@ impl WatchHub {
         registry.watches -= usize::from(left);
     }
 
-    /// Marks the given watches as synced if their next revision has not been published yet. Returns whether all of them are synced.
+    /// Marks the given watches as synced if their next revision has not been published yet, which means that they have caught up. Returns
+    /// whether all of them are synced.
     pub(super) fn mark_synced(&self, queue: &EventQueue, watches: impl IntoIterator<Item = (i64, i64)>) -> bool {
         let registry = lock(&self.registry);
         let mut state = lock(&queue.state);

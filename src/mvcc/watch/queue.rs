@@ -28,8 +28,8 @@ pub(super) struct SessionQueueState {
     pub queued: QueuedSize,
 }
 
-/// The watches that have queued events, in FIFO order. Each watch has a ticket by which it can be removed without a scan, since all watches
-/// of a stalled stream may be removed at once, under the hub's lock.
+/// The watches that have queued events, in FIFO order. Each watch has a ticket, which allows removing the watch without a scan. This
+/// matters because all watches of a stalled stream may be removed at once, under the hub's lock.
 #[derive(Default)]
 pub(super) struct ReadyWatches {
     by_ticket: BTreeMap<u64, i64>,
@@ -64,7 +64,7 @@ impl QueuedSize {
 }
 
 impl SessionQueueState {
-    /// Adds a watch that is behind from `start`.
+    /// Adds a watch in the behind state, with `start` as its next revision.
     pub fn add(&mut self, id: i64, start: i64) {
         self.watches.insert(id, WatchQueue { next: start, ..WatchQueue::default() });
         self.behind.insert(id, start);
@@ -79,7 +79,8 @@ impl SessionQueueState {
         }
     }
 
-    /// Marks a watch as behind from its first queued event, or from `revision` if its queue is empty, and drops its queued events.
+    /// Marks a watch as behind and drops its queued events. The watch resumes at its first queued event, or at `revision` if its queue is
+    /// empty.
     pub fn mark_behind(&mut self, id: i64, revision: i64) {
         let Some(watch) = self.watches.get_mut(&id) else { return };
         let from = watch.waiting.first().map_or(revision, |first| first.revision);
@@ -88,7 +89,7 @@ impl SessionQueueState {
         self.behind.insert(id, from);
     }
 
-    /// Marks all watches as behind, each from the first revision that it has not received.
+    /// Marks all watches as behind. Each watch resumes at the first revision that it has not received.
     pub fn mark_all_behind(&mut self, published: i64) {
         self.ready.by_ticket.clear();
         self.queued = QueuedSize::default();

@@ -35,7 +35,7 @@ pub(crate) struct WatchAnswer {
     pub canceled: bool,
     pub compact_revision: i64,
     pub cancel_reason: String,
-    /// Whether another fragment of the same revision follows.
+    /// Whether another fragment of the same response follows.
     pub fragment: bool,
     /// The events, in order; the in-process client takes them from here without encoding.
     pub batches: Vec<Arc<Batch>>,
@@ -72,7 +72,7 @@ struct OpenWatch {
     start: i64,
     /// Whether the watch has received events since the last round of progress responses.
     busy: bool,
-    /// Whether the watch was canceled because its start revision was compacted. As in etcd, the id stays in use until the client also
+    /// Whether the watch was canceled because its next revision was compacted. As in etcd, the id stays in use until the client also
     /// cancels the watch.
     compacted: bool,
 }
@@ -94,13 +94,14 @@ pub(crate) struct Session {
     step: Option<PendingResult>,
     /// The watches of the last step, cached because the next step usually has the same watches.
     watches_behind: Option<Arc<BehindWatches>>,
-    /// How many revisions the last step has read, if it did not reach the newest revision.
+    /// The number of revisions that the last step read; `None` if the step reached the newest revision.
     last_step_revisions: Option<i64>,
     /// The events of the last step, for the next step to free.
     delivered_events: Vec<GroupHistory<Arc<Batch>>>,
-    /// Responses that go before all queued events: creations, cancellations, fragments.
+    /// Responses that are sent before all queued events: creations, cancellations, fragments.
     answers: VecDeque<WatchAnswer>,
-    /// The newest revision when a progress response was requested. The response is sent once nothing is queued before it.
+    /// The store's revision at the time of a pending progress request. The response is sent once all events up to that revision have been
+    /// sent.
     progress: Option<i64>,
     /// Alternates between queued events and catching up; flips with each poll.
     turn: bool,
@@ -173,7 +174,7 @@ impl Session {
         }
     }
 
-    /// Creates a watch. The response with its id comes before any of its events.
+    /// Creates a watch. The response with the watch's id is sent before any of its events.
     pub fn create(&mut self, request: &WatchCreateRequest) {
         self.refresh();
         match self.add(request) {
@@ -219,7 +220,7 @@ impl Session {
         let start = if request.start_revision == 0 { revision + 1 } else { request.start_revision };
         // Every watch starts as behind. Whether it is synced is decided below, under the hub's lock.
         lock(&self.queue.state).add(id, start);
-        // Watches canceled for a compaction have left the hub, but still take memory here.
+        // Also check the session's own count: watches canceled by a compaction are no longer in the hub, but still use memory here.
         if self.watchers.len() >= WATCHES_MAX || !self.hub.add(&range, filters, &self.queue, id) {
             self.forget(id);
             return Err("etcdserver: too many watches".into());
@@ -488,7 +489,7 @@ impl Session {
     /// Delivers the result of a step.
     fn deliver(&mut self, found: CatchUpResult) -> Result<()> {
         let CatchUpResult { watches_behind, nexts, histories, position, whole } = found;
-        // A compaction may have run meanwhile, so that events are missing in the result.
+        // A compaction may have run during the step, in which case the result may lack events.
         let compacted = self.store.revisions().1;
         let mut done = Vec::new();
         for ((&(id, serial), &next), &group) in watches_behind.watches.iter().zip(&nexts).zip(&watches_behind.groups) {
@@ -533,7 +534,7 @@ impl Session {
     }
 }
 
-/// Encodes a response: the head as a message, then the encoded events.
+/// Encodes a response: `head`, which holds every field except the events, followed by the already encoded events.
 pub(crate) fn encode_answer(head: &WatchResponse, bodies: &[Bytes], out: &mut impl BufMut) -> Result<()> {
     head.encode(out)
         .map_err(|err| Error::Failed(format!("a watch response of {} bytes does not fit its buffer: {err}", head.encoded_len())))?;

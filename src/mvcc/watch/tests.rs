@@ -162,7 +162,8 @@ fn watches_continue_after_store_is_replaced() {
         put(&old, &hub, key(number), &value);
     }
     let mut session = Session::new(hub.clone(), old.clone());
-    // Start revisions: current, about to be compacted, not compacted, only in the new store, and in the future.
+    // The watches start at: the current revision, a revision that is compacted in the new store, one that is not compacted, one that exists
+    // only in the new store, and a future revision.
     for start in [0, 2, 5, 12, 22] {
         session.create(&from(start, watch("k".to_owned(), "l")));
     }
@@ -193,8 +194,8 @@ fn watches_continue_after_store_is_replaced() {
     assert!(session.behind().is_empty() && later.behind().is_empty());
 }
 
-/// With a large revision and many overlapping ranges, no step holds the revision for all ranges, yet every watch receives the whole
-/// revision.
+/// With a large revision and many overlapping ranges, no single step holds the revision's events for all ranges, yet every watch receives
+/// the whole revision.
 #[test]
 fn step_is_bounded_with_overlapping_ranges() {
     const KEYS: usize = 300;
@@ -265,7 +266,8 @@ fn matched_events_of_a_commit_are_bounded() {
     assert_eq!(behind, (0..RANGES as i64).map(|id| (id, committed.revision)).collect());
 }
 
-/// A watch that is canceled or falls behind gives up its turn, and leaves nothing that would block progress notifications.
+/// A watch that is canceled or falls behind loses its place in the ready queue, and leaves no entry that would block progress
+/// notifications.
 #[test]
 fn ready_watches_keep_order_when_others_are_removed() {
     let (_, store, hub) = furnished(WatchLimits { response_revisions: 1, ..LIMITS });
@@ -274,7 +276,7 @@ fn ready_watches_keep_order_when_others_are_removed() {
     let write = |ids: &[i64]| ids.iter().for_each(|id| put(&store, &hub, [format!("k{id}")], &Bytes::new()));
     (0..4).for_each(|id| session.create(&watch(format!("k{id}"), "")));
     write(&[3, 1, 2, 0, 3]);
-    // A new watch does not inherit the turn of an earlier watch with the same id.
+    // A new watch does not inherit the queue position of an earlier watch with the same id.
     session.cancel(1);
     session.create(&WatchCreateRequest { watch_id: 1, ..watch("k1".to_owned(), "") });
     write(&[1]);
