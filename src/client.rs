@@ -20,7 +20,7 @@
 //! - `Client::records`, with the feature `serde`: typed values.
 //! - [`Client::session`]: a lease that is renewed, and a notification before it can expire. Sessions provide [locks](Session::lock) and
 //!   [elections](Session::election) that are compatible with those of etcdctl.
-//! - [`Client::register`] and [`Client::candidacy`]: a key and a candidate that come back after their session was lost.
+//! - [`Client::register`] and [`Client::candidacy`]: a key or a candidate that is recreated after its session is lost.
 //! - [`Client::namespaced`]: the keys with a prefix as if they were the whole key space.
 //! - [`Client::member_add`], [`Client::move_leader`], [`Client::user_add`], [`Client::role_add`] and others: administration.
 //!
@@ -167,7 +167,7 @@ fn revision_of(header: &Option<ResponseHeader>) -> i64 {
     header.as_ref().map_or(0, |header| header.revision)
 }
 
-/// The first key of a watch or a prefix, for which an empty key means the first possible one.
+/// The start key of a watch or a prefix. An empty key becomes the smallest possible key.
 fn first_key(key: &Bytes) -> Bytes {
     if key.is_empty() { Bytes::from_static(&[0]) } else { key.clone() }
 }
@@ -229,8 +229,8 @@ impl Client {
         Self::remote_with_shutdown(endpoints, options, RuntimeShutdown::default())
     }
 
-    /// As [`remote`](Self::remote), on a runtime whose shutdown is announced: calls then fail with [`Error::Stopped`], as in-process calls
-    /// do.
+    /// As [`remote`](Self::remote), for a runtime that announces its shutdown. After the announcement, calls fail with [`Error::Stopped`],
+    /// as in-process calls do.
     pub(crate) fn remote_with_shutdown(
         endpoints: impl Into<Endpoints>,
         options: RemoteOptions,
@@ -259,7 +259,7 @@ impl Client {
 
     /// Runs a read that needs a quorum.
     async fn linearizable<T>(&self, read: impl Future<Output = Result<T>>) -> Result<T> {
-        // Pinned first, so that the future holds the read only once.
+        // Pin the read first, so that this future stores only one copy of it.
         let read = std::pin::pin!(read);
         match &self.gate {
             Some(gate) => gate.read(read).await,
@@ -339,8 +339,8 @@ impl Client {
     /// Reads keys. The response contains [`EncodedKv`](crate::proto::EncodedKv)s; `decode` them.
     ///
     /// A `serializable` read returns the data of one member, even without a leader. After a failover, the data may be older than the result
-    /// of an earlier read. A node's client answers such a read from the node's mirror, if that has the keys, while there is no quorum or
-    /// when no server answers within 0.5 s.
+    /// of an earlier read. A node's client serves such a read from the node's mirror if the mirror has the keys, and either there is no
+    /// quorum or no server responds within 0.5 s.
     ///
     /// # Errors
     /// etcd's errors as [`Error::Apply`].
@@ -361,7 +361,7 @@ impl Client {
         if !request.serializable {
             return gate.read(self.backend.range(request)).await;
         }
-        // Only the node's own client is routed: those of other callers have permissions of their own.
+        // Only the node's own client, which is the routed one, may read the mirror. Other callers have their own permissions.
         let Some(mirror) = gate.mirror.get().filter(|_| matches!(self.backend, ClientBackend::Routed(_))) else {
             return self.backend.range(request).await;
         };
@@ -432,8 +432,8 @@ impl Client {
     /// removed from the storage.
     ///
     /// # Errors
-    /// As [`compact`](Self::compact); with `physical`, `Timeout` if a long read still uses the history, which is removed when the read
-    /// ends.
+    /// As [`compact`](Self::compact). With `physical`, also `Timeout` if a long read still uses the history; the history is then removed
+    /// when that read ends.
     pub async fn compact_with(&self, request: CompactionRequest) -> Result<CompactionResponse> {
         self.check_writable().await?;
         self.backend.compact(request).await

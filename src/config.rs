@@ -352,7 +352,7 @@ impl Config {
         with_auto_compaction_retention(auto_compaction_retention: into String);
     }
 
-    /// Opens no socket at all. The member then is alone, and has only its in-process client.
+    /// Disables the client and peer listeners. The member then has no peers, and is reachable only through its in-process client.
     #[must_use]
     pub fn without_listeners(self) -> Self {
         Config { listen_client_urls: Vec::new(), listen_peer_urls: Vec::new(), ..self }

@@ -1,6 +1,6 @@
-//! A stub resolver, for lookups that `getaddrinfo` lacks (SRV records, all names of an address) or that must not occupy a thread.
+//! A stub resolver, for lookups that `getaddrinfo` does not support (SRV records, all names of an address) or that must not block a thread.
 //!
-//! Like the resolver in etcd's release binaries, it reads `/etc/hosts` and then asks the name servers in `/etc/resolv.conf`, with that
+//! Like the resolver in etcd's release binaries, it reads `/etc/hosts` and then queries the name servers in `/etc/resolv.conf`, with that
 //! file's search domains, timeout and attempts. Dropping a lookup cancels it.
 
 use std::io;
@@ -17,10 +17,10 @@ use tokio::net::{TcpStream, UdpSocket};
 /// The size of the buffer for a response over UDP. Servers truncate larger responses, which are then requested over TCP.
 const DATAGRAM_BYTES_MAX: usize = 4096;
 
-/// How long a name server has to answer before the next one is asked too.
+/// How long to wait for a name server before also querying the next one.
 const STAGGER: Duration = Duration::from_millis(500);
 
-/// The system's name configuration, as of one moment.
+/// A resolver with a snapshot of the system's name configuration.
 pub(crate) struct Resolver {
     /// The lines of `/etc/hosts`.
     hosts: Vec<(IpAddr, Vec<String>)>,
@@ -48,10 +48,10 @@ impl Resolver {
         Resolver { hosts: hosts.lines().filter_map(host).collect(), servers, config, is_system: false }
     }
 
-    /// The names of an address, in lower case and without a final dot.
+    /// Looks up the names of an address, in lower case and without a trailing dot.
     ///
     /// # Errors
-    /// If no name server answers. A name or an address that does not exist yields an empty list, here and in the other lookups.
+    /// Fails if no name server responds. In all lookups, a name or an address that does not exist yields an empty list.
     #[cfg_attr(not(feature = "tls"), allow(dead_code, reason = "for the certificates of peers"))]
     pub async fn names(&self, ip: IpAddr) -> io::Result<Vec<String>> {
         let listed: Vec<String> = self.hosts.iter().filter(|(at, _)| *at == ip).flat_map(|(_, names)| names.clone()).collect();
@@ -67,7 +67,7 @@ impl Resolver {
         self.search(&name, TYPE::PTR, |data| if let RData::PTR(name) = data { Some(normalized(&name.0.to_string())) } else { None }).await
     }
 
-    /// A full name, and the shorter names that the search domains expand to it.
+    /// Returns a fully qualified name, and the shorter names that expand to it through the search domains.
     #[cfg_attr(not(feature = "tls"), allow(dead_code, reason = "for the certificates of peers"))]
     pub fn spellings<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
         let shorter =
@@ -114,7 +114,7 @@ impl Resolver {
         self.search(name, TYPE::SRV, |data| if let RData::SRV(srv) = data { Some((srv.target.to_string(), srv.port)) } else { None }).await
     }
 
-    /// Queries a name with each search domain, until there are records.
+    /// Queries a name with each search domain in turn, until one of the queries returns records.
     async fn search<T>(&self, name: &str, kind: TYPE, record: impl Fn(&RData<'_>) -> Option<T>) -> io::Result<Vec<T>> {
         let domains = self.config.get_last_search_or_domain().filter(|_| !name.ends_with('.'));
         let mut names: Vec<String> = domains.map(|domain| format!("{name}.{domain}")).collect();
@@ -135,7 +135,7 @@ impl Resolver {
         outcome
     }
 
-    /// Asks the servers, each shortly after the previous one, and returns the first definite response.
+    /// Queries the servers with staggered starts, and returns the first definitive response.
     async fn query(&self, name: &str, kind: TYPE) -> io::Result<Vec<u8>> {
         let mut query = Packet::new_query(rand::random());
         query.set_flags(PacketFlag::RECURSION_DESIRED);
@@ -192,7 +192,7 @@ async fn exchange(query: &Packet<'_>, server: SocketAddr) -> io::Result<Vec<u8>>
     }
 }
 
-/// A name in lower case, without a final dot.
+/// Returns a name in lower case, without a trailing dot.
 pub(crate) fn normalized(name: &str) -> String {
     name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase()
 }
@@ -206,7 +206,7 @@ pub(crate) mod tests {
 
     use super::*;
 
-    /// The zone `peers.test`, in which `mN` has the address 10.0.0.N. The SRV records are served over TCP only.
+    /// Answers a query for the zone `peers.test`, in which `mN` has the address 10.0.0.N. The SRV records are served over TCP only.
     fn respond(request: &[u8], is_tcp: bool) -> Vec<u8> {
         let mut packet = Packet::parse(request).unwrap().into_reply();
         let (qname, kind) = (packet.questions[0].qname.clone(), packet.questions[0].qtype);

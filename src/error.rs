@@ -93,7 +93,7 @@ pub enum Error {
     #[error("the session's lease is lost")]
     SessionLost,
 
-    /// A condition that a [transaction](crate::client::Transaction::require) requires was false, so nothing was written.
+    /// A [required condition](crate::client::Transaction::require) of a transaction was false, so nothing was written.
     #[error("a required condition of the transaction does not hold")]
     ConditionFailed,
 
@@ -101,11 +101,11 @@ pub enum Error {
     #[error("invalid record at key {key:?}: {reason}")]
     InvalidRecord { key: String, reason: String },
 
-    /// A [mirror](crate::client::Mirror) was asked for this key or prefix, which is not within one of its prefixes.
+    /// This key or prefix was requested from a [mirror](crate::client::Mirror), but is outside the mirrored prefixes.
     #[error("{0:?} is not within a mirrored prefix")]
     NotMirrored(String),
 
-    /// The keys of a [mirror](crate::client::Mirror) exceed its limit, in bytes. It has no keys until they fit again.
+    /// The keys of a [mirror](crate::client::Mirror) exceed its size limit in bytes. The mirror stays empty until they fit again.
     #[error("the mirrored keys exceed the limit of {limit} bytes; mirror fewer keys, or raise the limit (KV_MIRROR_MAX_BYTES)")]
     MirrorTooLarge { limit: usize },
 }

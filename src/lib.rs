@@ -84,9 +84,9 @@ mod util;
 pub mod snapshot;
 #[doc(hidden)]
 pub mod storage;
-// For the micro-benchmarks, which are also a separate crate. Not part of the API.
 #[cfg(test)]
 mod golden;
+// For the micro-benchmarks, which are also a separate crate. Not part of the API.
 #[cfg(feature = "internals")]
 #[doc(hidden)]
 pub mod internals;

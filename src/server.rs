@@ -14,10 +14,11 @@
 //! | up to [`BLOCKING_THREADS`], plus [password threads](password::threads) | long reads, backups and logins; spawned on demand |
 //!
 //! # Order
-//! - Start: the [conversion](from_etcd) of etcd's directory, directory and lock, a check that the directory is not [another
-//!   member's](misplaced), log, state (fetched from another member if it is damaged: see [`recovery`]), Raft, peer listeners, a check that
-//!   the state matches the others', client listeners.
-//! - Stop: leadership, client connections, peer streams, background tasks and Raft, state, log, lock.
+//! - Start: [convert](from_etcd) an etcd directory; open and lock the directory; check that it is not [another member's](misplaced); open
+//!   the log and the state (a damaged state is fetched from another member: see [`recovery`]); start Raft and the peer listeners; check
+//!   that the state matches that of the other members; start the client listeners.
+//! - Stop: hand over leadership; close client connections and peer streams; stop background tasks and Raft; close the state and the log;
+//!   release the lock.
 //!
 //! Acknowledged writes are on disk at every point of both sequences.
 
@@ -121,7 +122,7 @@ struct Running {
     deadline: Mutex<Option<Instant>>,
 }
 
-/// The additions of an embedded node to its server.
+/// The hooks that an embedded node adds to its server.
 pub(crate) struct NodeHooks {
     /// Serves other nodes' messages on the peer port.
     pub handler: BootstrapHandler,
@@ -147,9 +148,9 @@ impl Server {
         Server::start_with(config, None, CancellationToken::new(), Origin::Configured).await
     }
 
-    /// Like [`start`](Self::start), with the hooks of an embedded node, and the `origin` of the member if its directory
-    /// is empty. Once `cancel` is cancelled, startup stops waiting for other members and fails with `Stopped` or `Unavailable`; local work
-    /// is still completed.
+    /// Like [`start`](Self::start), with the hooks of an embedded node. `origin` determines the member's identity if its directory is
+    /// empty. Once `cancel` is cancelled, startup stops waiting for other members and fails with `Stopped` or `Unavailable`; local work is
+    /// still completed.
     pub(crate) async fn start_with(config: Config, node: Option<NodeHooks>, cancel: CancellationToken, origin: Origin) -> Result<Server> {
         config.validate()?;
         let (started, wait) = oneshot::channel();
@@ -386,7 +387,7 @@ async fn run(
     let mut health = opened.member.health();
     tokio::select! {
         () = stop.cancelled() => {}
-        // A member that has failed closes its ports at once, so that clients go elsewhere.
+        // A failed member closes its ports immediately, so that clients fail over to other members.
         _ = health.wait_for(|health| !matches!(health, Health::Running)) => stop.cancel(),
         () = announced => {}
         () = listeners.status.sample() => {}

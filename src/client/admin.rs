@@ -21,7 +21,7 @@ fn texts(urls: &[Url]) -> Vec<String> {
 
 /// Members and leadership.
 impl Client {
-    /// Adds a voting member, which then has to be started. Until it runs, the quorum is harder to reach: prefer
+    /// Adds a voting member, which then has to be started. Until it is running, a quorum is harder to reach, so prefer
     /// [`member_add_learner`](Self::member_add_learner).
     pub async fn member_add(&self, peer_urls: &[Url]) -> Result<Member> {
         self.add_member(peer_urls, false).await
@@ -50,20 +50,20 @@ impl Client {
         self.backend.member_update(MemberUpdateRequest { id, peer_urls: texts(peer_urls) }).await.map(drop)
     }
 
-    /// Removes a member for good.
+    /// Removes a member permanently.
     pub async fn member_remove(&self, id: u64) -> Result<()> {
         self.check_writable().await?;
         self.backend.member_remove(MemberRemoveRequest { id }).await.map(drop)
     }
 
-    /// The leader; `None` if the member that is asked knows none.
+    /// Returns the leader, or `None` if the queried member knows of no leader.
     pub async fn leader(&self) -> Result<Option<Member>> {
         let leader = self.member_status().await?.leader;
         Ok(if leader == 0 { None } else { self.member_list().await?.into_iter().find(|member| member.id == leader) })
     }
 
-    /// Transfers the leadership to a voter. Only the leader accepts this: a remote client finds it among its endpoints, and the in-process
-    /// client of another member fails with `NotLeader`.
+    /// Transfers leadership to a voter. Only the leader accepts this request. A remote client finds the leader among its endpoints; the
+    /// in-process client of any other member fails with `NotLeader`.
     pub async fn move_leader(&self, id: u64) -> Result<()> {
         self.check_writable().await?;
         self.backend.move_leader(MoveLeaderRequest { target_id: id }).await
@@ -87,7 +87,7 @@ impl Client {
         Ok(self.linearizable(self.backend.auth_status(AuthStatusRequest {})).await?.enabled)
     }
 
-    /// Adds a user. Without a password it can log in only with a certificate.
+    /// Adds a user. A user without a password can log in only with a certificate.
     pub async fn user_add(&self, name: &str, password: Option<&Secret>) -> Result<()> {
         let options = Some(UserAddOptions { no_password: password.is_none() });
         let password = password.map_or("", Secret::reveal).into();
@@ -105,12 +105,12 @@ impl Client {
         self.change_auth(Change::UserChangePassword(request)).await
     }
 
-    /// Gives a user a role.
+    /// Grants a role to a user.
     pub async fn user_grant_role(&self, name: &str, role: &str) -> Result<()> {
         self.change_auth(Change::UserGrantRole(AuthUserGrantRoleRequest { user: name.into(), role: role.into() })).await
     }
 
-    /// Takes a role from a user.
+    /// Revokes a role from a user.
     pub async fn user_revoke_role(&self, name: &str, role: &str) -> Result<()> {
         self.change_auth(Change::UserRevokeRole(AuthUserRevokeRoleRequest { name: name.into(), role: role.into() })).await
     }
@@ -130,12 +130,12 @@ impl Client {
         self.change_auth(Change::RoleAdd(AuthRoleAddRequest { name: name.into() })).await
     }
 
-    /// Deletes a role, and takes it from its users.
+    /// Deletes a role, and revokes it from all users.
     pub async fn role_delete(&self, name: &str) -> Result<()> {
         self.change_auth(Change::RoleDelete(AuthRoleDeleteRequest { role: name.into() })).await
     }
 
-    /// Grants a role access to keys. Permissions name whole keys: the client's namespace does not apply.
+    /// Grants a role access to keys. Permissions use full keys: the client's namespace does not apply.
     pub async fn role_grant_permission(&self, name: &str, permission: Permission) -> Result<()> {
         self.change_auth(Change::RoleGrantPermission(AuthRoleGrantPermissionRequest { name: name.into(), perm: Some(permission) })).await
     }

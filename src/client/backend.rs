@@ -100,7 +100,7 @@ pub(super) enum Target {
 }
 
 impl ClientBackend {
-    /// The backend that calls go to at present.
+    /// The backend that currently receives calls.
     pub fn target(&self) -> Target {
         match self {
             ClientBackend::InProcess(member) => Target::InProcess(member.clone()),
@@ -112,7 +112,7 @@ impl ClientBackend {
         }
     }
 
-    /// The member in this process, even if calls avoid it; otherwise the remote backend.
+    /// Returns the member in this process, even if calls currently bypass it, or else the remote backend.
     pub fn nearest(&self) -> Target {
         let ClientBackend::Routed(router) = self else { return self.target() };
         router.route().member.clone().map_or_else(|| self.target(), Target::InProcess)

@@ -74,7 +74,7 @@ impl Leadership {
         self.0.own.revision
     }
 
-    /// The revision of the store at which this candidate was found to lead.
+    /// The store revision at which this candidate was observed to be the leader.
     pub(super) fn elected_at(&self) -> i64 {
         self.0.first_at
     }

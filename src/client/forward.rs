@@ -1,4 +1,4 @@
-//! The client of a [proxy](crate::proxy): it makes calls on behalf of others, and answers from a mirror where it may.
+//! The client of a [proxy](crate::proxy). It makes calls on behalf of the proxy's callers, and serves them from a mirror where allowed.
 //!
 //! # Invariants
 //! - A forwarded call carries only its caller's token. Neither the proxy's own login nor the name in its certificate applies.
@@ -22,7 +22,7 @@ use crate::proto::etcdserverpb::{
 };
 
 impl Client {
-    /// A client with the same connection, for a caller with this token. An in-process client stays as it is.
+    /// Returns a client that shares this connection and acts for the caller with this token. An in-process client is returned unchanged.
     pub(crate) fn on_behalf_of(&self, token: Option<HeaderValue>) -> Client {
         let backend =
             self.remote_backend().map_or_else(|_| self.backend.clone(), |remote| ClientBackend::Remote(remote.on_behalf_of(token)));
@@ -61,12 +61,12 @@ impl Client {
         self.remote_backend()?.keep_alive(request.id).await
     }
 
-    /// Whether the store is known to be out of reach.
+    /// Whether the store is known to be unreachable.
     pub(crate) fn is_store_lost(&self) -> bool {
         self.gate.as_deref().is_some_and(Gate::refuses_reads)
     }
 
-    /// Answers a serializable Range from a mirror, if that has the keys and any caller may see them.
+    /// Serves a serializable Range from a mirror, if the mirror has the keys and all callers may see them.
     pub(crate) async fn range_from(&self, mirror: &Mirror, request: &RangeRequest) -> Option<RangeResponse> {
         let prefixed = self.namespace.as_ref().map(|namespace| namespace.range(request.clone())).transpose().ok()?;
         let response = mirror.answer_publicly(prefixed.as_ref().unwrap_or(request), self.is_store_lost()).await?;
@@ -76,7 +76,7 @@ impl Client {
         }
     }
 
-    /// Creates a watch on a mirror, if that has the keys and any caller may see them. Also returns the mirror's revision.
+    /// Creates a watch on a mirror, if the mirror has the keys and all callers may see them. Also returns the mirror's revision.
     pub(crate) async fn watch_from(&self, mirror: &Mirror, request: &WatchCreateRequest) -> Option<(Watcher, i64)> {
         let request = self.namespace.as_ref().map_or_else(|| request.clone(), |namespace| namespace.watch(request.clone()));
         let watch = MirrorWatch::new(mirror, Client { namespace: None, ..self.clone() }, &request).await?;
@@ -84,7 +84,7 @@ impl Client {
         Some((Watcher::new(AnyWatch::Mirrored(Box::new(watch)), self.namespace.clone()), revision))
     }
 
-    /// A response header with a revision, and the ids of the member in this process or of the one that has answered last.
+    /// Builds a response header with the given revision. The IDs are those of the in-process member, or of the member that responded last.
     pub(crate) fn header(&self, revision: i64) -> Option<ResponseHeader> {
         match &self.backend {
             ClientBackend::InProcess(local) => Some(local.member.header(revision)),

@@ -1,4 +1,4 @@
-//! Fails the calls of a node's client at once while the store is known to be out of reach.
+//! Fails the calls of a node's client immediately while the store is known to be unreachable.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -8,13 +8,13 @@ use tokio::sync::watch;
 use super::Mirror;
 use crate::error::{Error, Result};
 
-/// The start of every refusal.
+/// The prefix of every error message from the gate.
 pub(crate) const READ_ONLY: &str = "the store is read-only";
 
 /// How long a serializable read waits for a server before the mirror answers it.
 pub(super) const MIRROR_DELAY: Duration = Duration::from_millis(500);
 
-/// The reasons for refusing calls; `None` admits them.
+/// The current reasons for refusing writes and linearizable reads. `None` means that such calls are allowed.
 #[derive(Debug, Default)]
 pub(crate) struct Gate {
     writes: watch::Sender<Option<String>>,
@@ -43,10 +43,10 @@ impl Gate {
         refuse(reason).await
     }
 
-    /// Runs a linearizable read, and abandons it when such reads are refused.
+    /// Runs a linearizable read, and abandons it as soon as the gate starts to refuse such reads.
     ///
     /// # Errors
-    /// `Unavailable` while they are refused; the read's error.
+    /// `Unavailable` while linearizable reads are refused; otherwise the read's error.
     pub(super) async fn read<T>(&self, read: impl Future<Output = Result<T>>) -> Result<T> {
         if !self.refuses_reads() {
             let refused = async { drop(self.linearizable_reads.subscribe().wait_for(Option::is_some).await) };

@@ -39,7 +39,7 @@ pub(super) enum Identity {
     Host,
     /// A user, without any credentials.
     User(String),
-    /// A remote client that has called one of the member's services, which is implemented on top of this client.
+    /// A remote caller of a member's service that is implemented on top of this client.
     Client(Arc<Credentials>),
 }
 
@@ -54,8 +54,8 @@ impl InProcess {
 
     /// Checks that the caller may administer the cluster.
     fn check_admin(&self) -> Result<()> {
-        // Get the caller first, here and below: `caller()` locks the users too, and doing so while holding `auth()` deadlocks if a writer
-        // is waiting.
+        // Get the caller first, here and below: `caller()` also locks the auth state, so calling it while holding `auth()` deadlocks if a
+        // writer is waiting.
         let caller = self.caller();
         Ok(self.member.auth().check_admin(&caller)?)
     }
@@ -125,7 +125,7 @@ impl InProcess {
     pub async fn lease_time_to_live(&self, id: i64) -> Result<Option<LeaseTime>> {
         self.member.reads.barrier().await?;
         let remaining = self.member.leases.remaining(id).await?;
-        // Checked this late because keys may have been attached to the lease in the meantime.
+        // Check permissions only now, because keys may have been attached to the lease in the meantime.
         let caller = self.caller();
         self.member.auth().check_lease_read(&caller, id, &lock(&self.member.machine.lessor))?;
         let found = lock(&self.member.machine.lessor).time_to_live(id, self.member.machine.now(), true);

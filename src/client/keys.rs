@@ -10,14 +10,14 @@ use crate::error::Result;
 use crate::proto::KeyValue;
 use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, PutResponse, RangeRequest, WatchCreateRequest};
 
-/// One key of a client. Created by [`Client::key`]. Errors are those of the client's method of the same name.
+/// A handle for one key. Created by [`Client::key`]. Its methods fail like the client's methods of the same name.
 #[derive(Clone, Debug)]
 pub struct Key<'a> {
     client: &'a Client,
     key: Bytes,
 }
 
-/// A client's keys with a prefix. Created by [`Client::prefix`]. Errors are those of the client's method of the same name.
+/// A handle for the keys with a prefix. Created by [`Client::prefix`]. Its methods fail like the client's methods of the same name.
 #[derive(Clone, Debug)]
 pub struct Prefix<'a> {
     client: &'a Client,
@@ -25,12 +25,12 @@ pub struct Prefix<'a> {
 }
 
 impl Client {
-    /// The calls for one key, which may be borrowed: `client.key(&name).put(&value)`.
+    /// Returns a handle for one key. The key may be borrowed: `client.key(&name).put(&value)`.
     pub fn key(&self, key: impl AsRef<[u8]>) -> Key<'_> {
         Key { client: self, key: copied(key) }
     }
 
-    /// The calls for the keys with a prefix, which may be borrowed: `client.prefix(&folder).watch()`.
+    /// Returns a handle for the keys with a prefix. The prefix may be borrowed: `client.prefix(&folder).watch()`.
     pub fn prefix(&self, prefix: impl AsRef<[u8]>) -> Prefix<'_> {
         Prefix { client: self, prefix: copied(prefix) }
     }
@@ -77,7 +77,7 @@ impl Key<'_> {
         self.client.update(self.key, change).await
     }
 
-    /// As [`Client::watch`], from now on.
+    /// As [`Client::watch`], starting now.
     pub fn watch(self) -> Result<Watcher> {
         self.client.watch(WatchCreateRequest::key(self.key))
     }
@@ -94,12 +94,12 @@ impl Prefix<'_> {
         Ok(self.client.range(RangeRequest::prefix(self.prefix).with_count_only(true)).await?.count)
     }
 
-    /// Deletes the keys, and returns their number.
+    /// Deletes the keys, and returns how many were deleted.
     pub async fn delete(self) -> Result<i64> {
         Ok(self.client.delete_with(DeleteRangeRequest::prefix(self.prefix)).await?.deleted)
     }
 
-    /// As [`Client::watch`], from now on.
+    /// As [`Client::watch`], starting now.
     pub fn watch(self) -> Result<Watcher> {
         self.client.watch(WatchCreateRequest::prefix(self.prefix))
     }

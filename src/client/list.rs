@@ -1,4 +1,4 @@
-//! Consistent lists of keys: page by page, complete, and kept up to date by a watch.
+//! Consistent listings of keys: read page by page, read in full, or kept up to date by a watch.
 
 use bytes::{BufMut, Bytes, BytesMut};
 

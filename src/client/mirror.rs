@@ -1,16 +1,16 @@
-//! Mirrors: local copies of key prefixes, which stay readable while the store is out of reach.
+//! Mirrors: local copies of key prefixes, which stay readable while the store is unreachable.
 //!
 //! ```text
 //! store ── a listing, then one watch per prefix ──> follower ──> Replica ──> get, list, read; a proxy's reads and watches
 //!                                                                   └──> saver ──> a file, loaded at the next start
 //! ```
 //!
-//! While the client calls a member in this process, that member's store takes the replica's place, and nothing is copied.
+//! While the client uses a member in this process, the mirror reads that member's store instead of a replica, and nothing is copied.
 //!
 //! # Invariants
 //! - Every read returns the store's content at the revision that it reports.
-//! - The revision decreases only if the store itself went back, that is, after a restore from a backup. A copy on disk trails
-//!   the mirror, so after a crash the next process may start at an earlier revision.
+//! - The revision decreases only if the store's own revision has decreased, that is, after a restore from a backup. The copy on disk lags
+//!   behind the mirror, so after a crash the next process may start at an earlier revision.
 //! - Without a complete copy, reads fail.
 
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
@@ -44,15 +44,15 @@ pub(super) mod watcher;
 use access::PublicAccess;
 pub(crate) use saver::MirrorSaver;
 
-/// The first and the longest pause between two requests for progress, while a revision is awaited. A server may drop such a request.
+/// The initial and maximum delay between progress requests while waiting for a revision. They are repeated because a server may drop one.
 const PROGRESS_RETRY_MIN: Duration = Duration::from_millis(20);
 const PROGRESS_RETRY_MAX: Duration = Duration::from_millis(500);
 
 /// A local copy of the keys with some prefixes, kept up to date in the background. Created by [`Client::mirror`], or by a node with
-/// `KV_MIRROR`. Clones share the copy, which is updated until the last one is dropped.
+/// `KV_MIRROR`. Clones share the copy, which is updated until the last clone is dropped.
 ///
-/// Reads are synchronous, and need no server. Each sees one revision of the store, and a later read never sees an earlier revision, unless
-/// the store was restored from a backup.
+/// Reads are synchronous, and need no server. Each read sees one revision of the store, and a later read never sees an earlier revision,
+/// unless the store was restored from a backup.
 #[derive(Clone)]
 pub struct Mirror {
     shared: Arc<Shared>,
@@ -68,33 +68,34 @@ pub struct MirrorRead<T> {
     pub value: T,
     /// The revision of the store that was read.
     pub revision: i64,
-    /// The read includes every write that was acknowledged before this time. While there is a quorum, it advances every five seconds. It is
-    /// `None` on a server that has not reached a quorum since its start.
+    /// The read includes every write that was acknowledged before this time. While there is a quorum, the time advances every five seconds.
+    /// `None` on a server that has not reached a quorum since it started.
     pub confirmed: Option<SystemTime>,
 }
 
-/// One revision of a [`Mirror`], for several reads. See [`Mirror::read`].
+/// A view of a [`Mirror`] at one revision, for several consistent reads. See [`Mirror::read`].
 pub struct MirrorView<'a> {
     mirror: &'a Mirror,
     pin: Pin,
 }
 
 struct Shared {
-    /// Has neither a namespace nor a gate.
+    /// A client without a namespace or a gate.
     client: Client,
-    /// Sorted, with the namespace. None begins with another.
+    /// The prefixes, sorted and including the namespace. No prefix starts with another one.
     prefixes: Vec<Bytes>,
     bytes_max: usize,
     source: RwLock<Source>,
-    /// The highest revision that was read from a member. Its store may be gone when the next source is compared with it.
+    /// The highest revision that was read from a member. Kept here because the member's store may be gone by the time the next source is
+    /// compared with it.
     member_revision: AtomicI64,
-    /// How often the keys were listed.
+    /// How many times the keys were listed.
     fetches: AtomicU64,
-    /// Microseconds since 1970; 0 for never.
+    /// The time of the last confirmation, in microseconds since the Unix epoch; 0 if there was none.
     confirmed: AtomicU64,
     /// Signals a change of the source, its revision, the confirmation, or `error`.
     updated: watch::Sender<()>,
-    /// The revision of the last change to the keys, sent after the change can be read.
+    /// The revision of the last change to the keys, sent once the change is readable.
     changes: watch::Sender<i64>,
     /// Asks the follower to request progress notifications.
     refresh: Notify,
@@ -117,14 +118,14 @@ enum Source {
 struct LocalCopy {
     replica: Replica,
     access: PublicAccess,
-    /// Cancelled when the replica gets no further changes.
+    /// Cancelled when the replica stops receiving changes.
     retired: CancellationToken,
-    /// Cancelled before that if the watch of the store could not continue.
+    /// Cancelled before `retired` if the watch of the store could not continue.
     invalidated: CancellationToken,
 }
 
 impl LocalCopy {
-    /// `public` is the revision up to which anyone may read it.
+    /// `public` is the revision up to which any caller may read the copy.
     fn new(replica: Replica, public: i64) -> Arc<LocalCopy> {
         let access = PublicAccess::new(replica.store().revision(), public);
         Arc::new(LocalCopy { replica, access, retired: CancellationToken::new(), invalidated: CancellationToken::new() })
@@ -141,8 +142,8 @@ impl Client {
         self.mirror_with([prefix], crate::config::MIRROR_BYTES_MAX).await
     }
 
-    /// As [`mirror`](Self::mirror), for several prefixes at one revision, and with a limit in bytes. A key counts 100 bytes more than its
-    /// name and value.
+    /// As [`mirror`](Self::mirror), for several prefixes at one revision, and with a limit in bytes. Each entry counts as the size of its
+    /// key and value plus 100 bytes.
     ///
     /// # Errors
     /// As [`mirror`](Self::mirror); `Config` without a prefix.
@@ -158,8 +159,8 @@ impl Client {
 }
 
 impl Mirror {
-    /// An empty mirror that is not updated until it is [started](Self::start). Set `checks_access` if a proxy serves it, and the store may
-    /// have users.
+    /// Creates an empty mirror, which is not updated until it is [started](Self::start). Set `checks_access` if a proxy serves the mirror
+    /// and the store may have users.
     pub(crate) fn new(client: &Client, prefixes: Vec<Bytes>, bytes_max: usize, checks_access: bool) -> Result<Mirror> {
         let namespace = client.namespace.clone();
         let mut prefixes: Vec<Bytes> =
@@ -188,7 +189,7 @@ impl Mirror {
     }
 
     pub(crate) fn start(&self) {
-        // So that the first read succeeds at once.
+        // Install an in-process member right away, so that the first read succeeds immediately.
         self.shared.client.own_member().map(|member| self.shared.install(Source::Member(member), false));
         lock(&self.follower).get_or_insert_with(|| self.shared.client.backend.spawn(follower::run(self.shared.clone())));
     }
@@ -197,7 +198,7 @@ impl Mirror {
     ///
     /// # Errors
     /// `NotMirrored` for a key outside the prefixes; `Unavailable` until the keys were fetched for the first time; `MirrorTooLarge`. A
-    /// mirror that reads a member's store also has the errors of a serializable read there.
+    /// mirror that reads a member's store can also fail like a serializable read on that member.
     pub fn get(&self, key: impl AsRef<[u8]>) -> Result<MirrorRead<Option<KeyValue>>> {
         let (key, confirmed) = (key.as_ref(), self.shared.confirmed());
         if let Source::Copy(copy) = &*read(&self.shared.source)
@@ -209,7 +210,7 @@ impl Mirror {
             loop {
                 let revision = store.revision();
                 match self.get_at(store, key, revision) {
-                    // A compaction has passed that revision since.
+                    // The revision was compacted in the meantime; retry.
                     Err(Error::Apply(ApplyError::Compacted)) => {}
                     found => return Ok((found?, revision)),
                 }
@@ -225,7 +226,7 @@ impl Mirror {
         self.read(|view| view.list(prefix))
     }
 
-    /// Makes several reads at one revision. Updates continue meanwhile, but old history is not freed until `reads` returns.
+    /// Performs several reads at one revision. Updates continue meanwhile, but old history is not freed until `reads` returns.
     ///
     /// # Errors
     /// As [`get`](Self::get); the error of `reads`.
@@ -241,24 +242,24 @@ impl Mirror {
         Ok(self.stamped(|store| Ok(((), store.revision())))?.revision)
     }
 
-    /// Waits until reads see at least this revision, such as that of the caller's own write. With 0, waits until reads succeed. There is no
-    /// timeout.
+    /// Waits until reads see at least this revision, for example the revision of the caller's own write. If `revision` is 0, waits until
+    /// reads succeed. There is no timeout.
     ///
     /// Cancel-safe.
     ///
     /// # Errors
-    /// `MirrorTooLarge`; `PermissionDenied` if the mirror cannot be updated for that reason; `Stopped` if the client has stopped.
+    /// `MirrorTooLarge`; `PermissionDenied` if a missing permission prevents updates; `Stopped` if the client has stopped.
     pub async fn wait_for(&self, revision: i64) -> Result<()> {
         self.until(|| self.revision().is_ok_and(|current| current >= revision), false).await
     }
 
-    /// The revision of the last change to the mirrored keys. The receiver is notified after each change can be read; changes in quick
-    /// succession may be merged.
+    /// Subscribes to the revision of the last change to the mirrored keys. The receiver is notified once a change is readable; changes in
+    /// quick succession may be coalesced.
     pub fn changes(&self) -> watch::Receiver<i64> {
         self.shared.changes.subscribe()
     }
 
-    /// Waits for a condition. A lasting error ends the wait, and with `fails_early` any error does.
+    /// Waits for a condition. A permanent error ends the wait; if `fails_early` is set, any error does.
     async fn until(&self, is_done: impl Fn() -> bool, fails_early: bool) -> Result<()> {
         if is_done() {
             return Ok(());
@@ -266,7 +267,7 @@ impl Mirror {
         let (shared, mut updated) = (&self.shared, self.shared.updated.subscribe());
         let done = async {
             while !is_done() {
-                // A listing that was overtaken by a compaction is repeated.
+                // A listing that failed because of a compaction is retried.
                 let error = shared.error().filter(|err| err.kind() != ErrorKind::Compacted);
                 if let Some(err) = error.filter(|err| fails_early || !err.is_transient()) {
                     return Err(err);
@@ -275,7 +276,7 @@ impl Mirror {
             }
             Ok(())
         };
-        // No event announces a revision that wrote only other keys.
+        // Request progress notifications, because a revision that changed only other keys produces no event.
         let refresh = async {
             let mut pause = PROGRESS_RETRY_MIN;
             loop {
@@ -291,10 +292,10 @@ impl Mirror {
         }
     }
 
-    /// Runs a short read, which also returns its revision, on the current source.
+    /// Runs a short read on the current source. `read_store` returns the value and the revision that it was read at.
     fn stamped<T>(&self, read_store: impl FnOnce(&Arc<Store>) -> Result<(T, i64)>) -> Result<MirrorRead<T>> {
         let shared = &*self.shared;
-        // Loaded first, because a later confirmation may cover a later revision.
+        // Load this before reading, because a later confirmation may refer to a later revision than the one that is read.
         let confirmed = shared.confirmed();
         let (value, revision) = match &*read(&shared.source) {
             Source::Copy(copy) => read_store(copy.replica.store())?,
@@ -332,7 +333,7 @@ impl Mirror {
         store.get(whole, revision)?.map(|kv| Ok(self.strip(decode(&kv)?))).transpose()
     }
 
-    /// The key with the namespace, if there is one.
+    /// Returns the key prefixed with the namespace, or `None` if there is no namespace.
     fn prefixed(&self, key: &[u8]) -> Option<Bytes> {
         self.namespace.as_ref().map(|namespace| namespace.prefixed(key))
     }
@@ -342,12 +343,12 @@ impl Mirror {
         KeyValue { key: namespace.strip(&kv.key), ..kv }
     }
 
-    /// Whether the mirror has all keys of a range, which includes the namespace.
+    /// Whether the mirror has all keys of a range. The bounds must include the namespace.
     pub(super) fn covers(&self, key: &[u8], range_end: &[u8]) -> bool {
         self.shared.covers(key, range_end)
     }
 
-    /// Answers a serializable Range whose keys include the namespace; `None` if the store has to be asked.
+    /// Serves a serializable Range whose keys include the namespace. Returns `None` if the request has to go to the store.
     pub(super) async fn answer(&self, request: &RangeRequest) -> Option<RangeResponse> {
         let MirrorRead { value: pin, revision, .. } = self.can_answer(request).then(|| self.pin(request.revision))?.ok()?;
         self.answer_at(pin, revision, request).await
@@ -357,7 +358,7 @@ impl Mirror {
         self.covers(&request.key, &request.range_end) && range::check(request).is_ok()
     }
 
-    /// `revision` is that of the response's header.
+    /// `revision` is the revision for the response header.
     async fn answer_at(&self, pin: Pin, revision: i64, request: &RangeRequest) -> Option<RangeResponse> {
         let response = if request.range_end.is_empty() {
             scan(&pin, request).ok()?
@@ -368,12 +369,12 @@ impl Mirror {
         Some(RangeResponse { header: self.shared.client.header(revision), ..response })
     }
 
-    /// The error that keeps the mirror from being updated, if it needs an operator.
+    /// The error that prevents updates of the mirror, if it requires operator action.
     pub(crate) fn failure(&self) -> Option<Error> {
         self.shared.error().filter(|err| is_lasting(err) && err.kind() != ErrorKind::Compacted)
     }
 
-    /// The state, for a health page.
+    /// The state of the mirror, for the health page.
     pub(crate) fn to_json(&self) -> serde_json::Value {
         let source = read(&self.shared.source).clone();
         let (kind, bytes) = match &source {
@@ -402,7 +403,7 @@ impl MirrorView<'_> {
     pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<KeyValue>> {
         let key = key.as_ref();
         match self.mirror.get_at(self.pin.store(), key, self.pin.at()) {
-            // Only a scan reads a pinned revision below the compaction mark.
+            // A pinned revision below the compaction mark can be read only by a scan.
             Err(err) if err.kind() == ErrorKind::Compacted => Ok(self.range(RangeRequest::key(key))?.pop()),
             found => found,
         }
@@ -440,7 +441,7 @@ fn scan(pin: &Pin, request: &RangeRequest) -> Result<RangeResponse> {
     Ok(RangeResponse { header: None, kvs, more: result.more, count: result.count })
 }
 
-/// Whether the store would answer the same request with this error again.
+/// Whether the error is permanent: the store would return it again for the same request.
 fn is_lasting(err: &Error) -> bool {
     !err.is_transient() && !matches!(err, Error::Stopped)
 }

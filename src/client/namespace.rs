@@ -1,4 +1,4 @@
-//! Namespaces: the keys with a prefix, as if they were the whole key space; as in etcd's namespace package.
+//! Namespaces, as in etcd's namespace package: the keys with a prefix appear as the whole key space.
 //!
 //! The prefix is added to the keys of requests and removed from those of responses; a range to the end of the key space stops at the end of
 //! the prefix. Leases are shared by all namespaces, but a lease lists only the attached keys that are inside the namespace.

@@ -287,10 +287,10 @@ impl Drop for QueueEntry {
     }
 }
 
-/// A key that was found to be the first in its queue.
+/// A key that was observed to be first in its queue.
 pub(crate) struct FirstKey {
     pub own: QueueKey,
-    /// The revision of the store when the queue was entered, and when the key was found to be the first.
+    /// The store revisions at which the queue was entered, and at which the key was observed to be first.
     pub entered_at: i64,
     pub first_at: i64,
 }

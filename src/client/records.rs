@@ -103,7 +103,7 @@ impl<T: Serialize + DeserializeOwned> Records<T> {
         self.source.delete(self.key(name)).await
     }
 
-    /// Writes a record unless it exists, and returns whether this call has created it. A lost response is settled, as by
+    /// Writes a record unless it exists, and returns whether this call created it. If a response is lost, the outcome is determined as in
     /// [`Client::transact`].
     pub async fn create(&self, name: &str, value: &T) -> Result<Committed<bool>> {
         let new = self.encode(name, value)?;
@@ -124,17 +124,17 @@ impl<T: Serialize + DeserializeOwned> Records<T> {
         self.decode_found(transaction.get(self.key(name)).await?)
     }
 
-    /// Writes a record with a transaction's commit.
+    /// Writes a record when the transaction commits.
     pub fn put_in(&self, transaction: &Transaction, name: &str, value: &T) -> Result<()> {
         self.encode(name, value).map(|value| transaction.put(self.key(name), value))
     }
 
-    /// Deletes a record with a transaction's commit.
+    /// Deletes a record when the transaction commits.
     pub fn delete_in(&self, transaction: &Transaction, name: &str) {
         transaction.delete(self.key(name));
     }
 
-    /// A condition that a record still is as it was read.
+    /// A condition that a record has not changed since it was read.
     pub fn unchanged(&self, record: &Record<T>) -> Compare {
         Compare::mod_revision_is(self.key(&record.name), record.mod_revision)
     }

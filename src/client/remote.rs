@@ -90,7 +90,7 @@ pub(super) struct RemoteBackend {
 struct SharedRemote {
     options: RemoteOptions,
     connections: Connections,
-    /// The header of the last response, with the highest revision of any.
+    /// The header of the last response, except that its revision is the highest seen in any response.
     header: Mutex<ResponseHeader>,
     last_known: Mutex<LastKnown>,
     /// Updates the endpoints from the member list, if that is enabled.
@@ -114,7 +114,7 @@ pub(crate) struct CallKind {
     is_unlimited: bool,
     /// A member without a leader rejects the call.
     pub(super) needs_leader: bool,
-    /// Every member but the leader rejects the call.
+    /// Only the leader accepts the call.
     is_for_leader: bool,
 }
 
@@ -187,7 +187,7 @@ impl RemoteBackend {
         *lock(&self.shared.header)
     }
 
-    /// The id of the only cluster that accepts this client's calls, if there is one.
+    /// The ID of the expected cluster, if one is set. Any other cluster rejects this client's calls.
     pub fn expected_cluster(&self) -> Option<u64> {
         self.shared.options.cluster
     }
@@ -241,7 +241,7 @@ impl RemoteBackend {
                             continue;
                         }
                         match err {
-                            // Such a node has already waited for the store.
+                            // A read-only node has already waited for the store, so do not retry.
                             Error::Unavailable(ref reason) if reason.starts_with(super::READ_ONLY) => return Err(err),
                             // The attempt timed out: the previous attempt's error is more informative.
                             Error::Timeout if kind.is_idempotent => last_error.take().unwrap_or(Error::Timeout),

@@ -1,4 +1,4 @@
-//! Builders for etcd's request messages. They copy their keys and values, so those may be borrowed.
+//! Builders for etcd's request messages. They copy keys and values, so the arguments may be borrowed.
 
 use bytes::Bytes;
 
@@ -25,18 +25,18 @@ pub(super) fn copied(bytes: impl AsRef<[u8]>) -> Bytes {
 macro_rules! key_ranges {
     ($($type:ident),*) => {$(
         impl $type {
-            /// For one key.
+            /// Selects one key.
             pub fn key(key: impl AsRef<[u8]>) -> Self {
                 $type { key: copied(key), ..Default::default() }
             }
 
-            /// For all keys with a prefix. An empty prefix means all keys.
+            /// Selects all keys with a prefix. An empty prefix means all keys.
             pub fn prefix(prefix: impl AsRef<[u8]>) -> Self {
                 let (key, range_end) = prefix_range(copied(prefix));
                 $type { key, range_end, ..Default::default() }
             }
 
-            /// For the keys from `start` up to, but not including, `end`.
+            /// Selects the keys from `start` up to, but not including, `end`.
             pub fn range(start: impl AsRef<[u8]>, end: impl AsRef<[u8]>) -> Self {
                 $type { key: copied(start), range_end: copied(end), ..Default::default() }
             }
@@ -78,7 +78,7 @@ impl DeleteRangeRequest {
 impl WatchCreateRequest {
     setters! { with_start_revision(start_revision: i64); with_prev_kv(prev_kv: bool); with_progress_notify(progress_notify: bool); }
 
-    /// Leaves out one kind of event.
+    /// Filters out one kind of event.
     #[must_use]
     pub fn with_filter(mut self, filter: FilterType) -> Self {
         self.filters.push(filter as i32);
@@ -87,7 +87,7 @@ impl WatchCreateRequest {
 }
 
 impl Permission {
-    /// Sets the access that is granted. The default is reading.
+    /// Sets the type of access that is granted. The default is read access.
     #[must_use]
     pub fn with_access(self, access: permission::Type) -> Self {
         Permission { perm_type: access as i32, ..self }
@@ -95,7 +95,7 @@ impl Permission {
 }
 
 impl TxnRequest {
-    /// A transaction without conditions and operations.
+    /// Creates a transaction with no conditions and no operations.
     pub fn new() -> Self {
         TxnRequest::default()
     }
@@ -107,14 +107,14 @@ impl TxnRequest {
         self
     }
 
-    /// Adds an operation for the case that all conditions hold.
+    /// Adds an operation to execute if all conditions hold.
     #[must_use]
     pub fn then(mut self, operation: impl Into<RequestOp>) -> Self {
         self.success.push(operation.into());
         self
     }
 
-    /// Adds an operation for the case that a condition does not hold.
+    /// Adds an operation to execute if any condition does not hold.
     #[must_use]
     pub fn otherwise(mut self, operation: impl Into<RequestOp>) -> Self {
         self.failure.push(operation.into());
@@ -145,7 +145,7 @@ impl Compare {
         Compare::equal(key.into(), CompareTarget::Mod, TargetUnion::ModRevision(revision))
     }
 
-    /// A condition that the key still is as it was read.
+    /// A condition that the key has not changed since it was read.
     pub fn unchanged(kv: &KeyValue) -> Compare {
         Compare::mod_revision_is(kv.key.clone(), kv.mod_revision)
     }
@@ -170,7 +170,7 @@ impl Compare {
         Compare::equal(copied(key), CompareTarget::Version, TargetUnion::Version(version))
     }
 
-    /// A condition that the key is attached to this lease; 0 means to none.
+    /// A condition that the key is attached to this lease; 0 means no lease.
     pub fn lease_is(key: impl AsRef<[u8]>, lease: i64) -> Compare {
         Compare::equal(copied(key), CompareTarget::Lease, TargetUnion::Lease(lease))
     }

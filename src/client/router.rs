@@ -1,6 +1,6 @@
-//! The backend of an embedded node's client: the member in this process while it is well, and the other servers otherwise.
+//! The backend of an embedded node's client. Calls go to the member in this process while it is healthy, and to other servers otherwise.
 //!
-//! The node replaces the [`Route`] when its member falls ill or recovers, and when its role changes.
+//! The node replaces the [`Route`] when its member becomes unhealthy or recovers, and when the node's role changes.
 //!
 //! # Invariants
 //! - A read in flight is repeated on the new route. A write in flight is not, because it may have been executed.
@@ -24,7 +24,7 @@ use crate::error::{ApplyError, Error, Result};
 use crate::proto::etcdserverpb::WatchCreateRequest;
 use crate::util::sync::{read, write};
 
-/// How often a quiet watch asks for its progress, so that it can move to another route without falling behind compaction.
+/// How often an idle watch requests a progress notification, so that it can move to another route without falling behind compaction.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Chooses the destination of a client's calls.
@@ -95,7 +95,7 @@ impl Router {
         read(&self.route).clone()
     }
 
-    /// Whether a call that a stopped member has refused can succeed elsewhere, or later.
+    /// Whether a call that a stopped member has rejected can succeed on another server, or after the member restarts.
     pub(super) fn can_fall_back(&self, route: &Route) -> bool {
         self.timers.check().is_ok() && (self.restarts_member || route.remote.has_endpoints())
     }
@@ -111,7 +111,7 @@ pub(super) struct RoutedWatch {
     source: WatchSource,
     /// The first revision, once the watch is created.
     start: Option<i64>,
-    /// The progress notifications still to be passed to the caller, and whether this watch's own request is unanswered.
+    /// The number of progress notifications still to be passed to the caller, and whether this watch's own periodic request is unanswered.
     progress_owed: usize,
     has_own_request: bool,
     progress_due: Instant,
@@ -158,7 +158,7 @@ impl RoutedWatch {
         self.seen.record_start(start, revision);
     }
 
-    /// Moves to the current route. If `avoids_member` is set and the route is the same, moves to the other servers.
+    /// Reopens the watch on the current route. If `avoids_member` is set and the route has not changed, uses the other servers.
     fn reopen(&mut self, avoids_member: bool) {
         self.poll_start();
         let route = self.router.route();
@@ -229,7 +229,7 @@ impl RoutedWatch {
         Ok(None)
     }
 
-    /// Advances past a message. Returns whether the caller gets it.
+    /// Advances the position past a message. Returns whether to deliver the message to the caller.
     fn record(&mut self, message: &WatchMessage) -> bool {
         self.seen.record(message);
         let next = &mut self.request.start_revision;
@@ -249,7 +249,7 @@ impl RoutedWatch {
     }
 
     pub fn request_progress(&mut self) {
-        // The answer to this watch's own request may predate the caller's writes, so the caller gets both.
+        // The response to this watch's own request may predate the caller's writes, so the caller gets that response and the next one.
         self.progress_owed = self.progress_owed.saturating_add(1 + usize::from(std::mem::take(&mut self.has_own_request)));
         self.source.request_progress();
     }

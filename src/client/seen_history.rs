@@ -1,18 +1,18 @@
 //! Detects that a store was restored from a backup while a watch was disconnected.
 //!
-//! A restored store assigns the lost revisions again, to other writes, and `etcdutl snapshot restore` keeps the cluster's id. A watch that
-//! resumed at its old position would miss changes, and never learn of the lost ones. So each new connection is checked against the history
-//! that the watch has seen:
+//! A restored store reuses the lost revisions for other writes, and `etcdutl snapshot restore` keeps the cluster ID. A watch that resumed
+//! at its old position would miss changes, and would never learn that some delivered changes were lost. So each new connection is checked
+//! against the history that the watch has seen:
 //!
 //! | check | detects |
 //! |---|---|
-//! | the cluster's id, and the revision of a linearizable read | another cluster; a store that has not reached the old revision again |
+//! | the cluster ID, and the revision of a linearizable read | another cluster; a store that has not reached the old revision again |
 //! | the last put and the last deletion are read at their revisions | delivered events that were lost |
 //! | the watch starts right after its last event, instead of at its position | new events at revisions that had none |
 //!
 //! # Caveat
 //! The last two checks need history. A restore goes unnoticed if, before the watch reconnects, the store passes the old revision and the
-//! differing revisions are compacted or lie more than [`REPLAY_REVISIONS_MAX`] back.
+//! differing revisions are compacted or are more than [`REPLAY_REVISIONS_MAX`] revisions old.
 
 use bytes::Bytes;
 
@@ -29,13 +29,14 @@ const REPLAY_REVISIONS_MAX: i64 = 10_000;
 /// The facts about a store's history that a watch has learned.
 #[derive(Clone, Debug, Default)]
 pub(super) struct SeenHistory {
-    /// The cluster's id; 0 if unknown.
+    /// The cluster ID; 0 if unknown.
     pub cluster: u64,
     /// A revision that the store has reached; 0 before the watch is created.
     pub revision: i64,
     /// The watch has had no event after this revision.
     pub quiet_after: i64,
-    /// The revision of the listing that the watch continues. A listing does not show deletions, so events up to here are no surprise.
+    /// The revision of the listing that the watch continues from. A listing does not show deletions, so unseen events up to this revision
+    /// are expected.
     pub listed: i64,
     last_put: Option<Write>,
     last_deletion: Option<Write>,
@@ -45,7 +46,7 @@ pub(super) struct SeenHistory {
 struct Write {
     key: Bytes,
     revision: i64,
-    /// Of the value; `None` for a deletion.
+    /// The checksum of the value; `None` for a deletion.
     checksum: Option<u32>,
 }
 
@@ -56,7 +57,7 @@ impl Write {
         Write { key: Bytes::copy_from_slice(&kv.key), revision: kv.mod_revision, checksum }
     }
 
-    /// Whether this write is the key's last one up to a revision; `None` if that revision was compacted.
+    /// Whether this is the last write to the key as of `revision`; `None` if that revision was compacted.
     async fn is_last_at(&self, remote: &RemoteBackend, revision: i64) -> Result<Option<bool>> {
         let found = match remote.range(RangeRequest { key: self.key.clone(), revision, ..RangeRequest::default() }).await {
             Err(err) if err.kind() == ErrorKind::Compacted => return Ok(None),
@@ -120,7 +121,7 @@ impl SeenHistory {
         let writes = || self.last_put.iter().chain(&self.last_deletion);
         for write in writes() {
             let mut matches = write.is_last_at(remote, write.revision).await?;
-            // Unless the watch can have missed a later write, the key was still unchanged at the last known revision.
+            // The key must still have been unchanged at the last known revision, unless the watch may have missed a later write.
             let is_newest = writes().all(|other| other.revision <= write.revision) && watch.filters.is_empty();
             if matches.is_none() && is_newest {
                 matches = write.is_last_at(remote, self.revision).await?;

@@ -7,13 +7,13 @@
 //! times use the monotonic clock.
 //!
 //! # Elections
-//! The next renewal is sent a third of the TTL after the last one, and repeated until it succeeds, at all members at once if necessary (see
+//! The next renewal is sent a third of the TTL after the last one, and retried until it succeeds, on all members at once if necessary (see
 //! [`renew`](super::remote)). So a session survives an election or any other failure if a member responds again at least 100 ms plus a
 //! round trip before the margin begins. With a TTL of 15 s, that is any failure of up to 6 s, and of up to 11 s if the failure begins right
 //! at a renewal. A longer TTL survives longer failures.
 //!
 //! # Foreign leases
-//! A member's Lock and Election services act for clients that renew their leases themselves. A [session of such a
+//! A member's Lock and Election services act for clients that renew their leases themselves. A [session for such a
 //! lease](Session::of_foreign_lease) renews nothing, is never lost, and sends each request once: the client sees every error, and decides
 //! what to do.
 //!
@@ -90,7 +90,7 @@ impl LeaseValidity {
 }
 
 impl Client {
-    /// Grants a lease of `ttl` seconds and renews it. Servers have a minimum TTL (2 s by default), which replaces a shorter one.
+    /// Grants a lease of `ttl` seconds and keeps renewing it. Servers raise a shorter TTL to their minimum (2 s by default).
     ///
     /// # Errors
     /// As [`put`](Self::put). If the outcome is unknown, a lease may have been granted; it then expires unused.

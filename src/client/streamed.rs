@@ -15,10 +15,10 @@ pub(super) trait Source: Send + 'static {
     fn next_item(&mut self) -> impl Future<Output = Result<Option<Self::Item>>> + Send;
 }
 
-/// A source, and the call that a poll has left pending.
+/// Adapts a source to `Stream`, by keeping its pending call between polls.
 pub(super) struct Streamed<S: Source> {
     source: Arc<tokio::sync::Mutex<S>>,
-    /// The lock only makes the future `Sync`.
+    /// The mutex exists only to make the future `Sync`.
     pending: Mutex<Option<BoxFuture<'static, Result<Option<S::Item>>>>>,
     waker: Option<Waker>,
     /// Set after `Stopped`, which a source would return forever.
@@ -30,7 +30,7 @@ impl<S: Source> Streamed<S> {
         Streamed { source: Arc::new(tokio::sync::Mutex::new(source)), pending: Mutex::new(None), waker: None, has_stopped: false }
     }
 
-    /// The source. Cancels the pending call, and wakes the task that has polled it.
+    /// Returns the source. Cancels any pending call, and wakes the task that polled it.
     pub fn source(&mut self) -> &mut S {
         if let Some(waker) = self.waker.take() {
             *lock(&self.pending) = None;

@@ -1,4 +1,4 @@
-//! Registrations and candidacies: keys of a session that are created again after the session, or the key, was lost.
+//! Registrations and candidacies: keys that are attached to a session, and are recreated after the session or the key is lost.
 //!
 //! ```text
 //!  ┌──> a session ──> put the key, or campaign ──> a Tenure ──> the session is lost, or the key taken away ──┐
@@ -6,8 +6,8 @@
 //! ```
 //!
 //! # Invariants
-//! - The lease of a lost session is left to expire. Revoking it would cut the margin in which the host stops its work.
-//! - Of two registrations of one key the later holds it, and the earlier waits until it is gone.
+//! - The lease of a lost session is left to expire. Revoking it would shorten the margin that the host has to stop its work.
+//! - If two registrations use the same key, the later one holds the key, and the earlier one waits until the key is released.
 
 use bytes::Bytes;
 use tokio::sync::{oneshot, watch};
@@ -32,7 +32,7 @@ pub struct Tenure {
 
 impl Tenure {
     /// Returns when the tenure has ended: the session is [lost](Session::lost), the key was deleted or overwritten without the session's
-    /// lease, or its owner was closed.
+    /// lease, or the registration or candidacy was closed.
     pub async fn lost(&self) {
         self.ended.cancelled().await;
     }
@@ -52,7 +52,7 @@ impl Tenure {
         self.revision
     }
 
-    /// A revision at which the tenure had begun. It includes all guarded writes of earlier tenures: pass it to
+    /// A revision at which the tenure had already begun. It includes all guarded writes of earlier tenures, so pass it to
     /// [`Mirror::wait_for`](super::Mirror::wait_for) before acting on a mirror.
     pub fn began_at(&self) -> i64 {
         self.began_at
@@ -64,8 +64,8 @@ impl Tenure {
     }
 }
 
-/// A key that exists while this value does and the store can be reached. Created by [`Client::register`]. Dropping it deletes the key in
-/// the background, on a best-effort basis.
+/// A key that is kept in the store as long as this handle exists and the store is reachable. Created by [`Client::register`]. Dropping the
+/// handle deletes the key in the background, on a best-effort basis.
 #[derive(Debug)]
 pub struct Registration(Keeper);
 
@@ -94,13 +94,13 @@ macro_rules! keeper_methods {
             /// Cancel-safe.
             ///
             /// # Errors
-            /// The error of the last attempt if it needs an operator, such as `PermissionDenied`; attempts continue. `Stopped` if the
-            /// client's member or node has stopped.
+            /// The error of the last attempt if it requires operator action, such as `PermissionDenied`; retries continue in the
+            /// background. `Stopped` if the client's member or node has stopped.
             pub async fn $wait(&self) -> Result<Tenure> {
                 self.0.tenure().await
             }
 
-            /// The tenure at this moment, if there is one.
+            /// Returns the current tenure, if there is one.
             pub fn current(&self) -> Option<Tenure> {
                 self.0.state.borrow().as_ref()?.clone().ok().filter(|tenure| !tenure.is_lost())
             }
@@ -133,7 +133,7 @@ enum Claim {
     Leadership { election: Bytes, value: Bytes },
 }
 
-/// The last tenure or lasting error; `None` while an attempt is in progress.
+/// The last tenure or permanent error; `None` while an attempt is in progress.
 type State = Option<Result<Tenure>>;
 
 /// The handle of the task that maintains a claim.
@@ -165,7 +165,7 @@ impl Keeper {
     async fn tenure(&self) -> Result<Tenure> {
         let is_final = |state: &State| state.as_ref().is_some_and(|outcome| !outcome.as_ref().is_ok_and(Tenure::is_lost));
         let outcome = self.state.clone().wait_for(is_final).await.ok().and_then(|state| state.clone());
-        // A caller that retries in a loop must not starve the task.
+        // A caller that retries in a loop must not starve the background task.
         tokio::task::yield_now().await;
         outcome.unwrap_or(Err(Error::Stopped))
     }
@@ -189,7 +189,7 @@ impl KeeperTask {
         loop {
             match self.attempt().await {
                 Ok(()) => tracing::warn!("the key of a registration or a leader was deleted or overwritten; creating it again"),
-                // The store may no longer know a lease that still seems valid here.
+                // The lease may be gone from the store even though it still seems valid here.
                 Err(Error::SessionLost) => self.session = None,
                 Err(err) if err.is_transient() => tracing::debug!(error = %err, "failed to register or campaign; retrying"),
                 Err(err) => {
@@ -214,7 +214,7 @@ impl KeeperTask {
         let (_leadership, revision, began_at, is_held) = match &self.claim {
             Claim::Key(put) => {
                 if let Some(held_with) = self.held_with {
-                    // Taking the key back from another session would start a fight over it.
+                    // Do not take the key back from another session, or the two would keep overwriting each other.
                     let is_taken = |kv: &KeyValue| ![0, held_with, session.lease()].contains(&kv.lease);
                     session.unless_lost(self.wait_while(&session, &put.key, is_taken)).await??;
                 }

@@ -1,11 +1,11 @@
 //! Optimistic transactions that are retried on conflict, and applied at most once.
 //!
-//! The caller's code reads at one revision, and its writes are buffered. The commit is one Txn, on condition that no key that was read has
-//! changed.
+//! The caller's code reads at one revision, and its writes are buffered. The commit is a single Txn that succeeds only if none of the keys
+//! that were read has changed.
 //!
 //! # Unknown outcomes
-//! If the response to a commit is lost, the keys themselves cannot settle the outcome: another client may have written the same values, and
-//! the request may still be on its way. Two more keys do:
+//! If the response to a commit is lost, the written keys cannot reveal the outcome: another client may have written the same values, and
+//! the request may still be in flight. Two additional keys settle the outcome:
 //!
 //! ```text
 //! commit    if the reads and FENCE are unchanged: the writes, and MARKER = a random id
@@ -13,8 +13,8 @@
 //!           watch MARKER up to that put     the commit was applied if, and only if, its id occurs
 //! ```
 //!
-//! The fence also fails other commits in flight, which are then retried. A user who may not write these keys commits without them, and gets
-//! unknown outcomes as errors. So does a commit that only deletes, while the store is full.
+//! The fence also fails other commits in flight, which are then retried. If the user may not write these two keys, the commit omits them,
+//! and an unknown outcome is returned as an error. The same applies to a commit that only deletes keys while the store is full.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -39,7 +39,7 @@ const FENCE: &str = "quorate-transaction/fence";
 /// How long to try to settle an unknown outcome. It covers several elections.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The limit of the random pause after a conflict. It starts at a millisecond, and doubles.
+/// The maximum random backoff after a conflict. The bound starts at one millisecond, and doubles up to this value.
 const CONFLICT_PAUSE_MAX: Duration = Duration::from_millis(100);
 
 /// The result of a transaction.
@@ -77,15 +77,15 @@ struct Changes {
 
 impl Client {
     /// Runs `body`, and commits its writes atomically, unless a key that it has read has changed meanwhile. In that case `body` runs again,
-    /// so it should have no other effects. Nothing is written if it returns an error.
+    /// so it should have no other side effects. Nothing is written if it returns an error.
     ///
-    /// The writes are applied exactly once, even if a response is lost. For that, each commit also writes a key under the prefix
-    /// `quorate-transaction/`. The server's `max-txn-ops` limits the keys that are read, and those that are written, to 127 by default.
+    /// The writes are applied exactly once, even if a response is lost. To ensure that, each commit also writes a key under the prefix
+    /// `quorate-transaction/`. The server's `max-txn-ops` limits a transaction to 127 keys read and 127 keys written by default.
     ///
     /// # Errors
-    /// The error of `body`; `ConditionFailed`; otherwise as [`txn`](Self::txn). The outcome is unknown only if the store stays out of reach
-    /// for 20 s after the commit, if history is compacted meanwhile, if the store is full, or if the user may not read and write
-    /// that prefix.
+    /// The error of `body`; `ConditionFailed`; otherwise as [`txn`](Self::txn). The outcome is unknown only if the store stays unreachable
+    /// for 20 s after the commit, if history is compacted meanwhile, if the store is full, or if the user may not read and write that
+    /// prefix.
     pub async fn transact<T, F>(&self, mut body: impl FnMut(Transaction) -> F) -> Result<Committed<T>>
     where
         F: Future<Output = Result<T>>,
@@ -184,7 +184,7 @@ impl Client {
         }));
         if !changes.conditions.is_empty() {
             txn.compare.extend(changes.conditions.iter().cloned());
-            // This tells a false condition from a conflict.
+            // The nested transaction distinguishes a false condition from a conflict.
             txn = txn.otherwise(TxnRequest { compare: changes.conditions.clone(), ..TxnRequest::new() });
         }
         let response = self.txn(txn).await?;
@@ -226,7 +226,7 @@ impl Client {
         found.map_err(|err| Error::OutcomeUnknown(format!("{}; {err}", ApplyError::NoSpace)))?.ok_or(ApplyError::NoSpace.into())
     }
 
-    /// The revision at which the marker was set to this id, after `read_at` and up to its write at `last_written`.
+    /// Returns the revision at which the marker was set to this id, searching after `read_at` and up to the write at `last_written`.
     async fn find_marker(&self, id: &str, read_at: i64, last_written: i64) -> Result<Option<i64>> {
         let mut markers = self.watch(WatchCreateRequest::key(MARKER).with_start_revision(read_at + 1))?;
         loop {
@@ -243,8 +243,8 @@ impl Client {
 }
 
 impl Transaction {
-    /// Reads a key. All reads of an attempt see the same revision, and its own writes. A key that the attempt has written has no revisions
-    /// and no version yet.
+    /// Reads a key. All reads of an attempt see the same revision, plus the attempt's own writes. A key that the attempt has written has no
+    /// revisions and no version yet.
     ///
     /// # Errors
     /// As [`Client::get`].
@@ -267,7 +267,7 @@ impl Transaction {
         Ok(found)
     }
 
-    /// Puts a key with the commit.
+    /// Puts a key when the transaction commits.
     pub fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) {
         self.put_with_lease(key, value, 0);
     }
@@ -277,7 +277,7 @@ impl Transaction {
         self.write(copied(key), Some((copied(value), lease)));
     }
 
-    /// Deletes a key with the commit.
+    /// Deletes a key when the transaction commits.
     pub fn delete(&self, key: impl AsRef<[u8]>) {
         self.write(copied(key), None);
     }

@@ -60,7 +60,7 @@ pub enum WatchMessage {
 }
 
 impl WatchMessage {
-    /// The revision of the last event, or else the message's own.
+    /// The revision of the last event or, for other messages, their `revision` field.
     pub fn revision(&self) -> i64 {
         match self {
             WatchMessage::Events(events) => events.last().map_or(0, |event| event.kv.mod_revision),
@@ -69,7 +69,7 @@ impl WatchMessage {
     }
 }
 
-/// The events or the progress in an answer from a store in this process.
+/// Converts a watch response from an in-process store into events or a progress notification.
 pub(super) fn message_of(answer: &WatchAnswer, store: &Store) -> Result<WatchMessage> {
     if answer.batches.is_empty() {
         return Ok(WatchMessage::Progress { revision: answer.revision });

@@ -270,9 +270,10 @@ pub struct RestoreOptions {
     pub wal_dir: Option<PathBuf>,
     /// When importing from etcd, the value of etcd's `--wal-dir` flag, if it was set.
     pub etcd_wal_dir: Option<PathBuf>,
-    /// That etcd's `--max-learners`, which decides the outcome of membership changes in its WAL. Default: 1.
+    /// When importing from etcd, the value of etcd's `--max-learners` flag, which decides the outcome of membership changes in its WAL.
+    /// Default: 1.
     pub etcd_max_learners: usize,
-    /// When restoring a node: whether the nodes of the lost cluster may set their data aside and join the restored one. Default: false.
+    /// When restoring a node, whether the nodes of the lost cluster may set their data aside and join the restored cluster. Default: false.
     pub rejoin: bool,
 }
 

@@ -11,13 +11,13 @@ use crate::error::{Error, Result};
 pub struct ProxyConfig {
     /// The client URLs of the cluster.
     pub endpoints: Vec<Url>,
-    /// A domain whose SRV records name the endpoints, if it has any.
+    /// A domain whose SRV records list the endpoints. They are used if the domain has any such records.
     pub discovery_srv: String,
     /// A suffix for the service names of those records.
     pub discovery_srv_name: String,
-    /// Whether records of plain-text endpoints, and of hosts outside the domain, are accepted.
+    /// Whether to accept SRV records for plain-text endpoints, and for hosts outside the domain.
     pub insecure_discovery: bool,
-    /// How often further endpoints are taken from the member list; zero for never.
+    /// How often to discover further endpoints from the member list; zero disables this.
     pub auto_sync_interval: Duration,
     /// The files for `https` endpoints. The certificate must have no common name.
     pub tls: TlsFiles,
@@ -26,19 +26,19 @@ pub struct ProxyConfig {
     /// The proxy's own listeners. Only the settings for client and metrics listeners apply: their URLs, TLS, limits and keepalive, and the
     /// data directory for generated certificates.
     pub server: Config,
-    /// The address that the member list shows in place of the members. If empty, it shows the members.
+    /// The address that the member list reports instead of the real members. If empty, the real members are reported.
     pub advertise_client_url: String,
     /// A prefix under which proxies register their addresses. The member list then shows all of them.
     pub resolver_prefix: String,
-    /// The TTL of that registration, in seconds.
+    /// The TTL of the registration under `resolver_prefix`, in seconds.
     pub resolver_ttl: i64,
     /// A prefix for the keys of the KV, Watch and Lease services.
     pub namespace: String,
-    /// Whether serializable reads that are forwarded never go back in time. They are then linearizable.
+    /// Whether to guarantee that forwarded serializable reads never go back in time, by making them linearizable.
     pub serializable_ordering: bool,
     /// The prefixes to keep in a mirror, within the namespace. An empty prefix means all keys.
     pub mirror: Vec<String>,
-    /// The limit of the mirror, in bytes.
+    /// The size limit of the mirror, in bytes.
     pub mirror_max_bytes: usize,
 }
 

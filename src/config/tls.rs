@@ -148,7 +148,8 @@ impl TransportSecurity {
         self.client_cert_auth || self.trusted_ca_file.is_some()
     }
 
-    /// Whether a client's certificate names its user. With a generated certificate and no CA file, clients are not asked for one.
+    /// Whether clients are authenticated as the user named in their certificate. With a generated certificate and no CA file, clients are
+    /// not asked for a certificate.
     pub(crate) fn logs_in_by_certificate(&self) -> bool {
         self.client_cert_auth && (!self.is_generated() || self.trusted_ca_file.is_some())
     }
@@ -213,7 +214,7 @@ impl Config {
         listed || own || files.auto_tls || files.cert_file.is_some() || files.trusted_ca_file.is_some()
     }
 
-    /// Whether `cipher_suites` leaves a suite for the newest allowed version of TLS.
+    /// Whether `cipher_suites` allows at least one supported suite for the newest allowed TLS version.
     pub(crate) fn has_usable_cipher_suite(&self) -> bool {
         let is_for_tls12 = |name: &String| cipher_suite(name).is_some_and(|name| name.starts_with("TLS_ECDHE_"));
         self.cipher_suites.is_empty() || self.tls_max_version != Some(TlsVersion::V1_2) || self.cipher_suites.iter().any(is_for_tls12)

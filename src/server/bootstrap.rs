@@ -106,7 +106,8 @@ impl IdScheme {
     }
 }
 
-/// The initial members of a new cluster, by id: id, name and peer URLs. The ids are derived from the peer URLs and the token.
+/// Returns the id, name and peer URLs of each initial member of a new cluster, sorted by id. The ids are derived from the peer URLs and the
+/// token.
 pub(crate) fn initial_members(config: &Config, peer_urls: &[Url], ids: IdScheme) -> Result<Vec<(u64, String, Vec<Url>)>> {
     let mut members = config.initial_members()?;
     if members.is_empty() {
@@ -199,12 +200,12 @@ pub(super) async fn join_promoted(
         let mut answers = members_at_each(peer_urls.iter().cloned(), connector);
         while let Some((url, answer)) = answers.next().await {
             match answer {
-                Ok(there) if there.cluster_id != *cluster => failures.push(format!("{url}: it belongs to cluster {:x}", there.cluster_id)),
+                Ok(reply) if reply.cluster_id != *cluster => failures.push(format!("{url}: it belongs to cluster {:x}", reply.cluster_id)),
                 // This peer's member list may predate the promotion.
-                Ok(there) if !there.newest => failures.push(format!("{url}: {NO_LEADER}")),
-                Ok(there) => match there.members.iter().find(|other| other.id == *member) {
+                Ok(reply) if !reply.newest => failures.push(format!("{url}: {NO_LEADER}")),
+                Ok(reply) => match reply.members.iter().find(|other| other.id == *member) {
                     None => return Err(Error::Removed),
-                    Some(other) => return joined(config, &there, other),
+                    Some(other) => return joined(config, &reply, other),
                 },
                 Err(status) => failures.push(status.message().to_owned()),
             }
@@ -221,7 +222,7 @@ pub(super) async fn join_promoted(
     }
 }
 
-/// Asks each of the members once. Sets `no_leader` if one of them is up and knows of no leader.
+/// Queries each member once. Sets `no_leader` if a member is up but knows of no leader.
 async fn try_to_join(config: &Config, connector: &ChannelConnector, no_leader: &mut bool) -> Result<Identity> {
     let members = config.initial_members()?;
     let (mut failures, mut mismatch) = (Vec::new(), None);
@@ -229,12 +230,12 @@ async fn try_to_join(config: &Config, connector: &ChannelConnector, no_leader: &
     while let Some((url, answer)) = answers.next().await {
         match answer {
             // This peer's member list may predate this member's addition or last start.
-            Ok(there) if !there.newest => {
+            Ok(reply) if !reply.newest => {
                 *no_leader = true;
                 failures.push(format!("{url}: {NO_LEADER}"));
             }
             // A lagging member may not list this member yet.
-            Ok(there) => match find_member(config, &members, &there) {
+            Ok(reply) => match find_member(config, &members, &reply) {
                 Ok(identity) => return Ok(identity),
                 Err(err) => mismatch = Some(err),
             },
@@ -250,28 +251,28 @@ async fn try_to_join(config: &Config, connector: &ChannelConnector, no_leader: &
 }
 
 /// Finds the joining member in the cluster's member list. `initial-cluster` must list the same number of members, with the same URLs.
-fn find_member(config: &Config, configured: &[(String, Vec<Url>)], there: &MembersResponse) -> Result<Identity> {
+fn find_member(config: &Config, configured: &[(String, Vec<Url>)], reply: &MembersResponse) -> Result<Identity> {
     let list = |members: &mut dyn Iterator<Item = String>| members.collect::<Vec<_>>().join(", ");
     let wrong = |what: String| {
-        let known = list(&mut there.members.iter().map(|member| format!("{:x} {}={}", member.id, member.name, member.peer_urls.join(","))));
+        let known = list(&mut reply.members.iter().map(|member| format!("{:x} {}={}", member.id, member.name, member.peer_urls.join(","))));
         Err(Error::Config(format!(
             "error validating peerURLs of initial-cluster {:?}: {what}; the cluster has {known}",
             config.initial_cluster
         )))
     };
-    if configured.len() != there.members.len() {
-        return wrong(format!("member count is unequal: {} here, {} there", configured.len(), there.members.len()));
+    if configured.len() != reply.members.len() {
+        return wrong(format!("member count is unequal: {} here, {} there", configured.len(), reply.members.len()));
     }
     // A host name may resolve to any address. So match members with identical URLs first, and then those with the same name.
-    let likeness = |member: &ListedMember, (name, configured): &(String, Vec<Url>)| {
+    let similarity = |member: &ListedMember, (name, configured): &(String, Vec<Url>)| {
         let urls: Vec<Url> = member.peer_urls.iter().filter_map(|url| url.parse().ok()).collect();
         Url::may_be_same_set(configured, &urls).then(|| (urls.iter().all(|url| configured.contains(url)), *name == member.name))
     };
-    let mut members: Vec<&ListedMember> = there.members.iter().collect();
-    members.sort_by_cached_key(|member| std::cmp::Reverse(configured.iter().filter_map(|entry| likeness(member, entry)).max()));
+    let mut members: Vec<&ListedMember> = reply.members.iter().collect();
+    members.sort_by_cached_key(|member| std::cmp::Reverse(configured.iter().filter_map(|entry| similarity(member, entry)).max()));
     let (mut ours, mut unused) = (None, Vec::from_iter(configured));
     for member in members {
-        let best = unused.iter().enumerate().filter_map(|(at, entry)| Some((likeness(member, entry)?, at))).max();
+        let best = unused.iter().enumerate().filter_map(|(at, entry)| Some((similarity(member, entry)?, at))).max();
         match best.map(|(_, at)| unused.swap_remove(at)) {
             Some((name, _)) if *name == config.name => ours = Some(member),
             Some(_) => {}
@@ -281,17 +282,17 @@ fn find_member(config: &Config, configured: &[(String, Vec<Url>)], there: &Membe
         }
     }
     match ours {
-        Some(member) => joined(config, there, member),
+        Some(member) => joined(config, reply, member),
         None => wrong(format!("no member has the URLs of {:?}", config.name)),
     }
 }
 
 /// The identity of a process that joins as `member`.
-fn joined(config: &Config, there: &MembersResponse, member: &ListedMember) -> Result<Identity> {
+fn joined(config: &Config, reply: &MembersResponse, member: &ListedMember) -> Result<Identity> {
     if member.published || member.votes {
         return Err(bootstrapped(member.id));
     }
-    Ok(Identity { cluster_id: there.cluster_id, member_id: member.id, name: config.name.clone(), joined: true, incarnation: 0 })
+    Ok(Identity { cluster_id: reply.cluster_id, member_id: member.id, name: config.name.clone(), joined: true, incarnation: 0 })
 }
 
 /// The error for a member that has run before and lost its data. It must not run again, because it has forgotten its votes and
@@ -312,16 +313,16 @@ pub(super) async fn initial_identity(config: &Config, ids: IdScheme, connector: 
     let other = bootstrap_identity(config, &peer_urls, IdScheme::Sha256)?;
     let answers: Vec<_> = members_at_each(initial_peer_urls(config, &own.name), connector).collect().await;
     let (mut identity, mut has_leader) = (&own, false);
-    for there in answers.into_iter().filter_map(|(_, answer)| answer.ok()) {
-        let Some(ours) = [&own, &other].into_iter().find(|ours| ours.cluster_id == there.cluster_id) else { continue };
-        let found = there.members.iter().find(|member| member.id == ours.member_id);
+    for reply in answers.into_iter().filter_map(|(_, answer)| answer.ok()) {
+        let Some(ours) = [&own, &other].into_iter().find(|ours| ours.cluster_id == reply.cluster_id) else { continue };
+        let found = reply.members.iter().find(|member| member.id == ours.member_id);
         match found {
             Some(member) if member.published => return Err(bootstrapped(ours.member_id)),
             // An initial member is listed from the beginning, unless it was removed.
-            None if !there.members.is_empty() => return Err(bootstrapped(ours.member_id)),
-            // Prefer the response of a member that has a leader over that of a member started by the first release that has never had a
-            // quorum.
-            _ if !has_leader => (identity, has_leader) = (ours, there.newest),
+            None if !reply.members.is_empty() => return Err(bootstrapped(ours.member_id)),
+            // Prefer the response of a member that has a leader. A member without one may have been started by the first release and never
+            // have had a quorum.
+            _ if !has_leader => (identity, has_leader) = (ours, reply.newest),
             _ => {}
         }
     }
@@ -371,8 +372,8 @@ mod tests {
                 peer_urls: vec![format!("http://{host}:2380")],
                 ..ListedMember::default()
             });
-            let there = MembersResponse { members: members.collect(), ..MembersResponse::default() };
-            assert_eq!(find_member(&config("b", ""), &configured, &there).unwrap().member_id, 1, "{hosts:?}");
+            let reply = MembersResponse { members: members.collect(), ..MembersResponse::default() };
+            assert_eq!(find_member(&config("b", ""), &configured, &reply).unwrap().member_id, 1, "{hosts:?}");
         }
     }
 }

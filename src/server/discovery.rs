@@ -20,7 +20,7 @@ use crate::error::{Error, ErrorKind, Result};
 
 const REGISTRY: &str = "/_etcd/registry";
 
-/// The pause before the service is asked again.
+/// The delay before the service is queried again.
 const RETRY: Duration = Duration::from_millis(500);
 
 /// How often to log that members are still missing.

@@ -4,7 +4,7 @@
 //!
 //! ```text
 //! 41 put a=1   42 put b=2        43 membership {c}
-//! committed    not known to be   so all of it is committed, by the only voter
+//! committed    commit unknown    the only voter commits the whole log
 //! ```
 //!
 //! # Invariants
@@ -48,7 +48,7 @@ pub(super) async fn leave_others(dir: &mut DataDir, wal: &Wal, membership: &Memb
     let mut answers = members_at_each(urls, connector);
     let mut up = Vec::new();
     while let Some((url, answer)) = answers.next().await {
-        up.extend(answer.ok().filter(|there| there.cluster_id == identity.cluster_id).map(|_| url));
+        up.extend(answer.ok().filter(|reply| reply.cluster_id == identity.cluster_id).map(|_| url));
     }
     if (up.len() + usize::from(voters.contains(&identity.member_id))) * 2 > voters.len() {
         let what = format!(

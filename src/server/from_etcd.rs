@@ -1,8 +1,9 @@
 //! Takes over from etcd: converts its data directory at the first start, and detects peers that still run etcd.
 //!
-//! quorate and etcd cannot replicate to each other, so a cluster moves as a whole. A member leaves etcd's directory as it is, and serves no
-//! client, until a majority of the voters runs quorate and no member answers as etcd. Up to then etcd can be started on the directory
-//! again. While it waits and converts, the member answers `Members` on its peer port, so that the others count it.
+//! quorate and etcd cannot replicate to each other, so all members of a cluster must migrate together. A member leaves etcd's directory
+//! untouched, and serves no clients, until a majority of the voters runs quorate and no member responds as etcd. Until then, etcd can still
+//! be restarted on the directory. While waiting and converting, the member answers `Members` on its peer port, so that the other members
+//! can count it.
 //!
 //! Safety does not depend on this wait: a directory takes part either in etcd's elections or in quorate's, never in both.
 
@@ -30,7 +31,7 @@ use crate::peer::unary::known_members_at;
 use crate::proto::peer::{MembersRequest, MembersResponse};
 use crate::tls::Tls;
 
-/// The pause between two rounds of probes, and the timeout of a probe for etcd.
+/// The delay between rounds of probes, and the timeout for probing whether a peer runs etcd.
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -40,7 +41,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum size of a request to a waiting member.
 const REQUEST_BYTES_MAX: usize = 4 << 10;
 
-/// The program at a member's peer URLs.
+/// Which program responds at a member's peer URLs.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Peer {
     Unreachable,
@@ -48,7 +49,7 @@ enum Peer {
     Etcd,
 }
 
-/// Converts the etcd data directory of `config`, once the other members are ready for it.
+/// Converts the etcd data directory of `config`, once the other members are ready to migrate.
 ///
 /// # Errors
 /// `Locked` while etcd uses the directory; `Stopped` if startup was cancelled; the errors of the conversion.
@@ -132,12 +133,12 @@ async fn wait_for_peers(
 }
 
 async fn probe(url: &str, cluster_id: u64, connector: &ChannelConnector) -> Peer {
-    // Ask for etcd first, because etcd logs a warning for each gRPC connection to its peer port.
+    // Probe for etcd first, because etcd logs a warning for each gRPC connection to its peer port.
     if runs_etcd(url, connector).await {
         return Peer::Etcd;
     }
     match known_members_at(url, connector).await {
-        Ok(there) if there.cluster_id == cluster_id => Peer::Quorate,
+        Ok(reply) if reply.cluster_id == cluster_id => Peer::Quorate,
         _ => Peer::Unreachable,
     }
 }
@@ -145,7 +146,7 @@ async fn probe(url: &str, cluster_id: u64, connector: &ChannelConnector) -> Peer
 /// Checks that a member without data is not about to join, or to form a cluster with, members that run etcd.
 ///
 /// # Errors
-/// `Config`, with the way back.
+/// `Config` if a peer runs etcd. The message explains how to recover.
 pub(super) async fn refuse_etcd_peers(urls: Vec<String>, connector: &ChannelConnector) -> Result<()> {
     let found = join_all(urls.iter().map(|url| runs_etcd(url, connector))).await;
     let Some((url, _)) = urls.iter().zip(found).find(|(_, is_etcd)| *is_etcd) else { return Ok(()) };
@@ -155,7 +156,7 @@ pub(super) async fn refuse_etcd_peers(urls: Vec<String>, connector: &ChannelConn
     )))
 }
 
-/// Whether the server at a peer URL is etcd, which names its cluster in a header of `/members`.
+/// Whether the server at a peer URL is etcd. etcd is recognized by the cluster ID header in its response to `/members`.
 async fn runs_etcd(url: &str, connector: &ChannelConnector) -> bool {
     let ask = async {
         let socket = connector.connect_http1(&url.parse::<Url>().ok()?, GaiResolver::new()).await.ok()?;

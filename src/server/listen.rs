@@ -1,4 +1,4 @@
-//! A member's listeners, for clients and peers, and what they serve.
+//! A member's client and peer listeners, and the services behind them.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -181,7 +181,7 @@ pub(crate) async fn bind_all(urls: &[Url], tls: &Option<Acceptor>, shared: bool,
         }
         let listener = match (url.socket_path(), url.listen_ip(), url.port()) {
             (Some(path), _, _) => Listener::unix(path).await?,
-            // An IPv6 URL with the same port needs that port for itself.
+            // Bind both address families, unless an IPv6 URL needs the same port for itself.
             (None, Some(ip), Some(port)) if ip.is_unspecified() && !(ip.is_ipv4() && has_ipv6(urls, port)) => {
                 Listener::on_all_addresses(SocketAddr::new(ip, port), shared).await?
             }

@@ -53,7 +53,7 @@ async fn lock(client: Client, calls: QueueCalls, request: LockRequest) -> Result
     Ok(LockResponse { header: client.header(locked.first_at), key: locked.own.key })
 }
 
-/// Deletes the given key, whatever it is. As in etcd, it is not an error if the key is already gone.
+/// Deletes the given key, even if it is not a lock key. As in etcd, it is not an error if the key is already gone.
 async fn unlock(client: Client, request: UnlockRequest) -> Result<UnlockResponse> {
     let delete = DeleteRangeRequest { key: request.key, ..DeleteRangeRequest::default() };
     let deleted = client.delete_with(delete).await.map_err(|err| without_code(err, SESSION_EXPIRED))?;

@@ -18,7 +18,7 @@ use crate::storage::mem::Mem;
 use crate::storage::wal::MemoryDisk;
 use crate::tls::Tls;
 
-/// The counterpart of a data directory. It outlives the server, and one server uses it at a time.
+/// The in-memory equivalent of a data directory. It outlives the server, and is used by one server at a time.
 #[derive(Default)]
 pub(crate) struct MemoryData {
     log: Arc<MemoryDisk>,
@@ -51,7 +51,7 @@ impl std::fmt::Debug for MemoryMember {
 impl MemoryMember {
     pub(super) async fn open(&self, config: &Config) -> Result<OpenMember> {
         let (tls, tokens) = (Tls::open(config)?, Arc::new(TokenProvider::open(config)?));
-        // All members lose their data together, so one incarnation serves for all runs.
+        // All members lose their data together, so the same incarnation can be used for all runs.
         let identity = Identity { incarnation: 1, ..bootstrap_identity(config, &config.listen_peer_urls, IdScheme::Sha1)? };
         let started = std::time::Instant::now();
         let clock: Clock = Arc::new(move || started.elapsed());

@@ -4,10 +4,10 @@
 //! its `initial-cluster` may be outdated. The following starts could never work, or would serve data that is not the cluster's:
 //!
 //! ```text
-//! --name b, at b's peer URL, on a's directory                                    another member's
-//! most voters of the directory answer as members of another cluster              another cluster's: it gets no quorum
-//! initial-cluster answers as another cluster, which has a member at our URL,     another cluster's: the other cluster expects us
-//!     and the directory has us at another URL
+//! --name b, at b's peer URL, on a's directory                               another member's directory
+//! most voters in the directory respond as members of another cluster        another cluster's directory: it can get no quorum
+//! the peers in initial-cluster belong to another cluster that has a member  another cluster's directory: those peers expect us
+//!     at our URL, and the directory lists us at a different URL
 //! ```
 //!
 //! A member that was bootstrapped alone, is still alone, and now has other members in `initial-cluster` only gets a warning: its data may
@@ -15,7 +15,7 @@
 //!
 //! # Invariants
 //! - A directory is never treated as foreign if a member of its own cluster responds, or merely because of `force-new-cluster`.
-//! - Members that are down prove nothing. If they later come up as another cluster, both sides refuse each other's calls, and log that.
+//! - Members that are down prove nothing. If they later come up as another cluster, both sides reject and log each other's calls.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -31,7 +31,7 @@ use crate::peer::unary::known_members_at;
 use crate::raft::Membership;
 use crate::storage::dir::Identity;
 
-/// How long a start waits for members that neither answer nor refuse the connection.
+/// How long startup waits for members that neither respond nor refuse the connection.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Checks that the data directory belongs to the configured member and cluster. `membership` is the latest membership in the directory.
@@ -73,19 +73,19 @@ pub(super) async fn check(config: &Config, identity: &Identity, membership: &Mem
     while let Some(answer) = answers.next().await {
         match answer {
             // The common case: no need to wait for further responses.
-            Some((there, _)) if there.cluster_id == *cluster_id => return Ok(()),
+            Some((reply, _)) if reply.cluster_id == *cluster_id => return Ok(()),
             answer => foreign.extend(answer),
         }
     }
     let voters: Vec<_> = membership.voter_ids().filter_map(|id| membership.get_node(&id)).collect();
     let taken = voters.iter().filter(|voter| foreign.iter().any(|(_, url)| voter.peer_urls.contains(url))).count();
-    let awaiting = foreign.iter().find(|(there, _)| has_moved && there.members.iter().any(|member| is_here(&member.peer_urls)));
-    if let Some((there, url)) = awaiting.or(foreign.first().filter(|_| taken * 2 > voters.len())) {
+    let awaiting = foreign.iter().find(|(reply, _)| has_moved && reply.members.iter().any(|member| is_here(&member.peer_urls)));
+    if let Some((reply, url)) = awaiting.or(foreign.first().filter(|_| taken * 2 > voters.len())) {
         // Start scripts search the log for etcd's error text.
         tracing::warn!(error = "cluster ID mismatch", peer = url, "a peer belongs to another cluster");
         return refused(format!(
             "its peer at {url} belongs to cluster {:x}: correct --data-dir, or move the directory away and join that cluster (etcdctl member add)",
-            there.cluster_id
+            reply.cluster_id
         ));
     }
     if foreign.len() < asked {
@@ -93,7 +93,7 @@ pub(super) async fn check(config: &Config, identity: &Identity, membership: &Mem
     }
     if stays_alone {
         let derived = || IdScheme::Sha1.cluster_id(listed.iter().map(|(id, ..)| *id).collect());
-        let theirs = foreign.first().map_or_else(derived, |(there, _)| there.cluster_id);
+        let theirs = foreign.first().map_or_else(derived, |(reply, _)| reply.cluster_id);
         tracing::warn!(
             cluster = %format_args!("{cluster_id:x}"),
             initial_cluster = %format_args!("{theirs:x}"),

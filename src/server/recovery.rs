@@ -52,7 +52,7 @@ use crate::storage::dir::{DataDir, Identity};
 use crate::storage::history::HistoryOptions;
 use crate::storage::wal::LogState;
 
-/// The delay before the members are asked again, when none of them could provide a state.
+/// The delay before the members are queried again, after none of them could provide a state.
 const RETRY: Duration = Duration::from_millis(500);
 
 /// How often to log that the member is still waiting.
@@ -179,10 +179,10 @@ async fn members(peers: &[String], identity: &Identity, opener: &StateOpener<'_>
     let mut answers = members_at_each(peers.iter().cloned(), &opener.connector);
     while let Some((url, answer)) = answers.next().await {
         match answer {
-            Ok(there) if there.cluster_id != identity.cluster_id => {
-                failures.push(format!("{url}: it belongs to cluster {:x}, not to {:x}", there.cluster_id, identity.cluster_id));
+            Ok(reply) if reply.cluster_id != identity.cluster_id => {
+                failures.push(format!("{url}: it belongs to cluster {:x}, not to {:x}", reply.cluster_id, identity.cluster_id));
             }
-            Ok(there) => members.extend(there.members.into_iter().filter(|member| member.id != identity.member_id).map(|member| {
+            Ok(reply) => members.extend(reply.members.into_iter().filter(|member| member.id != identity.member_id).map(|member| {
                 let of = Member { name: member.name, peer_urls: member.peer_urls, ..Member::default() };
                 (member.id, of)
             })),

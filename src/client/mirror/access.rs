@@ -1,13 +1,14 @@
 //! Decides how much of its mirror a proxy may show to callers.
 //!
-//! The mirror was fetched with the proxy's own credentials, and only the store knows a caller's permissions. So it is shown only while the
-//! store has no authentication, which a read without credentials finds out. Otherwise every call is forwarded. The servers of embedded
-//! nodes cannot enable authentication, so their mirrors need no such checks.
+//! The mirror is fetched with the proxy's own credentials, and only the store knows a caller's permissions. So the proxy serves the mirror
+//! only while the store has authentication disabled, which it checks with an anonymous read. Otherwise every call is forwarded. The servers
+//! of embedded nodes cannot enable authentication, so their mirrors need no such checks.
 //!
 //! # Invariants
-//! - A change is shown only after the store has allowed such a read at that revision or later. Until then callers see an earlier revision.
-//! - While the store does not answer, its last answer applies, also after a restart.
-//! - Checks of one copy never overlap, and no call makes one itself: a caller that stalls must not hold up the others.
+//! - A change is shown only after the store has allowed an anonymous read at that revision or later. Until then callers see an earlier
+//!   revision.
+//! - While the store does not respond, the result of the last check applies, even after a restart.
+//! - Checks of one copy never overlap, and a call never runs a check itself: a caller that stalls must not block the others.
 
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -22,17 +23,17 @@ use crate::error::Result;
 use crate::proto::etcdserverpb::{RangeRequest, RangeResponse};
 use crate::util::sync::{lock, read};
 
-/// How long an answer applies to calls, if the mirror does not change.
+/// How long the result of a check remains valid for calls, if the mirror does not change.
 const VALIDITY: Duration = Duration::from_secs(1);
 
-/// The pause between two checks in the background, and their interval if the mirror does not change.
+/// The minimum delay between background checks, and the interval between them while the mirror does not change.
 const CHECK_PAUSE: Duration = Duration::from_millis(250);
 const IDLE_INTERVAL: Duration = Duration::from_secs(30);
 
-/// How long after its start a check is waited for.
+/// How long calls wait for a check, measured from the start of the check.
 const CALL_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The key that is read. It need not exist.
+/// The key that a check reads. It need not exist.
 const CHECKED_KEY: &str = "quorate-access";
 
 pub(super) struct PublicAccess {
@@ -44,11 +45,11 @@ pub(super) struct PublicAccess {
 #[derive(Clone, Copy, Default)]
 struct LastCheck {
     ended: Option<Instant>,
-    /// The last change before the check began.
+    /// The revision of the last change before the check began.
     changed: i64,
-    /// The revision up to which anyone may read; 0 if the store has refused, or has never answered.
+    /// The revision up to which any caller may read; 0 if the store has denied the read, or has never responded.
     public: i64,
-    /// The start of the next check, if that is in flight.
+    /// The start time of the next check, if it is in flight.
     next_began: Option<Instant>,
 }
 
@@ -64,7 +65,7 @@ impl PublicAccess {
         is_outdated && last.next_began.is_none_or(|began| began.elapsed() < CALL_TIMEOUT)
     }
 
-    /// Asks the store, and returns whether it has refused. Any lasting error counts as a refusal.
+    /// Checks access with the store, and returns whether it was denied. Any permanent error counts as a denial.
     pub async fn check(&self, shared: &Shared) -> bool {
         let changed = self.changed.load(Ordering::SeqCst);
         lock(&self.last).next_began = Some(Instant::now());
@@ -82,13 +83,13 @@ impl PublicAccess {
     }
 }
 
-/// Makes a read at a revision without credentials, and returns the store's revision.
+/// Reads at a revision without credentials, and returns the store's current revision.
 async fn read_anonymously(shared: &Shared, revision: i64) -> Result<i64> {
     let request = RangeRequest::key(CHECKED_KEY).with_count_only(true).with_serializable(true).with_revision(revision);
     Ok(revision_of(&shared.client.on_behalf_of(None).range(request).await?.header))
 }
 
-/// Checks the current copy for calls, and after changes so that the answer is fresh in an outage.
+/// Checks access to the current copy when a call requests it, and after changes, so that the result is recent if an outage begins.
 pub(super) async fn keep_checked(shared: &Shared) -> Result<Infallible> {
     if !shared.checks_access {
         return std::future::pending().await;
@@ -117,7 +118,7 @@ pub(super) async fn keep_checked(shared: &Shared) -> Result<Infallible> {
 }
 
 impl LocalCopy {
-    /// The newest revision that anyone may see, as of the last check; 0 for none.
+    /// The newest revision that any caller may see, as of the last check; 0 if there is none.
     pub fn public_revision(&self, shared: &Shared) -> i64 {
         let newest = self.replica.store().revision();
         if !shared.checks_access {
@@ -130,8 +131,8 @@ impl LocalCopy {
         last.public.min(newest)
     }
 
-    /// The newest revision that a call may see, which also reads the revision `past` unless that is 0; `None` if the store has to answer
-    /// it.
+    /// Returns the newest revision that a call may see, or `None` if the store has to serve the call. `past` is the specific revision that
+    /// the call reads, or 0.
     pub async fn admit(&self, shared: &Shared, past: i64, is_store_lost: bool) -> Option<i64> {
         if self.public_revision(shared) == 0 {
             return None;
@@ -142,7 +143,7 @@ impl LocalCopy {
                 shared.check_requested.notify_one();
                 while self.access.is_due(changed) && !self.retired.is_cancelled() && updated.changed().await.is_ok() {}
             }
-            // The copy's history outlives the store's compactions.
+            // The copy may still have history that the store has compacted, so ask the store about a past revision.
             (1..self.replica.store().revision()).contains(&past) && read_anonymously(shared, past).await.is_err_and(|err| is_lasting(&err))
         };
         let is_refused = !is_store_lost
@@ -156,7 +157,7 @@ impl LocalCopy {
 }
 
 impl Shared {
-    /// The copy, if a proxy can answer from one. A member's store is never shown: its server does that.
+    /// Returns the copy that a proxy may serve, if there is one. A proxy never serves a member's store; the member's own server does that.
     pub(super) fn copy(&self) -> Option<Arc<LocalCopy>> {
         if let Source::Copy(copy) = &*read(&self.source) { Some(copy.clone()) } else { None }
     }

@@ -4,12 +4,12 @@
 //! "quorate mirror 1\n"
 //! frame*     length: u32, CRC-32C of the body: u32, CRC-32C of these 8 bytes: u32 (all little-endian), body: a Frame
 //!
-//! frames     the origin; the pairs of the listing; a stamp with its revision; then any number with changes and a stamp
+//! frames     the origin; the listing's pairs; a stamp with its revision; then any number of frames with changes and a stamp
 //! ```
 //!
 //! # Invariants
-//! - The listing is replaced atomically. A later frame is synced before the next is written, so a crash can tear only the last one. That
-//!   frame is then ignored, which leaves an earlier revision; any other defect makes the file unusable.
+//! - The listing is replaced atomically. Each appended frame is synced before the next is written, so a crash can tear only the last frame.
+//!   A torn frame is ignored, which leaves the file at an earlier revision. Any other damage makes the file unusable.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
@@ -51,10 +51,10 @@ struct Frame {
 pub(super) struct Stamp {
     #[prost(int64, tag = "1")]
     pub revision: i64,
-    /// Microseconds since 1970.
+    /// The time of the last confirmation, in microseconds since the Unix epoch.
     #[prost(uint64, tag = "2")]
     pub confirmed: u64,
-    /// The revision up to which anyone may read the keys; 0 for none.
+    /// The revision up to which any caller may read the keys; 0 if there is none.
     #[prost(int64, tag = "3")]
     pub public: i64,
 }
@@ -70,12 +70,12 @@ impl Frame {
         file.write_all(&head).and_then(|()| file.write_all(&body)).map(|()| (HEAD_BYTES + body.len()) as u64)
     }
 
-    /// Takes the next frame; `None` at the end, or at a torn frame.
+    /// Consumes the next frame. Returns `None` at the end of the file, or at a torn frame.
     fn read(rest: &mut Bytes) -> Result<Option<Frame>, String> {
         let Some(mut head) = rest.get(..HEAD_BYTES) else { return Ok(None) };
         let (len, body_crc, head_crc) = (head.get_u32_le() as usize, head.get_u32_le(), head.get_u32_le());
         if head_crc != crc32c(&rest[..8]) {
-            // A crash can leave the file's new length without its data.
+            // After a crash, the file may have been extended with zeros instead of the data.
             return if rest.iter().all(|byte| *byte == 0) { Ok(None) } else { Err("a frame's head has a wrong checksum".into()) };
         }
         let end = HEAD_BYTES + len;
@@ -88,7 +88,7 @@ impl Frame {
     }
 }
 
-/// Reads the mirror in a directory; `None` if there is none, or it has another origin.
+/// Reads the mirror file in a directory. Returns `None` if there is no file, or if the file has a different origin.
 ///
 /// # Errors
 /// `Corrupt`, `Io`.
@@ -135,7 +135,7 @@ pub(super) fn remove(dir: &Path) -> Result<()> {
     if_existing(std::fs::remove_file(dir.join(NAME))).map_err(|err| Error::io("remove", dir.join(NAME), err))
 }
 
-/// A file that is open for changes. After an error it has to be created again.
+/// A mirror file that is open for appending changes. After an error it has to be created again.
 pub(super) struct MirrorFile {
     path: PathBuf,
     file: File,
@@ -197,7 +197,7 @@ mod tests {
         std::fs::read(dir.join(NAME)).unwrap()
     }
 
-    /// Loads the bytes, checks the keys against the revision, and returns it.
+    /// Loads the bytes, checks that the keys match the loaded revision, and returns that revision.
     fn revision_of(dir: &Path, bytes: &[u8]) -> Option<i64> {
         std::fs::write(dir.join(NAME), bytes).unwrap();
         let (replica, stamp) = load(dir, b"origin").ok()??;
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn truncated_file_gives_a_whole_revision_or_nothing() {
+    fn truncated_file_loads_a_complete_revision_or_nothing() {
         let dir = tempfile::tempdir().unwrap();
         let bytes = sample(dir.path());
         let mut revisions: Vec<_> = (0..=bytes.len()).map(|len| revision_of(dir.path(), &bytes[..len])).collect();

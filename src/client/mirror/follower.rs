@@ -1,16 +1,17 @@
 //! The task that keeps a mirror up to date.
 //!
 //! Each prefix has its own watch, because a user may lack permission for the keys between two prefixes. A revision is applied once every
-//! watch has reached it, by an event or by a progress notification, so a transaction across prefixes appears whole:
+//! watch has reached it, through an event or a progress notification, so a transaction that spans prefixes appears atomically:
 //!
 //! ```text
 //! volumes/   event 12                    pending: 12     applied: 9
 //! nodes/     (asked for) progress 12                     applied: 12
 //! ```
 //!
-//! The same task keeps the [checks of access](super::access) fresh.
+//! The same task keeps the [access checks](super::access) up to date.
 //!
-//! A linearizable read confirms the mirror at intervals: once it has that read's revision, it has every write acknowledged before the read.
+//! The mirror is periodically confirmed with a linearizable read: once the mirror has reached that read's revision, it contains every write
+//! that was acknowledged before the read.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -39,10 +40,10 @@ use crate::util::timetable::{POLL_SLOT, until_poll_slot};
 
 const CONFIRM_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The pause between two cleanups of a replica that changes.
+/// The delay between cleanups of a replica that is changing.
 const TIDY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The pause before keys that exceeded the limit are fetched again. Each attempt transfers the whole limit.
+/// The delay before keys that exceeded the size limit are fetched again. It is long because each attempt transfers data up to the limit.
 const TOO_LARGE_PAUSE: Duration = Duration::from_secs(30);
 
 /// Updates the mirror until its client has stopped.
@@ -145,7 +146,8 @@ async fn tidy(shared: &Shared, source: &Source) -> Result<Infallible> {
     }
 }
 
-/// Waits for `pause`, and makes a linearizable read. Returns the time before the read and its revision; `None` if the store went back.
+/// Sleeps for `pause`, and then performs a linearizable read. Returns the time just before the read and the read's revision, or `None` if
+/// the store's revision has decreased.
 async fn confirm(shared: &Shared, source: &Source, pause: Duration) -> Result<Option<(SystemTime, i64)>> {
     shared.client.sleep(pause).await?;
     let (began, before) = (SystemTime::now(), source.store_revision().max(shared.revision_of(&read(&shared.source))));
@@ -158,7 +160,7 @@ struct PrefixWatch {
     watcher: Watcher,
     /// All events up to this revision were received.
     position: i64,
-    /// The revision for whose sake progress was requested last, and whether that request is unanswered.
+    /// The revision that the last progress request was meant to reach, and whether that request is still unanswered.
     requested: i64,
     has_request: bool,
 }
@@ -166,13 +168,13 @@ struct PrefixWatch {
 struct Follower<'a> {
     shared: &'a Shared,
     source: Source,
-    /// Whether reads go to `source`. They do not while it is behind the previous source.
+    /// Whether reads go to `source`. False as long as `source` is behind the previous source.
     is_installed: bool,
     watches: Vec<PrefixWatch>,
     /// The changes of revisions that some watch has not reached. They count against the mirror's limit.
     pending: BTreeMap<i64, Vec<KeyValue>>,
     pending_bytes: usize,
-    /// A time, and the revision that the mirror needs to be confirmed as of that time.
+    /// A pending confirmation: once the mirror reaches this revision, it is confirmed as of this time.
     confirmation: Option<(SystemTime, i64)>,
 }
 
@@ -201,13 +203,13 @@ impl Follower<'_> {
                 confirmed = &mut confirming => {
                     match confirmed {
                         Ok(None) => {
-                            // A member has the restored keys already.
+                            // The store was restored. A member already has the restored keys.
                             if matches!(source, Source::Member(_)) {
                                 shared.install(source.clone(), true);
                             }
                             break;
                         }
-                        // An older confirmation is reached first, so a mirror that lags still gets confirmed.
+                        // Keep the older confirmation: it is reached first, so even a lagging mirror gets confirmed.
                         Ok(confirmation) => self.confirmation = self.confirmation.or(confirmation),
                         Err(err @ Error::Stopped) => return Err(err),
                         Err(ref err) => shared.set_error(Some(err.clone())),
@@ -223,7 +225,7 @@ impl Follower<'_> {
         Ok(())
     }
 
-    /// Takes a watch's message. Returns whether the watch continues.
+    /// Handles a message from a watch. Returns whether the watch continues.
     fn receive(&mut self, index: usize, message: Option<WatchMessage>) -> bool {
         let watch = &mut self.watches[index];
         match message {
@@ -277,7 +279,7 @@ impl Follower<'_> {
         Ok(())
     }
 
-    /// Asks the watches that hold up a revision for their progress. Returns whether there are any.
+    /// Requests progress from the watches that have not reached a needed revision. Returns whether there are any such watches.
     fn request_progress(&mut self) -> bool {
         let newest = self.watches.iter().map(|watch| watch.position).max().unwrap_or_default();
         let pending = self.pending.last_key_value().map(|(revision, _)| *revision);
@@ -294,7 +296,7 @@ impl Follower<'_> {
     }
 }
 
-/// The next message of any watch, with that watch's index. Those that are behind are read first.
+/// Returns the next message of any watch, with that watch's index. The watches that are furthest behind are polled first.
 async fn next_message(watches: &mut [PrefixWatch]) -> (usize, Option<Result<WatchMessage>>) {
     watches.sort_by_key(|watch| watch.position);
     poll_fn(|cx| {
@@ -320,7 +322,7 @@ impl Shared {
         if matches!(source, Source::Member(_)) { self.member_revision.load(Ordering::Relaxed) } else { source.store_revision() }
     }
 
-    /// Directs reads to a source, unless that is behind the current one and `is_forced` is not set. Returns whether it did.
+    /// Switches reads to `source`, unless it is behind the current source and `is_forced` is not set. Returns whether it switched.
     pub(super) fn install(&self, source: Source, is_forced: bool) -> bool {
         let (mut current, revision) = (write(&self.source), source.store_revision());
         if !is_forced && revision < self.revision_of(&current) {

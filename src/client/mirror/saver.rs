@@ -1,7 +1,7 @@
-//! Keeps a mirror's copy in a [file](super::file), and loads it at the start.
+//! Saves a mirror's copy to a [file](super::file), and loads it at startup.
 //!
-//! Saving trails the mirror and never delays it. The changes come from the replica's own history, so nothing is queued; if that history is
-//! gone, the file is written anew.
+//! Saving lags behind the mirror and never delays it. The changes are read from the replica's own history, so nothing is queued. If that
+//! history is gone, the file is rewritten.
 
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
@@ -21,17 +21,17 @@ use crate::storage::files::{DirLock, lock_dir};
 use crate::util::log_limiter::LogLimiter;
 use crate::util::sync::{lock, read};
 
-/// The pause between two saves, and after a failed one.
+/// The delay after a successful save, and after a failed one.
 const SAVE_PAUSE: Duration = Duration::from_millis(100);
 const FAILURE_PAUSE: Duration = Duration::from_secs(5);
 
-/// How often an unchanged mirror saves its confirmation.
+/// How often the confirmation time of an unchanged mirror is saved.
 const CONFIRMATION_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The file is written anew when its changes exceed both this size and that of the mirror.
+/// The file is rewritten when the appended changes exceed both this size and the size of the mirror.
 const APPENDED_BYTES_MIN: u64 = 4 << 20;
 
-/// The task that saves a mirror. Dropping this closes it in the background.
+/// A handle to the task that saves a mirror. Dropping the handle closes the saver in the background.
 pub(crate) struct MirrorSaver {
     saver: Arc<Saver>,
     stop: DropGuard,
@@ -56,7 +56,7 @@ struct Saved {
 }
 
 impl MirrorSaver {
-    /// Fills a mirror that was not started yet with the copy in a directory, and starts saving. A copy that is damaged, too large, or from
+    /// Loads the copy in `dir` into a mirror that has not been started yet, and starts saving. A copy that is damaged, too large, or from
     /// another `store` is discarded.
     ///
     /// # Errors
@@ -79,7 +79,7 @@ impl MirrorSaver {
         Ok(MirrorSaver { task: tokio::spawn(run(saver.clone(), stop.clone())), saver, stop: stop.drop_guard() })
     }
 
-    /// Names the store of the copies that are fetched from now on.
+    /// Sets the store identity that is recorded with copies fetched from now on.
     pub fn set_store(&self, store: String) {
         *lock(&self.saver.store) = store;
     }
@@ -157,7 +157,7 @@ impl Saver {
                 return Ok(());
             }
         }
-        // A proxy shows the public revision, so the file has to begin no later.
+        // A proxy serves the public revision, so the file's listing must not be newer than that revision.
         let earlier = (1..stamp.revision).contains(&stamp.public).then(|| copy.replica.store().pin(stamp.public).ok()).flatten();
         let file = match earlier {
             None => MirrorFile::create(&self.dir, self.origin(), &pin, stamp)?,

@@ -1,7 +1,7 @@
-//! A proxy's watch that is answered from its mirror.
+//! A proxy's watch that is served from its mirror.
 //!
-//! The watch continues at the store if the mirror's history no longer has the next revision, the mirror gets a new copy, or the caller
-//! [may not see](super::access) an event.
+//! The watch is forwarded to the store if the mirror's history no longer has the next revision, if the mirror switches to a new copy, or if
+//! the caller [may not see](super::access) an event.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -40,15 +40,15 @@ enum State {
 struct LocalWatch {
     copy: Arc<LocalCopy>,
     session: Session,
-    /// The message that waits for the check of access.
+    /// A message that is held back until access has been checked.
     held: Option<WatchMessage>,
 }
 
 impl MirrorWatch {
-    /// Creates a watch whose keys include the namespace; `None` if the store has to be asked.
+    /// Creates a watch whose keys include the namespace. Returns `None` if the request has to go to the store.
     pub async fn new(mirror: &Mirror, client: Client, request: &WatchCreateRequest) -> Option<MirrorWatch> {
         let copy = mirror.shared.copy().filter(|_| mirror.covers(&first_key(&request.key), &request.range_end))?;
-        // A listing has no deletions, so its own revision cannot be watched.
+        // A listing contains no deletions, so a watch cannot start at the listing's own revision.
         let has_history = request.start_revision == 0 || request.start_revision > copy.replica.store().revisions().1;
         if !has_history || copy.invalidated.is_cancelled() {
             return None;
@@ -89,7 +89,7 @@ impl MirrorWatch {
         match &mut self.state {
             State::Local(local) => {
                 local.session.progress();
-                // A caller that waits for a later revision asks again.
+                // Refresh the mirror too: a caller that waits for a later revision will repeat its request.
                 self.mirror.shared.refresh.notify_one();
             }
             State::Forwarded(forwarded) => forwarded.request_progress(),

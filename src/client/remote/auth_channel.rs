@@ -1,4 +1,4 @@
-//! [Channels](crate::channel) to members that identify the user and the cluster with each call.
+//! [Channels](crate::channel) to members. They send the user's token and the expected cluster ID with each call.
 
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -22,7 +22,7 @@ use crate::tls;
 /// The header with a user's token.
 const TOKEN: HeaderName = HeaderName::from_static("token");
 
-/// A server that sees this header of a gateway takes no user name from the connection's certificate.
+/// A header that marks a call as coming from a gateway. The server then does not take the user name from the connection's certificate.
 const GATEWAY: HeaderName = HeaderName::from_static("grpcgateway-accept");
 
 /// The caller for whom a proxy makes a call.

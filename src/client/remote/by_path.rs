@@ -1,4 +1,4 @@
-//! Calls by a method's path, with messages that stay encoded: for administration, and for the calls that a proxy forwards.
+//! Calls that are addressed by method path and carry encoded messages. Used for administration, and for the calls that a proxy forwards.
 
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};

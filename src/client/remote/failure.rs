@@ -53,7 +53,7 @@ pub(super) fn classify(status: &Status) -> CallFailure {
     if status.code() == Code::FailedPrecondition && text.starts_with(OTHER_CLUSTER) {
         return CallFailure::NotExecuted(Error::Unavailable(text.into()));
     }
-    // The endpoint of a read-only node forwards nothing.
+    // A read-only node rejects the request without forwarding it.
     if let Some(start) = text.find(READ_ONLY).filter(|_| matches!(status.code(), Code::Unavailable | Code::FailedPrecondition)) {
         return CallFailure::NotExecuted(Error::Unavailable(text[start..].into()));
     }

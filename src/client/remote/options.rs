@@ -100,11 +100,11 @@ pub struct RemoteOptions {
     pub username: String,
     /// The user's password. It is sent in plain text, so use `https` endpoints unless the network is trusted.
     pub password: Secret,
-    /// Whether servers whose certificates cannot be verified are accepted.
+    /// Whether to accept servers whose certificates cannot be verified.
     pub(crate) skip_verify: bool,
     /// The ID of the expected cluster, if known. Members of any other cluster reject the calls.
     pub(crate) cluster: Option<u64>,
-    /// Used instead of `tls`.
+    /// A TLS connector to use instead of the files in `tls`.
     pub(crate) connector: Option<crate::tls::Connector>,
     /// Whether the client certificate is known to have no common name.
     pub(crate) is_certificate_anonymous: bool,

@@ -2,9 +2,9 @@
 //!
 //! ```text
 //! current member ── answers within the timeout ─────> done
-//!                ── rejects, fails or hangs ────────> ask all members at the same time, and repeat that for each
-//!                                                       ── the first that answers becomes the current member
-//!                                                       ── none within the same time: the next attempt uses new connections
+//!                ── rejects, fails or hangs ────────> try all members concurrently, retrying each
+//!                                                       ── the first to answer becomes the current member
+//!                                                       ── no answer within the timeout: the next attempt uses new connections
 //! ```
 //!
 //! # Purpose

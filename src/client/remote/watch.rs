@@ -1,7 +1,7 @@
 //! A watch that survives the failure of connections and members.
 //!
-//! Each watch has a task that reads its stream, and knows the next revision to deliver. If the stream breaks, the task creates the watch
-//! again with the next member, from that revision on. Fragments are joined before they are delivered, so a failure between two of them
+//! Each watch has a task that reads its stream and tracks the next revision to deliver. If the stream breaks, the task recreates the watch
+//! on the next member, starting at that revision. Fragments are joined before they are delivered, so a failure between two fragments
 //! neither loses nor repeats events.
 //!
 //! # Invariants
@@ -129,7 +129,7 @@ fn size_of_event(event: &WatchEvent) -> usize {
 enum StreamEnd {
     /// The watch has ended, or was dropped.
     Finished,
-    /// The watch has to be created again with the next member.
+    /// The watch has to be recreated on the next member.
     Broken(Error),
     /// The watch has to be created again, because history that it has already delivered was compacted.
     ReplayCompacted,
@@ -205,7 +205,7 @@ impl WatchTask {
         }
     }
 
-    /// Creates the watch with a member, and delivers its messages.
+    /// Creates the watch on a member, and delivers its messages.
     async fn follow(&mut self, connection: &MemberConnection) -> StreamEnd {
         self.pending.clear();
         self.pending_bytes = 0;
@@ -272,7 +272,7 @@ impl WatchTask {
     async fn handle(&mut self, response: WatchResponse, requests: &mpsc::Sender<WatchRequest>) -> Option<StreamEnd> {
         let revision = revision_of(&response.header);
         if response.canceled {
-            // With a reason, a test server has canceled a watch that was not behind.
+            // A cancellation with a reason comes from a test server, and does not mean that the replayed history was compacted.
             let is_replayed = (self.seen.replay_from(self.next) + 1..=self.next).contains(&response.compact_revision);
             return Some(if is_replayed && response.cancel_reason.is_empty() {
                 self.seen.quiet_after = response.compact_revision - 1;
@@ -327,7 +327,7 @@ impl WatchTask {
         }
     }
 
-    /// Ends the watch of a store that was restored, and has this revision now.
+    /// Ends the watch because the store was restored from a backup. `revision` is the store's current revision.
     async fn finish_restored(&self, revision: i64) -> StreamEnd {
         tracing::warn!(seen = self.seen.revision, revision, "a watch has ended because the store was restored from a backup");
         lock(&self.remote.shared.header).revision = revision;
@@ -342,8 +342,8 @@ impl WatchTask {
         is_known
     }
 
-    /// Adds events that were not delivered yet, and returns those of complete revisions. If the message continues in another fragment, its
-    /// last revision may be incomplete.
+    /// Buffers the events that were not delivered yet, and returns the events of all complete revisions. If the message continues in
+    /// another fragment, its last revision may be incomplete.
     fn complete_revisions(&mut self, events: Vec<WatchEvent>, is_continued: bool) -> Result<Vec<WatchEvent>> {
         for event in events.into_iter().filter(|event| event.kv.mod_revision >= self.next) {
             self.pending_bytes += size_of_event(&event);
