@@ -53,7 +53,7 @@ const STREAM_WINDOW: u32 = 1 << 20;
 /// stream and connection windows the same size.
 const CONNECTION_WINDOW: u32 = 1 << 30;
 
-/// Creates channels with the same settings to any number of members. Clones share the certificates.
+/// Creates channels to any number of members, all with the same settings. Clones share the certificates.
 ///
 /// ```ignore
 /// let connector = ChannelConnector::for_peers(tls, None);
@@ -95,7 +95,7 @@ impl ChannelConnector {
         }
     }
 
-    /// A connector that accepts only this member, if certificates name members.
+    /// Returns a connector that accepts only the member `id`. Has no effect unless certificates contain member ids.
     pub fn to_member(&self, id: u64) -> ChannelConnector {
         ChannelConnector { tls: self.tls.as_ref().map(|tls| tls.to_member(id)), ..self.clone() }
     }

@@ -1,7 +1,7 @@
 //! Serves the etcd API in front of a cluster: as the local endpoint of a client node, and as `quorate grpc-proxy start`.
 //!
 //! ```text
-//! caller ── serializable read or watch within the mirror ──> the mirror, if the store would show those keys to anyone
+//! caller ── serializable read or watch within the mirror ──> the mirror, if every caller may read those keys
 //!        ── any other call ────────────────────────────────> the store, with the caller's token, and with failover
 //! ```
 //!
@@ -12,8 +12,8 @@
 //! | `standalone` | [`GrpcProxy`]: endpoints, listeners, registration |
 //!
 //! # Invariants
-//! - The proxy lends its own credentials to no caller.
-//! - No write is executed twice: one whose outcome is unknown fails, as at a member.
+//! - The proxy never uses its own credentials on behalf of a caller.
+//! - No write is executed twice: if the outcome of a write is unknown, the call fails, as it would on a member.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicI64;
@@ -42,17 +42,17 @@ use standalone::Proxies;
 pub(crate) struct Proxy {
     client: Client,
     mirror: Option<Mirror>,
-    /// Replaces the member list, if set.
+    /// If set, MemberList returns these proxies instead of the cluster's members.
     proxies: Option<Proxies>,
     has_namespace: bool,
     orders_reads: bool,
-    /// The revision of the last write through this proxy. Reads of the mirror wait briefly for it.
+    /// The revision of the last write through this proxy. Reads from the mirror wait briefly for the mirror to reach this revision.
     written: AtomicI64,
     stop: CancellationToken,
 }
 
 impl Proxy {
-    /// A proxy for a client without a namespace.
+    /// Creates a proxy that forwards through `client`. The defaults assume that `client` has no namespace.
     pub fn new(client: Client, mirror: Option<Mirror>) -> Proxy {
         let (written, stop) = Default::default();
         Proxy { client, mirror, proxies: None, has_namespace: false, orders_reads: false, written, stop }
@@ -104,14 +104,14 @@ pub(crate) struct ProxyPorts {
 }
 
 impl ProxyPorts {
-    /// Ends all streams, and gives other calls `drain` to finish.
+    /// Closes all streams, and waits up to `drain` for other calls to finish.
     pub async fn stop(self, drain: std::time::Duration) {
         self.stop.cancel();
         futures_util::future::join_all(self.serving.iter().map(|serving| serving.stop(drain))).await;
     }
 }
 
-/// The proxy is live while it answers, and healthy while the store does.
+/// The proxy is live as long as it responds, and healthy as long as the store responds.
 impl Checks for Proxy {
     fn alarms(&self) -> Vec<i32> {
         Vec::new()

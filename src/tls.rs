@@ -4,7 +4,7 @@
 //! [`Connector`] for connections to other members. [`connector`] builds a connector for a client, and [`peers`] builds both for a node that
 //! has no member yet. The protocol is implemented by rustls, with *ring* for cryptography: *ring* needs only a C compiler to build, whereas
 //! aws-lc-rs needs CMake and several times the code, for hybrid key exchanges and FIPS, which quorate does not need. Certificates are
-//! verified as Go does it ([`chain`]), and RustCrypto's crates supply the [algorithms](signature) that *ring* lacks.
+//! verified by Go's rules ([`chain`]), and RustCrypto's crates supply the [algorithms](signature) that *ring* lacks.
 //!
 //! ```text
 //! socket -> Acceptor::accept: handshake, in bounded time and number -> client's certificate: CA, names, address -> bytes, parsed only now
@@ -21,7 +21,7 @@
 //! - A handshake takes at most [`HANDSHAKE_TIMEOUT`](accept::HANDSHAKE_TIMEOUT). When too many handshakes are in progress, the oldest are
 //!   aborted rather than the newest.
 //! - Startup errors name the setting, its file and the problem. Keys never appear in logs or errors.
-//! - Without TLS no connection touches this module.
+//! - Plaintext connections never use this module.
 //!
 //! # Users
 //! The common name of a client's certificate is its user name: [`Acceptor::client_certificate`].
@@ -31,7 +31,7 @@
 //! which provides encryption but no authentication.
 //!
 //! # A cluster's own CA
-//! Nodes of the embedded mode may use a CA of their cluster instead of files: see [`node`].
+//! Nodes of the embedded mode may use their cluster's own CA instead of certificate files: see [`node`].
 //!
 //! # Caveats
 //! - RSA keys of less than 2048 bits, and the curve P-224, are refused. Go accepts them.
@@ -86,13 +86,13 @@ pub(crate) fn connector_without_verification(names: FileNames, files: &TlsFiles)
     Connector::open(Settings::of_client(names, files, true)?)
 }
 
-/// The common name of the first certificate in a file; `None` if that cannot be read.
+/// The common name of the first certificate in a file; `None` if it cannot be read.
 pub(crate) fn common_name_in(path: &std::path::Path) -> Option<String> {
     let blocks = pem_file::blocks(&std::fs::read(path).ok()?);
     certificate::common_name(blocks.iter().find(|block| block.tag() == "CERTIFICATE")?.contents())
 }
 
-/// Whether a certificate in the file `chain` names one in the file `authorities` as its issuer. No signature is verified.
+/// Whether a certificate in the file `chain` names a certificate in the file `authorities` as its issuer. No signature is verified.
 pub(crate) fn names_issuer(chain: &std::path::Path, authorities: &std::path::Path) -> bool {
     let [chain, authorities] = [chain, authorities].map(|path| pem_file::blocks(&std::fs::read(path).unwrap_or_default()));
     let [chain, authorities] = [&chain, &authorities].map(|blocks| {

@@ -1,8 +1,8 @@
 //! Maintenance.Downgrade: prepares the cluster for members of the previous release.
 //!
 //! In etcd, members of two releases can run together while a downgrade is enabled. This is cluster-wide state, so it is stored in the log,
-//! as a cluster version lower than the members' version. The Status call reports the downgrade. Enabling it changes nothing else here: no
-//! data changes, because no quorate release corresponds to etcd 3.6.
+//! as a cluster version lower than the members' version. The Status call reports the downgrade. Enabling a downgrade has no other effect in
+//! quorate: no data is converted, because no quorate release corresponds to etcd 3.6.
 //!
 //! ```text
 //! validate 3.6    returns 3.7 if the downgrade could be enabled

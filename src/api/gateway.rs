@@ -31,8 +31,8 @@
 //! - A call is cancelled when its client disconnects.
 //!
 //! # Caveats
-//! - A response of more than [`RESPONSE_MAX`](call::RESPONSE_MAX) bytes is [printed](printer) as it arrives. If its call then fails, the
-//!   JSON breaks off with the error. Over WebSocket such a response is rejected.
+//! - A response of more than [`RESPONSE_MAX`](call::RESPONSE_MAX) bytes is [printed](printer) as it arrives. If the call fails midway, the
+//!   JSON is truncated and followed by the error. Over WebSocket, a response of that size is rejected.
 //! - A gateway call costs more than a gRPC call, because its messages are converted and pass through a second connection.
 //! - The error message for a value of the wrong type differs from etcd's.
 
@@ -138,7 +138,7 @@ impl Gateway {
             let (route, permits, used) = (route.clone(), self.permits.clone(), usage.clone());
             return Call::start(self.router.clone(), usage, &path, metadata, |send| forward(permits, route, requests, used, send)).await;
         }
-        // As in etcd, an empty body is an empty message, and what follows the first value is ignored.
+        // As in etcd, an empty body is an empty message, and any data after the first value is ignored.
         let json = requests.next(false).await?.unwrap_or_else(|| Bytes::from_static(b"{}"));
         let message = encode(&self.permits, route, json, usage).await?;
         let send = |mut send: SendStream<Bytes>| async move {
@@ -183,13 +183,14 @@ impl Gateway {
     }
 }
 
-/// The responses of a call, as consecutive parts of a body.
+/// Converts the responses of a call to consecutive parts of an HTTP body.
 struct Printing {
     call: Call,
     route: Route,
     usage: Arc<ConnectionUsage>,
     permits: Arc<Semaphore>,
-    /// The printer of a large message, the bytes that it still needs, and the count of those that it holds.
+    /// Set while a large message is being printed: its printer, the number of bytes left to read, and the memory accounting for the
+    /// printer's buffer.
     large: Option<(Printer, usize, PartialBytes)>,
 }
 
@@ -203,7 +204,7 @@ impl Printing {
     }
 
     /// # Errors
-    /// The status of a call that fails before the first part.
+    /// The call's status, if it fails before the first part of the body is ready.
     async fn respond(mut self) -> Result<Response<ResponseBody>, Status> {
         let Some(first) = self.next().await? else { return Ok(Response::new(ResponseBody::whole(Bytes::new()))) };
         let rest = stream::unfold(Some(self), |printing| async move {
@@ -219,7 +220,7 @@ impl Printing {
         Ok(response)
     }
 
-    /// The next part: a line of a stream, or a piece of a large message. `None` once the call has succeeded.
+    /// Returns the next part of the body: a line of a stream, or a chunk of a large message. Returns `None` once the call has succeeded.
     async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         let is_beginning = self.large.is_none();
         if is_beginning && let Some(len) = self.call.next_large().await? {
@@ -227,9 +228,9 @@ impl Printing {
         }
         let json = match self.large.take() {
             Some((mut printer, left, _counted)) => {
-                let piece = self.call.read(left.min(PIECE_BYTES)).await?;
-                let left = left - piece.message.len();
-                let (json, printer) = convert(&self.permits, PIECE_BYTES, move || (printer.print(&piece.message), printer)).await?;
+                let chunk = self.call.read(left.min(PIECE_BYTES)).await?;
+                let left = left - chunk.message.len();
+                let (json, printer) = convert(&self.permits, PIECE_BYTES, move || (printer.print(&chunk.message), printer)).await?;
                 let mut counted = self.usage.partial();
                 counted.grow(printer.buffered())?;
                 self.large = (left > 0).then_some((printer, left, counted));

@@ -10,7 +10,7 @@
 //!                                                handler(state, headers, PutRequest) -> PutResponse
 //! HEADERS content-type: application/grpc
 //! DATA    00 0000001c ..                       <- one buffer of exactly the right size
-//! HEADERS grpc-status: 0                       <- an error sends only these ("Trailers-Only"), with grpc-message
+//! HEADERS grpc-status: 0                       <- an error sends only this frame ("Trailers-Only"), with grpc-message
 //! ```
 //!
 //! # Invariants
@@ -182,8 +182,8 @@ enum Handler {
 }
 
 impl Router {
-    /// A router without methods. `limit` is the largest message accepted, in bytes: `max_request_bytes` and [`MESSAGE_OVERHEAD`].
-    /// Unary requests that take longer than `slow` are logged.
+    /// A router without methods. `limit` is the largest message accepted, in bytes: `max_request_bytes` plus [`MESSAGE_OVERHEAD`]. Unary
+    /// requests that take longer than `slow` are logged.
     pub fn new(limit: usize, slow: Duration, metrics: Arc<Metrics>) -> Self {
         let slow = Arc::new(SlowRequests { threshold: slow, log: LogLimiter::default() });
         let stream_end: StreamEnd = Arc::new(|_: &HeaderMap| -> BoxFuture<'static, Error> { Box::pin(std::future::pending()) });
@@ -202,7 +202,7 @@ impl Router {
 
     /// Adds a unary method.
     ///
-    /// `state` is cloned for each call. The handler is dropped at any `await` if the client goes away.
+    /// `state` is cloned for each call. The handler is dropped at any `await` if the client cancels the call or disconnects.
     ///
     /// ```text
     /// let router = Router::new(limit, slow, metrics)
@@ -225,8 +225,8 @@ impl Router {
         })
     }
 
-    /// Adds a server-streaming method. Set `stall` for finite streams, because they pin a revision against compaction. A client that reads
-    /// nothing for that long is dropped. Other streams (`None`) may idle for days at little cost.
+    /// Adds a server-streaming method. Set `stall` for finite streams, because they pin a revision against compaction. The stream is reset
+    /// if its client reads nothing for `stall`. Other streams (`None`) may idle for days at little cost.
     pub fn server_stream<S, F, Req, Fut, Resp, E>(
         self,
         service: &'static str,

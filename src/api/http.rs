@@ -75,7 +75,7 @@ pub(crate) trait Checks: Send + Sync + 'static {
         false
     }
 
-    /// Reads one key, serializable or linearizable. A linearizable read may take as long as any request.
+    /// Performs a serializable or linearizable read of one key. A linearizable read may take as long as any other request.
     fn read(&self, serializable: bool) -> BoxFuture<'_, Result<(), Error>>;
 }
 
@@ -167,7 +167,7 @@ impl Http {
         Http { status: Some(status), ..self }
     }
 
-    /// Accepts streams from other members, for a peer port.
+    /// Accepts streams from other members. Used on the peer port.
     pub fn with_streams(self, transport: Arc<Transport>) -> Self {
         Http { transport: Some(transport), ..self }
     }

@@ -1,4 +1,5 @@
-//! The points at which the test server interferes with a member's clients. An ordinary member has no [`Interceptor`].
+//! Hooks through which the test server injects faults into the calls and connections of a member's clients. An ordinary member has no
+//! [`Interceptor`].
 
 use std::panic::RefUnwindSafe;
 use std::sync::Arc;
@@ -10,22 +11,22 @@ use crate::error::Error;
 use crate::member::Member;
 
 pub(crate) trait Interceptor: std::fmt::Debug + RefUnwindSafe + Send + Sync {
-    /// Called at each start of a member, before it serves.
+    /// Called each time a member starts, before it serves requests.
     fn attach(&self, member: &Arc<Member>);
 
-    /// The fault for a call, if any. `request` is the encoded message; `None` for a stream of requests.
+    /// Returns the fault to inject into a call, if any. `request` is the encoded message, or `None` for a stream of requests.
     fn intercept(&self, path: &str, request: Option<&[u8]>) -> Option<Interference>;
 
     /// Wraps the future that serves a client connection, so that the connection can be closed.
     fn track(&self, connection: BoxFuture<'static, ()>) -> BoxFuture<'static, ()>;
 }
 
-/// A delay, and then perhaps an error.
+/// An injected fault: a delay, optionally followed by an error.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Interference {
     pub delay: Duration,
     pub error: Option<Error>,
-    /// Whether they follow the execution of the request, instead of preceding it.
+    /// Whether the fault is injected after the request is executed, rather than before.
     pub is_after: bool,
 }
 

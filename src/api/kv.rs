@@ -27,7 +27,8 @@ use super::{permissions, status};
 /// Keys in the first chunk of a RangeStream; the limit doubles with each later chunk.
 const CHUNK_KEYS: usize = 10;
 
-/// Bytes towards which the chunks of a RangeStream grow. A single pair may be larger, and is then a chunk of its own.
+/// Target size in bytes that the chunks of a RangeStream grow towards. A chunk is cut once it reaches this size, so its last pair may
+/// exceed the target.
 const CHUNK_BYTES: usize = 1 << 20;
 
 /// Bytes read per chunk of a large Range response.
@@ -56,7 +57,7 @@ pub(crate) async fn collect(member: &Member, answer: RangeAnswer) -> Result<Rang
 }
 
 /// Rechecks a read's credentials after the read failed with `refused`. The users may have changed while the read waited, or this member may
-/// not have known them yet. As in etcd, the credentials may still be valid.
+/// not have applied the latest user changes yet. As in etcd, the credentials may still be valid.
 ///
 /// # Errors
 /// `refused`, if the recheck yields the same caller.
@@ -76,7 +77,7 @@ async fn read(member: &Arc<Member>, call: &mut CallInfo, request: &RangeRequest)
     }
 }
 
-/// Runs a Txn. A read-only Txn waits like a Range.
+/// Runs a Txn. A read-only Txn is handled like a Range: it may wait, and is then retried if its caller has to be identified again.
 pub(super) async fn txn(member: Arc<Member>, mut call: CallInfo, request: TxnRequest) -> Result<TxnResponse> {
     while txn::is_read_only(&request) {
         match member.read_only_txn(&call.caller, &request).await {
@@ -96,7 +97,7 @@ pub(super) async fn range(member: Arc<Member>, mut call: CallInfo, request: Rang
         if answer.result.hits.iter().map(|hit| hit.len).sum::<usize>() <= whole {
             return answer.collect().map(MaybeStreamed::Message);
         }
-        // Nothing is left to be read, so a slow client need not keep the revision from being compacted.
+        // All pairs are already in memory, so release the pin: a slow client need not block compaction of the revision.
         answer.pin = None;
     }
     // The encoded header followed by the encoded chunks is a valid encoded response.

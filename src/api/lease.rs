@@ -1,4 +1,4 @@
-//! The Lease methods that add to the member's result to build their response.
+//! The Lease methods that build their own response. The other methods go directly to the member.
 
 use crate::error::{ApplyError, Error, Result};
 use crate::proto::etcdserverpb::{

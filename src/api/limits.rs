@@ -42,7 +42,7 @@ pub(super) const HELD_BYTES_MAX: usize = 8 << 20;
 /// connection therefore still gets its responses one at a time, whatever other connections do.
 const SERVER_HELD_BYTES_MAX: usize = 512 << 20;
 
-/// Bytes of incomplete requests, per connection. Beyond it a request is refused with ResourceExhausted.
+/// Maximum bytes of incomplete requests per connection. Beyond it, a request is refused with ResourceExhausted.
 pub(super) const PARTIAL_BYTES_MAX: usize = 64 << 20;
 
 /// Maximum bytes of incomplete requests across all connections.

@@ -2,7 +2,8 @@
 //!
 //! Snapshot streams the member's state at one log position: in [etcd's format](crate::raft::transfer::etcd) to etcd's clients, and in the
 //! [backup format](crate::snapshot) to this crate's clients. The snapshot is produced in steps, each after the client has consumed the
-//! previous one. A blocking thread is occupied only during a step, never while waiting for the client, so that backups do not delay reads.
+//! output of the previous step. A blocking thread is occupied only during a step, never while waiting for the client, so that backups do
+//! not delay reads.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -31,8 +32,8 @@ pub(crate) const BACKUP: &str = "quorate-backup";
 /// revision against compaction, and holds up to one step's bytes plus one record.
 pub(crate) const SNAPSHOTS_MAX: usize = 8;
 
-/// While clients are writing, a backup pauses after each step for this multiple of the step's duration, so that it does not delay them. A
-/// backup of an idle member runs at full speed.
+/// While clients are writing, a backup pauses after each step for this multiple of the step's duration, so that it does not delay their
+/// writes. A backup of an idle member runs at full speed.
 const PAUSE_FACTOR: u32 = 2;
 
 impl Api {

@@ -34,7 +34,7 @@ const BOOTSTRAP_BYTES_MAX: usize = 256 << 10;
 const BOOTSTRAP: &str = "quorate.founding.Founding";
 const PEER: &str = "quorate.peer.Peer";
 
-/// Expands `$then!` with each method of the gRPC service, and the member component and method that handle it.
+/// Invokes `$then!` with the list of the gRPC service's methods, each mapped to the member component and function that handle it.
 macro_rules! peer_methods {
     ($then:ident) => {
         $then! {
@@ -109,7 +109,8 @@ fn received(member: &Member, headers: &HeaderMap, request: &impl Message) -> Opt
 /// Serves a member's streams. The member owns the transport, which in turn owns this handler.
 pub(crate) struct StreamHandler {
     member: Weak<Member>,
-    /// Log rate limiters for calls that this member refuses, and for its own calls that peers refuse. Both recur on every dial.
+    /// Rate limiters for logging the calls that this member refuses, and this member's calls that peers refuse. Both kinds of refusal recur
+    /// on every connection attempt.
     refusing: LogLimiter,
     refused: LogLimiter,
 }

@@ -79,8 +79,8 @@ pub(super) async fn identify(member: &Arc<Member>, credentials: Credentials) -> 
 }
 
 impl Credentials {
-    /// The log index of the token's login, if this member may still have to apply that entry. A lagging member may not even know yet that
-    /// authentication is enabled.
+    /// The log index of the login that issued the token, if this member may not have applied that entry yet. A lagging member may not even
+    /// know yet that authentication is enabled.
     fn unapplied_login(&self, member: &Member) -> Option<u64> {
         let is_up_to_date = member.leadership.is_sole_voter() || member.leadership.is_learner();
         self.token.as_ref().filter(|_| !is_up_to_date).and_then(|token| member.users.unapplied_login(token.as_bytes()))

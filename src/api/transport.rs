@@ -18,7 +18,7 @@
 //! - *Owned*: every task belongs to a [`Serving`]. [`Serving::stop`] returns once all have exited; dropping it aborts them.
 //! - *Bounded*: connections, streams, bytes of incomplete requests and bytes of unread responses each have a named limit. A peer that
 //!   reaches a limit has to wait, is refused or is disconnected; other peers are unaffected.
-//! - *Live*: a peer that reads nothing is cut off after [`WRITE_STALL`] (the whole connection) or
+//! - *Live*: a peer that reads nothing is dropped after [`WRITE_STALL`] (the whole connection) or
 //!   [`STREAM_STALL`](super::grpc::STREAM_STALL) (a response for which it opens no window). A new connection that sends nothing is closed
 //!   after [`PREFACE_TIMEOUT`], and an unanswered ping closes the connection after the ping timeout.
 //!
@@ -26,8 +26,8 @@
 //! Per connection: [`CONNECTION_WINDOW`](http2) of unread data, [`SMALL_FRAMES_BYTES_MAX`](http2) for its frames,
 //! [`PARTIAL_BYTES_MAX`](super::limits) of incomplete requests, [`HELD_BYTES_MAX`](super::limits) of responses (plus the response that
 //! exceeded it), 64 KiB of buffered writes, one frame, [`HEADER_BYTES_MAX`](super::limits) of large headers, and h2's state and small
-//! headers for each open stream (up to [`STREAMS_MAX`](http2)), and for as many streams that were reset in the last seconds. A WebSocket of
-//! the [gateway](super::gateway) adds one message and its read buffer.
+//! headers for each open stream (up to [`STREAMS_MAX`](http2)). h2 also keeps state for up to the same number of streams that were reset in
+//! the last few seconds. A WebSocket of the [gateway](super::gateway) adds one message and its read buffer.
 //!
 //! Across all connections that share one [`Limits`]: [`SERVER_PARTIAL_BYTES_MAX`](super::limits) of incomplete requests,
 //! [`SERVER_HELD_BYTES_MAX`](super::limits) of responses (plus one per connection that holds no other response),
@@ -117,7 +117,8 @@ const ACCEPT_PAUSE_MAX: Duration = Duration::from_secs(1);
 pub(crate) struct App {
     pub grpc: Option<Arc<Router>>,
     pub http: Option<Arc<Http>>,
-    /// The limits and the only service for clients without a certificate from the cluster's own CA. Anyone can be such a client.
+    /// Separate limits and a restricted router for clients without a certificate from the cluster's own CA. Anyone can connect without that
+    /// certificate.
     pub uncertified: Option<(Arc<Limits>, Arc<Router>)>,
 }
 
@@ -186,7 +187,7 @@ impl Listener {
         }
     }
 
-    /// Accepts on a socket that its owner keeps open.
+    /// Listens on a duplicate of an existing socket, which the caller keeps open.
     ///
     /// # Errors
     /// `Io`.
@@ -212,7 +213,8 @@ impl Listener {
         }
     }
 
-    /// Makes this listener accept both TLS and plaintext connections. Returns a second such listener on the same address.
+    /// Makes this listener accept both TLS and plaintext connections. Returns a second listener on the same address, which also accepts
+    /// both.
     ///
     /// # Errors
     /// `Io`, naming the address.
@@ -422,7 +424,7 @@ async fn connection(stream: SocketStream, security: Security, mut usage: Arc<Con
                 SocketStream::Unix(unix) => Either::Right(unix),
                 SocketStream::Tls(_) | SocketStream::Pipe(_) => return,
             };
-            // The handshake's future is boxed, so that connections without TLS need no room for it.
+            // The handshake's future is boxed, so that it does not enlarge the future of connections without TLS.
             let Some(stream) = stop.run_until_cancelled(Box::pin(tls.accept(socket))).await.flatten() else { return };
             if let Some(certificate) = Acceptor::client_certificate(&stream) {
                 if let Some((limits, router)) = app.uncertified.take().filter(|_| !certificate.is_certified()) {

@@ -52,11 +52,12 @@ pub(super) fn requires_leader(headers: &HeaderMap) -> bool {
     headers.get("hasleader").is_some_and(|value| value == "true")
 }
 
-/// How often a call polls for the first leader of a member that has just started.
+/// How often a waiting call polls for a leader while a newly started member does not know one yet.
 const LEADER_POLL: Duration = Duration::from_millis(10);
 
-/// Handles a call that requires a leader while there is none. It is refused at once, unless the member has started less than
-/// [`LEADERLESS_CHECKS`] election timeouts ago: etcd would not have accepted the connection before it had found its leader.
+/// Handles a call that requires a leader while there is none. The call is refused at once, unless the member started less than
+/// [`LEADERLESS_CHECKS`] election timeouts ago. In that case it waits for a leader, because etcd does not accept connections until it has
+/// found its leader.
 pub(super) fn admit_with_first_leader(
     member: &Arc<Member>,
     path: &str,

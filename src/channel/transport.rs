@@ -72,11 +72,11 @@ mod simulated {
         fn deliver(&self, call: SimulatedCall) -> BoxFuture<'static, Result<Bytes, Status>>;
     }
 
-    /// The network of a simulation. Each method takes the number of the process that uses it.
+    /// The network of a simulation. Each method takes the id of the calling process.
     pub(crate) trait SimulatedNetwork {
         fn channel(&self, process: u64, url: &str) -> BoxFuture<'static, Result<PeerTransport, Status>>;
         fn lookup(&self, process: u64, name: &str) -> BoxFuture<'static, io::Result<Vec<IpAddr>>>;
-        /// A connection that is upgraded to a stream; `None` if the upgrade fails.
+        /// Opens a connection and upgrades it to a stream; `None` if the upgrade fails.
         fn stream(&self, process: u64, addresses: &[IpAddr]) -> BoxFuture<'static, io::Result<Option<Box<dyn ByteStream>>>>;
     }
 

@@ -1,4 +1,5 @@
-//! The methods of a proxy. Those with keys are decoded, for the mirror and the namespace; all others are forwarded as they are.
+//! The gRPC methods of a proxy. Requests that contain keys are decoded, because the mirror and the namespace need the keys. All other
+//! requests are forwarded unchanged.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -35,10 +36,10 @@ const AUTH: &str = "etcdserverpb.Auth";
 const LOCK: &str = "v3lockpb.Lock";
 const ELECTION: &str = "v3electionpb.Election";
 
-/// How long a read of the mirror waits for an earlier write through the same proxy.
+/// How long a read waits for the mirror to catch up with an earlier write through the same proxy.
 const OWN_WRITE_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// The unary methods that are forwarded as they are, by service and by their rules for retries.
+/// The unary methods that are forwarded unchanged, grouped by service and retry policy.
 const FORWARDED: &[(&str, CallKind, &[&str])] = &[
     (LEASE, CallKind::WRITE, &["LeaseGrant", "LeaseRevoke"]),
     (LEASE, CallKind::LOCAL_READ, &["LeaseLeases"]),
@@ -61,10 +62,11 @@ pub(super) fn router(proxy: &Arc<Proxy>, config: &Config, metrics: &Arc<Metrics>
     let limit = config.max_request_bytes + MESSAGE_OVERHEAD;
     let watch = WatchServer::new(WatchService(proxy.clone())).max_decoding_message_size(limit);
     let stop = proxy.stop.clone();
-    // Locks and campaigns wait for as long as it takes, and the store logs slow requests itself.
+    // Do not log slow requests: Lock and Campaign calls may wait indefinitely, and the store logs slow requests itself.
     let mut router = Router::new(limit, Duration::MAX, metrics.clone())
         .guard(|_, headers, _| match headers.contains_key(CLUSTER_HEADER) {
-            // Another node takes this one for a server. Two former servers would forward to each other without end.
+            // The caller is a node that mistakes this node for a server. Refuse the call, or two former servers could forward it to each
+            // other forever.
             true => Err(Status::failed_precondition(format!("{OTHER_CLUSTER}: this node is not a server"))),
             false => Ok(Admission::Admitted(Default::default())),
         })
@@ -141,7 +143,7 @@ impl Proxy {
         self.written.fetch_max(header.map_or(0, |header| header.revision), Ordering::Relaxed);
     }
 
-    /// Lets the mirror reach the last write through this proxy, unless that takes long.
+    /// Waits, with a short timeout, for the mirror to catch up with the last write through this proxy.
     pub(super) async fn await_own_writes(&self) {
         let written = self.written.load(Ordering::Relaxed);
         if let Some(mirror) = self.mirror.as_ref().filter(|_| written > 0) {

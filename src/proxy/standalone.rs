@@ -1,4 +1,4 @@
-//! [`GrpcProxy`]: a proxy with its own client, as `quorate grpc-proxy start` runs it.
+//! [`GrpcProxy`]: a proxy with its own client. This is the proxy that `quorate grpc-proxy start` runs.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use crate::tls::{self, Tls};
 /// How long calls may take to finish at shutdown.
 const DRAIN: Duration = Duration::from_secs(1);
 
-/// A running proxy. It runs on the runtime that has started it. Dropping it closes its ports.
+/// A running proxy. It runs on the runtime on which it was started, and closes its ports when dropped.
 pub struct GrpcProxy {
     ports: ProxyPorts,
     addrs: Vec<SocketAddr>,
@@ -29,7 +29,8 @@ impl GrpcProxy {
     /// Opens the ports. The cluster need not be reachable yet.
     ///
     /// # Errors
-    /// `Config`; `Io` for a port or the data directory; `Locked` if another proxy keeps its mirror there.
+    /// `Config` if the configuration is invalid; `Io` if a port or the data directory cannot be opened; `Locked` if another proxy keeps its
+    /// mirror in that directory.
     pub async fn start(config: ProxyConfig) -> Result<GrpcProxy> {
         config.validate()?;
         if let Some(name) = config.tls.cert.as_deref().and_then(tls::common_name_in).filter(|name| !name.is_empty()) {
@@ -76,7 +77,7 @@ impl GrpcProxy {
     /// Withdraws the registration, closes the ports, and saves the mirror.
     pub async fn shutdown(self) {
         if let Some(registration) = self.registration {
-            // After a failure the registration expires.
+            // If this fails, the registration expires on its own.
             let _ = tokio::time::timeout(DRAIN, registration.close()).await;
         }
         self.ports.stop(DRAIN).await;
@@ -92,7 +93,7 @@ impl std::fmt::Debug for GrpcProxy {
     }
 }
 
-/// The endpoints from DNS, or else the configured ones.
+/// The endpoints discovered through DNS or, if there are none, the configured endpoints.
 async fn endpoints(config: &ProxyConfig) -> Result<Vec<Url>> {
     let found = if config.discovery_srv.is_empty() { Vec::new() } else { discover(config).await? };
     Ok(if found.is_empty() { config.endpoints.clone() } else { found })
@@ -117,11 +118,12 @@ async fn discover(_: &ProxyConfig) -> Result<Vec<Url>> {
     Err(Error::Config("discovery-srv needs the cargo feature `dns`".into()))
 }
 
-/// The proxies that callers see in place of the members, so that those which follow the member list keep using a proxy.
+/// The proxies that MemberList returns in place of the members, so that clients that sync their endpoints from the member list keep using a
+/// proxy.
 pub(super) struct Proxies {
     client: Client,
     own: Member,
-    /// The prefix of the registrations, with its slash.
+    /// The key prefix under which proxies register, including the trailing slash.
     prefix: Option<String>,
 }
 
@@ -143,7 +145,7 @@ impl Proxies {
         Some(self.client.register(format!("{prefix}{address}"), value.to_string(), ttl))
     }
 
-    /// The registered proxies, or else this one.
+    /// Lists the registered proxies, or only this proxy if none are found.
     pub async fn list(&self) -> MemberListResponse {
         let parse = |value: &[u8]| {
             let entry: Value = serde_json::from_slice(value).ok()?;

@@ -1,9 +1,10 @@
-//! A proxy's Watch service. Each watch of a stream is a [`Watcher`] of its own, on the mirror or on the store.
+//! A proxy's Watch service. Each watch on a stream has its own [`Watcher`], which watches either the mirror or the store.
 //!
 //! # Invariants
-//! - Creations are answered in the order of their requests, because clients match them by that order. So no request is read while a
-//!   creation waits for the store.
-//! - A progress response for the stream follows all events up to its revision, and no event beyond it. Clients resume from that revision.
+//! - Create requests are answered in order, because clients rely on the order to match responses to requests. No further request is
+//!   therefore read while a create request waits for the store.
+//! - A progress response for the stream is sent after all events up to its revision, and before any later event. Clients resume from that
+//!   revision.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
@@ -29,13 +30,14 @@ use crate::proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse
 use crate::proto::mvccpb::Event;
 use crate::proto::mvccpb::event::EventType;
 
-/// Maximum watches of a stream. Each forwarded one is a stream to the store, of which a quorate member allows a connection 16,384.
+/// Maximum watches per stream. Each forwarded watch opens its own stream to the store, and a quorate member allows 16,384 streams per
+/// connection.
 const WATCHES_MAX: usize = 10_000;
 
-/// How long a creation may wait for the store. After that the stream is closed, and the caller opens another.
+/// How long a create request may wait for the store. On timeout the stream is closed, and the caller opens a new stream.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How often a stream that requires a leader checks whether the store is lost, and local watches report their progress.
+/// How often a stream that requires a leader checks whether the store is unreachable, and how often local watches report their progress.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -65,7 +67,7 @@ impl Watch for WatchService {
     }
 }
 
-/// A watch with its id. It ends when the watcher is taken.
+/// A stream of one watch's messages, each tagged with the watch id. The stream ends once `watcher` is `None`.
 struct OpenWatch {
     id: i64,
     watcher: Option<Watcher>,
@@ -85,11 +87,11 @@ struct WatchState {
     is_local: bool,
     /// All events up to this revision were sent.
     position: i64,
-    /// Whether the stream's progress response waits for this watch.
+    /// Whether this watch has yet to report its progress before the stream's progress request can be answered.
     owes_progress: bool,
 }
 
-/// The outcome of a creation: the watcher, the revision for the response, and whether the watch is local.
+/// The result of creating a watch: the watcher, the revision for the response, and whether the watch is local.
 type Created = Result<(Watcher, i64, bool)>;
 
 struct WatchStream {
@@ -102,7 +104,7 @@ struct WatchStream {
     watches: SelectAll<OpenWatch>,
     states: BTreeMap<i64, WatchState>,
     next_id: i64,
-    /// The responses for one request or message.
+    /// Responses waiting to be sent. They all result from a single client request or watcher message.
     responses: VecDeque<WatchResponse>,
     /// The highest revision of any event that was sent.
     delivered: i64,
@@ -142,7 +144,7 @@ impl WatchStream {
         WatchResponse { header: self.client.header(revision), watch_id, ..WatchResponse::default() }
     }
 
-    /// The revision for a response that has none of its own.
+    /// The header revision for responses that are not tied to a specific revision.
     fn revision(&self) -> i64 {
         self.delivered.max(self.client.revision())
     }
@@ -204,7 +206,7 @@ impl WatchStream {
     fn end(&mut self, last: WatchResponse) {
         self.states.remove(&last.watch_id);
         for watch in self.watches.iter_mut().filter(|watch| watch.id == last.watch_id) {
-            // The request wakes the stream, which then ends.
+            // The progress request wakes the `OpenWatch` stream, which then ends because its watcher is gone.
             watch.watcher.take().iter_mut().for_each(Watcher::request_progress);
         }
         self.responses.push_back(last);
@@ -226,7 +228,8 @@ impl WatchStream {
             }
             Ok(WatchMessage::Progress { .. }) => {}
             Ok(WatchMessage::Compacted { revision }) => self.end(WatchResponse { compact_revision: revision, ..canceled }),
-            // The watch was created again after a failover. On a new stream the caller sends a new token.
+            // The token was rejected when the watch was recreated after a failover. Close the stream, so that the caller opens a new stream
+            // with a new token.
             Err(err @ Error::Apply(ApplyError::InvalidAuthToken | ApplyError::AuthOldRevision | ApplyError::UserEmpty)) => {
                 return Err(Status::unavailable(format!("the watch needs a new login: {err}")));
             }
@@ -235,14 +238,14 @@ impl WatchStream {
         Ok(())
     }
 
-    /// Answers a progress request once all watches have.
+    /// Answers a progress request once all watches have reported their progress.
     fn finish_progress(&mut self) {
         if self.states.values().any(|state| state.owes_progress) {
             return;
         }
         match self.states.values().map(|state| state.position).min() {
             Some(revision) if revision >= self.delivered => self.responses.push_back(self.response(NO_WATCH, revision)),
-            // As in etcd, a stream that is not in step leaves the request unanswered.
+            // As in etcd, the request goes unanswered if the stream's watches are not in sync.
             _ => {}
         }
     }
@@ -276,7 +279,8 @@ async fn create(proxy: &Proxy, client: &Client, request: WatchCreateRequest) -> 
     Ok((watcher, if is_from_now { start - 1 } else { client.revision() }, false))
 }
 
-/// The text with which the store would cancel a watch. An error that a new stream may not have closes this one instead.
+/// Converts an error to the cancel reason that the store would send. A transient error is returned as `Err` instead, which closes the
+/// stream, because a new stream may succeed.
 fn cancel_reason(err: Error) -> Result<String, Status> {
     match err {
         err if err.is_transient() => Err(status(err)),

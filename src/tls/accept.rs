@@ -66,7 +66,7 @@ struct Handshakes {
     in_progress: BTreeMap<u64, oneshot::Sender<()>>,
 }
 
-/// Registers a handshake until it is dropped.
+/// A guard that keeps a handshake registered until the guard is dropped.
 struct Handshake<'a> {
     all: &'a Mutex<Handshakes>,
     id: u64,

@@ -51,7 +51,7 @@ pub(super) fn significant(bytes: &[u8]) -> &[u8] {
     &bytes[bytes.iter().take_while(|byte| **byte == 0).count()..]
 }
 
-/// The hosts that a certificate is issued for. As in Go, the common name is none of them.
+/// The hosts that a certificate is issued for. As in Go, the common name does not count as a host.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Hosts {
     pub names: Vec<String>,
@@ -59,7 +59,7 @@ pub(super) struct Hosts {
 }
 
 impl Hosts {
-    /// Whether one of them is this name or address. A wildcard stands for the first label of a name.
+    /// Whether `host`, a name or an address, matches one of these hosts. A wildcard matches only the first label of a name.
     pub fn contains(&self, host: &str) -> bool {
         if let Ok(ip) = host.trim_matches(['[', ']']).parse::<IpAddr>() {
             return self.addresses.contains(&ip.to_canonical());

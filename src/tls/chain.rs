@@ -1,11 +1,12 @@
 //! Verifies a certificate's chain by the rules of Go's `crypto/x509`, which etcd uses.
 //!
-//! rustls' own verifier follows the rules of the public web, and refuses certificates that private CAs commonly issue: those of version 1,
-//! those marked as a CA, and those for any purpose. Here `x509-validator` builds the chains, and [`GoRules`] judges each.
+//! rustls' own verifier follows the rules of the public web, and refuses certificates that private CAs commonly issue: version 1
+//! certificates, leaf certificates marked as a CA, and certificates valid for any purpose. Here `x509-validator` builds the chains, and
+//! [`GoRules`] checks each chain.
 //!
 //! # Invariants
-//! - Only a CA signs. A trusted certificate of version 1 counts as one; a certificate that is itself trusted needs no signer.
-//! - Every certificate of a chain, the trusted one too, must be in its validity period and allow the purpose.
+//! - Only a CA may sign certificates. A trusted version 1 certificate counts as a CA. A certificate that is itself trusted needs no issuer.
+//! - Every certificate in a chain, including the trusted certificate, must be within its validity period and allow the requested purpose.
 //! - A verification checks at most [`SIGNATURES_MAX`] signatures, whatever certificates the other side presents.
 
 use std::cell::Cell;
@@ -25,13 +26,13 @@ use super::certificate::parse;
 use super::constraints;
 use super::signature::{self, Algorithm};
 
-/// Maximum signatures checked for one certificate, beyond which no further chain is found. A real chain needs a few. Go allows 100, but
-/// here the work, which any caller can cause, occupies a thread that serves requests.
+/// Maximum signatures checked to verify one certificate. Beyond it, every further signature counts as invalid. A real chain needs only a
+/// few checks. Go allows 100, but any caller can trigger this work, and here it runs on a thread that serves requests.
 const SIGNATURES_MAX: usize = 20;
 
 const EMPTY_SEQUENCE: [u8; 2] = [0x30, 0];
 
-/// The extensions that may be critical.
+/// The extensions that a certificate may mark as critical.
 const UNDERSTOOD: [Oid<'static>; 10] = [
     oids::OID_X509_EXT_BASIC_CONSTRAINTS,
     oids::OID_X509_EXT_KEY_USAGE,
@@ -51,7 +52,7 @@ pub(super) enum Purpose {
     Server,
 }
 
-/// The certificates of a CA file, or of the system.
+/// The certificates from a CA file, or from the system's trust store.
 #[derive(Debug)]
 pub(super) struct TrustedCertificates(pub Vec<CertificateDer<'static>>);
 
@@ -82,7 +83,7 @@ impl TrustedCertificates {
     }
 }
 
-/// Whether Go's parser accepts a certificate that `x509-parser` has accepted. A negative serial number, which only newer versions
+/// Whether Go's parser accepts a certificate that `x509-parser` has accepted. A negative serial number, which only newer Go versions
 /// refuse, is accepted.
 pub(super) fn is_well_formed(certificate: &X509Certificate<'_>) -> bool {
     let is_malformed = |extension: &x509_parser::prelude::X509Extension<'_>| match extension.parsed_extension() {
@@ -148,7 +149,7 @@ impl GoRules<'_> {
                 check_issuer(certificate, below, at + 1 == chain.len())?;
             }
             let usage = certificate.extended_key_usage().map_err(|_| CertificateError::BadEncoding)?.map(|usage| usage.value);
-            // An empty list counts as none.
+            // An empty list of usages is treated like a missing extension.
             let usage = usage.filter(|_| {
                 certificate
                     .get_extension_unique(&oids::OID_X509_EXT_EXTENDED_KEY_USAGE)
@@ -173,7 +174,7 @@ fn check_validity(certificate: &X509Certificate<'_>, now: UnixTime) -> Result<()
     if now > not_after { Err(CertificateError::ExpiredContext { time: now, not_after }) } else { Ok(()) }
 }
 
-/// Checks that a certificate may sign, with this many intermediate certificates between it and the leaf.
+/// Checks that a certificate may act as an issuer. `intermediates` is the number of certificates between it and the leaf.
 fn check_issuer(certificate: &X509Certificate<'_>, intermediates: usize, is_trusted: bool) -> Result<(), CertificateError> {
     let constraints = certificate.basic_constraints().map_err(|_| CertificateError::BadEncoding)?.map(|extension| extension.value);
     let usage = certificate.key_usage().map_err(|_| CertificateError::BadEncoding)?.map(|extension| extension.value);

@@ -41,12 +41,12 @@ impl Connector {
         self.node.as_ref().is_some_and(NodeTls::is_required)
     }
 
-    /// A connector that accepts only this member, if certificates name members.
+    /// Returns a connector that accepts only the member `id`. Has no effect unless the cluster has its own CA.
     pub fn to_member(&self, id: u64) -> Connector {
         self.expecting(Expected::Member(id))
     }
 
-    /// A connector that accepts any node and stores its identity in `seen`, if certificates name nodes.
+    /// Returns a connector that accepts any node and stores the node's identity in `seen`. Has no effect unless the cluster has its own CA.
     pub fn to_any_node(&self, seen: Arc<Mutex<Option<NodeIdentity>>>) -> Connector {
         self.expecting(Expected::AnyNode(Some(seen)))
     }

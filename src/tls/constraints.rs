@@ -2,7 +2,7 @@
 //! 6.1). Chains begin with the leaf, and their extensions are [well-formed](super::chain::is_well_formed).
 //!
 //! `x509-validator` has a policy for names too, but it refuses every chain with a constraint on e-mail addresses or on directory names. Go
-//! enforces the first, and ignores the second unless it is critical.
+//! enforces e-mail constraints, and ignores directory name constraints unless the extension is critical.
 
 use std::collections::BTreeSet;
 
@@ -50,7 +50,8 @@ fn is_enforced(name: &GeneralName<'_>) -> bool {
     matches!(name, GeneralName::DNSName(_) | GeneralName::IPAddress(_) | GeneralName::RFC822Name(_) | GeneralName::URI(_))
 }
 
-/// Whether a name is within a subtree; `None` if they are of different kinds. For an excluded subtree, a name that may be within counts.
+/// Whether a name is within a subtree; `None` if they are of different kinds. In ambiguous cases, such as a wildcard or a malformed name,
+/// the name counts as within an excluded subtree but not within a permitted one.
 fn is_within(name: &GeneralName<'_>, base: &GeneralName<'_>, is_excluded: bool) -> Option<bool> {
     Some(match (name, base) {
         (GeneralName::DNSName(name), GeneralName::DNSName(base)) => {
@@ -75,22 +76,23 @@ fn is_within(name: &GeneralName<'_>, base: &GeneralName<'_>, is_excluded: bool) 
     })
 }
 
-/// Whether a name is `domain`, or below it. A domain with a leading dot has only the names below it, and an empty one has all.
+/// Whether a name is `domain`, or below it. A domain with a leading dot matches only the names below it, and an empty domain matches all
+/// names.
 fn is_in_domain(name: &str, domain: &str) -> bool {
     let (name, domain) = (crate::dns::normalized(name), domain.to_ascii_lowercase());
     name.strip_suffix(&domain).is_some_and(|rest| rest.is_empty() || rest.ends_with('.') || domain.is_empty() || domain.starts_with('.'))
 }
 
-/// Checks that the chain has a common policy, if one of its certificates requires that. Any policy will do, so the RFC's tree reduces to
-/// the set of policies that the next certificate may have.
+/// Checks that the chain has a common policy, if one of its certificates requires an explicit policy. Any policy is acceptable, so the
+/// RFC's policy tree reduces to the set of policies that the next certificate may have.
 ///
 /// # Errors
-/// If a policy is required, and there is none.
+/// If a policy is required but the chain has no valid policy.
 pub(super) fn check_policies(chain: &[&X509Certificate<'_>]) -> Result<(), String> {
     let mut expected: BTreeSet<&[u8]> = [ANY_POLICY].into();
-    // The number of certificates until a policy is required, `anyPolicy` no longer counts, and mappings are forbidden.
+    // Three countdowns, in certificates: until a policy is required, until `anyPolicy` no longer counts, and until mappings are forbidden.
     let (mut until_required, mut until_no_any, mut until_no_mapping) = (u32::MAX, u32::MAX, u32::MAX);
-    // The trusted certificate takes no part.
+    // Skip the trusted certificate, which is exempt from policy processing.
     for (at, certificate) in chain.iter().enumerate().rev().skip(1) {
         let is_self_issued = at > 0 && certificate.issuer().as_raw() == certificate.subject().as_raw();
         let own: BTreeSet<&[u8]> = match extension(certificate, oids::OID_X509_EXT_CERTIFICATE_POLICIES) {

@@ -68,7 +68,7 @@ impl<T: Send + Sync + 'static> Watched<T> {
         Ok(Arc::new(Watched { files, make: Some(Box::new(make)), state: Mutex::new(state) }))
     }
 
-    /// A value that no file changes.
+    /// Wraps a constant value that is never reloaded.
     pub fn fixed(value: T) -> Arc<Self> {
         let state = Checked { made: Arc::new(value), last: Instant::now(), running: false, stamps: Vec::new(), failed: false };
         Arc::new(Watched { files: Vec::new(), make: None, state: Mutex::new(state) })

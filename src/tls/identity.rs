@@ -13,16 +13,17 @@ pub(crate) struct ClientCertificate {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct NodeIdentity {
     pub node: u128,
-    /// The public key, which the handshake has proved the other side to own.
+    /// The public key. The handshake has proved that the other side holds the matching private key.
     pub key: Vec<u8>,
-    /// Whether the cluster's CA has signed the certificate, and the node was not removed. Otherwise the node may only send sealed messages.
+    /// Whether the cluster's CA has signed the certificate, and the node was not removed. If not, the node may only send sealed
+    /// (HMAC-authenticated) bootstrap messages.
     pub is_certified: bool,
-    /// The member that the CA certifies this node to be.
+    /// The member id that the CA has certified for this node.
     pub member: Option<u64>,
 }
 
 impl ClientCertificate {
-    /// Whether the client may use more of a peer port than sealed messages.
+    /// Whether the client has full access to the peer port, rather than only being allowed to send sealed messages.
     pub fn is_certified(&self) -> bool {
         self.node.as_ref().is_none_or(|node| node.is_certified)
     }
@@ -41,7 +42,7 @@ impl ClientCertificate {
     }
 }
 
-/// The certificates and nodes that a node trusts.
+/// A node's trust settings: the trusted CAs, the removed nodes and the pinned keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Trust {
     /// CA certificates, in DER.

@@ -1,7 +1,7 @@
 //! Private keys: their formats, and signing with them. As in Go, the format is detected from the content, whatever the PEM label says.
 //!
-//! *ring* signs where it can. `p521` signs with that curve, and `rsa` with the keys that *ring* refuses: those over 4096 bits, and those of
-//! unusual sizes or exponents.
+//! *ring* is used for all keys that it supports. The `p521` crate signs with P-521 keys. The `rsa` crate signs with the RSA keys that
+//! *ring* refuses: keys over 4096 bits, and keys with unusual sizes or exponents.
 
 use std::sync::Arc;
 
@@ -82,14 +82,15 @@ pub(super) struct CertificateKey {
 }
 
 impl CertificateKey {
-    /// Parses the private key that belongs to `public`, a key of this kind. `None` if `der` is another key, or none.
+    /// Parses the private key that belongs to `public`, a public key of type `kind`. Returns `None` if `der` is a different key or not a
+    /// valid key.
     pub fn parse(der: &[u8], kind: KeyKind, public: &SubjectPublicKeyInfo<'_>) -> Option<CertificateKey> {
         let public = &*public.subject_public_key.data;
         let scalar = |len: usize| {
             let number = significant(curve_key(der)?.0);
             Some([&vec![0; len.checked_sub(number.len())?][..], number].concat())
         };
-        // *ring* checks that the two parts match.
+        // *ring* checks that the private key matches the public key.
         let ecdsa =
             |algorithm, len| EcdsaKeyPair::from_private_key_and_public_key(algorithm, &scalar(len)?, public, &SystemRandom::new()).ok();
         let key = match kind {
@@ -159,7 +160,8 @@ pub(crate) fn sequence(der: &[u8]) -> Option<Vec<Any<'_>>> {
     Some(elements)
 }
 
-/// The inner key of a PKCS #8 structure, `SEQUENCE { version, algorithm, OCTET STRING { key }, … }`; any other key unchanged.
+/// Returns the inner key of a PKCS #8 structure, `SEQUENCE { version, algorithm, OCTET STRING { key }, … }`. A key in any other format is
+/// returned unchanged.
 fn unwrapped(der: &[u8]) -> &[u8] {
     match sequence(der).as_deref() {
         Some([_version, algorithm, key, ..]) if algorithm.tag() == Tag::Sequence && key.tag() == Tag::OctetString => key.data,

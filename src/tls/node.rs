@@ -2,15 +2,16 @@
 //!
 //! | connection | the other side needs |
 //! |---|---|
-//! | sealed messages, at the peer port | a certificate for its own id, which may be self-signed; the seal proves the token |
-//! | the client port | a certificate from the CA; a server's, if this node dials |
+//! | sealed messages, at the peer port | a certificate for its own id, even self-signed; the seal (an HMAC) proves it knows the token |
+//! | the client port | a certificate from the CA; if this node is the one that connects, a server's certificate |
 //! | between members | a certificate from the CA for the expected member |
 //!
 //! The embedded mode supplies the [`Trust`] and this node's certificate, and replaces both while the node runs.
 //!
 //! # Invariants
-//! - A certificate must have its node's key, whoever signed it. The id is [derived](authority) from that key, or pinned to it.
-//! - The removal of a node also closes the connections that this node has accepted from it.
+//! - A certificate must contain its node's key, regardless of who signed it. The node id is either [derived](authority) from that key or
+//!   pinned to it.
+//! - Removing a node from the cluster also closes the connections that were accepted from the removed node.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -40,7 +41,7 @@ mod authority;
 #[cfg(test)]
 mod tests;
 
-/// A node's key, its current certificate, and its trust in others. Clones share all state.
+/// A node's key, its current certificate, and its trust settings. Clones share all state.
 #[derive(Clone)]
 pub(crate) struct NodeTls(Arc<Shared>);
 
@@ -52,23 +53,23 @@ struct Shared {
     is_required: bool,
     certificate: RwLock<Arc<CertifiedKey>>,
     state: RwLock<State>,
-    /// A flag for each node with accepted connections. Setting it closes them.
+    /// A flag for each node with accepted connections. Setting the flag closes that node's connections.
     accepted: Mutex<BTreeMap<u128, Weak<AtomicBool>>>,
 }
 
 #[derive(Default)]
 struct State {
     trust: Trust,
-    /// Verifies a chain to one of the trusted CAs; `None` while there is none.
+    /// Verifies a chain to one of the trusted CAs; `None` while no CA is trusted.
     chain: Option<Arc<dyn ClientCertVerifier>>,
-    /// The node of each known member.
+    /// Maps each known member id to its node id.
     members: BTreeMap<u64, u128>,
 }
 
-/// The requirement on the other side of a connection.
+/// The identity that the other side of a connection must prove.
 #[derive(Clone, Debug)]
 pub(super) enum Expected {
-    /// Any node, whose identity is stored here.
+    /// Any node. If a slot is given, the node's identity is stored in it.
     AnyNode(Option<Arc<Mutex<Option<NodeIdentity>>>>),
     Certified,
     Server,
@@ -126,7 +127,7 @@ impl NodeTls {
         removed.filter_map(|(_, flag)| flag.upgrade()).for_each(|flag| flag.store(true, Ordering::Relaxed));
     }
 
-    /// Sets the node of each member. Even the CA cannot certify another node as one of these members.
+    /// Sets the map from member ids to node ids. Even the CA cannot certify another node as one of these members.
     pub fn set_members(&self, members: BTreeMap<u64, u128>) {
         write(&self.0.state).members = members;
     }
@@ -145,14 +146,14 @@ impl NodeTls {
         Ok(())
     }
 
-    /// The expiry of this node's certificate, if that was issued by the CA with the given certificate.
+    /// The expiry time of this node's certificate; `None` unless its issuer is the CA whose certificate is `authority`.
     pub fn expiry(&self, authority: &[u8]) -> Option<SystemTime> {
         let own = read(&self.0.certificate).clone();
         let own = own.cert.first().filter(|own| certificate::names_issuer(own, authority))?;
         certificate::validity(own).map(|(_, until)| until)
     }
 
-    /// Identifies the owner of a certificate, and checks that it is the expected one.
+    /// Identifies the owner of a certificate, and checks that the owner satisfies `expected`.
     pub(super) fn check(&self, der: &[u8], now: UnixTime, expected: &Expected) -> Result<NodeIdentity, rustls::Error> {
         let (node, member, key) = certificate::node_fields(der).ok_or_else(|| refusal("the certificate names no node".into()))?;
         let state = read(&self.0.state);
@@ -184,13 +185,14 @@ impl NodeTls {
         }
     }
 
-    /// Identifies the client of an accepted connection. The flag is set once a certified client is removed.
+    /// Identifies the client of an accepted connection. For a certified client, also returns a flag that is set when the client is removed
+    /// from the cluster.
     pub(super) fn admit(&self, der: &[u8]) -> Result<(NodeIdentity, Option<Arc<AtomicBool>>), rustls::Error> {
         let identity = self.check(der, UnixTime::now(), &Expected::AnyNode(None))?;
         if !identity.is_certified {
             return Ok((identity, None));
         }
-        // Hold the state, so that a concurrent removal either is seen here or finds the flag.
+        // Hold the state lock, so that a concurrent removal is either already visible here or sets the flag after it is registered.
         let state = read(&self.0.state);
         let mut accepted = lock(&self.0.accepted);
         accepted.retain(|_, flag| flag.strong_count() > 0);

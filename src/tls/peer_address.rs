@@ -2,19 +2,20 @@
 //!
 //! | the certificate has | the address must |
 //! |---|---|
-//! | no host | be any |
+//! | no hosts | meet no requirement |
 //! | addresses | be one of them |
-//! | a name | be an address of that name, or have that name |
-//! | a wildcard, `*.example.org` | have a name that ends in `.example.org` |
+//! | a name | be an address that the name resolves to, or reverse-resolve to that name |
+//! | a wildcard, `*.example.org` | reverse-resolve to a name that ends in `.example.org` |
 //!
 //! Unlike in etcd, the search domains apply to a wildcard as they do to a name: `*.members.svc` covers `a.members.svc.cluster.local` in a
 //! pod. Clusters of released versions depend on that.
 //!
 //! # Invariants
-//! - All lookups run at once, and the first match decides. They take at most [`LOOKUP_TIMEOUT`].
-//! - Only a name that DNS does not know takes a thread, for the system's other sources, such as mDNS. One such lookup runs at a time.
-//! - While the name server does not answer, a name that last matched an address still does. So an outage of DNS does not keep members from
-//!   reconnecting.
+//! - All lookups run concurrently, and the first match wins. Together they take at most [`LOOKUP_TIMEOUT`].
+//! - A blocking thread is used only for a name that DNS cannot resolve, to query the system's other sources, such as mDNS. Only one of
+//!   these lookups runs at a time.
+//! - While the name server does not answer, an address still matches the name that it matched last time. A DNS outage therefore does not
+//!   keep members from reconnecting.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -37,10 +38,10 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout if there is an earlier match to fall back on. It is well below the time that a member allows for a connection.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// Maximum names of a certificate whose addresses are looked up. Further names match only the address's own names.
+/// Maximum names per certificate that are resolved to addresses. Further names can match only through the reverse lookup of the address.
 const NAMES_MAX: usize = 64;
 
-/// Maximum addresses whose last match is remembered. Beyond it, an arbitrary one is forgotten.
+/// Maximum addresses whose last match is remembered. Beyond it, an arbitrary entry is evicted.
 const MATCHES_MAX: usize = 1024;
 
 #[derive(Default)]
@@ -53,7 +54,7 @@ pub(super) struct PeerAddresses {
 
 impl PeerAddresses {
     /// # Errors
-    /// etcd's text for the mismatch.
+    /// etcd's error message, if the address does not match the certificate.
     pub async fn check(&self, hosts: Hosts, ip: IpAddr, resolver: impl FnOnce() -> Resolver) -> Result<(), String> {
         let Hosts { names, addresses } = hosts;
         if (names.is_empty() && addresses.is_empty()) || addresses.contains(&ip) {
@@ -100,7 +101,7 @@ impl PeerAddresses {
         Ok(found?.contains(&ip))
     }
 
-    /// The first of `names` that matches the address. An error means that none did, and that a lookup failed.
+    /// The first of `names` that matches the address. An error means that no name matched and at least one lookup failed.
     async fn find_match(&self, names: &[String], ip: IpAddr, resolver: &Resolver) -> io::Result<Option<String>> {
         let mut lookups: FuturesUnordered<BoxFuture<'_, io::Result<Option<&String>>>> = FuturesUnordered::new();
         let covers = |name: &str, own: &String| match normalized(name) {
@@ -145,7 +146,7 @@ mod tests {
             assert_eq!(check(&[name], last).await, Err(format!("tls: \"10.0.0.{last}\" does not match any of DNSNames [\"{name}\"]")));
         }
 
-        // The name server falls silent.
+        // The name server stops responding.
         drop(server);
         tokio::time::pause();
         assert_eq!(check(&["other", "nine"], 9).await, Ok(()));

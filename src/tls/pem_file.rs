@@ -1,5 +1,5 @@
-//! Finds the blocks of a PEM file by Go's rules. A block begins only at the start of a line, so one that is commented out does not count.
-//! A block that cannot be decoded is skipped.
+//! Finds the blocks of a PEM file by Go's rules. A block begins only at the start of a line, so a commented-out block is ignored. A block
+//! that cannot be decoded is skipped.
 
 use pem::Pem;
 

@@ -104,8 +104,8 @@ impl Settings {
         Settings { names: Some(names), ..self }
     }
 
-    /// Uses a generated key pair. Among peers it also accepts any certificate, because the other members generate theirs too. Clients
-    /// need a certificate only if there is a CA file.
+    /// Uses a generated key pair. On the peer plane, any certificate is then accepted, because the other members also generate their own.
+    /// Clients need a certificate only if there is a CA file.
     pub fn generated(self, pair: KeyPairFiles) -> Settings {
         let others = if self.prefix.is_empty() { self.files } else { TransportSecurity::default() };
         let files = TransportSecurity { cert_file: Some(pair.cert), key_file: Some(pair.key), client_cert_auth: false, ..others };
@@ -248,7 +248,7 @@ impl Settings {
         Ok(Arc::new(CertifiedKey::new(chain, Arc::new(private)).into()))
     }
 
-    /// The certificates in the CA file or, without one, those of the system.
+    /// The certificates in the CA file or, if no CA file is configured, in the system's trust store.
     fn trusted(&self) -> Result<TrustedCertificates> {
         match &self.files.trusted_ca_file {
             Some(path) => self.certificates("trusted-ca-file", path).map(TrustedCertificates),

@@ -21,7 +21,8 @@ use x509_parser::signature_algorithm::RsaSsaPssParams;
 
 use super::certificate::significant;
 
-/// The sizes of RSA keys. Smaller keys can be broken. Go limits the key of a handshake, but not that of a CA.
+/// Size limits for RSA keys. Keys below the minimum are insecure. Go limits the size of the key that signs a handshake, but not the size of
+/// a CA's key.
 pub(super) const RSA_BITS_MIN: usize = 2048;
 pub(super) const RSA_HANDSHAKE_BITS_MAX: usize = 8192;
 const RSA_BITS_MAX: usize = 16_384;
@@ -43,7 +44,7 @@ pub(crate) enum Algorithm {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum KeyKind {
-    /// With the size in bits.
+    /// An RSA key, with its size in bits.
     Rsa(usize),
     P256,
     P384,
@@ -51,7 +52,7 @@ pub(crate) enum KeyKind {
     Ed25519,
 }
 
-/// The schemes of handshakes, in the order of preference.
+/// The signature schemes for handshakes, in order of preference.
 pub(super) const SCHEMES: [(SignatureScheme, Algorithm); 10] = [
     (SignatureScheme::ECDSA_NISTP256_SHA256, Algorithm::Ecdsa(Hash::Sha256)),
     (SignatureScheme::ECDSA_NISTP384_SHA384, Algorithm::Ecdsa(Hash::Sha384)),
@@ -129,7 +130,7 @@ impl KeyKind {
     }
 }
 
-/// The size of a big-endian number.
+/// The length of a big-endian number, in bits.
 pub(crate) fn bits(number: &[u8]) -> usize {
     let bytes = significant(number);
     bytes.first().map_or(0, |first| 8 * bytes.len() - first.leading_zeros() as usize)

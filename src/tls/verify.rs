@@ -71,7 +71,7 @@ macro_rules! handshake_methods {
 #[derive(Debug)]
 pub(super) struct ClientVerifier {
     pub trusted: TrustedCertificates,
-    /// The CAs that are named to a client, so that it can choose among its certificates.
+    /// The CA names that are sent to a client, so that the client can choose among its certificates.
     pub hints: Vec<DistinguishedName>,
     pub allowed: AllowedNames,
     pub revoked: Option<RevokedSerials>,
@@ -102,7 +102,8 @@ impl ClientCertVerifier for ClientVerifier {
 /// Verifies the certificates of servers.
 #[derive(Debug)]
 pub(super) struct ServerVerifier {
-    /// `None` accepts any certificate, as for members that generate theirs. The server must still prove that it holds the key.
+    /// `None` accepts any certificate, which is needed for members that generate their own. The server must still prove that it holds the
+    /// key.
     pub trusted: Option<TrustedCertificates>,
     /// A name that a certificate may have instead of the server's host.
     pub domain: Option<String>,

@@ -36,8 +36,8 @@ use super::super::grpc::{PREFIX, Router};
 use super::super::limits::{ConnectionUsage, PartialBytes};
 use super::super::transport::serve_pipe;
 
-/// Maximum size of a response that is read whole. Serializing it takes several times as much memory, especially with many short keys. A
-/// larger one is read in [pieces](Call::next_large).
+/// Maximum size of a response that is read whole. Serializing a response takes several times as much memory, especially with many short
+/// keys. A larger response is read in [chunks](Call::next_large).
 pub(super) const RESPONSE_MAX: usize = 16 << 20;
 
 /// Bytes in flight in each direction of a pipe.
@@ -133,7 +133,7 @@ impl Call {
         Ok(Some(reply))
     }
 
-    /// Waits for the next message. If it is too large for [`next`](Self::next), returns its size, and the caller must [`read`](Self::read)
+    /// Waits for the next message. If it is too large for [`next`](Self::next), returns its size; the caller must then [`read`](Self::read)
     /// that many bytes.
     ///
     /// # Errors
@@ -146,7 +146,7 @@ impl Call {
     /// The next `len` bytes of the response.
     ///
     /// # Errors
-    /// The status of a call that has failed, or ended before.
+    /// The status of a call that has failed; Unavailable if the response ends before `len` bytes were received.
     pub async fn read(&mut self, len: usize) -> Result<Reply, Status> {
         let usage = self.usage.clone();
         let replies = self.fill(len).await?.ok_or_else(|| interrupted("the response is incomplete"))?;
@@ -160,7 +160,7 @@ impl Call {
         Ok(self.fill(PREFIX).await?.map(|replies| (&replies.buf[1..]).get_u32() as usize))
     }
 
-    /// Waits until `len` bytes are buffered; `None` if the call has succeeded before.
+    /// Waits until `len` bytes are buffered. Returns `None` if the call completes successfully first.
     async fn fill(&mut self, len: usize) -> Result<Option<&mut Replies>, Status> {
         let filled = drive(&mut self.driver, self.state.fill(len, &self.usage)).await;
         if !matches!(filled, Ok(true)) {

@@ -1,7 +1,7 @@
-//! Prints a large message as JSON while it is received, so that neither is ever whole in memory.
+//! Prints a large message as JSON while it is received, so that neither the message nor its JSON is ever entirely in memory.
 //!
-//! Consecutive fields with the same number are printed together, as a message of their own, and the pieces are joined. A nested message
-//! that is itself large is entered instead of buffered.
+//! Consecutive fields with the same number are printed together, as a message of their own, and the resulting JSON fragments are joined. If
+//! a nested message is itself large, the printer descends into it instead of buffering it.
 //!
 //! ```text
 //! header | kvs kvs | kvs | count      ->      {"header":{..}  ,"kvs":[a,b  ,c  ],"count":"3"}
@@ -9,7 +9,7 @@
 //!
 //! # Invariants
 //! - The result equals the JSON of the whole message, if its fields are encoded in the order of their numbers.
-//! - The buffer holds at most one field that is not a large message, such as a value, besides the bytes of the last call.
+//! - The buffer holds no more than the latest input plus one field, such as a value. That field is never a large message.
 
 use bytes::{Buf, BytesMut};
 use prost::encoding::{WireType, decode_key, decode_varint};
@@ -18,11 +18,11 @@ use tonic::Status;
 
 use super::routes::{to_json, unusable};
 
-/// The size above which a nested message is entered. The caller passes on about this much at a time.
+/// The printer descends into nested messages larger than this. The caller also supplies its input in chunks of about this size.
 pub(super) const PIECE_BYTES: usize = 256 << 10;
 
 pub(super) struct Printer {
-    /// The messages that have begun and not ended, outermost first.
+    /// The stack of partially printed messages, outermost first.
     open: Vec<Open>,
     buffer: BytesMut,
     json: Vec<u8>,
@@ -30,7 +30,7 @@ pub(super) struct Printer {
 
 struct Open {
     message: MessageDescriptor,
-    /// The number of its bytes that are not printed yet, without those of an open nested message.
+    /// Bytes of this message that remain to be printed, excluding the nested message that is currently open.
     left: usize,
     /// The last field that was printed.
     last: Option<FieldDescriptor>,
@@ -45,7 +45,7 @@ impl Printer {
         Printer { open: vec![Open { message, left: len, last: None }], buffer: BytesMut::new(), json: b"{".to_vec() }
     }
 
-    /// The number of bytes that wait for the rest of their field.
+    /// The number of bytes that are buffered because their field is incomplete.
     pub fn buffered(&self) -> usize {
         self.buffer.len()
     }
@@ -98,7 +98,7 @@ impl Printer {
 }
 
 impl Open {
-    /// Prints the text between the last value and a value of `field`.
+    /// Prints the punctuation and field name that go between the previous value and the next value of `field`.
     fn begin(&mut self, field: FieldDescriptor, json: &mut Vec<u8>) {
         match self.last.replace(field.clone()) {
             Some(last) if last == field && field.is_list() => return json.push(b','),
@@ -134,7 +134,7 @@ mod tests {
     use crate::proto::{EncodedKv, KeyValue};
 
     #[test]
-    fn pieces_equal_the_json_of_the_whole_message() {
+    fn chunked_output_equals_the_json_of_the_whole_message() {
         let pair = |len| EncodedKv::encode(&KeyValue { key: "k".into(), version: 3, value: vec![7; len].into(), ..KeyValue::default() });
         let header = Some(ResponseHeader { revision: 5, ..ResponseHeader::default() });
         let kvs = [0, 10, 2 * PIECE_BYTES, 10, 10, PIECE_BYTES - 20].map(pair).to_vec();

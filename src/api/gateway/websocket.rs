@@ -38,7 +38,8 @@ use super::super::limits::ConnectionUsage;
 use super::{Gateway, PIECE, ResponseBody};
 use crate::api::http::upgrade::{Session, switching_to};
 
-/// Maximum size of a client message, which is buffered before it can be counted. Larger requests must use plain HTTP.
+/// Maximum size of a client message, which is buffered before it can be counted against the memory limits. Larger requests must use plain
+/// HTTP.
 const MESSAGE_BYTES_MAX: usize = 64 << 10;
 
 /// Size of the read buffer, which even an idle session holds.

@@ -94,14 +94,15 @@ impl ServerCall {
         match after {
             None => self.until_reset(handling).await?.map_err(Into::into),
             Some(after) => {
-                // The test server's faults that follow the execution always end in an error.
+                // A fault that the test server injects after the handler always fails the call.
                 drop(self.until_reset(handling).await?);
                 Err(self.interfere(*after).await.err().unwrap_or(Failure::Reset))
             }
         }
     }
 
-    /// Runs the fault for this request, if it precedes the execution. Returns it if it follows.
+    /// Looks up the injected fault for this request. A fault that applies before the handler runs now; a fault that applies after the
+    /// handler is returned.
     fn intercept(&mut self, message: &[u8]) -> BoxFuture<'_, Result<Option<Box<Interference>>, Failure>> {
         let found = self.intercepted.take().and_then(|intercepted| intercepted.0.intercept(&intercepted.1, Some(message)));
         Box::pin(async move {
@@ -265,8 +266,8 @@ pub(super) fn unless_reset<T>(
     })
 }
 
-/// Bytes of the connection's window that one stream claims at a time. A larger claim would starve other streams until it was used up,
-/// because h2 grants each claim in full, in arrival order.
+/// Bytes of the connection's window that one stream claims at a time. A larger claim would starve other streams until the claimed bytes
+/// were sent, because h2 grants each claim in full, in arrival order.
 const CLAIM_BYTES: usize = 64 << 10;
 
 /// Sends bytes as the peer opens its window. Resets the stream if the window stays closed for `stall`; `None` waits indefinitely.

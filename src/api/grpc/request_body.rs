@@ -1,7 +1,7 @@
 //! The body of a gRPC request.
 //!
-//! Flow control counts bytes, but h2 also limits the number of small frames that wait in it, and closes the connection beyond that limit. A
-//! client may send thousands of tiny messages, such as lease renewals, while their handler is busy. The frames of a request stream are
+//! Flow control counts bytes, but h2 also limits the number of small frames that it buffers, and closes the connection beyond that limit. A
+//! client may send thousands of tiny messages, such as lease renewals, while the handler is busy. The frames of a request stream are
 //! therefore moved to a buffer as they arrive, and the window is opened only as the handler reads them.
 //!
 //! # Invariants
@@ -21,7 +21,7 @@ use crate::util::sync::lock;
 const CHUNK_BYTES: usize = 16 << 10;
 
 pub(super) enum RequestBody {
-    /// A single message, which is read from h2 as it arrives.
+    /// The body of a request with a single message, read directly from h2 as it arrives.
     Direct(RecvStream),
     Buffered(Arc<Mutex<Buffered>>),
 }
@@ -30,12 +30,12 @@ pub(super) struct Buffered {
     body: RecvStream,
     bytes: BytesMut,
     has_ended: bool,
-    /// The error that has ended the stream, until the handler has seen it.
+    /// The error that terminated the stream. Cleared once it has been returned to the handler.
     error: Option<h2::Error>,
 }
 
 impl RequestBody {
-    /// Starts a call with a buffered body. The returned future fills the buffer, whatever the call waits for.
+    /// Starts a call with a buffered body. The returned future keeps filling the buffer even while the call is waiting for something else.
     pub fn buffered(body: RecvStream, start: impl FnOnce(RequestBody) -> CallFuture) -> CallFuture {
         let buffered = Arc::new(Mutex::new(Buffered { body, bytes: BytesMut::new(), has_ended: false, error: None }));
         let mut call = start(RequestBody::Buffered(buffered.clone()));
@@ -45,7 +45,7 @@ impl RequestBody {
         }))
     }
 
-    /// The next bytes of the request. Opens the window by their size.
+    /// Polls for the next bytes of the request, and releases that much flow control capacity.
     pub fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, h2::Error>>> {
         match self {
             RequestBody::Direct(body) => {
@@ -69,12 +69,13 @@ impl Buffered {
         }
     }
 
-    /// Registers no waker, because [`fill`](Self::fill) has registered that of the same future.
+    /// Takes the next chunk from the buffer. No waker is registered here, because [`fill`](Self::fill) runs in the same future and has
+    /// already registered its waker.
     fn take(&mut self) -> Poll<Option<Result<Bytes, h2::Error>>> {
         if self.bytes.is_empty() {
             return if self.has_ended { Poll::Ready(self.error.take().map(Err)) } else { Poll::Pending };
         }
-        // An idle stream keeps no allocation.
+        // Take the whole buffer along with the last chunk, so that an idle stream holds no allocation.
         let chunk = if self.bytes.len() > CHUNK_BYTES { self.bytes.split_to(CHUNK_BYTES) } else { std::mem::take(&mut self.bytes) };
         Poll::Ready(Some(Ok(released(&mut self.body, chunk.freeze()))))
     }

@@ -124,7 +124,7 @@ where
         let outcome = call.handle(&in_flight, handler).await;
         slow.check(&in_flight, &outcome);
         let encoded = match outcome {
-            // The response is large, and other responses may have used up the memory budget since the request was accepted.
+            // Wait before encoding a large response if other responses have used up the memory budget since the request was accepted.
             Ok(response) if !call.open.usage.has_room() && response.held_len() > DIRECT_MAX => {
                 let usage = call.open.usage.clone();
                 let room = Box::pin(async { call.until_reset(pin!(usage.room())).await }).await;

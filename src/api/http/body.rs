@@ -20,8 +20,8 @@ pub(in crate::api) type RequestBody = UnsyncBoxBody<Bytes, Box<dyn std::error::E
 
 /// The body of a response.
 pub(in crate::api) enum ResponseBody {
-    /// A complete body. If `held` is set, it accounts for the body's memory and the body is yielded in chunks. Otherwise the sender does
-    /// the accounting.
+    /// A complete body. If `held` is set, that guard accounts for the body's memory, and the body is yielded in chunks. Otherwise the code
+    /// that sends the body does the accounting.
     Whole { bytes: Bytes, held: Option<HeldBytes> },
     #[cfg_attr(not(feature = "gateway"), expect(dead_code, reason = "for the gateway"))]
     Stream(BoxStream<'static, Bytes>),

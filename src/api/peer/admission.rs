@@ -7,9 +7,10 @@
 //! # Lost data directories
 //! A member that restarts with a different data directory has lost its votes and acknowledged entries, so its vote could elect a leader
 //! that lacks acknowledged writes. Each caller therefore sends the [incarnation](crate::storage::dir) of its directory, and is refused if
-//! the incarnation differs from the one that it published. The caller also sends the incarnation that it expects of the callee, so that a
-//! member that lost its data refuses calls itself. An older copy of the same directory is handled by `member::lost_entries`. A loss goes
-//! undetected if it happens before all other members have applied the entry with the incarnation, which is among a cluster's first entries.
+//! the incarnation differs from the one that the caller published earlier. The caller also sends the incarnation that it expects of the
+//! callee, so that a member that lost its data refuses calls itself. An older copy of the same directory is handled by
+//! `member::lost_entries`. A loss goes undetected if it happens before all other members have applied the entry with the incarnation, which
+//! is among a cluster's first entries.
 
 use http::HeaderMap;
 use tonic::Status;
@@ -24,7 +25,8 @@ use crate::tls::ClientCertificate;
 const SAY: &str = "/quorate.founding.Founding/Say";
 const MEMBERS: &str = "/quorate.peer.Peer/Members";
 
-/// Checks that the certificate of a unary call permits it. Any certificate permits a sealed message.
+/// Checks that the caller's certificate permits a unary call. Sealed (HMAC-authenticated) bootstrap messages are allowed with any
+/// certificate.
 pub(super) fn check_certificate(path: &str, headers: &HeaderMap, certificate: Option<&ClientCertificate>) -> Result<(), Status> {
     let Some(certificate) = certificate.filter(|_| path != SAY) else { return Ok(()) };
     match unary::from_headers(headers)? {

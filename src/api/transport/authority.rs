@@ -1,17 +1,18 @@
 //! Lets h2 accept any `:authority`.
 //!
-//! gRPC libraries put their target there, such as `#initially=[10.0.0.1:2379]` or the path of a socket. Go serves such requests, but h2
-//! resets their streams. If a connection's first request has such an authority, [`AuthorityFilter`] replaces each one on that connection
-//! before h2 reads it. Other connections bypass the filter from their first request on.
+//! gRPC libraries put their dial target in this header, such as `#initially=[10.0.0.1:2379]` or the path of a socket. Go serves such
+//! requests, but h2 resets their streams. If a connection's first request has an invalid authority, [`AuthorityFilter`] replaces every
+//! invalid authority on that connection before h2 reads it. Other connections bypass the filter after their first request.
 //!
-//! The replacement is a string of zeros with the same length. So both sides' HPACK tables keep the same size, a later reference to the
-//! entry yields the replacement, and the filter needs no table of its own.
+//! The replacement is a string of `0` characters of the same length. As a result, the HPACK tables of both sides keep the same size, a
+//! later reference to the entry yields the replacement, and the filter needs no table of its own.
 //!
 //! # Invariants
 //! - At most one incomplete frame is held back. Anything malformed is passed on unchanged, for h2 to reject.
 //!
 //! # Caveats
-//! - An empty authority becomes one zero, so h2 may drop the oldest entry of its table one byte early.
+//! - An empty authority becomes a single `0`. Its entry is then one byte larger in h2's table than in the client's, so h2 may evict its
+//!   oldest entry early.
 
 use bytes::{BufMut, BytesMut};
 use http::uri::Authority;
@@ -20,7 +21,7 @@ use super::headers::{FRAME_HEAD, HEADERS};
 use super::http2::FRAME_MAX;
 use super::socket::PREFACE;
 
-/// The flags of a HEADERS frame that add one and five bytes before the fields.
+/// HEADERS frame flags that insert bytes before the fields: one byte for PADDED, five for PRIORITY.
 const PADDED: u8 = 0x08;
 const PRIORITY: u8 = 0x20;
 
@@ -28,14 +29,14 @@ const PRIORITY: u8 = 0x20;
 const NAME: &[u8] = b":authority";
 const NAME_INDEX: usize = 1;
 
-/// The first bit of a string that is Huffman-coded.
+/// The high bit of a string's first byte, set if the string is Huffman-coded.
 const HUFFMAN: u8 = 0x80;
 
 /// Rewrites the bytes that a client sends.
 pub(super) struct AuthorityFilter {
-    /// Bytes that were received, and not yet passed on.
+    /// Bytes that were received but not yet passed on.
     input: BytesMut,
-    /// The number of bytes that are passed on before the next frame begins.
+    /// The number of bytes to pass on unchanged before the next frame begins.
     skip: usize,
     /// Whether the first request had an invalid authority; `None` before that request.
     is_needed: Option<bool>,
@@ -73,8 +74,8 @@ impl AuthorityFilter {
     }
 }
 
-/// Returns a HEADERS frame with its authority replaced; `None` if it has no literal authority that is invalid. Pseudo-headers come first,
-/// so frames that continue the block need no inspection.
+/// Returns a HEADERS frame with its authority replaced; `None` if the frame does not contain an invalid literal authority. Pseudo-headers
+/// come first in a block, so CONTINUATION frames need no inspection.
 fn replace(frame: &[u8]) -> Option<Vec<u8>> {
     let flags = *frame.get(4)?;
     let padding = if flags & PADDED == 0 { 0 } else { usize::from(*frame.get(FRAME_HEAD)?) };
@@ -103,7 +104,7 @@ fn replace(frame: &[u8]) -> Option<Vec<u8>> {
     if Authority::try_from(&text[..]).is_ok() {
         return None;
     }
-    // The Huffman code of a zero, five zero bits, is the shortest, so the frame does not grow.
+    // The Huffman code of `0` is five zero bits. No code is shorter, so the frame does not grow.
     let len = text.len().max(1);
     let mut zeros = if is_huffman { vec![0; (5 * len).div_ceil(8)] } else { vec![b'0'; len] };
     if is_huffman {
@@ -119,7 +120,7 @@ fn replace(frame: &[u8]) -> Option<Vec<u8>> {
     Some(replaced)
 }
 
-/// Reads an integer that begins in the last `bits` bits of the first byte.
+/// Reads an integer that begins in the low `bits` bits of the first byte.
 fn integer(bytes: &mut &[u8], bits: u32) -> Option<usize> {
     let most = (1 << bits) - 1;
     let mut value = usize::from(*bytes.split_off_first()?) & most;
@@ -139,7 +140,7 @@ fn integer(bytes: &mut &[u8], bits: u32) -> Option<usize> {
 fn put_length(out: &mut Vec<u8>, flag: u8, len: usize) {
     out.put_u8(flag | len.min(0x7f) as u8);
     if let Some(rest) = len.checked_sub(0x7f) {
-        // The rest has the format of protobuf's integers.
+        // The remainder is encoded like a protobuf varint.
         prost::encoding::encode_varint(rest as u64, out);
     }
 }

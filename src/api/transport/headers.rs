@@ -11,8 +11,8 @@
 //! Headers are compressed: a single byte can refer to a previously seen field, which takes memory of its own when decoded. Each byte of a
 //! block therefore counts as [`EXPANSION`] bytes, capped at the memory of the largest possible block.
 //!
-//! h2 reads all that a socket has before it yields a request, and closes the connection if too many frames pile up. The meter therefore
-//! also [pauses](HeaderMeter::is_full) reading, until the connection's task has handled the frames so far.
+//! h2 reads all available data from the socket before it yields a request, and closes the connection if too many frames pile up. The meter
+//! therefore also [pauses](HeaderMeter::is_full) reading until the connection's task has handled the frames read so far.
 //!
 //! # Invariants
 //! - The estimate is released once all received requests have become calls, which count their headers exactly.
@@ -39,7 +39,7 @@ const EXPANSION: usize = 72;
 /// Maximum memory of a block: its bytes in a buffer that has doubled, plus the decoded fields.
 const BLOCK_MAX: usize = 4 * HEADER_LIST_MAX as usize;
 
-/// Frames, and estimated bytes of complete header blocks, after which reading pauses.
+/// Reading pauses once a batch reaches this number of frames, or this estimated memory of complete header blocks.
 const BATCH_FRAMES: usize = 1024;
 const BATCH_BYTES: usize = 4 << 20;
 
@@ -61,7 +61,7 @@ pub(super) struct HeaderMeter {
     is_open: bool,
     /// Estimated memory of the earlier blocks.
     waiting: usize,
-    /// The frames, and the estimated memory of their blocks, since reading was last resumed.
+    /// The number of frames read since reading was last resumed, and the estimated memory of their header blocks.
     batch: (usize, usize),
     held: HeaderBytes,
 }

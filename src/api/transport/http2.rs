@@ -42,8 +42,8 @@ pub(super) const HEADER_LIST_MAX: u32 = 16 << 20;
 const HEADERS_FREE: usize = 32 << 10;
 const FIELD_BYTES: usize = 72;
 
-/// Maximum streams that a peer has reset before the server has accepted them. All calls of a client may time out together. More pile up
-/// only while the peer reads no responses; the connection is then closed with ENHANCE_YOUR_CALM.
+/// Maximum streams that a peer may reset before the server has accepted them. The limit allows for all calls of a client timing out at
+/// once. It is exceeded only if the peer stops reading responses; the connection is then closed with ENHANCE_YOUR_CALM.
 pub(super) const PENDING_RESETS_MAX: usize = STREAMS_MAX as usize;
 
 /// Maximum streams that the server resets because of peer errors, over the connection's lifetime. Exceeding the limit closes the connection
@@ -51,12 +51,13 @@ pub(super) const PENDING_RESETS_MAX: usize = STREAMS_MAX as usize;
 const ERROR_RESETS_MAX: usize = STREAMS_MAX as usize;
 
 /// Maximum locally reset streams to remember for [`RESET_MEMORY`], so that frames still in flight for them are not an error. The server
-/// resets each call that it refuses before the request has ended, and may refuse all calls of a client together.
+/// resets a stream when it refuses a call whose request is still being sent, and it may refuse all calls of a client at once.
 const RESETS_REMEMBERED: usize = STREAMS_MAX as usize;
 const RESET_MEMORY: Duration = Duration::from_secs(5);
 
-/// Maximum memory for small DATA frames that wait in h2, at about 256 bytes each. It is several times the frames of one
-/// [batch](super::headers), after which the calls have taken them. Exceeding it closes the connection with ENHANCE_YOUR_CALM.
+/// Maximum memory for small DATA frames buffered in h2, at about 256 bytes each. The calls drain these frames after each
+/// [batch](super::headers) of reads, and the limit is enough for several batches. Exceeding the limit closes the connection with
+/// ENHANCE_YOUR_CALM.
 const SMALL_FRAMES_BYTES_MAX: usize = 4 << 20;
 
 /// Flow control window per stream. A larger request is read as it arrives.
@@ -81,7 +82,7 @@ const TURNS_MAX: usize = 8;
 /// How long a connection is busy-polled before its thread sleeps, provided that each request follows the previous response within this
 /// time. Parking and waking a thread costs 50 us or more of latency and CPU on a virtual machine; busy-polling was measured to give a
 /// single client 1.7 times as many gets, at the same CPU per get. For a slower client, the thread sleeps at once. The connections of a
-/// thread take turns, so however many linger, only that one thread stays awake.
+/// thread take turns, so any number of busy-polled connections keeps only that one thread awake.
 const LINGER: Duration = Duration::from_micros(200);
 
 /// Timeout for the first ping of an HTTP/2 connection, if keepalive is off. The ping is sent immediately, to distinguish a real client from

@@ -180,7 +180,7 @@ pub(super) struct ConnectionIo {
     /// Whether writes are flushed by the connection's task rather than by h2.
     is_gathering: bool,
     meter: Option<SharedMeter>,
-    /// The filter, until it is done, and its output that has not been read yet.
+    /// The authority filter (`None` once it is no longer needed), and its unread output.
     filter: Option<AuthorityFilter>,
     filtered: BytesMut,
 }

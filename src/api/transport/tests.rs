@@ -74,7 +74,7 @@ fn cancelled_calls(ids: impl Iterator<Item = u32>) -> Vec<u8> {
     ids.flat_map(|id| [frame(HEADERS, END_HEADERS, id, &headers(PUT)), frame(RST_STREAM, 0, id, &[0, 0, 0, 8])].concat()).collect()
 }
 
-/// More calls are cancelled than may be open at a time, as by a client whose calls timed out while the server was paused.
+/// The client cancels more calls than it may have open at once. This happens when its calls time out while the server is paused.
 #[tokio::test]
 async fn cancelled_calls_do_not_close_the_connection() {
     let server = TestServer::start().await;
@@ -96,7 +96,7 @@ async fn rapid_reset() {
     serves(&server).await;
 }
 
-/// Each call is refused by its headers, before its message arrives.
+/// Each call is refused on the basis of its headers, before its message arrives.
 #[tokio::test]
 async fn refused_calls_do_not_close_the_connection() {
     let server = TestServer::start_with(ServeOptions { max_concurrent_streams: u32::MAX, keepalive: None }).await;
@@ -108,7 +108,7 @@ async fn refused_calls_do_not_close_the_connection() {
     serves_after(&mut stream, &messages, 6003, &headers(PUT)).await;
 }
 
-/// The second request refers to the authority in the HPACK table, and the third repeats it.
+/// The second request refers to the authority in the HPACK table, and the third repeats it as a literal.
 #[tokio::test]
 async fn any_authority_is_served() {
     let server = TestServer::start().await;

@@ -11,21 +11,21 @@ use sha2::{Digest, Sha256};
 use crate::error::{Error, Result};
 use crate::tls::Subject;
 
-/// Certificates are valid from this long before they are issued, because the nodes' clocks differ.
+/// How far the start of a certificate's validity is backdated, because the nodes' clocks differ.
 const BACKDATE: Duration = Duration::from_secs(3600);
 
 /// The lifetime of a CA, and of a node's self-signed certificate. A CA is replaced by rotation, not by expiry.
 const UNLIMITED: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
-/// The last four bytes of an id that is derived from a key. They tell it from the random id of a node that began without TLS.
+/// The last four bytes of an id that is derived from a key. They distinguish it from the random id of a node that was created without TLS.
 const DERIVED_MARK: u32 = 0x6b65_7931;
 
-/// The id of a node that was created with this public key: twelve bytes of the key's SHA-256, and [`DERIVED_MARK`].
+/// The id of a node that was created with this public key: twelve bytes of the key's SHA-256, followed by [`DERIVED_MARK`].
 pub(super) fn derived_id(public_key: &[u8]) -> u128 {
     Sha256::digest(public_key).iter().take(12).fold(0, |id, byte| id << 8 | u128::from(*byte)) << 32 | u128::from(DERIVED_MARK)
 }
 
-/// Whether an id is derived from a key. Only that key's owner can then be the node.
+/// Whether an id is derived from a key. If so, only the owner of that key can use the id.
 pub(crate) fn is_derived(node: u128) -> bool {
     node as u32 == DERIVED_MARK
 }
@@ -39,13 +39,13 @@ pub(crate) struct NodeKey(pub(super) KeyPair);
 
 impl NodeKey {
     /// # Errors
-    /// `Failed` if the system has no random numbers.
+    /// `Failed` if the system's random number generator fails.
     pub fn generate() -> Result<NodeKey> {
         KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map(NodeKey).map_err(failed)
     }
 
     /// # Errors
-    /// A description of the defect.
+    /// A description of why the key cannot be parsed.
     pub fn from_pem(pem: &str) -> Result<NodeKey, String> {
         KeyPair::from_pkcs8_pem_and_sign_algo(pem, &PKCS_ECDSA_P256_SHA256).map(NodeKey).map_err(|err| err.to_string())
     }
@@ -111,8 +111,8 @@ impl PublicKeyData for PublicKey<'_> {
     }
 }
 
-/// Issues a certificate with a CA's key. The common name is the node's id; a server's member id is the organizational unit. Only a
-/// server's certificate is valid for its host, so that etcd's clients accept no other node there.
+/// Issues a certificate with a CA's key. The common name is the node's id; a server's member id is the organizational unit. Only a server's
+/// certificate includes the node's host, so that etcd's clients accept no other node at that host.
 ///
 /// # Errors
 /// `Failed` for a damaged key, or a host that cannot be in a certificate.

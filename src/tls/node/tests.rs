@@ -31,7 +31,7 @@ impl Cluster {
         issue(&self.key, &subject, SystemTime::now(), HOUR).unwrap()
     }
 
-    /// Whether a certificate is accepted from any node, a certified node, a server, and member 7.
+    /// Whether a certificate satisfies each of four expectations: any node, a certified node, a server, and member 7.
     fn accepts(&self, der: &[u8]) -> [bool; 4] {
         let all = [Expected::AnyNode(None), Expected::Certified, Expected::Server, Expected::Member(7)];
         all.map(|expected| self.tls.check(der, UnixTime::now(), &expected).is_ok())
