@@ -1,15 +1,15 @@
-//! The layer of a member between Raft and the API. All waiting, timeouts and background tasks are here.
+//! The layer between Raft and the API. It contains all of a member's waiting, timeouts and background tasks.
 //!
 //! # A write
 //! [`Member::put`] validates the request, checks the space quota in [`maintenance`], and queues a command. One task batches the queued
-//! commands into a Raft entry, with two entries in flight, or more if the members are distant: while the disk syncs one batch, the next
-//! accumulates. The applier responds to each caller with its own outcome. A follower forwards its commands to the leader in the same way;
-//! see [`proposer`].
+//! commands into Raft entries, so that the next batch accumulates while the disk syncs the previous one. Up to two entries are in flight,
+//! or more if the members are far apart. The applier responds to each caller with its own outcome. A follower forwards its commands to the
+//! leader in the same way; see [`proposer`].
 //!
 //! # A read
 //! A linearizable read waits for the [read index](read_index). A write is acknowledged only after it was applied locally, so a sole voter
-//! reads immediately; other members ask a quorum, in one round for all pending reads. The read then runs on the caller's task, except that
-//! long reads run on a small dedicated thread pool.
+//! reads immediately; otherwise a quorum must confirm the leader, and all pending reads share one confirmation round. The read then runs on
+//! the caller's task, except that long reads run on a small dedicated thread pool.
 //!
 //! # Components
 //! Each component takes its dependencies in its constructor; [`Member::start`] wires them together and spawns the background tasks.
@@ -18,14 +18,14 @@
 //! |---|---|
 //! | [`context`], [`leadership`] | shared state: identity, log, state machine, timeouts; the current leader |
 //! | [`proposal_queue`], [`proposer`], [`leader_client`], [`batcher`] | proposing commands, locally or through the leader |
-//! | [`read_index`], [`leader_check`] | linearizable reads; their confirmation by a quorum |
+//! | [`read_index`], [`leader_check`] | linearizable reads; confirming leadership with a quorum |
 //! | [`leases`], [`requests`], [`catch_up_queue`] | leases; client requests; lagging watches |
 //! | [`users`] | logins, changes to users and roles, identifying callers |
 //! | [`membership`], [`peer_monitor`], [`peer_store`] | member list, membership changes, member health |
-//! | [`raft_service`], [`heartbeat`], [`election`] | a leader's messages; its heartbeats; candidacy and votes |
+//! | [`raft_service`], [`heartbeat`], [`election`] | handling the leader's messages; sending heartbeats; candidacy and votes |
 //! | [`fitness`], [`transfer`], [`lost_entries`] | fitness to lead; handing over and stepping down; a log that was rolled back |
 //! | [`corruption`], [`maintenance`] | comparing states; space quota, compaction, log purging |
-//! | [`snapshot_receiver`], [`snapshot_server`] | snapshots from the leader, and for members without a state |
+//! | [`snapshot_receiver`], [`snapshot_server`] | receiving the leader's snapshots; serving members that lost their state |
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -271,7 +271,7 @@ impl Member {
             tokio::select! {
                 biased;
                 paused = self.ctx.pause(READY_POLL_INTERVAL) => paused?,
-                // The leadership is updated from the same metrics, by another task.
+                // Yield, so that the task that updates the leader tracker from the same metrics can run.
                 Ok(()) = metrics.changed() => tokio::task::yield_now().await,
             }
         }
@@ -334,7 +334,7 @@ impl Member {
         &self.ctx.controls
     }
 
-    /// The newest entry that is known to be committed.
+    /// The index of the newest entry that is known to be committed.
     pub fn committed(&self) -> u64 {
         self.ctx.raft.metrics().borrow_watched().local_committed.as_ref().map_or(0, |id| id.index)
     }

@@ -64,7 +64,7 @@ pub(crate) const MESSAGE_BYTES_MAX: usize = 64 << 20;
 /// Lower bound of the ping interval. The interval is half an election timeout or this value, whichever is longer.
 const PING_INTERVAL_MIN: Duration = Duration::from_millis(500);
 
-/// Maximum links to callers that this member's membership does not list, which is briefly the case for new members. Further callers are
+/// Maximum number of links to callers that are not in this member's membership. A new member is briefly such a caller. Further callers are
 /// refused.
 const UNLISTED_LINKS_MAX: usize = 64;
 
@@ -84,7 +84,7 @@ impl From<CallError> for Status {
     }
 }
 
-/// The member that a transport serves.
+/// The local member's interface to the transport, which admits and serves incoming calls.
 pub(crate) trait Handler: Send + Sync + 'static {
     /// Checks that the sender may call this member. Called for each call, since membership can change while a stream is open.
     fn admit(&self, hello: &Hello) -> Result<(), Status>;

@@ -105,7 +105,7 @@ impl Proposal {
         &self.0.commands
     }
 
-    /// The kind, and the same bytes as an `internal::Entry` of these commands, without moving them into one.
+    /// Encodes the kind byte, followed by the commands in the format of an `internal::Entry`, without constructing that message.
     fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(1 + prost::encoding::message::encoded_len_repeated(1, self.commands()));
         out.put_u8(kind::COMMANDS);
@@ -136,7 +136,7 @@ impl fmt::Display for Proposal {
 /// The result of one command: a response, or one of etcd's errors.
 pub(crate) type Outcome = Result<Reply, ApplyError>;
 
-/// The response to a command, as the message in which a leader returns it to another member; its header has only the revision. Applying a
+/// The response to a command, in the form in which a leader returns it to another member. Its header contains only the revision. Applying a
 /// command never yields `Refused`, `NotLeader` or `Unknown`: etcd's errors are in [`Outcome`].
 pub(crate) use crate::proto::peer::proposed::Outcome as Reply;
 
@@ -144,7 +144,7 @@ pub(crate) use crate::proto::peer::proposed::Outcome as Reply;
 /// the enum exhaustively.
 pub(crate) const DONE: Reply = Reply::MemberAttributes(crate::proto::peer::Nothing {});
 
-/// Called once with the result of a proposal, wherever openraft completes it.
+/// Called once with the result of a proposal, on the task in which openraft completes the proposal.
 pub(crate) struct Callback<T>(pub Box<dyn FnOnce(T) + Send>);
 
 impl<T: openraft::OptionalSend + 'static> openraft::raft::responder::Responder<TypeConfig, T> for Callback<T> {
@@ -173,10 +173,10 @@ pub(crate) fn encode_payload(payload: &EntryPayload<Proposal, u64, internal::Mem
     }
 }
 
-/// Reads back what [`encode_payload`] wrote; keys and values share the given bytes.
+/// Decodes the output of [`encode_payload`]. Keys and values refer to the given buffer instead of being copied.
 ///
 /// # Errors
-/// A description of the defect; the caller adds which entry it is.
+/// Returns a message if the payload is malformed. The caller adds the entry's index.
 pub(crate) fn decode_payload(encoded: Bytes) -> Result<EntryPayload<Proposal, u64, internal::Member>, String> {
     let kind = *encoded.first().ok_or("the entry has no kind byte")?;
     let bytes = encoded.slice(1..);

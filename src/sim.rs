@@ -16,7 +16,7 @@
 //! ```text
 //! run(seed, fault, |cluster| async move {
 //!     cluster.start(0); ...                             members start, crash, pause, are cut off
-//!     cluster.at(0, |client| async move { ... }).await  a client's call at member 0; none if the member has gone meanwhile
+//!     cluster.at(0, |client| async move { ... }).await  a client's call at member 0; `None` if the member terminates first
 //! })
 //! ```
 //!
@@ -78,7 +78,7 @@ pub use net::{HostNetwork, Net, NetworkConditions};
 /// The size of the log's segments, small enough that a run goes through several.
 const SEGMENT_BYTES: u64 = 128 << 10;
 
-/// The maximum number of starts per member; a process number encodes its member with this factor.
+/// The maximum number of starts per member. A process number is `member * STARTS_MAX + starts`.
 const STARTS_MAX: u64 = 1 << 20;
 
 /// The supervisor's delay before restarting a member that could not start.
@@ -112,7 +112,7 @@ pub enum End {
     PowerLoss,
 }
 
-/// The conditions of a member's machine.
+/// The clock and disk speed of a member's host.
 #[derive(Clone, Debug)]
 pub struct HostConditions {
     /// The speed of the member's clock, relative to simulated time.
@@ -150,7 +150,7 @@ struct SimState {
 /// A member's slot, whether it is running or not.
 struct Slot {
     config: Config,
-    surroundings: HostConditions,
+    host: HostConditions,
     disk: Arc<SimDisk>,
     mem: Mem,
     disk_fault: watch::Sender<DiskFault>,
@@ -180,7 +180,7 @@ struct Up {
     _opened: Arc<OpenMember>,
 }
 
-/// Everything that happened, as a hash, and as text if enabled.
+/// A hash of all events, and optionally their text.
 #[derive(Default)]
 struct Trace {
     hasher: DefaultHasher,
@@ -298,7 +298,7 @@ impl Cluster {
         let disk = SimDisk::new(inner.rng.random());
         inner.slots.push(Slot {
             config,
-            surroundings: HostConditions::default(),
+            host: HostConditions::default(),
             disk,
             mem: Mem::new(),
             disk_fault: watch::Sender::default(),
@@ -316,9 +316,9 @@ impl Cluster {
     }
 
     /// Sets a member's host conditions, effective from its next start.
-    pub fn surround(&self, member: usize, surroundings: HostConditions) {
+    pub fn surround(&self, member: usize, host: HostConditions) {
         if let Some(slot) = self.inner().slots.get_mut(member) {
-            slot.surroundings = surroundings;
+            slot.host = host;
         }
     }
 
@@ -559,11 +559,11 @@ where
 /// Starts a member, within its process.
 async fn open(cluster: Arc<Cluster>, member: usize) -> Result<Up> {
     let missing = || Error::Failed("there is no such member".into());
-    let (config, surroundings, disk, mem, identity, seed) = {
+    let (config, host, disk, mem, identity, seed) = {
         let mut inner = cluster.inner();
         let seed: u64 = inner.rng.random();
         let slot = inner.slots.get(member).ok_or_else(missing)?;
-        (slot.config.clone(), slot.surroundings.clone(), slot.disk.clone(), slot.mem.reopened(), slot.identity.clone(), seed)
+        (slot.config.clone(), slot.host.clone(), slot.disk.clone(), slot.mem.reopened(), slot.identity.clone(), seed)
     };
     let identity = match identity {
         Some(identity) => identity,
@@ -585,11 +585,11 @@ async fn open(cluster: Arc<Cluster>, member: usize) -> Result<Up> {
         slot.running.as_mut().ok_or(Error::Stopped)?.stepper = Some(stepper.clone());
         slot.disk_fault.subscribe()
     };
-    let (from, to) = surroundings.sync_ms;
+    let (from, to) = host.sync_ms;
     let mut rng = StdRng::seed_from_u64(seed);
     let disk_time = move || disks::sync(disk_faults.clone(), Duration::from_millis(rng.random_range(from..=to)));
     tokio::spawn(environment::owned(stepper.clone().drive(disk_time)));
-    let (began, rate) = (Instant::now(), surroundings.rate);
+    let (began, rate) = (Instant::now(), host.rate);
     let clock: Clock = Arc::new(move || began.elapsed().mul_f64(rate));
     let member_dir = cluster.dir.join(Cluster::name(member));
     std::fs::create_dir_all(&member_dir).map_err(|err| Error::io("create", &member_dir, err))?;

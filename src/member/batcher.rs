@@ -6,9 +6,9 @@
 //! push f, g          queued until a batch completes and its permit is dropped
 //! ```
 //!
-//! Over a distant link, waiting for a batch to complete would cost a request up to another round trip. Further batches are then *paced*:
-//! they leave at intervals that are a small part of the round trip. Their number is bounded too, so a stalled receiver gets only a few
-//! round trips' worth.
+//! On a high-latency link, waiting for a batch to complete would delay a request by up to one extra round trip. Additional batches are
+//! therefore *paced*: they are dispatched at intervals that are a small fraction of the round trip. The number of paced batches in flight
+//! is limited too, so a stalled receiver is sent only a few round trips' worth of batches.
 //!
 //! # Invariants
 //! - Requests are dispatched in arrival order, each once.
@@ -26,14 +26,14 @@ use crate::error::ApplyError;
 use crate::util::environment;
 use crate::util::sync::lock;
 
-/// The shortest round trip for which batches are paced, and the shortest interval between them.
+/// The shortest round trip for which batches are paced, and the shortest interval between paced batches.
 const PACED_ROUND_TRIP_MIN: Duration = Duration::from_millis(1);
 const PACE_MIN: Duration = Duration::from_micros(500);
 
-/// Maximum number of paced batches in one round trip. The batches of two round trips may be in flight.
+/// Maximum number of paced batches in one round trip. Up to two round trips' worth of paced batches may be in flight.
 const PACED_PER_ROUND_TRIP_MAX: u32 = 64;
 
-/// The permits that the paced batches share. Each takes the fraction that its interval is of two round trips.
+/// The total number of permits for paced batches. Each batch takes a share of `interval / (2 * round_trip)`.
 const PACED_PERMITS: u32 = 1 << 16;
 
 pub(super) struct BatchLimits {
@@ -44,7 +44,7 @@ pub(super) struct BatchLimits {
     /// Maximum request count and total size of a batch; an oversized request forms a batch of its own. The rest wait for the next batch.
     pub batch_len: usize,
     pub batch_size: usize,
-    /// Maximum number of batches in flight, besides the paced ones.
+    /// Maximum number of batches in flight, not counting paced batches.
     pub in_flight: usize,
 }
 
@@ -173,7 +173,7 @@ impl<T, R> Batcher<T, R> {
         }
     }
 
-    /// Waits until a paced batch may leave; `None` if the link is too short for pacing.
+    /// Waits until a paced batch may be dispatched. Returns `None` if the round trip is too short for pacing.
     async fn paced_slot(&self, round_trip: Duration) -> Option<OwnedSemaphorePermit> {
         if round_trip < PACED_ROUND_TRIP_MIN {
             return None;
@@ -182,7 +182,7 @@ impl<T, R> Batcher<T, R> {
         let share = (pace.div_duration_f64(2 * round_trip) * f64::from(PACED_PERMITS)) as u32;
         let permit = self.paced.clone().acquire_many_owned(share).await.ok()?;
         let due = *lock(&self.dispatched) + pace;
-        // A timer would wait for the next millisecond, even if it is due.
+        // Skip the timer if the batch is already due, because it would still wait for the next millisecond.
         if Instant::now() < due {
             tokio::time::sleep_until(due).await;
         }

@@ -1,8 +1,8 @@
 //! Schedules the history reads of streams with lagging watches.
 //!
-//! Each step that is read must then be sent, by a thread that also serves other requests. If a hundred streams read at once, a put would
-//! wait for a hundred responses at each of its stages, so steps are read one at a time. The queue waits only for senders on the member's
-//! own thread.
+//! A lagging stream reads the history in steps. The events of each step are then sent by a thread that also serves other requests. If a
+//! hundred streams read at once, a put would wait behind a hundred responses at each stage of its processing, so steps are read one at a
+//! time. Between steps, the queue waits only for streams that send on the member's own thread.
 //!
 //! ```text
 //! queue a b c     read a | send a, other requests | read b | send b, other requests | ...
@@ -10,8 +10,8 @@
 //! ```
 //!
 //! # Invariants
-//! - An [overdue](PendingStep::is_overdue) step skips the queue, so that watches can gain on the writers. Catching up then gets more than
-//!   its fair share of time, which slows the writes that would otherwise outrun it. A short step is overdue from the start.
+//! - An [overdue](PendingStep::is_overdue) step skips the queue, so that watches can catch up with the writers. Catching up then gets more
+//!   than its fair share of time, which slows the writes that would otherwise outrun it. A short step is overdue from the start.
 //! - The queue holds at most one step per stream. The step of a closed stream is dropped unread.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,7 +25,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use crate::mvcc::watch::PendingStep;
 use crate::util::environment;
 
-/// How long a slow step (a huge revision, or a slow disk) may delay the next one.
+/// How long a step may delay the next step when it is slow, for example because of a huge revision or a slow disk.
 const TURN_MAX: Duration = Duration::from_millis(5);
 
 /// Queues the catch-up steps of watch streams, to be read in turn.

@@ -47,8 +47,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a request polls while storage is backlogged.
 pub(super) const BACKLOG_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// A reported commit is passed to Raft only if it is fewer than this many entries beyond the log's end. Raft queues its response to each
-/// one while the disk is stalled, and a member that lags this far gains nothing from them.
+/// A commit that the leader reports is passed to Raft only if it is fewer than this many entries past the end of the local log. While the
+/// disk is stalled, Raft queues a response to each report, and a member that lags this far gains nothing from the reports.
 const REPORTED_AHEAD_MAX: u64 = 256;
 
 /// The configuration settings that a member's components use.
@@ -69,8 +69,7 @@ pub(crate) struct MemberOptions {
     pub catchup_entries: u64,
     /// Options for opening the history when a snapshot replaces the state.
     pub history: HistoryOptions,
-    /// Where snapshots are stored while they are received.
-    /// `None` for a member in memory.
+    /// The directory in which incoming snapshots are stored. `None` for an in-memory member.
     pub member_dir: Option<PathBuf>,
     /// Peer URLs of the other members in the configuration that this member started with.
     pub initial_peers: Vec<String>,
@@ -235,7 +234,7 @@ impl MemberContext {
 
     // ---- Checks
 
-    /// Reads or writes a file of the `member` directory, on a thread that may block. `None` for a member in memory.
+    /// Reads or writes a file of the `member` directory, on a thread that may block. Returns `None` for an in-memory member.
     pub async fn with_dir<T: Send + 'static>(&self, work: impl FnOnce(&Path) -> Result<T> + Send + 'static) -> Result<Option<T>> {
         let Some(dir) = self.options.member_dir.clone() else { return Ok(None) };
         self.blocking(move || work(&dir).map(Some)).await?
@@ -261,7 +260,8 @@ impl MemberContext {
         if self.is_quarantined() { Err(ApplyError::Corrupt.into()) } else { Ok(()) }
     }
 
-    /// Rejects writes if this member's state is corrupt, it is unknown which members have the correct state, or its node is read-only.
+    /// Rejects writes if this member's state is corrupt, if its node is read-only, or if it is unknown which members have the correct
+    /// state.
     pub fn check_writable(&self) -> Result<()> {
         self.controls.check_writable()?;
         self.check_not_quarantined()?;
@@ -333,11 +333,13 @@ impl MemberContext {
         if let Err(Error::Stopped) = waited { Err(Error::Stopped) } else { Ok(()) }
     }
 
-    /// Waits until this member has applied an entry that the leader has reported as committed. The report is passed to Raft, because the
-    /// leader's own notice may be delayed. The term is 0 if the leader is of a release that does not report it.
+    /// Waits until this member has applied an entry that the leader has reported as committed. The commit is also passed to Raft, because
+    /// the leader's regular commit notice may be delayed. The term in `committed` is 0 if the leader runs a release that does not report
+    /// terms.
     pub async fn commit_and_apply(&self, committed: LogId, deadline: Instant) -> Result<()> {
         let commit = async {
-            // Raft commits only as far as its log is known to match the log of the vote's leader, which wrote this entry.
+            // This is safe because the leader named in the vote wrote this entry, and Raft commits only as far as the local log is known to
+            // match that leader's log.
             if let Some(vote) = self.vote()
                 && (vote.committed && vote.leader_id.term == *committed.leader_id && vote.leader_id.voted_for != self.id())
                 && committed.index < self.wal.log_state().next() + REPORTED_AHEAD_MAX

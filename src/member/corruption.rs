@@ -5,8 +5,8 @@
 //!
 //! | when | by | hash of | enabled by default |
 //! |---|---|---|---|
-//! | before serving clients | a starting member | its history, computed by all | yes: damage tends to surface at startup |
-//! | every `corrupt-check-time` | the leader | its latest history, computed by all | no: every member reads everything |
+//! | before serving clients | a starting member | its history, recomputed by every member | yes: damage tends to surface at startup |
+//! | every `corrupt-check-time` | the leader | its latest history, recomputed by every member | no: it reads all data |
 //! | every `compact-hash-check-time` | the leader | the history, as recorded by compactions | yes: it costs one message |
 //!
 //! ```text
@@ -23,15 +23,16 @@
 //! majority (an alarm for id 0, or for at least half of the voters), the correct state is unknown, and all members reject writes, as in
 //! etcd.
 //!
-//! A member that differs at startup refuses to start. In both cases the operator stops it, moves its `state` directory away, and restarts
-//! it; it then fetches the state again (see `server/recovery.rs`). `etcdctl alarm disarm` clears the alarm.
+//! A member whose state differs at startup refuses to start. To repair such a member, or a quarantined one, the operator stops it, moves
+//! its `state` directory away, and restarts it. The member then fetches the state again (see `server/recovery.rs`). `etcdctl alarm disarm`
+//! clears the alarm.
 //!
 //! # Invariants
 //! - Hashes are compared only if they have the same kind, revision and compaction revision. A hash depends only on these three values and
 //!   on the history, not on the progress of a member's compaction.
 //! - A mismatch is checked twice before an alarm is raised.
-//! - If voters that could decide the correct hash cannot be compared, the alarm is delayed for at most [`UNDECIDED_TIMEOUT`].
-//! - A member that could not be compared is counted and logged, so that a clean check shows what it covered.
+//! - If the majority depends on voters whose hashes are unavailable, the alarm is delayed for at most [`UNDECIDED_TIMEOUT`].
+//! - A member that could not be compared is counted and logged, so that the operator can see which members a successful check covered.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -56,7 +57,8 @@ const INITIAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the leader's comparisons wait for a member's hash.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// How long a mismatch may stay undecided because voters cannot be compared. It then counts as undecidable, which stops all writes.
+/// How long a mismatch may stay undecided because voters cannot be compared. After that, the alarm is raised for id 0, which stops all
+/// writes.
 const UNDECIDED_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// How long a member waits to apply a requested revision, and how often it polls.
@@ -75,12 +77,12 @@ const REMEDY: &str = "To repair a member: stop it, move its member/state directo
 enum Verdict {
     /// All hashes are the same.
     Equal,
-    /// A majority of the voters agrees; these members differ from it.
+    /// A majority of the voters agrees on a hash, and these members have a different hash.
     Wrong(Vec<u64>),
     /// The hashes differ, and the missing voters could decide which is correct.
     Undecided,
     /// The hashes differ, and no hash can reach a majority of the voters.
-    Open,
+    NoMajority,
 }
 
 /// Determines which members' hashes differ from that of a majority of `voters`.
@@ -98,7 +100,7 @@ fn evaluate(voters: &BTreeSet<u64>, hashes: &BTreeMap<u64, u32>) -> Verdict {
             Verdict::Wrong(hashes.iter().filter(|(_, hash)| **hash != right).map(|(id, _)| *id).collect())
         }
         Some((_, count)) if (count + missing) * 2 > voters.len() => Verdict::Undecided,
-        _ => Verdict::Open,
+        _ => Verdict::NoMajority,
     }
 }
 
@@ -118,7 +120,7 @@ struct Comparison {
     verdict: Verdict,
     /// The hashes by member id, including this member's own hash.
     hashes: BTreeMap<u64, u32>,
-    /// No member was skipped, except those already known to be corrupt.
+    /// Whether all members were compared, apart from those already known to be corrupt.
     is_complete: bool,
 }
 
@@ -135,7 +137,7 @@ impl CorruptionChecker {
         Arc::new(CorruptionChecker { ctx, proposer, hashing: Mutex::new(()) })
     }
 
-    /// Quarantines this member while an alarm names it.
+    /// Quarantines this member while a CORRUPT alarm is raised for it.
     pub(super) fn follow_alarms(&self) {
         let machine = &self.ctx.machine;
         // If the other members are not a majority, the correct state is unknown: all members serve reads and reject writes, as in etcd.
@@ -211,7 +213,7 @@ impl CorruptionChecker {
                 self.ctx.spawn(async move { _ = checker.raise_alarms(&wrong).await });
                 return Ok(());
             }
-            Verdict::Wrong(_) | Verdict::Undecided | Verdict::Open => {}
+            Verdict::Wrong(_) | Verdict::Undecided | Verdict::NoMajority => {}
         }
         self.ctx.counters().corruption_mismatches.inc();
         let others: Vec<u64> = hashes.iter().filter(|(_, other)| **other != own.hash).map(|(id, _)| *id).collect();
@@ -410,9 +412,9 @@ mod tests {
         assert_eq!(evaluated(3, &[(1, 7), (2, 8), (3, 8)]), Verdict::Wrong(vec![1]));
         assert_eq!(evaluated(3, &[(1, 7), (2, 8)]), Verdict::Undecided);
         assert_eq!(evaluated(4, &[(1, 7), (2, 7), (3, 8)]), Verdict::Undecided);
-        assert_eq!(evaluated(4, &[(1, 7), (2, 8), (3, 9)]), Verdict::Open);
-        assert_eq!(evaluated(3, &[(1, 7), (2, 8), (3, 9)]), Verdict::Open);
-        assert_eq!(evaluated(2, &[(1, 7), (2, 8)]), Verdict::Open);
+        assert_eq!(evaluated(4, &[(1, 7), (2, 8), (3, 9)]), Verdict::NoMajority);
+        assert_eq!(evaluated(3, &[(1, 7), (2, 8), (3, 9)]), Verdict::NoMajority);
+        assert_eq!(evaluated(2, &[(1, 7), (2, 8)]), Verdict::NoMajority);
         assert_eq!(evaluated(5, &[(1, 7), (2, 8), (3, 7), (4, 9), (5, 7)]), Verdict::Wrong(vec![2, 4]));
         // Learners do not count towards the majority, but their hashes can still be found wrong.
         assert_eq!(evaluated(3, &[(1, 7), (2, 7), (9, 8)]), Verdict::Wrong(vec![9]));

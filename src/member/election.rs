@@ -1,8 +1,8 @@
 //! Elections: decides when this member stands as a candidate, and which candidates it votes for.
 //!
-//! A voter stands after one to 1.25 election timeouts without a leader, or at once if the transport has lost the leader's process. It first
-//! collects pre-votes, which change no state, so a member that wrongly believes the leader is gone does not disturb the cluster. openraft
-//! then runs the election.
+//! A voter stands after one to 1.25 election timeouts without a leader, or immediately if the transport reports the leader as lost. It
+//! first collects pre-votes, which change no state, so a member that wrongly believes the leader is gone does not disturb the cluster.
+//! openraft then runs the election.
 //!
 //! ```text
 //! leader silent or lost -> pre-votes of a quorum -> openraft: new term, votes -> leader
@@ -11,12 +11,13 @@
 //! - A member refuses its vote while it has a live leader, unless that leader is transferring its leadership.
 //! - If two members collect pre-votes at once, only the member with the longer log (or, on a tie, the lower id) proceeds, so votes are
 //!   rarely split.
-//! - An election takes two syncs in a row, so all waits grow with the [delay of the disk](Fitness::election_timeout). Late replies count.
+//! - An election takes two syncs in a row, so all timeouts grow with the [disk latency](Fitness::election_timeout). Replies that arrive
+//!   late are still counted.
 //! - An unfit member lets the other members stand first. It still stands eventually, because it may be the only member that can win.
 //!
 //! # Invariants
-//! - Timers decide only how soon there is a leader. Reads are confirmed by a quorum, and a new leader extends all leases by an election
-//!   timeout, which covers the renewals that the old one may still accept.
+//! - Timers affect only how soon a leader is elected, not correctness. Reads are confirmed by a quorum, and a new leader extends all leases
+//!   by an election timeout, which covers the renewals that the old leader may still accept.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -76,7 +77,7 @@ impl Election {
         Arc::new(Election { ctx, fitness, state: Mutex::default(), is_hurried: watch::Sender::new(false) })
     }
 
-    /// Stands at once, unless this member has heard a leader or voted since its start.
+    /// Stands for election immediately, unless this member has heard from a leader or has voted since it started.
     #[cfg(feature = "testing")]
     pub fn hurry(&self) {
         self.is_hurried.send_replace(true);
@@ -113,7 +114,7 @@ impl Election {
                 continue;
             }
             // Recheck periodically, because the wait may shorten when this member's condition improves, and a learner may be promoted.
-            // While heartbeats arrive, the tick precedes the due time, and shares its wake-up with the fitness monitor's.
+            // As long as heartbeats arrive, the tick fires before the due time, and shares its wake-up with the fitness monitor.
             tokio::select! {
                 biased;
                 _ = roles.changed() => {}

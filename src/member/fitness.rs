@@ -45,12 +45,12 @@ const LAG_MAX: u64 = 1000;
 /// A follower that responds but acknowledges no entry for this many election timeouts counts as not replicating.
 const REPLICATION_TIMEOUTS: u32 = 5;
 
-/// The number of election timeouts for which a leader keeps its role before it [guesses](Fitness::assumed_condition) that a follower would
-/// do better. If all guesses are wrong, leadership moves once per such period.
+/// The number of election timeouts for which a member must have led before it may [guess](Fitness::assumed_condition) that a follower would
+/// be a better leader. If all guesses are wrong, leadership moves once per such period.
 const GUESS_TIMEOUTS: u32 = 5;
 
-/// A leader that commits, but over slow links, doubles that period after each term in which it has guessed, up to this many times. The
-/// other members' links may be just as slow.
+/// The maximum number of times that the `GUESS_TIMEOUTS` period is doubled. A leader that can commit, but only over slow links, doubles the
+/// period after each term in which it has guessed, because the other members' links may be just as slow.
 const GUESS_DOUBLINGS_MAX: u32 = 12;
 
 /// Tracks this member's fitness to lead, and the known problems of all members.
@@ -74,11 +74,11 @@ struct Disks {
 
 /// The state of a leader's quorum.
 struct Quorums {
-    /// A quorum has responded recently.
+    /// Whether a quorum has responded recently.
     has_quorum: bool,
-    /// Such a quorum also accepts entries.
+    /// Whether a quorum has responded recently and also accepts entries.
     can_commit: bool,
-    /// Such a quorum is reached without slow links.
+    /// Whether a quorum has responded recently over links that are not slow.
     is_near: bool,
 }
 
@@ -109,7 +109,7 @@ impl Fitness {
         self.background.is_full() || self.ctx.wal.space_low()
     }
 
-    /// The worst reason why this member should not lead. A stall is remembered for a while after it has ended.
+    /// The most serious reason why this member should not lead. A stall is remembered for a while after it has ended.
     pub fn problem(&self) -> Problem {
         let (Disks { log, state }, timeout) = (*lock(&self.disks), self.ctx.options.election_timeout);
         let applied = self.ctx.machine.applied_log_id().map_or(0, |id| id.index);
@@ -147,12 +147,12 @@ impl Fitness {
         (lock(&self.disks).log.current() >= self.ctx.request_timeout()).then_some(Problem::LogStalled)
     }
 
-    /// The configured election timeout, extended by two syncs of this member's log.
+    /// The configured election timeout, plus the time for two syncs of this member's log.
     pub(super) fn election_timeout(&self) -> Duration {
         self.extend_timeout(lock(&self.disks).log.recent())
     }
 
-    /// The election timeout, extended by two syncs of member `id`'s log or of this member's log, whichever is slower.
+    /// The election timeout, plus the time for two syncs of member `id`'s log or of this member's log, whichever is slower.
     pub(super) fn election_timeout_of(&self, id: u64) -> Duration {
         let delay_ms = self.reported(id).map_or(0, |condition| condition.log_delay_ms);
         self.election_timeout().max(self.extend_timeout(Duration::from_millis(delay_ms)))
@@ -234,7 +234,7 @@ impl Fitness {
         }
     }
 
-    /// Whether a leader that serves may hand over on a guess, because its links are slow.
+    /// Whether a leader that can still serve requests may hand over because its links are slow, guessing that a follower's are faster.
     fn may_guess_for_speed(&self, term: u64, tenure: Duration, is_near: bool) -> bool {
         let mut guesses = lock(&self.slow_guesses);
         let (last_term, count) = *guesses;
@@ -270,7 +270,7 @@ impl Fitness {
     /// no better than this leader. If `may_guess` is set, because this leader cannot serve, the follower is assumed to reach all voters
     /// that are not known to be unfit.
     fn assumed_condition(&self, membership: &Membership, may_guess: bool) -> Condition {
-        // A failure to replicate may be this leader's own.
+        // If a voter is not replicating, the fault may lie with this leader.
         let may_be_fit = |voter: &u64| self.problem_of(*voter).is_none_or(|problem| problem == Problem::NotReplicating);
         Condition { reaches: membership.voter_ids().filter(|voter| may_guess && may_be_fit(voter)).collect(), ..Condition::default() }
     }

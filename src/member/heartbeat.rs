@@ -1,6 +1,6 @@
 //! Sends the leader's heartbeats.
 //!
-//! openraft's own timers are off (see `raft::config`), so that a quiet member sleeps between heartbeats. openraft keeps one heartbeat in
+//! openraft's own timers are off (see `raft::config`), so that an idle member sleeps between heartbeats. openraft keeps one heartbeat in
 //! flight to each member, and sends the next heartbeat only after the reply has arrived, however late.
 
 use std::future::pending;

@@ -1,19 +1,19 @@
 //! Confirms with a quorum that this member still leads, for linearizable reads. No clock is trusted.
 //!
-//! If a quorum is still in this leader's term after a read has begun, no later leader was elected before the read, because its voters would
-//! have left the term. Any evidence of a member's term counts:
+//! If a quorum is still in this leader's term after a read has begun, then no newer leader was elected before the read, because the members
+//! that voted for it would have moved to a later term. Any message that shows a member's term counts as confirmation:
 //!
 //! ```text
 //! read at the leader a:    a --heartbeat--> b                 a and b are a quorum of three
-//! read at the follower b:  b --ReadIndex, term 7--> a         so are b and a, without a further message
+//! read at the follower b:  b --ReadIndex, term 7--> a         b and a are a quorum too; no further message is needed
 //! ```
 //!
-//! The leader asks only as many members as it needs, beginning with those that responded first recently. It asks the rest if one of them
-//! fails or is late. Once in each heartbeat interval it asks all of them, to learn which are fastest.
+//! The leader asks only as many members as it needs, starting with those that have recently been the fastest to respond. If one of these
+//! calls fails or is late, it asks the remaining voters. Once per heartbeat interval it asks all voters, to learn which are fastest.
 //!
 //! # Invariants
 //! - Only messages sent after the check began count.
-//! - The returned entry is at least as new as any that a client has seen at any member before the check began.
+//! - The returned entry is at least as new as any entry that a client has seen at any member before the check began.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -30,10 +30,10 @@ use super::leadership::{has_applied_own_term, is_quorum};
 use crate::raft::{LogId, Membership, StoredMembership, Vote};
 use crate::util::sync::lock;
 
-/// A member is late after twice the usual round trip plus this margin, which covers the scheduling of a busy machine.
+/// A reply counts as late after twice the usual round trip plus this margin, which allows for scheduling delays on a busy machine.
 const LATE_MARGIN: Duration = Duration::from_millis(5);
 
-/// A member that was in a term after the check's reads had begun.
+/// Evidence that `member` was still in `term` after the reads being confirmed had begun.
 #[derive(Clone, Copy)]
 pub(super) struct Witness {
     pub member: u64,
@@ -70,7 +70,7 @@ impl LeaderCheck {
             tokio::select! {
                 biased;
                 is_confirmed = self.ask_quorum(vote, membership.membership(), confirmed) => is_confirmed.then_some(entry),
-                // The reads can go to the next leader, although the calls to silent members are still pending.
+                // Give up once deposed, so that the reads can be retried at the next leader without waiting for unresponsive members.
                 () = self.ctx.leadership.until_deposed(self.ctx.id()) => None,
             }
         };
@@ -143,7 +143,7 @@ impl LeaderCheck {
     }
 }
 
-/// The first of `ranked` that complete a quorum with `confirmed`; `None` if all of them do not.
+/// Picks members from `ranked`, in order, until they form a quorum with `confirmed`. Returns `None` if there are not enough.
 fn fewest(ranked: &[u64], confirmed: &BTreeSet<u64>, voter_sets: &[BTreeSet<u64>]) -> Option<Vec<u64>> {
     let (mut all, mut chosen) = (confirmed.clone(), Vec::new());
     for id in ranked.iter().filter(|id| !confirmed.contains(id)) {

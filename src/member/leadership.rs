@@ -235,7 +235,7 @@ impl LeaderTracker {
         }
     }
 
-    /// When a leader was last heard from: by a message, or by the progress of a large append.
+    /// When this member last heard from a leader. Both a message and progress on a large append count.
     pub(super) fn heard(&self) -> Option<Instant> {
         let transferred = self.network.transport.get(self.leader()).and_then(|link| link.entries_transferred());
         (*lock(&self.heard)).max(transferred)
@@ -318,13 +318,13 @@ impl LeaderTracker {
     /// Waits until this member no longer regards `leader` as the leader.
     pub(super) async fn until_deposed(&self, leader: u64) {
         let mut metrics = self.raft.metrics();
-        // Read the metrics instead of `leader()`, which may be updated only after this check. The next change of the metrics could be far
-        // off.
+        // Read the metrics instead of `leader()`, which may be updated only after this check. A stale value would be noticed only at the
+        // next change of the metrics, which could take a long time.
         while metrics.borrow_and_update().current_leader == Some(leader) && metrics.changed().await.is_ok() {}
     }
 
-    /// Estimates the time that a request of this member spends on the network: to the leader and back, and between the leader and a quorum.
-    /// A follower substitutes its own distance from a quorum for the leader's.
+    /// Estimates the time that a request from this member spends on the network: one round trip to the leader, plus one from the leader to
+    /// a quorum. A follower does not know the second value, and uses its own round trip to a quorum instead.
     pub(super) fn round_trip(&self) -> Duration {
         let to = |id: u64| if id == self.id { Some(Duration::ZERO) } else { self.network.transport.get(id)?.round_trip() };
         let membership = self.raft.metrics().borrow_watched().membership_config.clone();

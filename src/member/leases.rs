@@ -11,7 +11,7 @@
 //! # Invariants
 //! - A leader that may have been deposed renews no leases, because the next leader may let the lease expire.
 //! - Leases do not age while there is no quorum. A leader that regains its quorum postpones all expiries by the length of the outage.
-//! - Expiries, and checkpoints of the remaining time of long leases, are applied only in the term in which the leader determined them,
+//! - A lease expiry, or a checkpoint of a long lease's remaining time, is applied only in the term in which the leader decided on it,
 //!   because another leader may have renewed the lease since.
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -65,7 +65,7 @@ pub(crate) struct LeaseKeeper {
     renewals: Batcher<i64, i64>,
     /// The term in which this member's lessor tracks time, or 0. Changed only with the lessor locked.
     term: AtomicU64,
-    /// When the newest message that a quorum has acknowledged in that term was sent.
+    /// The send time of the newest message that a quorum has acknowledged in that term.
     confirmed: watch::Sender<Option<Instant>>,
     /// The next lease id to try. It starts at a random number on each startup.
     next_id: OnceLock<AtomicU64>,
@@ -129,7 +129,8 @@ impl LeaseKeeper {
             || (self.ctx.leadership.transferring_to().is_none() && self.confirmed.borrow().is_some_and(is_recent))
     }
 
-    /// Waits until [`is_confirmed`](Self::is_confirmed) holds, normally one round trip. Returns false if this member stops leading.
+    /// Waits until [`is_confirmed`](Self::is_confirmed) holds, which normally takes one round trip. Returns false if this member stops
+    /// leading.
     async fn confirm(&self, asked: Instant) -> bool {
         let mut changes = self.confirmed.subscribe();
         while self.term.load(Ordering::Relaxed) != 0 && self.ctx.leadership.transferring_to().is_none() {

@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! the revision has changed since the last login     wait for PAUSE, one login at a time
-//! it has not                                        proceed immediately
+//! the revision is unchanged                         proceed immediately
 //! ```
 
 use std::time::Duration;
@@ -21,7 +21,7 @@ const WAIT_MAX: Duration = Duration::from_secs(1);
 /// Spaces out logins while the store is being written.
 #[derive(Default)]
 pub(super) struct LoginPacer {
-    /// The revision at the last login's turn.
+    /// The store revision that the previous login saw.
     last: Mutex<i64>,
 }
 

@@ -1,12 +1,12 @@
 //! Handles a member that has lost entries it had acknowledged, for example because its directory was replaced with an older copy.
 //!
-//! Each heartbeat names the last entry that the member has acknowledged to that leader. If the log lacks that entry, the member records
-//! that in its data directory, and neither votes nor stands for election until its log has caught up, because its vote could elect a leader
-//! that lacks acknowledged writes. The leader sends the entries again.
+//! Each heartbeat names the last entry that the member has acknowledged to that leader. If the log lacks that entry, the member records the
+//! loss in its data directory. It then neither votes nor stands for election until its log has caught up, because its vote could elect a
+//! leader that lacks acknowledged writes. The leader sends the entries again.
 //!
 //! # Caveats
 //! - Only the leader that received the acknowledgements can reveal the loss, and only once its first heartbeat has arrived.
-//! - Over unary calls a heartbeat looks like any append, so the member catches up without knowing of the loss.
+//! - Over unary calls a heartbeat looks like any append, so the member catches up without noticing the loss.
 
 use std::sync::{Arc, Mutex};
 

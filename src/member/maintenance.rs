@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! put over the quota       ->  NOSPACE alarm for this member, put rejected      every member rejects puts
-//! compaction, deletions    ->  usage below that at the alarm, and at most 90 %  the leader disarms alarms raised by quotas
+//! compaction, deletions    ->  usage has fallen, to at most 90 % of the quota   the leader disarms alarms raised by quotas
 //! state durable up to 900  ->  log purged up to 900 - `snapshot-catchup-entries`, except during a snapshot transfer
 //! ```
 //!
@@ -120,8 +120,8 @@ impl Maintenance {
             // As in etcd, also wait for an earlier compaction that covers this one.
             let mut done = self.background.compacted();
             let wanted = revision.min(self.ctx.store().revisions().1);
-            // There is no time limit, because the client has its own deadline. But give up if another client's read holds back the
-            // compaction.
+            // There is no time limit, because the client has its own deadline. Give up only if another client's read blocks the compaction,
+            // or the background writer has stopped.
             loop {
                 match self.ctx.within(self.ctx.request_timeout(), done.wait_for(|done| *done >= wanted)).await {
                     Ok(_) => break,
@@ -178,9 +178,9 @@ impl Maintenance {
         }
     }
 
-    /// Purges the log below the durable state as the durable state advances. Nothing is purged during a snapshot transfer and for a while
-    /// after it, because the receiver will need the entries written meanwhile. Otherwise, if there are other members, the configured number
-    /// of entries is kept for lagging members, within [`LOG_LAG_BYTES`]; a member that lags further is sent a snapshot.
+    /// Purges log entries once the durable state includes them. Nothing is purged during a snapshot transfer and for a while after it,
+    /// because the receiver will need the entries written meanwhile. Otherwise, if there are other members, the configured number of
+    /// entries is kept for lagging members, within [`LOG_LAG_BYTES`]; a member that lags further is sent a snapshot.
     pub async fn purge_log(self: Arc<Self>, mut durable: watch::Receiver<u64>) {
         let (ctx, raft, wal) = (&self.ctx, &self.ctx.raft, &self.ctx.wal);
         if *durable.borrow() > 0 {

@@ -13,7 +13,8 @@
 //! # Invariants
 //! - A voter counts towards the quorum only once it has (nearly) the whole log, so a member that never starts or has wrong URLs does no
 //!   harm. etcd counts a new voter immediately. etcd's checks still apply here, to the member list that clients see.
-//! - A change that the leader rejected or never received was not made. The outcome is reported as unknown only if it really is.
+//! - A change that the leader rejected or never received was not made. The outcome is reported as unknown only if the change may have been
+//!   made.
 //! - Without a leader, a change waits only while [a quorum is up](quorum). Otherwise it is rejected immediately.
 
 use std::collections::BTreeMap;
@@ -68,7 +69,7 @@ const LEARNER_WAIT: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct VoterContact {
     pub term: u64,
-    /// A membership change is in progress, or a learner is awaiting automatic promotion.
+    /// Whether a membership change is in progress, or a learner is awaiting automatic promotion.
     pub is_changing: bool,
     /// Keyed by member id.
     pub voters: BTreeMap<u64, Contact>,
@@ -118,7 +119,7 @@ impl ClusterMembership {
     /// Adds servers, which are [promoted](promotion) together. Returns once this member has applied the entry that adds them as learners.
     ///
     /// # Errors
-    /// `Ineligible`, in which case nothing was changed, and the errors of any membership change.
+    /// `Ineligible`, in which case nothing was changed, or any error that other membership changes can return.
     pub async fn add_servers(&self, servers: Enlist) -> Result<()> {
         self.change(Change::Enlist(servers)).await.map(drop)
     }
@@ -256,7 +257,7 @@ impl ClusterMembership {
                 return Err(Error::Timeout);
             }
             let view = self.view();
-            // Checked after taking the view, so that the view belongs to the same leadership.
+            // Checked after taking the view, so that the view is known to be from this member's time as the leader.
             if !leads() {
                 return Ok(Sent::Refused);
             }
@@ -324,7 +325,7 @@ impl ClusterMembership {
         id != 0 && view.membership.get_node(&id).is_none() && !lock(&self.ctx.machine.members).is_removed(id)
     }
 
-    /// Appends a change, provided that the membership is still that of entry `at`.
+    /// Appends a change, provided that `at` is still the latest membership entry.
     async fn append(&self, plan: Plan, at: Option<LogId>) -> Result<Appended> {
         let is_current = [Precondition::LastMembershipLogId { last_membership_log_id: at }];
         let raft = &self.ctx.raft;

@@ -1,4 +1,4 @@
-//! The settings by which a node of the embedded mode steers its member while it runs.
+//! Runtime settings through which an embedded node controls its member.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,8 +18,8 @@ pub(crate) struct NodeControls {
 }
 
 impl NodeControls {
-    /// Marks the member as a node's server. Authentication then cannot be enabled, because nodes have no users; and a member may move to
-    /// another member's URL, because nodes exchange addresses.
+    /// Marks the member as part of an embedded node. Authentication then cannot be enabled, because nodes have no users. A member may also
+    /// take another member's URL, because nodes can swap addresses.
     pub fn set_embedded(&self) {
         self.is_embedded.store(true, Ordering::Relaxed);
     }
@@ -37,7 +37,7 @@ impl NodeControls {
         self.avoids_leading.load(Ordering::Relaxed)
     }
 
-    /// Refuses clients' writes with this reason, or accepts them again.
+    /// Rejects client writes with the given reason. `None` allows writes again.
     pub fn set_read_only(&self, reason: Option<&str>) {
         reason.inspect(|reason| (*reason).clone_into(&mut lock(&self.read_only_reason)));
         self.is_read_only.store(reason.is_some(), Ordering::Release);

@@ -1,5 +1,5 @@
-//! Background tasks that watch the connections to the other members: round trips, clock drift, silent members, and whether this member was
-//! removed.
+//! Background tasks that monitor the other members. They measure round trips and clock drift, report unresponsive members, and detect
+//! whether this member was removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -37,7 +37,7 @@ const NOTIFIED_GRACE: Duration = Duration::from_millis(200);
 /// The message with which the peer port refuses a removed member.
 pub(crate) const REMOVED: &str = "the member has been permanently removed from the cluster";
 
-/// Part of the message with which the peer port refuses a member whose data directory is not the one it published.
+/// Part of the message with which the peer port refuses a member whose data directory does not match the incarnation that it published.
 pub(crate) const OTHER_DATA: &str = "has come back with another data directory than it had";
 
 /// Whether a refusal says that member `id` has lost its data. The id is checked because the refusal may instead be about the refusing
@@ -55,8 +55,8 @@ pub(super) fn wall_clock_ms() -> Option<i64> {
     i64::try_from(UNIX_EPOCH.elapsed().unwrap_or_default().as_millis()).ok()
 }
 
-/// A lower bound on how far another member's clock is ahead; negative if it is behind. That clock was read between `asked` and `answered`,
-/// so a slow response is never mistaken for drift.
+/// A lower bound on how far another member's clock is ahead; negative if it is behind. The other member read its clock between `asked` and
+/// `answered`, so a slow response is never mistaken for drift.
 fn drift_ms(asked: i64, theirs: i64, answered: i64) -> i64 {
     // This member's clock may have been set back meanwhile.
     theirs.saturating_sub(theirs.clamp(asked.min(answered), asked.max(answered)))
@@ -115,8 +115,8 @@ pub(super) async fn ping_members(ctx: Arc<MemberContext>) {
             ctx.leadership.peers().await;
         }
         ctx.next_tick(PING_INTERVAL).await;
-        // Use the membership even if it is uncommitted, because a member that has bootstrapped its cluster a second time is refused, and
-        // cannot commit alone.
+        // Use the membership even if it is uncommitted. A member that has bootstrapped its cluster a second time is refused by its peers,
+        // so it can never commit that membership.
         let membership = ctx.raft.metrics().borrow_watched().membership_config.membership().clone();
         let others = || membership.nodes().filter(|(id, _)| **id != ctx.id());
         let Some((&id, member)) = others().find(|(id, _)| **id > last).or_else(|| others().next()) else {

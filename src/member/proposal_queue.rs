@@ -46,8 +46,8 @@ impl ProposalQueue {
         self.commands.len()
     }
 
-    /// Sets whether a handover is expected because the state disk has stalled. While it is, this leader buffers as much as a follower does,
-    /// so that writes do not pause.
+    /// Sets whether a handover is expected because the state disk has stalled. While a handover is expected, this leader buffers as much as
+    /// a follower does, so that writes do not pause.
     pub fn set_handover_expected(&self, is_expected: bool) {
         self.is_handover_expected.store(is_expected, Ordering::Relaxed);
     }
@@ -68,7 +68,7 @@ impl ProposalQueue {
 
     /// Queues a command for which capacity has been reserved.
     pub fn push(&self, command: Command, bytes: usize, reserved: OwnedSemaphorePermit) -> Result<oneshot::Receiver<Outcome>> {
-        // The queue's bytes include this command's.
+        // The queue's byte count already includes this command.
         if self.ctx.wal.room_for(0, self.commands.bytes()) == Room::Exhausted {
             return Err(ApplyError::NoSpace.into());
         }

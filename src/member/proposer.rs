@@ -1,8 +1,8 @@
 //! Routes the commands of this member's clients into the log, whichever member leads.
 //!
-//! The leader puts the commands into its own [`ProposalQueue`]; a sole voter does so before the call returns its future. A follower batches
-//! them while earlier batches are in flight, and forwards each batch as one message. The leader queues forwarded commands with its own, and
-//! responds once it has applied them.
+//! The leader puts the commands into its own [`ProposalQueue`]; a sole voter does so synchronously, before the returned future is polled. A
+//! follower batches them while earlier batches are in flight, and forwards each batch as one message. The leader queues forwarded commands
+//! with its own, and responds once it has applied them.
 //!
 //! ```text
 //! put, put, txn at b:   b --Propose [put, put, txn]--> a (leads): log, quorum, apply   --index 17, outcomes-->  b applies 17, responds
@@ -94,7 +94,7 @@ impl Proposer {
         self.begin_command(Command { caller, op: Some(op), ..Command::default() })
     }
 
-    /// Proposes a command about users, and returns when it is applied here.
+    /// Proposes a login or a change to users and roles, and waits until this member has applied it.
     pub(super) async fn propose_users(&self, caller: Caller, users: Users) -> Result<()> {
         self.ctx.leadership.check_voter()?;
         let command = Command { caller: Some(caller), users: Some(users), ..Command::default() };
@@ -169,7 +169,7 @@ impl Proposer {
                 reserved => reserved?.map_err(|_| Error::Stopped)?,
             },
         };
-        // A command's share of a batch is its share of the request or of the response, whichever is larger.
+        // A batch must fit both the request limit and the response limit, so charge the command for whichever it uses more of.
         let answer = response_bytes(&command, self.ctx.options.max_request_bytes);
         let size = bytes.max(answer / (RESPONSE_BYTES / COMMANDS.batch_size));
         let wait = self.forwarded.push(command, size, Some(reserved))?;

@@ -20,7 +20,7 @@ use crate::storage::wal::Room;
 pub(crate) struct RaftService {
     ctx: Arc<MemberContext>,
     fitness: Arc<Fitness>,
-    /// The total size of the appends that were admitted and are not answered yet. They may not have reached the log.
+    /// The total size of the appends that have been admitted but not yet answered. Their entries may not have reached the log yet.
     appending_bytes: AtomicUsize,
     /// Keeps appends in order while one of them waits for room in the log.
     admission: Mutex<()>,
@@ -86,14 +86,14 @@ impl RaftService {
             return self.append(request).await;
         }
         let (vote, previous) = (request.vote.map(vote_from_proto), request.previous.map(log_id_from_proto));
-        // A read confirmation asks only about the vote, which takes no turn of Raft's loop.
+        // A read confirmation only checks the vote, so it can be answered without going through Raft's event loop.
         if previous.is_none() && request.committed.is_none() && vote.is_some() && vote == self.ctx.vote() {
             self.ctx.leadership.hear_leader();
             return Ok(rpc::append_answer(AppendEntriesResponse::Success));
         }
         let is_disk_busy = self.ctx.wal.waits_at().is_some();
         let mut answer = pin!(self.pass_to_raft(request));
-        // openraft answers only when all earlier entries are on disk. A heartbeat confirms no more than the vote, so it need not wait.
+        // openraft answers only when all earlier entries are on disk. A heartbeat only confirms the vote, so it need not wait for the disk.
         let accepted = self.ctx.raft.with_raft_state(move |state| {
             Some(*state.vote_ref()) == vote && previous.is_none_or(|previous| state.log_ids.get(previous.index) == Some(previous))
         });
@@ -111,7 +111,7 @@ impl RaftService {
         Ok(answer)
     }
 
-    /// Stands for election because the leader transfers its leadership.
+    /// Handles a leadership transfer from the leader. If this member is the successor, it stands for election.
     pub async fn transfer_leader(&self, request: TransferLeaderRequest) -> Result<TransferLeaderResponse> {
         let problem = self.fitness.problem();
         if request.to == self.ctx.id() && !problem.may_lead() {

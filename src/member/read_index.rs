@@ -88,7 +88,7 @@ impl ReadIndex {
         }
     }
 
-    /// Releases the reads once this member has applied their read index.
+    /// Confirms a batch of reads, and lets them proceed once this member has applied the log up to their read index.
     async fn confirm_batch(&self, mut reads: Vec<((), ReplySender<()>)>, in_flight: OwnedSemaphorePermit) {
         let entry = loop {
             if let Some(entry) = self.confirm().await {
@@ -125,7 +125,7 @@ impl ReadIndex {
         if self.ctx.leadership.is_leader() {
             return self.check.read_entry(None).await;
         }
-        // The leader may take two election timeouts, and its response must still count on a slow link.
+        // The leader may take two election timeouts to confirm. Allow extra time for its response to cross a slow link.
         let limit = 4 * self.ctx.options.election_timeout;
         let request = ReadIndexRequest { member: self.ctx.id(), term: self.ctx.vote().map_or(0, |vote| vote.leader_id.term) };
         let response = self.leader.response(self.leader.send(request, limit)).await?;

@@ -11,15 +11,15 @@
 
 use crate::proto::internal::command::Op;
 
-/// The header's size. Its ID starts with two bytes of the member id, so it takes nine bytes on half of all members and ten on the rest.
-/// Nine is used here, so that every request that some etcd member would accept is accepted.
+/// The size of etcd's request header. The header's ID starts with two bytes of the member id, so the encoded ID takes nine bytes on half of
+/// all members and ten on the rest. Nine is used here, so that every request that some etcd member would accept is accepted.
 const HEADER_BYTES: usize = 2 + 1 + 1 + 9;
 
 /// The size of a request, in bytes.
 pub(super) fn request_bytes(op: &Op) -> usize {
-    // The message is etcd's, and its field tag has the same length, except that the tag of `Alarm` is one byte longer here.
-    let longer_number = usize::from(matches!(op, Op::Alarm(_)));
-    HEADER_BYTES + op.encoded_len() - longer_number
+    // `Op` wraps the same messages as etcd, under field tags of the same length, except that the tag of `Alarm` is one byte longer here.
+    let extra_tag_bytes = usize::from(matches!(op, Op::Alarm(_)));
+    HEADER_BYTES + op.encoded_len() - extra_tag_bytes
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 //! ```text
 //! put    checked, quota  ->  one command in an entry of the log  ->  the applier's reply, with this member's header
 //! range  read index, if linearizable  ->  read at a pinned revision  ->  large results are read in chunks on the blocking pool
-//! txn    if it only reads, as a range; otherwise as a put
+//! txn    handled like a range if it is read-only, otherwise like a put
 //! ```
 //!
 //! # Invariants
@@ -223,14 +223,14 @@ impl Member {
         let check = || self.machine.check_access(|auth| auth.check_range(caller, &request.key, &request.range_end));
         check()?;
         // The slow read is not awaited inside the match, or the future would also need space for a `RangeAnswer`.
-        let elsewhere = match self.read_range(request)? {
+        let slow_read = match self.read_range(request)? {
             Ok(answer) => {
                 check()?;
                 return Ok(answer);
             }
-            Err(elsewhere) => elsewhere,
+            Err(slow_read) => slow_read,
         };
-        let answer = elsewhere.await?;
+        let answer = slow_read.await?;
         check()?;
         Ok(answer)
     }
@@ -246,7 +246,7 @@ impl Member {
         let request = RangeRequest { key: Bytes::from_static(b"health"), limit: 1, ..RangeRequest::default() };
         match self.read_range(&request)? {
             Ok(_) => Ok(()),
-            Err(elsewhere) => elsewhere.await.map(drop),
+            Err(slow_read) => slow_read.await.map(drop),
         }
     }
 
@@ -322,7 +322,7 @@ impl Member {
     }
 }
 
-/// Whether the response to a command may exceed [`txn::ANSWER_BYTES_MAX`], if no pair has more than `pair_bytes`.
+/// Whether the response to a command may exceed [`txn::ANSWER_BYTES_MAX`], assuming that no key-value pair is larger than `pair_bytes`.
 fn may_have_large_response(op: &Op, pair_bytes: usize) -> bool {
     let bytes = |range_end: &[u8]| if range_end.is_empty() { pair_bytes } else { usize::MAX };
     let bytes_max = match op {

@@ -71,7 +71,7 @@ enum Progress {
         /// The metrics count this transfer as failed unless the whole snapshot arrives.
         transfer: Option<Transfer>,
     },
-    /// `None` while the installation is in progress, then the vote or the error.
+    /// Holds `None` while the installation is in progress, and the resulting vote or error afterwards.
     Installing(watch::Receiver<Option<Result<VoteMessage, String>>>),
 }
 

@@ -22,13 +22,13 @@ use super::fitness::{Fitness, POLLS, Reason, Verdict};
 use super::proposal_queue::ProposalQueue;
 use crate::error::{ApplyError, Error, Result};
 
-/// The number of consecutive polls for which a verdict must hold before the leader acts. After this process was paused, replies need a
-/// moment to arrive.
+/// The number of consecutive polls for which a verdict must hold before the leader acts. The delay gives replies time to arrive after this
+/// process was paused.
 const CONFIRMING_POLLS: u32 = 3;
 
 /// The number of consecutive polls for a [`Reason::FewerReached`] verdict. It is higher because members notice a failed link at different
 /// times.
-const CONFIRMING_POLLS_OF_REACH: u32 = 2 * POLLS;
+const FEWER_REACHED_POLLS: u32 = 2 * POLLS;
 
 /// Transfers leadership on request, and makes an unfit leader hand over or step down.
 pub(crate) struct LeadershipTransfer {
@@ -71,7 +71,7 @@ impl LeadershipTransfer {
                 continue;
             };
             polls += 1;
-            if polls < if reason == Reason::FewerReached { CONFIRMING_POLLS_OF_REACH } else { CONFIRMING_POLLS } {
+            if polls < if reason == Reason::FewerReached { FEWER_REACHED_POLLS } else { CONFIRMING_POLLS } {
                 continue;
             }
             let why = reason.description();

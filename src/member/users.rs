@@ -7,7 +7,8 @@
 //!
 //! # Invariants
 //! - A password is hashed and verified here, on dedicated threads, and leaves this member only as a hash.
-//! - The first change to users is rejected until all members support users: a member of an earlier release would stop at that entry.
+//! - The first change to users is rejected until all members support users: a member that runs an earlier release would stop when it
+//!   applies that entry.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -125,14 +126,14 @@ impl Users {
         }
     }
 
-    /// The log entry with a token's login, if this member has not applied it.
+    /// Returns the log index of a token's login, if this member has not applied that entry yet.
     pub fn unapplied_login(&self, token: &[u8]) -> Option<u64> {
         let token = std::str::from_utf8(token).ok()?;
         let index = ParsedToken::parse(token.strip_prefix("Bearer ").unwrap_or(token))?.index;
         self.ctx.machine.applied_log_id().is_none_or(|applied| applied.index < index).then_some(index)
     }
 
-    /// Like [`identify`](Self::identify), but first catches up with the log. `index` is the entry of the token's login.
+    /// Like [`identify`](Self::identify), but first catches up with the log. `index` is the log index of the token's login.
     pub async fn identify_later(&self, token: Option<&[u8]>, certificate: Option<&str>, index: u64) -> Result<Caller> {
         // Do not wait for `index`: the log restarts after a restore, so the client would time out without learning that its token is
         // invalid. A learner must wait for `index` anyway, because it cannot request a read index.

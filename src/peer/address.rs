@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn suggested_urls_yield_to_the_membership() {
+    fn membership_overrides_suggested_urls() {
         let mut addresses = Addresses::default();
         addresses.suggest(&["old".into()]);
         assert_eq!(addresses.current().unwrap(), "old");

@@ -38,7 +38,7 @@ const DIAL_PAUSE: Duration = Duration::from_millis(20);
 /// by itself, so it does not wait for the retry.
 const UPGRADE_RETRY: Duration = Duration::from_secs(5);
 
-/// Probes that must all be slow before a link without streams counts as slow.
+/// The number of consecutive probes that must be slow before a link without streams counts as slow.
 const PROBE_SAMPLES: usize = 3;
 
 /// The streams to one member, redialed in the background when they are missing.
@@ -324,7 +324,7 @@ impl Link {
         let stream = Stream::new(opened.hello, is_outbound);
         let mut state = lock(&self.state);
         if state.streams.is_empty() {
-            // Start scripts wait for etcd's text.
+            // Use etcd's wording, because startup scripts wait for this line.
             tracing::info!("remote-peer-id" = %format_args!("{:x}", self.id), "established TCP streaming connection with remote peer");
         }
         state.streams.retain(|old| {
@@ -367,7 +367,7 @@ impl Link {
     }
 
     /// Replaces all streams that one side has dialed if they are silent while a stream dialed by the other side works. `overdue` is the
-    /// time by which a ping is late; it must exceed two round trips, which a retransmission may take.
+    /// time by which a ping is late. Nothing is replaced until it exceeds two round trips, because a retransmission may take that long.
     pub(super) fn replace_origin_if_blocked(&self, is_outbound: bool, overdue: Duration) {
         let streams = lock(&self.state).streams.clone();
         let (suspects, others): (Vec<_>, Vec<_>) = streams.iter().partition(|stream| stream.is_outbound == is_outbound);

@@ -147,7 +147,7 @@ async fn idle_streams_stay_open_and_silent_ones_close() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn idle_stream_that_only_this_side_has_is_closed() {
+async fn half_open_idle_stream_is_closed() {
     let pair = pair();
     // The peer has closed its log lane, but the close never reached this side.
     let (socket, _silent) = duplex(1000);
@@ -204,7 +204,7 @@ async fn closed_connection_is_noticed_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn drain_leaves_no_outcome_open() {
+async fn drain_leaves_no_call_with_unknown_outcome() {
     let pair = pair();
     let (served, own) = (start(&pair.links[0], 1, 1000).await, start(&pair.links[1], 2, 1500).await);
     sleep(Duration::from_millis(10)).await;

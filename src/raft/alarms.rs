@@ -29,7 +29,7 @@ impl Alarms {
     /// Loads a metadata entry. Returns whether it was an alarm.
     ///
     /// # Errors
-    /// A description of the defect.
+    /// Returns a message if the entry is malformed.
     pub fn load(&mut self, name: &[u8], value: &Bytes) -> Result<bool, String> {
         if name.starts_with(META_ALARM) {
             let alarm = AlarmMember::decode(value.clone()).map_err(|err| err.to_string())?;
@@ -54,7 +54,7 @@ impl Alarms {
         raised.map(|&(alarm, member_id)| AlarmMember { member_id, alarm }).collect()
     }
 
-    /// Members with a quota alarm that was raised at a higher usage than `in_use`.
+    /// Returns the members whose quota alarm was raised when usage was higher than `in_use`, or was raised before startup.
     pub fn freed_by_quota(&self, in_use: u64) -> impl Iterator<Item = u64> {
         self.by_quota.iter().filter(move |(_, then)| then.is_none_or(|then| in_use < then)).map(|(member, _)| *member)
     }
@@ -93,8 +93,8 @@ impl Alarms {
             AlarmAction::Deactivate => changes.push((alarm_name(&member), None)),
         }
         // The quota no longer owns an alarm that a client has raised or that was disarmed.
-        let is_clients = !by_quota || action == AlarmAction::Deactivate;
-        if is_clients && alarm == AlarmType::Nospace && self.by_quota.remove(&id).is_some() {
+        let ends_quota_ownership = !by_quota || action == AlarmAction::Deactivate;
+        if ends_quota_ownership && alarm == AlarmType::Nospace && self.by_quota.remove(&id).is_some() {
             changes.push((member_name(META_QUOTA, id), None));
         }
         Ok((vec![member], changes))

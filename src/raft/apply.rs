@@ -1,4 +1,4 @@
-//! Applies the log: from a committed entry to new state, responses and events.
+//! Applies committed log entries, which updates the state and produces responses and watch events.
 //!
 //! A single task applies entries and their commands in order. All changes of an entry are stored with its log id in one atomic batch, so a
 //! restart never finds an entry half applied or applies it twice. Key requests go through [`txn`]; revoking a lease deletes its keys
@@ -14,7 +14,7 @@
 //! # Invariants
 //! - A command's outcome depends only on the state and the command. An [`ApplyError`] is an outcome. Any other error, such as an unreadable
 //!   record, is a fault and stops the member, which would otherwise diverge. The one exception to determinism is a lease grant proposed by
-//!   a released version: see [`TTL_IS_FINAL`].
+//!   an earlier release: see [`TTL_IS_FINAL`].
 //! - The store calls neither watchers nor the lessor. Both are updated here, after the commit and before the response.
 //! - The lessor's lock is a leaf: it is taken while the store's writer is held, never the other way round.
 
@@ -57,23 +57,25 @@ use super::{
 /// The command id that marks an alarm as raised by the space quota rather than by a client.
 pub(crate) const BY_QUOTA: u64 = 1;
 
-/// The command id of a lease grant whose proposer has already raised the TTL to its minimum. Releases up to b69908e do not set this id, and
-/// raise the TTL in apply, each member to its own minimum. Their grants are still applied that way, so that their logs replay unchanged.
+/// The command id of a lease grant whose proposer has already raised the TTL to the minimum TTL. Releases up to b69908e do not set this id,
+/// and each of their members raises the TTL to its own minimum during apply. Their grants are still applied that way, so that their logs
+/// replay unchanged.
 pub(crate) const TTL_IS_FINAL: u64 = 2;
 
-/// The command id of a Txn or DeleteRange from etcd's log. Another member's database may already have its effect, so no limit may refuse
-/// it.
+/// The command id of a Txn or DeleteRange from etcd's log. Such a command must not be rejected for exceeding a limit, because another
+/// member may already have applied it to its database.
 pub(crate) const FROM_ETCD: u64 = 3;
 
 /// Maximum total bytes of key-value pairs in the responses to one entry. Beyond it, further reading commands fail with `too many requests`
-/// and have no effect, so their clients may retry. The last accepted command may exceed it by its own limit.
+/// and have no effect, so their clients may retry. The last accepted command may overshoot this limit by up to the limit for a single
+/// response.
 const ENTRY_RESPONSE_BYTES_MAX: usize = 128 << 20;
 
 /// Maximum total cost of evaluating one entry's Txns, enforced like [`ENTRY_RESPONSE_BYTES_MAX`]; see `Tally::work`.
 const ENTRY_WORK_MAX: u64 = 16 << 20;
 
 impl StateMachine {
-    /// Applies an entry. Returns the outcomes of its commands if they are wanted.
+    /// Applies an entry. Returns the outcomes of its commands if `wants_outcomes` is set.
     pub(crate) fn apply_entry(&self, entry: &RaftEntry, wants_outcomes: bool) -> Result<Vec<Outcome>> {
         self.expose(entry.log_id);
         let began = self.now();
@@ -123,7 +125,7 @@ impl StateMachine {
     /// Applies a command from a foreign log, offline. All such commands share `log_id`.
     ///
     /// # Errors
-    /// A fault. The state is unusable afterwards.
+    /// Fails only on a fault, such as an unreadable record. The state is unusable afterwards.
     pub(crate) fn replay(&self, command: internal::Command, log_id: LogId) -> Result<()> {
         let payload = EntryPayload::Normal(Proposal::new(vec![command]));
         self.apply_entry(&RaftEntry { log_id, payload }, false).map(drop)
@@ -506,7 +508,7 @@ mod tests {
         assert_eq!([2, 8].map(|min_ttl| granted(min_ttl, 0, 3)), [3, 8]);
     }
 
-    /// Released versions have acknowledged such Txns, so their logs hold them.
+    /// Earlier releases accepted Txns like this one, so existing logs may contain them.
     #[test]
     fn logged_txn_may_exceed_limit_by_reading_its_own_put() {
         let op = |request| RequestOp { request: Some(request) };

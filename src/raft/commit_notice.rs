@@ -1,7 +1,7 @@
 //! Delays commit notices while entries follow each other closely.
 //!
-//! openraft announces each commit with an append without entries, which costs a member two wake-ups and a reply. Every append carries the
-//! commit index, so under steady load the next one makes the notice redundant.
+//! openraft announces each commit by sending a *notice*: an append without entries, which costs the receiver two wake-ups and a reply.
+//! Every append carries the commit index, so under steady load the next append makes the notice redundant.
 //!
 //! ```text
 //! isolated writes:   entry 1, notice 1 ............. entry 2, notice 2
@@ -10,8 +10,8 @@
 //!
 //! # Invariants
 //! - Unless the stream is dropped, a notice is either sent or replaced by a later request. The order of the requests is kept.
-//! - The leader's replies to forwarded writes and reads carry the commit themselves, so those do not wait for a notice. Watches and
-//!   serializable reads at other members do.
+//! - Forwarded writes and reads do not wait for a notice, because the leader's replies to them carry the commit index. Watches and
+//!   serializable reads on followers do wait for it.
 
 use std::pin::Pin;
 use std::task::Poll;
@@ -26,8 +26,8 @@ use super::TypeConfig;
 /// How long a notice is held back. tokio's timer adds up to a millisecond.
 const DELAY: Duration = Duration::from_millis(1);
 
-/// Notices are held back only after this many in a row were followed by entries within [`DELAY`]. A client that waits for each of its
-/// writes in a watch therefore rarely meets the delay.
+/// Notices are held back only after this many consecutive notices were each followed by entries within [`DELAY`]. A client that waits to
+/// see each of its writes on a watch is therefore rarely delayed.
 const STEADY_NOTICES: u32 = 16;
 
 type Request = AppendEntriesRequest<TypeConfig>;
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn held_notice_is_sent_before_the_end() {
+    async fn held_notice_is_sent_when_input_closes() {
         let (input, requests) = mpsc::unbounded_channel();
         let mut output = coalesce(UnboundedReceiverStream::new(requests));
         write(50, Duration::ZERO, &input, &mut output).await;

@@ -25,13 +25,13 @@ pub(crate) fn config(cluster_id: u64) -> Result<openraft::Config> {
         backoff: "20ms 40ms ...500ms".into(),
         // A member that has lost entries is sent them again, and does not vote meanwhile: see `member::lost_entries`.
         allow_log_reversion: Some(true),
-        // Snapshots follow the background writer's syncs, not the number of entries.
+        // Snapshots are triggered by the background writer's syncs, not by the number of entries.
         snapshot_policy: openraft::SnapshotPolicy::Never,
         // `member::maintenance` decides how much of the log is purged.
         max_in_snapshot_log_to_keep: u64::MAX,
         purge_batch_size: 1,
-        // A leader restarted in its own term would take its applied index for the read index, without knowing what was
-        // committed since. It must be elected again, and commit an entry of a new term, before it serves reads.
+        // A leader that resumed its term after a restart would use its applied index as the read index, although later entries may have
+        // been committed. It must be elected again, and commit an entry of a new term, before it serves reads.
         enable_leader_restore: Some(environment::has_fault(Fault::RestoredLeader)),
         ..openraft::Config::default()
     };

@@ -39,7 +39,7 @@ const RECENT_BYTES: usize = 4 << 20;
 /// timeout.
 const READ_BYTES: usize = 512 << 10;
 
-/// The newest entries, without a gap, each with the size of its payload.
+/// A contiguous run of the newest entries, each with the size of its payload.
 #[derive(Default)]
 struct RecentEntries {
     entries: VecDeque<(RaftEntry, usize)>,
@@ -136,7 +136,7 @@ fn decode_vote(bytes: Bytes) -> io::Result<Vote> {
     internal::Vote::decode(bytes).map(vote_from_proto).map_err(io::Error::other)
 }
 
-/// This member's vote. A new vote is returned from the time it is queued for the disk, which is before any other member hears of it.
+/// This member's vote. A new vote is visible here as soon as it is queued for writing, which is before any other member learns of it.
 pub(crate) fn vote(wal: &Wal) -> io::Result<Option<Vote>> {
     wal.vote().map(decode_vote).transpose()
 }
@@ -304,7 +304,7 @@ mod tests {
         recent.extend(entries(300..302), [RECENT_BYTES, RECENT_BYTES + 1].into_iter());
         assert_eq!((recent.entries.len(), recent.bytes), (1, RECENT_BYTES + 1));
         assert_eq!(indexes(recent.get(301, 302, 1)), Some(vec![301]));
-        // A jump, as after a snapshot.
+        // A gap in the indexes, such as a snapshot leaves.
         recent.extend(entries(500..502), std::iter::repeat(1));
         assert_eq!((indexes(recent.get(500, 502, usize::MAX)), recent.bytes), (Some(vec![500, 501]), 2));
         recent.truncate_after(None);

@@ -67,7 +67,7 @@ pub(crate) struct StateMachine {
     /// The version that all members support, once they have agreed on one.
     pub(super) cluster_version: Mutex<Option<Bytes>>,
     clock: Clock,
-    /// See [`StateMachine::skipped`], in nanoseconds, and the part of it that preceded this member's start.
+    /// The [skipped time](StateMachine::skipped), and the part of it that was skipped before this member started, both in nanoseconds.
     skipped: AtomicU64,
     skipped_before: AtomicU64,
     /// An entry that takes longer than this to apply is logged.
@@ -277,8 +277,8 @@ impl StateMachine {
         lock(&self.applied).log_id
     }
 
-    /// The newest committed entry that this member has begun to apply, or has announced to another member. At a leader that has applied an
-    /// entry of its term, no reader at any member can have seen a later one.
+    /// The newest committed entry that this member has begun to apply, or has announced to another member. If this member is the leader and
+    /// has applied an entry of its own term, no reader on any member can have seen a later entry.
     pub fn exposed(&self) -> Option<LogId> {
         self.applied_log_id().max(*lock(&self.exposed))
     }
@@ -300,7 +300,7 @@ impl StateMachine {
         let log_id = applied.log_id.map(log_id_from_proto)?;
         let membership = {
             let now = lock(&self.applied);
-            // The membership was stored in the batch of its own entry or before; a newer one is not durable yet.
+            // A membership is stored together with its entry, so it is durable only if this sync covers that entry.
             if *now.membership.log_id() <= Some(log_id) { Some(now.membership.clone()) } else { None }
         };
         let mut durable = lock(&self.durable);
@@ -325,7 +325,7 @@ impl StateMachine {
         lock(&self.alarms).list(alarm)
     }
 
-    /// The members whose alarm was raised by the space quota, and not by a client, if space was freed since.
+    /// The members whose alarm was raised by the space quota rather than by a client, provided that space has been freed since then.
     pub fn freed_by_quota(&self) -> Vec<u64> {
         let in_use = self.store().history().live_bytes();
         lock(&self.alarms).freed_by_quota(in_use).collect()
@@ -382,7 +382,7 @@ impl StateMachine {
         (self.clock)()
     }
 
-    /// The time since the server's start by which leases and simple tokens expire.
+    /// The clock that expires leases and simple tokens: the time since the server started, plus any time that a test has skipped since.
     pub fn expiry_time(&self) -> Duration {
         self.now() + self.skipped().saturating_sub(Duration::from_nanos(self.skipped_before.load(Ordering::Relaxed)))
     }

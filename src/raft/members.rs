@@ -25,8 +25,8 @@ use super::Membership;
 const META_ATTRIBUTES: &[u8] = b"member/attributes/";
 const META_REMOVED: &[u8] = b"member/removed/";
 
-/// Maximum bytes of all members' names and URLs together, and of one member's attributes. Each is stored as one metadata value, with some
-/// room left for the enclosing message.
+/// The size limit, in bytes, for the names and URLs of all members combined, and also for one member's attributes. Either is stored as a
+/// single metadata value, with some room left for the enclosing message.
 const MEMBERS_BYTES_MAX: usize = META_BYTES_MAX - 1024;
 
 /// Bytes that a member takes in a stored membership in addition to its fields: its id, up to three times.
@@ -55,7 +55,7 @@ impl Members {
     /// Loads a metadata entry. Returns whether it concerned a member.
     ///
     /// # Errors
-    /// A description of the defect.
+    /// Returns a message if the entry is malformed.
     pub fn load(&mut self, name: &[u8], value: &Bytes) -> Result<bool, String> {
         if let Some(member) = name.strip_prefix(META_ATTRIBUTES) {
             let attributes = MemberAttributes::decode(value.clone()).map_err(|err| err.to_string())?;

@@ -49,7 +49,7 @@ impl Network {
         Network { transport, machine, election_timeout, acknowledged: Arc::default() }
     }
 
-    /// Keeps links to the members of a new membership.
+    /// Updates the transport's links to match a new membership.
     pub fn follow(&self, membership: &Membership) {
         lock(&self.acknowledged).retain(|id, _| membership.get_node(id).is_some());
         self.transport.follow(&membership.nodes().map(|(&id, member)| (id, member.peer_urls.clone())).collect());

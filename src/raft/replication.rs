@@ -84,7 +84,7 @@ mod tests {
                 sent.borrow_mut().push(reply);
                 receiver.map(Result::unwrap).boxed()
             });
-            assert_eq!((replies.next().now_or_never(), sent.borrow().len()), (None, 1), "the first append goes alone");
+            assert_eq!((replies.next().now_or_never(), sent.borrow().len()), (None, 1), "the first append is sent alone");
             sent.take().into_iter().for_each(|reply| reply.send(0).unwrap());
             assert_eq!(replies.next().now_or_never(), Some(Some(0)));
             assert_eq!((replies.next().now_or_never(), sent.borrow().len()), (None, window));

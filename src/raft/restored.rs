@@ -1,6 +1,6 @@
 //! The initial state of a cluster that is restored from a backup: its log position, its members, and the data kept from the backup.
 //!
-//! All members start with the same state, recorded as that of entry 1, and with no earlier log, as if they had been [sent a
+//! All members start with the same state, whose last applied entry is 1, and with an empty log, as if they had been [sent a
 //! snapshot](super::transfer). A member that joins later is therefore sent a snapshot too, never a log that lacks the backup's data.
 //!
 //! ```text
@@ -55,7 +55,7 @@ pub(crate) fn is_kept(name: &[u8]) -> bool {
 /// elapsed since.
 ///
 /// # Errors
-/// A description of the defect in a lease.
+/// Returns a message if a lease is malformed.
 pub(crate) fn renewed(name: &[u8], value: Bytes) -> std::result::Result<Bytes, String> {
     if !name.starts_with(META_LEASE) {
         return Ok(value);

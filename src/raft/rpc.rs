@@ -68,12 +68,12 @@ impl NetStreamAppend<TypeConfig> for MemberClient {
         Box::pin(async move {
             let method = if self.sends_heartbeats { Method::Heartbeat } else { Method::Append };
             if !self.sends_heartbeats {
-                // Wait for a connection, because openraft retries a failed pipeline start without backoff. The start must still fail
-                // periodically, or the log would never be purged.
+                // Wait for a connection, because openraft retries a failed pipeline start without backoff. The wait is limited, because the
+                // log would never be purged unless the attempt failed from time to time.
                 self.link.wait_until_connected(method.lane()).await;
             }
             let route = self.link.connect(method.lane()).await.map_err(|status| unreachable(self.id(), &status))?;
-            // Releases without streams do not learn of commits from replies.
+            // Delay commit notices only on streams, because releases without streams do not learn of commits from replies.
             let requests = if route.keeps_order() { coalesce(requests).left_stream() } else { requests.right_stream() };
             Ok(pipeline(requests, route.keeps_order(), move |request| self.append(&route, method, request)).boxed())
         })
@@ -152,7 +152,7 @@ impl MemberClient {
     }
 
     /// Asks the member whether it still accepts this leader's vote. `None` if the call fails. The reply does not count as contact, because
-    /// a member gives it even while its Raft is blocked.
+    /// a member replies even while its Raft task is blocked.
     pub async fn accepts(&self, vote: Vote) -> Option<bool> {
         let request = AppendRequest { vote: Some(vote_to_proto(&vote)), ..AppendRequest::default() };
         let response = self.link.call(Method::Heartbeat, request, self.reply_limit()).await.ok()?;
@@ -211,10 +211,10 @@ pub(super) fn append_to_proto(rpc: &AppendEntriesRequest<TypeConfig>) -> AppendR
     }
 }
 
-/// Reads back what [`append_to_proto`] wrote.
+/// Decodes the output of [`append_to_proto`].
 ///
 /// # Errors
-/// A description of the defect.
+/// Returns a message if the request is malformed.
 pub(crate) fn append_from_proto(request: AppendRequest) -> Result<AppendEntriesRequest<TypeConfig>, String> {
     let mut entries = Vec::with_capacity(request.entries.len());
     for entry in request.entries {

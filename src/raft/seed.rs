@@ -1,6 +1,7 @@
 //! Writes the state and the log of a member that is not running, for a restore or for a conversion from etcd.
 //!
-//! The state is recorded as that of one entry, and the log begins after it, as if the member had been [sent a snapshot](super::transfer).
+//! The state records a given entry as its last applied entry, and the log begins after that entry, as if the member had been [sent a
+//! snapshot](super::transfer).
 
 use std::path::Path;
 use std::sync::{Arc, mpsc};
@@ -19,7 +20,7 @@ use crate::storage::sled::Sled;
 use crate::storage::wal::{LogEntry, Wal, WalOptions, WriteCallback};
 use crate::storage::{Backend, Record, Revision, files};
 
-/// Bytes of records or entries that are written in one batch; the last one may take a batch over this size.
+/// The target size of a batch of records or entries, in bytes. The last item in a batch may exceed it.
 pub(crate) const BATCH_BYTES: usize = 2 << 20;
 
 /// History options for a single pass, where a cache would only waste memory.
@@ -37,7 +38,8 @@ pub(crate) struct Seed {
 }
 
 impl Seed {
-    /// The member has voted for `voted_for` in `term`, without knowing a result, so the first leader is elected in a later term.
+    /// Creates the seed of a member that has voted for `voted_for` in `term`. The vote is uncommitted, so the first leader is elected in a
+    /// later term.
     pub fn new(last: LogId, membership: Membership, term: u64, voted_for: u64) -> Seed {
         Seed { last, membership: StoredMembership::new(Some(last), membership), vote: Vote::new(term, voted_for) }
     }
@@ -51,16 +53,16 @@ impl Seed {
     }
 }
 
-/// The position of a state that ends with entry `last`, at this revision.
+/// Encodes the position of a state whose last applied entry is `last`, at the given revision.
 pub(crate) fn applied(last: LogId, revision: i64) -> Bytes {
     internal::Applied { log_id: Some(log_id_to_proto(last)), revision }.encode_to_vec().into()
 }
 
-/// Writes a state into an empty directory, durably: the items that `next` yields, which it has validated, and then the metadata that
-/// `finish` returns. `source` names the origin of the items in errors.
+/// Writes a state into an empty directory and syncs it. The state consists of the items that `next` yields, followed by the metadata that
+/// `finish` returns. `next` must validate its items. `source` names the origin of the items in errors.
 ///
 /// # Errors
-/// `Corrupt` if a metadata item is too large; `Io`; the errors of the two functions.
+/// `Corrupt` if a metadata item is too large; `Io`; any error from `next` or `finish`.
 pub(crate) fn write_state(
     path: &Path,
     source: &Path,

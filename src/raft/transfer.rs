@@ -51,7 +51,7 @@ const RELEASE_DELAY: Duration = Duration::from_secs(30);
 pub(crate) struct SnapshotTransfers {
     clock: Clock,
     running: AtomicUsize,
-    /// Until when the log is retained for members that have received a snapshot.
+    /// The time until which the log is retained for members that have received a snapshot.
     keep_log_until: Mutex<Duration>,
 }
 

@@ -18,7 +18,7 @@ pub enum DiskFault {
     LogStalled,
     /// Writes of the state never complete, while the log works.
     StateStalled,
-    /// Neither the log nor the state gets more space.
+    /// The disks are full: neither the log nor the state can grow.
     Full,
 }
 

@@ -70,13 +70,13 @@ pub struct Net {
 
 struct NetworkState {
     rng: StdRng,
-    weather: NetworkConditions,
+    conditions: NetworkConditions,
     /// Per-link overrides of the conditions, keyed by (from, to).
     links: BTreeMap<(usize, usize), NetworkConditions>,
     /// Partitioned pairs, as (from, to).
     cut: BTreeSet<(usize, usize)>,
     hosts: BTreeMap<usize, HostNetwork>,
-    /// Until when each link is busy sending.
+    /// The time until which each link is busy sending.
     busy: BTreeMap<(usize, usize), Instant>,
     calls: BTreeMap<String, u64>,
 }
@@ -103,14 +103,14 @@ impl Path {
 impl Net {
     pub(super) fn new(rng: StdRng) -> Net {
         let (links, cut, hosts, busy, calls) = Default::default();
-        let inner = NetworkState { rng, weather: NetworkConditions::default(), links, cut, hosts, busy, calls };
+        let inner = NetworkState { rng, conditions: NetworkConditions::default(), links, cut, hosts, busy, calls };
         Net { inner: Mutex::new(inner), changed: Notify::new() }
     }
 
     /// Changes the conditions of all links.
-    pub fn set(&self, weather: NetworkConditions) {
+    pub fn set(&self, conditions: NetworkConditions) {
         let mut inner = lock(&self.inner);
-        inner.weather = weather;
+        inner.conditions = conditions;
         inner.links.clear();
     }
 
@@ -151,7 +151,7 @@ impl Net {
 
     fn conditions(&self, path: Path) -> NetworkConditions {
         let inner = lock(&self.inner);
-        inner.links.get(&(path.from, path.to)).unwrap_or(&inner.weather).clone()
+        inner.links.get(&(path.from, path.to)).unwrap_or(&inner.conditions).clone()
     }
 
     /// Waits until the link has sent these bytes. Returns the time at which they will arrive if the path is not cut.
@@ -199,7 +199,7 @@ impl Net {
     }
 }
 
-/// Sleeps until an instant. A timer for a past instant would still take a millisecond.
+/// Sleeps until an instant. If the instant has already passed, yields instead, because a timer would still take a millisecond.
 async fn reach(at: Instant) {
     if at > Instant::now() { sleep_until(at).await } else { tokio::task::yield_now().await }
 }

@@ -108,7 +108,7 @@ impl ClusterMembership {
                 }
                 continue;
             }
-            // A leader of an earlier release drops `knows_users`. The other members then ask this member directly.
+            // A leader that runs an earlier release drops the `knows_users` field. The other members then ask this member directly.
             let is_published = |known: &MemberAttributes| MemberAttributes { knows_users: own.knows_users, ..known.clone() } == own;
             if lock(&machine.members).attributes(id).is_some_and(|known| *known == own || (is_proposed && is_published(known))) {
                 tracing::info!(name = own.name, client_urls = ?own.client_urls, "published local member to cluster");

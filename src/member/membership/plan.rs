@@ -36,7 +36,7 @@ pub(super) struct MembershipView {
     pub last: u64,
     pub members: BTreeMap<u64, MemberStatus>,
     pub max_learners: usize,
-    /// Whether a member may move to another member's URL, as nodes do that have exchanged their addresses.
+    /// Whether a member may take another member's URL, which happens when two nodes swap addresses.
     pub allows_shared_urls: bool,
 }
 
@@ -238,7 +238,8 @@ pub(super) mod tests {
         vec![format!("http://127.0.0.1:{id}")]
     }
 
-    /// Members 1 to `n`, led by 1. Except for those in `but`, all are voters, are up, and have the whole log of 100 entries.
+    /// Returns a view of members 1 to `n`, led by member 1. Unless `but` overrides their status, all are voters, are up, and have the whole
+    /// log of 100 entries.
     pub fn view(n: u64, but: &[(u64, MemberStatus)]) -> MembershipView {
         let status = |id| but.iter().find(|(other, _)| *other == id).map_or(UP, |(_, status)| status.clone());
         let members: BTreeMap<u64, MemberStatus> = (1..=n).map(|id| (id, status(id))).collect();

@@ -12,7 +12,7 @@
 //!
 //! The intent is stored in the membership: each learner records its group and the members it replaces. This record is written by the entry
 //! that adds the learners, so any leader can continue after a leader change or a restart. Any leader also completes a joint membership.
-//! Only the time for which a learner has made no progress ([`StalledLearners`]) restarts with each leader.
+//! Only the timer that detects a learner without progress ([`StalledLearners`]) restarts with each new leader.
 //!
 //! # The leader's loop
 //! [`promote_learners`](ClusterMembership::promote_learners) polls the membership, and checks in this order:
@@ -27,22 +27,23 @@
 //! The next leader completes the change; a half-done change is never reverted:
 //!
 //! ```text
-//! its log has the joint entry     that is committed, at the latest with the leader's first entry; it then appends the final one
+//! its log has the joint entry     it commits that entry, at the latest along with its own first entry, then appends the final membership
 //! its log does not                the old voters and the learners remain, and it starts the change again
 //! ```
 //!
-//! While the joint entry is in a member's log, that member needs a majority of both sets to be elected or to commit. So if the leader fails
-//! while one of three servers is dead, or was the only server, the cluster waits for that leader to return, as with any change; no
-//! acknowledged write is lost. A joint membership only ever moves to its second set: added servers can be removed again only before the
-//! joint entry.
+//! While the joint entry is in a member's log, that member needs a majority of both sets to be elected or to commit. So if the failed
+//! leader was the only server, or if another of three servers is already dead, the cluster waits for that leader to return, as it would
+//! during any other change. No acknowledged write is lost. A joint membership only ever moves to its second set: added servers can be
+//! removed again only before the joint entry.
 //!
 //! # Invariants
 //! - A change is validated before anything is modified. By then the leader has led for an election timeout, and has heard from all live
 //!   members; a server that is replaced as dead has been silent for three election timeouts.
 //! - Servers are added one group at a time. They do not affect the quorum while they wait.
 //! - There are one, three or five voters, both before and after a change. A learner in a group cannot be promoted in any other way.
-//! - A learner that makes no progress for the promotion timeout is removed with its group, which could never be promoted. Progress means
-//!   that its log grows, that it is up and has the whole log, or that it is receiving a snapshot (a stalled transfer times out by itself).
+//! - A learner that makes no progress for the promotion timeout is removed together with the rest of its group, which cannot be promoted
+//!   without it. Progress means that its log grows, that it is up and has the whole log, or that it is receiving a snapshot (a stalled
+//!   transfer times out by itself).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -153,7 +154,7 @@ impl MembershipView {
             if let Some((&id, _)) = members.iter().find(|(_, member)| member.node == *node) {
                 return Err(ineligible(reason::ALREADY_MEMBER, format!("the node at {} is {}", urls.join(", "), self.name(id))));
             }
-            // The address of a dead server may have gone to another node, or to the same machine with a new disk.
+            // The address of a dead server may have been reused by another node, or by the same machine with a new disk.
             let is_dead = |id: &u64| replaces.contains(id) || self.members.contains_key(id) && !self.is_active(*id);
             let is_there = |(id, member): &(&u64, &Member)| !is_dead(id) && member.peer_urls.iter().any(|url| urls.contains(url));
             if let Some((&id, _)) = members.iter().find(is_there) {

@@ -1,8 +1,8 @@
 //! Checks whether a quorum of the voters is up, when a membership change finds no leader.
 //!
-//! The leader may be missing briefly, during an election, or for long, because most voters are down. The change should wait only in the
-//! first case. etcd distinguishes the two cases by its peer connections, and rejects the change immediately in the second. Here only the
-//! leader keeps in contact with all members, so this member queries the other voters:
+//! A cluster may lack a leader briefly, during an election, or for a long time, because most voters are down. The change should wait only
+//! in the first case. etcd distinguishes the two cases by its peer connections, and rejects the change immediately in the second. Here only
+//! the leader keeps in contact with all members, so this member queries the other voters:
 //!
 //! ```text
 //! c has no leader:   c --Members--> a: refused connection, b: refused connection     1 of 3 voters is up  ->  "unhealthy cluster"

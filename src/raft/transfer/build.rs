@@ -1,16 +1,16 @@
 //! Builds a new store, next to the current one, from a received file in [the snapshot format](crate::snapshot).
 //!
 //! ```text
-//! incoming-<id>  --StateBuilder::step, a bounded amount at a time-->  a successor in the state's directory, synced
-//!                --finish: read back whole, as at a start---------->  PreparedState
+//! incoming-<id>  --StateBuilder::step, a bounded amount at a time-->  a new store in the state directory, synced
+//!                --finish: read back in full, as at startup-------->  PreparedState
 //! PreparedState  --openraft, between two entries------------------->  CURRENT names it: a restart uses it from now on
 //!                                                                     StateMachine::replace: requests use it from now on
 //!                --openraft, after that---------------------------->  the log up to it is purged
 //! ```
 //!
 //! # Invariants
-//! - The old store is unchanged until `CURRENT` names the new one. A file that is truncated, damaged, from another cluster, or at another
-//!   entry than its sender claims yields an error that names the file, and the new store's files are removed.
+//! - The old store is unchanged until `CURRENT` names the new one. A file that is truncated, damaged, or from another cluster, or that ends
+//!   at a different entry than its sender claims, yields an error that names the file. The new store's files are then removed.
 //! - The new store is checked three times: each frame and the whole file against their checksums, the store against its own checksums when
 //!   it is read back, and its revision against the recorded revision.
 //! - The new store records the snapshot's last entry ([`META_INSTALLED`]). If the log is older than that at startup, the installation was

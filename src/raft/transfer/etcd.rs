@@ -56,7 +56,7 @@ pub(crate) struct EtcdSnapshotWriter {
     bolt: BoltWriter,
     sum: Sha256,
     /// The metadata buckets that remain to be written.
-    beside: VecDeque<Bucket>,
+    metadata: VecDeque<Bucket>,
     pin: Pin,
     compacted: i64,
     /// Keeps the history pinned until the writer is dropped.
@@ -69,7 +69,7 @@ pub(crate) struct EtcdSnapshotWriter {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Progress {
-    Beside,
+    Metadata,
     Records,
     End,
     Finished,
@@ -84,7 +84,7 @@ impl EtcdSnapshotWriter {
     /// # Errors
     /// Stored metadata is damaged.
     pub fn new(start: SnapshotStart, members: &[Member], version: &str) -> Result<EtcdSnapshotWriter> {
-        let buckets = beside_history(&start.metas, members).map_err(Error::Failed)?;
+        let buckets = metadata_buckets(&start.metas, members).map_err(Error::Failed)?;
         let stats = start.pin.store().history().stats();
         let history = BucketSize {
             entries: stats.live_records,
@@ -99,13 +99,13 @@ impl EtcdSnapshotWriter {
         Ok(EtcdSnapshotWriter {
             bolt,
             sum: Sha256::new(),
-            beside: buckets.into(),
+            metadata: buckets.into(),
             pin,
             compacted,
             _floor: floor,
             meta,
             next: Revision::default(),
-            progress: Progress::Beside,
+            progress: Progress::Metadata,
         })
     }
 
@@ -125,7 +125,7 @@ impl EtcdSnapshotWriter {
     /// Errors from reading the history.
     pub fn step(&mut self) -> Result<VecDeque<Bytes>> {
         match self.progress {
-            Progress::Beside => self.put_beside(),
+            Progress::Metadata => self.put_metadata(),
             Progress::Records => self.put_records()?,
             Progress::End if self.bolt.finish_step(STEP_BYTES)? => self.progress = Progress::Finished,
             Progress::End | Progress::Finished => {}
@@ -143,9 +143,9 @@ impl EtcdSnapshotWriter {
         Ok(chunks)
     }
 
-    fn put_beside(&mut self) {
+    fn put_metadata(&mut self) {
         let mut bytes = 0;
-        while let Some((name, entries)) = self.beside.front_mut() {
+        while let Some((name, entries)) = self.metadata.front_mut() {
             match entries.pop_front() {
                 Some((key, value)) => {
                     self.bolt.put(&key, &value);
@@ -153,7 +153,7 @@ impl EtcdSnapshotWriter {
                 }
                 None => {
                     self.bolt.finish_bucket(name);
-                    self.beside.pop_front();
+                    self.metadata.pop_front();
                 }
             }
             if bytes >= STEP_BYTES {
@@ -203,8 +203,8 @@ fn revision_key(main: i64, sub: u32, tombstone: bool) -> Vec<u8> {
     [&main.to_be_bytes()[..], b"_", &u64::from(sub).to_be_bytes(), mark].concat()
 }
 
-/// All buckets but the history and `meta`.
-fn beside_history(metas: &BTreeMap<Vec<u8>, Bytes>, members: &[Member]) -> std::result::Result<Vec<Bucket>, String> {
+/// Builds all buckets except `key` (the history) and `meta`.
+fn metadata_buckets(metas: &BTreeMap<Vec<u8>, Bytes>, members: &[Member]) -> std::result::Result<Vec<Bucket>, String> {
     let (mut auth, mut leases, mut alarms) = (AuthStore::default(), Vec::new(), Vec::new());
     for (name, value) in metas {
         if name.starts_with(META_LEASE) {
@@ -261,7 +261,7 @@ mod tests {
     fn lease_is_written_without_checkpoint() {
         let lease = Lease { id: 7, ttl: 3600, remaining_ttl: 300 };
         let metas = BTreeMap::from([(lease_name(7), Bytes::copy_from_slice(&lease.encode()))]);
-        let (_, leases) = beside_history(&metas, &[]).unwrap().into_iter().find(|(name, _)| *name == "lease").unwrap();
+        let (_, leases) = metadata_buckets(&metas, &[]).unwrap().into_iter().find(|(name, _)| *name == "lease").unwrap();
         let stored: Vec<StoredLease> = leases.iter().map(|(_, value)| StoredLease::decode(&value[..]).unwrap()).collect();
         assert_eq!(stored, [StoredLease { id: 7, ttl: 3600, remaining_ttl: 0 }]);
     }

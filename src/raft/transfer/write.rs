@@ -10,8 +10,9 @@
 //! ```
 //!
 //! # Invariants
-//! - A snapshot has exactly the history that its recorded compaction keeps. Records still awaiting removal are left out, because some may
-//!   disappear during the scan, such as the deletion of a key whose put was already written. A compaction requested meanwhile waits.
+//! - A snapshot has exactly the history that its recorded compaction keeps. Compacted records that still await removal are left out,
+//!   because some of them may disappear during the scan: the snapshot could then contain a key's put but not its deletion. A compaction
+//!   that is requested during the scan waits for it.
 //! - A step produces about [`STEP_BYTES`], exceeded by at most one item.
 
 use std::collections::{BTreeMap, VecDeque};

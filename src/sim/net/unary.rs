@@ -67,7 +67,7 @@ async fn round_trip(cluster: Arc<Cluster>, path: Path, start: u64, call: Simulat
         let mut handled = tokio::spawn(process.enter(async move { peer::serve(&up.running, call).await }));
         let given_up = async {
             reply.closed().await;
-            // The receiver is notified, possibly before it has finished handling the call.
+            // Half of the time, the cancellation is sent to the receiver, and may arrive before the handler has finished.
             if !cluster.net.coin() {
                 std::future::pending::<()>().await;
             }
