@@ -1,17 +1,19 @@
-//! A small control plane of a storage platform. Every node runs the same program.
+//! A small control plane for a storage platform. Every node runs the same program.
 //!
-//! Each node registers itself, and one is elected to place volumes on nodes. While the store is out of reach the volumes stay readable,
-//! also after a restart. The node is configured by the variables of `quorate embed`:
+//! Each node registers itself, and one is elected to place volumes on nodes. The volumes stay readable while the store is unreachable, even
+//! after a restart. A node is configured by the environment variables of `quorate embed`:
 //!
 //! ```text
 //! JOIN=127.0.0.1 KV_DATA_DIR=node-data cargo run --example control_plane
 //! JOIN=127.0.0.1 ADVERTISE_IP=127.0.0.2 HOSTNAME=n2 KV_DATA_DIR=n2-data cargo run --example control_plane    # a second node
 //! ```
 //!
-//! It sets the mirror's prefixes itself. Besides quorate and tokio it needs serde, serde_json, tracing and tracing-subscriber.
+//! The program sets the mirror's prefixes itself. Besides quorate and tokio, it depends on serde, serde_json, tracing and
+//! tracing-subscriber.
 //!
-//! It reads one command per line, and answers each with a line of JSON: `create NAME GIB`, `grow NAME`, `delete NAME`, `view`, `leader`,
-//! and the client's own `put KEY VALUE`, `get KEY`, `stale-get KEY`, `list PREFIX` and `list-watch PREFIX`.
+//! The program reads one command per line from standard input, and answers each with a line of JSON. The commands are `create NAME GIB`,
+//! `grow NAME`, `delete NAME`, `view` and `leader`, plus the plain client operations `put KEY VALUE`, `get KEY`, `stale-get KEY`,
+//! `list PREFIX` and `list-watch PREFIX`.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -24,7 +26,7 @@ use quorate::proto::etcdserverpb::RangeRequest;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-/// Seconds after which a silent node loses its volumes and its leadership.
+/// Seconds after which an unresponsive node loses its volumes and its leadership.
 const TTL: i64 = 10;
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -75,9 +77,9 @@ impl ControlPlane {
         }
     }
 
-    /// Gives each volume without a living node to the node with the fewest.
+    /// Assigns each volume that has no live node to the node with the fewest volumes.
     async fn place_volumes(&self, tenure: &Tenure) -> quorate::Result<()> {
-        // A copy from before the election may lack nodes, or the previous scheduler's work.
+        // Until the mirror has caught up to the election, it may be missing nodes or the previous scheduler's placements.
         self.mirror.wait_for(tenure.began_at()).await?;
         let (volumes, machines) = (self.mirror.records::<Volume>("volumes/"), self.mirror.records::<Machine>("nodes/"));
         let (volumes, machines) = self.mirror.read(|view| Ok((volumes.list_in(view)?, machines.list_in(view)?)))?.value;
@@ -122,7 +124,7 @@ impl ControlPlane {
         })
     }
 
-    /// The volumes and the nodes at one revision. This needs no server.
+    /// Returns the volumes and the nodes at one revision. This reads the local mirror, so it works without a server.
     fn view(&self) -> quorate::Result<Value> {
         let (volumes, machines) = (self.mirror.records::<Volume>("volumes/"), self.mirror.records::<Machine>("nodes/"));
         let read = self.mirror.read(|view| Ok((volumes.list_in(view)?, machines.list_in(view)?)))?;
@@ -160,7 +162,8 @@ async fn run() -> Result<(), Box<dyn Error>> {
         failed = plane.schedule() => failed,
         stopped = plane.node.stopped() => stopped,
     };
-    // Another node takes over at once, instead of after the TTL. The registration stays, so that a quick restart moves no volume.
+    // Resign, so that another node takes over immediately instead of after the TTL. Keep the registration, so that a quick restart does not
+    // move any volumes.
     let _ = tokio::time::timeout(Duration::from_secs(1), plane.scheduler.close()).await;
     Ok(ended.and(plane.node.shutdown().await)?)
 }

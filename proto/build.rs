@@ -1,8 +1,8 @@
 //! Generates Rust code from the `.proto` files in this directory. `protox` parses them, so `protoc` is not needed.
 //!
-//! It writes two outputs to `OUT_DIR`, both included by `src/proto.rs`: one `.rs` file per package, with messages, servers and clients; and
-//! `quorate_descriptor.bin`, the public packages as an encoded `FileDescriptorSet` for server reflection. The generated code differs from
-//! the default in four ways:
+//! The script writes two outputs to `OUT_DIR`, both included by `src/proto.rs`: one `.rs` file per package, with messages, servers and
+//! clients; and `quorate_descriptor.bin`, the public packages as an encoded `FileDescriptorSet` for server reflection. The generated code
+//! differs from the default in four ways:
 //! - every `bytes` field is a `bytes::Bytes`, so that decoding a request copies neither keys nor values;
 //! - `mvccpb.KeyValue` is not generated but maps to `crate::proto::EncodedKv`, which holds the bytes as stored;
 //! - maps are `BTreeMap`s, so that equal messages have equal encodings;
@@ -14,7 +14,7 @@ use std::{env, fs};
 
 use protox::Compiler;
 
-/// The client-facing files, which reflection also serves.
+/// The client-facing files, which are also served by gRPC reflection.
 const PUBLIC: [&str; 6] = [
     "mvccpb/kv.proto",
     "authpb/auth.proto",
@@ -35,12 +35,12 @@ fn main() -> Result<(), Box<dyn Error>> {
         println!("cargo:rerun-if-changed={}", root.join(file).display());
     }
 
-    // Without comments: they would make up most of the set, and reflection only needs names and types.
+    // Omit comments from the descriptor set: they would make up most of it, and reflection only needs names and types.
     let mut public = Compiler::new([&root])?;
     public.include_imports(true).include_source_info(false).open_files(PUBLIC)?;
     fs::write(out.join("quorate_descriptor.bin"), public.encode_file_descriptor_set())?;
 
-    // With comments: they become the documentation of the generated code.
+    // Keep the comments here, because they become the documentation of the generated code.
     let mut all = Compiler::new([&root])?;
     all.include_imports(true).include_source_info(true).open_files(PUBLIC)?.open_files(PRIVATE)?;
     let mut files = all.file_descriptor_set();

@@ -17,10 +17,8 @@
 //! let mut backup_config = BackupConfig::new(at("backups"));
 //! backup_config.schedule = Some("0 */12 * * *".into());
 //! let backups = Backups::start(&server, backup_config)?;
-//! let backup = backups.back_up().await?; // and one at noon and at midnight
-//! assert_eq!((backup.revision, backups.status().await?.backups), (2, vec![backup.clone()]));
-//! backups.shutdown().await;
-//! server.shutdown().await?;
+//! let backup = backups.back_up().await?; // and one at noon and at midnight assert_eq!((backup.revision, backups.status().await?.backups),
+//! (2, vec![backup.clone()])); backups.shutdown().await; server.shutdown().await?;
 //!
 //! // Offline, and without the old cluster, whose data is moved aside.
 //! let restored = restore(&backup.path, &RestoreOptions::new(at("data")))?;
@@ -43,12 +41,12 @@
 //! | `bucket`, `http` | an object store, and its HTTP client (cargo feature `object-store`) |
 //! | `retention` | which backups are removed |
 //! | `format` | the contents of a backup |
-//! | `restore` | from a backup to the data directory of a new cluster |
+//! | `restore` | turns a backup into the data directory of a member of a new cluster |
 //!
 //! # Invariants
 //! - One backup runs at a time. While it runs, on-demand backups wait and scheduled backups are skipped.
-//! - A listed backup was synced, read back and verified when it was written. A failed backup, notably on a full disk, leaves no files,
-//!   reports the cause, and does not block later backups.
+//! - A listed backup was synced, read back and verified when it was written. A failed backup, even on a full disk, leaves no files, reports
+//!   the cause, and does not block later backups.
 //! - No backup is removed before a new one is complete, so the store needs space for one more backup than the number retained.
 //! - Metrics and health consider only backups of the member's or node's own cluster. Listings show all backups, each with its cluster.
 //! - A directory shared by embedded nodes is locked per backup; other nodes wait a few seconds for the lock.
@@ -58,9 +56,9 @@
 //! # Caveats
 //! - An object store is not locked. The leader runs scheduled backups; if two nodes back up at the same time, both backups are stored. See
 //!   `bucket` for the guarantees.
-//! - A backup is a copy of one member's data. Each member may back up to its own directory, except a learner, because a learner does not
-//!   know how far it lags.
-//! - Writes after the backup are lost in a restore, and systems that depend on them may be inconsistent with the store.
+//! - A backup is a copy of one member's data. Each member may back up to its own directory. A learner cannot, because it does not know how
+//!   far it lags behind the leader.
+//! - A restore loses all writes made after the backup, so systems that depend on those writes may be inconsistent with the store.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -260,7 +258,7 @@ impl Backups {
         Backups::run(client, config, Some(counters), (store, stop), None, runs_schedule)
     }
 
-    /// `counters` holds a member's metrics and its cluster ID.
+    /// Starts backups in a store that is not shared with other processes. `counters` holds a member's metrics and its cluster ID.
     fn exclusive(client: Client, config: BackupConfig, counters: Option<(Arc<Counters>, u64)>) -> Result<Backups> {
         config.validate()?;
         let stop = CancellationToken::new();

@@ -1,7 +1,7 @@
 //! The command line, environment variables and configuration file of the binary, compatible with etcd's.
 //!
 //! [`parse`] is a pure function from arguments, variables and a file reader to an [`Action`], which the binary executes.
-//! It reads neither clock nor environment, and no input makes it panic.
+//! It does not read the clock or the process environment, and no input makes it panic.
 //!
 //! ```
 //! use quorate::cli::{Action, parse};
@@ -23,11 +23,11 @@
 //!
 //! # Differences from etcd
 //! - Every invalid flag, variable, file or combination exits with 2; etcd exits with 1 for some of them.
-//! - A variable that a flag overrides causes a warning; etcd, against its own documentation, refuses to start.
-//! - An unknown key in a file causes a warning; etcd ignores it silently. So does a second document in a file.
-//! - A value with which etcd starts but cannot work, such as a negative duration, is replaced, with a warning.
-//! - `--listen-client-urls` without `--advertise-client-urls` is accepted, as etcd accepts it in a file; etcd rejects it as a flag or
-//!   variable.
+//! - A variable that is overridden by a flag causes a warning; etcd refuses to start, contrary to its own documentation.
+//! - An unknown key or a second YAML document in a file causes a warning; etcd ignores both silently.
+//! - A value that etcd accepts at startup but cannot work with, such as a negative duration, is replaced and causes a warning.
+//! - `--listen-client-urls` without `--advertise-client-urls` is always accepted; etcd accepts this in a file, but not in flags or
+//!   variables.
 //! - Flags for features that are not supported are rejected; see `server_flags.rs` for the rule.
 
 mod args;
@@ -93,7 +93,7 @@ pub struct Run {
     pub config: Config,
     /// Where and how to log.
     pub log: LogConfig,
-    /// Messages to log about the sources of the configuration, in order. They omit values, which may be secret.
+    /// Messages to log, in order, about where the configuration came from. They omit the values, which may be secret.
     pub notes: Vec<Note>,
 }
 

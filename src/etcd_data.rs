@@ -1,9 +1,9 @@
 //! Readers for etcd's files, and the conversion of an etcd data directory into a member of the same cluster.
 //!
-//! | file | job |
+//! | file | purpose |
 //! |---|---|
-//! | `database` | a snapshot, or the database in a data directory, as backup items |
-//! | `log` | the WAL entries that the database lacks, as commands and membership changes |
+//! | `database` | reads a snapshot, or the database in a data directory, as backup items |
+//! | `log` | reads the WAL entries that the database lacks, as commands and membership changes |
 //! | `members` | the member list, and the rules for changing it |
 //! | `directory` | a locked data directory, and its conversion |
 

@@ -21,7 +21,7 @@
 //! - Every entry of the log from the requested index on is printed once, in order, without a gap.
 //! - Memory use is bounded by the sum of two segments, eight bytes for each entry of the log, and the larger of [`READ_BYTES`] and one
 //!   entry.
-//! - Secrets can appear only in the printed keys and values, because the content of an unknown command is not printed.
+//! - Secrets can appear only in the printed keys and values: password hashes and the contents of unknown commands are not printed.
 //!
 //! # Caveat
 //! A log that is being written may look damaged for a moment: a frame may be written between two reads, or a segment removed before it was

@@ -1,11 +1,11 @@
 //! Per-server Prometheus metrics, with the same names as in etcd.
 //!
 //! A [`Metrics`] belongs to one server and is passed to the components that record values. Nothing here is global, so one process can run
-//! many servers, and a host can add a server's metrics to its own registry ([`Metrics::register`]).
+//! many servers, and a host program can add a server's metrics to its own registry ([`Metrics::register`]).
 //!
 //! Values come from three sources. Frequent events are *counted* where they occur, in an atomic that is looked up once ([`MethodMetrics`],
-//! [`Counters`]), with no lock and no label to hash. State that other modules already track is *read* on a scrape ([`Gauges`]). Process
-//! statistics come from `/proc`.
+//! [`Counters`]), so counting takes no lock and hashes no labels. State that other modules already track is *read* on a scrape
+//! ([`Gauges`]). Process statistics come from `/proc`.
 //!
 //! ```text
 //! GET /metrics -> Metrics::text -> prometheus_client's encoding -> plain text format 0.0.4
@@ -15,7 +15,7 @@
 //! ```
 //!
 //! # Invariants
-//! - Names, types and label names are etcd's; metrics that etcd does not have start with `quorate_`.
+//! - Names, types and label names match etcd's; metrics that etcd does not have start with `quorate_`.
 //! - Every series exists from startup, at 0, because rates need an initial value.
 //! - The number and size of the series do not depend on client input.
 //!
@@ -97,7 +97,7 @@ impl Metrics {
         Arc::new(Metrics { counters, catalogue: Arc::new(catalogue) })
     }
 
-    /// The counters of a gRPC method, for its handler to keep. Calls with the same names return the same counters.
+    /// Returns the counters of a gRPC method, which its handler should keep. Calls with the same names return the same counters.
     pub fn method(&self, service: &'static str, method: &'static str, kind: MethodKind) -> Arc<MethodMetrics> {
         let mut methods = lock(&self.catalogue.methods);
         if let Some(known) = methods.iter().find(|known| known.service == service && known.method == method) {

@@ -190,14 +190,15 @@ pub struct EncodedKv {
     form: Form,
 }
 
-/// The representation of a pair. Bytes from the wire arrive field by field. Merging each field into an encoding would mean searching for an
-/// earlier field with the same number and shifting the rest, every time. So received fields are collected separately and encoded on demand.
+/// The representation of a pair. A pair from the wire is decoded field by field. Merging each field into encoded bytes would require
+/// searching for an earlier field with the same number and shifting the bytes after it, so received fields are collected separately and
+/// encoded on demand.
 #[derive(Clone)]
 enum Form {
     /// The encoded bytes, as the history stores them.
     Encoded(Bytes),
-    /// The fields as received from the wire. They are boxed so that the stored form, of which a response may hold thousands, stays at four
-    /// words.
+    /// The fields as received from the wire. They are boxed to keep this enum at four words, because a response may hold thousands of
+    /// pairs.
     Received(Box<Received>),
 }
 
@@ -244,7 +245,7 @@ impl Received {
     }
 }
 
-/// Reads from a buffer and copies everything read, so that `skip_field` can be used to keep a field.
+/// A buffer adapter that copies everything that is read through it, so that `skip_field` can capture a field's raw bytes.
 struct Recorder<'a, B> {
     from: &'a mut B,
     to: &'a mut Vec<u8>,

@@ -7,7 +7,8 @@
 //! ```
 //!
 //! # Invariants
-//! - A status needs no quorum, and waits at most [`SERVER_TIMEOUT`] for any server, because operators read the page during outages.
+//! - Collecting a status needs no quorum, and waits at most [`SERVER_TIMEOUT`] for any server, because operators read the page during
+//!   outages.
 //! - A status contains no keys, values or user names.
 //! - However often the page is requested, the servers are queried at most once per [`CACHE_TTL`].
 
@@ -73,7 +74,7 @@ pub(crate) enum NodeRole {
 /// One server, as this node sees it.
 #[derive(Clone, Debug)]
 pub(crate) struct ServerStatus {
-    /// For a server that is in no member list, only the client URL is set.
+    /// For a server that does not appear in any member list, only the client URL is set.
     pub member: Member,
     /// The server's response, or the reason why the server did not respond.
     pub answer: Result<ServerAnswer, String>,
@@ -110,7 +111,7 @@ impl Status {
         self.store.as_ref().map(|store| store.leader).filter(|leader| *leader != 0)
     }
 
-    /// The id on which the nodes have agreed, in the embedded mode; otherwise the id in etcd's responses.
+    /// In the embedded mode, the cluster id that the nodes agreed on at bootstrap. Otherwise, the cluster id from the response header.
     fn cluster_id(&self) -> Option<String> {
         self.notes.cluster.map(|cluster| format!("{cluster:032x}")).or_else(|| self.etcd_cluster_id())
     }

@@ -5,8 +5,8 @@
 //! | [`TestServer`], [`TestCluster`] | one or several members, in memory |
 //! | [`TestNodes`] | a set of [embedded nodes](crate::embed), in a temporary directory |
 //!
-//! All listen on free loopback ports, offer the same [`Controls`], and stop when they are dropped. [`ControlApi`] serves a cluster's
-//! controls over HTTP, for `quorate test-server`.
+//! All of these listen on free loopback ports, offer the same [`Controls`], and stop when they are dropped. [`ControlApi`] serves a
+//! cluster's controls over HTTP, for `quorate test-server`.
 //!
 //! ```
 //! use std::time::Duration;
@@ -23,8 +23,8 @@
 //! ```
 //!
 //! # Invariants
-//! - A control returns when its effect is visible to clients.
-//! - Skipped time ages only leases and tokens. Raft's timers follow the real clock, so it causes no election.
+//! - A control method returns only once its effect is visible to clients.
+//! - Advancing the clock affects only leases and tokens. Raft's timers follow the real clock, so advancing never causes an election.
 
 mod certificates;
 mod cluster;

@@ -1,7 +1,8 @@
-//! The parser must not panic on any arguments, environment variables or configuration file, and every accepted configuration is valid.
+//! The parser must not panic on any arguments, environment variables or configuration file, and every configuration that it accepts must be
+//! valid.
 //!
-//! The input is split at line feeds. The first byte gives the number of arguments and of variables, which follow one per line; the rest is
-//! the configuration file.
+//! The first byte of the input encodes the number of arguments and the number of variables. These follow, one per line, and the rest of the
+//! input is the configuration file.
 #![no_main]
 
 use std::ffi::OsString;

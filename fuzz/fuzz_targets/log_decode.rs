@@ -1,6 +1,6 @@
 //! Fuzzes the WAL decoder: it must not panic or allocate excessively, and an accepted log must be consistent.
 //!
-//! The first byte chooses whether the segment is the oldest of its log. For half of the inputs the checksums of headers are corrected,
+//! The first byte chooses whether the segment is the oldest of its log. For half of the inputs, the target corrects the header checksums,
 //! because a fuzzer rarely guesses a valid checksum.
 #![no_main]
 

@@ -1,9 +1,9 @@
-//! For any input, the snapshot decoder returns items or an error, without a panic or excessive memory use, and the encoder accepts all
-//! decoded items.
+//! For any input, the snapshot decoder must return items or an error, without a panic or excessive memory use, and the encoder must accept
+//! all decoded items.
 //!
 //! Checksums would make the decoder reject nearly every input early, so each input is tried twice: unchanged, and split into frames with
-//! correct lengths, sequence numbers and checksums. For the second attempt, each frame is read from the input as kind, two bytes of length,
-//! payload. The framing is reimplemented from the table in the module docs of `snapshot.rs`.
+//! correct lengths, sequence numbers and checksums. For the second attempt, each frame is read from the input as a kind byte, a two-byte
+//! length and the payload. The framing is reimplemented from the table in the module docs of `snapshot.rs`.
 
 #![no_main]
 
@@ -13,7 +13,7 @@ use libfuzzer_sys::fuzz_target;
 use quorate::snapshot::{self, Decoder, Item};
 use sha2::{Digest, Sha256};
 
-/// The items, if the whole stream is valid.
+/// Returns the header and the items if the whole stream is valid.
 fn decode(bytes: &[u8]) -> Option<(snapshot::Header, Vec<Item>)> {
     let mut decoder = Decoder::new(bytes, Path::new("input")).ok()?;
     let mut items = Vec::new();

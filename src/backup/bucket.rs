@@ -18,8 +18,8 @@
 //! - Memory use is bounded by one part plus one write.
 //! - All requests run on a dedicated thread, each for at most [`REQUEST_TIMEOUT`] including retries. The calling thread blocks until the
 //!   request completes or shutdown begins.
-//! - Only the code and message of an error response are logged, because the rest may echo the request and its tokens. A response with
-//!   neither code nor message is logged as one short line, or not at all if it contains a word such as "token".
+//! - Only the code and message of an error response are logged, because the rest of the response may echo the request and its tokens. A
+//!   response with neither code nor message is logged as one short line, or not at all if it contains a word such as "token".
 //! - Pending uploads are aborted before shutdown completes, if the store responds within [`ABORT_TIMEOUT_STOPPING`].
 //!
 //! # Caveats
@@ -27,8 +27,8 @@
 //!   newest backup is kept. One backup overwrites the other only if both start in the same millisecond at the same revision, and both check
 //!   the name before either has written.
 //! - Between upload and verification, listings show an unverified backup. A crash at that point leaves that backup in place;
-//!   `quorate backup list` verifies it. An earlier crash, or a shutdown while the store is unresponsive, leaves parts that no listing
-//!   shows: configure the bucket to remove incomplete uploads after a day.
+//!   `quorate backup list` verifies it. An earlier crash, or a shutdown while the store is unresponsive, leaves uploaded parts that do not
+//!   appear in listings, so configure the bucket to remove incomplete uploads after a day.
 
 use std::io::{self, Read};
 use std::path::PathBuf;
@@ -61,14 +61,14 @@ use crate::error::{Error, Result};
 #[cfg(test)]
 mod tests;
 
-/// Bytes uploaded or read back per request; further writes block until the part is sent. Stores accept 10,000 parts, which allows 80 GB, or
-/// ten times a member's quota.
+/// Bytes uploaded or read back per request; further writes block until the part is sent. Stores accept 10,000 parts per object, which
+/// allows for backups of 80 GB, or ten times a member's quota.
 const PART_BYTES: usize = 8 << 20;
 
 /// Size of the first read of a backup; large enough for the header.
 const HEADER_BYTES: u64 = 64 << 10;
 
-/// Maximum number of objects under the prefix. With more objects, listing fails, because the prefix must be in use for something else.
+/// Maximum number of objects under the prefix. Beyond this limit, listing fails, because the prefix must also be in use for other data.
 const OBJECTS_MAX: usize = 100_000;
 
 /// Timeout for a request including retries, or for a listing including all pages. On expiry the backup fails.
@@ -130,7 +130,7 @@ fn connect(url: &str, options: &StoreOptions) -> object_store::Result<(Arc<dyn O
     let invalid = |why: String| object_store::Error::Generic { store: "URL", source: why.into() };
     let parsed = url::Url::parse(url).map_err(|err| invalid(err.to_string()))?;
     let (scheme, prefix) = ObjectStoreScheme::parse(&parsed)?;
-    // Settings come from the environment variables, the options and the URL, in this order of precedence.
+    // The options override the environment variables, and the URL overrides both.
     macro_rules! build {
         ($from_env:expr) => {{
             let mut builder = $from_env;
@@ -142,7 +142,7 @@ fn connect(url: &str, options: &StoreOptions) -> object_store::Result<(Arc<dyn O
         }};
     }
     let store: Arc<dyn ObjectStore> = match scheme {
-        // Objects are removed one at a time, and some S3-compatible stores lack the request that removes several.
+        // Disable bulk deletes: objects are removed one at a time anyway, and some S3-compatible stores do not support them.
         ObjectStoreScheme::AmazonS3 => build!(AmazonS3Builder::from_env().with_disable_bulk_delete(true)),
         ObjectStoreScheme::GoogleCloudStorage => build!(GoogleCloudStorageBuilder::from_env()),
         ObjectStoreScheme::MicrosoftAzure => build!(MicrosoftAzureBuilder::from_env()),
@@ -254,7 +254,7 @@ fn io_error(err: object_store::Error) -> io::Error {
     io::Error::new(kind, redacted(&err.to_string()))
 }
 
-/// Maximum length of an error message, and of a non-XML response within it.
+/// Maximum length of an error message, and of a non-XML response quoted in that message.
 const MESSAGE_BYTES: usize = 1000;
 const RESPONSE_BYTES: usize = 200;
 
@@ -373,7 +373,7 @@ impl BackupStore for Bucket {
     }
 }
 
-/// Reads an object in ranges, each by a request with its own timeout.
+/// Reads an object in ranges. Each range is a separate request with its own timeout.
 struct ObjectReader {
     client: Arc<BucketClient>,
     name: String,
@@ -402,7 +402,7 @@ impl Read for ObjectReader {
     }
 }
 
-/// A multipart upload. It is shared with a request on the other thread, which may be cancelled at any moment.
+/// A multipart upload. It is shared with requests on the request thread, which may be cancelled at any time.
 type Upload = Arc<tokio::sync::Mutex<Box<dyn MultipartUpload>>>;
 
 /// The name, cluster ID and revision of the object being uploaded.

@@ -8,12 +8,12 @@
 //!   last-try                                      when a backup was last attempted, and the result
 //! ```
 //!
-//! A directory is either exclusive, and locked for as long as its process uses it, or shared by several processes that lock it for each
-//! backup. A shared directory may be unavailable between backups.
+//! A directory is either exclusive or shared. An exclusive directory stays locked for as long as its process uses it. A shared directory is
+//! used by several processes, which lock it for each backup. A shared directory may be unavailable between backups.
 //!
 //! # Invariants
 //! - A backup gets its final name only after it has been synced, read back and verified. The rename is atomic and synced.
-//! - On any earlier failure, notably a full disk, the unfinished file is removed immediately to free its space.
+//! - On any failure before the rename, such as a full disk, the unfinished file is removed immediately to free its space.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -49,7 +49,7 @@ pub(super) struct BackupDirectory {
     /// The directory lock. It is `None` for a shared directory, which is locked per backup. A writer also holds the lock until its file is
     /// finished or removed.
     lock: Option<Arc<files::DirLock>>,
-    /// Whether a missing directory is an error rather than empty.
+    /// Whether a missing directory is an error. Otherwise it is treated as empty.
     must_exist: bool,
     cluster_ids: ClusterIds,
 }

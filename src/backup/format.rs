@@ -20,7 +20,8 @@ const READ_BYTES: usize = 256 << 10;
 /// The bytes of a backup.
 pub(super) type BackupSource = Box<dyn Read + Send>;
 
-/// The committed revision. A later backup with a lower revision comes from a lagging member, such as a learner.
+/// Returns the cluster's committed revision. If a backup that starts afterwards has a lower revision, it was taken from a lagging member,
+/// such as a learner.
 ///
 /// # Errors
 /// The errors of a linearizable read. A learner does not serve such reads, so the call fails there.

@@ -6,8 +6,8 @@
 //! request is cheap, and it avoids stale connections.
 //!
 //! # Invariants
-//! - The `timeout` option limits the wait for the response headers, and then for each chunk of the body. The connection closes with the
-//!   response.
+//! - The `timeout` option limits the wait for the response headers, and then for each chunk of the body. The connection is closed when the
+//!   response is dropped.
 //! - Plain HTTP is rejected unless the options allow it.
 //!
 //! # Caveats
@@ -40,7 +40,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::config::parse_duration;
 
-/// The TLS configuration with the root certificates, which are loaded for the first `https` request.
+/// The TLS configuration with the root certificates, which are loaded on the first `https` request.
 type Roots = Arc<OnceLock<Result<Arc<ClientConfig>, String>>>;
 
 /// Creates HTTP clients. Clones share the root certificates.
@@ -84,7 +84,7 @@ impl HttpConnector for StoreConnector {
 struct StoreTransport {
     roots: Roots,
     allow_http: bool,
-    /// Maximum time to establish a connection, with TLS.
+    /// Maximum time to establish a connection, including the TLS handshake.
     connect_timeout: Duration,
     /// Timeout for the response headers, and for each chunk of the body.
     response_timeout: Duration,
@@ -101,7 +101,7 @@ fn timed_out(what: &str, limit: Duration) -> HttpError {
 /// Converts a hyper error. `object_store` retries connection errors.
 fn hyper_error(err: hyper::Error) -> HttpError {
     let kind = if err.is_parse() || err.is_user() { HttpErrorKind::Decode } else { HttpErrorKind::Interrupted };
-    // hyper's own message says little without the error's source.
+    // hyper's own message is uninformative without the underlying cause.
     let cause = std::error::Error::source(&err).map_or(String::new(), |cause| format!(": {cause}"));
     error(kind, format!("{err}{cause}"))
 }

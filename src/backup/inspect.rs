@@ -38,7 +38,7 @@ const READ_BYTES: usize = 1 << 20;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Inspection {
-    /// The member's name. This and the IDs are `None` if the identity file is unreadable.
+    /// The member's name. The name and both IDs are `None` if the identity file is unreadable.
     pub name: Option<String>,
     /// The member's ID.
     pub member_id: Option<u64>,
@@ -60,7 +60,7 @@ pub struct Inspection {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Contents {
-    /// The entry's term. The member with the highest term, then index, is the most up to date.
+    /// The entry's term. To find the most up-to-date member, compare terms first, then indexes.
     pub term: u64,
     /// The entry's index.
     pub index: u64,
@@ -76,8 +76,8 @@ pub struct Contents {
     pub members: u64,
 }
 
-/// Reads and verifies the data directory of a stopped member or embedded node. Blocks on disk I/O, and needs space for a copy of the state,
-/// which is placed next to the file to [save](InspectOptions::save), or in the temporary directory if nothing is saved.
+/// Reads and verifies the data directory of a stopped member or embedded node. Blocks on disk I/O, and needs space for a copy of the state.
+/// The copy is placed next to the file to [save](InspectOptions::save), or in the temporary directory if nothing is saved.
 ///
 /// ```no_run
 /// use quorate::backup::{InspectOptions, inspect};
@@ -135,7 +135,7 @@ pub fn inspect(options: &InspectOptions) -> Result<Inspection> {
 }
 
 impl Inspection {
-    /// Records damage, and propagates other errors.
+    /// Records an error that indicates damage and returns `None`. Other errors are propagated.
     fn unless_damaged<T>(&mut self, read: Result<T>) -> Result<Option<T>> {
         let is_damage = |error: &Error| match error {
             Error::Io { source, .. } => source.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error()),
@@ -180,7 +180,7 @@ fn parent_of(file: &Path) -> &Path {
     file.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-/// Opens a copy of a state. Errors name the files of the original.
+/// Opens a copy of a state. Errors refer to the original files, not to the copy.
 fn open_copy(state: &Path, copy: &Path) -> Result<OfflineState> {
     if !state.is_dir() {
         return Err(missing(state.to_owned()));
@@ -194,7 +194,7 @@ fn open_copy(state: &Path, copy: &Path) -> Result<OfflineState> {
     })
 }
 
-/// Applies the entries after the state. An intact log is applied in full, as with `--force-new-cluster`.
+/// Applies the log entries that follow the state's last applied entry. An intact log is applied in full, as with `--force-new-cluster`.
 ///
 /// # Errors
 /// `Corrupt` if the log does not continue from the state. The state is then left unchanged.
@@ -218,7 +218,7 @@ fn replay(state: &OfflineState, log: &Wal, path: &Path, is_intact: bool) -> Resu
             return Ok(());
         }
         for entry in entries {
-            // After the damaged point, another leader may have overwritten the uncommitted entries.
+            // Stop at the commit index, because the unreadable part of the log may hold another leader's replacements for these entries.
             if !is_intact && entry.id.index > committed && state.machine.applied().membership.membership().nodes().count() > 1 {
                 return Ok(());
             }

@@ -1,4 +1,5 @@
-//! A state machine that applies log entries without a running member: etcd's entries in an import, or a member's own in an inspection.
+//! A state machine that applies log entries without a running member: etcd's entries during an import, or a member's own entries during an
+//! inspection.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -1,14 +1,15 @@
 //! Restores a backup into the data directory of a member of a new cluster, offline. The previous member is [kept](crate::storage::replace).
 //!
 //! The new cluster always gets a new ID, even with the same members, URLs and token, so members of the old cluster that are still running
-//! are rejected. Its revision is [far above](crate::config::BUMP_REVISION) the backup's, and all earlier revisions are marked as compacted.
-//! This cancels existing watches, and ensures that no revision that clients have seen is reused for other data.
+//! are rejected. The new cluster's revision is [far above](crate::config::BUMP_REVISION) the backup's, and all earlier revisions are marked
+//! as compacted. This cancels existing watches, and ensures that a revision that clients have already seen is never reused for different
+//! data.
 //!
 //! To restore several members, use the same file, member list and token on each machine: the shared IDs are derived from these three
 //! inputs. A single member gets random IDs.
 //!
-//! An etcd data directory is the exception: it is [converted](crate::etcd_data) into a member of the same cluster, unless the options name
-//! another membership.
+//! An etcd data directory is the exception: it is [converted](crate::etcd_data) into a member of the same cluster, unless the options
+//! specify a different membership.
 //!
 //! # Invariants
 //! - The backup is read and verified in one pass; if it is damaged, the partial output is removed.
@@ -80,14 +81,14 @@ pub struct Restored {
 /// `file` is the path or object store URL of a backup, as in [`BackupInfo::path`](super::BackupInfo::path); a snapshot from
 /// `etcdctl snapshot save`; or the data directory of a stopped or crashed etcd, with its WAL.
 ///
-/// The member of an etcd data directory keeps its cluster, unless `initial_cluster` is set, or it is the only member and
-/// `initial_advertise_peer_urls` is set. It then applies the end of the WAL once it has a leader, and the result does not count those
-/// writes.
+/// When restoring an etcd data directory, the member stays in its existing cluster. It gets a new cluster only if `initial_cluster` is set,
+/// or if it is the only member and `initial_advertise_peer_urls` differs from its peer URLs. A member that stays in its cluster applies the
+/// remaining WAL entries once it has a leader, so the result does not include those writes.
 ///
 /// # Errors
 /// `Config` for invalid options; `Format` or `Corrupt` if the file is not a backup or is damaged; `Locked` if the directory is in use; `Io`
-/// if a file operation fails. These errors leave the directory unchanged. `Failed` means that the exchange of the members was interrupted,
-/// or may not survive a power failure; the message gives the location of the previous member.
+/// if a file operation fails. These errors leave the directory unchanged. `Failed` means that swapping the previous member for the new one
+/// was interrupted, or may not survive a power failure; the message gives the location of the previous member.
 pub fn restore(file: impl AsRef<Path>, options: &RestoreOptions) -> Result<Restored> {
     restore_as(file.as_ref(), options, false)
 }
@@ -127,7 +128,7 @@ pub(crate) fn restore_as(file: &Path, options: &RestoreOptions, is_embedded: boo
     Ok(restored)
 }
 
-/// Whether an import keeps etcd's cluster. Only `initial_cluster` can take a member out of a cluster of several.
+/// Whether an import keeps etcd's cluster. A member of a multi-member cluster leaves that cluster only if `initial_cluster` is set.
 fn keeps_membership(etcd: &EtcdDirectory, options: &RestoreOptions) -> Result<bool> {
     let members = &etcd.members.members;
     let urls: Vec<String> = options.initial_advertise_peer_urls.iter().map(Url::to_string).collect();
@@ -229,7 +230,7 @@ impl NewMember<'_> {
         Ok(restored)
     }
 
-    /// The next item of the source that is restored.
+    /// Returns the next item from the source, skipping metadata that is not restored.
     fn next_item(&mut self) -> Result<Option<Item>> {
         let is_move = self.options.bump_revision == 0 && matches!(self.source, Restorable::Etcd(_));
         loop {
@@ -249,7 +250,7 @@ impl NewMember<'_> {
         }
     }
 
-    /// The member's identity and its cluster, whose IDs depend on the backup's checksum.
+    /// Creates the member's identity and its new cluster. Outside the embedded mode, the IDs depend on the backup's checksum.
     fn new_cluster(&mut self, backup: &Summary) -> Result<(Identity, Seed)> {
         if !self.is_embedded {
             self.config.initial_cluster_token = token(&self.config, backup)?;

@@ -15,9 +15,9 @@ pub(super) fn of_cluster(mut backups: Vec<BackupInfo>, cluster_id: u64) -> Vec<B
     backups
 }
 
-/// Selects the backups to remove from one cluster's `backups`, given oldest first. `newest` was just verified and is always retained.
-/// Backups dated in the future, by a clock that ran ahead, count as the oldest, because otherwise they would stay forever and displace
-/// valid backups.
+/// Selects the backups to remove from one cluster's `backups`, which must be sorted oldest first. `newest` was just verified and is always
+/// retained. Backups dated in the future, by a clock that ran ahead, count as the oldest, because otherwise they would stay forever and
+/// displace valid backups.
 ///
 /// ```text
 /// keep 2, for at most a week   9 days, 3 days, 2 days, new  ->  9 days, 3 days

@@ -38,7 +38,7 @@ impl Schedule {
     }
 }
 
-/// Sleeps until a time of the system clock.
+/// Sleeps until the system clock reaches `due`.
 ///
 /// # Errors
 /// Returns the current time as the error if the clock was set back during the sleep.

@@ -73,7 +73,8 @@ pub(super) trait BackupStore: Send + Sync + 'static {
     /// The stored result; `None` if it is missing or unreadable.
     fn read_last_try(&self) -> Option<LastTry>;
 
-    /// During shutdown, waits briefly for unfinished backups to be removed. A directory removes them when the writer is dropped.
+    /// During shutdown, waits briefly for unfinished backups to be removed. A directory has nothing to wait for, because it removes them
+    /// when the writer is dropped.
     fn cleaned_up(&self) -> BoxFuture<'_, ()> {
         Box::pin(std::future::ready(()))
     }
@@ -139,7 +140,7 @@ fn bucket(url: &str, options: &StoreOptions, stop: &CancellationToken) -> Result
     Ok(Arc::new(Bucket::open(url, options, stop)?))
 }
 
-/// This is never called, because without the feature such a URL is not parsed as a location.
+/// This is never called, because without the feature an object store URL is not parsed as a location.
 #[cfg(not(feature = "object-store"))]
 fn bucket(url: &str, _: &StoreOptions, _: &CancellationToken) -> Result<Arc<dyn BackupStore>> {
     Err(Error::Config(format!("{url} is the URL of an object store, which this build does not support (cargo feature `object-store`)")))

@@ -41,7 +41,8 @@ impl<I: Iterator<Item = OsString>> Args<I> {
         self.0.next().map(|arg| utf8(arg, "argument")).transpose()
     }
 
-    /// The value of a flag: the text after its equals sign, or else the next argument, or `true` for a bare boolean.
+    /// Returns the value of a flag: the text after its equals sign if there is one, `true` for a bare boolean flag, and otherwise the next
+    /// argument.
     pub fn value(&mut self, name: &str, kind: ValueKind, value: Option<String>) -> Result<String> {
         match value {
             Some(value) => Ok(value),

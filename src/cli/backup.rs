@@ -38,14 +38,14 @@ pub enum BackupCommand {
         dir: PathBuf,
         /// Whether to read and verify each backup.
         verify: bool,
-        /// Whether to print a JSON object, not a table.
+        /// Whether to print a JSON object instead of a table.
         json: bool,
     },
     /// Verify a data directory, and optionally save its recoverable contents as a backup.
     Inspect {
         /// The directory to inspect, and the file to save to.
         options: InspectOptions,
-        /// Whether to print a JSON object, not text.
+        /// Whether to print a JSON object instead of text.
         json: bool,
     },
 }

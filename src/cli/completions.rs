@@ -1,6 +1,7 @@
 //! `quorate completions SHELL`: scripts that complete commands, flags and file names.
 //!
-//! Each script consists of two tables. The words typed so far select the commands that may follow, or the flags:
+//! Each script consists of two tables. Both are keyed by the words typed so far: one lists the subcommands that may follow, and the other
+//! lists the flags.
 //!
 //! ```text
 //! ""          backup restore ...          "backup save"*     --endpoints --cacert ...
@@ -39,7 +40,7 @@ fn next_words(commands: &[Command], line: impl Fn(&str, &str) -> String) -> Stri
     next.into_iter().map(|(typed, words)| line(typed, &Vec::from_iter(words).join(" "))).collect()
 }
 
-/// The branches of a `case` that set `choices` to the flags of a command.
+/// Builds the branches of a shell `case` statement. Each branch sets `choices` to the flags of one command.
 fn flag_cases(commands: &[Command], item: impl Fn(&FlagInfo) -> String) -> String {
     let case = |command: &Command| {
         let flags: Vec<String> = command.flags.iter().filter(|flag| flag.name != "help").map(&item).collect();

@@ -1,4 +1,5 @@
-//! Values that etcd starts with, but that [`Config::validate`](crate::Config::validate) refuses. They are replaced, with a warning.
+//! Corrects values that etcd accepts at startup but [`Config::validate`](crate::Config::validate) rejects. Each such value is replaced and
+//! causes a warning.
 
 use std::fmt::Debug;
 use std::time::Duration;
@@ -26,14 +27,14 @@ pub(super) fn correct(settings: &mut ServerSettings, notes: &mut Vec<Note>) {
     let discovery = &mut config.discovery;
     replace(notes, "discovery-dial-timeout", &mut discovery.dial_timeout, Duration::is_zero, default.discovery.dial_timeout);
     replace(notes, "discovery-request-timeout", &mut discovery.request_timeout, Duration::is_zero, default.discovery.request_timeout);
-    // etcd takes the nanoseconds of a duration as a number of revisions, which no cluster ever reaches.
+    // In revision mode, etcd interprets a duration's nanoseconds as a revision count. No cluster reaches that count, so it never compacts.
     let is_by_revision = config.auto_compaction_mode == AutoCompactionMode::Revision;
     let is_unusable = |text: &String| match text.strip_prefix('-') {
         Some(positive) => parse_duration(positive).is_ok(),
         None => is_by_revision && parse_duration(text).is_ok_and(|duration| !duration.is_zero()),
     };
     replace(notes, "auto-compaction-retention", &mut config.auto_compaction_retention, is_unusable, "0".into());
-    // etcd cannot tell this value from its default, which follows the name.
+    // etcd treats this value as unset, and derives the initial cluster from the member's name instead.
     let is_default = |members: &String| members == "default=http://localhost:2380" && config.name != "default";
     replace(notes, "initial-cluster", &mut config.initial_cluster, is_default, String::new());
     if let Some(why) = settings.log.tracing.obstacle() {

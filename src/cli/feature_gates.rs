@@ -6,7 +6,7 @@
 use super::flag::{Parsed, boolean};
 use super::settings::ServerSettings;
 
-/// Each gate, and whether `AllAlpha` covers it; `AllBeta` covers the remaining gates.
+/// Each gate's name, and whether `AllAlpha` covers it; `AllBeta` covers the remaining gates.
 const GATES: [(&str, bool); 9] = [
     ("CompactHashCheck", true),
     ("FastLeaseKeepAlive", false),
@@ -19,7 +19,7 @@ const GATES: [(&str, bool); 9] = [
     ("TxnModeWriteWithSharedBuffer", false),
 ];
 
-/// Parses `Gate=true,Gate=false`, and applies the gates that map to settings. The error texts are etcd's.
+/// Parses `Gate=true,Gate=false`, and applies the gates that map to settings. The error messages match etcd's.
 pub(super) fn set(settings: &mut ServerSettings, value: &str) -> Parsed {
     let mut chosen: Vec<(&str, bool)> = Vec::new();
     for part in value.split(',').filter(|part| !part.is_empty()) {

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use crate::config::{Url, parse_duration, parse_url, without_user};
 use crate::error::{Error, Result};
 
-/// A parsed value; the error is a sentence that follows "invalid value ... for ...:".
+/// The result of parsing a value. The error is a clause that is appended to "invalid value ... for ...:".
 pub(super) type Parsed<T = ()> = Result<T, String>;
 
 /// The type of a flag's value.
@@ -16,13 +16,13 @@ pub(super) enum ValueKind {
     Bool,
     /// An integer.
     Number,
-    /// A duration in Go's notation; in a file also an integer of nanoseconds.
+    /// A duration in Go's notation. A configuration file may also give it as an integer number of nanoseconds.
     Duration,
     /// A string.
     Text,
     /// A string, which a configuration file may also give as a number.
     Amount,
-    /// Comma-separated strings; in a file also a list.
+    /// Comma-separated strings. A configuration file may also give them as a list.
     List,
     /// Any value, for a flag that etcd also ignores; on the command line the value is optional.
     Any,
@@ -73,7 +73,7 @@ macro_rules! set {
 }
 pub(super) use set;
 
-/// Flags without a description, grouped by effect, type and default.
+/// Declares flags that have no help text, grouped by effect, type and default.
 macro_rules! undescribed {
     ($($effect:expr, $kind:expr, $default:literal: $($name:literal)+;)*) => {
         &[$($(Flag { name: $name, kind: $kind, default: $default, help: "", group: "", effect: $effect }),+),*]
@@ -115,7 +115,7 @@ pub(super) fn invalid(source: &str, value: &str, why: &str) -> Error {
     Error::Config(format!("invalid value {:?} for {source}: {why}", without_user(value)))
 }
 
-/// Describes flags for the help.
+/// Formats the flags' descriptions for `--help`.
 pub(super) fn describe<T>(flags: &[Flag<T>]) -> String {
     let (mut text, mut group) = (String::new(), "");
     // Writing to a String cannot fail.

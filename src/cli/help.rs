@@ -14,10 +14,10 @@ A flag is written --flag value, --flag=value or -flag=value; a boolean flag also
 variable, too: --data-dir by ETCD_DATA_DIR. A flag takes precedence over its variable.
 ";
 
-/// Width of the lists of flags without a description.
+/// Line width for the lists of flags that have no help text.
 const LINE_WIDTH: usize = 110;
 
-/// Starts with etcd's four lines, because scripts parse them.
+/// The `--version` output. It starts with the same four lines as etcd's, because scripts parse them.
 pub(super) fn version() -> String {
     let arch = match std::env::consts::ARCH {
         "x86_64" => "amd64",

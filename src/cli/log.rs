@@ -24,7 +24,7 @@ pub struct PrintLog {
     pub wal_dir: PathBuf,
     /// The index of the first entry to print. Entries that were truncated are skipped.
     pub from: u64,
-    /// Whether to print a JSON object for each entry, not a line for each request.
+    /// Whether to print a JSON object for each entry instead of a line for each request.
     pub json: bool,
 }
 

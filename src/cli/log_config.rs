@@ -20,9 +20,9 @@ pub struct LogConfig {
     pub format: LogFormat,
     /// The outputs; every line is written to each of them.
     pub outputs: Vec<LogOutput>,
-    /// Rotation of the log file among the outputs.
+    /// The rotation settings, which apply to the output that is a file.
     pub rotation: LogRotation,
-    /// Where the spans of requests are sent.
+    /// Where request spans are sent.
     pub tracing: TracingConfig,
 }
 
@@ -40,7 +40,7 @@ impl Default for LogConfig {
 }
 
 impl LogConfig {
-    /// Checks the settings of tracing, and the rotation against the outputs.
+    /// Validates the tracing settings, and checks that the rotation settings are compatible with the outputs.
     ///
     /// # Errors
     /// [`Error::Config`].

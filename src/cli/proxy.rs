@@ -1,4 +1,4 @@
-//! The command `quorate grpc-proxy start`, with the flags of etcd's.
+//! The command `quorate grpc-proxy start`, which takes the same flags as etcd's command.
 
 use std::ffi::OsString;
 
@@ -22,7 +22,7 @@ pub struct ProxyCommand {
     pub notes: Vec<Note>,
 }
 
-/// The flags whose meaning depends on others.
+/// The parsed flags. Those whose meaning depends on other flags are kept outside `config` until all flags are parsed.
 #[derive(Default)]
 pub(super) struct ProxySettings {
     config: ProxyConfig,

@@ -1,4 +1,5 @@
-//! The flags of a server. Command line, environment variables, configuration file and `--help` are all read from these tables.
+//! The flags of a server. These tables drive `--help` and the parsing of the command line, the environment variables and the configuration
+//! file.
 //!
 //! An etcd flag that quorate does not support is [rejected](FlagEffect::Unsupported) if ignoring it would weaken security, lose data or
 //! build a different cluster than requested. It is [ignored](FlagEffect::Ignored), with a warning, if the operator loses an etcd feature.
@@ -52,7 +53,7 @@ const LOG_LEVELS: &[(&str, LogLevel)] = &[
     ("dpanic", LogLevel::Error), ("panic", LogLevel::Error), ("fatal", LogLevel::Error),
 ];
 
-/// Every flag, in the order of the help.
+/// The flags that `--help` describes, in the order shown there.
 #[rustfmt::skip]
 pub(super) static FLAGS: &[Flag<ServerSettings>] = &[
     command("config-file", Text, "Path of a YAML or JSON configuration file. If set, all other flags and ETCD_ variables are ignored."),

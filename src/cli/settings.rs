@@ -18,7 +18,7 @@ use crate::error::{Error, Result};
 pub(super) struct ServerSettings {
     pub config: Config,
     pub log: LogConfig,
-    /// The text of `log-rotation-config-json`, which counts only if rotation is enabled.
+    /// The text of `log-rotation-config-json`, which is used only if rotation is enabled.
     pub rotation_json: String,
 }
 
@@ -130,7 +130,7 @@ pub(super) fn flag_of_variable(variable: &str) -> Option<(&'static Flag<ServerSe
         .filter(|(flag, _)| !matches!(flag.effect, FlagEffect::Command) || flag.name == "config-file")
 }
 
-/// The assignments of variables that no flag overrides.
+/// Returns the assignments for the variables that are not overridden by a flag.
 pub(super) fn from_env(variables: BTreeMap<String, String>, flags: &[Assignment], notes: &mut Vec<Note>) -> Vec<Assignment> {
     let mut assignments: BTreeMap<&'static str, Assignment> = BTreeMap::new();
     for (variable, value) in variables {
@@ -143,7 +143,7 @@ pub(super) fn from_env(variables: BTreeMap<String, String>, flags: &[Assignment]
             continue;
         }
         notes.push(Note::info(format!("recognized and used environment variable {variable}")));
-        // The current name takes precedence over the deprecated one, whichever is sorted first.
+        // The current name takes precedence over the deprecated one, regardless of their sort order.
         if !is_deprecated || !assignments.contains_key(flag.name) {
             assignments.insert(flag.name, Assignment { flag, source: variable, value, is_deprecated });
         }

@@ -18,7 +18,7 @@ pub struct TestServerCommand {
     pub tls: bool,
     /// Whether clients use TLS, and need a certificate.
     pub mutual_tls: bool,
-    /// The password of the user `root`; empty without authentication.
+    /// The password of the user `root`. If it is empty, authentication is disabled.
     pub root_password: String,
     /// The limits and timeouts of the members.
     pub config: Config,

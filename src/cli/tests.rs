@@ -1,4 +1,4 @@
-//! Golden scripts and properties of the parser.
+//! Golden tests and property tests for the parser.
 
 use std::path::PathBuf;
 

@@ -29,7 +29,7 @@ impl TracingConfig {
     /// The sampling rate that samples every request.
     pub const SAMPLING_RATE_MAX: i64 = 1_000_000;
 
-    /// The reason why spans cannot be exported, although that is enabled.
+    /// If tracing is enabled but spans cannot be exported, returns the reason.
     pub(super) fn obstacle(&self) -> Option<String> {
         if self.is_enabled && cfg!(not(feature = "opentelemetry")) {
             return Some("it needs a build with the cargo feature `opentelemetry`".into());

@@ -21,7 +21,8 @@ const DEPTH_MAX: usize = 8;
 /// Maximum number of values in a file, with aliases expanded. A file with more values is rejected.
 const NODES_MAX: usize = 10_000;
 
-/// The sections, mapping each key to its flag, or to "" if the key has no meaning there. A dot denotes a nested section.
+/// The sections of the file. Each maps its keys to flags, or to "" for a key that has no effect in that section. A dot denotes a nested
+/// section.
 #[rustfmt::skip]
 const SECTIONS: &[(&str, &[(&str, &str)])] = &[
     ("client-transport-security", &[
@@ -91,7 +92,7 @@ fn split_first_document(text: &str) -> (&str, &str) {
     text.split_at(at)
 }
 
-/// Whether a line is more than a marker, a comment or a directive.
+/// Whether a line contains anything other than a document marker, a comment or a directive.
 fn has_content(line: &str) -> bool {
     let line = line.trim_start_matches('\u{feff}').trim_start_matches("---").trim_start_matches("...").trim();
     !line.is_empty() && !line.starts_with(['#', '%'])
@@ -109,7 +110,7 @@ fn flattened(prefix: &str, section: Map<String, Value>) -> Vec<(String, Value)> 
     entries.collect()
 }
 
-/// The top-level entries of a file, within the limits. Repeated keys are preserved.
+/// Parses the top-level entries of a file, enforcing the limits on depth and size. Repeated keys are preserved.
 fn entries(text: &str) -> Result<Vec<(String, Value)>> {
     let options = serde_saphyr::options! {
         budget: serde_saphyr::budget! { max_depth: DEPTH_MAX, max_nodes: NODES_MAX, max_documents: 2 },
@@ -125,8 +126,8 @@ fn entries(text: &str) -> Result<Vec<(String, Value)>> {
     }
 }
 
-/// The entries of a file of scalars and scalar lists, as text; lists are joined with commas. `None` keeps the default. Repeated keys are
-/// preserved.
+/// Parses a file whose values are scalars or lists of scalars, and returns each value as text. Lists are joined with commas, and null
+/// becomes `None`, which keeps the default. Repeated keys are preserved.
 pub(crate) fn plain_entries(text: &str) -> Result<Vec<(String, Option<String>)>> {
     let entries = entries(text)?.into_iter().map(|(key, value)| {
         let text = match value {

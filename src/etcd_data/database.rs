@@ -5,7 +5,7 @@
 //! | `key`: `main _ sub`, with the suffix `t` for a deletion | history records, byte for byte |
 //! | `meta`: `scheduledCompactRev`, `finishedCompactRev` | the compaction revision |
 //! | `lease`, `alarm`, `auth`, `authUsers`, `authRoles` | metadata items |
-//! | `members`, `members_removed`, `meta`: `consistent_index` | the [`RaftState`], which only a conversion keeps |
+//! | `members`, `members_removed`, `meta`: `consistent_index` | the [`RaftState`], which is kept only when converting a data directory |
 //!
 //! # Invariants
 //! - The file is untrusted: everything that the storage relies on is validated, and errors name the file, the entry and the defect.
@@ -55,7 +55,8 @@ const REVISION_BYTES: usize = 17;
 const AUTH_BYTES_MAX: usize = 64 << 20;
 
 /// Maximum total number of users, roles and their fields, such as permissions. The limit is needed because a field of two bytes in the file
-/// can take a hundred bytes in memory. Real clusters stay far below this, because etcd scans all users' permissions on every role change.
+/// can take a hundred bytes in memory. Real clusters stay far below this limit, because etcd scans all users' permissions on every role
+/// change.
 const AUTH_FIELDS_MAX: usize = 4 << 20;
 
 /// Maximum number of key bytes shown in an error.
@@ -74,8 +75,8 @@ pub(crate) struct EtcdSnapshot {
 }
 
 impl EtcdSnapshot {
-    /// Opens a snapshot, whose checksum [`finish`](Self::finish) verifies, or the database in an etcd data directory, which has no
-    /// checksum.
+    /// Opens a snapshot, or the database in an etcd data directory. A snapshot's checksum is verified by [`finish`](Self::finish); a data
+    /// directory has no checksum.
     ///
     /// # Errors
     /// `Corrupt` if the file is damaged, `Io` if it cannot be read, and `Format` if it has no checksum.
@@ -176,7 +177,7 @@ impl EtcdSnapshot {
     }
 }
 
-/// The part of a database that is needed to continue its log.
+/// The Raft state in an etcd database, which is needed to continue from the database with the WAL.
 pub(super) struct RaftState {
     /// The index of the last applied entry, and its term. The term is 0 before etcd 3.5.
     pub applied: u64,
@@ -327,7 +328,8 @@ fn users(file: &Arc<BoltFile>, path: &Path) -> Result<Vec<(Vec<u8>, Bytes)>> {
     AuthStore::stored(is_enabled, at, users, roles).map_err(|what| corrupt(path, &what))
 }
 
-/// Decodes a user or role, unless it is too large or takes the running total `fields` over the limit. Fields are counted before allocating.
+/// Decodes a user or role, and adds its number of fields to the running total `fields`. Fails before allocating if the value is too large
+/// or the total exceeds the limit.
 fn decode_bounded<T: Message + Default>(value: &[u8], fields: &mut usize) -> Result<T, String> {
     if value.len() > AUTH_BYTES_MAX {
         return Err(format!("it has {} bytes; at most {AUTH_BYTES_MAX} are allowed", value.len()));

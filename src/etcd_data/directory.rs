@@ -1,8 +1,8 @@
 //! An etcd data directory, and its conversion into a member of the same cluster.
 //!
 //! The conversion keeps Raft's state: the database becomes the applied state, and each later WAL entry becomes an entry with the same term
-//! and index, whether it was committed or not. Members whose logs differ therefore need no agreement of their own. They elect a leader as
-//! they would have under etcd, and that leader has every acknowledged write.
+//! and index, whether it was committed or not. Each member can therefore be converted independently, even if the members' logs differ. They
+//! then elect a leader as they would have under etcd, and that leader has every acknowledged write.
 //!
 //! ```text
 //!            database   WAL                      converted
@@ -11,9 +11,9 @@
 //! ```
 //!
 //! # Invariants
-//! - etcd's files are only read. They are [moved aside](crate::storage::replace) when the new member is complete and synced.
+//! - etcd's files are never modified. They are [moved aside](crate::storage::replace) when the new member is complete and synced.
 //! - etcd cannot start while an [`EtcdDirectory`] exists.
-//! - The member's vote in etcd's last term is spent, so no second leader can be elected in that term.
+//! - The member is recorded as having already voted in etcd's last term, so no second leader can be elected in that term.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -38,11 +38,11 @@ use crate::util::environment;
 /// The default path of the WAL in a data directory.
 const LOG: &str = "member/wal";
 
-/// The data directory of an etcd that is not running.
+/// The data directory of a stopped etcd member.
 pub(crate) struct EtcdDirectory {
     path: PathBuf,
     log: EtcdLog,
-    /// The state's last entry, and the members at that entry.
+    /// The last entry applied to the database, and the members as of that entry.
     applied: LogId,
     applied_members: EtcdMembers,
     /// The members at the end of the log.
@@ -53,7 +53,7 @@ pub(crate) struct EtcdDirectory {
     _lock: File,
 }
 
-/// The result of a conversion. The counts are those of etcd's database: the entries of the log are applied once there is a leader.
+/// The result of a conversion. The counts cover only etcd's database, because the WAL entries are not applied until there is a leader.
 pub(crate) struct Converted {
     pub revision: i64,
     pub keys: u64,
@@ -63,12 +63,12 @@ pub(crate) struct Converted {
 }
 
 impl EtcdDirectory {
-    /// Whether a directory has etcd's database, and is no directory of quorate.
+    /// Whether a directory contains an etcd database and is not a quorate data directory.
     pub fn exists(path: &Path) -> bool {
         path.join(DATABASE).is_file() && matches!(dir::identity_in(&path.join(MEMBER)), Ok(None))
     }
 
-    /// Locks a directory and scans its WAL. `wal_dir` and `max_learners` are etcd's flags of those names.
+    /// Locks a directory and scans its WAL. `wal_dir` and `max_learners` are the values of etcd's `--wal-dir` and `--max-learners`.
     ///
     /// # Errors
     /// `Locked` while etcd is running; `Format` if the WAL is missing; `Corrupt` if a file is damaged; `Io`.
@@ -85,7 +85,7 @@ impl EtcdDirectory {
         }
         let RaftState { applied, term, alarms, members: mut applied_members } = RaftState::read(&path.join(DATABASE))?;
         let mut log = EtcdLog::open(&wal, applied, Some(term).filter(|term| *term > 0 && applied_members.members.len() > 1), alarms)?;
-        // In the first moments of a cluster the database is empty, and the initial members are only in the WAL.
+        // Right after a cluster is bootstrapped, the database is still empty, and the initial members are only in the WAL.
         if applied == 0 {
             log.take_initial_members(|change| _ = applied_members.change(change, max_learners))?;
         }
@@ -106,7 +106,7 @@ impl EtcdDirectory {
         })
     }
 
-    /// Calls `apply` for each command that the database lacks, in order, as if all were in an entry of `term`.
+    /// Calls `apply` for each command that the database lacks, in order, as if all commands were in an entry with the term `term`.
     ///
     /// # Errors
     /// `Io` and `Corrupt` for the WAL, and any error that `apply` returns.
@@ -117,10 +117,10 @@ impl EtcdDirectory {
         })
     }
 
-    /// Checks that the directory's own member belongs to its cluster.
+    /// Checks that the member that owns this directory is in the cluster's member list.
     ///
     /// # Errors
-    /// `Removed`, or `Format` if the member is not listed.
+    /// `Removed` if the member was removed from the cluster, or `Format` if it is not listed.
     pub fn check_member(&self) -> Result<()> {
         if self.applied_members.removed.contains(&self.member_id) {
             return Err(Error::Removed);
@@ -149,7 +149,7 @@ impl EtcdDirectory {
         let wal_dir = wal_dir.or(linked.as_deref());
         let shared = wal_dir.filter(|wal| is_in_place && self.log.is_in(wal)).map(|wal| (wal, free_names(wal).1));
         if let Some((wal, aside)) = &shared {
-            // An interrupted conversion leaves its log here, and so does a return to etcd.
+            // A quorate log may already be here, left by an interrupted conversion or by a rollback to etcd.
             log_dir::set_log_aside(wal, aside)?;
         }
         let (converted, aside) = replace_member(data_dir, wal_dir, |dir| {
@@ -160,7 +160,7 @@ impl EtcdDirectory {
             self.write(dir, name)
         })?;
         if let Some((wal, aside)) = &shared {
-            // Otherwise an etcd that is started by mistake would replay them, and serve old data.
+            // Move etcd's WAL files aside. Otherwise an etcd that is started by mistake would replay them and serve stale data.
             files::move_into(segments(wal)?, aside)?;
         }
         Ok(Converted { aside, ..converted })
@@ -200,10 +200,11 @@ fn is_default_log(data_dir: &Path, wal: &Path) -> bool {
     wal.file_name() == Some("wal".as_ref()) && wal.parent().map(files::resolved) == Some(files::resolved(&data_dir.join(MEMBER)))
 }
 
-/// The target of `member/wal`, if that is a symbolic link.
+/// Returns the target of `member/wal` if it is a symbolic link.
 ///
 /// # Errors
-/// `Config` if it is a mount point, which would move aside with etcd's files, and cover the new log after the next boot.
+/// `Config` if `member/wal` is a mount point. The mount would be moved aside with etcd's files, and after the next boot it would be mounted
+/// over the new log.
 fn linked_log(data_dir: &Path) -> Result<Option<PathBuf>> {
     let wal = data_dir.join(LOG);
     if wal.is_symlink() {

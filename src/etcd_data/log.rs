@@ -185,7 +185,7 @@ struct Location {
 
 /// The effect of an entry.
 pub(crate) enum Payload {
-    /// None: the entry is empty, an alarm made etcd reject it, or it concerns state that is not converted.
+    /// No effect: the entry is empty, etcd rejected it because of an alarm, or it concerns state that is not converted.
     Blank,
     Command(Box<Command>),
     ConfChange(ConfChange),
@@ -220,8 +220,8 @@ pub(super) fn has_segments(dir: &Path) -> bool {
 }
 
 impl EtcdLog {
-    /// Finds the entries after index `after`. `alarms` are the alarms active at that index. `term` is that entry's term, if the
-    /// database may be ahead of the WAL: a follower applies entries while it is still saving them.
+    /// Finds the entries after index `after`. `alarms` are the alarms active at that index. `term` is the term of the entry at that index.
+    /// Pass it if the database may be ahead of the WAL, which can happen because a follower applies entries while it is still saving them.
     ///
     /// # Errors
     /// `Io` if the log cannot be read, and `Corrupt` if it is damaged.
@@ -246,7 +246,7 @@ impl EtcdLog {
             log.scan(file, after, &mut crc)?;
         }
         if let Some(term) = term.filter(|term| log.committed < after && *term != log.applied.1) {
-            // The WAL lacks the database's last entry, or has an older one in its place.
+            // The WAL lacks the database's last entry, or has an older entry at that index.
             log.entries.clear();
             (log.applied.1, log.term) = (term, log.term.max(term));
         } else if log.last < after {
@@ -278,7 +278,7 @@ impl EtcdLog {
         self.applied.1
     }
 
-    /// The alarms before the first entry.
+    /// The alarms that are active before the first entry is applied.
     pub fn alarms(&self) -> &[AlarmMember] {
         &self.alarms
     }
@@ -288,7 +288,8 @@ impl EtcdLog {
         self.files.first().and_then(|(path, _)| path.parent()).is_some_and(|own| files::resolved(own) == files::resolved(dir))
     }
 
-    /// Removes the entries that create a cluster, and passes them to `add`. They are the only entries of term 1, and always committed.
+    /// Removes the entries that bootstrap the cluster, and passes them to `add`. They are the only entries of term 1, and are always
+    /// committed.
     ///
     /// # Errors
     /// As [`open`](Self::open).
@@ -409,7 +410,7 @@ impl EtcdLog {
         Ok(())
     }
 
-    /// Reads the entries in order. Commands that name the term of their entry name `term` instead, if it is set.
+    /// Reads the entries in order. Lease checkpoint commands carry the term of their entry; if `term` is set, they carry that term instead.
     pub fn entries(&self, term: Option<u64>) -> impl Iterator<Item = Result<(LogId, Payload)>> {
         let mut alarms = self.alarms.clone();
         self.entries.iter().zip(1..).map(move |(&location, number)| {
@@ -494,8 +495,8 @@ fn command(request: InternalRequest, term: u64, alarms: &mut Vec<AlarmMember>) -
     Some(Command { users: Some(Users::AuthChange(AuthChange { change: Some(change) })), caller, ..Command::default() })
 }
 
-/// Whether a command targets the v2 store, as etcd 3.5's member publications do. Field 2 of a v2 request is a method name; in other
-/// commands that field is a message.
+/// Whether a command targets the v2 store, like the commands with which etcd 3.5 publishes member attributes. Field 2 of a v2 request is a
+/// method name; in other commands that field is a message.
 fn is_v2_request(command: &[u8]) -> bool {
     V2Request::decode(command).is_ok_and(|request| !request.method.is_empty())
 }
@@ -543,7 +544,7 @@ mod tests {
         imported_after(entries, after, None)
     }
 
-    /// The entries are of term 2, and `term` is that of the database's last entry.
+    /// Like `imported`, where `term` is the term of the database's last entry. All WAL entries have term 2.
     fn imported_after(entries: &[(u64, &'static str)], after: u64, term: Option<u64>) -> Result<Vec<Bytes>> {
         let (dir, mut file, mut crc) = (tempfile::tempdir().unwrap(), Vec::new(), 0);
         for &(index, key) in entries {
@@ -580,12 +581,12 @@ mod tests {
     }
 
     #[test]
-    fn database_of_a_follower_may_be_ahead() {
+    fn follower_database_may_be_ahead_of_wal() {
         let log = [(1, "a"), (2, "b")];
         assert!(matches!(imported(&log, 3), Err(Error::Corrupt { .. })));
         assert_eq!(imported_after(&log, 3, Some(2)).unwrap(), [""; 0]);
         assert_eq!(imported_after(&log, 1, Some(2)).unwrap(), ["b"]);
-        // A later leader's entry has replaced both.
+        // An entry from a later leader has replaced both WAL entries.
         assert_eq!(imported_after(&log, 1, Some(3)).unwrap(), [""; 0]);
     }
 

@@ -1,7 +1,7 @@
-//! The members of an etcd cluster: as its database lists them, and as the entries of its WAL change them.
+//! The member list of an etcd cluster, read from its database and updated by the entries in its WAL.
 //!
-//! etcd validates a membership change when it applies the entry, so its log also has changes that were rejected. [`EtcdMembers::change`]
-//! rejects the same ones.
+//! etcd validates a membership change when it applies the entry, so its log also contains changes that were rejected.
+//! [`EtcdMembers::change`] rejects the same changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -50,8 +50,9 @@ impl EtcdMembers {
         }
     }
 
-    /// Promotes the learners that vote according to Raft's configuration, in JSON. Up to 3.5.19, etcd did not store promotions in the
-    /// database's member list (etcd#19557). The rest of the configuration is ignored, because after a restore it is the old cluster's.
+    /// Promotes the learners that `configuration`, Raft's configuration in JSON, lists as voters. Up to 3.5.19, etcd did not store
+    /// promotions in the database's member list (etcd#19557). The rest of the configuration is ignored, because after a restore it still
+    /// describes the old cluster.
     pub(super) fn promote_voters_of(&mut self, configuration: &Value) {
         self.learners.retain(|id| !configuration["voters"].as_array().is_some_and(|voters| voters.contains(&Value::from(*id))));
     }
@@ -95,7 +96,8 @@ impl EtcdMembers {
         Membership::new(vec![self.voters()], self.members.clone()).map_err(Error::failed)
     }
 
-    /// The removed ids, and the attributes of the members that have run. A member with attributes cannot return with an empty directory.
+    /// Returns the ids of removed members, and the attributes of the members that have started at least once. A member that has attributes
+    /// cannot rejoin with an empty data directory.
     pub(super) fn published(&self) -> Members {
         let started = self.members.iter().filter(|(_, member)| !member.client_urls.is_empty());
         let attributes = started.map(|(&id, member)| {
@@ -114,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn promotion_that_only_raft_recorded_counts() {
+    fn promotion_recorded_only_in_raft_config_is_applied() {
         let mut members = EtcdMembers::default();
         for id in [1, 2, u64::MAX] {
             members.insert(id, &serde_json::json!({"isLearner": id > 1}));

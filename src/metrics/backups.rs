@@ -57,7 +57,8 @@ impl Backups {
         *lock(&self.failure) = Some((now, error));
     }
 
-    /// Sets the schedule by which backups are due on any node. A backup becomes visible to this node at most `delay` after it is due.
+    /// Sets the backup schedule, regardless of which node runs the backups. A backup becomes visible to this node at most `delay` after it
+    /// is due.
     pub(crate) fn expect(&self, schedule: Option<Timetable>, delay: Duration) {
         *lock(&self.expected) = schedule.map(|schedule| (schedule, delay));
     }

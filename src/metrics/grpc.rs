@@ -123,7 +123,7 @@ impl InFlight {
         self.metrics.counters.grpc_sent_bytes.add(bytes as u64);
     }
 
-    /// Records the call's status and duration. Later calls have no effect.
+    /// Records the call's status and duration. Calling this method again has no effect.
     pub fn finish(&self, code: tonic::Code) {
         if self.finished.swap(true, Ordering::Relaxed) {
             return;

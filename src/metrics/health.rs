@@ -22,7 +22,7 @@ struct HealthCheck {
 }
 
 impl HealthChecks {
-    /// Counts one run of a check, such as `readyz` and `data_corruption`.
+    /// Counts one run of a check, such as the check `data_corruption` of the path `readyz`.
     pub fn record(&self, path: &'static str, name: &'static str, passed: bool) {
         let mut checks = lock(&self.0);
         let check = checks.entry((path, name)).or_default();

@@ -30,7 +30,7 @@ pub struct EndpointFigures {
     pub p99: Option<Duration>,
 }
 
-/// Automatic replacements of dead servers by this server, while it was the leader. See `embed::replacement`.
+/// Statistics on the dead servers that this server replaced automatically while it was the leader. See `embed::replacement`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReplacementFigures {
     /// Replacements started, meaning that a client was promoted in a server's place.
@@ -75,7 +75,7 @@ impl NodeFigures {
         *lock(&self.access) = Some((read, write));
     }
 
-    /// Sets the reason why the node's host cannot write; `None` if it can.
+    /// Sets the reason why the node's host program cannot write; `None` if it can.
     pub(crate) fn set_write_refusal(&self, refusal: Option<&str>) {
         WriteAccess::update(&mut lock(&self.write_access), refusal.map(str::to_owned));
     }
@@ -100,7 +100,7 @@ impl NodeFigures {
     }
 }
 
-/// Writes the metrics of the embedded node, if this process is such a node.
+/// Writes the metrics of the embedded node, if this process runs one.
 pub(super) fn encode(page: &mut Page<'_>, node: &NodeFigures) -> fmt::Result {
     if let Some(waiting) = *lock(&node.is_bootstrapping) {
         page.gauge("quorate_node_bootstrapping", "Whether this node is still waiting for other nodes to start", i64::from(waiting))?;

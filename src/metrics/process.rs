@@ -12,8 +12,8 @@ const TICKS: f64 = 100.0;
 
 pub(super) fn encode(page: &mut Page<'_>) -> fmt::Result {
     let read = |path| std::fs::read_to_string(path).unwrap_or_default();
-    // The second field is the program name in parentheses and may contain any character, so split after the name. The next field is number
-    // 3.
+    // The second field is the program name in parentheses and may contain any character, so split after the name. The first field after it
+    // is field 3.
     let stat = read("/proc/self/stat");
     let fields: Vec<&str> = stat.rsplit_once(')').map(|(_, rest)| rest.split_whitespace().collect()).unwrap_or_default();
     let field = |number: usize| fields.get(number - 3)?.parse::<f64>().ok();

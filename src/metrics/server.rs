@@ -28,7 +28,7 @@ macro_rules! counters {
             pub hash_rev: Latency,
             /// Backup metrics.
             pub backups: Backups,
-            /// The node of the embedded mode that the server belongs to, if any.
+            /// The metrics of the embedded node that the server belongs to, if any.
             pub node: NodeFigures,
             /// Per-peer metrics.
             pub peers: Peers,

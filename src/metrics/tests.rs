@@ -63,7 +63,8 @@ fn names_types_and_series_match_etcd() {
             assert!(unexpected.is_empty(), "{unexpected:?}");
         }
     }
-    // The metrics that the mixin's rules and dashboards use, except the peer metrics, which a single member does not have.
+    // The metrics used by the rules and dashboards of etcd's monitoring mixin, except the peer metrics, which a single member does not
+    // have.
     for name in [
         "etcd_server_has_leader",
         "etcd_server_leader_changes_seen_total",

@@ -102,8 +102,8 @@ pub(super) fn plain(text: &str) -> String {
     out
 }
 
-/// Splits a bucket's bound from its labels so that it can be written as etcd does: last, and without ".0" for whole numbers. Otherwise
-/// Prometheus would treat the series as distinct from etcd's.
+/// Splits a bucket's bound from its labels so that the bound can be written as etcd writes it: as the last label, and without ".0" for
+/// whole numbers. Otherwise Prometheus would treat the series as distinct from etcd's.
 fn bucket(labels: &str) -> Option<(&str, &str)> {
     let (labels, bound) = match labels.strip_prefix("le=\"") {
         Some(rest) => rest.split_once('"').map(|(bound, labels)| (labels.trim_start_matches(','), bound))?,

@@ -33,7 +33,7 @@ impl Problem {
         }
     }
 
-    /// Whether a member with this problem may still lead if no other member does.
+    /// Whether a member with this problem may still be the leader if no other member takes over.
     pub(crate) fn may_lead(self) -> bool {
         !matches!(self, Problem::LostEntries | Problem::Corrupt | Problem::Stopping)
     }

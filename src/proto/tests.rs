@@ -168,7 +168,7 @@ prop_compose! {
     }
 }
 
-/// A well-formed field with any number: 1 to 6 have their `KeyValue` types, other numbers have any wire type.
+/// Generates a well-formed field with any field number. Fields 1 to 6 have their types from `KeyValue`; other fields have any wire type.
 fn some_field() -> impl Strategy<Value = (u32, Vec<u8>)> {
     let number = |tag, number: i64| {
         let mut field = Vec::new();

@@ -8,7 +8,7 @@ use super::{ServerStatus, Status};
 /// Returns a node's current notes.
 pub(crate) type NotesSource = Arc<dyn Fn() -> NodeNotes + Send + Sync>;
 
-/// Empty outside the embedded mode.
+/// The status details of an embedded node. They are empty outside the embedded mode.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct NodeNotes {
     pub cluster: Option<u128>,
@@ -19,19 +19,19 @@ pub(crate) struct NodeNotes {
     pub warnings: Vec<NodeWarning>,
 }
 
-/// A condition of a node that needs an operator, with its description.
+/// A condition of a node that needs an operator's attention. Each variant holds a description.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum NodeWarning {
-    /// The cluster is read-only, because it has met an older one.
+    /// The cluster is read-only, because it has discovered an older cluster.
     OlderCluster(String),
     BackendSwitched(String),
-    /// A supervised node goes on without its server.
+    /// The server of a supervised node has failed, and the node keeps running without it.
     ServerFailed(String),
     MirrorFailed(String),
 }
 
 impl NodeWarning {
-    /// A stable identifier, and the description.
+    /// Returns the warning's stable identifier and its description.
     pub fn parts(&self) -> (&'static str, &str) {
         match self {
             NodeWarning::OlderCluster(text) => ("older-cluster", text),
@@ -47,7 +47,8 @@ impl Status {
         self.notes.zones.get(&server.member.id).map(String::as_str)
     }
 
-    /// The zones without which the voters that answer now would be no quorum. `None` unless each of those voters has a zone.
+    /// Returns the zones whose loss would leave too few reachable voters for a quorum. `None` if no voter is reachable, or if a reachable
+    /// voter has no zone.
     pub(super) fn critical_zones(&self) -> Option<Vec<&str>> {
         let voters = || self.servers.iter().filter(|server| !server.member.is_learner);
         let up: Vec<&str> = voters().filter(|server| server.answer.is_ok()).map(|server| self.zone_of(server)).collect::<Option<_>>()?;
@@ -58,7 +59,7 @@ impl Status {
         (!up.is_empty()).then_some(critical)
     }
 
-    /// A sentence on the effect of losing one zone, if zones are known.
+    /// Describes the effect of losing one zone, if the zones are known.
     pub(super) fn zone_summary(&self) -> Option<String> {
         Some(match &self.critical_zones()?[..] {
             [] => "Writes continue if any one zone is lost.".into(),

@@ -31,7 +31,7 @@ fn problems(change: impl FnOnce(&mut Status)) -> Vec<&'static str> {
 }
 
 #[test]
-fn problems_begin_at_their_thresholds() {
+fn problems_are_reported_at_their_thresholds() {
     let applied =
         |index| move |status: &mut Status| status.servers[1].answer = Ok(ServerAnswer { round_trip: None, applied: index, problem: None });
     assert!(problems(applied(Some(4000))).is_empty() && problems(applied(None)).is_empty());

@@ -1,4 +1,4 @@
-//! A CA with certificates for the members and for a client. The files are in memory, so that a killed process leaves none behind.
+//! A CA with certificates for the members and for a client. The files are kept in memory, so that a killed process leaves nothing on disk.
 
 use std::fs::File;
 

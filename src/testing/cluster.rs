@@ -1,7 +1,8 @@
-//! Members in memory, with their life cycle: start, stop, reset and checkpoints.
+//! In-memory members and their lifecycle: start, stop, reset and checkpoints.
 //!
-//! A reset, a checkpoint and a restore restart the members on other data, so that revisions, leases and users are exactly as they were.
-//! The listening sockets stay open meanwhile: clients lose their connections, and reconnect at once.
+//! Resets, checkpoints and restores work by stopping the members, copying or replacing their data, and restarting them. This reproduces
+//! revisions, leases and users exactly. The listening sockets stay open throughout, so clients lose their connections but can reconnect
+//! immediately.
 
 use std::net::TcpListener;
 use std::ops::Deref;
@@ -27,12 +28,12 @@ use crate::server::{MemoryData, MemoryMember, Origin, Server};
 const MEMBERS_MAX: usize = 9;
 const ROOT: &str = "root";
 
-/// The use of TLS for clients, with a generated CA.
+/// The TLS mode for client connections. The certificates are issued by a generated CA.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TestTls {
     /// The members present certificates.
     Server,
-    /// Clients need a certificate too. The generated one names the user `root`.
+    /// Clients need a certificate too. The generated client certificate identifies the user `root`.
     Mutual,
 }
 
@@ -42,12 +43,12 @@ pub enum TestTls {
 pub struct TestOptions {
     /// The number of members, from 1 to 9. Default: 1.
     pub members: usize,
-    /// Default: plain text.
+    /// The TLS mode for client connections. Default: no TLS.
     pub tls: Option<TestTls>,
     /// Enables authentication, with this password for the user `root`. Default: none.
     pub root_password: Option<Secret>,
-    /// Limits and timeouts of the members. Names, addresses, directories and certificates are ignored. The default has the cheapest
-    /// password hashing.
+    /// Limits and timeouts of the members. Names, addresses, directories and certificates are ignored. The default uses the lowest bcrypt
+    /// cost.
     pub config: Config,
 }
 
@@ -62,16 +63,16 @@ impl Default for TestOptions {
     }
 }
 
-/// A cluster in memory, on free loopback ports. Members are numbered from 0, as in [`endpoints`](Self::endpoints).
+/// An in-memory cluster on free loopback ports. Members are numbered from 0, as in [`endpoints`](Self::endpoints).
 ///
-/// It dereferences to its [`Controls`]. Dropping it stops the members, and waits for that.
+/// It dereferences to its [`Controls`]. Dropping it stops the members, and blocks until they have stopped.
 pub struct TestCluster {
     controls: Arc<Controls>,
     /// Locked while members start or stop.
     slots: Mutex<Vec<Slot>>,
     endpoints: Vec<Url>,
     client: Client,
-    /// The state to which a reset returns, if that is not the absence of data.
+    /// The state that a reset restores. If this is `None`, a reset starts from empty data.
     initial: Option<Checkpoint>,
     certificates: Certificates,
 }
@@ -79,9 +80,9 @@ pub struct TestCluster {
 /// A member, running or not.
 struct Slot {
     config: Config,
-    /// For clients, and for peers.
+    /// The client port and the peer port.
     ports: [Port; 2],
-    /// The listeners for the next start, and those of the last one, which close with their server.
+    /// The listeners for the next start. `lent` refers to the listeners of the last start, which close when their server stops.
     listeners: Option<[Arc<TcpListener>; 2]>,
     lent: [Weak<TcpListener>; 2],
     data: Arc<MemoryData>,
@@ -95,7 +96,7 @@ pub struct Checkpoint {
 }
 
 impl TestCluster {
-    /// Starts this many members, and returns when they serve. Member 0 leads.
+    /// Starts the given number of members, and returns once they are serving. Member 0 is the leader.
     ///
     /// # Errors
     /// As [`start_with`](Self::start_with).
@@ -154,17 +155,18 @@ impl TestCluster {
         &self.endpoints
     }
 
-    /// A client that calls the members over their sockets, so that faults apply to it. It has the certificates and the login of `root`.
+    /// A client that calls the members over their sockets, so that faults apply to it. It uses the generated certificates and `root`'s
+    /// password, if TLS and authentication are enabled.
     pub fn client(&self) -> &Client {
         &self.client
     }
 
-    /// The files that a client needs for TLS. Other processes of this user can read them too.
+    /// The files that a client needs for TLS. Other processes of the same OS user can read them too.
     pub fn tls_files(&self) -> &TlsFiles {
         &self.certificates.client
     }
 
-    /// Returns to the state after the start: all members run, the store is empty at revision 1, and no fault is pending.
+    /// Restores the initial state: all members are running, the store is empty at revision 1, and no fault is pending.
     ///
     /// # Errors
     /// `Io` if threads run out.
@@ -188,8 +190,8 @@ impl TestCluster {
         self.catch_up().await
     }
 
-    /// Saves the state: keys with their history, leases, users and alarms. The running members restart, so leases get their TTLs anew, and
-    /// the leader may change.
+    /// Saves the state: keys with their history, leases, users and alarms. The running members restart, so leases restart with their full
+    /// TTL, and the leader may change.
     ///
     /// # Errors
     /// `Io` if threads run out.
@@ -202,10 +204,10 @@ impl TestCluster {
         Ok(Checkpoint { endpoints: self.endpoints.clone(), data })
     }
 
-    /// Like [`reset`](Self::reset), but returns to a checkpoint, which can be used again.
+    /// Like [`reset`](Self::reset), but restores a checkpoint. The same checkpoint can be restored repeatedly.
     ///
     /// # Errors
-    /// `Config` for the checkpoint of another cluster; `Io` if threads run out.
+    /// `Config` if the checkpoint belongs to another cluster; `Io` if threads run out.
     pub async fn restore(&self, checkpoint: &Checkpoint) -> Result<()> {
         if checkpoint.endpoints != self.endpoints {
             return Err(Error::Config("the checkpoint belongs to another cluster".into()));
@@ -213,7 +215,7 @@ impl TestCluster {
         self.replace_data(|at| checkpoint.data[at].copy()).await
     }
 
-    /// Stops a member as a crash would, but keeps its data. Returns when the others have a leader, if they are a majority.
+    /// Stops a member as a crash would, but keeps its data. If the remaining members are a majority, waits until they have a leader.
     ///
     /// # Errors
     /// `Config` if there is no such member.
@@ -223,18 +225,18 @@ impl TestCluster {
         self.settle().await
     }
 
-    /// Starts a stopped member. Returns when it has caught up, if there is a majority.
+    /// Starts a stopped member. If a majority is running, waits until the member has caught up.
     ///
     /// # Errors
-    /// `Config` if there is no such member; `Removed`.
+    /// `Config` if there is no such member; `Removed` if the member was removed from the cluster.
     pub async fn start_member(&self, member: usize) -> Result<()> {
         let mut slots = self.slots.lock().await;
         slot(&mut slots, member)?.listen()?;
         self.launch(&mut slots).await
     }
 
-    /// Stops all members but the first running one, and returns when that knows that it has no leader, which takes two election timeouts. An only
-    /// member is stopped itself.
+    /// Stops all members except the first running one, and waits until that member knows that it has no leader, which takes two election
+    /// timeouts. In a single-member cluster, the only member is stopped.
     ///
     /// # Errors
     /// `Unavailable` if the wait times out.
@@ -245,7 +247,7 @@ impl TestCluster {
         until("the loss of the leader", || self.running().iter().all(|member| !member.leadership.has_leader())).await
     }
 
-    /// Starts all stopped members, and returns when they serve.
+    /// Starts all stopped members, and returns once they are serving.
     ///
     /// # Errors
     /// As [`start_member`](Self::start_member).
@@ -255,7 +257,7 @@ impl TestCluster {
         self.launch(&mut slots).await
     }
 
-    /// The member that leads.
+    /// Returns the number of the current leader.
     ///
     /// # Errors
     /// `NoLeader` if a majority is stopped.
@@ -264,10 +266,10 @@ impl TestCluster {
         Ok((0..self.endpoints.len()).find(|at| name(*at) == leader.identity.name).unwrap_or_default())
     }
 
-    /// Transfers the leadership to this member, or to any other. Returns the new leader.
+    /// Transfers leadership to the member `to`, or to any other member if `to` is `None`. Returns the new leader.
     ///
     /// # Errors
-    /// `Config` if no such member runs; `NoLeader`.
+    /// `Config` if no such member is running; `NoLeader`.
     pub async fn move_leader(&self, to: Option<usize>) -> Result<usize> {
         self.move_leader_to(to.map(name).as_deref()).await?;
         self.leader().await
@@ -282,11 +284,11 @@ impl TestCluster {
         self.launch(&mut slots).await
     }
 
-    /// Starts the members that [listen](Slot::listen), unless they are running.
+    /// Starts each member whose ports are [listening](Slot::listen), unless it is already running.
     async fn launch(&self, slots: &mut [Slot]) -> Result<()> {
         let is_cold = self.running().is_empty();
         join_all(slots.iter_mut().map(|slot| slot.start(&self.controls))).await.into_iter().collect::<Result<()>>()?;
-        // A single candidate with the longest log wins at once.
+        // On a cold start, let the member with the most up-to-date log campaign first. As the only candidate, it wins immediately.
         let longest = self.running().into_iter().rev().max_by_key(|member| member.wal().log_state().last.map(|id| (id.term, id.index)));
         longest.iter().filter(|_| is_cold).for_each(|member| member.election.hurry());
         self.settle().await
@@ -298,7 +300,7 @@ impl Slot {
         self.server.as_ref().is_some_and(|server| matches!(*server.member().health().borrow(), Health::Running))
     }
 
-    /// Keeps the ports open, or opens them, until the next start. Connections wait meanwhile.
+    /// Opens the ports if necessary, and keeps them open for the next start. Until then, new connections wait in the accept queue.
     fn listen(&mut self) -> Result<()> {
         let listener = |at: usize| self.lent[at].upgrade().map_or_else(|| self.ports[at].listen().map(Arc::new), Ok);
         self.listeners = Some([listener(0)?, listener(1)?]);
@@ -318,7 +320,7 @@ impl Slot {
     /// Stops the server at once.
     async fn stop(&mut self) {
         if let Some(server) = self.server.take() {
-            // An error means that the member had stopped by itself, such as after its removal.
+            // An error means that the member had already stopped on its own, for example after being removed from the cluster.
             drop(server.shutdown_by(Some(Instant::now())).await);
         }
     }
@@ -360,12 +362,12 @@ impl std::fmt::Debug for Checkpoint {
     }
 }
 
-/// A [`TestCluster`] of one member, to which it dereferences.
+/// A wrapper around a single-member [`TestCluster`]. It dereferences to the cluster.
 #[derive(Debug)]
 pub struct TestServer(TestCluster);
 
 impl TestServer {
-    /// Starts the member, and returns when it serves.
+    /// Starts the member, and returns once it is serving.
     ///
     /// # Errors
     /// `Io` if ports or threads run out.

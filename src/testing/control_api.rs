@@ -1,6 +1,7 @@
 //! A cluster's controls as JSON over HTTP, for tests in other languages. `docs/test-server.md` has the reference.
 //!
-//! The API has no login, so it has a loopback port of its own, and refuses web pages: a browser sends `Origin` with every POST.
+//! The API has no authentication, so it listens on a separate loopback port and rejects requests from web pages. It recognizes those by the
+//! `Origin` header, which a browser sends with every POST.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -27,16 +28,16 @@ use crate::util::sync::lock;
 
 const BODY_BYTES_MAX: usize = 1 << 20;
 
-/// Maximum number of named checkpoints; a further name is refused.
+/// Maximum number of named checkpoints; once it is reached, new names are rejected.
 const CHECKPOINTS_MAX: usize = 1000;
 
-/// Maximum number of open connections; further ones wait. Idle ones are closed after hyper's timeout of 30 s.
+/// Maximum number of open connections; further connections wait to be accepted. Idle connections are closed after hyper's timeout of 30 s.
 const CONNECTIONS_MAX: usize = 256;
 
 /// The pause after a failed `accept`, such as when file descriptors run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
 
-/// The errors of etcd that quorate itself never returns.
+/// Timeout errors that etcd can return but quorate never does.
 const OTHER_TIMEOUTS: [&str; 2] = [
     "etcdserver: request timed out, possibly due to connection lost",
     "etcdserver: request timed out, waiting for the applied index took too long",
@@ -63,7 +64,7 @@ impl<'a> ControlApi<'a> {
         Ok(ControlApi { cluster, listener, url, checkpoints: Mutex::default() })
     }
 
-    /// The URL that the paths are appended to.
+    /// The base URL of the API.
     pub fn url(&self) -> &Url {
         &self.url
     }
@@ -119,7 +120,7 @@ impl<'a> ControlApi<'a> {
         }
     }
 
-    /// `None` for an unknown path.
+    /// Runs the control at `path`. Returns `None` for an unknown path.
     async fn run(&self, path: &str, mut fields: Fields) -> Result<Option<Value>> {
         let cluster = self.cluster;
         let required = |name: &str| Error::Config(format!("{path} needs the field {name:?}"));
@@ -189,7 +190,7 @@ fn etcd_error(text: &str) -> Result<Error> {
 struct Fields(Map<String, Value>);
 
 impl Fields {
-    /// Reads fields, and refuses any others, so that a misspelled one does not go unnoticed.
+    /// Reads fields with `read`, and fails if any are left over, so that a misspelled field does not go unnoticed.
     fn only<T>(&mut self, read: impl FnOnce(&mut Fields) -> Result<T>) -> Result<T> {
         let value = read(self)?;
         self.0.keys().next().map_or(Ok(value), |name| Err(Error::Config(format!("unknown field {name:?}"))))

@@ -17,29 +17,29 @@ use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::{AlarmRequest, AlarmType, CompactionRequest};
 use crate::util::sync::lock;
 
-/// How long a control waits for its effect. Generous, because tests keep their machines busy.
+/// How long a control waits for its effect. The timeout is generous because test machines are often heavily loaded.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_micros(500);
 
 /// How long a control polls without sleeping. Most effects take less than the timer's resolution of a millisecond.
 const SPIN: Duration = Duration::from_millis(1);
 
-/// Control over the time, the requests and the state of a test's members.
+/// Controls the clock, the injected faults and the state of a test's members.
 ///
-/// Methods that need a leader wait for an election, and fail with `NoLeader` if a majority of the members is stopped, as it is
-/// for a moment during a reset.
+/// Methods that need a leader wait for an election, and fail with `NoLeader` if a majority of the members is stopped. That is also briefly
+/// the case during a reset.
 #[derive(Debug, Default)]
 pub struct Controls {
     state: Mutex<State>,
-    /// Set for embedded nodes, whose probes would use up the faults.
+    /// Whether health probes are exempt from faults. This is set for embedded nodes, whose probes would otherwise use up the faults.
     spares_probes: bool,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    /// The last start of each member, by name.
+    /// The most recently started instance of each member, by name.
     members: BTreeMap<String, Weak<Member>>,
-    /// The sum of all advances, in nanoseconds.
+    /// The total time by which the clock has been advanced, in nanoseconds.
     skipped: u64,
     faults: Faults,
     /// The open client connections, and the signal that closes them.
@@ -50,7 +50,8 @@ impl Interceptor for Controls {
     fn attach(&self, member: &Arc<Member>) {
         let mut state = lock(&self.state);
         member.machine.set_skipped_before_start(state.skipped);
-        // Otherwise a lease's time after an election would depend on whether its checkpoint was committed in time.
+        // Disable lease checkpoints. Otherwise a lease's remaining TTL after an election would depend on whether its checkpoint was
+        // committed in time.
         lock(&member.machine.lessor).disable_checkpoints();
         state.members.insert(member.identity.name.clone(), Arc::downgrade(member));
     }
@@ -73,12 +74,13 @@ impl Controls {
         Controls { spares_probes: true, ..Controls::default() }
     }
 
-    /// Moves the clock of leases and tokens forward, and returns when all running members have revoked the leases that expire.
+    /// Advances the clock that leases and tokens use, and waits until all running members have revoked the leases that expire as a result.
     ///
-    /// No renewal happens meanwhile: a lease with less time left expires even if a client keeps it alive.
+    /// Leases are not renewed during the skipped time, so a lease with less than `by` remaining expires even if a client is keeping it
+    /// alive.
     ///
     /// # Errors
-    /// `NoLeader`; `Config` if more than 584 years are skipped in all.
+    /// `NoLeader`; `Config` if more than 584 years are skipped in total.
     pub async fn advance(&self, by: Duration) -> Result<()> {
         self.leader().await?;
         {
@@ -93,7 +95,7 @@ impl Controls {
         self.catch_up().await
     }
 
-    /// Adds a fault for the next matching requests, at any member. Requests that arrive without a socket are not affected.
+    /// Injects a fault into the next matching requests, whichever member receives them. In-process requests are not affected.
     ///
     /// # Errors
     /// `Config` for a fault that could never apply.
@@ -119,7 +121,7 @@ impl Controls {
         open.wait().await;
     }
 
-    /// Compacts the whole history, and cancels all watches as if they had lagged behind it. Returns the compacted revision.
+    /// Compacts the whole history, and cancels all watches as if they had fallen behind the compaction. Returns the compacted revision.
     ///
     /// # Errors
     /// `NoLeader`.
@@ -134,7 +136,7 @@ impl Controls {
         Ok(revision)
     }
 
-    /// Raises or clears the NOSPACE alarm, under which puts and lease grants fail with `database space exceeded`.
+    /// Raises or clears the NOSPACE alarm. While it is raised, puts and lease grants fail with `database space exceeded`.
     ///
     /// # Errors
     /// `NoLeader`.
@@ -150,7 +152,7 @@ impl Controls {
         self.catch_up().await
     }
 
-    /// Transfers the leadership to the member with this name, or to any other.
+    /// Transfers leadership to the member with the given name, or to any other member if `name` is `None`.
     pub(super) async fn move_leader_to(&self, name: Option<&str>) -> Result<()> {
         let deadline = Instant::now() + TIMEOUT;
         loop {
@@ -160,7 +162,7 @@ impl Controls {
             let to = self.running().into_iter().find(is_wanted).ok_or_else(missing)?.identity.member_id;
             let transfer = leader.runtime().clone().spawn(async move { leader.transfer.move_leader(to).await });
             match transfer.await.unwrap_or(Err(Error::Stopped)) {
-                // The successor is not known to be up to date yet.
+                // The leader does not yet know that the target is up to date, so retry.
                 Err(Error::Apply(ApplyError::TimeoutLeaderTransfer)) if Instant::now() < deadline => {
                     tokio::time::sleep(POLL_INTERVAL).await
                 }
@@ -185,7 +187,7 @@ impl Controls {
         })
     }
 
-    /// Waits until a member leads, times the leases, and is known to all running members.
+    /// Waits until there is a leader that has taken over lease expiry and is recognized by all running members.
     pub(super) async fn leader(&self) -> Result<Arc<Member>> {
         let mut leader = None;
         let is_settled = || {
@@ -200,7 +202,7 @@ impl Controls {
         leader.ok_or(ApplyError::NoLeader.into())
     }
 
-    /// If a majority runs, waits until the members have a leader, are listed with their names, and are up to date.
+    /// If a majority is running, waits until the members have a leader, have published their names, and have caught up.
     pub(super) async fn settle(&self) -> Result<()> {
         if !self.has_quorum() {
             return Ok(());
@@ -211,7 +213,7 @@ impl Controls {
         self.catch_up().await
     }
 
-    /// Waits until all running members have applied as much as any of them.
+    /// Waits until all running members have applied the newest entry that any of them has applied so far.
     pub(super) async fn catch_up(&self) -> Result<()> {
         let applied = || self.running().iter().map(|member| member.machine.applied_log_id()).collect::<Vec<_>>();
         let newest = applied().into_iter().max().flatten();
@@ -235,9 +237,9 @@ pub(super) async fn until(goal: &str, mut is_reached: impl FnMut() -> bool) -> R
     Ok(())
 }
 
-/// Runs a shutdown from `drop`. It needs a thread of its own, because the caller's may be driving a runtime.
+/// Runs a shutdown future to completion from `drop`. This needs a separate thread, because the calling thread may be driving a runtime.
 pub(super) fn block_on(shutdown: impl Future<Output = ()> + Send) {
     let run = || tokio::runtime::Builder::new_current_thread().enable_all().build().map(|runtime| runtime.block_on(shutdown));
-    // Without a thread or a runtime the future is dropped, which stops the servers without waiting.
+    // If the thread or the runtime cannot be created, the future is dropped, which stops the servers without waiting.
     std::thread::scope(|threads| drop(std::thread::Builder::new().spawn_scoped(threads, run).map(|thread| thread.join())));
 }

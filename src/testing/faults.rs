@@ -1,4 +1,4 @@
-//! Faults for the next requests that match a method and a key prefix.
+//! Fault injection for requests that match a method and a key prefix.
 
 use std::time::Duration;
 
@@ -11,12 +11,13 @@ use crate::proto::FILE_DESCRIPTOR_SET;
 use crate::proto::etcdserverpb::TxnRequest;
 use crate::proto::etcdserverpb::request_op::Request;
 
-/// Maximum number of pending faults; a further one is refused.
+/// Maximum number of pending faults; further faults are rejected.
 const FAULTS_MAX: usize = 10_000;
 
 const KV: &str = "/etcdserverpb.KV/";
 
-/// The methods whose requests have a key, or the name of a lock or an election. Except in a Txn, that is their first field.
+/// The methods whose requests have a key, or the name of a lock or an election. Except in a Txn, the key or name is the request's first
+/// field.
 const KEYED: [&str; 10] = ["Range", "RangeStream", "Put", "DeleteRange", "Txn", "Lock", "Unlock", "Campaign", "Leader", "Observe"];
 
 /// The methods that take a stream of requests. Their faults apply when the stream opens.
@@ -43,12 +44,13 @@ impl Fault {
         Fault { interference, method: None, prefix: None, count: 1 }
     }
 
-    /// The request fails with this error, and is not executed. [`ApplyError`] has etcd's errors; [`Error::Refused`] gives any status.
+    /// The request fails with this error, and is not executed. Use [`ApplyError`] for etcd's errors, or [`Error::Refused`] for an arbitrary
+    /// gRPC status.
     pub fn fail(error: impl Into<Error>) -> Fault {
         Fault::new(Interference { error: Some(error.into()), ..Interference::default() })
     }
 
-    /// The request waits before it is executed. If its deadline passes meanwhile, it is not executed.
+    /// The request is delayed before it is executed. If its deadline passes during the delay, it is not executed.
     pub fn delay(delay: Duration) -> Fault {
         Fault::new(Interference { delay, ..Interference::default() })
     }
@@ -74,17 +76,18 @@ impl Fault {
         Fault { method: Some(method.into()), ..self }
     }
 
-    /// Selects the requests with a key that starts with this prefix. For a range that is its first key; in a Txn, any key counts.
+    /// Selects the requests with a key that starts with this prefix. A range request is matched by its start key, and a Txn by any of its
+    /// keys.
     pub fn prefix(self, prefix: impl AsRef<[u8]>) -> Fault {
         Fault { prefix: Some(Bytes::copy_from_slice(prefix.as_ref())), ..self }
     }
 
-    /// Applies the fault to this many requests.
+    /// Applies the fault to the next `count` matching requests.
     pub fn count(self, count: u64) -> Fault {
         Fault { count, ..self }
     }
 
-    /// Refuses a fault that could never apply, because a test would pass without it.
+    /// Rejects a fault that could never apply, because the test would then pass without exercising the fault.
     fn validate(&self) -> Result<()> {
         let method = self.method.as_deref().unwrap_or("Put");
         Err(Error::Config(if self.count == 0 {
@@ -112,11 +115,11 @@ impl Fault {
     }
 }
 
-/// The pending faults, in the order of their injection. A request gets the first that matches.
+/// The pending faults, in the order in which they were injected. The first fault that matches a request applies to it.
 #[derive(Debug, Default)]
 pub(super) struct Faults(Vec<Fault>);
 
-/// Whether a request is a node's probe of the store.
+/// Whether a request is an embedded node's health probe.
 pub(super) fn is_probe(path: &str, request: Option<&[u8]>) -> bool {
     path.ends_with("/Range") && request.and_then(|request| Keyed::decode(request).ok()).is_some_and(|request| request.key == b"health")
 }

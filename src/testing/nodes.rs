@@ -1,4 +1,4 @@
-//! A set of embedded nodes, for a platform's tests of its read-only mode.
+//! A set of embedded nodes, for testing how a host program behaves when the store is read-only.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -12,11 +12,11 @@ use super::port::Port;
 use crate::embed::{Access, EmbedConfig, Node, Role};
 use crate::error::{Error, Result};
 
-/// Supervised [`Node`]s on loopback, numbered from 0. The first three are servers, or the first one if there are fewer; the others are
-/// their clients.
+/// Supervised [`Node`]s on loopback, numbered from 0. The first three nodes are servers, and the others are clients. With fewer than three
+/// nodes, only the first is a server.
 ///
-/// It dereferences to the servers' [`Controls`]. Faults apply to the requests of client nodes, because a server calls its own member
-/// without a socket. Dropping it stops the nodes, waits for that, and removes their data.
+/// It dereferences to the servers' [`Controls`]. Faults apply only to the requests of client nodes, because a server calls its own member
+/// in-process. Dropping the set stops the nodes, blocks until they have stopped, and removes their data.
 pub struct TestNodes {
     controls: Arc<Controls>,
     slots: Vec<Slot>,
@@ -30,15 +30,15 @@ struct Slot {
 }
 
 impl TestNodes {
-    /// Starts this many nodes, and returns when all accept writes.
+    /// Starts `count` nodes, and returns once all of them accept writes.
     ///
     /// # Errors
-    /// `Config` for no nodes; the errors of [`Node::supervise`].
+    /// `Config` if `count` is 0; the errors of [`Node::supervise`].
     pub async fn start(count: usize) -> Result<TestNodes> {
         TestNodes::start_with(count, |_, _| ()).await
     }
 
-    /// Like [`start`](Self::start). `configure` gets each node's number and configuration, and may change it.
+    /// Like [`start`](Self::start). `configure` is called with each node's number and configuration, and may modify the configuration.
     ///
     /// # Errors
     /// As [`start`](Self::start).
@@ -71,12 +71,12 @@ impl TestNodes {
         Ok(nodes)
     }
 
-    /// A node; `None` while it is stopped. A node that is started again is a new one, with a new client.
+    /// Returns the node with this number, or `None` while it is stopped. Restarting a node creates a new instance with a new client.
     pub fn node(&self, number: usize) -> Option<&Node> {
         self.slots.get(number)?.node.as_ref()
     }
 
-    /// Stops a node, and keeps its data. Returns when the other servers have a leader, if they are a majority.
+    /// Stops a node, and keeps its data. If the remaining servers are a majority, waits until they have a leader.
     ///
     /// # Errors
     /// `Config` if there is no such node.
@@ -85,7 +85,7 @@ impl TestNodes {
         self.settle().await
     }
 
-    /// Starts a stopped node. Returns when the servers are up to date, if there is a majority.
+    /// Starts a stopped node. If a majority of the servers is running, waits until they have caught up.
     ///
     /// # Errors
     /// `Config` if there is no such node; the errors of [`Node::supervise`].
@@ -94,7 +94,8 @@ impl TestNodes {
         self.settle().await
     }
 
-    /// Stops all servers but the first, or the only server. Returns when the remaining nodes are read-only, which takes some seconds.
+    /// Stops all running servers except the first; if only one server is running, stops that server. Waits until the remaining nodes are
+    /// read-only, which takes a few seconds.
     ///
     /// # Errors
     /// `Unavailable` if the wait times out.
@@ -106,7 +107,7 @@ impl TestNodes {
         self.until_access(Access::ReadOnly).await
     }
 
-    /// Starts all stopped nodes, and returns when all accept writes.
+    /// Starts all stopped nodes, and returns once all nodes accept writes.
     ///
     /// # Errors
     /// The errors of [`Node::supervise`]; `Unavailable` if the wait times out.
@@ -115,10 +116,10 @@ impl TestNodes {
         self.until_access(Access::ReadWrite).await
     }
 
-    /// Transfers the leadership to this server, or to any other.
+    /// Transfers leadership to the server `to`, or to any other server if `to` is `None`.
     ///
     /// # Errors
-    /// `Config` if no such server runs; `NoLeader`.
+    /// `Config` if no such server is running; `NoLeader`.
     pub async fn move_leader(&self, to: Option<usize>) -> Result<()> {
         let hostname = |to| self.slots.get(to).map_or_else(|| name(to), |slot: &Slot| slot.config.hostname.clone());
         self.move_leader_to(to.map(hostname).as_deref()).await
@@ -145,7 +146,7 @@ impl Slot {
 
     async fn stop(&mut self) {
         if let Some(node) = self.node.take() {
-            // The error names the steps that were cut short. All resources are released regardless.
+            // Ignore the error, which only lists the shutdown steps that were cut short. All resources are released regardless.
             drop(node.shutdown_within(Duration::ZERO).await);
         }
     }

@@ -1,7 +1,7 @@
 //! A free loopback port that stays reserved while its server is stopped.
 //!
-//! The reservation is a socket that is bound, but does not listen. Connections to it are refused, and the system gives its port to no
-//! other socket that asks for a free one. A listener can still bind it by number.
+//! The reservation is a socket that is bound, but does not listen. Connections to the port are refused, and the OS does not assign it to
+//! other sockets that request an ephemeral port. A listener can still bind to the port explicitly.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 

@@ -59,7 +59,7 @@ impl MultipartUpload for PendingUpload {
     }
 }
 
-/// The request thread outlives the abort, and shutdown waits for it.
+/// The request thread keeps running until the abort has finished, and shutdown waits for the abort.
 #[test]
 fn dropped_writer_aborts_upload() {
     let runtime = Builder::new_current_thread().enable_time().build().unwrap();
@@ -99,7 +99,7 @@ fn dropped_writer_aborts_upload() {
     }
 }
 
-/// Opening makes no request, and its errors contain no secrets.
+/// Opening a store sends no request, and the errors contain no secrets.
 #[test]
 fn opens_each_kind_of_store() {
     let key = "aGVsbG8=";

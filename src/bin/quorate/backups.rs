@@ -43,8 +43,8 @@ pub fn backup(command: BackupCommand) -> ExitCode {
     })
 }
 
-/// Reads credentials from etcdctl's variables; `ETCDCTL_USER` may include the password. Credentials are not taken as arguments, because
-/// arguments are visible to other local users.
+/// Reads credentials from etcdctl's environment variables; `ETCDCTL_USER` may include the password. Credentials are not taken as arguments,
+/// because arguments are visible to other local users.
 fn credentials() -> (String, Secret) {
     let variable = |name| std::env::var(name).unwrap_or_default();
     let user = variable("ETCDCTL_USER");

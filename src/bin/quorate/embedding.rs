@@ -1,9 +1,9 @@
 //! `quorate embed`: a standalone, supervised node of the embedded mode.
 //!
-//! The node is configured by variables (see [`quorate::embed::config`]; logging is configured by `LOG_LEVEL`, `LOG_FORMAT` and
+//! The node is configured by environment variables (see [`quorate::embed::config`]; logging is configured by `LOG_LEVEL`, `LOG_FORMAT` and
 //! `KV_LOG_FILTER`). It logs its role and the availability of the store.
 //!
-//! The process exits on a signal, or when the node [stops on its own](Node::stopped). Exit codes are those of the server.
+//! The process exits on a signal, or when the node [stops on its own](Node::stopped). The exit codes are the same as the server's.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -57,7 +57,7 @@ pub const HELP: &str = "Usage:\n\n  quorate embed\n    Run a node of the embedde
   LOG_FORMAT       json or console. Default: json\n\
   KV_LOG_FILTER, LOG_FILTER  instead of LOG_LEVEL: levels by module, such as info,quorate::embed=debug\n";
 
-/// Reads the configuration of the log from the variables; `check_filter` validates a filter.
+/// Reads the logging configuration from the environment variables; `check_filter` validates a filter.
 ///
 /// # Errors
 /// [`Error::Config`], which names the variable.
@@ -123,7 +123,7 @@ async fn log_role(node: &Node) -> Infallible {
 /// Runs until a signal arrives.
 ///
 /// # Errors
-/// Fails if the node cannot start, stops on its own, or shutdown fails.
+/// Fails if the node cannot start, stops on its own, or cannot shut down cleanly.
 pub async fn run(config: EmbedConfig, shutdown_signal: impl Future<Output = &'static str>) -> Result<(), Error> {
     let mut shutdown_signal = std::pin::pin!(shutdown_signal);
     let node = tokio::select! {
@@ -132,7 +132,7 @@ pub async fn run(config: EmbedConfig, shutdown_signal: impl Future<Output = &'st
             tracing::info!(signal, "received signal during startup");
             return Ok(());
         }
-        // Waiting for other nodes is not a hang.
+        // Keep feeding the watchdog during startup, because waiting for other nodes is not a hang.
         never = systemd::feed_watchdog(async || {}) => match never {},
         started = Node::supervise(config) => started?,
     };

@@ -1,15 +1,15 @@
 //! The binary's log: `tracing` events in the format of zap, etcd's logger.
 //!
-//! A line has the form `{"level":"info","ts":"2026-01-02T03:04:05.678901Z","caller":"server.rs:123","msg":"...","field":1}`, with the keys
-//! in that order, or consists of the same parts separated by tabs. Only the binary installs this subscriber; a program that embeds the
-//! library has its own subscriber.
+//! A JSON line has the form `{"level":"info","ts":"2026-01-02T03:04:05.678901Z","caller":"server.rs:123","msg":"...","field":1}`, with the
+//! keys in that order. A console line has the same parts, separated by tabs. Only the binary installs this subscriber; a program that
+//! embeds the library has its own subscriber.
 //!
 //! # Invariants
 //! - Each line is one write per output, so lines from different threads do not interleave. All outputs are in timestamp order.
 //! - Logging never fails the server: a line that cannot be written is dropped.
 //!
 //! # Caveats
-//! An output that is not read, such as a full pipe, blocks the thread that logs, as in etcd.
+//! An output that is not being drained, such as a full pipe, blocks the logging thread, as in etcd.
 
 use std::fmt::{self, Write as _};
 use std::fs::OpenOptions;
@@ -46,8 +46,8 @@ pub struct Installed {
 /// `Config` if the file of an output cannot be opened, or the filter is invalid.
 pub fn install(config: &LogConfig, now: fn() -> SystemTime) -> Result<Installed, Error> {
     let outputs = config.outputs.iter().map(|output| open(output, &config.rotation, now)).collect::<Result<Vec<_>, Error>>()?;
-    // The dependencies log much that is of little use to an operator. For example, openraft warns about every lost heartbeat, whereas the
-    // member logs the problem only once.
+    // Dependencies log many messages that are of little use to an operator. For example, openraft warns about every lost heartbeat, whereas
+    // the member logs the problem only once.
     let (own, dependencies, openraft) = match config.level {
         LogLevel::Debug => (LevelFilter::DEBUG, LevelFilter::INFO, LevelFilter::INFO),
         LogLevel::Info => (LevelFilter::INFO, LevelFilter::WARN, LevelFilter::ERROR),
@@ -73,7 +73,7 @@ pub fn install(config: &LogConfig, now: fn() -> SystemTime) -> Result<Installed,
     })
 }
 
-/// Parses a filter: comma-separated levels (`info`) and levels of modules (`quorate::embed=debug`).
+/// Parses a filter: a comma-separated list of global levels (`info`) and per-module levels (`quorate::embed=debug`).
 ///
 /// # Errors
 /// A message with the invalid text and an example.
@@ -187,7 +187,7 @@ fn json_line(metadata: &Metadata<'_>, fields: &EventFields, now: SystemTime) -> 
 }
 
 fn console_line(metadata: &Metadata<'_>, fields: &EventFields, now: SystemTime) -> String {
-    // A message must not look like several lines.
+    // Escape line breaks, so that a message cannot be mistaken for several log lines.
     let message = fields.message.replace('\n', "\\n").replace('\r', "\\r");
     let mut line = format!("{}\t{}\t{}\t{message}", timestamp(now), level_name(metadata), caller(metadata, fields));
     if let Some(json) = fields.json.strip_prefix(',') {
@@ -206,7 +206,8 @@ fn level_name(metadata: &Metadata<'_>) -> &'static str {
     }
 }
 
-/// File and line: `server.rs:12` or `raft/log.rs:34`. For another crate, the last two path components.
+/// Formats the source location, such as `server.rs:12` or `raft/log.rs:34`. A longer path, such as one in another crate, is cut to its last
+/// two components.
 fn caller(metadata: &Metadata<'_>, fields: &EventFields) -> String {
     let file = fields.log_file.as_deref().or(metadata.file()).unwrap_or_else(|| metadata.target());
     let line = fields.log_line.or(metadata.line().map(u64::from)).unwrap_or(0);

@@ -3,9 +3,9 @@
 //! `quorate backup`, `restore`, `import` and `inspect` are in `backups.rs`, `quorate embed` in `embedding.rs`, `quorate node` in
 //! `nodes.rs`, `quorate grpc-proxy` in `proxy.rs`, `quorate test-server` in `test_server.rs`.
 //!
-//! Exit codes: 0 after help, version, a shutdown requested by SIGTERM or SIGINT, or the removal of the member from its cluster; 1 if the
-//! server failed to start or failed later; 2 if the configuration is invalid, before anything was changed. A second signal exits
-//! immediately with 128 plus its number; all acknowledged writes are on disk.
+//! Exit codes: 0 after `--help`, `--version`, a shutdown requested by SIGTERM or SIGINT, or the removal of the member from its cluster; 1
+//! if the server failed to start or failed later; 2 if the configuration is invalid, in which case nothing was changed. On a second signal,
+//! the process exits immediately with 128 plus the signal number; all acknowledged writes are already on disk.
 #![forbid(unsafe_code)]
 
 mod backups;
@@ -32,16 +32,18 @@ use tokio::sync::oneshot;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Exit code for an invalid configuration, as for invalid flags of etcd.
+/// Exit code for an invalid configuration. etcd uses the same code for invalid flags.
 const EXIT_USAGE: u8 = 2;
 
-/// How long to wait for startup to finish after a shutdown signal. The process then exits; all acknowledged writes are on disk.
+/// How long to wait for startup to finish after a shutdown signal. After that the process exits anyway; all acknowledged writes are already
+/// on disk.
 const START_GRACE: Duration = Duration::from_secs(10);
 
 /// How often to poll for a leader.
 const READY_POLL: Duration = Duration::from_millis(100);
 
-/// Raises the open file limit to the hard limit, as Go does for etcd: each client needs a descriptor. The library leaves this to its host.
+/// Raises the open file limit to the hard limit, as the Go runtime does for etcd, because each client needs a file descriptor. The library
+/// leaves this to the host program.
 fn raise_open_files() {
     let limit = getrlimit(Resource::Nofile);
     // On failure, fewer clients can be served.
@@ -157,8 +159,8 @@ fn exit_code(served: Result<(), Error>, message: &str) -> ExitCode {
     }
 }
 
-/// Runs the server until a signal arrives. A signal during startup waits for startup to finish, because interrupted work must be redone.
-/// The wait is limited to [`START_GRACE`], because a startup that waits for other members may never finish.
+/// Runs the server until a signal arrives. After a signal during startup, shutdown waits for startup to finish, because interrupted work
+/// would have to be redone. The wait is limited to [`START_GRACE`], because a startup that waits for other members may never finish.
 async fn run_server(run: Run, mut shutdown_signal: oneshot::Receiver<&'static str>) -> Result<(), Error> {
     let mut start = std::pin::pin!(Server::start(run.config));
     let server = tokio::select! {
@@ -195,7 +197,7 @@ async fn run_server(run: Run, mut shutdown_signal: oneshot::Receiver<&'static st
     Ok(())
 }
 
-/// Reports the first SIGTERM or SIGINT through the channel; the second exits the process.
+/// Reports the first SIGTERM or SIGINT through the returned channel. A second signal exits the process.
 ///
 /// The signal handler has its own thread and runtime, so that the second signal works even if the main thread hangs.
 fn watch_signals() -> Result<oneshot::Receiver<&'static str>, Error> {
@@ -209,7 +211,7 @@ fn watch_signals() -> Result<oneshot::Receiver<&'static str>, Error> {
     let wait = move || {
         runtime.block_on(async move {
             let (first, _) = next(&mut term, &mut int).await;
-            // Without a receiver the process is about to exit anyway.
+            // If the receiver was dropped, the process is about to exit anyway.
             let _ = sender.send(first);
             let (_, number) = next(&mut term, &mut int).await;
             std::process::exit(128 + number);
@@ -227,7 +229,7 @@ async fn next(term: &mut Signal, int: &mut Signal) -> (&'static str, i32) {
     }
 }
 
-/// Creates a runtime for the main thread or the signal handler. Both only wait, because the server has its own runtime.
+/// Creates a runtime for the main thread or the signal handler. These threads only wait for events, because the server has its own runtime.
 fn new_runtime(what: &str) -> Result<Runtime, Error> {
     Builder::new_current_thread().enable_all().build().map_err(|error| failed(what, &error))
 }

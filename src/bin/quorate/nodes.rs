@@ -134,7 +134,7 @@ fn to_json(node: &NodeSummary) -> serde_json::Value {
 }
 
 fn table(nodes: &[NodeSummary]) -> String {
-    // Other nodes choose these texts, so they must not reach the terminal as control characters.
+    // These strings come from other nodes, so replace any control characters before they reach the terminal.
     let cell = |text: &str| if text.is_empty() { "-".into() } else { text.replace(char::is_control, "?") };
     let row = |node: &NodeSummary| {
         let contact = node.last_contact.map_or_else(|| "never".into(), |ago| format!("{}s ago", ago.as_secs()));

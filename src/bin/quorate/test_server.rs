@@ -1,4 +1,4 @@
-//! `quorate test-server`: runs a cluster in memory until its owner is gone.
+//! `quorate test-server`: runs an in-memory cluster until a signal arrives, standard input is closed, or the parent process exits.
 
 use std::io::Write;
 use std::os::fd::AsFd;
@@ -13,7 +13,8 @@ use rustix::fs::FileType;
 use rustix::process::{Pid, getppid};
 use serde_json::json;
 
-/// How often to check for the parent. The kernel's own signal follows the parent's thread, which may exit much earlier.
+/// How often to check whether the parent process has exited. The kernel's parent-death signal is not used, because it fires when the
+/// spawning thread exits, which may be much earlier.
 const PARENT_POLL: Duration = Duration::from_millis(100);
 
 pub fn run(args: impl Iterator<Item = std::ffi::OsString>) -> ExitCode {
@@ -57,8 +58,8 @@ async fn serve(command: TestServerCommand, parent: Option<Pid>) -> Result<(), Er
     }
 }
 
-/// Reports the end of standard input, if that is a pipe or a socket. `/dev/null` ends at once, and a background job must not read a
-/// terminal.
+/// Reports EOF on standard input, but only if it is a pipe or a socket: `/dev/null` returns EOF immediately, and a background job must not
+/// read from a terminal.
 fn watch_stdin() -> Result<tokio::sync::oneshot::Receiver<()>, Error> {
     let (sender, closed) = tokio::sync::oneshot::channel();
     let kind = rustix::fs::fstat(std::io::stdin().as_fd()).map(|stat| FileType::from_raw_mode(stat.st_mode));

@@ -1,4 +1,4 @@
-//! Sends the spans of requests to an OpenTelemetry collector.
+//! Sends request spans to an OpenTelemetry collector.
 //!
 //! No request waits for the collector: spans are queued and sent by other threads, and dropped when the queue is full.
 
@@ -31,7 +31,7 @@ pub struct Exporter {
 }
 
 impl Exporter {
-    /// Starts the exporter. The collector need not be up.
+    /// Starts the exporter. The collector does not have to be running yet.
     ///
     /// # Errors
     /// `Failed` if the exporter cannot be set up.

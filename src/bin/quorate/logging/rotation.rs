@@ -146,7 +146,7 @@ fn compressed(path: &Path) -> PathBuf {
 fn compress(path: &Path) -> io::Result<()> {
     // Open the source first, because it may have been removed concurrently.
     let mut source = File::open(path)?;
-    // An existing target is a partial file from an earlier run.
+    // If the target exists, it is a partial file from an earlier run, so overwrite it.
     let target = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(compressed(path))?;
     let mut encoder = GzEncoder::new(target, Compression::default());
     io::copy(&mut source, &mut encoder)?;
