@@ -1,10 +1,10 @@
 //! The background writer: one thread that writes applied state to the storage and frees space there.
 //!
-//! Clients never wait for this thread. Applied state is in memory, and in the Raft log on disk; this thread writes it to the storage every
-//! [`WRITE_INTERVAL`] or [`WRITE_BYTES`], syncs the storage every [`SYNC_INTERVAL`] or [`SYNC_BYTES`] so that the log can be purged up to
-//! the synced entry, runs compactions, and rewrites the storage when too much space is wasted. Each step is bounded, so that the thread can
-//! switch tasks or stop within milliseconds. While clients write, the thread is [throttled](crate::util::throttle): it takes smaller steps
-//! and runs a third of the time, unless it would fall behind.
+//! Clients never wait for this thread. Applied state is held in memory, and the entries that produced it are in the Raft log on disk. This
+//! thread writes the state to the storage every [`WRITE_INTERVAL`] or [`WRITE_BYTES`], and syncs the storage every [`SYNC_INTERVAL`] or
+//! [`SYNC_BYTES`] so that the log can be purged up to the synced entry. It also runs compactions, and rewrites the storage when too much
+//! space is wasted. Each step is bounded, so that the thread can switch tasks or stop within milliseconds. While clients write, the thread
+//! is [throttled](crate::util::throttle): it takes smaller steps and runs a third of the time, unless it would fall behind.
 //!
 //! ```text
 //! apply -> tail (memory) --write_out--> storage --sync--> durable up to entry 900 -> the log before 900 can be purged
@@ -14,24 +14,24 @@
 //! one and drops all unwritten changes of the old one.
 //!
 //! # Compaction
-//! A compaction is done in rounds of at most about [`COMPACT_TIME`]. The records that a round has marked dead are written before the next
-//! round, so that neither memory nor batches grow. A compaction needs no further log entry, so the space of an idle store is freed too. A
-//! compaction is [complete](BackgroundWriter::compacted) when the storage has all its dead records.
+//! A compaction is done in rounds of at most about [`COMPACT_TIME`]. The dead-record marks of each round are written before the next round,
+//! so that neither memory nor batches grow. A compaction needs no further log entry, so the space of an idle store is freed too. A
+//! compaction is [complete](BackgroundWriter::compacted) once all its dead-record marks are written to the storage.
 //!
 //! # When the disk is full
 //! Writes fail, and the changes stay in memory. The member sees this through [`BackgroundWriter::is_full`], and then refuses requests that
 //! need space while still serving those that free it. Every [`FULL_RETRY`] the storage is reopened and the write is retried. Any other
 //! failure is fatal: the member stops.
 //!
-//! Compaction continues meanwhile in memory, up to [`DEAD_RECORDS_HIGH`], because records marked dead in the tail need never be written.
-//! The failed batch (at most a few MiB) cannot be changed, because its number and digest are published and a part of it may be in the
-//! storage. So a compaction that finds dead records completes only when that batch and the new marks fit on the disk.
+//! Meanwhile, compaction continues in memory, up to [`DEAD_RECORDS_HIGH`] dead records, because records marked dead in the tail need never
+//! be written. The failed batch (at most a few MiB) cannot be changed, because its number and digest are published and a part of it may be
+//! in the storage. So a compaction that finds dead records completes only when that batch and the new marks fit on the disk.
 //!
 //! # When a rewrite fails
 //! The live files are not affected, so a failed rewrite neither causes requests to be refused nor stops the member, whether it ran out of
 //! space (a rewrite needs room for a second copy) or of file descriptors. The caller of `defragment` gets the error, and no automatic
-//! rewrite starts for [`REWRITE_PAUSE`]. Only corruption found while copying is fatal, as it always is. If the live files themselves have
-//! failed, the next write reports the failure.
+//! rewrite starts for [`REWRITE_PAUSE`]. The exception is corruption found while copying, which is fatal here as everywhere else. If the
+//! live files themselves have failed, the next write reports the failure.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
@@ -52,18 +52,18 @@ use crate::util::throttle::{Activity, PAUSE, is_throttled, throttled, yield_if_t
 /// How often the thread checks for work.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The poll interval while idle. It is only a fallback, because the member calls [`BackgroundWriter::poll`] after it has applied entries.
-/// In tests it never expires, so that a missing call is noticed.
+/// The poll interval while idle. This is only a fallback, because the member calls [`BackgroundWriter::poll`] after it has applied entries.
+/// In tests the interval is too long to expire, so that a missing call is noticed.
 const IDLE_INTERVAL: Duration = Duration::from_secs(if cfg!(test) { 3600 } else { 5 });
 
-/// Applied state is written after this time, or at the next poll once it exceeds this size. Larger writes share fewer pages with old data,
-/// so less data is written twice. Together with sled's placeholders for upcoming keys, this batching cut the bytes written per put at 64
-/// clients from 2.8 kB to 1.0 kB.
+/// Applied state is written after `WRITE_INTERVAL`, or at the next poll once the unwritten changes reach `WRITE_BYTES`. Larger writes share
+/// fewer pages with old data, so less data is written twice. Together with sled's placeholders for upcoming keys, this batching cut the
+/// bytes written per put at 64 clients from 2.8 kB to 1.0 kB.
 const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 const WRITE_BYTES: u64 = 2 * 1024 * 1024;
 
-/// Written state is synced after this time or this many bytes. A restart replays at most the log since the last sync, and under load log
-/// segments are purged in time to be reused.
+/// Written state is synced after `SYNC_INTERVAL` or `SYNC_BYTES`, whichever comes first. This bounds the log that a restart must replay,
+/// and under load it lets log segments be purged early enough to be reused.
 const SYNC_INTERVAL: Duration = Duration::from_secs(5);
 const SYNC_BYTES: u64 = 8 << 20;
 
@@ -71,9 +71,9 @@ const SYNC_BYTES: u64 = 8 << 20;
 const FULL_RETRY: Duration = Duration::from_millis(500);
 
 /// The maximum number of compaction steps between two writes, and the time after which no further step starts. The time limit is needed
-/// because a step is bounded in keys and bytes, but the disk may be slow to read them. 16 steps mark at most 16,384 records dead. While
-/// clients write, a round stops after the first step that marks a record, because sled applies a batch under one lock and takes half a
-/// millisecond per thousand dead records.
+/// because even a step with a bounded number of keys and bytes can take long on a slow disk. 16 steps mark at most 16,384 records dead.
+/// While clients write, a round stops after the first step that marks a record, because sled applies a batch under one lock and takes half
+/// a millisecond per thousand dead records.
 const COMPACT_STEPS: usize = 16;
 const COMPACT_TIME: Duration = Duration::from_millis(10);
 
@@ -90,7 +90,8 @@ const DEAD_RECORDS_HIGH: usize = 1 << 20;
 /// How long automatic rewrites are suspended after a rewrite fails or fills the disk.
 const REWRITE_PAUSE: Duration = Duration::from_secs(10 * 60);
 
-/// Bytes that one step may rewrite, normally and while clients write. A log write has to wait until the disk has written them.
+/// The bytes that one step may rewrite, when unthrottled and when throttled. Steps are small because a write to the Raft log has to wait
+/// until the disk has written the step's data.
 const STEP_BYTES: usize = 256 << 10;
 const THROTTLED_STEP_BYTES: usize = 64 << 10;
 
@@ -102,9 +103,9 @@ const REWRITE_BYTES_MIN: u64 = 64 << 20;
 pub(crate) trait WriterEvents: Send + 'static {
     /// Reports that the state is on disk up to the log entry that was committed with `applied`.
     fn durable(&self, applied: Bytes);
-    /// A compaction is complete.
+    /// Reports that a compaction is complete.
     fn compacted(&self);
-    /// The storage has failed permanently.
+    /// Reports that the storage has failed permanently.
     fn failed(&self, err: Error);
 }
 
@@ -199,7 +200,8 @@ impl BackgroundWriter {
         self.shared.full.load(Ordering::Relaxed)
     }
 
-    /// The number of the turn that the thread is in; `None` between turns. Turns are bounded, so a long turn indicates a stalled disk.
+    /// The number of the current turn (one iteration of the thread's loop), or `None` between turns. Turns are bounded, so a long turn
+    /// indicates a stalled disk.
     pub fn works_at(&self) -> Option<u64> {
         Some(self.shared.turns.load(Ordering::Relaxed)).filter(|turns| turns % 2 == 1)
     }
@@ -244,7 +246,7 @@ impl BackgroundWriter {
         wait.await.unwrap_or(Err(Error::Stopped))
     }
 
-    /// The revision up to which compactions are complete, as it advances.
+    /// Subscribes to the revision up to which compactions are complete.
     pub fn compacted(&self) -> watch::Receiver<i64> {
         self.shared.compacted.subscribe()
     }
@@ -292,10 +294,10 @@ struct Worker {
     rewrite_began: Option<Duration>,
     /// No automatic rewrite starts before this time.
     paused_until: Duration,
-    /// Compaction has marked records dead that are not written yet.
+    /// Whether compaction has made dead-record marks that are not written yet.
     unwritten: bool,
     failed: bool,
-    /// Detects writes from changes of the store's revision.
+    /// Detects client writes by watching the store's revision.
     activity: Activity,
     /// The times of the last sync and of the last write.
     synced: Duration,
@@ -357,7 +359,8 @@ impl Worker {
         if full && !stop && !rewrite_requested && (self.clock)().saturating_sub(self.written) < FULL_RETRY {
             return Some(if busy { Duration::ZERO } else { FULL_RETRY });
         }
-        // Dead records are written at once, because the next round of compaction waits for that write. Other changes wait as usual.
+        // Dead-record marks are written at once, because the next round of compaction waits for that write. Other changes wait until a
+        // write is due.
         let history = self.store.history();
         let is_old = (self.clock)().saturating_sub(self.written) >= WRITE_INTERVAL;
         let due = must_sync || full || wake || is_old || history.pending_dead_records() > 0 || history.stats().tail_bytes >= WRITE_BYTES;
@@ -420,7 +423,7 @@ impl Worker {
         (self.dirty, self.unwritten, self.rewritten_bytes, self.synced_bytes, self.paused_until) = (false, false, 0, 0, Duration::ZERO);
     }
 
-    /// Publishes the progress of compaction, once all dead records are written.
+    /// Publishes the progress of compaction, once all dead-record marks are written.
     fn report_compacted(&self) {
         if self.unwritten {
             return;
@@ -441,7 +444,7 @@ impl Worker {
         std::mem::replace(&mut *requests, rest)
     }
 
-    /// Writes the applied changes, and syncs if `sync` is set. After a full disk, the storage is reopened first.
+    /// Writes the applied changes, and syncs if `sync` is set. If the last write found the disk full, the storage is reopened first.
     fn write(&mut self, sync: bool) -> Result<()> {
         if self.shared.full.load(Ordering::Relaxed) {
             // The failed handle refuses further writes; a reopened handle may find space.
@@ -485,7 +488,7 @@ impl Worker {
             tracing::error!(error = %err, "the storage has failed");
             self.events.failed(err.clone());
         }
-        // A rewrite in progress is aborted, now or before the next write.
+        // The backend aborts a rewrite in progress, either now or before the next write.
         if self.copying {
             // The rewrite may have filled the disk.
             self.paused_until = (self.clock)() + REWRITE_PAUSE;

@@ -9,10 +9,10 @@
 //! | [`keys`] | the keys of the backend |
 //! | `dir`, `files` | the data directory; durable file operations |
 //!
-//! A [`Backend`] is an ordered map of bytes to bytes that changes by atomic [`WriteBatch`]es.
+//! A [`Backend`] is an ordered map of bytes to bytes that is modified through atomic [`WriteBatch`]es.
 //!
 //! # Durability levels
-//! 1. `apply` failed: the batch is either fully applied or not at all, and only `reopen` (or a restart) reveals which. Until then no other
+//! 1. `apply` failed: the batch is applied either fully or not at all, and only `reopen` (or a restart) reveals which. Until then no other
 //!    batch can be applied, and reads either see the state before the batch or fail; they never see a partial batch.
 //! 2. `apply` returned `Ok`: the batch survives a process crash (kill -9) and a `reopen`.
 //! 3. `sync` returned `Ok`: every batch applied before the call survives a power cut.
@@ -30,9 +30,9 @@
 //! ```
 //!
 //! # Caveats
-//! - A backend does not guarantee integrity: a damaged file may yield [`Error::Corrupt`](crate::Error::Corrupt), the correct value, *a
-//!   missing key, or an older value of an overwritten key*. Callers therefore store a checksum with each value, and a digest of all keys
-//!   and values.
+//! - A backend does not guarantee integrity: reading from a damaged file may yield [`Error::Corrupt`](crate::Error::Corrupt), the correct
+//!   value, *a missing key, or an older value of an overwritten key*. Callers therefore store a checksum with each value, and a digest of
+//!   all keys and values.
 //! - A scan is not a snapshot: during a concurrent `apply` it may see some of the batch's changes and not others.
 
 use std::path::PathBuf;
@@ -81,7 +81,7 @@ pub struct Record {
     pub tombstone: bool,
 }
 
-/// An atomic set of changes: applied completely or not at all, also across a crash.
+/// An atomic set of changes: applied completely or not at all, even across a crash.
 ///
 /// A key occurs at most once in a batch, in `puts` or in `deletes`, and no value is empty.
 /// Deleting a missing key is not an error. An empty batch changes nothing.
@@ -148,15 +148,15 @@ pub trait Backend: Send + Sync + 'static {
     /// `Corrupt` when the stored bytes are damaged, `Io` when the disk fails.
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>>;
 
-    /// Visits the keys of `[start, end)` in ascending order of their bytes until `visit` returns false or an error,
-    /// which is returned; an empty `end` scans to the last key. `visit` may call the backend: no lock is held during the call.
+    /// Visits the keys of `[start, end)` in ascending order of their bytes until `visit` returns false or an error. Such an error is
+    /// returned to the caller. An empty `end` scans to the last key. `visit` may call the backend: no lock is held during the call.
     ///
     /// # Errors
     /// As [`get`](Backend::get), and whatever `visit` returns.
     fn scan(&self, start: &[u8], end: &[u8], visit: &mut ScanVisitor<'_>) -> Result<()>;
 
-    /// Applies a batch atomically. Readers see it at once; until the next [`sync`](Backend::sync) a crash may undo it, and a later call
-    /// may report that its write has failed.
+    /// Applies a batch atomically. Readers see it at once. Until the next [`sync`](Backend::sync), a crash may undo the batch, and a later
+    /// call may report that writing the batch failed.
     ///
     /// # Errors
     /// After any error [`reopen`](Backend::reopen) must be called before anything else is applied or synced. After an error with
@@ -183,14 +183,14 @@ pub trait Backend: Send + Sync + 'static {
     /// The size of the files on disk, in bytes, including both generations during a rewrite. Cheap enough to be called every second.
     fn disk_bytes(&self) -> u64;
 
-    /// Reopens the files after a disk-full error, unless the handle is still usable. The failed batch is either fully applied or not at
-    /// all; all earlier batches are present. Aborts any rewrite in progress.
+    /// Reopens the files after a disk-full error, unless the handle is still usable. Afterwards the failed batch is applied either fully or
+    /// not at all; all earlier batches are present. Aborts any rewrite in progress.
     ///
     /// # Errors
     /// The same errors as when opening. The backend then stays unusable, and `reopen` may be retried.
     fn reopen(&self) -> Result<()>;
 
-    /// Confirms that the content was verified after opening. Until then, closing the backend restores the original files.
+    /// Confirms that the content was verified after opening. Until this call, closing the backend restores the original files.
     ///
     /// # Errors
     /// `Io` if this cannot be recorded durably. The store must not be modified then, because the next start would still restore the files.
@@ -225,8 +225,8 @@ pub trait Backend: Send + Sync + 'static {
     /// `Io` when the new files cannot be created; the old files are not affected.
     fn start_rewrite(&self) -> Result<()>;
 
-    /// Copies about `max_bytes` more. Once the copy is complete, the new files replace the old ones, and the final steps remove the old
-    /// files. Returns false when no work is left. Reads and applies may run between and during the steps.
+    /// Advances the rewrite by copying about `max_bytes`. Once the copy is complete, the new files replace the old ones, and the final
+    /// steps remove the old files. Returns false when no work is left. Reads and applies may run between and during the steps.
     ///
     /// # Errors
     /// `Io` or `Corrupt`; the rewrite is then aborted and its files are removed, and the old files are not affected.

@@ -1,4 +1,4 @@
-//! The background writer with a store in memory: compactions of an idle store and on a full disk, and rewrites that fail.
+//! Tests of the background writer with an in-memory store: compacting an idle store, compacting on a full disk, and failed rewrites.
 
 use std::io::ErrorKind;
 use std::sync::atomic::AtomicU64;
@@ -102,7 +102,7 @@ fn throttled_work_completes() {
     let (done, applier) = (AtomicBool::new(false), Mutex::new(()));
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     std::thread::scope(|scope| {
-        // Also stops the writer after a failed wait; otherwise the scope would wait for it forever.
+        // Stops the thread below even if a wait times out; otherwise the scope would wait for that thread forever.
         let _done = SetOnDrop(&done);
         scope.spawn(|| {
             while !done.load(Ordering::Relaxed) {

@@ -39,7 +39,8 @@
 //!
 //! # Invariants
 //! - The lock is taken before anything else is read or written, by one server at a time, in this process or another.
-//! - A directory written by another program or by a newer release is refused and not changed. A server converts etcd's before it opens it.
+//! - A directory written by another program or by a newer release is refused and not changed. An etcd data directory is converted by the
+//!   server before it is opened.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -49,7 +50,7 @@ use super::log_dir::{self, LogOwner};
 use crate::error::{Error, Result};
 
 /// Version of the directory format. A release reads its own version and older ones. Version 2 may contain users and roles, which the first
-/// release (version 1) would ignore, giving every client full access.
+/// release (version 1) would ignore, thereby giving every client full access.
 const FORMAT_VERSION: u32 = 2;
 
 const IDENTITY: &str = "identity";
@@ -76,7 +77,7 @@ pub(crate) struct Identity {
     pub member_id: u64,
     /// A single line; the configuration validates this.
     pub name: String,
-    /// The member joined an existing cluster, and must never bootstrap one.
+    /// Whether the member joined an existing cluster. If so, it must never bootstrap a cluster.
     pub joined: bool,
     /// The incarnation of the data directory; see the module docs. 0 until one is assigned.
     pub incarnation: u64,
@@ -102,8 +103,9 @@ impl DataDir {
     /// Creates the directory if it is missing, and locks it.
     ///
     /// # Errors
-    /// `Locked` when another server uses it, `Format` when it was written by another program or a newer release, `Corrupt` when `identity`
-    /// is damaged, `Removed`, `Config` when `wal_dir` is not where the member's log is, `Io`.
+    /// `Locked` when another server uses the directory; `Format` when it was written by another program or a newer release; `Corrupt` when
+    /// `identity` is damaged; `Removed` when the member was removed from its cluster; `Config` when the member's log is not in `wal_dir`;
+    /// `Io`.
     pub fn open(dir: &Path, wal_dir: Option<&Path>) -> Result<DataDir> {
         let member = dir.join("member");
         make_dir(&member)?;
@@ -207,8 +209,8 @@ impl DataDir {
         peers
     }
 
-    /// Moves a damaged state aside for inspection, so that a new one can be built. The state must be closed. Returns its new path, or
-    /// `None` if the state was an incomplete rebuild, which is removed instead.
+    /// Moves a damaged state aside for inspection, so that a new state can be built. The state must be closed. Returns the damaged state's
+    /// new path, or `None` if the state was an incomplete rebuild, which is removed instead.
     ///
     /// # Errors
     /// `Io`.
@@ -404,7 +406,7 @@ fn decode_peers(path: &Path, bytes: &[u8]) -> Option<Vec<(u64, Vec<String>)>> {
 fn decode_identity(path: &Path, bytes: &[u8]) -> Result<Identity> {
     let body = verify_checksum(path, bytes)?;
     let field = |name: &str| body.lines().filter_map(|line| line.split_once(' ')).find(|(found, _)| *found == name).map(|(_, value)| value);
-    // The version comes first: a newer format may have other fields.
+    // Check the version first, because a newer format may have other fields.
     let version: u32 =
         field("quorate").and_then(|text| text.parse().ok()).ok_or_else(|| damaged(path, 0, "the format version is missing"))?;
     if version > FORMAT_VERSION {

@@ -17,7 +17,7 @@ pub(crate) struct DirLock {
 
 impl Drop for DirLock {
     fn drop(&mut self) {
-        // Closing the file is not enough: a child that the host process is spawning briefly holds a copy of the descriptor.
+        // Closing the file is not enough: while the host process spawns a child, the child briefly holds a copy of the descriptor.
         let _ = flock(&self.file, FlockOperation::Unlock);
     }
 }
@@ -84,7 +84,7 @@ pub(crate) fn sync_dir(path: &Path) -> Result<()> {
     File::open(path).and_then(|dir| dir.sync_all()).map_err(|err| Error::io("sync the directory", path, err))
 }
 
-/// Makes a file durable, or a directory with everything in it.
+/// Syncs a file, or a directory and everything in it.
 pub(crate) fn sync_tree(path: &Path) -> Result<()> {
     if path.is_dir() {
         list_with_prefix(path, "")?.iter().try_for_each(|(_, entry)| sync_tree(entry))?;
@@ -111,7 +111,7 @@ pub(crate) fn write_whole(dir: &Path, name: &str, content: &[u8]) -> Result<()> 
     write_whole_with(dir, name, |file| file.write_all(content))
 }
 
-/// As [`write_whole`], for content that `fill` writes piece by piece.
+/// As [`write_whole`], for content that `fill` writes incrementally.
 pub(crate) fn write_whole_with(dir: &Path, name: &str, fill: impl FnOnce(&mut File) -> io::Result<()>) -> Result<()> {
     let path = dir.join(name);
     let temporary = dir.join(format!("{name}.new"));
@@ -159,7 +159,7 @@ pub(crate) fn if_existing(removed: io::Result<()>) -> io::Result<()> {
     removed.or_else(|err| if err.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(err) })
 }
 
-/// The entries of a directory whose names begin with `prefix`, with the rest of their names.
+/// Lists the entries of a directory whose names begin with `prefix`. Returns each name without the prefix, and its path.
 pub(crate) fn list_with_prefix(dir: &Path, prefix: &str) -> Result<Vec<(String, PathBuf)>> {
     let list = || -> io::Result<Vec<_>> {
         let paths = fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<PathBuf>>>()?;
@@ -169,7 +169,8 @@ pub(crate) fn list_with_prefix(dir: &Path, prefix: &str) -> Result<Vec<(String, 
     list().map_err(|err| Error::io("list", dir, err))
 }
 
-/// Creates a file in memory, and returns it with a path at which this user's processes can open it. It disappears when it is closed.
+/// Creates a file in memory, and returns it together with a path that this user's processes can open. The file disappears when it is
+/// closed.
 ///
 /// # Errors
 /// `Io`.
@@ -180,7 +181,7 @@ pub(crate) fn in_memory(name: &str) -> Result<(fs::File, PathBuf)> {
     Ok((file.into(), path))
 }
 
-/// Moves files into a directory, which is created if there are any.
+/// Moves files into a directory. Creates the directory if needed, unless `paths` is empty.
 ///
 /// # Errors
 /// `Io`.

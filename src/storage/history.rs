@@ -1,4 +1,4 @@
-//! The history of all revisions: immutable records, from revision to bytes, packed into blocks on a [`Backend`].
+//! The history of all revisions: a map from revisions to immutable records, packed into blocks on a [`Backend`].
 //!
 //! # Design
 //! A new record passes through three stages, and can be read in each:
@@ -9,32 +9,32 @@
 //! - The **tail** (`history/tail.rs`) holds the records that the applier appends. [`commit`](History::commit) marks the end of a log entry.
 //! - *Meta values* are small named values stored alongside the records: callers keep leases, alarms and the membership in them
 //!   ([`put_meta`](History::put_meta)).
-//! - [`write_out`](History::write_out), on the background writer's thread, packs everything committed into blocks and builds *one atomic
-//!   batch* from them, the bitmaps of dead records, the meta values, the manifest and the argument of `commit`: the stored state is always
-//!   the state after a whole number of log entries.
-//! - The batch is **published first and applied second**: it is added to the unsynced batches, its blocks are added to the map, its records
-//!   leave the tail, and only then is it applied to the backend. Memory is therefore always ahead of the backend by the unsynced batches.
-//!   If the backend fails, or has lost its last batches after a `reopen`, the unsynced batches are reapplied in order, starting after the
-//!   sequence number in its manifest. Readers are not affected.
+//! - [`write_out`](History::write_out), on the background writer's thread, packs all committed records into blocks. It then builds *one
+//!   atomic batch* that holds these blocks, the bitmaps of dead records, the meta values, the manifest and the argument of `commit`. The
+//!   stored state is therefore always the state after a whole number of log entries.
+//! - The batch is **published first and applied second**: the batch joins the list of unsynced batches, its blocks are added to the block
+//!   map, and its records leave the tail. Only then is the batch applied to the backend. Memory is therefore always ahead of the backend by
+//!   the unsynced batches. If the backend fails, or has lost its last batches after a `reopen`, the unsynced batches are reapplied in
+//!   order, starting after the sequence number in the backend's manifest. Readers are not affected.
 //! - A record that a compaction removes is dead ([`mark_dead`](History::mark_dead)). If it is in the tail, it is never written; if it is in
-//!   a block, the block's bitmap is updated. This needs no log entry: records marked between two entries are written with the next batch,
-//!   which then repeats the argument of the last `commit`, so that a compaction completes on an idle store. A crash may undo the marks; the
+//!   a block, the block's bitmap is updated. Marking needs no log entry, so a compaction completes even on an idle store: marks made
+//!   between two entries are written with the next batch, which repeats the argument of the last `commit`. A crash may undo the marks; the
 //!   caller marks the records again after a restart. A block without live records is deleted immediately. A block that is less than half
 //!   live is rewritten, together with small neighbours, by [`collect`](History::collect).
 //!
 //! # Block fill and write amplification
 //! A batch of a few records creates a small block; the last block is not rewritten for each batch. The trailing small blocks are repacked
-//! only when they fill a block together with the new records. Since the old records alone do not fill a block, the remainder consists of
-//! new records only. So **each record is written once or twice**: almost always once at 40,000 puts/s (thousands of records per batch), and
-//! twice when records arrive a few at a time. There are never more than 31 trailing small blocks. Rewriting the last block in place would
-//! write each record up to 31 times when records arrive one at a time.
+//! only when, together with the new records, they fill a block. The old records alone do not fill a block, so the records left over for the
+//! next block are all new. So **each record is written once or twice**: almost always once at 40,000 puts/s (thousands of records per
+//! batch), and twice when records arrive a few at a time. There are never more than 31 trailing small blocks. Rewriting the last block in
+//! place would write each record up to 31 times when records arrive one at a time.
 //!
 //! # Measurements
 //! 1M records of 300 bytes; CPU time of the calling thread on a busy 2-core machine (`tests/measure.rs`). Where two figures are given, the
 //! first is for the in-memory backend and the second for sled. Append and commit: 0.04 us. `write_out`: 0.5 and 1.3 us per record, at 4000
 //! records per call. A cached `get`: 0.1 us if its block is in the CPU cache, otherwise about 1 us. A cache miss: 4 and 75 us (sled reads a
-//! whole page for it, so neighbours are prefetched when they are likely to be needed: in sequential reads, or while the cache has room).
-//! `open`: 0.3 and 0.6 s. Write amplification at 1, 16, 100 and 4000 records per `write_out`: 2.5, 2.1, 1.25, 1.07.
+//! whole page on each miss, so neighbours are prefetched when they are likely to be needed: in sequential reads, or while the cache has
+//! room). `open`: 0.3 and 0.6 s. Write amplification at 1, 16, 100 and 4000 records per `write_out`: 2.5, 2.1, 1.25, 1.07.
 //!
 //! # Example
 //! ```text
@@ -55,8 +55,9 @@
 //!
 //! # Caveats
 //! - An empty backend is indistinguishable from a newly created backend: only the log can reveal that data is missing.
-//! - A dead record leaves [`HistoryStats::live_bytes`] at once if it is still in the tail, otherwise with the next `write_out`.
-//! - A record's bytes share the memory of its block: callers that keep a few bytes for long should copy them.
+//! - A dead record is subtracted from [`HistoryStats::live_bytes`] at once if it is still in the tail, and otherwise by the next
+//!   `write_out`.
+//! - A record's bytes share the memory of its block: callers that keep a few bytes for a long time should copy them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
@@ -102,8 +103,8 @@ pub const META_BYTES_MAX: usize = super::VALUE_BYTES_MAX / 2;
 /// Maximum size of a name in [`History::put_meta`], in bytes. Passing a longer name is a bug, and panics.
 pub const META_NAME_BYTES_MAX: usize = super::KEY_BYTES_MAX - 1;
 
-/// Size of the tail, excluding dead-record marks, above which [`History::is_behind`] returns true. The history refuses nothing above this
-/// size; instead, proposers slow down.
+/// Size of the tail, excluding dead-record marks, above which [`History::is_behind`] returns true. The history still accepts changes above
+/// this size, but proposers slow down.
 pub const TAIL_BYTES_HIGH: usize = 32 * 1024 * 1024;
 
 /// Internal limits. Only tests use smaller values, so that the limits are easy to reach.
@@ -113,13 +114,15 @@ struct HistoryLimits {
     /// of its own.
     change_set_bytes: usize,
     /// Maximum size of a batch; the rest of the tail goes into further batches. A larger change set gets a batch of its own. The limit is
-    /// small because the backend reserves a multiple of the batch size before applying it, and a nearly full disk must have that much left.
+    /// small because the backend reserves several times the batch size before it applies a batch, and that much space must be free even on
+    /// a nearly full disk.
     batch_bytes: usize,
     /// Maximum size of the unsynced batches, which are kept in memory for reapplying. Above this size, the next batch waits for a sync.
     unsynced_bytes: usize,
     /// See [`TAIL_BYTES_HIGH`].
     behind_bytes: usize,
-    /// The limit of the block cache until readers miss it. It holds all of a typical store, and the recent revisions of a large one.
+    /// The initial size limit of the block cache, which cache misses raise. It is enough for all of a typical store, or for the recent
+    /// revisions of a large store.
     initial_cache_bytes: usize,
     /// A history with at least this many blocks is read by a second thread at startup.
     read_ahead_blocks: u64,
@@ -145,7 +148,8 @@ pub struct HistoryOptions {
 }
 
 /// Waits until the durable log has caught up with the applied state. An entry may be applied before it is in this member's own log, because
-/// other members have it on disk. Its effects must not reach the disk yet, or after a crash the state would be ahead of the log.
+/// other members already have it on disk. The entry's effects must not reach the disk before the entry itself, or after a crash the state
+/// would be ahead of the log.
 #[derive(Clone)]
 pub struct LogBarrier(pub Arc<dyn Fn() -> Result<()> + Send + Sync>);
 
@@ -170,7 +174,7 @@ pub struct Saved {
     pub meta: BTreeMap<Vec<u8>, Bytes>,
 }
 
-/// The size of a backend without records (its manifest and metadata). This is small, and counted as one page.
+/// The size of a backend without records (its manifest and metadata). The real size is small, so it is counted as one page.
 const EMPTY_BYTES: u64 = 4096;
 
 /// Statistics for metrics, the quota and the background writer. The fields are not read atomically.
@@ -209,7 +213,7 @@ pub struct History {
     backend: Arc<dyn Backend>,
     limits: HistoryLimits,
     log_barrier: Option<LogBarrier>,
-    /// Held by one writer at a time, including while the writer waits for the backend.
+    /// Serializes writers. The lock stays held while the writer waits for the backend.
     writer: Mutex<WriterState>,
     // No two of the following locks are ever held together, and none of them is held during a call to the backend.
     tail: Mutex<Tail>,
@@ -344,8 +348,8 @@ impl History {
         lock(&self.tail).put_meta(key, value);
     }
 
-    /// Marks records dead: no caller will read them again, but `get` may still find them for a while. Unknown and dead revisions are
-    /// skipped, so that a call may be repeated.
+    /// Marks records dead. The caller promises not to read them again, although `get` may still find them for a while. Unknown and dead
+    /// revisions are skipped, so that a call may be repeated.
     ///
     /// Marks made within a log entry are stored with that entry. Marks made between two entries are stored with one of the next two
     /// batches. A crash before then undoes them, newest first, so the stored marks are always a prefix of the marks that were made.
@@ -395,8 +399,8 @@ impl History {
         lock(&self.tail).bytes_without_dead_records() > self.limits.behind_bytes
     }
 
-    /// Whether the tail holds more than twice [`TAIL_BYTES_HIGH`]. A follower then stops accepting entries, since its disk does not slow
-    /// down the leader's proposers.
+    /// Whether the tail holds more than twice [`TAIL_BYTES_HIGH`]. A follower then stops accepting entries, because a slow disk on a
+    /// follower does not slow down the leader's proposers.
     pub fn is_far_behind(&self) -> bool {
         lock(&self.tail).bytes_without_dead_records() > 2 * self.limits.behind_bytes
     }

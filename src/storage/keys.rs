@@ -22,7 +22,7 @@ pub enum Key<'a> {
     Block(Revision),
     /// The dead records of a block. Value: a bitmap. Without such a key no record is dead.
     DeadRecords(Revision),
-    /// A part of a record that is too large for a block: the record's revision, and the part's number from 0.
+    /// A chunk of a record that is too large for a block, keyed by the record's revision and the chunk's number, counted from 0.
     Chunk(Revision, u32),
     /// A small named value, such as a lease or the compacted revision.
     Meta(&'a [u8]),
@@ -73,7 +73,7 @@ impl<'a> Key<'a> {
     }
 }
 
-/// The range `[start, end)` of all keys of one kind, to [`scan`](super::Backend::scan): `range(tag::BLOCK)`.
+/// The range `[start, end)` of all keys of one kind, for use with [`scan`](super::Backend::scan). Example: `range(tag::BLOCK)`.
 pub fn range(tag: u8) -> ([u8; 1], [u8; 1]) {
     debug_assert!(tag < u8::MAX, "tag 0xff has no successor");
     ([tag], [tag.saturating_add(1)])

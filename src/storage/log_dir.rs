@@ -11,7 +11,7 @@
 //! # Invariants
 //! - A member whose log was outside its data directory never starts with an empty log, and no member replays another member's log. The
 //!   error explains which files to move.
-//! - Logs of the first release have neither file; they get both at their next start.
+//! - Directories written by the first release have neither file; both files are created at the next start.
 
 use std::ffi::OsString;
 use std::fs;

@@ -139,8 +139,8 @@ impl Mem {
         inner.unsynced.len() + usize::from(inner.failed_batch.is_some())
     }
 
-    /// A [`reopen`](Backend::reopen) that loses all but the first `keep` of the [unsynced batches](Self::unsynced), as far as the trait
-    /// allows.
+    /// A [`reopen`](Backend::reopen) that loses all but the first `keep` of the [unsynced batches](Self::unsynced), within the limits that
+    /// the trait allows.
     pub fn reopen_with_loss(&self, keep: usize) {
         let live = self.after_crash(keep);
         let mut inner = self.lock();
@@ -152,7 +152,7 @@ impl Mem {
         inner.live = live;
     }
 
-    /// The store that a restart finds: this one, or the replacement that was activated last.
+    /// The store that a restart would open: this store, or the replacement that was activated last.
     pub fn reopened(&self) -> Mem {
         let inner = lock(&self.current).clone().unwrap_or_else(|| self.inner.clone());
         Mem { inner, current: self.current.clone() }

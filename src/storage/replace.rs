@@ -2,15 +2,15 @@
 //!
 //! ```text
 //! <data-dir>/restoring/member/              identity, log and state: written and synced
-//! <data-dir>/changing-20261123T050000Z/     the same directory, renamed,
-//! <data-dir>/member/                        exchanged atomically with the previous member,
-//! <data-dir>/old-20261123T050000Z/          which is renamed to this
+//! <data-dir>/changing-20261123T050000Z/     the same directory, renamed for the exchange
+//! <data-dir>/member/                        the new member, after an atomic exchange with the previous member
+//! <data-dir>/old-20261123T050000Z/          the final name of changing-..., which now holds the previous member
 //! ```
 //!
 //! # Invariants
 //! - The previous member is untouched until the new member is complete and synced. It is then moved aside, and never removed. On file
-//!   systems with an atomic exchange (ext4, XFS, Btrfs, tmpfs), a complete member exists at all times. On others, a crash may leave none,
-//!   and the directory is then [refused](check_not_interrupted).
+//!   systems with an atomic exchange (ext4, XFS, Btrfs, tmpfs), a complete member exists at all times. On other file systems, a crash may
+//!   leave no `member` directory, and the data directory is then [refused](check_not_interrupted).
 //! - A directory that is in use by a server or another restore is rejected, and nothing in it is removed.
 //! - `old-...` holds the previous member. `changing-...` is left by a crash during the exchange, and holds either the previous or the new
 //!   member. This directory is never removed automatically.
@@ -36,11 +36,12 @@ pub(crate) const RESTORING: &str = "restoring";
 /// The prefix of the directory that is being exchanged.
 const CHANGING: &str = "changing-";
 
-/// Has `write` fill an empty directory durably, and makes that the member of `data_dir`. Also returns the previous member's new location.
+/// Calls `write` to fill an empty directory durably, then installs that directory as the member of `data_dir`. Returns the result of
+/// `write` and the previous member's new location.
 ///
 /// # Errors
-/// `Config` for a `wal_dir` that cannot be used, `Locked`, `Io`, and the errors of `write` leave the directory unchanged. `Failed` means
-/// that the exchange was interrupted, or may not survive a power failure; the message gives the location of the previous member.
+/// The directory is unchanged after `Config` (`wal_dir` cannot be used), `Locked`, `Io`, or an error from `write`. `Failed` means that the
+/// exchange was interrupted, or may not survive a power failure; the message gives the location of the previous member.
 pub(crate) fn replace_member<T>(
     data_dir: &Path,
     wal_dir: Option<&Path>,
@@ -79,10 +80,10 @@ pub(crate) fn replace_member<T>(
     })
 }
 
-/// Checks that a data directory does not lack its member because of an interrupted exchange. A new, empty member must not start there.
+/// Fails if an interrupted exchange has left the data directory without a member. A new, empty member must not start in such a directory.
 ///
 /// # Errors
-/// `Format`, with the directory that holds the members.
+/// `Format`; the message names the directory that holds the previous and the new member.
 pub(crate) fn check_not_interrupted(data_dir: &Path) -> Result<()> {
     if data_dir.join(MEMBER).exists() {
         return Ok(());
@@ -106,8 +107,8 @@ fn swap_in(data_dir: &Path, working: &Path) -> Result<Option<PathBuf>> {
         let _ = fs::remove_dir_all(working);
         return Ok(None);
     }
-    // After the exchange, `working` will hold the previous member. Rename it first, so that a later restore does not remove it. It gets the
-    // name `old-...` only after the exchange, because until then it holds the restored member.
+    // After the exchange, `working` will hold the previous member. Rename `working` first, so that a later restore does not remove it. The
+    // directory gets the name `old-...` only after the exchange, because until then it holds the restored member.
     let (changing, old) = free_names(data_dir);
     fs::rename(working, &changing).map_err(|err| Error::io("rename", working, err))?;
     match exchange(&changing.join(MEMBER), &member) {

@@ -1,37 +1,37 @@
-//! The on-disk backend: generations of sled databases, of which one is current, and the rewrite from one generation to the next.
+//! The on-disk backend: a sequence of sled databases, called generations. One generation is current, and a rewrite copies it to the next.
 //!
 //! ```text
 //! state/                   0700, provided by the caller, who holds the data directory's lock
 //!   CURRENT                "quorate-state v1 gen-0000002 crc32c=...": the current generation
 //!   gen-0000002/           0700; db, conf, snap.*, blobs/ are sled's own
-//!   gen-0000003/           only while a new generation is filled, or an old one removed; the next start removes it if the process died
-//!   gen-0000002.keep/      a copy from before a start that found the log suspect, until the state was verified; see `sled/retained.rs`
+//!   gen-0000003/           a generation that is being filled or removed; if the process dies, the next start removes it
+//!   gen-0000002.keep/      a copy made when sled's log looks suspect, kept until the state is verified; see `sled/retained.rs`
 //! ```
 //!
 //! `sled/generation.rs` holds the workarounds that make a single sled database reliable. This file and `sled/rewrite.rs` add the ability to
 //! shrink, which sled lacks.
 //!
 //! # Replacements
-//! A member that receives a snapshot builds the new state in a store of its own, a [replacement](Backend::create_replacement) in the same
+//! A member that receives a snapshot builds the new state in a separate store, a [replacement](Backend::create_replacement) in the same
 //! directory. The replacement becomes current when `CURRENT` names it ([`activate`](Backend::activate)): a crash before that leaves the old
 //! state, a crash after it leaves the new state. A store that is not current removes its files when it is closed or dropped, so readers of
 //! the old store can finish. Generations are numbered per directory, not per store, and only the current store may write `CURRENT`.
 //! Therefore a rewrite of the old store and the building of its replacement do not conflict.
 //!
 //! # Locks
-//! Writers hold the `changing` lock from the first check of a batch until its barrier, or for one step of a rewrite. The lock order is
-//! `changing`, the `RwLock`, then the lock on the current store. The `RwLock` is held for reading during a get, one chunk of a scan (never
-//! a visitor), a flush, an fsync, and the copy of one chunk; and for writing while a batch is passed to sled or the generation changes.
-//! Readers therefore never see a partial batch, even if it fails halfway, and wait a few milliseconds at most. Reopening and removing old
-//! files happen outside the `RwLock`. Throttled work pauses while holding `changing` and the read lock; only the holder of `changing` takes
-//! the write lock, so reads continue.
+//! Writers hold the `changing` lock from the first check of a batch until the batch's recycling barrier, or for one step of a rewrite. The
+//! lock order is `changing`, the `RwLock`, then the lock on the current store. The `RwLock` is held for reading during a get, one chunk of
+//! a scan (never while a visitor runs), a flush, an fsync, and the copy of one chunk. It is held for writing while a batch is passed to
+//! sled or the generation changes. Readers therefore never see a partial batch, even if it fails halfway, and wait a few milliseconds at
+//! most. Reopening and removing old files happen outside the `RwLock`. Throttled work pauses while holding `changing` and the read lock;
+//! only the holder of `changing` takes the write lock, so reads continue.
 //!
 //! # Measurements
 //! On two cores and ext4, with batches of 64 values of 8 KiB: 12,900 values/s (apply 4 ms including its flush, fdatasync 0.3 ms; a third of
 //! that rate on a busy machine). Segments of 512 KiB gave 7,600 values/s and caused blob files; segments of 8 MiB gave 5,900. sled's `mode`
 //! has no effect, as 0.34.7 never reads it. A get from an uncached page takes 27, 44 or 75 us for values of 4, 8 or 16 KiB, and 3 us from a
 //! cached page. 256 MB of values took 446 MB on disk, 500 MB after each was replaced, still 500 MB with a quarter left, and 136 MB after a
-//! rewrite of 2 s. Memory stayed at 70 to 100 MB; without trimming it grew to the size of the data.
+//! rewrite of 2 s. Memory stayed at 70 to 100 MB; without cache trimming it grew to the size of the data.
 //!
 //! # Caveats
 //! - A `CURRENT` that names generation 0 means that the creation of the first generation was interrupted. A missing `CURRENT` while a
@@ -67,7 +67,8 @@ mod rewrite;
 #[cfg(test)]
 mod tests;
 
-/// Entries and bytes that a scan holds at a time between two calls of its visitor, and that a rewrite copies in one batch.
+/// The limits of a chunk, in entries and bytes. A scan reads one chunk at a time and then calls its visitor; a rewrite copies one chunk per
+/// batch.
 const CHUNK_ENTRIES: usize = 64;
 const CHUNK_BYTES: usize = 512 * 1024;
 
@@ -86,8 +87,8 @@ pub struct Sled {
     shared: Arc<SharedDirectory>,
     /// Held while the store is modified, copied or closed; serializes batches and rewrite steps.
     changing: Mutex<()>,
-    /// Read-locked for get, scan, flush, fsync, and all of a rewrite except its end. Write-locked for changes of content or generation,
-    /// only for as long as readers must wait.
+    /// Read-locked for get, scan, flush, fsync, and all of a rewrite except the final switch. Write-locked, as briefly as possible, to
+    /// change the content or the generation.
     state: RwLock<SledState>,
     /// A copy of the files as they were before opening, kept until the content is [accepted](Backend::accept).
     copy: Mutex<Option<RetainedCopy>>,
@@ -236,7 +237,7 @@ impl Backend for Sled {
         }
         let changes = sled_batch(&batch.puts, &batch.deletes);
         self.write().live()?.change(changes, bytes)?;
-        // Also afterwards: a read that merges a page also writes, and may recycle what this batch has replaced.
+        // A barrier is needed after the batch too: a read that merges a page also writes, and may recycle space that this batch has freed.
         self.read().live()?.recycling_barrier()?;
         yield_if_throttled();
         self.apply_to_copy(batch, bytes);

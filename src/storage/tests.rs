@@ -9,13 +9,13 @@ use std::cell::RefCell;
 /// ```text
 /// apply a=1 b=22 -c       one batch: two puts and a delete
 /// get a
-/// scan a..c               from a to before c; either side may be empty
-/// first 2                 a scan whose visitor stops after two
+/// scan a..c               scan [a, c); either bound may be empty
+/// first 2                 a scan whose visitor stops after two entries
 /// sync
 /// restart                 sync, close, open
 /// rewrite [bytes]         start a rewrite and take one step, or all steps
 /// step bytes              take one step of the rewrite
-/// crash keep | full | eio in-memory backend only: lose power; the next apply, or sync, fails
+/// crash keep | full | eio in-memory backend only: cut the power, fail the next apply, or fail the next sync
 /// reopen                  after an error
 /// ```
 fn run_on<B: Backend>(folder: &str, open: impl Fn(Option<B>) -> B, fault: impl Fn(&B, &str, usize)) {

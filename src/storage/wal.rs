@@ -2,8 +2,8 @@
 //!
 //! # Design
 //! All queued requests are written as one *frame*: one durable write (direct, or followed by fdatasync: see `wal/disk.rs`), after which the
-//! callbacks run in order. Only then is the next frame written, so after a crash at most one frame is in doubt: trailing bytes that are not
-//! a valid frame are a torn write and are removed. Any other unreadable data is corruption, and opening fails with the file and offset.
+//! callbacks run in order. Only then is the next frame written, so a crash can leave at most one incomplete frame. Trailing bytes that are
+//! not a valid frame are a torn write and are removed. Any other unreadable data is corruption, and opening fails with the file and offset.
 //!
 //! ```text
 //! append ->  queue ->  [frame 7 ................][mark 7]        one segment file, filled with zeros in advance
@@ -13,21 +13,21 @@
 //! A segment is 64 MiB. A new log begins with segments of 1, 4 and 16 MiB, so that a small store stays small. Segments are also smaller
 //! on a disk without space for two full ones. Without `fsync`, no space is reserved.
 //!
-//! After a short idle period, a *mark* is written after the last frame, without a sync of its own: it states that the frame is
-//! durable, and holds the newest committed log id. The next frame overwrites the mark. The mark distinguishes a damaged last frame, which
-//! was acknowledged, from a torn write. Frames and records are described in `wal/frame.rs`.
+//! After a short idle period, a *mark* is written after the last frame, without a sync of its own: it records that the frame is durable,
+//! and holds the newest committed log id. The next frame overwrites the mark. The mark distinguishes a damaged last frame, which was
+//! acknowledged, from a torn write. Frames and records are described in `wal/frame.rs`.
 //!
-//! There are two threads: `quorate-log` writes, syncs and runs the callbacks; `quorate-log-space` prepares the next segment (space reserved
-//! and zeros written, so that a sync need not update the file system's metadata) and recycles or removes purged segments. Appending waits
-//! neither for the disk nor for the threads.
+//! There are two threads. `quorate-log` writes, syncs and runs the callbacks. `quorate-log-space` recycles or removes purged segments, and
+//! prepares the next segment: it reserves the space and fills it with zeros, so that a sync need not update the file system's metadata.
+//! Appending waits neither for the disk nor for the threads.
 //!
 //! # Invariants
 //! - A callback gets `Ok` only after the sync of the frame that holds its records, and of all earlier frames.
 //! - The records on disk are always a prefix of the accepted records, in call order. The only exception is a purge, which frees space and
 //!   may therefore overtake entries that are waiting for space.
-//! - The first frame of a segment begins with a *checkpoint*: vote, committed, purged, first and last log id. So a segment whose entries
-//!   are all purged is removed as a whole, oldest first, each removal durable before the next.
-//! - A segment gets its name only once it is complete and durable; the name is the sequence number, and sequences have no gap.
+//! - The first frame of a segment begins with a *checkpoint*: vote, committed, purged, first and last log id. A segment whose entries are
+//!   all purged can therefore be removed as a whole. Segments are removed oldest first, and each removal is durable before the next begins.
+//! - A segment gets its name only once it is complete and durable; the name is the sequence number, and sequence numbers have no gaps.
 //! - The *salt* of a segment is a random number, new for each use of the file, and included in each frame's header and in each record's
 //!   checksum. So neither the former content of a recycled file, nor a value chosen by a client, nor the rest of a torn write can be
 //!   mistaken for a frame.
@@ -55,9 +55,9 @@
 //! ```
 //!
 //! # Caveats
-//! - A double fault can lose an acknowledged frame: a crash before its mark was durable (under steady load the next frame serves as the
-//!   mark) *and* damage to just that frame make it look like a torn write. The frame is then removed, unless the caller detects the loss
-//!   ([`Wal::read`]). One fault alone never loses an acknowledged entry.
+//! - A double fault can lose an acknowledged frame. If a crash happens before the frame's mark is durable *and* exactly that frame is
+//!   damaged, the frame looks like a torn write. (Under steady load, the next frame serves as the mark.) The frame is then removed, unless
+//!   the caller detects the loss ([`Wal::read`]). One fault alone never loses an acknowledged entry.
 //! - The disk must write sectors of 512 bytes atomically, and keep them once a sync has returned.
 //! - Missing files at the end of the log are not detected. The log has no lock of its own; the caller's lock excludes other servers.
 //! - [`Wal::entries`] reads older entries from files, and may block on disk I/O.
@@ -101,7 +101,8 @@ pub(crate) use recover::is_segment_name;
 /// The file that identifies the owning member of a log outside the data directory. It is stored next to the segments.
 pub(crate) const OWNER_NAME: &str = "owner";
 
-/// An empty file next to the segments, on which etcd fails to start. Without a `*.wal` file, etcd would delete the directory's contents.
+/// An empty file next to the segments that keeps etcd from starting in this directory. Without a `*.wal` file, etcd would delete the
+/// directory's contents.
 pub(crate) const GUARD_NAME: &str = "not-for-etcd.wal";
 
 /// The maximum size of a frame. Further records go into the next frame; a larger record gets a frame of its own.
@@ -142,7 +143,7 @@ const FRAME_OVERHEAD: u64 = (frame::FRAME_HEADER_LEN + frame::ALIGN) as u64;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Room {
     Available,
-    /// Not known until earlier entries are written or the next segment is prepared. Ask again shortly.
+    /// The answer is not known until earlier entries are written or the next segment is prepared. Retry shortly.
     Pending,
     /// The disk is full.
     Exhausted,
@@ -235,7 +236,7 @@ impl LogState {
     }
 }
 
-/// Whether an entry may come after `last`.
+/// Checks that the entry `id` may directly follow `last`.
 fn follows(last: Option<LogId>, id: LogId) -> std::result::Result<(), String> {
     match last {
         _ if id.index == u64::MAX => Err("an entry has the reserved index 2^64-1".into()),
@@ -252,7 +253,7 @@ pub type WriteCallback = Box<dyn FnOnce(Result<()>) + Send>;
 /// The settings of a log.
 #[derive(Clone)]
 pub struct WalOptions {
-    /// The size of a segment in bytes, 4 KiB to 1 GiB. Up to four segments beyond those in use are on disk.
+    /// The size of a segment in bytes, 4 KiB to 1 GiB. The disk holds up to four segments in addition to those in use.
     pub segment_bytes: u64,
     /// The size of the cache of the newest entries, in bytes.
     pub cache_bytes: usize,
@@ -303,7 +304,7 @@ pub struct WalMetrics {
 /// An on-disk Raft log. Methods return quickly and may be called from any thread.
 ///
 /// A call that returns an error has changed nothing, and its `done` is never called. A call that returns `Ok` is visible to
-/// readers, and its `done` is called exactly once: with `Ok` when the request is durable, or with the error that failed the log first.
+/// readers, and its `done` is called exactly once: with `Ok` when the request is durable, or with the log's first fatal error.
 pub struct Wal {
     shared: Arc<WalShared>,
     /// The repairs to perform before the first write; `None` once the log is accepted.
@@ -324,9 +325,9 @@ impl Wal {
         Ok((wal, recovered))
     }
 
-    /// Reads the log in `dir` like [`open`](Self::open), but does not modify it until [`accept`](Self::accept), and refuses writes until
-    /// then with [`Error::Failed`]. This lets the caller check the log against other data first: an apparent torn write, which opening
-    /// removes, may be a damaged frame whose entries other members have.
+    /// Reads the log in `dir` like [`open`](Self::open), but does not modify it. Until [`accept`](Self::accept) is called, writes fail with
+    /// [`Error::Failed`]. This lets the caller check the log against other data first: an apparent torn write, which opening removes, may
+    /// really be a damaged frame, with entries that other members still hold.
     ///
     /// # Errors
     /// As [`open`](Self::open).
@@ -375,7 +376,7 @@ impl Wal {
         end.map_or_else(|| (disk.path(""), None), |(path, offset)| (path, Some(offset)))
     }
 
-    /// Reads the log on a disk, changing nothing.
+    /// Reads the log from `disk` without modifying it.
     fn recover(disk: Arc<dyn Disk>, options: WalOptions, writable: bool) -> Result<(WalShared, Repair, Recovered)> {
         if !SEGMENT_BYTES_RANGE.contains(&options.segment_bytes) {
             return Err(Error::Config(format!("log segment size {}: must be from 4 KiB to 1 GiB", options.segment_bytes)));
@@ -455,7 +456,7 @@ impl Wal {
         Ok(())
     }
 
-    /// Saves the vote, at most [`MAX_OPAQUE_BYTES`].
+    /// Saves the vote, which must not exceed [`MAX_OPAQUE_BYTES`].
     ///
     /// # Errors
     /// As [`Wal::append`], except for the queue's limit.
@@ -469,8 +470,8 @@ impl Wal {
         Ok(())
     }
 
-    /// Saves the committed id, at most [`MAX_OPAQUE_BYTES`]: it is written with the next frame, or in a mark within a tenth of a second,
-    /// and costs no sync. A crash may restore an older id, but never an id ahead of the durable entries.
+    /// Saves the committed id, which must not exceed [`MAX_OPAQUE_BYTES`]. The id is written with the next frame, or in a mark within a
+    /// tenth of a second, and costs no sync. A crash may restore an older id, but never an id ahead of the durable entries.
     ///
     /// # Errors
     /// The log's fatal error, [`Error::Stopped`] after `close`, [`ApplyError::RequestTooLarge`].
@@ -481,7 +482,7 @@ impl Wal {
         state.log.committed = Some(committed);
         state.committed_version += 1;
         state.committed_ticket = state.ticket;
-        // A napping writer wakes up by itself. Waking the thread on every call would be too expensive.
+        // A writer in `WriterSleep::Nap` wakes up on its own timeout. Waking the thread on every call would be too expensive.
         if state.sleep == WriterSleep::Deep {
             self.shared.wake(state);
         }
@@ -578,21 +579,21 @@ impl Wal {
         self.shared.lock().failed.clone()
     }
 
-    /// Whether there was no space for the next segment. There is still room in the current segment; callers should refuse requests that
-    /// need space.
+    /// Whether preparing the next segment failed for lack of space. The current segment may still have room, but callers should refuse
+    /// requests that need space.
     pub fn space_low(&self) -> bool {
         self.shared.lock().low.is_some()
     }
 
-    /// Whether `bytes` of entries may be accepted, after `pending` bytes that the caller has accepted but not appended yet.
+    /// Whether there is room for `bytes` of entries, in addition to the `pending` bytes that the caller has accepted but not appended yet.
     ///
-    /// Only space that is already reserved on the disk counts. Raft cannot recover from a refused write, so a caller that asks first never
-    /// accepts more than a disk that is about to fill up can hold.
+    /// Only space that is already reserved on the disk counts. Raft cannot recover from a refused write, so the caller checks here first.
+    /// That way it never accepts more entries than a nearly full disk can hold.
     pub fn room_for(&self, bytes: usize, pending: usize) -> Room {
         let (mut state, segment_bytes) = (self.shared.lock(), self.shared.options.segment_bytes);
         // The factor allows for the overhead of frames.
         let needed = state.queued_bytes + 2 * (bytes + pending) as u64 + HEADROOM_BYTES.min(segment_bytes / 4);
-        // Entries do not span segments, so a queued one may leave the rest of the current segment unused.
+        // Entries do not span segments, so a queued entry may leave the rest of the current segment unused.
         let with_next = state.room.saturating_sub(state.queued_bytes) + state.next.as_ref().map_or(0, |next| next.capacity);
         if needed <= state.room.max(with_next) {
             return Room::Available;
@@ -600,7 +601,8 @@ impl Wal {
         if state.low.is_some() {
             return Room::Exhausted;
         }
-        // A new log's small segments are replaced before an entry that does not fit them is accepted.
+        // A new log starts with small segments. If the next segment is too small for the entry, have it replaced before accepting the
+        // entry.
         let alone = bytes as u64 + HEADROOM_BYTES.min(segment_bytes / 4);
         let is_outgrown = alone <= segment_bytes && state.next.as_ref().is_some_and(|next| next.capacity < alone);
         if is_outgrown {
@@ -609,7 +611,7 @@ impl Wal {
         }
         let is_preparing = is_outgrown || (state.next.is_none() && !space::expects_spare(&state, segment_bytes));
         state.awaits_next |= is_preparing;
-        // An entry that is larger than a segment gets a segment of its own, once it is the only one.
+        // An entry that is larger than a segment gets a segment of its own. It is accepted once no other entries are queued or pending.
         if is_preparing || state.queued_bytes + pending as u64 > 0 { Room::Pending } else { Room::Available }
     }
 
@@ -618,8 +620,8 @@ impl Wal {
         self.shared.lock().queued_bytes
     }
 
-    /// A progress counter of durable writes, or `None` if all accepted requests are durable and none is held back for the next segment. If
-    /// the value stops changing, the disk has stalled.
+    /// A progress counter of durable writes, or `None` if all accepted requests are durable and no caller is waiting for the next segment.
+    /// If the value stops changing, the disk has stalled.
     pub fn waits_at(&self) -> Option<u64> {
         let state = self.shared.lock();
         let awaits_next = state.awaits_next && !space::expects_spare(&state, self.shared.options.segment_bytes);
@@ -647,8 +649,8 @@ impl Wal {
         state.closing = true;
         self.shared.wake(state);
         let threads = std::mem::take(&mut *lock(&self.threads));
-        // A callback may hold the last handle. The writer thread can join neither itself nor the space thread, which waits for the writer
-        // thread.
+        // A callback may drop the last handle, so this may run on the writer thread. That thread can join neither itself nor the space
+        // thread, which waits for the writer thread.
         let within = threads.iter().any(|thread| thread.thread().id() == std::thread::current().id());
         for thread in threads {
             if !within && thread.join().is_err() {
@@ -685,7 +687,8 @@ pub fn dump(dir: impl AsRef<Path>) -> Result<(Recovered, Wal)> {
     Ok((recovered, Wal { shared: Arc::new(shared), repair: Mutex::default(), threads: Mutex::default() }))
 }
 
-/// As [`dump`], for a log that may be damaged: returns the part before the first corruption, and the error.
+/// As [`dump`], for a log that may be damaged: returns the part before the first corruption, together with the error that describes the
+/// corruption.
 pub(crate) fn readable_part(dir: &Path) -> (Wal, Option<Error>) {
     let (disk, mut loaded) = (Arc::new(Directory::new(dir, true)), recover::LoadedLog::default());
     let damage = recover::load(&*disk, 0, false, &mut loaded).err();

@@ -1,4 +1,4 @@
-//! The runtime environment: randomness, tasks and threads for blocking work, either the system's or a simulation's.
+//! The runtime environment: randomness, tasks, and threads for blocking work, provided either by the system or by a simulation.
 //!
 //! By default these functions forward to `rand` and tokio at no cost. With the feature `simulation`, on a thread that has called
 //! [`enter`](simulated::enter), a seed determines everything: random numbers come from a generator with that seed, blocking work runs as an
@@ -39,7 +39,7 @@ pub enum Fault {
     NoCheckQuorum,
     /// A leader whose disk is full does not step down.
     NoHandoverOnFullDisk,
-    /// Replies to heartbeats are dropped after a heartbeat interval, and votes after a fraction of an election timeout.
+    /// Replies to heartbeats are dropped after a heartbeat interval, and replies to votes after a fraction of an election timeout.
     LateRepliesDropped,
 }
 
@@ -206,7 +206,7 @@ mod simulated {
             self.is_state_disk_stalled.send_replace(is_stalled);
         }
 
-        /// Makes a task, and all that it spawns, part of this process.
+        /// Makes a task, and every task that it spawns, part of this process.
         pub fn enter<F: Future>(self: &Arc<Self>, task: F) -> Owned<F> {
             Owned { process: Some(self.clone()), task: Box::pin(task) }
         }

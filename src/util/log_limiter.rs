@@ -1,6 +1,6 @@
-//! Rate-limited log lines, for warnings that may come with every request.
+//! Rate-limited log lines, for warnings that every request may trigger.
 //!
-//! On a machine whose disk has stalled every request is slow at once, and a log line for each request would only add to the load.
+//! When a disk stalls, all requests become slow at once, and a log line for each request would only add to the load.
 //!
 //! ```text
 //! 10.0 s  a slow request    logged with unreported=0

@@ -1,7 +1,7 @@
 //! Builder methods for structs with public fields.
 
-/// Defines methods that each set one field. `into` before the type accepts anything that converts to it, `some` also wraps
-/// that, and `each` collects a list.
+/// Defines methods that each set one field. A keyword before the type selects the conversion: `into` accepts anything that converts to the
+/// type, `some` does the same and wraps the value in `Some`, and `each` converts and collects the items of an iterator.
 macro_rules! setters {
     () => {};
     ($name:ident($field:ident: some $type:ty); $($rest:tt)*) => {

@@ -6,12 +6,12 @@
 //!
 //! ```text
 //! throttled(true, || for block in blocks { pack(block); yield_if_throttled() })
-//! |-0.2 ms-|.....|-0.2 ms-|.....|-0.25 ms-|.....        a processor is held for no longer than a burst and a block
+//! |-0.2 ms-|.....|-0.2 ms-|.....|-0.25 ms-|.....        a CPU is held for at most one burst plus one block
 //! ```
 //!
 //! # Invariants
-//! - No pause happens while holding a lock that a request may wait for. The only locks that may be held are those used solely by storage
-//!   writers, and shared locks that nothing else takes exclusively.
+//! - No pause happens while holding a lock that a request may wait for. A paused thread may hold only locks that storage writers alone use,
+//!   or read locks on which no other thread takes the write lock.
 //!
 //! # Measurements
 //! Without throttling, at 2000 puts/s on two cores while a million revisions were compacted, the background writer held a core for up to

@@ -5,8 +5,8 @@ use std::time::{Duration, SystemTime};
 use chrono::{DateTime, Utc};
 use croner::Cron;
 
-/// The polls of idle clients fall on multiples of this interval by the wall clock. A server then wakes once for many of them, and confirms
-/// their linearizable reads together.
+/// Idle clients align their polls to wall-clock multiples of this interval. A server then wakes up once for many polls, and confirms their
+/// linearizable reads together.
 pub(crate) const POLL_SLOT: Duration = Duration::from_millis(500);
 
 /// The time until the next multiple of [`POLL_SLOT`].
@@ -24,7 +24,7 @@ pub(crate) fn until_multiple(elapsed: Duration, period: Duration) -> Duration {
 pub(crate) enum Timetable {
     /// A cron expression, in UTC.
     Cron(Box<Cron>),
-    /// Each multiple of this many seconds since 1970, so that neither a restart nor another node shifts the times.
+    /// Every multiple of this many seconds since the Unix epoch, so that the times are the same across restarts and on all nodes.
     Every(u64),
 }
 

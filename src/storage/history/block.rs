@@ -1,24 +1,25 @@
 //! The encoding of the history's stored values: blocks, chunks, bitmaps of dead records, meta values and the manifest.
 //!
 //! # The checksum
-//! Every value ends in four bytes: the CRC-32C of *its own key* and of all bytes before the checksum. So a changed byte
-//! is detected, and so is a whole value under another value's key. Each value adds a 64-bit hash of its key and checksum
-//! ([`digest_of`]) to the digest of all values; this wrapping sum shows whether a value is missing, unexpected or stale.
+//! Every value ends in four bytes: the CRC-32C of *its own key* and of all bytes before the checksum. This detects both a changed byte and
+//! an intact value that is stored under the wrong key. Each value adds a 64-bit hash of its key and checksum ([`digest_of`]) to the digest
+//! of all values; this wrapping sum shows whether a value is missing, unexpected or stale.
 //!
 //! # A block
-//! All numbers big-endian.
+//! All numbers are big-endian.
 //! ```text
 //! format u8 = 1 | 0 u8 | count u16
 //! count x { main i64 | sub u32 | flags (2 bits) and end (30 bits) u32 | crc u32 }      20 bytes each, revisions ascending
 //! the records' bytes, one after the other
 //! checksum u32
 //! ```
-//! `end` is the offset of the end of the record's bytes from the beginning of the first record's; the bytes start at the previous record's
-//! `end`. Bit 31 is set for a tombstone, bit 30 if the stored bytes are a [`LargeRecord`] reference instead of the record. `crc` covers
-//! revision, tombstone flag and the record's own bytes (for a large record, the bytes of all its chunks), and stays with the record when it
-//! moves to another block.
+//! `end` is the offset at which the record's bytes end, counted from the start of the first record's bytes. A record's bytes start at the
+//! previous record's `end`. Bit 31 is set for a tombstone, bit 30 if the stored bytes are a [`LargeRecord`] reference instead of the
+//! record. `crc` covers the revision, the tombstone flag and the record's own bytes (for a large record, the bytes of all its chunks), and
+//! stays with the record when it moves to another block.
 //!
-//! So 2/0 = `ab` and 3/0 = a tombstone `c` are stored under `01 0000000000000002 00000000` as
+//! For example, the record `ab` at revision 2/0 and the tombstone `c` at revision 3/0 are stored under the key
+//! `01 0000000000000002 00000000` as
 //! ```text
 //! 01 00 0002
 //! 0000000000000002 00000000 00000002 crc
@@ -66,7 +67,7 @@ pub(super) const ITEMS_BYTES: usize = BLOCK_BYTES - FRAME;
 /// Largest record that is stored in a block itself.
 pub(super) const INLINE_BYTES_MAX: usize = ITEMS_BYTES - ENTRY;
 
-/// Bytes of a large record in each of its chunks but the last.
+/// The payload size of each chunk of a large record. The last chunk may be smaller.
 pub(super) const CHUNK_BYTES: usize = VALUE_BYTES_MAX - CHECKSUM_BYTES;
 
 const TOMBSTONE: u32 = 1 << 31;
@@ -228,9 +229,9 @@ pub(super) struct BlockEntry {
 /// A record as a block stores it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum StoredRecord {
-    /// In the block.
+    /// The record's bytes are in the block.
     Whole(Record),
-    /// In chunks.
+    /// The record's bytes are in separate chunks.
     Large { tombstone: bool, large: LargeRecord },
 }
 
@@ -371,7 +372,7 @@ impl Block {
         Revision { main: i64::from_be_bytes(self.array(at)), sub: u32::from_be_bytes(self.array(at + 8)) }
     }
 
-    /// The offset in the block of a position among the records' bytes.
+    /// Converts an offset within the records' bytes to an offset within the block.
     fn at(&self, position: usize) -> usize {
         HEAD + self.count() * ENTRY + position
     }

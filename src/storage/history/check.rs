@@ -15,7 +15,7 @@ impl History {
     /// thread may append, mark or commit meanwhile.
     ///
     /// - Revisions ascend within each block, from each block to the next, and from the last block into the tail.
-    /// - Each slot of the map describes its block; counts, live bytes and digest of the manifest are the sums over the slots.
+    /// - Each slot of the map matches its block. The counts, live bytes and digest in the manifest are the sums over the slots.
     /// - `live_records` and `live_bytes` are the sums over blocks and tail.
     /// - The blocks that await `collect` are exactly the sparse blocks; every block has a live record.
     /// - The unsynced batches have consecutive numbers, from the batch after the last synced batch to the newest batch.

@@ -1,7 +1,7 @@
 //! The cache of large records. The cached blocks do not contain these records, and each 16 KiB chunk costs a backend read.
 //!
-//! Records are immutable, so entries never need invalidation. Eviction is second chance: the oldest entry is evicted unless it was read
-//! since it was queued.
+//! Records are immutable, so entries never need invalidation. Eviction uses the second-chance algorithm: the oldest entry is evicted unless
+//! it was read since it was queued.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -1,18 +1,19 @@
 //! The index of all blocks, and the cache of blocks.
 //!
 //! One ordered map serves both purposes: under one short read lock, a lookup finds the block's slot, which holds the block itself if it is
-//! cached. Eviction is second chance. Cached blocks queue in a ring, and the block at the front is evicted unless it was used since it was
-//! last at the front, in which case it moves to the back. Recording a use costs one relaxed store and does not reorder the ring.
+//! cached. Eviction uses the second-chance algorithm. Cached blocks queue in a ring, and the block at the front is evicted unless it was
+//! used since it was last at the front, in which case it moves to the back. Recording a use costs one relaxed store and does not reorder
+//! the ring.
 //!
 //! The cache grows on demand. Blocks that are written, or loaded at startup, fill it only up to its current limit, and each block that a
-//! reader had to fetch raises that limit. Data that nobody reads is thus left to the kernel's page cache.
+//! reader had to fetch raises that limit. Data that is never read is thus left to the kernel's page cache.
 //!
 //! # Invariants
 //! - Blocks do not overlap: every record of a block lies below the next block's first revision.
-//! - `cached_bytes` is the sum over the cached blocks, and at most `limit`, or the size of one block if that is larger.
+//! - `cached_bytes` is the total size of the cached blocks. It exceeds `limit` only if a single block is cached.
 //! - `limit` never shrinks, and is at most `capacity`.
-//! - Each cached block is in the ring once. The ring may also hold removed blocks; they are skipped, and
-//!   removed when they make up more than half of the ring.
+//! - Each cached block is in the ring once. The ring may also hold stale entries of removed blocks; these are skipped, and dropped when
+//!   they make up more than half of the ring.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeBounds;
@@ -22,13 +23,13 @@ use super::block::{BLOCK_RECORDS, Block, BlockItem, DeadBits, ITEMS_BYTES};
 use super::{RECORD_OVERHEAD, successor};
 use crate::storage::Revision;
 
-/// Memory of a cached block in addition to its bytes: two allocations and its slots in the map and the ring.
+/// The memory overhead of a cached block: two allocations and its slots in the map and the ring.
 const CACHED_OVERHEAD: usize = 128;
 
 /// The description of a block, always in memory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct BlockMeta {
-    /// Unique within the process: distinguishes blocks that have had the same key.
+    /// An id that is unique within the process. It distinguishes a block from earlier blocks with the same key.
     pub id: u64,
     /// Size of the live records, including their chunks, plus [`RECORD_OVERHEAD`] per record.
     pub live_bytes: u64,
@@ -132,7 +133,7 @@ impl BlockMap {
         self.cached_bytes
     }
 
-    /// Whether `bytes` more of fetched blocks can be cached without an eviction.
+    /// Whether the cache can take another `bytes` of fetched blocks without an eviction.
     pub fn has_room(&self, bytes: usize) -> bool {
         self.cached_bytes + bytes <= self.capacity
     }
@@ -142,7 +143,7 @@ impl BlockMap {
         self.range(..=rev).next_back()
     }
 
-    /// The block with that first revision.
+    /// The block that starts at revision `first`.
     pub fn get(&self, first: Revision) -> Option<&BlockSlot> {
         self.blocks.get(&first)
     }
@@ -161,7 +162,7 @@ impl BlockMap {
         self.blocks.range(range).map(|(first, slot)| (*first, slot))
     }
 
-    /// Adds or replaces the block with that first revision, and caches it if its bytes are given.
+    /// Adds or replaces the block that starts at revision `first`, and caches it if `block` is given.
     pub fn set(&mut self, first: Revision, meta: BlockMeta, block: Option<Block>) {
         match self.blocks.get_mut(&first) {
             Some(slot) if slot.meta.id == meta.id => slot.meta = meta,

@@ -1,7 +1,7 @@
 //! Loads a stored history at startup: verifies every value, and checks that no value is missing.
 //!
-//! Values are streamed. Only the block descriptions, the blocks that fit in the cache, the meta values and, while the blocks
-//! are read, the dead-record bitmaps stay in memory. The load order is: manifest, bitmaps, meta values, then blocks together with the
+//! Values are streamed. Only the block descriptions, the meta values and the blocks that fit in the cache stay in memory. The dead-record
+//! bitmaps are kept only until the blocks have been read. The load order is: manifest, bitmaps, meta values, then blocks together with the
 //! chunks of their large records, since both are sorted by revision.
 
 use std::collections::BTreeMap;

@@ -3,8 +3,8 @@
 //! A reader checks the tail first, then the block map, and only then the backend. Blocks that are likely to be needed next are prefetched,
 //! since the backend reads a page with several blocks anyway.
 //!
-//! Between two of these lookups a block may be repacked or a record marked dead. Each block has a unique id, which shows whether it was
-//! replaced; if so, the lookup is retried.
+//! Between two of these lookups a block may be repacked or a record marked dead. Each block has a unique id, so a reader can detect that
+//! the block was replaced, and then retries the lookup.
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
@@ -19,8 +19,8 @@ use crate::storage::keys::Key;
 use crate::storage::{Record, Revision};
 use crate::util::sync::{lock, read, write};
 
-/// Maximum number of blocks to read ahead in a sequential read, which wastes at most half a megabyte. The first run is one block, and each
-/// further run doubles.
+/// Maximum number of blocks to read ahead in a sequential read, so that at most half a megabyte is read needlessly. The first read-ahead
+/// run is one block long, and each further run is twice as long as the previous run.
 const RUN_BLOCKS: usize = 32;
 
 /// Blocks to read on a cache miss while the cache is not full. A backend page holds 3 blocks, or about 12 small blocks.
@@ -76,8 +76,8 @@ impl History {
         if rev.main < self.left_tail.load(Ordering::Acquire) { None } else { lock(&self.tail).get(rev).cloned() }
     }
 
-    /// Visits the live records of `[from, to)` in ascending order until `visit` returns false or an error, which is returned.
-    /// No lock is held during a visit. A record that is appended or marked dead during the scan may or may not be visited.
+    /// Visits the live records of `[from, to)` in ascending order until `visit` returns false or an error. Such an error is returned to the
+    /// caller. No lock is held during a visit. A record that is appended or marked dead during the scan may or may not be visited.
     ///
     /// # Errors
     /// As [`get`](Self::get).
@@ -203,8 +203,8 @@ impl History {
         }
     }
 
-    /// Reads a block into the cache, and while there is room also the following blocks, which are on the same backend page. This warms the
-    /// cache several times faster after a restart.
+    /// Reads a block into the cache. If the cache has room, also reads the following blocks, which are on the same backend page. This warms
+    /// the cache several times faster after a restart.
     fn fetch_with_next(&self, first: Revision, meta: &BlockMeta) -> Result<Option<Block>> {
         if read(&self.map).has_room(NEAR_BLOCKS * block::BLOCK_BYTES) {
             let near = self.fetch_run(first, NEAR_BLOCKS)?;
@@ -248,8 +248,8 @@ impl History {
         run.into_iter().for_each(|ahead| map.cache(ahead.first, ahead.id, ahead.block));
     }
 
-    /// Reads a run of at most `blocks` uncached blocks from `first` on with one scan, because the backend reads several blocks at once
-    /// anyway. Missing and damaged blocks are left out.
+    /// Reads up to `blocks` consecutive uncached blocks, starting at `first`. Uses a single scan, because the backend reads several blocks
+    /// at once anyway. Missing and damaged blocks are left out.
     fn fetch_run(&self, first: Revision, blocks: usize) -> Result<Vec<ReadAheadBlock>> {
         let wanted: Vec<(Revision, BlockMeta)> = {
             let map = read(&self.map);
@@ -323,10 +323,10 @@ impl History {
 /// Reads live records, and reads ahead when they are neighbours. The reader holds one block.
 pub struct Reader<'a> {
     history: &'a History,
-    /// First and last revision of the block that was read last, and the block. It may have been replaced since, but its records never
+    /// The most recently read block, with its first and last revision. The block may have been replaced since, but its records never
     /// change.
     block: Option<(Revision, Revision, Block)>,
-    /// The block after the last run, and the number of blocks in that run.
+    /// The first revision of the block that follows the last read-ahead run, and the number of blocks in that run.
     next: Option<(Revision, usize)>,
 }
 
@@ -434,14 +434,14 @@ impl LazyRecord<'_> {
     }
 }
 
-/// Where a reader found a record, to check afterwards whether it is still there.
+/// The position at which a reader found a record, kept to check later whether the record is still there.
 struct BlockPosition {
     first: Revision,
     id: u64,
     index: usize,
 }
 
-/// A live record of a block, and its index.
+/// Looks up `rev` in a block. Returns the record's index and the record, unless the record is missing or dead.
 fn live(block: &Block, meta: &BlockMeta, rev: Revision) -> Option<(usize, StoredRecord)> {
     let index = block.find(rev).filter(|index| !meta.is_dead(*index))?;
     Some((index, block.record(index)))

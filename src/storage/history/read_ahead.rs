@@ -8,7 +8,8 @@ use bytes::Bytes;
 use crate::error::{Error, Result};
 use crate::storage::Backend;
 
-/// The values in one batch (at most 1 MiB), and the batches that may be queued for the visitor. Beyond that the reading thread waits.
+/// The number of values per batch (at most 1 MiB in total), and the number of batches that may be queued for the visitor. When the queue is
+/// full, the reading thread waits.
 const BATCH_VALUES: usize = if cfg!(test) { 2 } else { 64 };
 const BATCHES_QUEUED: usize = 4;
 

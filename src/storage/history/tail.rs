@@ -1,22 +1,22 @@
 //! The newest part of the history, in memory: applied, but not yet in a block.
 //!
 //! The tail is a queue of [`ChangeSet`]s. A change set holds the changes of many whole log entries, up to about
-//! [`HistoryLimits::change_set_bytes`](super::HistoryLimits); the last one, `active`, still grows. Its committed part is followed by the
-//! changes of the entry that is being applied, which no batch may contain yet. A batch takes whole change sets from the front, so that the
-//! stored state always ends at the end of a log entry.
+//! [`HistoryLimits::change_set_bytes`](super::HistoryLimits); the last change set, `active`, is still growing. In `active`, the committed
+//! changes are followed by the changes of the entry that is being applied, which must not be written yet. A batch takes whole change sets
+//! from the front, so that the stored state always ends on a log entry boundary.
 //!
 //! A dead-record mark made between two entries belongs to neither entry. It joins the committed part at once, so that it is written even if
-//! no entry follows. A mark made within an entry is committed with that entry, because that entry may be what allows the record to be
-//! removed.
+//! no entry follows. A mark made within an entry is committed with that entry, because the record may be removable only as a result of that
+//! entry.
 //!
 //! ```text
-//! sealed: [ entries 1..9 ] [ entries 10..14 ]     active: [ entries 15, 16 | of entry 17, so far ]
+//! sealed: [ entries 1..9 ] [ entries 10..14 ]     active: [ entries 15, 16 | entry 17, uncommitted ]
 //! ```
 //!
 //! # Invariants
 //! - Revisions ascend through the whole tail.
 //! - A change set leaves the queue only after its records are in the block map, so that a reader that checks the tail and then the map
-//!   finds them in one of the two.
+//!   always finds the records.
 //! - `dead` holds exactly the revisions in the `dead` lists of the change sets.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -30,15 +30,15 @@ use crate::storage::{Record, Revision};
 /// The size that a dead record adds to a change set.
 const DEAD_BYTES: usize = 48;
 
-/// The overhead of a meta value. Unlike a record, each is a separate backend key, and the backend holds a page copy per key until the batch
-/// completes. Counted by their bytes alone, the leases of one batch would take gigabytes.
+/// The overhead of a meta value. Unlike a record, each meta value is a separate backend key, and the backend holds a page copy per key
+/// until the batch completes. If only their bytes were counted, one batch could hold so many leases that it would take gigabytes of memory.
 const META_OVERHEAD: usize = 256;
 
 /// A record that was marked dead.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct DeadRecord {
     pub rev: Revision,
-    /// The tail still held the record, so it was already subtracted from the live counters.
+    /// Whether the record was in the tail when it was marked. If so, it is already subtracted from the live counters.
     pub was_in_tail: bool,
 }
 
@@ -66,7 +66,7 @@ pub(super) struct Tail {
     committed_dead: usize,
     /// Whether `active` holds any commit. The counts above do not show this, because an entry may change nothing.
     committed: bool,
-    /// The changes of the entry that is being applied; its commit moves them to `active.metas`.
+    /// The meta value changes of the entry that is being applied; its commit moves them to `active.metas`.
     open_metas: BTreeMap<Vec<u8>, Option<Bytes>>,
     open_bytes: usize,
     dead: BTreeSet<Revision>,
@@ -144,7 +144,7 @@ impl Tail {
         }
     }
 
-    /// Whether an entry that has already changed something is being applied.
+    /// Whether the entry that is being applied has made any uncommitted changes.
     fn is_open(&self) -> bool {
         !self.open_metas.is_empty() || self.active.records.len() > self.committed_records
     }
@@ -220,7 +220,7 @@ impl Tail {
         from_each.take_while(|(rev, _)| *rev < to).filter(|(rev, _)| !self.dead.contains(rev)).take(max).cloned().collect()
     }
 
-    /// The marked revisions of `[from, to]` that are not yet marked in a block.
+    /// The revisions in `[from, to]` that are marked dead in the tail, but not yet in a block's bitmap.
     pub fn dead(&self, from: Revision, to: Revision) -> Vec<Revision> {
         if self.dead.is_empty() { Vec::new() } else { self.dead.range(from..=to).copied().collect() }
     }

@@ -18,7 +18,7 @@ mod reading;
 mod scripts;
 mod writing;
 
-/// The batch that failed may turn out to be applied after a reopen.
+/// A disk-full fault after which a reopen may find the failed batch applied.
 const FULL: Fault = Fault { kind: io::ErrorKind::StorageFull, batch_stays: true, reads_fail: false };
 
 fn stored_bytes(backend: &Mem) -> usize {
@@ -133,7 +133,8 @@ struct Model {
     synced: usize,
     /// Whether something was changed since the last commit.
     open: bool,
-    /// Records marked dead between two entries whose marks may not be durable, by commit count. A crash may restore them.
+    /// Records that were marked dead between two entries, keyed by commit count. Their marks may not be durable, so a crash may restore the
+    /// records.
     late: BTreeMap<usize, BTreeMap<Revision, Record>>,
 }
 

@@ -1,9 +1,9 @@
 //! The write path from the tail to the backend. It builds, publishes and applies batches, reapplies batches that the backend has lost, and
 //! rewrites blocks that are mostly dead.
 //!
-//! A [`BatchDraft`] collects the changes of a batch, block by block. Nothing else changes meanwhile, so that an error
-//! (such as an unreadable block) has no effect. Then [`History::publish`] turns the differences between the old and new block descriptions
-//! into puts, deletes and new totals. That function is the only place where a stored value enters or leaves the digest.
+//! A [`BatchDraft`] collects the changes of a batch, block by block. Building a draft changes no other state, so an error (such as an
+//! unreadable block) has no effect. Then [`History::publish`] turns the differences between the old and new block descriptions into puts,
+//! deletes and new totals. That function is the only place where a stored value is added to or removed from the digest.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -47,7 +47,7 @@ struct BatchDraft {
     metas: BTreeMap<Vec<u8>, Option<Bytes>>,
     totals: Totals,
     next_id: u64,
-    /// Dead records that are still in the live counters.
+    /// The number and size of the dead records that are not yet subtracted from the live counters.
     dead_records: u64,
     dead_bytes: u64,
 }
@@ -73,8 +73,8 @@ impl BatchDraft {
 }
 
 impl History {
-    /// Writes everything committed so far, and the dead records that need no commit, in one atomic batch, or in several if one batch would
-    /// be too large. Returns whether there was anything to write. Call this every few MiB, or each second.
+    /// Writes everything committed so far, and the dead-record marks that need no commit, in one atomic batch, or in several if one batch
+    /// would be too large. Returns whether there was anything to write. Call this every few MiB, or each second.
     ///
     /// # Errors
     /// Errors of the backend. Nothing is lost: the next call of this method, of [`sync`](Self::sync) or of [`collect`](Self::collect) first
@@ -190,8 +190,8 @@ impl History {
         Ok(draft)
     }
 
-    /// Marks records in blocks dead, and removes blocks without live records and the chunks of dead large records. `dead` maps each
-    /// revision to whether it was already subtracted from the live counters.
+    /// Marks records dead in their blocks. Removes blocks that have no live records left, and the chunks of dead large records. `dead` maps
+    /// each revision to whether it was already subtracted from the live counters.
     fn mark_dead_in_blocks(&self, draft: &mut BatchDraft, dead: &BTreeMap<Revision, bool>) -> Result<()> {
         let mut open: Option<(Revision, BlockMeta, Block)> = None;
         for (rev, subtracted) in dead {
@@ -267,7 +267,7 @@ impl History {
             draft.blocks.insert(*first, BlockChange::Replaced);
             yield_if_throttled();
         }
-        // Records keep their own checksums. They are verified here, so that a memory error is not written back.
+        // Records keep their own checksums. Verify them here, so that data corrupted in memory is not written back.
         for item in items.iter().filter(|item| item.large.is_none()) {
             if record_crc(item.rev, item.tombstone, &item.stored) != item.crc {
                 return Err(self.damaged(format!("the checksum of record {:?} is wrong", item.rev)));
@@ -427,7 +427,7 @@ impl History {
         Ok(())
     }
 
-    /// Reads a block for the writer. Only the writer moves blocks.
+    /// Reads a block for the writer. Only the writer moves blocks, so the block cannot be replaced during the read.
     fn read(&self, first: Revision, meta: &BlockMeta) -> Result<Block> {
         let cached = read(&self.map).get(first).and_then(|slot| slot.block().cloned());
         let block = cached.map_or_else(|| self.fetch(first, meta, false), |block| Ok(Some(block)))?;

@@ -4,12 +4,12 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use ::sled::{IVec, Tree};
 
-/// The maximum bytes of pages that may be touched between two trims of a cache shard. This bounds memory: the calls that touch pages also
-/// do the trimming, at about 30 us per 55 KB.
+/// The maximum bytes of pages that may be touched between two trims of a cache shard. This window bounds memory use. The calls that touch
+/// pages also do the trimming, which costs about 30 us per 55 KB.
 const CACHE_WINDOW_BYTES: u64 = 16 * 1024 * 1024;
 
-/// Keys in the tree of tiny pages. sled splits a page at 17 keys into halves, and numbers pages in the order of their creation:
-/// every eighth of these keys is on a page of its own, and 256 or more pages in a row reach every cache shard.
+/// The number of keys in the tree of tiny pages. sled splits a page in half when it reaches 17 keys, and numbers pages in creation order.
+/// Every eighth key is therefore on a different page, and 256 or more consecutive pages cover every cache shard.
 const KEYS: usize = 2400;
 
 /// The distance between touched keys, and the number of touches that make sled process one cache shard (64, plus one).
@@ -19,11 +19,11 @@ const TOUCHES: usize = 65;
 /// The number of recently touched keys to remember. With more keys in use, trimming runs more often than necessary.
 const RECENT_KEYS: usize = 1024;
 
-/// Makes sled evict pages in step with the pages that are touched.
+/// Makes sled evict pages at the rate at which pages are touched.
 ///
-/// Each shard of sled's cache evicts pages once 64 accesses have queued up in it. So whenever a share of the window has been touched, the
-/// next page of a dedicated tree is read that many times. After a whole window every shard has been processed, and the one page that it
-/// keeps is a tiny page instead of a large page.
+/// Each shard of sled's cache evicts pages once 64 accesses have queued up in it. So each time a fixed fraction of the window has been
+/// touched, the trimmer reads the next page of a dedicated tree often enough to trigger an eviction. After a whole window, every shard has
+/// been processed, and the single page that each shard keeps is a tiny page instead of a large one.
 pub(super) struct CacheTrimmer {
     tree: Tree,
     /// Estimated bytes of pages touched so far.

@@ -3,45 +3,47 @@
 //! - **`flush()` is not an fsync**: it writes and waits with `sync_file_range`, which covers neither the device cache nor the new extents
 //!   of a grown file. [`Generation::sync`] follows it with fdatasync on `db`, through a descriptor of our own.
 //! - **sled recycles segments that it believes durable.** After a page moves to another segment, its old location may be overwritten while
-//!   the new one is still in a cache, and a power cut then loses data from an *earlier* sync. Within a batch, sled recycles nothing that
-//!   predates the batch. The owner therefore sets a [barrier](Generation::recycling_barrier) after every batch, and again right before
-//!   the next batch, because reads also merge and write pages. sled's own flusher thread, which moves pages at any time, is disabled.
-//!   Likewise, `db` is synced before it is opened, since recovery clears the segments that it finds unused.
-//! - **A full disk wedges sled** until reopened, with half a batch in memory. Space is therefore reserved (fallocate past the end of `db`)
-//!   before sled gets a batch: a batch that does not fit is refused without any change. Part of the reserve is kept for very small batches,
-//!   so that deletes still work on a full disk and free space inside the file. If sled runs out of space anyway, the handle can no longer
-//!   be used for reads or writes.
-//! - **sled leaves a half-written summary of its pages** (`snap.*.generating`) when it is killed, or runs out of space, while it
-//!   opens, and then treats the summary as corrupt. Such files are removed before every open.
+//!   the new copy is still in a cache, and a power cut then loses data from an *earlier* sync. Within a batch, sled recycles nothing that
+//!   predates the batch. The caller therefore sets a [barrier](Generation::recycling_barrier) after every batch, and again right before the
+//!   next batch, because reads also merge and write pages. sled's own flusher thread, which moves pages at any time, is disabled. Likewise,
+//!   `db` is synced before it is opened, since recovery clears the segments that it finds unused.
+//! - **A full disk wedges sled** until it is reopened, and leaves a partial batch in memory. Space is therefore reserved (fallocate past
+//!   the end of `db`) before sled gets a batch: a batch that does not fit is refused without any change. Part of the reserve is kept for
+//!   very small batches, so that deletes still work on a full disk and free space inside the file. If sled runs out of space anyway, the
+//!   handle can no longer be used for reads or writes.
+//! - **sled leaves a half-written summary of its pages** (`snap.*.generating`) if it is killed or runs out of space while opening the
+//!   database. The next open treats the summary as corrupt. Such files are removed before every open.
 //! - **sled's cache has no effective bound.** Each of 256 queues must collect 64 page accesses before anything is evicted:
-//!   with pages of 100 KiB that is 1.6 GB, whatever `cache_capacity` says. A second tree of tiny pages, one or more for
-//!   each queue, is touched in step with what is read and written ([`CacheTrimmer`]), which holds sled to about 30 MB more than
-//!   the trimmer's window.
+//!   with pages of 100 KiB that is 1.6 GB, whatever `cache_capacity` says. The [`CacheTrimmer`] therefore keeps a second tree of tiny
+//!   pages, at least one per queue, and touches them in proportion to the bytes read and written. This limits sled's memory to the
+//!   trimmer's window plus about 30 MB.
 //! - **sled panics on damage.** Every call runs under `catch_unwind` and a panic becomes [`Error::Corrupt`]. The panic's own
 //!   line still appears on stderr: silencing it would need a process-wide panic hook, which only the host program may set.
-//!   This needs `panic = "unwind"`; with `panic = "abort"` a damaged store aborts the process. If an I/O thread of sled's
+//!   Catching the panic needs `panic = "unwind"`; with `panic = "abort"` a damaged store aborts the process. If one of sled's I/O threads
 //!   panics, `flush` waits forever, hence [`FLUSH_TIMEOUT`].
-//! - **A batch that fails half-way for any reason but a failed write is committed by sled as if it were complete.**
-//!   The generation is then marked with a file `DAMAGED`, and never opened again.
-//! - **sled rewrites a page on every tenth change, and writes both halves on a split**: in key order, each value of 16 KiB was written 3.5
-//!   to 4 times, and the first deletion on a page rewrote the other eight values. So for large values that sort after all existing keys,
-//!   [placeholders](Generation::insert_placeholders) are inserted first: one placeholder under each key and [`FILLERS`] more after it, at
-//!   about 60 bytes. The pages then split while they are empty, and absorb three values and their deletions before the tenth change; of 256
-//!   values, all but the few that share a page with earlier values are written once. The fillers also prevent merges and keep pages small,
-//!   so that a read fetches 48 KiB instead of 150. A rewrite reclaims the space of deleted values. A placeholder is an empty value and is
-//!   invisible to readers; a crash may leave placeholders behind, and a rewrite does not copy them.
+//! - **sled commits a batch that fails halfway as if it were complete, unless the cause is a failed write.** The generation is then marked
+//!   with a file `DAMAGED`, and never opened again.
+//! - **sled rewrites a page on every tenth change, and writes both halves on a split**. With inserts in key order, each value of 16 KiB was
+//!   written 3.5 to 4 times, and the first deletion on a page rewrote the other eight values. So for large values that sort after all
+//!   existing keys, [placeholders](Generation::insert_placeholders) are inserted first: one placeholder under each key, followed by
+//!   [`FILLERS`] extra placeholders (fillers), at a cost of about 60 bytes. The pages then split while they are still empty, and each page
+//!   can take three values and their deletions before its tenth change. In a batch of 256 values, each value is then written only once,
+//!   except for the few that share a page with earlier values. The fillers also prevent merges and keep pages small, so that a read fetches
+//!   48 KiB instead of 150. A rewrite reclaims the space of deleted values. A placeholder is an empty value and is invisible to readers; a
+//!   crash may leave placeholders behind, and a rewrite does not copy them.
 //! - **sled's blob files are unsafe.** sled stores pages larger than a quarter of a segment in blob files, but does not sync them and does
 //!   not survive a full disk while writing them. Segments are therefore large enough for the largest page: 19 values of
 //!   [`VALUE_BYTES_MAX`](crate::storage::VALUE_BYTES_MAX) stay below a quarter of a segment.
 //!
 //! # Caveats
 //! - Once used, sled keeps at least 7 idle threads (`sled-io-N`) per *process*, which cannot be stopped. The file and its lock are released
-//!   when a [`Generation`] is dropped, in part a moment later by one of these threads; opening waits for that ([`LOCK_TRIES`]).
+//!   when a [`Generation`] is dropped, but one of these threads may finish the release a moment later. Opening waits for the release
+//!   ([`LOCK_TRIES`]).
 //! - A flipped byte may silently lose keys or restore older content: on open, sled skips the rest of a damaged log segment, or treats it as
-//!   the end of the log and overwrites what follows. Of 891 random flips in a 3.5 MB log without a copy, 818 made the start fail, and each
-//!   of these destroyed the data after it. The log is therefore [checked](super::log_check) first, and a [copy is retained](RetainedCopy)
-//!   if it is suspect. The history's digest then shows whether the state is intact. In a log too large to be copied as a precaution, damage
-//!   to the very last message is not treated as suspect.
+//!   the end of the log and overwrites what follows. In a test without a retained copy, 818 of 891 random flips in a 3.5 MB log made the
+//!   start fail, and each failed start destroyed the data after the flipped byte. The log is therefore [checked](super::log_check) first,
+//!   and a [copy is retained](RetainedCopy) if it is suspect. The history's digest then shows whether the state is intact. In a log too
+//!   large to be copied as a precaution, damage to the very last message is not treated as suspect.
 //! - sled's batches take a process-wide lock, so batches of several servers in one process are serialized.
 
 use std::fs::{self, File};
@@ -86,8 +88,8 @@ const RESERVE_BYTES: u64 = 8 * 1024 * 1024;
 /// recover.
 const SMALL_BATCH_BYTES: usize = 64 * 1024;
 
-/// The estimated bytes that sled writes for each byte of a batch: each value once, and its page when it is next merged
-/// or split. Factors of 2.5 to 5 were measured.
+/// The estimated bytes that sled writes for each byte of a batch. sled writes each value once, and writes the value's whole page when the
+/// page is next merged or split. Factors of 2.5 to 5 were measured.
 const WRITE_FACTOR: u64 = 5;
 
 /// The minimum size of a value that gets a placeholder, and the minimum number of such values in a batch. With fewer values, most of them
@@ -95,8 +97,9 @@ const WRITE_FACTOR: u64 = 5;
 pub(super) const PLACEHOLDER_VALUE_BYTES: usize = 1024;
 pub(super) const PLACEHOLDERS_MIN: usize = 6;
 
-/// Maximum number of values that get placeholders before the next sync. Together with one old page that is split and merged, they fill half
-/// a segment, and sled does not reuse the replaced space within two segments. Further values get no placeholders.
+/// Maximum number of values that get placeholders before the next sync. These placeholders, together with the splits and merges of one old
+/// page, fill half a segment. That is safe because sled does not reuse replaced space within two segments. Further values get no
+/// placeholders.
 pub(super) const PLACEHOLDERS_MAX: usize = 512;
 
 /// The number of extra placeholders after each value's placeholder. Their keys are the value's key plus one byte. Of the nine keys that a
@@ -115,7 +118,7 @@ const LOCK_PAUSE: Duration = Duration::from_millis(10);
 /// the calling thread does not hang. A disk of 1 MB/s writes the largest batch in a tenth of this time.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Marks a generation that holds half a batch.
+/// The name of the file that marks a generation with a partially applied batch.
 const DAMAGED: &str = "DAMAGED";
 
 /// An open sled database in its directory.
@@ -130,7 +133,7 @@ pub(super) struct Generation {
     file: File,
     /// The error after which nothing may be read or changed through this handle. Set once.
     failed: OnceLock<Error>,
-    /// Batches handed to sled, and how many of them are known to be on disk.
+    /// The number of batches handed to sled, and how many of them are known to be on disk.
     applied: AtomicU64,
     synced: AtomicU64,
     /// Whether [`sync`](Self::sync) waits for the disk.
@@ -147,7 +150,7 @@ pub(super) struct Handle {
     stalled: OnceLock<()>,
 }
 
-/// A part of a range.
+/// A chunk of consecutive entries from a key range.
 #[derive(Default)]
 pub(super) struct Chunk {
     /// The keys and values, excluding placeholders.
@@ -223,7 +226,7 @@ impl Generation {
                 return Err(Error::Corrupt { path: file, offset: None, what: "the file is missing or empty".to_owned() });
             }
         }
-        // Recovery overwrites the segments that it finds unused, so what it reads must be on disk first.
+        // Recovery overwrites the segments that it finds unused, so the file must be synced before recovery reads it.
         sync_file(&path.join("db"))?;
         let generation = Generation::start(&path, number, fsync)?;
         generation.applied.fetch_add(1, Ordering::SeqCst);
@@ -390,10 +393,11 @@ impl Generation {
         self.drain().map_err(|error| self.fail(error))
     }
 
-    /// [`flush`](Self::flush) without checking for, or storing, a failure.
+    /// Like [`flush`](Self::flush), but neither checks for an earlier failure nor records a new one.
     ///
-    /// It runs on a thread of its own, joined before this returns, so that a flush that hangs does not block the caller forever.
-    /// (sled's `flush_async` would block one of the few threads that do the writing: a deadlock between several servers.)
+    /// The flush runs on a separate thread, so that a hung flush does not block the caller forever. Unless it times out, the thread is
+    /// joined before this returns. sled's `flush_async` is not used: it blocks one of sled's few I/O threads, so several servers in one
+    /// process could deadlock.
     fn drain(&self) -> Result<()> {
         let handle = self.handle()?;
         let (send, receive) = mpsc::sync_channel(1);
@@ -417,8 +421,8 @@ impl Generation {
         }
     }
 
-    /// Syncs all writes, including the page merges that reads cause, so that sled recycles no space whose replacement a power cut could
-    /// lose. Without fsync it does not wait, because sled's own ordering suffices for a process crash.
+    /// Syncs all writes, including the page merges that reads cause, so that sled never reuses a page's old space while a power cut could
+    /// still lose the new copy. Without fsync this call does not wait, because sled's own ordering suffices for a process crash.
     pub(super) fn recycling_barrier(&self) -> Result<()> {
         self.applied.fetch_add(1, Ordering::SeqCst);
         if self.fsync { self.sync() } else { self.check() }
@@ -459,7 +463,8 @@ impl Generation {
         match result {
             // If the file system cannot reserve space, sled hits the full disk itself.
             Ok(()) | Err(Errno::OPNOTSUPP | Errno::NOSYS) => Ok(()),
-            // The earlier reserve is enough. Holes in the file make the reserve look smaller than it is, never larger.
+            // A small batch may use the space that is already reserved, if that is enough. Holes in the file make the reserve look smaller
+            // than it is, never larger.
             Err(Errno::NOSPC | Errno::DQUOT) if bytes <= SMALL_BATCH_BYTES && allocated.saturating_sub(size) >= least => Ok(()),
             Err(errno) => Err(Error::io("reserve space in", &db, errno.into())),
         }
@@ -477,7 +482,7 @@ impl Generation {
         self.file.metadata().map_or(0, |meta| meta.len().min(meta.blocks() * 512)) + self.other_bytes
     }
 
-    /// Closes the database, whose files are to be removed.
+    /// Closes the database so that its files can be removed.
     pub(super) fn retire(self) -> Retired {
         let path = self.path.clone();
         drop(self);

@@ -1,4 +1,4 @@
-//! Calls into sled, whose errors and panics become errors of this crate.
+//! Wraps calls into sled, and converts sled's errors and panics into this crate's errors.
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};

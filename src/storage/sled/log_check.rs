@@ -10,16 +10,18 @@
 //!                  …  messages, one after the other
 //! message          4  crc32 of body and header
 //!                  1  kind: 1 to 11; 0 is no message
-//!           1 to 9 x3  length of the body, segment's number, page: as sled writes integers
+//!           1 to 9 x3  body length, segment number and page, in sled's variable-length integer encoding
 //!                  …  body
 //! ```
 //!
 //! # Suspect content
-//! - A segment whose header is neither zeros nor matches its checksum.
-//! - In any segment but the newest: bytes that are neither zeros nor a message of that segment, where a message should begin.
-//! - In the newest segment, where the log ends in zeros or in the segment's former content: such bytes followed by a message of that
-//!   segment. Damage to the very last message is indistinguishable from the end of the log: [`LogFindings::ambiguous_end`] reports that
-//!   doubt, and [`LogFindings::damaged_end`] the cases in which the message's header is still recognizable.
+//! - A segment header that is not all zeros and does not match its checksum.
+//! - In any segment but the newest: invalid bytes where a message should begin. Bytes are invalid if they are neither zeros nor a message
+//!   of that segment.
+//! - In the newest segment: invalid bytes that are followed by a valid message of that segment. Invalid bytes alone are not suspect there,
+//!   because the log may end in the segment's former content as well as in zeros. Damage to the very last message is therefore
+//!   indistinguishable from the end of the log. [`LogFindings::ambiguous_end`] reports this ambiguity, and [`LogFindings::damaged_end`] is
+//!   set if the message's header is still recognizable.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -33,7 +35,7 @@ use crate::error::{Error, Result};
 const SEGMENT_HEADER: usize = 20;
 const MESSAGE_HEADER_MAX: usize = 32;
 
-/// The kind that terminates a segment early, and the highest kind.
+/// The message kind that terminates a segment early, and the highest valid message kind.
 const KIND_CAP: u8 = 2;
 const KIND_MAX: u8 = 11;
 
@@ -263,8 +265,8 @@ mod tests {
 
     const SEGMENT: usize = 8 * 1024;
 
-    /// A closed log that has gone through many segments, some of them reused. Its size depends on sled's threads, but is at least the 16 KB
-    /// or so that the values need.
+    /// A closed log that has gone through many segments, some of them reused. Its size depends on the timing of sled's threads, but is at
+    /// least the 16 KB or so that the values need.
     fn log(dir: &Path) -> Vec<u8> {
         let db = ::sled::Config::new().path(dir).segment_size(SEGMENT).flush_every_ms(None).open().unwrap();
         for round in 0..15_u32 {
@@ -300,8 +302,8 @@ mod tests {
         assert_eq!(check_bytes(dir.path(), &[]), LogFindings::default());
     }
 
-    /// The bytes of a log's segment headers and messages, in the order of their log positions. sled's threads decide how much of the
-    /// file lies outside them, in freed segments and behind the last messages.
+    /// The byte ranges of a log's segment headers and messages, ordered by log position. The rest of the file consists of freed segments
+    /// and of the space after each segment's last message; its size depends on the timing of sled's threads.
     fn used_ranges(log: &[u8]) -> Vec<Range<usize>> {
         let mut ranges = Vec::new();
         for (start, segment) in (0..).step_by(SEGMENT).zip(log.chunks(SEGMENT)) {

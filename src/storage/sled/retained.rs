@@ -7,7 +7,7 @@
 //!
 //! ```text
 //! gen-0000002.keep.tmp/   a copy that is being created or removed: ignored
-//! gen-0000002.keep/       a complete and synced copy: while it exists, it is valid and gen-0000002/ is not
+//! gen-0000002.keep/       a complete and synced copy: while it exists, it takes precedence over gen-0000002/
 //! gen-0000002.undone/     the files that a failed start modified: about to be removed
 //! ```
 
@@ -19,8 +19,8 @@ use super::log_check::{LogFindings, check_log};
 use crate::error::{Error, Result};
 use crate::storage::files::{copy_dir, remove_tree, sync_dir};
 
-/// A log up to this size is copied before opening even if the only doubt is whether its last message is complete, which is the case on most
-/// starts. A larger log is copied only if it definitely differs from what sled wrote, because a copy takes time and space.
+/// A log up to this size is copied before opening even if it merely has an ambiguous end (its last message may be incomplete), which is the
+/// case on most starts. A larger log is copied only if it definitely differs from what sled wrote, because a copy takes time and space.
 const COPY_BYTES: u64 = 64 * 1024 * 1024;
 
 /// A copy of the directory `path`, stored next to it.
@@ -72,7 +72,7 @@ impl RetainedCopy {
         Ok(RetainedCopy { path: path.to_owned() })
     }
 
-    /// Completes the work of an interrupted start: an existing copy replaces its directory.
+    /// Cleans up after an interrupted start: if a retained copy exists, it replaces the generation's directory.
     ///
     /// # Errors
     /// `Io`.
@@ -85,10 +85,10 @@ impl RetainedCopy {
         remove_tree(&beside(path, ".undone"))
     }
 
-    /// Removes the copy: the generation is intact.
+    /// Removes the copy, once the generation is known to be intact.
     ///
     /// # Errors
-    /// `Io` when the next start may still restore the copy.
+    /// `Io`; the next start may then still restore the copy.
     pub fn release(self) -> Result<()> {
         let (kept, unfinished) = (beside(&self.path, ".keep"), beside(&self.path, ".keep.tmp"));
         // Rename the copy first, because a partly removed copy must not be restored.

@@ -19,7 +19,7 @@ use crate::storage::files::{free_bytes, remove_tree};
 const QUICK_BYTES: u64 = 16 * 1024 * 1024;
 const QUICK_PAUSE: Duration = Duration::from_millis(3);
 
-/// Below this much free space, the disk counts as nearly full. It is enough for two log segments and the reserve for a batch.
+/// With less free space than this, the disk counts as nearly full. This amount is enough for two log segments and the reserve for a batch.
 const FREE_BYTES_LOW: u64 = 256 * 1024 * 1024;
 
 /// The directory of a closed generation.

@@ -1,17 +1,17 @@
 //! The rewrite: copies all live data to the next generation to reclaim the space of deleted values.
 //!
-//! The copy proceeds in key order and in bounded steps. A batch that is applied meanwhile also changes the copy where the cursor has
-//! passed; keys from the cursor on are copied later, with the values that they have then. So at any time the copy holds exactly the live
-//! keys below the cursor:
+//! The copy proceeds in key order and in bounded steps. A batch that is applied during the rewrite is also applied to the copy, but only
+//! for keys below the cursor. The remaining keys are copied later, with whatever values they have by then. So at any time the copy holds
+//! exactly the live keys below the cursor:
 //!
 //! ```text
 //! live a=1 b=1 c=1 d=1   copied: a b | cursor: c      batch: a=2, -b, c=2, -d
 //! live a=2 c=2           copy a=2                      then c is copied as 2; d no longer exists
 //! ```
 //!
-//! At the end the copy is synced, `CURRENT` is replaced (written to a temporary file, synced, renamed, directory synced), readers are moved
-//! over, and the old directory is [removed](super::retired), also in steps. An error in the copy aborts the rewrite and removes the copy; a
-//! rewrite never touches the live generation, even if the rewrite fails. A damaged page also aborts the rewrite.
+//! At the end the copy is synced, `CURRENT` is replaced (written to a temporary file, synced, renamed, directory synced), readers switch to
+//! the copy, and the old directory is [removed](super::retired), also in steps. An error in the copy aborts the rewrite and removes the
+//! copy; a rewrite never touches the live generation, even if the rewrite fails. A damaged page also aborts the rewrite.
 
 use super::current::{read_current, write_current};
 use super::generation::{Generation, sled_batch};
@@ -20,12 +20,13 @@ use crate::error::{Error, Result};
 use crate::storage::WriteBatch;
 use crate::util::sync::lock;
 
-/// The look-ahead, in entries and bytes, for which a rewrite [inserts placeholders](Generation::insert_placeholders): eight batches.
+/// How far ahead of the cursor a rewrite [inserts placeholders](Generation::insert_placeholders), in entries and bytes. This covers eight
+/// batches.
 const AHEAD_ENTRIES: usize = 4 * CHUNK_ENTRIES;
 const AHEAD_BYTES: usize = 2 * 1024 * 1024;
 
-/// Bytes of the old generation that a step frees for each byte that it may copy (both take about the same disk time), and the minimum per
-/// step.
+/// A step frees `FREE_FACTOR` bytes of the old generation for each byte that it is allowed to copy, which takes about the same disk time.
+/// Each step frees at least `FREE_BYTES_MIN`.
 const FREE_FACTOR: u64 = 8;
 const FREE_BYTES_MIN: u64 = 256 * 1024;
 
@@ -189,7 +190,7 @@ impl Sled {
             if written.is_err() && read_current(&self.dir).is_ok_and(|number| number == Some(live.number)) {
                 return written;
             }
-            // CURRENT may or may not have been replaced on disk, and later batches could go to the wrong generation. Both generations stay.
+            // CURRENT may or may not have been replaced on disk, and later batches could go to the wrong generation. Keep both generations.
             let in_doubt = written.map_err(|error| live.fail(error)).err();
             if in_doubt.is_some() {
                 *current = None;

@@ -378,7 +378,8 @@ fn values_in_order_are_written_about_once() {
     assert!(deleted < bytes / 10, "{deleted} bytes to delete of {bytes}");
 }
 
-/// Deleted values leave their fillers: a chunk may end among them, and so may a step of a rewrite, which continues after them.
+/// Deleted values leave their fillers behind. A chunk or a rewrite step may end within a run of fillers, and the next one continues from
+/// there.
 #[test]
 fn long_run_of_deletions_is_crossed_in_steps() {
     const STEP: usize = 32 * 1024;

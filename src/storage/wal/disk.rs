@@ -1,17 +1,19 @@
 //! The file operations that the log needs, as a trait.
 //!
-//! [`Directory`] implements it on the file system, `memory::MemoryDisk` for the test server, and `sim::SimDisk` for tests and simulations,
-//! which tracks what is durable and can cut the power, fill up, or fail. Names are plain file names in the log's directory.
+//! There are three implementations: [`Directory`] on the file system, `memory::MemoryDisk` for the test server, and `sim::SimDisk` for
+//! tests and simulations. `SimDisk` tracks which data is durable, and can simulate power cuts, a full disk and I/O errors. Names are plain
+//! file names in the log's directory.
 //!
-//! Callers rely on this: `sync` of a file covers every byte and the length written before it; `sync` of the directory covers every
-//! create, rename and remove before it; after a failed `sync` it is unknown what is durable, and it must never be retried.
+//! Callers rely on the following. `sync` of a file covers all bytes written before the call, and the file's length. `sync` of the directory
+//! covers every earlier create, rename and remove. After a failed `sync` it is unknown which data is durable, and the sync must never be
+//! retried.
 //!
 //! # Direct I/O
-//! A frame is written with one direct write of whole blocks that returns when they are durable (`O_DIRECT`, `O_DSYNC`), if the file system
-//! supports that: 100 us instead of 116 for a frame of 400 bytes, and 46 us of CPU instead of 62, because nothing is copied to the page
-//! cache and written back from there. The block in which a frame begins is written again, as it would be from the page cache. The zeros
-//! of a new segment are written directly too, so they take no memory. Everything else is read and written through the page cache, which the
-//! kernel keeps consistent.
+//! If the file system supports it, a frame is written with one direct write of whole blocks, which returns when the blocks are durable
+//! (`O_DIRECT`, `O_DSYNC`). For a frame of 400 bytes this takes 100 us instead of 116, and 46 us of CPU time instead of 62, because nothing
+//! is copied to the page cache and written back from there. The block in which a frame begins is written again, as it would be from the
+//! page cache. The zeros of a new segment are written directly too, so they do not fill the page cache. Everything else is read and written
+//! through the page cache, which the kernel keeps consistent.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -69,8 +71,8 @@ pub(super) trait DiskFile: Send + Sync {
     }
 }
 
-/// Writes one block at a time. The page cache keeps the pages of one write in one folio, and writes back the whole folio when any byte of
-/// it changes. With large folios, each small frame would later cost a megabyte of I/O.
+/// Writes zeros through the page cache, one block at a time. The page cache keeps the pages of one write in one folio, and writes back the
+/// whole folio when any byte of it changes. With large folios, each small frame would later cost a megabyte of I/O.
 fn write_cached_zeros(file: &(impl DiskFile + ?Sized), from: u64, to: u64) -> io::Result<()> {
     (from..to).step_by(BLOCK).try_for_each(|at| file.write_at(&[0; BLOCK][..(to - at).min(BLOCK as u64) as usize], at))
 }
@@ -154,7 +156,7 @@ struct DirectFile {
     /// Memory for the blocks to write, plus one extra block for alignment to [`BLOCK`]. Its size is at most [`DIRECT_BYTES_MAX`] plus three
     /// blocks.
     buffer: Vec<u8>,
-    /// The end offset of the last write, and the bytes from the start of that block up to that offset.
+    /// The end offset of the last write, and a copy of the last block's bytes up to that offset.
     end: u64,
     tail: Vec<u8>,
 }
@@ -172,7 +174,7 @@ impl DirectFile {
         None
     }
 
-    /// Whether a direct write is possible: not too many bytes, and no block beyond the file's end.
+    /// Whether a direct write is possible: it must be within the size limit, and its last block must lie within the file.
     fn can_write(&mut self, bytes: usize, offset: u64) -> io::Result<bool> {
         let to = (offset + bytes as u64).next_multiple_of(BLOCK as u64);
         if to > self.len {

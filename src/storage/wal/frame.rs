@@ -3,16 +3,16 @@
 //! All numbers are little-endian; every checksum is CRC-32C.
 //!
 //! ```text
-//! segment   header (64 bytes), then frames, each on a multiple of 8, then unused bytes up to the capacity
+//! segment   header (64 bytes), then frames, each aligned to 8 bytes, then unused bytes up to the capacity
 //! header    magic "qrtrlog\n" | version u32 | 0 u32 | sequence u64 | salt u64 | capacity u64 | 0 x 20 | crc u32
 //! frame     magic u32 | body length u32 | salt u64 | sequence u64 | records u32 | digest u32 | 0 u32 | crc of these 36 bytes u32 | body
-//! record    crc u32 | length u32 | kind u8 | data        (the crc starts from the salt's and covers the rest of the record)
+//! record    crc u32 | length u32 | kind u8 | data        (the crc is seeded with the salt's crc and covers the rest of the record)
 //! log id    term u64 | node u64 | index u64
 //! ```
 //!
-//! A frame's *digest* is a checksum over the checksums of its records: every payload byte is summed once, and a single record can still
-//! be verified when it is read back. A *mark* is a frame with a different magic number. It repeats the sequence number of the preceding
-//! frame and states that the preceding frame is durable. The next frame overwrites the mark.
+//! A frame's *digest* is a checksum over the checksums of its records: each payload byte is checksummed only once, and a single record can
+//! still be verified when it is read back. A *mark* is a frame with a different magic number. It repeats the sequence number of the
+//! preceding frame and states that the preceding frame is durable. The next frame overwrites the mark.
 //!
 //! The *salt* is a random number, new for each use of a file. It invalidates the former content of a recycled file, and because
 //! no client can know the salt, no stored value can be mistaken for a frame.
@@ -111,7 +111,7 @@ pub enum SegmentError {
 pub enum LogRecord<'a> {
     /// A log entry.
     Entry { id: LogId, payload: &'a [u8] },
-    /// The log ends at `last` from here on; `None` empties it.
+    /// Truncates the log so that it ends at `last`; `None` empties the log.
     Truncate { last: Option<LogId> },
     /// Entries up to and including `upto` are no longer needed.
     Purge { upto: LogId },
@@ -230,7 +230,7 @@ fn decode_data(kind: u8, mut data: &[u8]) -> Option<LogRecord<'_>> {
     data.is_empty().then_some(record)
 }
 
-/// The record at the front of `bytes`, verified, with its checksum and length; `None` if it is not intact.
+/// Verifies and decodes the record at the front of `bytes`. Returns it with its checksum and length, or `None` if it is not intact.
 pub(super) fn decode_record(bytes: &[u8], seed: u32) -> Option<(LogRecord<'_>, u32, usize)> {
     let crc = u32_at(bytes, 0)?;
     let len = RECORD_HEADER_LEN.checked_add(usize::try_from(u32_at(bytes, 4)?).ok()?)?;
@@ -242,7 +242,7 @@ pub(super) fn decode_record(bytes: &[u8], seed: u32) -> Option<(LogRecord<'_>, u
     Some((record, crc, len))
 }
 
-/// A frame's header that passed its own checksum and carries the segment's salt.
+/// A frame header that has a valid checksum and carries the segment's salt.
 #[derive(Clone, Copy)]
 struct FrameHeader {
     mark: bool,
@@ -329,8 +329,8 @@ pub struct SegmentScan {
 
 /// Verifies the bytes of one segment file and calls `visit` with every record of every intact frame, and of a mark, in order.
 ///
-/// `expected` is the sequence number that the segment's first frame must have; `None` for the oldest segment of a log, which must
-/// have a frame. Any other segment may be empty: prepared, but not used yet.
+/// `expected` is the sequence number that the segment's first frame must have. Pass `None` for the oldest segment of a log, which must
+/// contain a frame. Any other segment may be empty, if it was prepared but not used yet.
 ///
 /// Accepts arbitrary input: it never panics, and allocates only for error messages.
 ///
@@ -367,7 +367,7 @@ pub fn decode_segment<'a>(
     let mut offset = SEGMENT_HEADER_LEN;
     while let Some((header, body, end)) = frame_at(bytes, offset, salt) {
         if header.mark {
-            // A mark with an older number is a leftover and proves nothing.
+            // A mark with an older sequence number is a leftover and proves nothing.
             if next.is_some() && header.sequence.checked_add(1) == next {
                 visit_records(&header, body, offset, salt, visit)?;
                 scan.tail = SegmentTail::Marked;

@@ -1,4 +1,4 @@
-//! The log's data in memory: the location of each entry on disk, its term, and the newest entries themselves.
+//! The log's in-memory indexes and cache: the location of each entry on disk, its term, and the newest entries themselves.
 //!
 //! Each of the three structures covers a contiguous range of indexes that grows at the end, and is shortened at the end by a truncation and
 //! at the front by a purge. [`LocationIndex`] covers the durable entries, [`TermIndex`] and [`EntryCache`] cover all appended entries.
@@ -90,7 +90,8 @@ impl LocationIndex {
     }
 }
 
-/// Entry index -> log id. Terms change rarely, so runs of equal terms take almost no memory.
+/// Entry index -> log id. Only the first id of each run of entries from the same leader is stored. Terms change rarely, so this takes
+/// almost no memory.
 #[derive(Debug, Default)]
 pub(super) struct TermIndex {
     runs: VecDeque<LogId>,
@@ -124,7 +125,7 @@ impl TermIndex {
     }
 }
 
-/// Memory of a cached entry besides its payload.
+/// The memory overhead of a cached entry, in addition to its payload.
 const CACHED_OVERHEAD: usize = 80;
 
 /// A cache of the newest entries. Entries that are not durable yet exist only here, so only durable entries are evicted.
@@ -178,7 +179,7 @@ impl EntryCache {
         shrink(&mut self.items);
     }
 
-    /// Moves the oldest durable entries beyond the limit into `out`, which the caller clears outside the lock.
+    /// While the cache exceeds its limit, moves the oldest durable entries into `out`, which the caller clears outside the lock.
     pub(super) fn evict(&mut self, durable: u64, out: &mut Vec<LogEntry>) {
         while self.bytes > self.limit && self.items.front().is_some_and(|(_, ticket)| *ticket <= durable) {
             let item = self.items.pop_front();

@@ -10,7 +10,7 @@ use super::{Wal, WalOptions};
 use crate::error::Result;
 use crate::util::sync::lock;
 
-/// Small, because opening a log reads its last segment to the end, and a purge frees whole segments.
+/// The segment size. It is small because opening a log reads its last segment to the end, and a purge frees whole segments.
 const SEGMENT_BYTES: u64 = 256 << 10;
 
 /// The files of a log. They outlive the [`Wal`] that uses them.

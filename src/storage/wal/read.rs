@@ -51,7 +51,7 @@ impl EntryRun {
     }
 }
 
-/// The entries from `start` to before `end` that the log holds.
+/// Returns the entries in `[start, end)` that the log holds.
 pub(super) fn entries(shared: &WalShared, start: u64, end: u64, max_bytes: usize) -> Result<Vec<LogEntry>> {
     loop {
         let mut runs: Vec<EntryRun> = Vec::new();
@@ -91,7 +91,8 @@ pub(super) fn entries(shared: &WalShared, start: u64, end: u64, max_bytes: usize
                 return Ok(entries);
             }
             Err(error) => {
-                // A purge may have recycled a file during the read: retry in that case. Sequences are not reused.
+                // A purge may have recycled a file during the read: retry in that case. Sequence numbers are never reused, so a recycled
+                // segment is no longer in the map.
                 let state = shared.lock();
                 if runs.iter().all(|run| state.segments.contains_key(&run.segment.sequence)) {
                     return Err(error);

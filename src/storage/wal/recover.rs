@@ -2,7 +2,7 @@
 //!
 //! [`load`] is read-only, and is also used by offline tools. [`Repair::apply`] then removes a torn write, rewrites the last frame and its
 //! mark, syncs, and turns files without frames into spares. Nothing is modified until everything is verified. A caller can run further
-//! checks between the two steps: an apparent torn write may be a damaged frame whose entries other members have.
+//! checks between the two steps: an apparent torn write may really be a damaged frame, with entries that other members still hold.
 
 use super::disk::Disk;
 use super::frame::{FrameBuilder, LogRecord, SEGMENT_HEADER_LEN, ScannedRecord, SegmentHeader, SegmentScan, SegmentTail, decode_segment};
@@ -124,7 +124,7 @@ struct LogEnd {
     rest: Vec<u8>,
 }
 
-/// The sequence in a segment's file name; `None` for other files.
+/// The sequence number in a segment's file name; `None` for other files.
 fn sequence_of(name: &str) -> Option<u64> {
     let sequence = u64::from_str_radix(name.strip_suffix(".log")?, 16).ok()?;
     (segment_name(sequence) == name).then_some(sequence)
@@ -216,7 +216,7 @@ pub(super) fn load(disk: &dyn Disk, cache_bytes: usize, writable: bool, loaded: 
 }
 
 impl LoadedLog {
-    /// Treats the entries before the oldest segment as purged if they are missing.
+    /// If entries before the oldest segment are missing, treats them as purged.
     pub(super) fn skip_missing(&mut self) {
         if self.replay.complete().is_err() {
             self.replay.log.first = self.replay.locations.first();
@@ -245,7 +245,8 @@ impl WalShared {
 }
 
 impl Repair {
-    /// Where the readable part of the log ends: the file and the offset of what follows. Returns `None` for a directory without a log.
+    /// Where the readable part of the log ends: the file, and the offset of the first byte after that part. Returns `None` for a directory
+    /// without a log.
     pub(super) fn end(&self, disk: &dyn Disk) -> Option<(PathBuf, u64)> {
         let end = self.end.as_ref().map(|end| (disk.path(&end.segment.name()), end.scan.end));
         self.torn.clone().or(end)
@@ -314,8 +315,8 @@ impl LogEnd {
         Ok(())
     }
 
-    /// Makes sure that the disk holds what was read: a killed process may have left the last frame in the kernel's cache
-    /// only, and after a failed sync the kernel considers it written. Earlier frames had been synced.
+    /// Rewrites the last frame and its mark, to make sure that they are on disk. A killed process may have left the last frame only in the
+    /// page cache, and after a failed sync the kernel wrongly considers the frame written. Earlier frames were already synced.
     fn rewrite_last_frame(&self, disk: &dyn Disk, log: &LogState) -> Result<()> {
         let (segment, scan) = (&self.segment, &self.scan);
         let path = disk.path(&segment.name());

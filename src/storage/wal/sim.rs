@@ -1,5 +1,5 @@
 //! A simulated in-memory disk with power cuts and errors. It keeps every version of each 512-byte sector since the last sync, and a power
-//! cut leaves an arbitrary version. Of the unsynced creates, renames and removes, an arbitrary prefix survives a power cut.
+//! cut keeps an arbitrary one of those versions. Of the unsynced creates, renames and removes, an arbitrary prefix survives a power cut.
 
 use super::disk::{Disk, DiskFile};
 use std::collections::BTreeMap;
@@ -75,7 +75,7 @@ struct SimDiskState {
     survival: Option<usize>,
     /// Cuts the power after this many more changes.
     cut_in: Option<u64>,
-    /// Fails a sync of a file, or a write, after this many more calls.
+    /// The number of file syncs, or writes, that succeed before one fails.
     fail_sync_in: Option<u64>,
     fail_write_in: Option<u64>,
     free: u64,
@@ -135,7 +135,7 @@ impl SimDiskState {
             inode.durable.resize(inode.live.len().max(inode.durable.len()), 0);
             for (sector, versions) in std::mem::take(&mut inode.dirty) {
                 if rng.below(100) < chance {
-                    // Mostly the newest version, but sometimes one that was overwritten since.
+                    // Usually keep the newest version, but sometimes a version that was later overwritten.
                     let which = if rng.below(4) > 0 { versions.len() - 1 } else { rng.below(versions.len()) };
                     let start = sector * SECTOR;
                     let end = (start + versions[which].len()).min(inode.durable.len());

@@ -1,8 +1,8 @@
 //! The space thread: prepares the next segment, and recycles or removes purged segments.
 //!
-//! All of this is slow, and nothing waits for this thread unless a segment fills up before the next one is ready. A crash after any step
-//! leaves a valid directory, because a file gets its segment's name only when it is complete and durable, and a purged segment's new name
-//! is durable before its bytes change.
+//! These operations are slow, but nothing waits for this thread unless a segment fills up before the next one is ready. A crash after any
+//! step leaves a valid directory, because a file gets its segment's name only when it is complete and durable, and a purged segment is
+//! durably renamed before its content changes.
 
 use super::disk::{Disk, DiskFile};
 use super::frame::{SEGMENT_HEADER_LEN, SegmentHeader};
@@ -38,7 +38,8 @@ const OVERSIZE_STEP: u64 = 4096;
 const SYNC: &str = "sync";
 const RESERVE: &str = "reserve space for the log in";
 
-/// The name of a purged segment that waits to be reused. It contains the old salt, because two spares may have had the same sequence.
+/// The name of a purged segment that waits to be reused. It contains the old salt, because two spares may have had the same sequence
+/// number.
 pub(super) fn spare_name(salt: u64) -> String {
     format!("{salt:016x}.spare")
 }
@@ -130,8 +131,8 @@ fn next_task(state: &mut WalState, paused: &Paused, usual: u64) -> Option<SpaceT
 }
 
 /// Whether to delay preparing the next segment until an older segment is purged and can be reused without zeroing. The delay covers at most
-/// the first quarter of the current segment: if the disk then turns out to be full, the rest of the segment still holds everything that a
-/// member has in flight.
+/// the first quarter of the current segment: if the disk then turns out to be full, the rest of the segment still has room for everything
+/// that a member has in flight.
 pub(super) fn expects_spare(state: &WalState, usual: u64) -> bool {
     let has_older = || state.segments.values().rev().skip(1).any(|segment| segment.capacity == usual);
     usual >= SPARE_WORTH_WAITING
@@ -204,7 +205,7 @@ fn failure(disk: &dyn Disk, operation: &'static str, name: &str) -> impl FnOnce(
     }
 }
 
-/// Renames or removes a purged segment durably, so that a newer segment never disappears before it.
+/// Renames or removes a purged segment durably, so that a crash can never leave it in place while a newer segment is gone.
 fn discard(disk: &dyn Disk, segment: &Segment, keep: bool) -> SpaceResult<()> {
     let name = segment.name();
     let renamed = if keep { disk.rename(&name, &spare_name(segment.salt)) } else { disk.remove(&name) };
@@ -243,7 +244,7 @@ fn publish(shared: &WalShared, made: SpaceResult<Segment>) -> bool {
     pause
 }
 
-/// Prepares a segment without frames, durable under its name.
+/// Prepares an empty segment, and makes it durable under its final name.
 fn prepare(shared: &WalShared, sequence: u64, capacity: u64, spare: Option<&str>) -> SpaceResult<Segment> {
     let disk = &*shared.disk;
     let from = spare.unwrap_or(NEW_NAME);

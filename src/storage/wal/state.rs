@@ -1,4 +1,4 @@
-//! The state that the callers and the two threads of the log share, under one lock that is never held during a file operation.
+//! The state shared by the log's callers and its two threads. A single lock protects it, and is never held during a file operation.
 
 use super::disk::{Disk, DiskFile};
 use super::frame::LogRecord;
@@ -69,7 +69,7 @@ impl Segment {
     }
 }
 
-/// The file name of a segment: its sequence in 16 hexadecimal digits.
+/// The file name of a segment: its sequence number in 16 hexadecimal digits.
 pub(super) fn segment_name(sequence: u64) -> String {
     format!("{sequence:016x}.log")
 }
@@ -108,7 +108,7 @@ pub(super) struct WalState {
     pub(super) committed_ticket: u64,
 
     pub(super) queue: VecDeque<QueuedWrite>,
-    /// The cost of everything that is not durable yet, whether in `queue` or already taken by the writer thread.
+    /// The maximum size on disk of all requests that are not durable yet, whether in `queue` or already taken by the writer thread.
     pub(super) queued_bytes: u64,
     /// The number of times that requests were published as durable.
     pub(super) published: u64,
@@ -227,8 +227,8 @@ impl WalState {
         if bounded && self.queued_bytes > 0 && self.queued_bytes + bytes > MAX_QUEUED_BYTES {
             return Err(ApplyError::TooManyRequests.into());
         }
-        // Queued entries may be waiting for space. Purges overtake those entries, and barriers, the only other requests without a floor,
-        // need no space.
+        // Queued entries may be waiting for space. Requests without a floor need not count those entries: purges overtake them, and
+        // barriers need no space.
         let ahead = if floor == 0 { 0 } else { self.queued_bytes };
         match &self.low {
             Some(low) if ahead + bytes + floor > self.room => Err(low.clone()),
@@ -242,9 +242,10 @@ impl WalState {
         segments.chain(self.spares.iter().map(|spare| spare.1)).sum()
     }
 
-    /// Returns the committed id and its version if the id may be written now, and `(None, 0)` otherwise. It may be written once every
-    /// request that preceded it is written; `left` holds the taken requests that remain unwritten. An entry may be committed before it is
-    /// on this disk, so after a crash a committed id that was written too early would name a missing entry.
+    /// Returns the committed id and its version if the id may be written now, and `(None, 0)` otherwise. The id may be written once all
+    /// requests that preceded it are written. `left` holds the requests that the writer has taken from the queue but not yet written. An
+    /// entry may be committed before it is on this disk, so after a crash a committed id that was written too early would name a missing
+    /// entry.
     pub(super) fn writable_committed<'a>(&'a self, left: impl IntoIterator<Item = &'a QueuedWrite>) -> (Option<Bytes>, u64) {
         let behind = left.into_iter().chain(self.queue.front()).any(|queued| queued.ticket <= self.committed_ticket);
         if behind { (None, 0) } else { (self.log.committed.clone(), self.committed_version) }

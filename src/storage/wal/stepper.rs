@@ -91,7 +91,8 @@ impl Stepper {
         Ok(())
     }
 
-    /// Cuts the power at the `at`th next change of the disk, while the next frame is written, or right after it.
+    /// Writes the next frame and cuts the power after `at` more changes to the disk. If the frame needs fewer changes, cuts the power right
+    /// after the frame.
     pub fn lose_power(&self, disk: &SimDisk, at: u64) {
         disk.cut_in(at);
         let mut writer = lock(&self.writer);

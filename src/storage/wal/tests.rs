@@ -113,7 +113,7 @@ fn failed_sync_is_fatal_and_not_retried() {
         let answers = Answers::new();
         append(&wal, &answers, 0..3, 100);
         wait_for_next_segment(&wal);
-        // Wait for the mark too, so that the failing operation is the intended one.
+        // Wait for the mark too, so that the injected fault hits the intended operation.
         wal.append(vec![], answers.done(99)).unwrap();
         answers.wait(99);
         if write {
@@ -165,8 +165,8 @@ fn full_disk_refuses_appends_and_recovers() {
     disk.set_free(2 * 8192);
     let (wal, _) = open(&disk, options(8192)).unwrap();
     let answers = Answers::new();
-    // Appends until one is refused. Before each append, waits for the outcome of preparing the next segment: an append accepted before that
-    // would wait for space instead of failing.
+    // Appends until one is refused. Before each append, waits for the outcome of preparing the next segment: an append accepted before the
+    // outcome is known would wait for space instead of failing.
     let fill = |most: u64| {
         for _ in 0..most {
             while wal.shared.lock().next.is_none() && !wal.space_low() {
@@ -249,7 +249,7 @@ fn purge_overtakes_entries_waiting_for_space() {
     disk.set_free(2 * 8192);
     let (wal, _) = open(&disk, options(8192)).unwrap();
     let answers = Answers::new();
-    // Write into the second segment, and hold the preparation of the third before its outcome is known.
+    // Write into the second segment, and block the preparation of the third, so that its outcome stays unknown.
     let mut index = 0;
     wait_for_next_segment(&wal);
     disk.hold_creates(true);
@@ -356,7 +356,7 @@ fn segment_files_are_reused_and_bounded() {
     let (wal, recovered) = open(&disk, options(4096)).unwrap();
     assert_eq!((recovered.state.first, recovered.state.next()), (999, 1000));
     assert_eq!(recovered.torn, None);
-    assert_eq!(wal.log_id(998), Some(id(1, 998)), "the purged one is still known");
+    assert_eq!(wal.log_id(998), Some(id(1, 998)), "the id of the last purged entry is still known");
     assert_eq!(wal.log_id(997), None);
 }
 
@@ -380,7 +380,7 @@ fn next_segment_waits_for_spare_during_first_quarter() {
         }
         wait_for_next_segment(&wal);
         wal.close().unwrap();
-        // If a new file had been created, the purged one would remain as an extra spare.
+        // If a new file had been created, the purged segment would remain as an extra spare.
         assert_eq!(disk.names().len(), if is_purged { 2 } else { 4 }, "{:?}", disk.names());
     }
 }
@@ -523,7 +523,7 @@ fn committed_id_is_never_ahead_of_entries() {
     wal.save_committed("entry 5".into()).unwrap();
     disk.fail_sync_in(2);
     disk.hold_syncs(false);
-    // How many frames were written before depends on how the thread took the requests.
+    // The number of frames written before the failure depends on how the writer thread batched the requests.
     let mut last = 0;
     loop {
         match answers.next() {
@@ -617,7 +617,7 @@ fn decoder_rejects_out_of_order_frames() {
     damaged(decode(&build(&[(7, false), (9, false)]), None));
     damaged(decode(&build(&[(7, false), (8, true)]), None));
     damaged(decode(&build(&[(7, false), (7, true), (8, false)]), None));
-    // The visitor's error is damage at that record.
+    // An error from the visitor is reported as damage at that record.
     let objected = decode_segment(&build(&[(7, false)]), None, &mut |_| Err("no".into())).unwrap_err();
     assert_eq!(objected, SegmentError::Damaged { offset: 104, what: "no".into() });
 }

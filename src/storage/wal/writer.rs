@@ -14,11 +14,11 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 /// The idle time after which the mark is written, and how long a committed id may wait for a frame to carry it. The delay is longer than a
-/// round of replication, so that no marks are written under load. Otherwise the kernel would have to write a mark from the page cache to
-/// the disk before the next frame.
+/// round of replication, so that no marks are written under load. A mark would slow down the next frame, because the kernel would first
+/// have to flush the mark from the page cache.
 pub(super) const MARK_DELAY: Duration = Duration::from_millis(if cfg!(test) { 2 } else { 100 });
 
-/// A queue that has grown beyond this many items is freed once it is empty.
+/// A queue whose capacity has grown beyond this many items is freed once it is empty.
 const KEPT_CAPACITY: usize = 64 << 10;
 
 /// The reason that the thread exits early. If `poison` is set, the log must not be written to again.
@@ -53,7 +53,7 @@ pub(super) struct LogWriter {
     /// Whether a mark follows the last frame, and whether it is durable.
     marked: bool,
     mark_synced: bool,
-    /// The versions of the committed id in the last frame that carried a committed id, and in the last mark.
+    /// The version of the committed id that was last written to a frame, and the version as of the last mark.
     frame_committed: u64,
     marked_committed: u64,
 }
@@ -88,7 +88,7 @@ impl LogWriter {
             locations: Vec::new(),
             evicted: Vec::new(),
             metrics: WalMetrics::default(),
-            // Opening has written and synced a mark; its committed id is in no frame, though.
+            // Opening the log has written and synced a mark, but the committed id in that mark is not in any frame yet.
             marked: true,
             mark_synced: true,
             frame_committed: 0,
@@ -199,7 +199,7 @@ impl LogWriter {
             let checkpoint = LogRecord::checkpoint(&state).encoded_len() + 4 + MAX_OPAQUE_BYTES;
             let need = (SEGMENT_HEADER_LEN + checkpoint) as u64 + FRAME_OVERHEAD + len + floor + MARK_BYTES;
             if !self.rotate(need)? {
-                // The order of the requests has changed.
+                // The requests were reordered, so the next flush starts over.
                 return Ok(());
             }
             fresh = true;
@@ -244,8 +244,8 @@ impl LogWriter {
             && version != self.frame_committed
         {
             let end = self.position.offset + (self.buf.len() + LogRecord::Committed(&committed).encoded_len() + ALIGN) as u64;
-            // If the frame has no room for the committed id, the id goes into the mark and the next checkpoint. When space is low, the room
-            // is reserved for accepted requests.
+            // If the frame has no room for the committed id, the id goes into the mark and the next checkpoint. When space is low, the
+            // remaining room is kept for requests that were already accepted.
             if end <= self.limit(control) && !low {
                 self.buf.push(&LogRecord::Committed(&committed));
                 self.frame_committed = version;
@@ -319,8 +319,9 @@ impl LogWriter {
         }
     }
 
-    /// Switches to the next segment, which must have at least `need` bytes, and waits until that segment is ready. Returns `false` without
-    /// switching if a purge, which fits into the current segment, was moved to the front of the queue instead.
+    /// Switches to the next segment, which must have at least `need` bytes, and waits until that segment is ready. If the disk is full, may
+    /// instead move a purge to the front of the queue and return `false` without switching, because the purge fits into the current
+    /// segment.
     fn rotate(&mut self, need: u64) -> Result<bool, WriterStop> {
         let mut state = self.shared.lock();
         loop {
@@ -365,7 +366,7 @@ impl LogWriter {
         }
     }
 
-    /// Writes the mark after the last frame, with the committed id if it is in no frame yet.
+    /// Writes the mark after the last frame, including the committed id if no frame holds that id yet.
     fn mark(&mut self) -> Result<(), WriterStop> {
         let (committed, version) = self.shared.lock().writable_committed(&self.taken);
         let segment = &self.position.segment;
@@ -436,8 +437,8 @@ fn measured(
 
 /// Moves purges to the front if they affect none of the requests that they overtake. Returns `false` if that changes nothing.
 ///
-/// Such a purge may be written before the entries that it overtakes, because whichever of them survive a crash, the result is a state that
-/// the log has had.
+/// Such a purge may be written before the entries that it overtakes, because no matter which of those entries survive a crash, recovery
+/// finds a state that the log has been in.
 fn promote_purges(taken: &mut VecDeque<QueuedWrite>) -> bool {
     let lowest = taken.iter().filter_map(|queued| match &queued.request {
         WriteRequest::Entry(entry) => Some(entry.id.index),

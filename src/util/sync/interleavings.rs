@@ -8,9 +8,9 @@
 //! ```
 //!
 //! # Caveats
-//! - Threads switch only before locks, at a [`switch`] and where they wait, and all see the same memory: atomic orderings are left to
-//!   ThreadSanitizer.
-//! - A thread spins while it waits for a lock, so a deadlock shows up as too many steps.
+//! - Threads switch only before taking a lock, at a [`switch`], and when they wait. All threads see the same memory, so checking atomic
+//!   orderings is left to ThreadSanitizer.
+//! - A thread spins while it waits for a lock, so a deadlock is reported as exceeding the step limit.
 
 use std::cell::RefCell;
 use std::sync::{TryLockError, TryLockResult};
@@ -60,7 +60,7 @@ fn is_exploring() -> bool {
     WANTED.try_with(|wanted| wanted.borrow().is_some()).unwrap_or(false) && !std::thread::panicking()
 }
 
-/// During an exploration, other threads may run here.
+/// Lets other threads run at this point, if an exploration is in progress.
 pub(crate) fn switch() {
     if is_exploring() {
         // Unlike a yield, a sleep does not lower the thread's priority.

@@ -1,4 +1,4 @@
-//! Damaged, missing and stale values are detected.
+//! Tests that damaged, missing and stale values are detected.
 
 use super::*;
 fn refused(values: Content, case: &str) {

@@ -1,7 +1,8 @@
-//! Tests of reads, including concurrently with a writer that moves the records.
+//! Tests of reads, including reads that race with a writer that moves the records.
 
 use super::*;
-/// A sync happens between a reader's lookups in the backend (not yet there) and in the unsynced batches (no longer there).
+/// A sync happens between a reader's two lookups: the record is not yet in the backend at the first lookup, and no longer in the unsynced
+/// batches at the second.
 #[test]
 fn finds_record_synced_between_lookups() {
     for (tag, length) in [(tag::BLOCK, 50), (tag::BLOCK, CHUNK_BYTES * 2), (tag::CHUNK, CHUNK_BYTES * 2)] {

@@ -128,7 +128,7 @@ fn dead_records_are_written_without_an_entry() {
     assert_eq!((saved.applied.unwrap(), records.len()), (Bytes::from_static(b"all"), 1));
 }
 
-/// The entry that is being applied may be the one that allows records to be removed, so the entry and the marks are stored together.
+/// The entry that is being applied may be the reason that records can be removed, so the entry and its marks are stored together.
 #[test]
 fn dead_records_within_an_entry_are_committed_with_it() {
     let backend = memory(Content::new());

@@ -1,4 +1,4 @@
-//! Full disks, damage, and killed processes.
+//! Tests with full disks, damaged files and killed processes.
 
 use std::process::Command;
 
@@ -243,7 +243,7 @@ fn partially_applied_batch_is_never_accepted() {
     assert_corrupt(&open_error(dir.path()), "gen-0000001/DAMAGED");
 }
 
-/// The batches between two syncs of a victim without fsync. With fsync, each batch is synced.
+/// The number of batches between two syncs when the `victim` process runs without fsync. With fsync, each batch is synced.
 const UNSYNCED_BATCHES: u64 = 7;
 
 /// The child process that the next tests kill. It is not a test by itself.
@@ -253,7 +253,7 @@ fn victim() {
     let Some(dir) = std::env::var_os("QUORATE_VICTIM") else { return };
     let fsync = std::env::var("QUORATE_VICTIM_FSYNC").unwrap().parse().unwrap();
     let backend = Sled::open_with(Path::new(&dir), fsync).unwrap();
-    // Otherwise the next open would restore a retained copy, if this one has made one.
+    // Otherwise the next open would restore a retained copy, if this open has created one.
     backend.accept().unwrap();
     let from = dump(&backend).unwrap().get(&b"n"[..]).map_or(0, |value| u64::from_be_bytes(value[..].try_into().unwrap()));
     for n in from + 1.. {
@@ -271,7 +271,8 @@ fn victim() {
     }
 }
 
-/// Batch n writes the number n and some values (in every third batch enough to get placeholders), and deletes two values of batch n - 50.
+/// Batch n writes the number n and some values, and deletes two values of batch n - 50. Every third batch has enough values to get
+/// placeholders.
 fn victim_batch(n: u64) -> WriteBatch {
     let values = if n.is_multiple_of(3) { 20 } else { 5 };
     let mut batch = puts((0..values).map(|i| n * 20 + i), 0, 3000);

@@ -1,8 +1,8 @@
 //! Randomized tests against a simple model: appends, truncations, purges and votes, interleaved with closes, kills, power cuts, failing
 //! syncs and writes, flipped bytes and truncated files.
 //!
-//! The model is a list of steps. After any fault, the log must reopen with the result of the first *k* steps, where *k* covers everything
-//! acknowledged. If any byte of a closed log is changed, opening it must either report corruption or find the same log.
+//! The model is a list of steps. After any fault, the log must reopen with the result of the first *k* steps, where *k* is at least the
+//! number of acknowledged steps. If any byte of a closed log is changed, opening it must either report corruption or find the same log.
 
 use super::Rng;
 use super::*;

@@ -2,8 +2,8 @@
 
 use super::*;
 
-/// Prints appends per second at several batch sizes, and for comparison the rate of one thread that writes the same bytes to a file
-/// filled with zeros and calls fdatasync. The two measurements alternate, so that background load affects both.
+/// Prints appends per second at several batch sizes, and a baseline: the rate of one thread that writes the same bytes to a zero-filled
+/// file and calls fdatasync. The two measurements alternate, so that background load affects both. Run with
 /// `WAL_BENCH_DIR=dir cargo test --release --lib -- --ignored --nocapture prints_figures`
 #[test]
 #[ignore = "slow measurement; meaningful only in release builds"]
