@@ -31,19 +31,20 @@
 //!
 //! | module | |
 //! |---|---|
-//! | [`config`], `advertise`, `backend_switch` | the configuration, the node's own address, a switched backend |
+//! | [`config`], `advertise`, `backend_switch` | the configuration, detecting the node's own address, and detecting a switch of backend |
 //! | [`bootstrap`] | how the nodes agree on a cluster and its servers |
 //! | `lifecycle`, `member` | how a node starts, changes its role and stops, and runs its server |
-//! | `context`, `exchange`, `roster`, `record` | the state of a running node, and the messages by which nodes share theirs |
+//! | `context`, `exchange`, `roster`, `record` | the state of a running node, and the messages by which nodes exchange their state |
 //! | `security`, `certificates` | TLS from files, or from the cluster's own CA |
 //! | `endpoint` | the etcd API on loopback, for a node with a [mirror](Node::mirror) |
 //! | `probe`, [`availability`] | probes of the store, the servers and other nodes |
 //! | [`membership`], [`admin`], `replacement`, `placement` | changing which nodes are servers, by request or automatically |
-//! | `health`, `backups`, `restore` | the health page and metrics, backups, and a cluster from a backup |
+//! | `health`, `backups`, `restore` | the health page and metrics, backups, and restoring a cluster from a backup |
 //!
 //! # Invariants
 //! - A node's role and cluster are on disk before it acts in that role. [`bootstrap`] decides them, and [`membership`] changes the role. A
-//!   [supervised](Node::supervise) node follows such a change by itself; after [`Node::start`] the role changes with the next start.
+//!   [supervised](Node::supervise) node applies such a change by itself; a node started with [`Node::start`] changes its role at its next
+//!   start.
 //! - A restart with data needs no network. A node that an operator has removed remembers that, and refuses to start.
 //! - [`Node::start`] waits for other nodes no longer than the configured time, and can be retried; after an error nothing is left running
 //!   or open. The time for the node's own work, such as reading its data, is not limited. Everything runs on the node's own threads: the
@@ -51,9 +52,9 @@
 //!   lookup's thread may exit shortly after the node has stopped.
 //!
 //! # Operation
-//! The leader makes backups on a schedule, and any node on request; see [`Node::back_up`]. [`restore()`] creates a new cluster from a
-//! backup. A node reports its state in [`Node::health_json`] and at `KV_HEALTH_PORT`, and the latency of the servers in [`Node::peers`].
-//! History is compacted and space reclaimed automatically.
+//! The leader makes backups on a schedule, and any node can make one on request; see [`Node::back_up`]. [`restore()`] creates a new cluster
+//! from a backup. A node reports its state in [`Node::health_json`] and at `KV_HEALTH_PORT`, and the latency of the servers in
+//! [`Node::peers`]. History is compacted and space reclaimed automatically.
 //!
 //! # Addresses
 //! A node without a configured address detects its address once, at startup (`advertise`). A server that restarts at a different address
@@ -62,9 +63,9 @@
 //! addresses in `JOIN`.
 //!
 //! # TLS
-//! With a token the cluster has its own CA, which issues and renews the nodes' certificates; or the certificates come from files. Either
-//! way every port requires a client certificate. Plain text must be allowed explicitly, except on loopback (`security`). An external etcd
-//! has certificates and users of its own.
+//! Certificates come either from files or, if a token is set, from the cluster's own CA, which issues and renews them. Either way, every
+//! port requires a client certificate. Plain text must be allowed explicitly, except on loopback (`security`). An external etcd has
+//! certificates and users of its own.
 //!
 //! # Caveats
 //! - A running cluster can move from plain text to its own CA, but not to or from certificate files.

@@ -1,4 +1,4 @@
-//! Administration of a cluster from any program that has the nodes' configuration, as `quorate node` does it.
+//! Administration of a cluster from any program that has the nodes' configuration, such as `quorate node`.
 //!
 //! ```no_run
 //! # async fn list() -> Result<(), quorate::Error> {
@@ -34,7 +34,7 @@ use crate::proto::node::{Command, Extension, ListedNode, Outcome};
 use crate::storage::files::{make_dir, write_whole};
 use crate::tls::{NodeKey, certificate_pem};
 
-/// How long a server may take to execute a request; longer than a change itself may take.
+/// Timeout for a server to execute a request. It exceeds the timeout of the membership change itself.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How often a drain checks whether the server has handed over its vote.
@@ -48,7 +48,7 @@ pub struct NodeSummary {
     pub id: String,
     /// Its `HOSTNAME`.
     pub name: String,
-    /// A node counts as a server from its promotion on.
+    /// The node's role. A node counts as a server as soon as it is promoted.
     pub role: Role,
     /// Whether the node votes; false for a server that is still fetching the data.
     pub votes: bool,
@@ -56,13 +56,13 @@ pub struct NodeSummary {
     pub is_leader: bool,
     /// False if the node is configured not to be a server, or was drained.
     pub is_eligible: bool,
-    /// Its `KV_ZONE`; empty if it has none, or that is unknown.
+    /// Its `KV_ZONE`; empty if the zone is unset or unknown.
     pub zone: String,
     /// The `host:port` of its peer port.
     pub address: String,
     /// Its release; empty if unknown, as for releases up to 0.1.1.
     pub version: String,
-    /// The time since the server has heard from the node; `None` if it has not since its own start.
+    /// The time since the server last heard from the node; `None` if there has been no contact since the server started.
     pub last_contact: Option<Duration>,
 }
 
@@ -98,7 +98,7 @@ enum Request {
 pub struct Admin {
     dialer: Dialer,
     addresses: Vec<String>,
-    /// The expected cluster; if `None`, that of the first node that answers.
+    /// The expected cluster. If `None`, the cluster of the first node that responds is used.
     cluster: Option<u128>,
     peer_port: u16,
     drain_timeout: Duration,
@@ -171,7 +171,7 @@ impl Admin {
         };
         send(&mut client, who, ticket, &Request::Command(Kind::Drain(Hello {}))).await?;
         let deadline = Instant::now() + self.drain_timeout;
-        // The drained server may be the one that answers, or fails to.
+        // Errors are ignored, because the request may reach the drained server while it is stopping.
         while !self.nodes().await.is_ok_and(|nodes| nodes.iter().all(|other| other.id != node.id || other.role == Role::Client)) {
             if Instant::now() >= deadline {
                 return Err(Error::OutcomeUnknown(format!("{name} is still a server after {:?}", self.drain_timeout)));
@@ -182,7 +182,7 @@ impl Admin {
     }
 
     /// Writes `ca.crt`, `client.crt` and `client.key` for etcd's clients into a directory. They are valid for a year, or until the CA is
-    /// rotated. Returns the id by which a removal revokes them.
+    /// rotated. Returns the id of the credentials; to revoke them, remove that id like a node.
     ///
     /// # Errors
     /// See [`Admin`]; `Io`.
@@ -198,7 +198,7 @@ impl Admin {
         Ok(NodeId(key.derived_id()).to_string())
     }
 
-    /// Replaces the cluster's CA. Within a minute all running nodes have certificates from the new one, and the old one is not trusted.
+    /// Replaces the cluster's CA. Within a minute all running nodes have certificates from the new CA, and the old CA is no longer trusted.
     ///
     /// # Errors
     /// See [`Admin`].
@@ -206,7 +206,7 @@ impl Admin {
         self.send_to_server(&Request::Command(Kind::RotateCa(Hello {}))).await.map(drop)
     }
 
-    /// Lets a cluster accept writes again that became read-only when it met an older cluster with the same `JOIN` list.
+    /// Re-enables writes in a cluster that became read-only because it found an older cluster with the same `JOIN` list.
     ///
     /// # Errors
     /// See [`Admin`].
@@ -214,7 +214,7 @@ impl Admin {
         self.send_to_server(&Request::Command(Kind::Resume(Hello {}))).await.map(drop)
     }
 
-    /// Finds a server at the addresses, or at the addresses that their nodes report, and sends it the request.
+    /// Finds a server and sends it the request. Tries the configured addresses first, then the server addresses that those nodes report.
     async fn send_to_server(&self, request: &Request) -> Result<Outcome> {
         let (mut tried, mut cluster) = (Vec::new(), self.cluster);
         let mut next = VecDeque::from(self.addresses.clone());

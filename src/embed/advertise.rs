@@ -4,11 +4,11 @@
 //! must be resolved first. Detection runs once, at startup, without blocking the node's thread. The result is used until the node stops.
 //!
 //! ```text
-//! ADVERTISE_IP, or towards an address in JOIN     no name is resolved
-//! else towards a name in JOIN                     the first that is not this machine itself, tried until the start timeout
+//! ADVERTISE_IP, or the route to an IP in JOIN     no name is resolved
+//! else the route to a name in JOIN                the first name of another machine; retried until the start timeout
 //! else, with data on disk                         the node's previous address
-//! else, when all names are of this machine        loopback, for nodes on one machine
-//! else, with data on disk                         the address towards the internet
+//! else, if all names resolve to this machine      loopback, for nodes on one machine
+//! else, with data on disk                         the source address of the route to the internet
 //! ```
 //!
 //! # Invariants

@@ -21,7 +21,7 @@ use std::time::{Duration, SystemTime};
 
 use crate::status::unix_ms;
 
-/// How long without a good probe before the store counts as read-only.
+/// The store counts as read-only after this long without a good probe.
 pub const PATIENCE: Duration = Duration::from_secs(5);
 
 /// Good probes in a row after which the store counts as writable again.
@@ -35,7 +35,7 @@ pub const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The 99th-percentile latency above which a server counts as slow.
 pub const SLOW: Duration = Duration::from_millis(10);
 
-/// The reason before the first probe.
+/// The reason that is reported before the first probe.
 const NOT_PROBED: &str = "the store was not probed yet";
 
 /// The operations that the store currently supports.
@@ -47,8 +47,8 @@ pub enum Access {
     ReadWrite,
     /// A probe failed recently. Requests may take longer, or fail and succeed on retry.
     Degraded,
-    /// Writes through [`Node::client`](super::Node::client) fail immediately: with [`Unavailable`](crate::ErrorKind::Unavailable) if no
-    /// quorum responds, in which case nothing was done, or with the servers' own error. Without a quorum linearizable reads fail
+    /// Writes through [`Node::client`](super::Node::client) fail immediately, either with [`Unavailable`](crate::ErrorKind::Unavailable) if
+    /// no quorum responds, in which case nothing was done, or with the servers' own error. Without a quorum linearizable reads fail
     /// immediately too. The [mirror](super::Node::mirror) can be read, and other serializable reads work if [`Availability::kv`] is true.
     ReadOnly,
 }
@@ -74,7 +74,7 @@ pub struct Availability {
     pub reason: String,
     /// When `access` last changed.
     pub since: SystemTime,
-    /// Whether the last probe could read, at least from one server.
+    /// Whether the last probe could read from at least one server.
     pub kv: bool,
     /// When `kv` last changed.
     pub kv_since: SystemTime,
@@ -163,8 +163,8 @@ impl Tracker {
         Tracker { access: Access::Starting, reason: NOT_PROBED.into(), good: 0, last_good: now, last_certain: now, has_failed: true }
     }
 
-    /// Whether no write can succeed, so that clients need not try. A full store still accepts deletes and rejects other writes itself, and
-    /// a store that has just responded may accept writes before it counts as [recovered](RECOVERED).
+    /// Whether no write can succeed, so that clients need not try. This is stricter than `ReadOnly`: a full store still accepts deletes and
+    /// rejects other writes itself, and a store that has just responded may accept writes before it counts as [recovered](RECOVERED).
     pub fn is_lost(&self, now: Duration) -> bool {
         self.access == Access::ReadOnly && now.saturating_sub(self.last_certain) >= PATIENCE
     }
@@ -204,7 +204,7 @@ impl Tracker {
         self.passed(now);
     }
 
-    /// Resumes after a pause in which the store was assumed to be well, so that the pause does not count as an outage.
+    /// Resumes after a pause in which the store was assumed to be healthy, so that the pause does not count as an outage.
     pub fn resume(&mut self, now: Duration) {
         let assumed = now.saturating_sub(PROBE_INTERVAL);
         (self.last_good, self.last_certain) = (self.last_good.max(assumed), self.last_certain.max(assumed));

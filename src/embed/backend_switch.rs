@@ -1,4 +1,4 @@
-//! Notices that `KV_BACKEND` was switched. The two backends are different stores, so the node then serves other data than before.
+//! Detects a change of `KV_BACKEND`. The two backends are separate stores, so after a switch the node serves different data.
 //!
 //! The embedded store leaves `kv-state.json` in the data directory, and a client of an external etcd leaves the file [`MARKER`].
 
@@ -11,7 +11,7 @@ use crate::storage::files::{make_dir, write_whole};
 /// The file that records a start with an external etcd.
 pub(super) const MARKER: &str = "external-etcd";
 
-/// Records the backend. If the data directory was used with the other one, logs a warning and returns its text.
+/// Records the backend. If the data directory was used with the other backend, logs a warning and returns its text.
 pub(super) fn check(config: &EmbedConfig) -> Option<String> {
     let dir = &config.data_dir;
     let warning = match config.backend {
@@ -36,7 +36,7 @@ pub(super) fn check(config: &EmbedConfig) -> Option<String> {
     warning.inspect(|warning| tracing::warn!("the backend was switched: {warning}"))
 }
 
-/// Writes the marker if possible. A client of etcd needs no directory, so the default one is not created.
+/// Writes the marker if possible. A client of etcd needs no directory, so the default data directory is not created just for the marker.
 fn mark(dir: &Path) {
     let is_wanted = dir.exists() || *dir != EmbedConfig::default().data_dir;
     if is_wanted

@@ -6,7 +6,7 @@
 //! ```text
 //! the store is shared: a network file system, or     each backup is made once, whichever server leads; all nodes see all backups
 //! the URL of an object store
-//! each node has a directory of its own there         it holds the backups made while that node led; the last leader has the newest
+//! each node has its own directory at that path       it holds the backups made while that node led; the last leader has the newest
 //! ```
 //!
 //! [`crate::backup`] creates, retains and deletes backups; this module decides which node does that, and when.
@@ -40,10 +40,10 @@ const LIST_INTERVAL_REMOTE: Duration = Duration::from_secs(300);
 /// Shutdown stops waiting for a cancelled backup after this, assuming that the disk is unresponsive.
 pub(super) const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Threads of the node's pool for the store: one runs a backup, one lists the store, and one does the follow-up work of either.
+/// Threads of the node's pool for the store: one runs a backup, one lists the store, and one does the follow-up work for those two.
 pub(super) const THREADS: usize = 3;
 
-/// How long after the scheduled time plus jitter an attempt still counts as a scheduled one.
+/// An attempt counts as scheduled if it starts within this long after the scheduled time plus the jitter.
 const START_TOLERANCE: Duration = Duration::from_secs(10);
 
 /// Which scheduled backups should be in a node's store. No setting says whether a directory is shared.
@@ -57,7 +57,7 @@ enum Expected {
     All,
 }
 
-/// Sets which backups the counters expect, so that the status page shows missing ones.
+/// Sets which backups the counters expect, so that the status page can show missed backups.
 struct Expectation {
     counters: Arc<Counters>,
     schedule: Option<Timetable>,
@@ -301,7 +301,7 @@ mod tests {
         server.shutdown().await.unwrap();
     }
 
-    /// Only the leader makes scheduled backups; any node makes one on request; and an unreachable store costs only that backup.
+    /// Only the leader makes scheduled backups; any node makes a backup on request; and an unreachable store fails only the current backup.
     #[tokio::test]
     async fn leader_makes_scheduled_backups() {
         let home = tempfile::tempdir().unwrap();
@@ -310,7 +310,7 @@ mod tests {
         config.listen_peer_urls.clear();
         let server = Server::start(config).await.unwrap();
         server.client().put("a", "1").await.unwrap();
-        // A file blocks the creation of the directory.
+        // A file prevents the directory from being created.
         let away = home.path().join("away");
         std::fs::write(&away, "").unwrap();
         let mut wanted = BackupConfig::new(away.join("backups"));

@@ -1,4 +1,4 @@
-//! Bootstrap: how nodes that know nothing but one list of addresses become one cluster.
+//! Bootstrap: how nodes that share only a list of addresses form a single cluster.
 //!
 //! Every node is started with the same `JOIN` list. One, three or five of the listed nodes become the cluster's servers, and all other
 //! nodes become its clients. No node is special, none is chosen in advance, and they may start in any order, be partitioned, and crash.
@@ -12,8 +12,8 @@
 //! | `admin` | the queue of membership changes, and the tickets for operators' requests |
 //!
 //! # Guarantees
-//! *Never two clusters from one JOIN list*, whatever is lost, delayed, duplicated or partitioned, whichever nodes crash at whatever point,
-//! and in whatever order they start, as long as no more listed nodes lose their disk during the bootstrap than the table allows:
+//! *One JOIN list never produces two clusters.* This holds despite lost, delayed or duplicated messages, partitions, crashes at any point,
+//! and any start order, as long as no more listed nodes lose their disk during the bootstrap than the table allows:
 //!
 //! | entries in the list | 1 | 2 | 3 | 4 | 5 | 6 | 7 |
 //! |---|---|---|---|---|---|---|---|
@@ -26,28 +26,28 @@
 //! has promised not to accept it. Plain majorities may share only one node, so a single wiped disk could bootstrap a second cluster; the
 //! model in `tests/founding.rs` finds that execution.
 //!
-//! *Bootstrap terminates* within a few seconds once enough of the listed nodes can reach each other. And *every node of a cluster responds
-//! with that cluster*: one running node is enough for any other node to join, whatever that node's list. If nodes of two clusters respond,
-//! the new node joins neither cluster and reports both with their entries, even after a restart while one of the clusters is unreachable. A
-//! node that has joined cannot forget its cluster, even when it leaves the servers.
+//! *Bootstrap terminates* within a few seconds once enough of the listed nodes can reach each other. *Every node of a cluster reports that
+//! cluster when asked*, so one running node is enough for a new node to join, even if their lists differ. If nodes of two clusters respond,
+//! the new node joins neither cluster and reports both, with their JOIN entries. It keeps doing so after a restart, even if one of the
+//! clusters is then unreachable. A node that has joined never forgets its cluster, even when it stops being a server.
 //!
-//! *After the bootstrap* any number of listed nodes may lose their disks. The cluster's nodes announce it at every entry of the list, and
-//! an empty node listens for `KV_BOOTSTRAP_DELAY` before it proposes or promises. The model in `tests/founding/life.rs` covers growth,
-//! replacement, removal and wiped disks.
+//! *After the bootstrap* any number of listed nodes may lose their disks. The remaining nodes announce the cluster to every entry of the
+//! list, and an empty node listens for `KV_BOOTSTRAP_DELAY` before it proposes or promises. The model in `tests/founding/life.rs` covers
+//! growth, replacement, removal and wiped disks.
 //!
 //! A node's role is stored with the cluster. A client may be [promoted](paxos::PromotionGrant), which
 //! makes it a server from its next start on. Promotion neither bootstraps nor joins a cluster, so a node without a cluster cannot be
 //! promoted. A directory without a state file is a new node, even at an old address; it never takes the place of the node that was there.
 //!
 //! # Limitations
-//! - Two lists may make two clusters. Nodes with different lists take no part in each other's bootstrap (the log says so), but each list
-//!   has its own quorum. Give all nodes one list.
-//! - If enough listed nodes lose their disks while no node of the cluster can reach them, they cannot tell that from a first start, and
-//!   bootstrap a second cluster. `KV_BOOTSTRAP=false` rules that out. Otherwise the younger cluster becomes read-only when it meets the
-//!   older.
+//! - Two different lists may produce two clusters. Nodes with different lists take no part in each other's bootstrap (the log says so), but
+//!   each list has its own quorum. Give all nodes the same list.
+//! - If enough listed nodes lose their disks while no node of the cluster can reach them, they cannot distinguish this from a first start,
+//!   and bootstrap a second cluster. `KV_BOOTSTRAP=false` rules that out. Otherwise the younger cluster becomes read-only when it discovers
+//!   the older cluster.
 //! - Copying a node's directory to another node counts as a wipe. While both nodes are up, the copy is detected and neither node proposes.
 //! - Bootstrap with three entries needs all three up. That is the price of tolerating a wiped disk.
-//! - A founder (an initial server) that loses its disk before starting its server counts as dead from the start, and the other two
+//! - A founder (an initial server) that loses its disk before starting its server counts as dead from the start, and the other founders
 //!   continue. If it was the only server, the cluster never comes up.
 //! - Nodes trust each other: a malicious node can do anything. TLS, or the shared token, keeps outsiders out.
 //!

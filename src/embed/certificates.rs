@@ -1,7 +1,8 @@
 //! Keeps a node's certificate from the cluster's CA current, and issues certificates to other nodes if this node is a server.
 //!
-//! A server signs its own certificate. A client asks for one in its next poll of a server; that poll is sealed with the token, and needs
-//! neither a valid certificate nor a quorum. Both renew at half of the lifetime, and as soon as another CA has become active.
+//! A server signs its own certificate. A client requests a certificate in its next poll of a server; that poll is sealed with the token,
+//! and needs neither a valid certificate nor a quorum. Servers and clients renew their certificates halfway through the lifetime, and as
+//! soon as another CA has become active.
 //!
 //! A client stores its certificate, so that its local etcd endpoint can be reached after a restart while all servers are down.
 
@@ -17,7 +18,7 @@ use crate::status::unix_ms;
 use crate::tls::{self, NodeTls, Subject};
 use crate::util::sync::lock;
 
-/// How much later each server creates the cluster's first CA than the server before it, so that usually only one does.
+/// The delay between successive servers' attempts to create the cluster's first CA, so that usually only one server creates it.
 const CREATION_STAGGER: Duration = Duration::from_secs(2);
 
 pub(super) struct Certificates {
@@ -33,7 +34,7 @@ impl Certificates {
         Certificates { tls, lifetime, installed: Mutex::default() }
     }
 
-    /// The expiry of this node's certificate, if the active CA has issued it.
+    /// The expiry time of this node's certificate, if the active CA issued it.
     pub fn expiry(&self, record: &RecordStore) -> Option<SystemTime> {
         let now = record.authority_time();
         record.get(|record| self.tls.expiry(&record.signing_authority(now)?.certificate))
@@ -47,7 +48,7 @@ impl Certificates {
         now < installed || self.expiry(record).is_none_or(is_half_over)
     }
 
-    /// Uses the stored certificate of a client until it is renewed. Returns whether there is a valid one.
+    /// Loads a client's stored certificate, for use until it is renewed. Returns whether a valid certificate was loaded.
     pub fn restore(&self, record: &RecordStore) -> bool {
         lock(&self.installed).is_none() && self.tls.set_certificate(record.certificate().to_vec()).is_ok()
     }
@@ -78,8 +79,8 @@ pub(super) fn issue(record: &RecordStore, subject: &Subject, lifetime: Duration)
     )
 }
 
-/// Creates the cluster's first CA, unless this node is no voting server or gets one from another server in time. Concurrently created ones
-/// converge when the records are merged.
+/// Creates the cluster's first CA, if this node is a voting server and does not receive a CA from another server in time. If several
+/// servers create a CA concurrently, merging their records leaves only one.
 pub(super) async fn create_first_authority(node: &NodeContext) {
     if node.certificates.is_none() || node.role() == Role::Client || node.driver.promotion.is_some() {
         return;

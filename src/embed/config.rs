@@ -14,12 +14,12 @@
 //! ```
 //!
 //! # Names
-//! A variable and a key of the file have the same name: `KV_DATA_DIR` is `kv-data-dir` in the file. A variable wins over the file, which
-//! `KV_CONFIG_FILE` names; an empty variable counts as unset. An unknown key of the file is an error; an unknown variable is ignored.
+//! A variable and a key of the file have the same name: `KV_DATA_DIR` is `kv-data-dir` in the file. `KV_CONFIG_FILE` names the file. A
+//! variable overrides the file; an empty variable counts as unset. An unknown key of the file is an error; an unknown variable is ignored.
 //!
 //! | variable | default | |
 //! |---|---|---|
-//! | `KV_BACKEND` | `embedded` | or `etcd`: the store is an external etcd, and this node its client |
+//! | `KV_BACKEND` | `embedded` | or `etcd`: the store is an external etcd, and this node is its client |
 //! | `KV_ADDR` | | with `etcd`: its endpoints, `host[:port],...` or `https://host[:port],...`, port 2379 by default |
 //! | `JOIN` | | with `embedded`: the nodes that may bootstrap the cluster, `host[:port],...`; the same on all nodes |
 //! | `KV_SERVERS` | `auto` | `1`, `3`, `5`, or `auto`: three if `JOIN` has three entries or more, otherwise one |
@@ -27,30 +27,30 @@
 //! | `KV_BOOTSTRAP_DELAY` | `4s` | how long an empty node listens for an existing cluster before it bootstraps one |
 //! | `KV_ZONE` | | the node's failure domain; servers are spread over zones |
 //! | `KV_ELIGIBLE` | `true` | `false`: the node does not become a server |
-//! | `KV_LEADER_PRIORITY` | 1 | the fit server with the highest priority leads; with 0 a server leads only if no other can |
+//! | `KV_LEADER_PRIORITY` | 1 | of the servers fit to lead, the highest priority wins; 0: leads only if no other can |
 //! | `ADVERTISE_IP` | detected | the IP address or DNS name at which the other nodes reach this one |
 //! | `KV_LISTEN_IP` | `ADVERTISE_IP` | the address on which the node listens; `0.0.0.0` if `ADVERTISE_IP` is a name |
 //! | `KV_CLIENT_PORT`, `KV_PEER_PORT` | 5706, 5707 | |
 //! | `HOSTNAME` | the machine's name | the node's name, for display; without commas, equals signs and surrounding whitespace |
 //! | `KV_DATA_DIR` | `/var/lib/quorate` | the node's state, and a server's data |
 //! | `KV_WAL_DIR` | none | a directory on another disk for a server's log |
-//! | `KV_TOKEN`, `KV_TOKEN_FILE` | | a secret that all nodes share, or its file. Without certificates and `KV_PLAINTEXT`, the nodes get TLS from it; it then needs 24 bytes. Surrounding whitespace is ignored |
+//! | `KV_TOKEN`, `KV_TOKEN_FILE` | | a secret that all nodes share, or its file. If neither certificate files nor `KV_PLAINTEXT` are set, it enables TLS and must have at least 24 bytes. Surrounding whitespace is ignored |
 //! | `KV_PREVIOUS_TOKEN`, `KV_PREVIOUS_TOKEN_FILE` | | the token that other nodes still have during a rotation |
-//! | `KV_TLS_MODE` | `auto` | TLS from the token. `auto`: beyond loopback; `required`: on loopback too; `prepare`: the first step from plain text to TLS |
+//! | `KV_TLS_MODE` | `auto` | TLS from the token. `auto`: except on loopback; `required`: always; `prepare`: the first step from plain text to TLS |
 //! | `KV_CERT_LIFETIME` | `168h` | the lifetime of the certificates that this node issues as a server; `1m` or more |
 //! | `KV_TLS_CA`, `KV_TLS_CERT`, `KV_TLS_KEY` | | PEM files: the CA that the nodes and their clients trust, this node's certificate, and its key. Read again when they change |
 //! | `KV_PEER_TLS_CA`, `KV_PEER_TLS_CERT`, `KV_PEER_TLS_KEY` | the `KV_TLS_*` files | separate files for the peer port; the CA may be set alone |
-//! | `KV_PLAINTEXT` | `false` | `true` allows traffic in plain text. Required without certificates and token, except on loopback |
+//! | `KV_PLAINTEXT` | `false` | `true` allows traffic in plain text. Required if there are neither certificates nor a token, except on loopback |
 //! | `KV_START_TIMEOUT` | `1m` | how long a start may take; it can be retried |
 //! | `KV_MIRROR` | | prefixes to keep readable on this node, `prefix,...`, or `all`. The node then also serves the etcd API at `127.0.0.1:KV_CLIENT_PORT` |
-//! | `KV_MIRROR_MAX_BYTES` | 1 GiB | the limit of that copy |
-//! | `KV_QUOTA_BYTES` | 2 GiB | bytes of live data until writes are refused; -1: no quota |
+//! | `KV_MIRROR_MAX_BYTES` | 1 GiB | the size limit of the mirror |
+//! | `KV_QUOTA_BYTES` | 2 GiB | bytes of live data above which writes are refused; -1: no quota |
 //! | `KV_THREADS` | 1 | how many threads of this node's server serve clients; see [`Config::threads`](crate::Config) |
-//! | `KV_HEALTH_PORT` | | serves `/health`, `/livez`, `/readyz`, `/metrics` and `/v1/health` at `KV_LISTEN_IP`, in plain HTTP; with an external etcd and no such address, on all addresses |
-//! | `KV_BACKUP_STORE` | | a directory for backups, on a shared file system or of this node alone; or `s3://bucket/prefix`, `gs://`, `az://` (cargo feature `object-store`), with the variables of the object store, such as `AWS_ACCESS_KEY_ID` |
+//! | `KV_HEALTH_PORT` | | serves `/health`, `/livez`, `/readyz`, `/metrics` and `/v1/health` at `KV_LISTEN_IP`, in plain HTTP; on all addresses if the backend is etcd and no address is set |
+//! | `KV_BACKUP_STORE` | | a directory for backups, on a shared file system or local to this node; or `s3://bucket/prefix`, `gs://`, `az://` (cargo feature `object-store`), with the variables of the object store, such as `AWS_ACCESS_KEY_ID` |
 //! | `KV_BACKUP_SCHEDULE` | | when the leader makes backups: a cron expression in UTC, such as `0 */12 * * *` |
-//! | `KV_BACKUP_KEEP`, `KV_BACKUP_JITTER` | 5, `5s` | how many backups are kept (0: all), and the largest random delay of a scheduled one |
-//! | `KV_PROMOTE_TIMEOUT` | `5m` | how long a node that was promoted to server may make no progress before it is a client again. Formerly `KV_ENLIST_TIMEOUT` |
+//! | `KV_BACKUP_KEEP`, `KV_BACKUP_JITTER` | 5, `5s` | how many backups are kept (0: all), and the largest random delay of a scheduled backup |
+//! | `KV_PROMOTE_TIMEOUT` | `5m` | how long a node that was promoted to server may make no progress before it reverts to a client. Formerly `KV_ENLIST_TIMEOUT` |
 //! | `KV_REPLACE_AFTER` | never | how long a server may be silent before a client replaces it automatically: seconds, or a time such as `3m`, which is a good value; 30 s or more. Set the same value on all nodes |
 //! | `ETCD_NAMESPACE` | | a prefix for every key, in the nodes themselves and in an external etcd |
 //! | `TLS_ETCD_CA`, `TLS_ETCD_CLIENT_CERT`, `TLS_ETCD_CLIENT_KEY` | | with `etcd` and `https://` in `KV_ADDR`: the CA of etcd's certificate, and this client's certificate and key. Also as `ETCD_TLS_CLIENT_CA` and so on |
@@ -61,7 +61,7 @@
 //! - A validated configuration has a `JOIN` list of distinct `host:port`, which are loopback addresses if and only if this node's address
 //!   is.
 //! - A node with a known address has certificates, a token or `KV_PLAINTEXT`, or is on loopback; `security.rs` has the rules for
-//!   certificates. A node that detects its address when it starts is checked then.
+//!   certificates. If the address is detected at startup, this check runs then.
 //! - Nothing here uses the network: the node resolves the names in `JOIN` once it runs.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -130,11 +130,11 @@ pub enum Servers {
     Three,
 }
 
-/// Whether nodes without certificate files get certificates from the cluster's own CA. That takes a [token](EmbedConfig::token).
+/// Whether nodes without certificate files get certificates from the cluster's own CA. This requires a [token](EmbedConfig::token).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum TlsMode {
-    /// As `Required` if there is a token, unless plain text is allowed or all nodes are on loopback.
+    /// Like `Required` if there is a token, unless plain text is allowed or all nodes are on loopback.
     #[default]
     Auto,
     /// The node gets a certificate and accepts TLS, but still accepts and uses plain text. Every node of a running cluster passes through
@@ -154,7 +154,7 @@ pub struct EmbedConfig {
     pub addr: Vec<Url>,
     /// The nodes that may bootstrap the cluster, `host[:port]`.
     pub join: Vec<String>,
-    /// How many servers the cluster is to have.
+    /// How many servers the cluster should have.
     pub servers: Servers,
     /// The number of servers: 1, 3 or 5. If set, it overrides `servers`.
     pub server_count: Option<usize>,
@@ -167,7 +167,8 @@ pub struct EmbedConfig {
     pub zone: String,
     /// Whether this node may become a server.
     pub eligible: bool,
-    /// The fit server with the highest priority leads. With 0 a server leads only while no other can.
+    /// Among the servers that are fit to lead, the server with the highest priority leads. A server with priority 0 leads only while no
+    /// other server can.
     pub leader_priority: u32,
     /// The DNS name at which other nodes reach this one. If set, it is advertised instead of `advertise_ip`.
     pub advertise_name: Option<String>,
@@ -192,11 +193,11 @@ pub struct EmbedConfig {
     pub previous_token: Token,
     /// Whether the nodes get certificates from the cluster's own CA.
     pub tls_mode: TlsMode,
-    /// The lifetime of the certificates that this node issues as a server. Nodes renew theirs at half of it.
+    /// The lifetime of the certificates that this node issues as a server. Nodes renew their certificates halfway through this lifetime.
     pub cert_lifetime: Duration,
     /// How long [`Node::start`](super::Node::start) may wait for other nodes.
     pub start_timeout: Duration,
-    /// How long a node that was promoted to server may take to start as one, or make no progress, before it is a client again; see
+    /// How long a promoted node may take to start as a server, or may make no progress, before it reverts to a client; see
     /// [`membership`](super::membership). The leader's value applies.
     pub promote_timeout: Duration,
     /// The former name of [`promote_timeout`](Self::promote_timeout). It applies only while `promote_timeout` has its default value.
@@ -211,7 +212,7 @@ pub struct EmbedConfig {
     pub tls: TlsFiles,
     /// The certificates for the peer port, if they differ from `tls`.
     pub peer_tls: TlsFiles,
-    /// Allows traffic in plain text: required without certificates and token, except on loopback.
+    /// Allows traffic in plain text. Required if there are neither certificates nor a token, except on loopback.
     pub plaintext: bool,
     /// The certificates for an external etcd at `https` URLs.
     pub etcd_tls: TlsFiles,
@@ -224,17 +225,17 @@ pub struct EmbedConfig {
     /// The prefixes of the node's [mirror](super::Node::mirror), within the namespace. An empty prefix means all keys. Without prefixes the
     /// node has no mirror, and no local etcd endpoint.
     pub mirror: Vec<String>,
-    /// The limit of the mirror, in bytes.
+    /// The size limit of the mirror, in bytes.
     pub mirror_max_bytes: usize,
     /// The port for health and metrics. `None` disables the port.
     pub health_port: Option<u16>,
     /// Where backups are stored, and when the leader makes them. Should be the same on all nodes. `None` disables backups.
     pub backup: Option<BackupConfig>,
-    /// Limits and timeouts of this node's server, if it runs one. Names, addresses, directories (also `wal_dir`), members and the files of
-    /// certificates are set by the node. The default differs from [`Config::default`] in that history is compacted: a thousand revisions
-    /// are kept. Defragmentation needs no schedule: the server reclaims space automatically.
+    /// Limits and timeouts of this node's server, if it runs one. The node itself sets names, addresses, directories (including `wal_dir`),
+    /// members and certificate files. The default differs from [`Config::default`] in that history is compacted: a thousand revisions are
+    /// kept. Defragmentation needs no schedule: the server reclaims space automatically.
     pub server: Config,
-    /// Set for the nodes of a test.
+    /// Set only in tests.
     pub(crate) interceptor: Option<std::sync::Arc<dyn crate::api::intercept::Interceptor>>,
 }
 
@@ -463,7 +464,7 @@ impl EmbedConfig {
         self.join.iter().all(|entry| is_loopback(entry)) && self.listen_ip.is_none_or(|ip| ip.is_loopback())
     }
 
-    /// The settings of this node's server, without the settings that the node sets.
+    /// The settings of this node's server, with neutral values for the names and addresses that the node fills in later.
     pub(super) fn member(&self) -> Config {
         let neutral = Config::default();
         let (client_transport_security, peer_transport_security) = tls::planes(self);
@@ -496,7 +497,7 @@ impl EmbedConfig {
         if self.promote_timeout == PROMOTE_TIMEOUT { self.enlist_timeout } else { self.promote_timeout }
     }
 
-    /// Whether this node uses TLS with other nodes, and its server with its clients.
+    /// Whether TLS is used between this node and other nodes, and between its server and clients.
     pub fn is_tls(&self) -> bool {
         !self.tls.is_empty() || self.uses_own_ca() && self.tls_mode != TlsMode::Prepare
     }
@@ -507,7 +508,7 @@ impl EmbedConfig {
         self.backend == Backend::Embedded && self.tls.is_empty() && self.token.is_set() && is_wanted
     }
 
-    /// How many servers the cluster is to have.
+    /// How many servers the cluster should have.
     pub fn founders(&self) -> usize {
         self.server_count.unwrap_or(match self.servers {
             Servers::One => 1,

@@ -1,4 +1,4 @@
-//! The state that a node's tasks share, from one start in a role until the next.
+//! The state that a node's tasks share, created anew each time the node starts in a role.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -25,14 +25,14 @@ use crate::tls::{Subject, Trust};
 use crate::util::log_limiter::LogLimiter;
 use crate::util::sync::lock;
 
-/// The reason that a node cannot go on in its role, as learned from another node.
+/// The reason that a node cannot continue in its role, as learned from another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Departure {
     /// Its member was removed from the Raft membership.
     Replaced,
     /// An operator has removed the node.
     Evicted,
-    /// This restored cluster takes over the nodes of the node's cluster.
+    /// The restored cluster with this id replaces the node's cluster, and takes over its nodes.
     Superseded(u128),
 }
 
@@ -125,7 +125,7 @@ impl NodeContext {
         self.member_id.store(id, Ordering::Relaxed);
     }
 
-    /// Makes a replaced server a client without a new start.
+    /// Turns a replaced server into a drained client without restarting the node.
     pub fn become_drained_client(&self) {
         self.set_member_id(0);
         self.is_drained.store(true, Ordering::Relaxed);
@@ -157,7 +157,7 @@ impl NodeContext {
 
     // ---- The other nodes
 
-    /// The slowdown of this node's polls. A server has none.
+    /// The factor by which this node slows its polls. Servers never slow down.
     pub fn slowdown(&self) -> Slowdown {
         if self.role() == Role::Client { *lock(&self.slowdown) } else { Slowdown::default() }
     }
@@ -183,8 +183,8 @@ impl NodeContext {
         self.non_members().into_iter().filter(|contact| contact.is_recent() && contact.report.member == 0).collect()
     }
 
-    /// The nodes that are neither members nor removed, whether or not they are up. A former server counts while it may be about to report
-    /// as a client, unless its machine has come back as another node.
+    /// The nodes that are neither members nor removed, whether or not they are up. A former server that has not yet reported as a client is
+    /// included only if it was heard from recently and no other node has since appeared at its address.
     pub fn non_members(&self) -> Vec<Contact> {
         let (members, all) = (self.member_nodes(), self.roster.select(|_| true));
         let is_superseded =
@@ -202,7 +202,7 @@ impl NodeContext {
         self.record.get(|record| record.is_removed(node))
     }
 
-    /// Whether this node has a certificate for its role that is not due for renewal, or needs none from the cluster's CA.
+    /// Whether this node's certificate matches its role and is not due for renewal. Always true if the cluster has no CA of its own.
     pub fn has_fresh_certificate(&self) -> bool {
         self.certificates.as_ref().is_none_or(|certificates| !certificates.needs_renewal(&self.record))
     }
@@ -223,7 +223,8 @@ impl NodeContext {
         }
     }
 
-    /// Records a departure, unless there is one already. Any other takes precedence over a replacement, and a removal over all.
+    /// Records a departure. The first departure is kept, except that any departure overrides `Replaced`, and `Evicted` overrides all
+    /// others.
     pub fn depart(&self, departure: Departure) {
         self.departure.send_if_modified(|current| {
             (current.is_none_or(|current| current == Departure::Replaced) || departure == Departure::Evicted)
@@ -239,7 +240,8 @@ impl NodeContext {
         self.record.get(|record| record.trust(now))
     }
 
-    /// Puts the record into effect at this time: the trust in other nodes, a server's own certificate, and the refusal of writes.
+    /// Applies the current record: updates which nodes are trusted, renews a server's own certificate if it is due, and blocks or unblocks
+    /// writes.
     pub fn apply_record(&self) {
         if let Some(member) = self.member() {
             member.controls().set_read_only(self.record.get(|record| record.read_only_reason()).as_deref());

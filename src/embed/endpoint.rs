@@ -7,7 +7,7 @@
 //! |---|---|---|
 //! | embedded, with TLS | a certificate from the cluster's CA | the node's certificate |
 //! | etcd, and the node has a client certificate | a certificate from `KV_TLS_CA`, or else `TLS_ETCD_CA` | `KV_TLS_CERT`, or else that client certificate |
-//! | etcd, with `KV_TLS_*` only | as those settings say | `KV_TLS_CERT` |
+//! | etcd, with `KV_TLS_*` only | as configured by `KV_TLS_*` | `KV_TLS_CERT` |
 //! | any other | nothing | plain text |
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -21,7 +21,7 @@ use crate::error::{Error, Result};
 use crate::proxy::{Proxy, ProxyPorts};
 use crate::tls::{self, NodeTls, Tls};
 
-/// The endpoint's address. Nodes that share a machine's loopback network each keep their own.
+/// The endpoint's address. A node that listens on a loopback IP uses that IP, so that nodes on one machine do not collide.
 pub(super) fn address(config: &EmbedConfig) -> SocketAddr {
     let own = config.listen_ip.or_else(|| config.listening_ip().ok()).filter(IpAddr::is_loopback);
     SocketAddr::new(own.unwrap_or(Ipv4Addr::LOCALHOST.into()), config.client_port)
@@ -62,10 +62,10 @@ pub(super) async fn open(config: &EmbedConfig, own_ca: Option<&NodeTls>, client:
     Proxy::new(client, Some(mirror)).serve(&server, vec![listener], Vec::new())
 }
 
-/// An etcd that wants a certificate from this node would want one from the endpoint's callers too.
+/// The endpoint's TLS settings with an external etcd. If this node uses a client certificate for etcd, the endpoint's callers need one too.
 fn security_of_etcd(config: &EmbedConfig, server: &Config) -> Result<TransportSecurity> {
     let Some(own) = &config.etcd_tls.cert else { return Ok(server.client_transport_security.clone()) };
-    // The CA of etcd's own certificate need not be the one of its clients.
+    // etcd's own certificate and its clients' certificates may come from different CAs.
     let ca = config.tls.ca.as_ref().or(config.etcd_tls.ca.as_ref().filter(|ca| tls::names_issuer(own, ca))).ok_or_else(|| {
         let why = "TLS_ETCD_CLIENT_CERT was not issued by TLS_ETCD_CA, so the local endpoint cannot tell which clients etcd admits";
         Error::Config(format!("{why}; set KV_TLS_CA to the CA of etcd's clients, with KV_TLS_CERT and KV_TLS_KEY"))

@@ -1,18 +1,18 @@
 //! The exchange between two nodes: each tells the other its address, its report and its view of the cluster.
 //!
 //! ```text
-//! request    Present, report, view                 the receiver joins the cluster if it has none, or notes the sender
-//! response   Presented, report, view; a server's   the requester notes the sender, and merges the record
+//! request    Present, report, view                 the receiver records the sender, or joins its cluster if unbound
+//! response   Presented, report, view; a server's   the requester records the responder, and merges the record
 //!            record and a certificate, if needed
 //! ```
 //!
-//! The [prober](super::probe::nodes) sends the requests, and [`handler`] serves them, together with those of bootstrap and of operators.
+//! The [prober](super::probe::nodes) sends the requests, and [`handler`] serves them, along with bootstrap and operator requests.
 //!
 //! # Invariants
 //! - Nothing is acted on before the seal is verified. With the cluster's own CA, the sealed message must also carry the key and the id
 //!   that the TLS handshake has proved, so it cannot be relayed or sent in another node's name.
 //! - A record is accepted only from a server. The CA's key is sent only to a server, over TLS.
-//! - A removed node is told of its removal, and gets nothing else that it could not get without its id.
+//! - A removed node is told of its removal, and otherwise learns no more than it could learn without presenting its id.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -44,7 +44,7 @@ pub(super) fn handler(node: &Arc<NodeContext>) -> BootstrapHandler {
     })
 }
 
-/// Checks that a request comes from the owner of the connection, and in that node's own name.
+/// Checks that a request was created by the node that authenticated the connection, and that it does not claim another node's id.
 fn check_sender(identity: &NodeIdentity, request: &NodeRequest, extension: &Extension) -> Result<(), Status> {
     let claimed = match request {
         NodeRequest::Present { from: Some((_, who)) } => Some(who.node),
@@ -70,7 +70,7 @@ impl NodeContext {
         (NodeRequest::Present { from: Some((known.decision.cluster, self.me().clone())) }, extension)
     }
 
-    /// Takes in the response to an [`announcement`](Self::announcement).
+    /// Processes the response to an [`announcement`](Self::announcement).
     pub async fn absorb(&self, Reply { response, extension }: &Reply) {
         let NodeResponse::Present { who, known, .. } = response else { return };
         if !self.observe(who, known.decision.cluster, Some(known), extension.report.as_ref()).await || !self.is_server(who.node) {
@@ -84,7 +84,8 @@ impl NodeContext {
         }
         if let Some(record) = &extension.record {
             let merged = self.record.update(|own| {
-                // This client may know a newer CA from a server that never reached the others.
+                // This client may have learned of a newer CA that never reached the other servers. The CAs of a server that has a leader
+                // take precedence.
                 if extension.has_leader && self.role() == Role::Client && record.generation() > 0 {
                     own.authorities.clear();
                 }
@@ -108,10 +109,11 @@ impl NodeContext {
 
     // ---- On both sides
 
-    /// Notes another node of `cluster`. Returns whether it is a node of this node's cluster that was not removed.
+    /// Records contact with another node, which belongs to `cluster`. Returns whether that node is in this node's cluster and has not been
+    /// removed.
     async fn observe(&self, who: &NodeInfo, cluster: u128, view: Option<&ClusterView>, report: Option<&Report>) -> bool {
         let Some(ours) = self.known() else {
-            // A cluster that has met an older one is not joined.
+            // Do not join a cluster that is read-only because it has discovered an older cluster.
             if let Some(view) = view.filter(|_| report.is_none_or(|report| report.older_clusters.is_empty())) {
                 self.driver.announced(view.clone()).await;
             }
@@ -126,7 +128,7 @@ impl NodeContext {
         if who.node == self.me().node || self.is_removed(who.node) {
             return false;
         }
-        // A node of a release without reports announces itself only if it accepts a promotion, or is a server.
+        // Older releases send no report. Their nodes announce themselves only if they accept a promotion or are servers.
         let unreported = || Report { leader_priority: DEFAULT_PRIORITY, accepts_promotion: view.is_none(), ..Report::default() };
         let report = report
             .cloned()
@@ -150,7 +152,8 @@ impl NodeContext {
         true
     }
 
-    /// Handles a node of another cluster: this node joins it if it is a restored successor, and becomes read-only if it is an older twin.
+    /// Handles a node of another cluster. If that cluster was restored to replace this node's cluster, this node joins it. If it is an
+    /// older cluster with the same JOIN list, this node's cluster becomes read-only.
     async fn meet_foreign(&self, ours: &ClusterView, cluster: u128, theirs: &Report) {
         let (own, Some(origin)) = (self.report(), &theirs.origin) else { return };
         if raft_cluster_id(&ours.decision).is_some_and(|id| origin.adopts.contains(&id)) {
@@ -248,12 +251,13 @@ impl NodeContext {
         }
         if let (Some(identity), Some(certificates)) = (identity.filter(|_| theirs.wants_certificate), &self.certificates) {
             let subject = Subject { node: identity.node, key: identity.key.clone(), server: None };
-            // Without the CA's key this server has just started, and the node asks again.
+            // Issuing fails if this server has just started and lacks the CA's key. The node then asks again in its next poll.
             response.certificate = certificates::issue(&self.record, &subject, certificates.lifetime).unwrap_or_default().into();
         }
     }
 
-    /// Whether a key belongs to its node. A node that began without TLS owns the first key that it presents with the token.
+    /// Whether a key belongs to its node. For a node that was created without TLS, the first key that it presents in a sealed message is
+    /// pinned to its id.
     pub async fn owns_id(&self, identity: &NodeIdentity) -> bool {
         let is_pinned = || self.record.get(|record| record.is_pinned(NodeId(identity.node), &identity.key));
         if tls::is_derived(identity.node) || is_pinned() {

@@ -1,9 +1,9 @@
-//! The state of a node as one report: for the host's own health page, and for a port of its own, `KV_HEALTH_PORT`.
+//! The state of a node as one report: for the host's own health page, and for the node's dedicated health port, `KV_HEALTH_PORT`.
 //!
 //! | path | |
 //! |---|---|
 //! | `/livez` | whether the node answers; on a server, whether it can read its own data. It does not depend on a quorum |
-//! | `/readyz` | whether the store can be used from here. A server checks as etcd does; a client, or a server whose client uses the others, reports whether a write would have succeeded a moment ago |
+//! | `/readyz` | whether the store can be used from here. A server checks as etcd does; a client, or a server that routes its requests to the other servers, reports whether a write would have succeeded at the last probe |
 //! | `/health` | the same check as `/readyz`, in the format of etcd's older check |
 //! | `/v1/health` | everything, as JSON: [`Node::health_json`](super::Node::health_json). Always 200 |
 //! | `/status`, `/status.json` | the [status page](crate::status) |
@@ -80,7 +80,7 @@ pub(super) struct NodeFacts {
     pub mirror: Option<Mirror>,
     /// The warning about a switched backend.
     pub backend_switch: Option<String>,
-    /// The error with which the server of a supervised node last failed, until it runs again.
+    /// The last error of a supervised node's server. Cleared when the server runs again.
     pub server_failure: Option<String>,
 }
 
@@ -205,7 +205,7 @@ impl Report {
     }
 
     fn checks(&self) -> Option<Arc<dyn Checks>> {
-        // While the node's client uses the other servers, the node is as healthy as a client.
+        // While the node's client is routed to the other servers, the node's health is checked like that of a client.
         let facts = lock(&self.facts);
         facts.checks.clone().filter(|_| facts.router.as_ref().is_none_or(|router| router.uses_member()))
     }
@@ -295,7 +295,7 @@ mod tests {
     use super::super::availability::Access;
     use super::*;
 
-    /// A client is alive whatever happens to the servers, and ready when it can write.
+    /// A client is alive regardless of the servers' state, and ready when it can write.
     #[tokio::test]
     async fn client_is_live_without_servers() {
         let (publish, availability) = watch::channel(Availability::default());

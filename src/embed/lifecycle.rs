@@ -6,8 +6,8 @@
 //! open the directory ──> join or bootstrap ──> start the server, if the role is server ──> serve ──> close
 //! ```
 //!
-//! The [`parts`] of a role are opened anew for each role. The [`outputs`] outlive them, so the host keeps one client. A node that is not
-//! supervised takes the way back only while it starts; later it reports a failure instead.
+//! The [`parts`] of a role are opened anew for each role. The [`outputs`] outlive them, so the host keeps one client. An unsupervised node
+//! loops back to the first step only during startup; after that it reports a failure instead.
 //!
 //! # Invariants
 //! - Everything that was opened is closed, even if startup fails halfway.
@@ -46,30 +46,31 @@ mod outputs;
 mod parts;
 mod shutdown;
 
-/// The pause before a supervised node retries after a failure. It doubles up to the maximum, and is reset after a run of that length.
+/// The pause before a supervised node retries after a failure. It doubles up to the maximum, and is reset once the node has run for longer
+/// than the maximum.
 const RETRY_MIN: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(30);
 
-/// How long a node that is not supervised waits, after the removal of its member, to learn whether an operator has removed the node too.
+/// How long an unsupervised node waits, after its member was removed, to learn whether an operator has removed the node too.
 const EVICTION_WAIT: Duration = Duration::from_millis(2500);
 
 /// How long a client's start waits for its certificate, without which the servers refuse its first calls.
 const CERTIFICATE_WAIT: Duration = Duration::from_millis(1500);
 
-/// The host's means to stop a node.
+/// The controls with which the host stops a node.
 #[derive(Default)]
 pub(super) struct Control {
     pub is_supervised: bool,
     pub stop: CancellationToken,
-    /// When shutdown stops waiting for other nodes, open connections and backups.
+    /// The deadline after which shutdown stops waiting for other nodes, open connections and backups.
     pub deadline: Mutex<Option<Instant>>,
 }
 
 /// The channel on which the host waits for the start.
 pub(super) type Started = Option<oneshot::Sender<Result<RunningNode>>>;
 
-/// Runs a node on its own runtime until it stops. Takes and signals `started` once the node is running; an earlier error is returned
-/// instead.
+/// Runs a node on its own runtime until it stops. Once the node is running, takes `started` and signals it. An error before that point is
+/// returned, and `started` is left in place.
 pub(super) async fn run(config: EmbedConfig, control: &Control, started: &mut Started) -> Result<()> {
     let security = Security::open(&config)?;
     let (outputs, requests) = Outputs::new(&config, control.is_supervised);
@@ -100,7 +101,7 @@ pub(super) async fn run(config: EmbedConfig, control: &Control, started: &mut St
     result.and(supervisor.limit.result())
 }
 
-/// The end of a role. An error instead of it is one that a supervised node may retry.
+/// How a role ended. `Failed` is final, whereas a supervised node may retry an error that is returned as `Err`.
 enum RoleEnd {
     Stopped,
     Changed,
@@ -182,7 +183,7 @@ impl Supervisor<'_> {
         Err(failure)
     }
 
-    /// Opens the parts, runs the node in the role that its directory has, and closes them.
+    /// Opens the parts, runs the node in the role stored in its directory, and closes the parts.
     async fn run_role(&mut self) -> Result<RoleEnd> {
         let is_supervised = self.control.is_supervised;
         let mut parts = NodeParts::open(&mut self.config, &mut self.security, is_supervised, self.is_drained.clone(), &self.late).await?;
@@ -213,7 +214,7 @@ impl Supervisor<'_> {
         outputs.connect(&config, &self.security, Some(&node))?;
         outputs.open_mirror(&config).await?;
         let prober = NodeProber::default();
-        // These run while the server starts, because it may need the CA from another server.
+        // These tasks already run while the server starts, because the server may need the CA from another server.
         let background = async {
             tokio::join!(
                 prober.run(&node, &config, &outputs.foreign_clusters),
@@ -229,14 +230,15 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Serves in the node's role until that ends. A supervised node restarts a failed server meanwhile.
+    /// Serves until the node's role ends. If the server fails in the meantime, a supervised node restarts it.
     async fn serve(&mut self, parts: &mut NodeParts, node: &Arc<NodeContext>, prober: &NodeProber) -> Result<RoleEnd> {
         let (control, outputs, mut backoff) = (self.control, self.outputs, Backoff::new());
         let mut failure = self.start_server(parts).await.err();
         loop {
             match failure.take() {
                 failure if matches!(failure, Some(Error::Removed)) || node.departure.borrow().is_some() => match self.depart(node).await {
-                    // Opening the directory again would fail too, and the node would lose track of its cluster.
+                    // The new role could not be saved. Continue as a client, because reopening the directory would fail too, and the node
+                    // would lose track of its cluster.
                     Err(err) if control.is_supervised && *node.departure.borrow() == Some(Departure::Replaced) => {
                         tracing::error!(error = %err, "failed to store the node's new role: it is a client, and not eligible, until it restarts");
                         outputs.withdraw_server();
@@ -282,7 +284,8 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Starts the server, if the node's role is server. Stops waiting for other nodes after the start timeout, or a departure.
+    /// Starts the server, if the node's role is server. Stops waiting for other nodes after the start timeout, or when a departure is
+    /// recorded.
     async fn start_server(&self, parts: &mut NodeParts) -> Result<()> {
         if parts.node.role() == Role::Client {
             if !parts.node.certificates.as_ref().is_some_and(|certificates| certificates.restore(&parts.node.record)) {
@@ -303,7 +306,8 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Whether the node goes on although its server has failed. A mistake in the configuration fails the first start.
+    /// Whether the node keeps running after its server has failed. An error that suggests a misconfiguration is fatal during the first
+    /// start.
     fn can_do_without_server(&self, node: &NodeContext, err: &Error) -> bool {
         let is_mistake = match err {
             Error::Io { source, .. } => {
@@ -315,7 +319,8 @@ impl Supervisor<'_> {
         self.control.is_supervised && has_others && !(is_mistake && self.started.is_some())
     }
 
-    /// Stores the reason that the node cannot go on in its role. Without a recorded departure, its member was removed.
+    /// Persists the reason that the node cannot continue in its role. If no departure is recorded, the reason is that its member was
+    /// removed.
     async fn depart(&self, node: &NodeContext) -> Result<RoleEnd> {
         let changes_role = self.control.is_supervised || self.started.is_some();
         node.depart(Departure::Replaced);

@@ -88,7 +88,7 @@ pub(super) fn server_config(
     let names = names(&known.decision);
     let wrong = |what| Err(Error::Format { path: dir.server(), what });
     let others: Vec<&NodeInfo> = known.servers.iter().filter(|server| server.node != me.node).collect();
-    // A single founder without its data would bootstrap the cluster again, although the other servers have the data.
+    // If the only founder has lost its data, it would bootstrap the cluster again, although the other servers have the data.
     let needs_data = known.decision.founders.len() == 1 && !others.is_empty() && promotion.is_none();
     let stored = identity_in(&dir.server().join("member"));
     let joined_as = stored.as_ref().ok().and_then(Option::as_ref).filter(|found| found.joined).map(|found| found.name.clone());
@@ -123,7 +123,7 @@ pub(super) fn server_config(
     let is_promoted = promotion.is_some() || joined_as.is_some();
     if let Some((own, name)) = names.iter().find(|(founder, _)| founder.node == me.node && !is_promoted) {
         member.name.clone_from(name);
-        // Use the address from the decision. A node that has moved since changes its address in the membership once it runs.
+        // Use the address from the decision. If the node has moved since then, it updates its address in the membership once it is running.
         member.initial_advertise_peer_urls = vec![own.peer_url.parse()?];
         initial_cluster = names.iter().map(|(founder, name)| format!("{name}={}", founder.peer_url)).collect::<Vec<_>>();
         member.initial_cluster_state = ClusterState::New;

@@ -9,13 +9,13 @@
 //! # }
 //! ```
 //!
-//! Any node accepts such a change; a client forwards it to a server. The server checks whether it is possible (below), and writes it to the
-//! Raft log. From then on the current leader carries it out, whichever servers restart in between:
+//! Any node accepts such a change; a client forwards it to a server. The server checks that the change is possible (see below), and writes
+//! it to the Raft log. From then on the current leader carries it out, even if servers restart in the meantime:
 //!
 //! ```text
 //! request       the Raft log                the nodes that are promoted
-//! grow b c      b, c are learners           informed, and on disk: a server from the next start on; until then a client
-//!                                           started again: b and c fetch the data
+//! grow b c      b, c are learners           are notified and save the promotion; they remain clients until their next start
+//!                                           restarted as servers: b and c fetch the data
 //!               a, b, c vote, in one change servers; all other nodes learn of them
 //! ```
 //!
@@ -34,32 +34,32 @@
 //!
 //! | reason | |
 //! |---|---|
-//! | `Unreachable` | a node that is to be promoted does not answer the server that checks |
+//! | `Unreachable` | the node to be promoted does not respond to the server that checks it |
 //! | `NoCluster`, `OtherCluster` | the node belongs to no cluster yet, or to another cluster |
 //! | `NotAClient` | the node is a server, or was removed |
 //! | `NotEligible` | the node has `KV_ELIGIBLE=false`, or was drained |
 //! | `NoClient` | no eligible client is up to take a drained server's place |
 //! | `NotANode` | no node has this name |
 //! | `NoOwnCa` | the request concerns certificates from `KV_TOKEN`, and the cluster has none |
-//! | `SameNode`, `AlreadyMember`, `AddressTaken` | two addresses lead to one node; the node was already promoted; another server has the node's address |
+//! | `SameNode`, `AlreadyMember`, `AddressTaken` | two addresses point to the same node; the node was already promoted; another server has the node's address |
 //! | `NotAServer`, `Ambiguous` | no server has this name; or several servers have it, so use the address, or the id |
 //! | `StillAlive` | a server that is to be replaced is alive; [`replace_alive`](super::Node::replace_alive) replaces it anyway |
 //! | `ServerCount` | the change would result in a number of servers other than one, three or five |
 //! | `QuorumAtRisk` | the remaining live servers would not form a quorum |
-//! | `Busy` | another change is not done yet |
+//! | `Busy` | another change is still in progress |
 //! | `NotEmbedded` | the store is an external etcd |
 //! | `Failed` | the change failed; the message has the cause |
 //!
 //! # Invariants
 //! - Growing from one server to three never passes through two voters, and replacing a dead server never passes through four.
 //! - Promotion bootstraps nothing: see [`bootstrap`](super::bootstrap).
-//! - A server that was replaced sets its data aside, and goes on as a client. A node that an operator has removed refuses to start, and its
-//!   certificate is refused; it can join again with an empty directory.
+//! - A server that was replaced sets its data aside, and continues as a client. A node that an operator has removed refuses to start, and
+//!   its certificate is refused; it can join again with an empty directory.
 //!
 //! # Caveats
 //! - Removing one server of three leaves two, and neither of them may fail; the log warns of it. Replacing the server is better.
-//! - Once a client is promoted in its place, a server is replaced even if it comes back; [`remove`](super::Node::remove) on that client
-//!   cancels the replacement, until the client votes.
+//! - Once a client has been promoted in a server's place, the server is replaced even if it comes back. Until the client votes, calling
+//!   [`remove`](super::Node::remove) on the client cancels the replacement.
 //! - The first start of a promoted node as a server needs the other servers, and waits for them; later starts do not.
 
 use std::convert::Infallible;
@@ -120,7 +120,8 @@ pub(super) fn refusal(err: Error) -> Refusal {
     }
 }
 
-/// Executes the host's requests in turn, each with the node's `current` context. A request outlives a change of role that it causes.
+/// Executes the host's requests in turn, each with the node's `current` context. A request keeps running even if it causes a change of
+/// role.
 pub(super) async fn serve_host(current: impl Fn() -> Option<Arc<NodeContext>>, mut host: mpsc::Receiver<HostRequest>) -> Infallible {
     while let Some((request, answer)) = host.recv().await {
         // The host may have given up waiting.
@@ -133,7 +134,7 @@ pub(super) async fn serve_host(current: impl Fn() -> Option<Arc<NodeContext>>, m
     std::future::pending().await
 }
 
-/// Has this node's server execute a change, or another server if this one cannot.
+/// Executes a change on this node's server, or forwards it to another server if this node cannot execute it.
 async fn execute_or_forward(node: &NodeContext, change: MembershipChange) -> Result<()> {
     match node.admin.submit(change.clone()).await {
         Err(Error::Ineligible { reason, .. }) if reason == reason::NOT_READY => {}

@@ -53,8 +53,8 @@ impl Node {
         Node::start_boxed(config, true).await
     }
 
-    /// Starts a node in one role, and returns when that is known and, if it is a server, the server is serving. The host restarts the
-    /// node to change its role; [`supervise`](Self::supervise) needs no such code.
+    /// Starts a node in a fixed role. Returns once the role is known and, on a server node, the server is serving. To change the role, the
+    /// host must restart the node; with [`supervise`](Self::supervise) that is automatic.
     ///
     /// The call waits for other nodes no longer than [`EmbedConfig::start_timeout`]. It may wait for an existing cluster, for enough nodes
     /// to bootstrap a cluster, or, on a server that has lost its state, for another server to send its state. After the timeout it gives up
@@ -68,7 +68,8 @@ impl Node {
         Node::start_boxed(config, false).await
     }
 
-    /// The body of an `async fn` is compiled again in each crate that awaits it, with all that it calls; a boxed future is compiled once.
+    /// Boxed to save compile time: the body of an `async fn`, with everything that it calls, is compiled again in each crate that awaits
+    /// it.
     #[inline(never)]
     fn start_boxed(config: EmbedConfig, is_supervised: bool) -> futures_util::future::BoxFuture<'static, Result<Node>> {
         Box::pin(Node::start_thread(config, is_supervised))
@@ -129,20 +130,20 @@ impl Node {
         self.running.report.facts().cluster.map(|cluster| format!("{cluster:032x}"))
     }
 
-    /// The client of the store. It calls the server in this process while that is well, and otherwise the other servers or an external
-    /// etcd.
+    /// The client of the store. It calls the server in this process while that server is healthy, and otherwise the other servers or an
+    /// external etcd.
     pub fn client(&self) -> &Client {
         &self.running.client
     }
 
-    /// The local copy of the prefixes in `KV_MIRROR`, if that is set. It can be read while the store is out of reach, also right after a
+    /// The local copy of the prefixes in `KV_MIRROR`, if that is set. It can be read while the store is unreachable, even right after a
     /// restart. On a server it reads the server's own store.
     pub fn mirror(&self) -> Option<&Mirror> {
         self.running.mirror.as_ref()
     }
 
     /// The client of the server in this process, if there is one. Its calls involve no socket and no encoding. Always `None` on a
-    /// [supervised](Self::supervise) node, whose server comes and goes.
+    /// [supervised](Self::supervise) node, whose server may start and stop at any time.
     pub fn local(&self) -> Option<&Client> {
         self.running.local.as_ref()
     }
@@ -164,15 +165,15 @@ impl Node {
     /// | `role`, `cluster`, `node`, `zone` | of this node |
     /// | `etcdClusterId` | the id in the headers of etcd's responses |
     /// | `route` | `local` while the [client](Self::client) uses the server in this process, otherwise `remote` |
-    /// | `mirror` | null without one: its `source` (`copy`, `server` or `none`), `revision`, the local endpoint's `servedRevision`, `confirmedAt` in milliseconds since 1970, `fetches` of all keys, `bytes`, `maxBytes`, and the `error` that keeps it from being updated |
+    /// | `mirror` | null if there is no mirror; otherwise its `source` (`copy`, `server` or `none`), `revision`, the local endpoint's `servedRevision`, `confirmedAt` in milliseconds since 1970, `fetches` (the number of full fetches), `bytes`, `maxBytes`, and the `error` that keeps it from being updated |
     /// | `certificateExpiresAt` | in milliseconds since 1970, for a certificate from the cluster's own CA |
     /// | `warnings` | each with `id` and `message`: `older-cluster`, `backend-switched`, `server-failed`, `mirror-failed` |
-    /// | `promoted` | whether this client is a server from its next start on; formerly `enlisted` |
+    /// | `promoted` | whether this client becomes a server at its next start; formerly `enlisted` |
     /// | `bootstrap` | before there is a cluster: which nodes are missing, and why; formerly `founding` |
     /// | `servers` | as [`peers`](Self::peers) |
     /// | `foreign_clusters` | nodes of another cluster at the addresses of this one, with `address` and `cluster`; formerly `strangers` |
     /// | `backups` | `newestAt` in milliseconds since 1970 and `ageSeconds`, of this cluster's newest backup; `made` and `failed` by this process, and the `lastTry` |
-    /// | `replacement` | null, unless [`EmbedConfig::replace_after`] is set: `afterSeconds`; how many replacements this node has `begun` as leader, and how many of them have `failed`; and `wanted`, which is null unless no client can replace a dead `server`, with the reasons in `refused` |
+    /// | `replacement` | null, unless [`EmbedConfig::replace_after`] is set: `afterSeconds`; how many replacements this node has `begun` as leader, and how many of them have `failed`; and `wanted`, which names the dead `server` and lists the reasons in `refused` if no client can replace it, and is null otherwise |
     pub fn health_json(&self) -> serde_json::Value {
         self.running.report.to_json()
     }
@@ -183,14 +184,14 @@ impl Node {
         self.running.report.servers()
     }
 
-    /// The metrics of this node's server, or of the client if it has none, to be read or added to the host's own registry. On a
-    /// supervised node they are replaced when its server starts or stops, so ask for them at each scrape.
+    /// The metrics of this node's server, or of its client if the node has no server. The host can read them or add them to its own
+    /// registry. On a supervised node they are replaced when the server starts or stops, so call this again for each scrape.
     pub fn metrics(&self) -> Arc<Metrics> {
         self.running.report.facts().metrics
     }
 
-    /// Makes a backup now, of the server that this node reads from, into [`EmbedConfig::backup`]'s directory. Any node can do that. The
-    /// backup continues if the future is dropped.
+    /// Backs up the server that this node reads from into [`EmbedConfig::backup`]'s directory. This works on any node. The backup continues
+    /// if the future is dropped.
     ///
     /// # Errors
     /// As [`Backups::back_up`](crate::backup::Backups::back_up); `Config` when no directory is set; `Locked` while another node is writing
@@ -199,7 +200,7 @@ impl Node {
         self.node_backups()?.back_up().await
     }
 
-    /// The backups in [`EmbedConfig::backup`]'s directory, of all nodes, and any backup in progress. On a server `next` is when the leader
+    /// The backups of all nodes in [`EmbedConfig::backup`]'s directory, and any backup in progress. On a server `next` is when the leader
     /// makes the next backup, by this server's own clock and jitter; on a client it is `None`.
     ///
     /// # Errors
@@ -213,7 +214,7 @@ impl Node {
         self.running.report.facts().backups.ok_or_else(unset)
     }
 
-    /// Whether this client was promoted to a server. The node runs as a server from its next start on, so the host must [shut it
+    /// Whether this client was promoted to a server. The node becomes a server at its next start, so the host must [shut it
     /// down](Self::shutdown) and start it again. Always false on a [supervised](Self::supervise) node.
     pub fn promoted(&self) -> watch::Receiver<bool> {
         self.running.promoted.clone()
@@ -228,8 +229,8 @@ impl Node {
     /// Promotes clients to servers, so that there are three or five: see [`membership`](super::membership). The clients are named by
     /// address, `host[:port]`.
     ///
-    /// Returns when the change is in the servers' log. The nodes are servers once they have restarted, and vote when all of them have the
-    /// data.
+    /// Returns when the change is in the servers' log. The nodes become servers when they restart, and start voting once all of them have
+    /// the data.
     ///
     /// # Errors
     /// `Ineligible` if the change was refused, in which case nothing was changed; `Unavailable` if no server could be reached; otherwise
@@ -238,7 +239,7 @@ impl Node {
         self.change_servers(MembershipChange::Grow { nodes: nodes.iter().map(|node| (*node).to_owned()).collect() }).await
     }
 
-    /// Promotes a client in the place of a dead server. The server is named by name, address or id, the client by address.
+    /// Promotes a client in the place of a dead server. The server is identified by name, address or id, and the client by address.
     ///
     /// # Errors
     /// As [`grow`](Self::grow).
@@ -254,8 +255,8 @@ impl Node {
         self.change_servers(MembershipChange::Replace { server: server.to_owned(), by: by.to_owned(), even_alive: true }).await
     }
 
-    /// Removes a server or a client for good: the node stops, and its certificate is refused. For a promoted node that does not vote yet,
-    /// cancels the promotion instead.
+    /// Removes a server or a client permanently: the node stops, and its certificate is refused. For a promoted node that does not vote
+    /// yet, cancels the promotion instead.
     ///
     /// # Errors
     /// As [`grow`](Self::grow).
@@ -264,8 +265,8 @@ impl Node {
     }
 
     /// Moves this node's vote to the best eligible client, before maintenance or removal, and returns when the node is no longer a server.
-    /// A supervised node goes on as a client; any other node then reports [`Error::Removed`] in [`stopped`](Self::stopped), and is a client
-    /// from its next start on. A drained node is not promoted until its host starts it again.
+    /// A supervised node continues as a client; an unsupervised node reports [`Error::Removed`] in [`stopped`](Self::stopped), and becomes
+    /// a client at its next start. A drained node is not promoted until its host starts it again.
     ///
     /// # Errors
     /// As [`grow`](Self::grow); `OutcomeUnknown` if the node is still a server after [`EmbedConfig::promote_timeout`].
@@ -298,7 +299,7 @@ impl Node {
         wait.await.unwrap_or(Err(Error::Stopped))
     }
 
-    /// As [`Server::ping`](crate::Server::ping), for the node's own thread and that of its server.
+    /// As [`Server::ping`](crate::Server::ping), for the node's own thread and its server's thread.
     pub async fn ping(&self) {
         let member = self.running.report.facts().node.upgrade().and_then(|node| node.member());
         for runtime in member.map(|member| member.runtime().clone()).iter().chain([&self.running.runtime]) {
@@ -306,12 +307,12 @@ impl Node {
         }
     }
 
-    /// Returns when the node has stopped on its own, or was shut down. It stops when an operator removes it, and when its server stops; but
-    /// a [supervised](Self::supervise) node goes on without its server if there are others.
+    /// Returns when the node has stopped on its own, or was shut down. The node stops when an operator removes it or its server stops.
+    /// However, a [supervised](Self::supervise) node continues without its server if the cluster has other servers.
     ///
     /// # Errors
-    /// The error with which the node stopped; [`Error::Removed`] among others. The [availability](Self::availability) shows it, too. The
-    /// node is no longer usable: call [`shutdown`](Self::shutdown), which releases what is left.
+    /// The error that stopped the node, such as [`Error::Removed`]. The [availability](Self::availability) shows it, too. The node is no
+    /// longer usable: call [`shutdown`](Self::shutdown), which releases the remaining resources.
     pub async fn stopped(&self) -> Result<()> {
         let mut failed = self.running.failed.clone();
         tokio::select! {
@@ -332,12 +333,12 @@ impl Node {
         self.shutdown_by(None).await
     }
 
-    /// As [`shutdown`](Self::shutdown), with a timeout. After the timeout the node stops waiting for anything that depends on others: the
+    /// As [`shutdown`](Self::shutdown), with a timeout. After the timeout the node stops waiting for anything outside its control: the
     /// leadership transfer, open connections, a backup. It also skips writing out the state, which can be recovered from the log; the next
     /// start then takes longer. In-flight disk operations are always awaited, so nothing is left running.
     ///
     /// # Errors
-    /// As [`shutdown`](Self::shutdown); [`CutOff`](Error::CutOff) names what was cut off.
+    /// As [`shutdown`](Self::shutdown); [`CutOff`](Error::CutOff) names the steps that were cut off.
     pub async fn shutdown_within(self, limit: Duration) -> Result<()> {
         self.shutdown_by(Instant::now().checked_add(limit)).await
     }

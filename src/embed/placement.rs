@@ -1,7 +1,7 @@
 //! Placement: which nodes should be servers, and which server should lead. The rules here are pure; [`steering`] applies them.
 //!
-//! Servers are spread over zones as evenly as the eligible nodes allow. A node without a zone ranks between a zone that has no server and
-//! one that has.
+//! Servers are spread over zones as evenly as the eligible nodes allow. A node without a zone ranks below a node in a zone with no server,
+//! and above a node in a zone that already has a server.
 
 use std::cmp::Reverse;
 
@@ -59,7 +59,7 @@ pub(super) fn next_move(servers: &[Placement], clients: &[Placement], may_move: 
 mod tests {
     use super::*;
 
-    /// One node for each letter, which is its zone. `-` has no zone, and a capital letter is not eligible.
+    /// Creates one node per letter; the letter is the node's zone. `-` means no zone, and a capital letter means an ineligible node.
     fn nodes(zones: &str) -> Vec<Placement> {
         let zone = |letter: char| if letter == '-' { String::new() } else { letter.to_ascii_lowercase().into() };
         zones.chars().map(|letter| Placement { zone: zone(letter), is_eligible: !letter.is_uppercase(), ..Placement::default() }).collect()

@@ -2,13 +2,13 @@
 //!
 //! There is one prober for each port of a node, because the two answer different questions:
 //!
-//! | port | asked | what is derived |
+//! | port | requests | results |
 //! |---|---|---|
-//! | client port of the servers | `store`: a linearizable read twice a second, a serializable one every other second | [availability](super::availability), latencies |
-//! | peer port of all nodes | `nodes`: an [exchange](super::exchange) of reports, every one to ten seconds | who the servers are and where, foreign clusters, certificates, who can replace a dead server |
+//! | client port of the servers | `store`: a linearizable read twice a second, a serializable read every two seconds | [availability](super::availability), latencies |
+//! | peer port of all nodes | `nodes`: an [exchange](super::exchange) of reports, every one to ten seconds | the servers and their addresses, foreign clusters, certificates, candidates to replace a dead server |
 //!
-//! Each prober is one task, with one connection to each address. The clients of a large cluster ask less often, and keep fewer
-//! connections (`pace`).
+//! Each prober is one task, with one connection to each address. The clients of a large cluster poll less often, and keep fewer connections
+//! (`pace`).
 
 mod connection;
 pub(super) mod foreign;

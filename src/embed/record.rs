@@ -1,4 +1,4 @@
-//! The cluster record: the cluster's origin, its CA, the nodes that were removed, and the older clusters that it has met.
+//! The cluster record: the cluster's origin, its CA, the nodes that were removed, and the older clusters that it has discovered.
 //!
 //! Nodes need these facts before they can reach the store, and the CA's key must stay out of backups. So the record is not in the Raft log.
 //! Every node stores a copy in `cluster-record`, and [merges](Record::merge) a server's copy into its own when their digests differ.
@@ -38,30 +38,30 @@ mod tests;
 pub(super) const FILE: &str = "cluster-record";
 const FORMAT: u32 = 1;
 
-/// The creation time of a cluster that was bootstrapped before records existed: older than any other. A server that has lost its
-/// record assumes it too, so any other time replaces it in a merge.
+/// The placeholder creation time of a cluster that was bootstrapped before records existed. It is older than any real time. A server that
+/// has lost its record uses it too, so in a merge any real time replaces it.
 pub(super) const CREATED_BEFORE_RECORDS: u64 = 1;
 
-/// The time between the creation of a new CA and its first signature, in which all running nodes learn of it.
+/// The delay before a new CA starts signing, which gives all running nodes time to learn of it.
 pub(super) const ACTIVATION_DELAY: Duration = Duration::from_secs(15);
 
-/// How long the previous CA is trusted after the new one has become active. All running nodes renew their certificates in that time.
+/// How long the previous CA is trusted after the new CA has become active. All running nodes renew their certificates in that time.
 const RETIREMENT_DELAY: Duration = Duration::from_secs(30);
 
-/// A smaller difference from a server's clock is ignored.
+/// Differences from a server's clock below this are ignored.
 const CLOCK_TOLERANCE_MS: i64 = 2000;
 
 /// Maximum removed nodes. Beyond it the oldest removal is forgotten; that node's certificate has long expired.
 const REMOVED_MAX: usize = 1024;
 
-/// Maximum pinned keys. Beyond it, further nodes that began without TLS get no certificate, and need an empty directory.
+/// Maximum pinned keys. Beyond it, further nodes that were created without TLS get no certificate, and need an empty directory.
 const PINS_MAX: usize = 1024;
 
-/// Maximum older clusters, and dismissed ones. Further ones are ignored.
+/// Maximum length of the lists of older and of dismissed clusters. Further clusters are ignored.
 const CLUSTERS_MAX: usize = 64;
 
 impl Record {
-    /// Merges a server's record into that of a node with this role.
+    /// Merges a server's record into this record. `role` is the role of this node.
     pub(super) fn merge(&mut self, other: &Record, role: Role) {
         let origins = [self.origin.take(), other.origin.clone()].into_iter().flatten();
         self.origin = origins.min_by_key(|origin| (origin.created_ms == CREATED_BEFORE_RECORDS, origin.created_ms));
@@ -84,8 +84,8 @@ impl Record {
         self.trim();
     }
 
-    /// Keeps the two newest generations. Of two authorities of one generation, which servers created concurrently, the earlier one wins.
-    /// An authority without its key is of no use to a server.
+    /// Keeps the two newest generations. If servers concurrently created two CAs of the same generation, the earlier CA wins. A CA without
+    /// its key is dropped, because a server cannot use it.
     pub(super) fn merge_authorities(&mut self, others: &[Authority]) {
         let all = &mut self.authorities;
         all.extend_from_slice(others);
@@ -159,7 +159,7 @@ impl Record {
         self.trim();
     }
 
-    /// Pins a key to a node, unless the node has a key.
+    /// Pins a key to a node, unless the node already has a pinned key.
     pub(super) fn pin(&mut self, node: NodeId, key: &[u8], now: SystemTime) {
         self.pins.entry(node.to_string()).or_insert_with(|| Pin { key: Bytes::copy_from_slice(key), at_ms: unix_ms(now) });
         self.trim();
@@ -181,7 +181,7 @@ impl Record {
         self.older_clusters.iter().filter(|older| !self.dismissed_clusters.contains(older))
     }
 
-    /// The reason that this cluster refuses writes, if it has met an older cluster that no operator has dismissed.
+    /// The reason that this cluster refuses writes, if it has discovered an older cluster that no operator has dismissed.
     pub(super) fn read_only_reason(&self) -> Option<String> {
         let older = self.undismissed_clusters().find_map(|older| from_id(older))?;
         Some(format!(
@@ -243,18 +243,18 @@ impl RecordStore {
         read(lock(&self.current).record.get_or_insert_default())
     }
 
-    /// The certificate that this node has last received as a client; empty if there is none.
+    /// The certificate that this node last received as a client; empty if there is none.
     pub fn certificate(&self) -> Bytes {
         lock(&self.current).certificate.clone()
     }
 
-    /// The time by which the CAs in the record are judged.
+    /// The current time for activating and retiring CAs: the local clock plus the offset adopted from the servers.
     pub fn authority_time(&self) -> SystemTime {
         let now_ms = unix_ms(SystemTime::now()).saturating_add_signed(lock(&self.current).clock_offset_ms);
         SystemTime::UNIX_EPOCH + Duration::from_millis(now_ms)
     }
 
-    /// Adopts a server's [`authority_time`](Self::authority_time). A server only moves its own forward.
+    /// Adopts a server's [`authority_time`](Self::authority_time). A server only ever moves its own time forward.
     ///
     /// # Errors
     /// As [`update`](Self::update).

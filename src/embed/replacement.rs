@@ -20,15 +20,15 @@
 //!   stops counting and starts over afterwards, because it may itself be the partitioned server.
 //! - No server is removed before its replacement votes. The rules for every change of the membership apply: see
 //!   [`membership`](super::membership).
-//! - A client that was promoted, by whatever request, and has not started as a server, is not tried for twice `replace_after`, doubling
-//!   with each failure up to an hour. After that it is tried if there is no client that has failed less often, because its host may only
-//!   have been down.
+//! - If a promoted client fails to start as a server, it is not tried again for twice `replace_after`, regardless of who requested the
+//!   promotion. This backoff doubles with each failure, up to an hour. After the backoff the client is tried again, because its host may
+//!   only have been down, but clients with fewer failures are preferred.
 //!
 //! # Caveats
 //! - Only the server that saw a promotion fail remembers the failure, and only until it stops. So another leader may try the same client
 //!   again.
-//! - A server that comes back after a client was promoted in its place is still replaced if that client starts. Until then the old server
-//!   keeps voting.
+//! - If a server comes back after a client was promoted in its place, it is still replaced once that client starts. Until then the old
+//!   server keeps voting.
 //! - Equally placed clients are ordered by their addresses as text, those in `JOIN` first. This order is the same on every server, and has
 //!   no other meaning.
 

@@ -1,8 +1,8 @@
 //! Restores a backup offline into a node's directory, as the only server of a new cluster.
 //!
-//! A node's directory has the node's state (`kv-state.json`) and, on a server, its data (`server/`). A restore creates both anew: the
-//! result of a bootstrap with one founder, this node, and a member of that cluster with the backup's data. So the node can start without
-//! any other node, because it is already bound, as after any other bootstrap.
+//! A node's directory has the node's state (`kv-state.json`) and, on a server, its data (`server/`). A restore recreates both: the state is
+//! that of a bootstrap with this node as the only founder, and the data is that of a member of the new cluster, filled from the backup. The
+//! node is therefore already bound, and can start without any other node.
 //!
 //! ```text
 //! the cluster is lost; all nodes are stopped
@@ -15,17 +15,17 @@
 //! bootstrap another cluster while the restored node is not up yet.
 //!
 //! The new cluster and this node both have new ids, so nodes that remember the old cluster are not part of the new cluster. Their requests
-//! name the cluster that they are for, and are refused. Such a node reports a foreign cluster, and is read-only until its directory is
-//! removed; and its server, if it has one, is refused at the peer port. However, a quorum of old servers keeps running as the old cluster.
-//! With [`RestoreOptions::rejoin`] the old cluster's nodes need no operator: each sets its data aside and joins when it meets the new
+//! carry the old cluster's id, and are refused. Each such node reports a foreign cluster and is read-only until its directory is removed.
+//! If it has a server, that server is refused at the peer port. However, a quorum of old servers keeps running as the old cluster. With
+//! [`RestoreOptions::rejoin`] the old cluster's nodes need no operator: each sets its data aside and joins when it discovers the new
 //! cluster. The new revision is far above the backup's, as [`crate::backup::restore()`] explains.
 //!
 //! # Invariants
 //! - A restore fails while a node runs in the directory, and vice versa.
-//! - Until everything new is on disk, the old content is untouched. Then it is moved aside, the state file first; and the new state file
-//!   comes into place last. If the moves are interrupted, the directory has no state file, so no node starts there and the restore has to
-//!   be repeated. Old content is never deleted.
-//! - Data and state of two different clusters are never served: a node checks that they belong together when it starts.
+//! - The old content is untouched until all new content is on disk. Then the old content is moved aside, starting with the state file, and
+//!   the new content is moved into place, ending with the state file. If the moves are interrupted, the directory has no state file, so no
+//!   node starts there and the restore has to be repeated. Old content is never deleted.
+//! - A node never serves data from a different cluster than its state file names: it checks at startup that the two match.
 //!
 //! # Caveats
 //! - The restored cluster has one server, whatever `KV_SERVERS` says.
@@ -64,8 +64,9 @@ pub struct RestoredNode {
 }
 
 /// Restores a backup as the server of a new cluster, in the directory of the node with this configuration. See the [module](self). It
-/// blocks on the disk. `file` may be the URL of a backup in an object store. The new revision is `bump_revision` above the backup's:
-/// [`BUMP_REVISION`](crate::backup::BUMP_REVISION), or 0 to keep it, for a store that no client has ever watched.
+/// blocks on the disk. `file` may be the URL of a backup in an object store. The new revision is the backup's revision plus
+/// `bump_revision`. Pass [`BUMP_REVISION`](crate::backup::BUMP_REVISION), or 0 to keep the revision if no client has ever watched the
+/// store.
 ///
 /// # Errors
 /// `Config`, also when the node's address is not known; `Format` or `Corrupt` for a file that is not a backup, or a damaged one; `Locked`
@@ -133,7 +134,8 @@ pub fn restore_with(file: impl AsRef<Path>, config: &EmbedConfig, options: &Rest
     Ok(RestoredNode { cluster: format!("{cluster:032x}"), server })
 }
 
-/// The Raft ids of the clusters that a restore replaces: the backup's, and that of the node which was in the directory.
+/// The Raft ids of the clusters that a restore replaces: the backup's cluster, and the cluster of the node that previously used the
+/// directory.
 fn lost_clusters(data_dir: &Path, restored: &Restored) -> Result<Vec<u64>> {
     let former = state_file::read(data_dir).ok().flatten().and_then(|(_, state)| raft_cluster_id(&state.known()?.decision));
     let lost: Vec<u64> = former.into_iter().chain([restored.from_cluster_id]).filter(|id| *id != 0).collect();
@@ -173,7 +175,7 @@ fn swap_in(data_dir: &Path, working: &Path) -> Result<Option<PathBuf>> {
     Ok(aside)
 }
 
-/// Undoes the steps, the last one first.
+/// Undoes the completed renames in reverse order.
 ///
 /// # Errors
 /// `Failed`, with the location of the files, if the rollback fails too.
@@ -214,7 +216,7 @@ mod tests {
         names
     }
 
-    /// State and data are of the same new cluster, as after a bootstrap; and the old content is kept.
+    /// The state and the data belong to the same new cluster, as after a bootstrap, and the old content is kept.
     #[test]
     fn restored_node_is_bound_to_new_cluster() {
         let dir = tempfile::tempdir().unwrap();
@@ -243,7 +245,7 @@ mod tests {
         assert!(old.node() == node && matches!(state, NodeState::Bound { known, .. } if token(&known.decision) == first.cluster));
     }
 
-    /// Wherever a restore is interrupted, no node starts in the directory until it is repeated.
+    /// Wherever a restore is interrupted, no node starts in the directory until the restore is repeated.
     #[test]
     fn interrupted_restore_can_be_repeated() {
         let dir = tempfile::tempdir().unwrap();
@@ -252,7 +254,7 @@ mod tests {
         for cut_off in 1..=3 {
             let _ = fs::remove_dir_all(&data_dir);
             let first = restore(&file, &config(&data_dir), 0).unwrap();
-            // The steps: the state file is moved aside; so is the data; the new data is in place.
+            // Interrupt after step 1 (state file moved aside), 2 (data moved aside) or 3 (new data moved into place).
             fs::create_dir(&aside).unwrap();
             fs::rename(data_dir.join(state_file::FILE), aside.join(state_file::FILE)).unwrap();
             if cut_off >= 2 {

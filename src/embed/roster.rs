@@ -1,6 +1,6 @@
 //! The nodes of the cluster that this node has heard from, with their last reports.
 //!
-//! Every node polls every server, so a server's roster has all running nodes within a poll interval. It is not stored.
+//! Every node polls every server, so a server's roster has all running nodes within a poll interval. The roster is not persisted.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -25,7 +25,7 @@ pub(super) struct Contact {
     pub who: NodeInfo,
     pub report: Report,
     pub last: Instant,
-    /// Since when the node has been up without a gap.
+    /// The time since which the node has been up continuously.
     pub since: Instant,
 }
 
@@ -48,7 +48,7 @@ impl Roster {
         let (mut nodes, now) = (lock(&self.0), Instant::now());
         let since = nodes.get(&who.node).filter(|before| before.is_recent()).map_or(now, |before| before.since);
         if !nodes.contains_key(&who.node) {
-            // A node with the same name and address is this one, before its disk was wiped.
+            // A client with the same name and address is the same machine before its disk was wiped, so forget it.
             nodes.retain(|_, other| (&other.who.name, &other.who.peer_url) != (&who.name, &who.peer_url) || other.report.member != 0);
             let oldest = nodes.iter().min_by_key(|(_, contact)| contact.last).map(|(&node, _)| node);
             oldest.filter(|_| nodes.len() >= NODES_MAX).and_then(|oldest| nodes.remove(&oldest));

@@ -1,4 +1,4 @@
-//! TLS between the nodes, and towards an external etcd. Either both sides have certificates, or plain text must be allowed explicitly.
+//! TLS between the nodes, and to an external etcd. Either both sides have certificates, or plain text must be allowed explicitly.
 //!
 //! ```text
 //! KV_TLS_CA, KV_TLS_CERT, KV_TLS_KEY     every port of the node is https; clients must present a certificate, and so must the node itself
@@ -10,10 +10,9 @@
 //! TLS_ETCD_CA, ETCD_USERNAME, ...        for an external etcd, and only for that
 //! ```
 //!
-//! A certificate from a file names the addresses at which its node is called: `ADVERTISE_IP`, by which the nodes know each other, and the
-//! names and addresses of the node in `JOIN`, each as a subject alternative name. On the peer port a client's certificate has to match its
-//! address, too, unless it is for a wildcard name or has no name. A node acts as TLS server and client, so its certificate must allow both
-//! usages.
+//! A certificate from a file must list each address of its node as a subject alternative name: `ADVERTISE_IP`, by which the nodes know each
+//! other, and the node's names and addresses in `JOIN`. On the peer port a client's certificate has to match its address, too, unless it is
+//! for a wildcard name or has no name. A node acts as TLS server and client, so its certificate must allow both usages.
 //!
 //! # Invariants
 //! - A node with certificates never talks to another node in plain text, except with `KV_TLS_MODE=prepare`. That mode is the only way for a
@@ -101,7 +100,7 @@ impl Security {
         Ok(Security { dialer, acceptor, options, node: None })
     }
 
-    /// Connects and accepts with this node's key, and with certificates from the cluster's own CA.
+    /// Switches outgoing and incoming connections to this node's key, and to certificates from the cluster's own CA.
     ///
     /// # Errors
     /// `Failed` if the key cannot be used.

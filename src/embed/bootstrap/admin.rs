@@ -19,7 +19,7 @@ use crate::error::{Error, Result};
 use crate::member::membership::promotion::{ineligible, reason};
 use crate::util::sync::lock;
 
-/// Maximum changes queued while one is executing. Further ones are rejected, because an operator should see the outcome of one change
+/// Maximum changes queued while one is executing. Further changes are rejected, because an operator should see the outcome of one change
 /// before making the next.
 const REQUESTS_MAX: usize = 1;
 
@@ -50,7 +50,7 @@ impl AdminRequests {
         *lock(&self.ticket)
     }
 
-    /// Uses up the current ticket.
+    /// Consumes the current ticket.
     ///
     /// # Errors
     /// `Busy` for any other ticket.

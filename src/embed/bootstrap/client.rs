@@ -23,7 +23,7 @@ pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a request over an open connection. After that the request counts as lost and is resent.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Maximum size of a response. Larger ones are rejected; the largest is the list of a full roster.
+/// Maximum size of a response. Larger responses are rejected. The largest valid response is the node list from a full roster.
 const MESSAGE_BYTES_MAX: usize = 16 << 20;
 
 /// The URL of a node's port, `host:port`.
@@ -42,7 +42,7 @@ pub(crate) fn is_tls(url: &str) -> bool {
     url.starts_with("https://")
 }
 
-/// The credentials with which a node reaches others.
+/// The credentials that a node uses to connect to other nodes.
 #[derive(Clone)]
 pub(crate) struct Dialer {
     pub token: Token,
@@ -81,14 +81,14 @@ impl Dialer {
         self.tls.as_ref().map_or_else(Bytes::new, |tls| Bytes::copy_from_slice(tls.key().public()))
     }
 
-    /// The token with which a request is verified and answered.
+    /// Returns the token to use for verifying a request and sealing its response.
     pub fn token_of(&self, request: &Envelope) -> &Token {
         let is_previous = self.previous_token.is_set() && self.previous_token.verify(Kind::Request, request).is_ok();
         if is_previous { &self.previous_token } else { &self.token }
     }
 }
 
-/// A response with its extension, which is empty if the node's release has none.
+/// A response with its extension, which is empty if the node runs a release that predates extensions.
 pub(crate) struct Reply {
     pub response: NodeResponse,
     pub extension: Extension,
@@ -161,7 +161,8 @@ impl NodeClient {
             return Err(Status::permission_denied(format!("the response of node {} came with another node's certificate", response.who())));
         }
         if self.dialer.tls.is_some() && !self.is_identified && !extension.key.is_empty() {
-            // The other node accepts TLS after all, and issues certificates only over TLS.
+            // This connection is plain text, but the other node turns out to support TLS. Reconnect, because it issues certificates only
+            // over TLS.
             self.channel = self.dialer.channel(&self.seen);
         }
         Ok(Reply { response, extension })
@@ -178,7 +179,7 @@ impl NodeClient {
         let address = host_port(&self.url);
         self.is_identified = self.dialer.tls.is_some();
         match self.channel.connect(|| Ok(self.dialer.url(address))).await {
-            // While the cluster is prepared for TLS, the other node may not be yet.
+            // While the cluster migrates to TLS, the other node may not accept TLS yet.
             Err(_) if self.dialer.tls.as_ref().is_some_and(|tls| !tls.is_required()) => {
                 self.is_identified = false;
                 self.channel.connect(|| Ok(node_url(address, false))).await

@@ -2,7 +2,8 @@
 //!
 //! One task owns the `PaxosNode` and carries out its effects in order: it saves the state, waits for the disk, and only then sends or
 //! responds. When the disk fails the driver exits with the error, because the state in memory may be ahead of the disk and must no longer
-//! be used. Only a change that the cluster has already made, to its servers or to this node's role, is used although it could not be saved.
+//! be used. The exception is a change that the cluster has already made to its servers or to this node's role: it takes effect even if
+//! saving it fails.
 //!
 //! The driver keeps running once the node is bound, to respond to nodes that are searching for the cluster.
 
@@ -74,7 +75,7 @@ pub(crate) struct Driver {
     inputs: mpsc::Sender<Input>,
     progress: watch::Receiver<BootstrapProgress>,
     promoted: watch::Receiver<bool>,
-    /// The promotion with which the node has started.
+    /// The promotion that was on disk when the node started, if any.
     pub promotion: Option<PromotionGrant>,
     /// This node's identity and addresses, as sent to other nodes.
     pub me: NodeInfo,
@@ -113,7 +114,7 @@ impl Driver {
         Driver { inputs, progress, promoted, promotion, me, stop, task: Mutex::new(Some(task)) }
     }
 
-    /// Whether the node was promoted while it runs, and so will be a server from its next start on.
+    /// Whether the node has been promoted since it started, and so becomes a server at its next start.
     pub fn promoted(&self) -> watch::Receiver<bool> {
         self.promoted.clone()
     }
@@ -171,7 +172,7 @@ impl Driver {
     /// # Errors
     /// As [`demote`](Self::demote).
     pub async fn evict(&self) -> Result<()> {
-        // A promoted node is a client after the first removal.
+        // Called twice, because the first call only turns a promoted node back into a client.
         self.change(|paxos| [paxos.removed(), paxos.removed()].concat()).await
     }
 
@@ -191,7 +192,7 @@ impl Driver {
         if let Ok(BootstrapProgress::Failed(err)) = failed.as_deref() { err.clone() } else { Error::Stopped }
     }
 
-    /// Stops the driver. A write that it has begun still completes.
+    /// Stops the driver. A write in progress still completes.
     pub async fn stop(&self) {
         self.stop.cancel();
         let task = lock(&self.task).take();

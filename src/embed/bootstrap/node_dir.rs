@@ -6,7 +6,7 @@
 //! node.key             the node's private key, if the cluster has its own CA
 //! server/              a server's data
 //! mirror/              a client's copy of the keys in KV_MIRROR
-//! removed-<time>/      data that the node has set aside: of its former server, or everything of its former cluster
+//! removed-<time>/      data that the node has set aside: its former server's data, or all data of its former cluster
 //! ```
 //!
 //! # Invariants
@@ -39,11 +39,11 @@ pub(crate) const MIRROR: &str = "mirror";
 /// The file with the node's private key.
 pub(crate) const KEY: &str = "node.key";
 
-/// The prefix of the directories with data that was set aside, and their maximum number. The oldest is deleted first.
+/// The name prefix and the maximum number of directories that hold set-aside data. The oldest is deleted first.
 const ASIDE: &str = "removed-";
 const ASIDE_MAX: usize = 3;
 
-/// The directory that collects such data until the node's state no longer refers to it.
+/// The directory that holds data being set aside, until the node's state no longer refers to that data.
 const STAGING: &str = "removing";
 
 /// The settings that affect a node's directory.
@@ -64,8 +64,8 @@ pub(crate) struct NodeDir {
 }
 
 impl NodeDir {
-    /// Locks a directory and reads the node's state. A missing directory is created, with a new node id, which is on disk on return. Data
-    /// that the node no longer uses is set aside.
+    /// Locks a directory and reads the node's state. A missing directory is created with a new node id, which is on disk when this returns.
+    /// Data that the node no longer uses is set aside.
     ///
     /// # Errors
     /// `Removed` if an operator has removed the node; `Locked` if the directory is in use; `Corrupt` or `Format` for an invalid file; `Io`.
@@ -111,7 +111,7 @@ impl NodeDir {
         tls::is_derived(self.node.0) || self.path.join(KEY).exists()
     }
 
-    /// Reads the node's key. A node that began without one gets a new key.
+    /// Reads the node's key. Creates a key if the node has never had one.
     ///
     /// # Errors
     /// `Corrupt` if the key is damaged, missing, or another node's; `Io`.
@@ -148,7 +148,7 @@ fn create_key(path: &Path) -> Result<NodeKey> {
     write_whole(path, KEY, key.to_pem().as_bytes()).map(|()| key)
 }
 
-/// Chooses the id of a new node, and writes its key if it is to have one.
+/// Chooses the id of a new node. If `with_key` is set, also writes a new key and derives the id from it.
 ///
 /// # Errors
 /// `Io`, `Failed`.
@@ -191,7 +191,7 @@ fn resume(path: &Path, node: NodeId, state: NodeState, options: &DirOptions) -> 
     Ok((node, state))
 }
 
-/// Sets everything aside, and makes the directory that of a new node, which does not bootstrap.
+/// Sets all data aside, and reinitializes the directory for a new node that may join a cluster but not bootstrap one.
 fn start_over(path: &Path, node: NodeId, state: &NodeState, file: RecordFile, options: &DirOptions) -> Result<(NodeId, NodeState)> {
     stage(path, node, &[SERVER, KEY], options)?;
     let staging = path.join(STAGING);
@@ -202,7 +202,7 @@ fn start_over(path: &Path, node: NodeId, state: &NodeState, file: RecordFile, op
     create(path, &RecordFile { has_joined: true, successor: file.successor, ..RecordFile::default() }, options)
 }
 
-/// Moves the server's log, and these entries of the node's directory, into the staging directories next to them. It can be repeated.
+/// Moves the server's log and the named entries of the node's directory into the staging directories next to them. Idempotent.
 fn stage(path: &Path, node: NodeId, names: &[&str], options: &DirOptions) -> Result<()> {
     let log = node.to_string();
     if let Some(logs) = options.wal_dir.as_deref().filter(|logs| logs.join(&log).exists()) {
@@ -247,7 +247,7 @@ mod tests {
         NodeState::Bound { role, known: ClusterView { decision: Decision { cluster: 7, founders: servers.clone() }, servers, as_of: 0 } }
     }
 
-    /// Leaves a node in this state, with a server's data that is marked with `mark`.
+    /// Prepares a node directory with the given state, and with server data that is tagged with `mark`.
     fn leave(path: &Path, options: &DirOptions, state: &NodeState, mark: &str) -> NodeId {
         let (dir, _) = NodeDir::open(path, options).unwrap();
         dir.save(state).unwrap();

@@ -3,12 +3,12 @@
 //! [`PaxosNode`] is one node's part in the consensus: proposer, acceptor and learner in one. Its driver passes it events
 //! ([`handle_request`], [`handle_response`], [`tick`]), and it returns [`Effect`]s, which the driver carries out in order. The contract:
 //!
-//! - An effect begins when the one before it is done. [`Effect::Save`] is done when the state is on disk: the effects after it rely on
-//!   that.
+//! - Each effect starts only after the previous effect is complete. [`Effect::Save`] is complete when the state is on disk; later effects
+//!   rely on this.
 //! - A driver that cannot carry out a `Save` drops the effects after it, and discards this `PaxosNode`, whose state is ahead of the disk.
 //! - Any other effect may fail. Messages may be lost, duplicated, delayed and reordered.
 //!
-//! So a crash is a list of effects cut off at any point, and the node restarts from the state that was saved last. Production, the
+//! A crash therefore amounts to truncating the list of effects at any point, and restarting from the last saved state. Production, the
 //! exhaustive model and the simulation (`tests/founding.rs`) run this same code.
 //!
 //! # One decision
@@ -19,17 +19,17 @@
 //! ```text
 //! a: Prepare(ballot)          ->  b, c: Promise, with what each has accepted before
 //! a: Accept(ballot, decision) ->  b, c: Accepted                  (decision: the one accepted under the highest ballot, or a's own)
-//! a has a quorum: decided     ->  a is bound, notifies b and c, who are bound, too, and from then on answer with the cluster
+//! a has a quorum: decided     ->  a is bound and notifies b and c, which become bound too; all now answer with the cluster
 //! ```
 //!
 //! | file | |
 //! |---|---|
-//! | `types` | ballots, decisions, and what is on disk |
+//! | `types` | ballots, decisions, and the persistent state |
 //! | `message` | requests and responses |
 //! | `acceptor`, `proposer` | the two roles of Paxos |
 //! | `join` | joining a cluster that exists |
 //! | `policy` | when a node may take part in a bootstrap, and which nodes it prefers as servers |
-//! | `promotion` | making a client of the cluster a server, later |
+//! | `promotion` | promoting a client of the cluster to a server |
 //!
 //! [`handle_request`]: PaxosNode::handle_request
 //! [`handle_response`]: PaxosNode::handle_response
@@ -79,10 +79,10 @@ pub struct PaxosNode {
     me: NodeInfo,
     list: JoinList,
     state: NodeState,
-    /// The entry of the list that leads to this node: the one from which its own response came.
+    /// The entry of the list that points to this node, identified by receiving this node's own response from it.
     own: Option<usize>,
-    /// Set if this node's own response came from two entries, which means that both addresses lead here or that its directory was copied.
-    /// The node must not propose in that case.
+    /// Set if this node's own response came from two entries, which means that both addresses point to this node or that its directory was
+    /// copied. The node must not propose in that case.
     own_twice: bool,
     entries: BTreeMap<usize, EntryAnswer>,
     clusters: KnownClusters,
@@ -92,7 +92,7 @@ pub struct PaxosNode {
     /// The highest round seen.
     round: u64,
     now: u64,
-    /// Since when enough nodes have been ready to bootstrap.
+    /// The tick since which enough nodes have been ready to bootstrap.
     ready_since: Option<u64>,
     /// The tick before which this node does not propose.
     quiet_until: u64,
@@ -103,8 +103,8 @@ pub struct PaxosNode {
 impl PaxosNode {
     /// Creates a node from the state on its disk. A new directory is [`NodeState::Unbound`] with neither promise nor decision.
     ///
-    /// An acceptor that has accepted a decision under another list keeps that list until it is bound, because the decision may have been
-    /// made. [`list`](Self::list) returns the list in effect.
+    /// An acceptor that has accepted a decision under another list keeps that list until it is bound, because the decision may already have
+    /// been chosen. [`list`](Self::list) returns the list in effect.
     pub fn new(me: NodeInfo, list: JoinList, state: NodeState) -> PaxosNode {
         let join = list.entries.clone();
         let (mut list, mut state) = (list, state);
@@ -179,7 +179,7 @@ impl PaxosNode {
         self.list.quorum.max(self.list.servers)
     }
 
-    /// Whether two entries of the list lead to this node.
+    /// Whether two entries of the list point to this node.
     pub fn is_twice(&self) -> bool {
         self.own_twice
     }

@@ -11,14 +11,14 @@ use crate::error::{Error, Result};
 /// Maximum queued writes. When full, the caller waits.
 const WRITES_MAX: usize = 2;
 
-/// A write; `None` ends the thread.
+/// A write; `None` stops the thread.
 type Write = Option<Box<dyn FnOnce(&NodeDir) + Send>>;
 
 /// Sends writes to the thread.
 #[derive(Clone)]
 pub(crate) struct Saver(mpsc::Sender<Write>);
 
-/// The writer thread. It holds the directory until it exits: when it is stopped, or all savers are dropped.
+/// The writer thread. It keeps the directory locked until it exits, which happens when it is stopped or all savers are dropped.
 pub(crate) struct SaverThread {
     saver: Saver,
     thread: JoinHandle<()>,
@@ -48,7 +48,7 @@ impl Saver {
     pub async fn run(&self, write: impl FnOnce(&NodeDir) -> Result<()> + Send + 'static) -> Result<()> {
         let gone = || Error::Failed("the thread that writes the node's state has exited".into());
         let (done, written) = oneshot::channel();
-        // The caller may have been cancelled since.
+        // The caller may have been cancelled by the time the write completes.
         self.0.send(Some(Box::new(move |dir| drop(done.send(write(dir)))))).await.map_err(|_| gone())?;
         written.await.unwrap_or_else(|_| Err(gone()))
     }
@@ -71,7 +71,7 @@ mod tests {
     use super::super::paxos::{NodeState, Unbound};
     use super::*;
 
-    /// A stopped thread has unlocked the directory, at whatever moment it is stopped, and although savers remain.
+    /// Stopping the thread at any moment unlocks the directory, even if savers still exist.
     #[tokio::test]
     async fn stopped_thread_unlocks_directory() {
         let dir = tempfile::tempdir().unwrap();

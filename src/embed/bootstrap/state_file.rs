@@ -206,7 +206,7 @@ fn nodes_from_json(value: &Value) -> Option<Vec<NodeInfo>> {
     value.as_array()?.iter().map(one).collect()
 }
 
-/// Any object with a valid checksum is refused, or round-trips. The input replaces a part of a valid state.
+/// Checks that any object with a valid checksum is either rejected or round-trips. The input replaces a part of a valid state.
 #[cfg(fuzzing)]
 pub(crate) fn fuzz(input: &[u8]) {
     let [kind, at, replaced, input @ ..] = input else { return };

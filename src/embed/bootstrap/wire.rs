@@ -5,7 +5,7 @@
 //! token accepts every message.
 //!
 //! A message for a specific node carries that node's id. A wiped node has a new id, so a recorded message cannot be replayed against it.
-//! Only `Hello` and `Present` are for any node. A request that must not take effect twice carries a single-use value: a change of the
+//! Only `Hello` and `Present` need no recipient id. A request that must not take effect twice carries a single-use value: a change of the
 //! membership has a ticket, and a promotion has an index of the Raft log.
 
 use bytes::Bytes;
@@ -36,7 +36,7 @@ const TEXT_MAX: usize = 1024;
 /// Maximum bytes in a node's name. A longer name is refused, in the configuration and in a message.
 const NAME_MAX: usize = 200;
 
-/// Maximum bytes in a node's report, which the receiver keeps. A message with a larger one is refused.
+/// Maximum bytes in a node's report, which the receiver keeps. A message with a larger report is refused.
 const REPORT_BYTES_MAX: usize = 4096;
 
 /// Whether a node may have this name. The founders are passed to the server as `name=url,name=url`, whose parts are trimmed. If parsing
@@ -58,7 +58,7 @@ fn malformed() -> Status {
 }
 
 fn extension_from(bytes: Bytes) -> Result<Extension, Status> {
-    // Copying keeps a stored report from holding on to the whole message.
+    // Decode from a slice, which copies the data, so that a stored report does not keep the whole message in memory.
     let extension = Extension::decode(&bytes[..]).map_err(|err| Status::invalid_argument(err.to_string()))?;
     if extension.report.as_ref().is_some_and(|report| report.encoded_len() > REPORT_BYTES_MAX) { Err(malformed()) } else { Ok(extension) }
 }
@@ -242,8 +242,8 @@ fn ballot_to(ballot: &Ballot) -> proto::Ballot {
     proto::Ballot { round: ballot.round, by: id(ballot.by.0) }
 }
 
-/// A round near the end of the number range is refused, because it would leave no room for higher ballots, and no node reaches it by
-/// counting.
+/// Rejects rounds in the upper half of the `u64` range. No node counts that high, and accepting such a round could leave no room for higher
+/// ballots.
 fn ballot_from(ballot: proto::Ballot) -> Option<Ballot> {
     (ballot.round < u64::MAX / 2).then_some(Ballot { round: ballot.round, by: NodeId(from_id(&ballot.by)?) })
 }
@@ -391,7 +391,7 @@ mod tests {
         }
     }
 
-    /// One node with such a name would keep all founders from starting their servers.
+    /// A single node with an invalid name would keep all founders from starting their servers.
     #[test]
     fn invalid_server_names_are_rejected() {
         let token = Token::default();

@@ -10,7 +10,7 @@ pub(in crate::embed) fn address(text: &str, default_port: u16) -> Result<String,
     Ok(if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") })
 }
 
-/// Splits `http://` or `https://`, in any case, and a trailing slash from an address. Returns whether the scheme is `https`.
+/// Strips `http://` or `https://` (case-insensitive) and a trailing slash from an address. Returns whether the scheme is `https`.
 pub(super) fn split_scheme(text: &str) -> Result<(bool, &str), String> {
     let Some((scheme, rest)) = text.trim().split_once("://") else { return Ok((false, text)) };
     match scheme.to_ascii_lowercase().as_str() {

@@ -37,7 +37,7 @@ fn errors_name_the_invalid_setting() {
         (&[("KV_BACKEND", "etcd")], "KV_ADDR is not set"),
         (&[("JOIN", "10.0.0.1"), here, ("KV_ADDR", "e")], "KV_ADDR is set, but KV_BACKEND is embedded"),
         (&[("KV_BACKEND", "etcd"), ("KV_ADDR", "ftp://e")], "KV_ADDR is \"ftp://e\"; ftp:// is not supported"),
-        // Plain text over a network has to be allowed.
+        // Plain text over a network must be allowed explicitly.
         (&[("JOIN", "10.0.0.1"), here], "address is 10.0.0.1; set KV_TOKEN to a long secret, or KV_TLS_CA, KV_TLS_CERT"),
         (&[("JOIN", "10.0.0.1"), here, ("KV_PLAINTEXT", "false")], "the nodes would use plain text"),
         (&[("JOIN", "10.0.0.1"), here, ("KV_PLAINTEXT", "maybe")], "KV_PLAINTEXT is \"maybe\"; it must be true or false"),
@@ -223,7 +223,7 @@ fn valid_settings_are_parsed() {
     config.validate().unwrap();
     config.replace_after = Some(Duration::ZERO);
     assert!(config.validate().unwrap_err().to_string().contains("KV_REPLACE_AFTER is 0s"));
-    // The token is the same from either source.
+    // A variable and a file yield the same token.
     let token = |name, text| from(&[("JOIN", "10.0.0.1"), ("ADVERTISE_IP", "10.0.0.1"), (name, text)]).unwrap().token;
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("token");

@@ -12,7 +12,8 @@ pub(in crate::embed) const NODES: FileNames = FileNames { ca: "KV_TLS_CA", cert:
 pub(in crate::embed) const PEERS: FileNames = FileNames { ca: "KV_PEER_TLS_CA", cert: "KV_PEER_TLS_CERT", key: "KV_PEER_TLS_KEY" };
 pub(in crate::embed) const ETCD: FileNames = FileNames { ca: "TLS_ETCD_CA", cert: "TLS_ETCD_CLIENT_CERT", key: "TLS_ETCD_CLIENT_KEY" };
 
-/// The shortest token from which nodes get certificates. Anyone who reaches a node can test guesses against a recorded message.
+/// Minimum token length when the token is used to obtain certificates. Anyone who can reach a node can record a sealed message and test
+/// guesses against it.
 const TOKEN_BYTES_MIN: usize = 24;
 
 /// The files that are set, with their variables.
@@ -136,7 +137,8 @@ fn validate_token(config: &EmbedConfig) -> Result<()> {
     Ok(())
 }
 
-/// The TLS settings of the client port and the peer port of the node's server. The node sets only the files; the rest comes from the host.
+/// The TLS settings of the client port and the peer port of the node's server. The node sets only the files; the other settings come from
+/// the host's server configuration.
 pub(super) fn planes(config: &EmbedConfig) -> (TransportSecurity, TransportSecurity) {
     let plane = |files: TlsFiles, set: &TransportSecurity| TransportSecurity {
         client_cert_auth: files.ca.is_some(),

@@ -1,4 +1,4 @@
-//! The state that a node shares with its host: one client, and the signals. It outlives every change of role.
+//! The state that a node shares with its host: one client, and the watch channels. This state outlives every change of role.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -41,7 +41,7 @@ pub(in crate::embed) struct RunningNode {
     pub availability: watch::Receiver<Availability>,
     pub endpoints: watch::Receiver<Vec<String>>,
     pub report: Arc<Report>,
-    /// The error with which the node has given up.
+    /// The error that made the node give up.
     pub failed: watch::Receiver<Option<Error>>,
     pub promoted: watch::Receiver<bool>,
     pub requests: mpsc::Sender<HostRequest>,
@@ -59,7 +59,7 @@ pub(super) struct Outputs {
     promoted: watch::Sender<bool>,
     failed: watch::Sender<Option<Error>>,
     requests: mpsc::Sender<HostRequest>,
-    /// The client URLs of all servers, and those of the others, as text and parsed.
+    /// The client URLs of all servers. `others` omits this node's own server, and `other_urls` is `others` parsed.
     endpoints: watch::Sender<Vec<String>>,
     others: watch::Sender<Vec<String>>,
     other_urls: watch::Sender<Vec<Url>>,
@@ -74,7 +74,7 @@ pub(super) struct Outputs {
 }
 
 impl Outputs {
-    /// Also returns the queue of the host's requests.
+    /// Creates the outputs, and the receiver for the host's requests.
     pub fn new(config: &EmbedConfig, is_supervised: bool) -> (Outputs, mpsc::Receiver<HostRequest>) {
         let (availability, peers, foreign_clusters): (watch::Sender<_>, watch::Sender<_>, watch::Sender<_>) = Default::default();
         let report = Report::new(availability.subscribe(), peers.subscribe(), foreign_clusters.subscribe(), config);
@@ -134,8 +134,8 @@ impl Outputs {
         Ok(())
     }
 
-    /// Loads the mirror of the store that the client is [connected](Self::connect) to, if the node has one. It is updated from the first
-    /// [`publish`](Self::publish) on, when it is known whether the node's own server has the keys.
+    /// Loads the mirror of the store that the client is [connected](Self::connect) to, if the node has one. Updates start with the first
+    /// [`publish`](Self::publish), once it is known whether the node's own server has the keys.
     ///
     /// # Errors
     /// `Io` or `Locked` for the mirror's directory.
@@ -182,7 +182,7 @@ impl Outputs {
         self.router.get().map(Router::client).ok_or(Error::Stopped)
     }
 
-    /// The metrics of a server, or of the node without one.
+    /// The server's metrics, or the client metrics if there is no server.
     pub fn metrics_of(&self, server: Option<&Server>) -> Arc<Metrics> {
         server.map_or(&self.client_metrics, Server::metrics).clone()
     }
@@ -218,14 +218,16 @@ impl Outputs {
         }
     }
 
-    /// Stops using the server, which is about to be closed. A node that is not supervised keeps showing it.
+    /// Stops using the server, which is about to be closed. Does nothing on an unsupervised node, which keeps reporting that server's
+    /// state.
     pub fn withdraw_server(&self) {
         if self.is_supervised && self.report.facts().status.is_some() {
             self.set_server(None, false);
         }
     }
 
-    /// After the first start the client uses a voter at once; otherwise the prober decides when.
+    /// Sets or clears the local server. On the first start the client uses the server at once, unless the node was just promoted. In all
+    /// other cases the prober decides when the client switches to it.
     fn set_server(&self, server: Option<&Server>, is_first_start: bool) {
         let (local, metrics) = (server.map(Server::client), self.metrics_of(server));
         let is_used = is_first_start && self.report.facts().node.upgrade().is_some_and(|node| node.driver.promotion.is_none());
@@ -267,7 +269,7 @@ impl Outputs {
             tracing::info!(servers = ?urls, "the servers have changed");
         }
         let mut others: Vec<String> = urls.iter().filter(|url| own.is_none_or(|own| own.client_url != **url)).cloned().collect();
-        // The first one is tried first, so the nodes spread over the servers.
+        // The client tries the URLs in order, so rotate them by node id to spread the nodes over the servers.
         let first = own.map_or(0, |own| own.node.0 as usize) % others.len().max(1);
         others.rotate_left(first);
         self.other_urls.send_replace(others.iter().filter_map(|url| url.parse().ok()).collect());
@@ -305,7 +307,7 @@ impl Outputs {
         self.failed.send_replace(Some(err.clone()));
     }
 
-    /// From here on the client itself reports that the node has stopped.
+    /// Stops the probes and opens the gate, so that from now on the client itself reports that the node has stopped.
     pub fn close(&self) {
         self.targets.send_replace(None);
         self.publisher.gate.set(None, None);

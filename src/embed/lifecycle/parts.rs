@@ -47,7 +47,7 @@ use crate::tls::{self, Acceptor};
 /// How often a starting node checks whether it has its certificate.
 const CERTIFICATE_POLL: Duration = Duration::from_millis(20);
 
-/// The member id of a server whose data is gone. No member has it.
+/// The placeholder member id of a server whose data is gone. No real member has this id.
 const UNKNOWN_MEMBER: u64 = u64::MAX;
 
 pub(super) struct NodeParts {
@@ -58,7 +58,7 @@ pub(super) struct NodeParts {
     endpoint: Option<ProxyPorts>,
     acceptor: Option<Acceptor>,
     backups: Option<Arc<NodeBackups>>,
-    /// Whether a release without cluster records has used the directory last.
+    /// Whether the directory was last used by a release that predates cluster records.
     lacks_record: bool,
     saver: SaverThread,
     dir: Arc<NodeDir>,
@@ -129,7 +129,7 @@ impl NodeParts {
         let updated = node.record.update(|record| match role {
             Role::Client => *record = record.public(),
             Role::Server => {
-                // Without the CA that it knew as a client, this node gets the CA's key in its next poll.
+                // Drop the keyless CAs that this node knew as a client, so that its next poll fetches them with their keys.
                 record.merge_authorities(&[]);
                 if promotion.is_none() {
                     record.origin.get_or_insert(ClusterOrigin { created_ms, ..ClusterOrigin::default() });
@@ -173,7 +173,8 @@ impl NodeParts {
         Ok(())
     }
 
-    /// Waits until the node has the certificate that it needs for its role, or `cancel` is cancelled. Returns whether it has.
+    /// Waits until the node has the certificate that it needs for its role, or `cancel` is cancelled. Returns whether the node has the
+    /// certificate.
     pub async fn wait_for_certificate(&self, config: &EmbedConfig, cancel: &CancellationToken) -> bool {
         while config.is_tls() && !self.node.has_fresh_certificate() {
             if cancel.run_until_cancelled(tokio::time::sleep(CERTIFICATE_POLL)).await.is_none() {
@@ -224,7 +225,7 @@ impl NodeParts {
         Ok(())
     }
 
-    /// Closes a server that has failed, and answers other nodes in its place.
+    /// Closes a failed server, and reopens the peer port so that the node keeps responding to other nodes.
     pub async fn close_server(&mut self, config: &EmbedConfig) -> Result<()> {
         if let Some(server) = self.server.take() {
             self.node.clear_member();
@@ -234,7 +235,7 @@ impl NodeParts {
         self.open_port(config).await
     }
 
-    /// Starts to make backups, if they are configured, in place of those of a previous server.
+    /// Starts the backups, if they are configured, after closing any that were started earlier.
     pub async fn start_backups(&mut self, config: &EmbedConfig, outputs: &Outputs) -> Result<()> {
         let Some(wanted) = &config.backup else { return Ok(()) };
         close_backups(self.backups.take(), backups::CANCEL_TIMEOUT).await;
@@ -251,7 +252,7 @@ impl NodeParts {
         Ok(())
     }
 
-    /// Runs the tasks of the backups and the server. Returns the error with which the server has stopped on its own.
+    /// Runs the tasks of the backups and the server. Returns only if the server stops on its own, with the error that stopped it.
     pub async fn run_tasks(&self, config: &EmbedConfig, prober: &NodeProber, replacement: &ReplacementStatus) -> Error {
         let watch_backups = async {
             if let Some(backups) = &self.backups {

@@ -1,4 +1,4 @@
-//! The steps of a node's shutdown that wait for others, and the deadline that bounds them.
+//! The steps of a node's shutdown that wait for other processes, and the deadline that bounds them.
 
 use std::time::Duration;
 
@@ -36,7 +36,7 @@ impl ShutdownLimit {
     }
 
     /// # Errors
-    /// `CutOff` if any operation was.
+    /// `CutOff` if any operation was cut off.
     pub fn result(&self) -> Result<()> {
         if self.cut.is_empty() { Ok(()) } else { Err(Error::CutOff(self.cut.join(", "))) }
     }

@@ -1,4 +1,4 @@
-//! Executes operators' commands other than changes of the servers: list, drain, credentials, rotation of the CA, and resume.
+//! Executes operators' commands other than changes of the servers: list, drain, credentials, CA rotation, and resume.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -31,7 +31,7 @@ const SPREAD_POLL: Duration = Duration::from_millis(100);
 /// The number of clients that a drain tries before it fails.
 const DRAIN_ATTEMPTS: usize = 4;
 
-/// Executes a command from the owner of `identity`.
+/// Executes a command. `identity` is the sender's TLS identity, if it has one.
 pub(in crate::embed) async fn execute(node: &NodeContext, command: &Command, identity: Option<&NodeIdentity>) -> Outcome {
     let redeem = || node.admin.redeem(wire::from_id(&command.ticket).unwrap_or_default());
     let outcome = async {
@@ -83,7 +83,7 @@ fn list(node: &NodeContext) -> Vec<ListedNode> {
 /// Makes this node ineligible, and promotes the best client in the place of its server.
 ///
 /// # Errors
-/// As any change of the servers; the node is then eligible as before.
+/// The errors of any membership change. On error the node's previous eligibility is restored.
 pub(in crate::embed) async fn drain(node: &NodeContext) -> Result<()> {
     let was_drained = node.is_drained.swap(true, Ordering::Relaxed);
     let handed_over = if node.role() == Role::Server { hand_over_vote(node).await } else { Ok(()) };
@@ -95,7 +95,7 @@ async fn hand_over_vote(node: &NodeContext) -> Result<()> {
     let staying: Vec<Placement> = staying.iter().map(|server| Placement::from(&server.report)).collect();
     let mut clients = node.clients();
     clients.retain(|client| !client.report.is_ineligible);
-    // In a large cluster a dead client counts as up for minutes.
+    // Prefer recently heard clients, because in a large cluster a dead client still counts as up for minutes.
     clients.sort_by_key(|client| std::cmp::Reverse(client.last));
     clients.sort_by_key(|client| (!client.report.accepts_promotion, Placement::from(&client.report).rank(&staying)));
     let mut failure = ineligible(NO_CLIENT, "no eligible client is up to take this server's place");
@@ -126,7 +126,7 @@ fn credentials(node: &NodeContext, identity: Option<&NodeIdentity>) -> Result<Ou
 }
 
 async fn rotate_ca(node: &NodeContext) -> Result<()> {
-    // A server that is cut off must not hand out a CA that the others never learn of.
+    // Check for a quorum first: a partitioned server must not hand out a CA that the other servers never learn of.
     let barrier = node.member().ok_or(Error::Stopped)?.reads.barrier().await;
     barrier.map_err(|err| ineligible(reason::NOT_READY, format!("this server reaches no quorum: {err}")))?;
     match node.trust().authorities.len() {
@@ -147,7 +147,7 @@ pub(super) async fn change_record(node: &NodeContext, change: impl FnOnce(&mut R
     let deadline = Instant::now() + SPREAD_TIMEOUT;
     loop {
         let (servers, digest) = (node.known().ok_or(Error::Stopped)?.servers, node.record.digest());
-        // A server of a release without records has nothing to store.
+        // A server whose release predates cluster records has nothing to store.
         let has_stored = |contact: Contact| contact.report.record_digest == digest || contact.report.version.is_empty();
         let stored = servers.iter().filter(|server| server.node == node.me().node || node.roster.get(server.node).is_some_and(has_stored));
         if 2 * stored.count() > servers.len() {

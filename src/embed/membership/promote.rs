@@ -27,7 +27,7 @@ pub(in crate::embed) async fn run(server: &Server, node: &NodeContext) {
     }
 }
 
-/// Informs each promoted node that has not run as a member yet, and is not among the `informed`.
+/// Informs each promoted node that has not run as a member yet, and is not in `informed`.
 pub(super) async fn inform(server: &Server, node: &NodeContext, informed: &mut BTreeSet<u64>) {
     let (since, members) = server.member().membership.members();
     let Some(known) = node.known() else { return };

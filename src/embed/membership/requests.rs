@@ -73,7 +73,7 @@ fn find(server: &Server, node: &NodeContext, port: u16, name: &str) -> Result<u6
     }
 }
 
-/// Removes a server or a client for good, or cancels a promotion.
+/// Removes a server or a client permanently, or cancels a promotion.
 async fn remove(server: &Server, node: &NodeContext, port: u16, name: &str) -> Result<()> {
     let ban = async |removed: NodeId| change_record(node, |record| record.remove_node(removed, SystemTime::now())).await;
     let id = match find(server, node, port, name) {
@@ -85,7 +85,7 @@ async fn remove(server: &Server, node: &NodeContext, port: u16, name: &str) -> R
     };
     let members = server.member().membership.members().1;
     if id == server.member_id() && members.iter().any(|(other, listed)| *other != id && listed.votes) {
-        // This server would stop before it has recorded the removal of its node.
+        // If this server removed itself, it would stop before it could record the removal of its node.
         return Err(ineligible(reason::NOT_READY, "another server has to remove this one"));
     }
     let removed = node.member_nodes().get(&id).copied().filter(|_| members.get(&id).is_some_and(|listed| listed.votes));
@@ -109,7 +109,7 @@ async fn remove(server: &Server, node: &NodeContext, port: u16, name: &str) -> R
     }
 }
 
-/// The client with this name or address, or the owner of this id, which may be that of an operator's credentials.
+/// Finds the client with this name or address. A full id is returned without a lookup, because it may identify an operator's credentials.
 fn find_other(node: &NodeContext, port: u16, name: &str) -> Result<Option<NodeId>> {
     if let Some(id) = u128::from_str_radix(name, 16).ok().map(NodeId).filter(|id| id.to_string() == name) {
         return Ok(Some(id));

@@ -1,9 +1,10 @@
-//! The leader's part in placement: it moves servers to improve the spread, and passes its leadership to a higher priority.
+//! The leader's part in placement: it moves servers to spread them over zones, and transfers leadership to a server with a higher priority.
 //!
 //! # Invariants
-//! - One server moves at a time, and only while all servers are up. Its successor votes before it is removed.
-//! - Only supervised nodes are moved, because any other node needs its host to change its role.
-//! - Leadership moves only to a server that is as fit as the leader. If it keeps coming back, it moves less and less often.
+//! - One server moves at a time, and only while all servers are up. The old server is removed only once its successor votes.
+//! - Only supervised nodes are moved, because an unsupervised node cannot change its role unless its host restarts it.
+//! - Leadership moves only to a server that is as fit to lead as the current leader. If leadership keeps returning, the transfers back off
+//!   exponentially.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -41,7 +42,7 @@ pub(in crate::embed) async fn move_servers(member: &Member, node: &NodeContext, 
         let contact = contact.filter(|contact| !contact.is_changing && contact.voters.values().all(|voter| voter.recent));
         let (Some(stable_for), Some(contact)) = (timer.check(now, contact.as_ref()), contact) else { continue };
         let reports = node.server_reports();
-        // The leader comes last, so that another server moves if one can.
+        // Sort the leader last, so that a follower is moved instead if possible.
         let mut ids: Vec<u64> = contact.voters.into_keys().collect();
         ids.sort_by_key(|id| *id == member.identity.member_id);
         let servers: Vec<Placement> = ids.iter().map(|id| reports.get(id).map(Placement::from).unwrap_or_default()).collect();

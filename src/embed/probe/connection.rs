@@ -69,7 +69,7 @@ pub(super) fn read_request(serializable: bool) -> RangeRequest {
 /// An authenticated channel, or the reason that it could not be opened.
 type OpenedChannel = Result<(AuthChannel, TokenVersion), ProbeFailure>;
 
-/// When opening a connection began, and its outcome, which all probes share.
+/// The start time of a connection attempt, and its outcome, which all probes share.
 type Opening = (Instant, Shared<BoxFuture<'static, OpenedChannel>>);
 
 /// A probe connection to one server, opened and authenticated on demand.
@@ -86,7 +86,7 @@ impl StoreConnection {
         StoreConnection { endpoint, connector, opening: Mutex::default(), revision: AtomicU64::new(0) }
     }
 
-    /// Closes the connection once the probes in flight have ended. The next probe opens it again.
+    /// Closes the connection once the probes in flight have finished. The next probe opens it again.
     pub fn close(&self) {
         *lock(&self.opening) = None;
     }
@@ -140,8 +140,8 @@ impl StoreConnection {
         }
     }
 
-    /// Reads, and retries after a login if the token has expired. Returns how long that took, and the channel if the user has permission
-    /// for further requests.
+    /// Reads, and retries after a login if the token has expired. Returns how long that took, and the channel unless the server denied
+    /// permission.
     async fn read(&self, serializable: bool, until: Instant) -> Result<(Duration, Option<AuthChannel>), ProbeFailure> {
         match self.read_once(serializable, until).await {
             Err(ProbeFailure::Token(_)) => self.read_once(serializable, until).await,

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// How often the same node is logged.
+/// Minimum time between two warnings about the same node.
 const WARN_INTERVAL: Duration = Duration::from_secs(600);
 
 /// A node of another cluster.

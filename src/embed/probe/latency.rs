@@ -8,7 +8,7 @@
 //! ```
 //!
 //! # Invariants
-//! - Latency changes nothing: a slow server is logged, and no [availability](crate::embed::availability) depends on it.
+//! - Latency is only informational: a slow server is logged, but [availability](crate::embed::availability) does not depend on latency.
 //! - The first response of a server that was down is not sampled, because it uses a new connection and is not representative.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -21,10 +21,10 @@ use crate::status::unix_ms;
 const SAMPLES_MAX: usize = 100;
 const SAMPLES_MIN: usize = 20;
 
-/// Maximum servers tracked; a cluster has three. When full, the server that responded least recently is evicted.
+/// Maximum servers tracked; a cluster has up to five. When full, the server that responded least recently is evicted.
 const SERVERS_MAX: usize = 32;
 
-/// How often the same slow server is logged.
+/// Minimum time between two warnings about the same slow server.
 const WARN_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The liveness and latency of a server, as seen by a node. See [`Node::peers`](crate::embed::Node::peers).
@@ -46,7 +46,7 @@ pub struct Peer {
 }
 
 impl Peer {
-    /// Derives the next state from the last state and a new answer. Returns the answer's latency, too, if it is a sample.
+    /// Derives the next state from the last state and a new answer. Also returns the answer's latency if it counts as a sample.
     fn next(before: Option<&Peer>, endpoint: String, answer: Result<Duration, String>, now: SystemTime) -> (Peer, Option<Duration>) {
         let was_alive = before.is_some_and(|before| before.is_alive);
         let (latency, p99) = before.map_or((None, None), |before| (before.latency, before.p99));
@@ -105,7 +105,7 @@ impl ServerTable {
 #[derive(Debug, Default)]
 pub(super) struct Latencies(BTreeMap<String, Samples>);
 
-/// The latencies of one server, when the last one was taken, and when the server was logged last as slow.
+/// The latency samples of one server, the time of the last sample, and the time when the server was last logged as slow.
 #[derive(Debug, Default)]
 struct Samples {
     latencies: VecDeque<Duration>,
@@ -189,7 +189,7 @@ mod tests {
         let logged: Vec<u64> = (0..200).filter(|at| latencies.note(second(*at), "a", slow) == Some(slow)).collect();
         assert_eq!(logged, [19, 79, 139, 199]);
         assert!((0..200).all(|at| latencies.note(second(at), "b", SLOW).is_none()));
-        // One slow answer of a hundred is normal.
+        // One slow answer in a hundred is normal.
         assert!((0..200).all(|at| latencies.note(second(at), "c", if at == 150 { slow } else { SLOW }).is_none()));
         let p99: Vec<_> = latencies.0.values().map(Samples::p99).collect();
         assert_eq!(p99, [Some(slow), Some(SLOW), Some(SLOW)]);

@@ -6,9 +6,9 @@
 //!
 //! # Schedule
 //! The addresses are the entries of JOIN, the servers, and every address that a node of the cluster has reported. Each is polled every ten
-//! seconds. A server polls the entries of JOIN and the other servers every second, so that an empty node there hears of the cluster before
-//! it bootstraps. A client follows one server, which it polls more often, for as long as that server answers. While no server answers a
-//! client, or a server knows no leader, all addresses are polled every second:
+//! seconds. A server polls the entries of JOIN and the other servers every second, so that an empty node at one of those addresses learns
+//! of the cluster before it bootstraps another. A client follows one server, which it polls more often, for as long as that server answers.
+//! A client that reaches no server, and a server that knows no leader, poll all addresses every second:
 //!
 //! ```text
 //! servers s1 s2 s3, JOIN s1 s2 s3 d e      asked: s1 every 2 s, the others every 10 s
@@ -52,12 +52,12 @@ const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 /// The poll interval for nodes that may replace a dead server.
 const CANDIDATE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How old an answer may be for a decision. An address that stops answering is noticed within [`CANDIDATE_INTERVAL`] and the request
-/// timeouts.
+/// Maximum age of an answer on which a decision is based. An address that stops answering is noticed within [`CANDIDATE_INTERVAL`] and the
+/// request timeouts.
 const ANSWER_AGE_MAX: Duration = Duration::from_secs(15);
 
 /// A client that may replace a server announces itself at least three times within [`EmbedConfig::replace_after`], so that a restarted
-/// leader has heard of it in time, even if a message is lost; but never more often than this interval.
+/// leader has heard of it in time, even if a message is lost. This constant is the lower bound on the announcement interval.
 const ANNOUNCE_INTERVAL_MIN: Duration = Duration::from_secs(2);
 
 /// Maximum addresses polled; any more are ignored. This allows for a full JOIN list, as many candidates for a replacement, and servers
@@ -78,13 +78,14 @@ struct ProbeSchedule {
     frequent: BTreeSet<String>,
     /// The nodes that may replace a dead server.
     candidates: BTreeSet<String>,
-    /// The limit of a client's intervals, if it may have to replace a server.
+    /// The upper bound on a client's poll intervals, if the client may have to replace a server.
     interval_max: Option<Duration>,
     slowdown: Slowdown,
 }
 
 impl ProbeSchedule {
-    /// `announced` is the slowdown in the last poll of that address. The other node expects the next poll accordingly.
+    /// Returns the poll interval for an address. `announced` is the slowdown that this node reported in its last poll of that address. It
+    /// caps the slowdown, because the other node uses it to predict the next poll.
     fn interval(&self, url: &str, announced: Slowdown) -> Duration {
         let slowdown = self.slowdown.min(announced);
         match &self.followed {
@@ -152,8 +153,8 @@ impl PeerTable {
         foreign.map(|(address, cluster)| ForeignCluster { address: address.to_owned(), cluster }).collect()
     }
 
-    /// The server that a client follows: the one that has answered for the longest. In a large cluster the clients spread over all that
-    /// answer.
+    /// The server that a client follows: the one that has answered for the longest. In a large cluster the clients instead spread over all
+    /// servers that answer.
     fn followed(&self, known: &ClusterView, own: NodeId) -> Option<String> {
         let is_server = |one: &Presented<'_>| one.is_server && known.servers.iter().any(|server| server.peer_url == one.address);
         let servers = self.of_cluster(known.decision.cluster, own).filter(is_server);
@@ -164,7 +165,7 @@ impl PeerTable {
         servers.min_by_key(|one| one.since).map(|one| one.address.to_owned())
     }
 
-    /// The slowdown for the cluster's size. A server that has just restarted knows few nodes, so the highest number counts.
+    /// The slowdown for the cluster's size. A server that has just restarted knows few nodes, so the highest reported count is used.
     fn slowdown(&self) -> Slowdown {
         Slowdown::of_cluster(self.0.values().map(|entry| entry.nodes).max().unwrap_or_default())
     }
@@ -194,7 +195,7 @@ impl PeerTable {
             let is_due =
                 !entry.is_pending && entry.asked.is_none_or(|asked| now.duration_since(asked) >= schedule.interval(url, entry.announced));
             if is_due {
-                // A server of an earlier release reports no number of nodes, and expects polls at the full rate.
+                // A server of an earlier release reports no node count, and expects polls at the full rate.
                 let is_server = matches!(entry.answer, Some((_, Ok(NodeResponse::Present { standing: NodeStanding::Server, .. }))));
                 let announced = if is_server && entry.nodes == 0 { Slowdown::default() } else { schedule.slowdown };
                 (entry.asked, entry.is_pending, entry.announced) = (Some(now), true, announced);
@@ -320,10 +321,10 @@ mod tests {
         node_info(node).peer_url
     }
 
-    /// This node, by its name.
+    /// This node's URL by host name.
     const OWN_NAME: &str = "http://four:5707";
 
-    /// Client 4 of five nodes, whose JOIN has it twice: by address and by name.
+    /// Node 4 of five, a client. JOIN lists it twice: by address and by name.
     struct Client {
         table: PeerTable,
         start: Instant,
@@ -406,7 +407,7 @@ mod tests {
         assert_eq!(foreign, [ForeignCluster { address: at(2), cluster: 8 }]);
     }
 
-    /// A server that is searching for the other servers also polls where a node of its cluster has seen them.
+    /// A server that is searching for the other servers also polls the addresses at which other nodes of its cluster have seen them.
     #[test]
     fn reported_addresses_are_polled() {
         let mut client = Client::new(view(7, &[1, 2, 3], 0));

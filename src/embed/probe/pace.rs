@@ -10,10 +10,10 @@
 //! | poll of any other address | 10 s | 160 s |
 //! | latency of each server | 2 s | 160 s |
 //!
-//! Such clients also make their polls at common [instants](crate::util::timetable::POLL_SLOT).
+//! These clients also align their polls to common [instants](crate::util::timetable::POLL_SLOT).
 //!
 //! # Invariants
-//! - A client that finds the store unwell probes at the full rate, and one that reaches no server polls at the full rate.
+//! - A client probes at the full rate while the store is unhealthy, and polls at the full rate while it reaches no server.
 
 use std::time::Duration;
 
@@ -26,10 +26,10 @@ use crate::util::timetable::{POLL_SLOT, until_poll_slot};
 const NODES_PER_STEP: u32 = 32;
 const SLOWDOWN_MAX: u32 = 32;
 
-/// The longest probe interval. A client notices an outage this much later.
+/// The longest probe interval. A client may notice an outage up to this much later.
 const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(5);
 
-/// The longest poll interval for the followed server. A client has to learn of a new CA before that becomes active.
+/// The longest poll interval for the followed server. A client has to learn of a new CA before the CA becomes active.
 const FOLLOW_INTERVAL_MAX: Duration = Duration::from_secs(10);
 
 /// The factor by which a node's intervals are stretched.
@@ -49,7 +49,7 @@ impl Slowdown {
         self.steps > 0
     }
 
-    /// Moves the next tick, of an interval that has just ticked, to a slot for polls.
+    /// Aligns the next tick to a poll slot. Call this right after `ticks` has ticked.
     pub fn align(self, ticks: &mut Interval) {
         if self.is_sparse() {
             ticks.reset_after(ticks.period().saturating_sub(POLL_SLOT) + until_poll_slot());

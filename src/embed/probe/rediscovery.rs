@@ -1,13 +1,13 @@
 //! How servers find each other again after they have moved, even if all have moved at once or have exchanged their addresses.
 //!
-//! A server that moves changes its address in the membership ([`sync`](crate::embed::membership::sync)), which takes a quorum. Until then
-//! the servers learn each other's addresses from their polls of the entries of `JOIN`, and from the clients there:
+//! A server that moves changes its address in the membership ([`sync`](crate::embed::membership::sync)), which requires a quorum. Until
+//! then the servers learn each other's addresses from their polls of the entries of `JOIN`, and from the clients at those entries:
 //!
 //! ```text
 //! a, b, c are restarted at a', b', c'; JOIN has d, a client
 //! a' asks d   "I am a, at a'"  ->  "I have heard from b at b'"
-//! a' asks b'  "I am a, at a'"  ->  "I am b, at b'"       each tries the other there
-//! one is elected; each changes its address in the membership, and the hints are dropped
+//! a' asks b'  "I am a, at a'"  ->  "I am b, at b'"       each dials the other's new address
+//! a leader is elected; each server changes its address in the membership, and the hints are dropped
 //! ```
 //!
 //! # Invariants

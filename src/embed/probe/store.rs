@@ -5,10 +5,10 @@
 //! every 2 s     a serializable read of every server                                                 -> ServerTable -> health, metrics, log
 //! ```
 //!
-//! The clients of a large cluster [stretch](super::pace) both intervals while the store is well.
+//! The clients of a large cluster [stretch](super::pace) both intervals while the store is healthy.
 //!
-//! The server in this process is probed without a socket. While it is not well, the others are probed too, and the node's client is
-//! [routed](Router) to them if they answer. It returns after [`RECOVERED`] good probes of its own server.
+//! The server in this process is probed without a socket. While it is unhealthy, the other servers are probed too, and the node's client is
+//! [routed](Router) to them if they answer. The client switches back after [`RECOVERED`] good probes of the local server.
 
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
@@ -36,7 +36,7 @@ use crate::util::sync::lock;
 /// How often the latency of each server is measured.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The same for the clients of a large cluster, before it is stretched. They connect anew for each measurement.
+/// The measurement interval for the clients of a large cluster, before stretching. These clients reconnect for each measurement.
 const SPARSE_MEASURE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How often the state is updated while a probe is in flight.
@@ -51,7 +51,7 @@ const OTHERS_TIMEOUT: Duration = Duration::from_millis(500);
 /// An alarm request makes an external etcd write to its log, so alarms are checked only once per this many probes.
 const ALARMS_EVERY: u32 = 10;
 
-/// The same for the clients of a large cluster.
+/// The clients of a large cluster check the alarms once per this many probes.
 const SPARSE_ALARMS_EVERY: u32 = 3;
 
 /// Publishes the availability to the host, the metrics, and the node's own client.
@@ -63,8 +63,8 @@ pub(in crate::embed) struct AvailabilityPublisher {
 }
 
 impl AvailabilityPublisher {
-    /// Publishes the state. While the store `is_lost` the client's writes fail at once, and so do its linearizable reads while the store
-    /// `is_unreadable`.
+    /// Publishes the state. While `is_lost` is set, the client's writes fail at once. While `is_unreadable` is set, its linearizable reads
+    /// fail at once.
     pub fn set(&self, access: Access, reason: &str, kv: bool, kv_write: bool, is_lost: bool, is_unreadable: bool) {
         let counters = lock(&self.counters).clone();
         counters.node.set_access(kv, kv_write);
@@ -96,7 +96,7 @@ impl ProbeOutcome {
     }
 }
 
-/// The outcomes for the server in this process and for the others, as far as they were probed.
+/// The outcomes for the server in this process and for the other servers; `None` where no probe was made.
 type ProbeOutcomes = (Option<ProbeOutcome>, Option<ProbeOutcome>);
 
 /// The servers that a node probes in its current role.
@@ -133,7 +133,7 @@ pub(in crate::embed) struct StoreProber {
     targets: ProbeTargets,
     connections: Vec<Arc<StoreConnection>>,
     probes: u32,
-    /// The number of probes in a row at which the server in this process was well.
+    /// The number of consecutive probes that found the server in this process healthy.
     well_for: u32,
     /// The endpoint that has answered the last probe.
     last: Option<String>,
@@ -143,7 +143,7 @@ pub(in crate::embed) struct StoreProber {
 
 impl StoreProber {
     pub fn new(targets: ProbeTargets) -> StoreProber {
-        // TCP shows soon whether a server is up; TLS and the login may take longer.
+        // The TCP handshake quickly shows whether a server is up; TLS and the login may take longer.
         let connector = targets.connector.limited(FIRST_TIMEOUT + OTHERS_TIMEOUT, CONNECT_TIMEOUT);
         let well_for = u32::from(targets.router.uses_member());
         StoreProber {
@@ -178,7 +178,7 @@ impl StoreProber {
             let slowdown = self.targets.node.as_ref().filter(|_| tracker.access == Access::ReadWrite).map(|node| node.slowdown());
             let slowdown = slowdown.filter(|slowdown| slowdown.is_sparse());
             tokio::select! {
-                // Handle a response before the time that has elapsed since, for example while this process was suspended.
+                // Handle a pending response before accounting for elapsed time, which may be long if this process was suspended.
                 biased;
                 tick = probes.tick(), if probe.is_terminated() => {
                     slowdown.inspect(|slowdown| slowdown.align(&mut probes));
@@ -269,7 +269,7 @@ impl StoreProber {
         join(OptionFuture::from(local), OptionFuture::from(remote)).boxed()
     }
 
-    /// Routes the node's client by the outcomes, and returns the outcome for that route.
+    /// Chooses the local server or the other servers for the node's client, and returns the probe outcome of the chosen route.
     fn route(&mut self, outcomes: ProbeOutcomes) -> ProbeOutcome {
         let (local, remote) = match outcomes {
             (Some(local), remote) => (local, remote),
@@ -283,7 +283,7 @@ impl StoreProber {
         self.well_for = if fault.is_none() { self.well_for.saturating_add(1) } else { 0 };
         let router = &self.targets.router;
         let is_healed = fault.is_none() && (router.uses_member() || self.well_for >= RECOVERED);
-        // Without any quorum the member is used, because it still serves serializable reads.
+        // If no server has a quorum, the local member is preferred, because it still serves serializable reads.
         let remote = remote.filter(|remote| !is_healed && (remote.found.is_ok() || remote.can_read && !local.can_read));
         if router.uses_member() != remote.is_none() {
             router.use_member(remote.is_none());
@@ -303,7 +303,7 @@ impl StoreProber {
     }
 }
 
-/// The reason that a member which answers should not serve its node's client.
+/// The reason, if any, why a responsive member should not serve its own node's client.
 fn reason_to_avoid(member: &Member) -> Option<&'static str> {
     let own = member.identity.member_id;
     let is_leaving = member.membership.members().1.values().any(|other| other.member.replaces.contains(&own));

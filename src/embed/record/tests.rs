@@ -13,7 +13,7 @@ fn authority(generation: u64, seconds: u64) -> Authority {
     Authority { generation, active_ms: seconds * 1000, certificate: format!("{generation}@{seconds}").into(), key: "key".into() }
 }
 
-/// The records of three servers that have changed them concurrently.
+/// The records of three servers after concurrent changes.
 fn diverged() -> [Record; 3] {
     [1, 2, 3].map(|server| {
         let origin = Some(Origin { created_ms: 10 - server, ..Origin::default() });
@@ -40,7 +40,7 @@ fn servers_converge_in_any_order() {
     assert_eq!(record.authorities, [authority(2, 98), authority(3, 97)]);
     assert_eq!((record.origin.as_ref().unwrap().created_ms, record.removed_nodes.len(), record.pins.len()), (7, 3, 1));
     assert!(record.is_pinned(NodeId(7), &[1]) && !record.is_pinned(NodeId(7), &[2]));
-    // A client gets the same record without the keys, and a stale server does not take it back.
+    // A client gets the same record without the keys, and a stale server's record does not revert it.
     let mut client = Record::default();
     client.merge(record, Role::Client);
     client.merge(&records[0], Role::Client);

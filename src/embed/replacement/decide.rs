@@ -31,7 +31,7 @@ pub(super) struct ReplacementFacts<'a> {
     /// For how long this server has led, in contact with a quorum, without a break. `None` if it is not currently leading with a quorum.
     pub counted: Option<Duration>,
     pub is_changing: bool,
-    /// How long ago this server started a replacement, or may have.
+    /// How long ago this server last started a replacement, counting attempts whose outcome is unknown.
     pub last: Option<Duration>,
     pub voters: &'a BTreeMap<u64, Contact>,
     /// The clients that could replace a server, in order. `None` if they have not been queried yet.
@@ -217,9 +217,8 @@ impl LastPromotion {
     }
 }
 
-/// The addresses of nodes that may be clients, each `host:port`: the entries of JOIN, then the nodes that have announced themselves. This
-/// node and the members are left out, except for the address of the server that is replaced, because a node with a new disk may be there by
-/// now.
+/// The `host:port` addresses of possible clients: the entries of JOIN, then the nodes that have announced themselves. This node and the
+/// members are left out, except for the address of the server that is replaced, because a node with a new disk may be there by now.
 pub(super) fn candidate_addresses(
     join: &[String],
     announced: &[NodeInfo],

@@ -89,7 +89,7 @@ impl PaxosNode {
         effects
     }
 
-    /// Gives another node's proposal the time to succeed before this node proposes.
+    /// Delays this node's next proposal, so that another node's proposal has time to succeed.
     fn yield_to(&mut self, ballot: Ballot) {
         self.round = self.round.max(ballot.round);
         if ballot.by != self.me.node {

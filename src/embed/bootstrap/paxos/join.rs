@@ -14,8 +14,8 @@
 //!   its entry is removed from JOIN.
 //! - A conflict between clusters is persisted, so that the next start does not choose arbitrarily either. A single discovered cluster is
 //!   not persisted, because it either responds again or is of no use.
-//! - A cluster that has announced itself is joined only if no entry belongs to a cluster. After a restore, clients of the lost cluster
-//!   still announce it.
+//! - A cluster that has announced itself is joined only if no listed node belongs to a cluster, because after a restore the clients of the
+//!   lost cluster still announce that cluster.
 //! - A node that has accepted a decision, and learns that it was chosen, joins that cluster immediately.
 
 use std::collections::BTreeMap;
@@ -23,13 +23,13 @@ use std::collections::BTreeMap;
 use super::{ClusterView, Effect, FRESH_TICKS, NodeState, PaxosNode};
 
 /// Ticks that the other entries get to answer after one entry has reported a cluster. This is longer than the timeout of a request over an
-/// open connection. A node that cannot be connected to in that time is not waited for.
+/// open connection. This node stops waiting for entries that it cannot connect to in that time.
 pub const JOIN_TICKS: u64 = 2 * FRESH_TICKS;
 
-/// Maximum announced clusters that are remembered. Further ones are ignored: two are enough to keep the node from joining.
+/// Maximum announced clusters that are remembered. Further clusters are ignored, because two are enough to keep the node from joining.
 const ANNOUNCED_MAX: usize = 4;
 
-/// The clusters that nodes at the entries of the list belong to, and those that have announced themselves.
+/// The clusters that nodes at the entries of the list belong to, and the clusters that have announced themselves.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct KnownClusters {
     by_entry: BTreeMap<usize, ClusterView>,
@@ -113,12 +113,12 @@ impl PaxosNode {
         Some(Effect::Save(self.state.clone()))
     }
 
-    /// Whether an entry of the list leads to this node, or `None` while that is not known.
+    /// Whether an entry of the list points to this node, or `None` while that is not known.
     pub fn is_listed(&self) -> Option<bool> {
         if self.own.is_some() { Some(true) } else { (self.now > FRESH_TICKS).then_some(false) }
     }
 
-    /// Handles a response that the node at an entry belongs to a cluster.
+    /// Handles a response saying that the node at an entry belongs to a cluster.
     pub(super) fn found_cluster(&mut self, entry: usize, known: ClusterView) -> Vec<Effect> {
         let NodeState::Unbound(unbound) = &self.state else { return self.learn(known) };
         if !self.may_join(known.decision.cluster) {
@@ -319,7 +319,7 @@ mod tests {
         assert!(node.clusters().is_empty() && node.list().entries.len() == 4);
     }
 
-    /// A node joins at once when the decision that it has accepted is made, whatever other clusters there are.
+    /// A node joins at once when the decision that it accepted is chosen, even if it knows of other clusters.
     #[test]
     fn acceptor_joins_its_decision_immediately() {
         let mut node = wiped();

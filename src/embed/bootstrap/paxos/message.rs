@@ -15,9 +15,10 @@ pub enum NodeRequest {
     Decided { decision: Decision },
     /// Requests the node's identity and its view of its cluster. A sender that wants to be discovered includes its own cluster and address.
     Present { from: Option<(u128, NodeInfo)> },
-    /// Promotes the receiver: it is a server from its next start on. Sent by servers.
+    /// Promotes the receiver: it becomes a server at its next start. Sent by servers.
     Enlist { known: ClusterView, grant: PromotionGrant },
-    /// Asks a server to change the membership; it answers when that is done. The ticket is from its last [`NodeResponse::Present`].
+    /// Asks a server to change the membership; the server responds when the change is done. The ticket comes from the server's last
+    /// [`NodeResponse::Present`].
     Order { ticket: u128, order: MembershipChange },
 }
 

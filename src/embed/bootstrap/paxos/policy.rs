@@ -14,20 +14,21 @@ pub(super) struct BootstrapPolicy {
     is_forbidden: bool,
     /// The only cluster that the node may join.
     only: Option<u128>,
-    /// The entries whose nodes belong to a cluster that has met an older one, with that cluster.
+    /// Maps an entry to its node's cluster, if that cluster is read-only because it has discovered an older cluster.
     read_only: BTreeMap<usize, u128>,
     /// The placement of the node at each entry of the list.
     placements: BTreeMap<usize, Placement>,
 }
 
 impl PaxosNode {
-    /// Keeps the node from proposing, promising and accepting for a number of ticks, in which an existing cluster can announce itself.
+    /// Keeps the node from proposing, promising and accepting for a number of ticks, so that an existing cluster has time to announce
+    /// itself.
     #[doc(hidden)]
     pub fn listen_for(&mut self, ticks: u64) {
         self.policy.listens_until = self.now.saturating_add(ticks);
     }
 
-    /// Lets the node only join a cluster; with `only`, no other than that one.
+    /// Forbids bootstrapping, so that the node can only join a cluster. If `only` is set, the node may join only that cluster.
     #[doc(hidden)]
     pub fn forbid_bootstrap(&mut self, only: Option<u128>) {
         (self.policy.is_forbidden, self.policy.only) = (true, only);
@@ -49,7 +50,8 @@ impl PaxosNode {
         self.policy.only.is_none_or(|only| only == cluster) && !self.policy.read_only.values().any(|other| *other == cluster)
     }
 
-    /// Records whether the cluster at an entry has met an older one. This node then waits for the older one.
+    /// Records whether the cluster at an entry is read-only because it has discovered an older cluster. If so, this node waits for the
+    /// older cluster.
     pub(crate) fn set_read_only(&mut self, at: usize, cluster: u128, is_read_only: bool) {
         self.policy.read_only.remove(&at);
         if is_read_only {

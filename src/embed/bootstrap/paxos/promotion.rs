@@ -1,4 +1,4 @@
-//! Promotion: how a client becomes a server. A server of its cluster promotes it, and it is a server from its next start on.
+//! Promotion: how a client becomes a server. A server of its cluster promotes it, and it becomes a server at its next start.
 //!
 //! ```text
 //! client --Enlist{member 7}--> on disk: promoted as 7 --next start--> a server without a vote --it votes--> on disk: a server
@@ -9,9 +9,9 @@
 //!
 //! # Invariants
 //! - Promotion neither bootstraps nor joins a cluster. A node refuses promotion if it has no cluster or belongs to a different cluster.
-//! - A promoted client remains a client until its next start. A supervised node makes that start by itself.
-//! - Only a newer entry of the Raft log changes the member ID that a promotion grants. A client that receives an old message again counts
-//!   as promoted until its next start, when it discovers that the member was removed.
+//! - A promoted client remains a client until its next start. A supervised node restarts by itself.
+//! - A promotion is replaced only by a promotion with a higher Raft log index. A client that receives a replayed old promotion considers
+//!   itself promoted until its next start, when it discovers that the member was removed.
 
 use super::{ClusterView, Effect, NodeResponse, NodeState, PaxosNode, Role};
 
@@ -31,13 +31,14 @@ pub struct PromotionGrant {
 pub enum NodeStanding {
     /// A client.
     Client,
-    /// A client that was promoted: a server from its next start on.
+    /// A client that was promoted, and becomes a server at its next start.
     Enlisted,
     /// A server.
     Server,
 }
 
-/// A change of the servers: see [`membership`](crate::embed::membership). Nodes are named by address, servers by name, address or id.
+/// A change of the servers: see [`membership`](crate::embed::membership). Nodes are identified by address, and servers by name, address or
+/// id.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum MembershipChange {
     /// Promotes these nodes, all in one change.

@@ -30,7 +30,7 @@ enum Phase {
 }
 
 impl PaxosNode {
-    /// Proposes when it is this node's turn, and gives up a proposal that takes too long.
+    /// Proposes when it is this node's turn, and abandons a proposal that has timed out.
     pub(super) fn tick_proposer(&mut self) -> Vec<Effect> {
         let limit = ATTEMPT_TICKS << self.failed_proposals.min(4);
         if self.proposal.as_ref().is_some_and(|proposal| self.now.saturating_sub(proposal.began) > limit) {

@@ -27,7 +27,7 @@ impl fmt::Debug for NodeId {
     }
 }
 
-/// The number of a proposal. It is unique, because node ids differ, and each node counts its own rounds up.
+/// A proposal number. It is unique, because node ids differ and each node only ever increases its own round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ballot {
     pub round: u64,
@@ -96,7 +96,7 @@ pub enum NodeState {
         role: Role,
         known: ClusterView,
     },
-    /// A client that was promoted: a server from its next start on, without a vote until it has the data.
+    /// A client that was promoted. It becomes a server at its next start, and does not vote until it has the data.
     Enlisted {
         known: ClusterView,
         grant: PromotionGrant,
@@ -198,7 +198,7 @@ pub enum EntryStatus {
     Silent,
     /// The node is ready to bootstrap.
     Ready(NodeInfo),
-    /// The entry leads to this node itself.
+    /// The entry points to this node itself.
     Own,
     /// The node belongs to a cluster.
     Member { cluster: u128 },
@@ -208,7 +208,7 @@ pub enum EntryStatus {
     OtherServers { name: String, servers: usize },
     /// The node was removed from a cluster, and does not count.
     Removed,
-    /// The entry leads to the same node as another entry.
+    /// The entry points to the same node as another entry.
     Twice,
 }
 
@@ -225,7 +225,7 @@ fn first_u128(digest: &[u8]) -> u128 {
     digest.iter().take(16).fold(0, |id, byte| id << 8 | u128::from(*byte))
 }
 
-/// A node for tests, each with an address of its own.
+/// Returns a node for tests. Each id gets its own address.
 #[cfg(test)]
 pub(crate) fn node_info(node: u128) -> NodeInfo {
     let url = |port| format!("http://10.0.0.{node}:{port}");
