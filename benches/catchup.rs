@@ -18,20 +18,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use harness::bench::{self, Result};
+use harness::{Cluster, Member, Usage, Version, eventually};
 use quorate::proto::etcdserverpb::kv_client::KvClient;
 use quorate::proto::etcdserverpb::{PutRequest, RangeRequest};
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
-
-use three::{Cluster, Member, Result};
-use usage::Usage;
-
-#[allow(dead_code, reason = "shared with the other benches")]
-#[path = "three/mod.rs"]
-mod three;
-#[allow(dead_code, reason = "shared with the other benches")]
-#[path = "three/usage.rs"]
-mod usage;
 
 const USAGE: &str = "\
 usage: cargo bench --bench catchup -- --run [options]
@@ -88,34 +80,33 @@ impl Args {
 }
 
 fn main() -> ExitCode {
-    three::main("catchup", USAGE, Args::parse(std::env::args().skip(1)), async |args| catch_up(&args).await)
+    bench::main("catchup", USAGE, Args::parse(std::env::args().skip(1)), async |args| catch_up(&args).await)
 }
 
 async fn catch_up(args: &Args) -> Result<()> {
-    std::fs::create_dir_all(&args.dir)?;
-    let mut cluster = Cluster::start(&args.quorate, &args.dir, vec!["--quota-backend-bytes=8000000000".to_owned()]).await?;
-    let leader = cluster.leader().await?;
-    let (behind, other) = ((leader + 1) % 3, (leader + 2) % 3);
-    cluster.members[behind].process = None;
+    let builder = Cluster::builder(&args.quorate).parent_dir(&args.dir).flag("--log-level=error");
+    let mut cluster = builder.flag("--quota-backend-bytes=8000000000").start().await;
+    let (leader, followers) = cluster.roles().await;
+    let (behind, other) = (followers[0], followers[1]);
+    cluster[behind].kill();
 
     let began = Instant::now();
-    three::fill(cluster.members[leader].channel()?, args.keys, args.value).await?;
+    bench::fill(cluster[leader].client().reconnect().channel(), args.keys, args.value).await?;
     eprintln!("{} keys written in {:.1?}", args.keys, began.elapsed());
     tokio::time::sleep(SETTLE).await;
 
-    let writers = Writers::start(&[&cluster.members[leader], &cluster.members[other]])?;
+    let writers = Writers::start(&[&cluster[leader], &cluster[other]]);
     tokio::time::sleep(BEFORE).await;
     let (before, writes_before) = writers.take_pause();
-    let resident = Usage::reset_peak(pid(&cluster.members[leader])?)?.resident_mb;
-    let wanted = revision(&cluster.members[leader]).await?;
+    let resident = Usage::reset_peak(cluster[leader].pid())?.resident_mb;
+    let wanted = revision(&cluster[leader]).await?;
     let began = Instant::now();
-    cluster.members[behind].start()?;
-    while revision(&cluster.members[behind]).await.unwrap_or(0) < wanted {
-        if began.elapsed() > LIMIT {
-            return Err(format!("the member did not catch up within {LIMIT:?}: {}", cluster.logs()).into());
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    cluster[behind].start();
+    eventually("the member catches up", LIMIT, async || match revision(&cluster[behind]).await? {
+        revision if revision >= wanted => Result::Ok(()),
+        revision => Err(format!("revision {revision} of {wanted}").into()),
+    })
+    .await;
     let took = began.elapsed();
     let (during, writes_during) = writers.take_pause();
     writers.stop().await;
@@ -124,14 +115,14 @@ async fn catch_up(args: &Args) -> Result<()> {
         "A member that lacks {} keys of {} bytes gets a snapshot, version {}; {} writers.\n",
         args.keys,
         args.value,
-        cluster.version().await?,
+        Version::of(&args.quorate).number,
         2 * WRITERS
     );
     println!("| | |\n|---|---:|");
     println!("| until it has caught up | {:.1} s |", took.as_secs_f64());
-    println!("| sender: most memory resident meanwhile | {:.0} MB |", Usage::of(pid(&cluster.members[leader])?)?.peak_mb);
+    println!("| sender: most memory resident meanwhile | {:.0} MB |", Usage::of(cluster[leader].pid())?.peak_mb);
     println!("| sender: memory resident before | {resident:.0} MB |");
-    println!("| receiver: most memory resident | {:.0} MB |", Usage::of(pid(&cluster.members[behind])?)?.peak_mb);
+    println!("| receiver: most memory resident | {:.0} MB |", Usage::of(cluster[behind].pid())?.peak_mb);
     println!("| longest time without an acknowledged write, meanwhile | {} ms |", during.as_millis());
     println!("| the same, {} s before | {} ms |", BEFORE.as_secs(), before.as_millis());
     println!("| writes a second, meanwhile | {:.0} |", writes_during as f64 / took.as_secs_f64());
@@ -142,12 +133,9 @@ async fn catch_up(args: &Args) -> Result<()> {
 /// The newest revision that a member has applied itself.
 async fn revision(member: &Member) -> Result<i64> {
     let own = RangeRequest { key: "none".into(), serializable: true, ..Default::default() };
-    let answer = tokio::time::timeout(three::LIMIT, KvClient::new(member.channel()?).range(own)).await??.into_inner();
+    let answer =
+        tokio::time::timeout(harness::TIMEOUT, KvClient::new(member.client().reconnect().channel()).range(own)).await??.into_inner();
     Ok(answer.header.map_or(0, |header| header.revision))
-}
-
-fn pid(member: &Member) -> Result<u32> {
-    Ok(member.process.as_ref().ok_or("the member is not running")?.0.id())
 }
 
 /// The time of the last acknowledged write, the longest time between two acknowledged writes, and the number of such writes.
@@ -164,16 +152,16 @@ struct Writers {
 }
 
 impl Writers {
-    fn start(members: &[&Member]) -> Result<Writers> {
+    fn start(members: &[&Member]) -> Writers {
         let stop = Arc::new(AtomicBool::new(false));
         let seen = Arc::new(Mutex::new(Acknowledged { last: Instant::now(), pause: Duration::ZERO, count: 0 }));
         let mut tasks = JoinSet::new();
         for member in members {
             for _ in 0..WRITERS {
-                tasks.spawn(write(KvClient::new(member.channel()?), stop.clone(), seen.clone()));
+                tasks.spawn(write(KvClient::new(member.client().reconnect().channel()), stop.clone(), seen.clone()));
             }
         }
-        Ok(Writers { tasks, stop, seen })
+        Writers { tasks, stop, seen }
     }
 
     /// The longest time without an acknowledged write since the last call, and the number of acknowledged writes.

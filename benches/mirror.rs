@@ -49,7 +49,7 @@ impl Servers {
             let variables = servers.variables(node).into_iter().map(|(name, value)| format!("{name}={value}"));
             let args: Vec<String> = variables.chain([binary.clone(), "embed".into()]).collect();
             let log = servers.dir.path().join(format!("{node}.log"));
-            servers.processes.push(Some(Process::spawn(Path::new("env"), &args, &log).expect("the binary can be run")));
+            servers.processes.push(Some(Process::spawn(Path::new("env"), &args, &log)));
         }
         servers
     }

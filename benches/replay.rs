@@ -4,23 +4,18 @@
 //! connection of its own, read everything from revision [`FROM`] on. Their events are counted but not decoded, to leave the cores to the member.
 #![forbid(unsafe_code)]
 
-use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
+use harness::Cluster;
+use harness::bench::{self, Result, key};
 use quorate::proto::etcdserverpb::kv_client::KvClient;
 use quorate::proto::etcdserverpb::watch_request::RequestUnion;
 use quorate::proto::etcdserverpb::{PutRequest, WatchCreateRequest, WatchRequest};
 use tonic::transport::Channel;
-
-use three::{Cluster, Result, key};
-
-#[allow(dead_code, reason = "shared with the other benches")]
-#[path = "three/mod.rs"]
-mod three;
 
 const USAGE: &str = "\
 usage: cargo bench --bench replay -- --etcd PATH [options]
@@ -46,8 +41,8 @@ struct Events {
 }
 
 fn main() -> ExitCode {
-    let flags = three::flags(&["--etcd", "--quorate", "--rounds"]).map(|flags| (!flags.is_empty()).then_some(flags));
-    three::main("replay", USAGE, flags, async |flags| {
+    let flags = bench::flags(&["--etcd", "--quorate", "--rounds"]).map(|flags| (!flags.is_empty()).then_some(flags));
+    bench::main("replay", USAGE, flags, async |flags| {
         let quorate = flags.get("--quorate").map(String::as_str).or(option_env!("CARGO_BIN_EXE_quorate")).ok_or("--quorate: missing")?;
         println!("| server | puts alone: p50, p99 | beside the watchers | all have caught up |\n|---|---|---|---|");
         for _ in 0..flags.get("--rounds").map_or(Ok(3), |text| text.parse())? {
@@ -61,13 +56,12 @@ fn main() -> ExitCode {
 
 /// Runs one round on a new member, and returns the cells of its table row.
 async fn round(binary: &str) -> Result<String> {
-    let cluster = Cluster::start_of(1, Path::new(binary), Path::new(env!("CARGO_TARGET_TMPDIR")), Vec::new()).await?;
-    let member = &cluster.members[0];
-    let channel = member.channel()?;
+    let cluster = Cluster::builder(binary).parent_dir(env!("CARGO_TARGET_TMPDIR")).size(1).flag("--log-level=error").start().await;
+    let channel = cluster[0].client().channel();
     stream::iter(0..HISTORY).map(Ok).try_for_each_concurrent(500, |number| put(&channel, number)).await?;
     let began = Instant::now();
     let alone = time_puts(&channel, || began.elapsed() < REST).await?;
-    let (began, url) = (Instant::now(), member.url.clone());
+    let (began, url) = (Instant::now(), format!("http://{}", cluster[0].client().address()));
     // The watchers run on their own runtime, so that they do not delay the puts within this process.
     let all = tokio::task::spawn_blocking(move || -> Result<String> {
         let all = async { tokio::time::timeout(LIMIT, try_join_all((0..WATCHERS).map(|_| replay(url.clone())))).await };

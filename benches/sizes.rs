@@ -4,27 +4,19 @@
 //! CPU time per item at the large size divided by that at the usual size: a value well above 1 means superlinear cost.
 #![forbid(unsafe_code)]
 
-use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt, TryStreamExt, stream};
+use harness::bench::{self, Result, fill, key};
+use harness::build::put;
+use harness::{Cluster, Member, Usage};
 use quorate::proto::etcdserverpb::kv_client::KvClient;
 use quorate::proto::etcdserverpb::lease_client::LeaseClient;
 use quorate::proto::etcdserverpb::watch_client::WatchClient;
 use quorate::proto::etcdserverpb::watch_request::RequestUnion;
 use quorate::proto::etcdserverpb::{CompactionRequest, LeaseGrantRequest, RangeRequest, WatchCreateRequest, WatchRequest};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-
-use three::{Cluster, Member, Result, fill, key, put};
-use usage::Usage;
-
-#[allow(dead_code, reason = "shared with the other benches")]
-#[path = "three/mod.rs"]
-mod three;
-#[allow(dead_code, reason = "shared with the other benches")]
-#[path = "three/usage.rs"]
-mod usage;
 
 const USAGE: &str = "\
 usage: cargo bench --bench sizes -- --etcd PATH [options]
@@ -52,8 +44,8 @@ const AT_ONCE: usize = 500;
 const LARGE_VALUE: usize = 10_000;
 
 fn main() -> ExitCode {
-    let flags = three::flags(&["--etcd", "--rows", "--quorate", "--seconds"]).map(|flags| (!flags.is_empty()).then_some(flags));
-    three::main("sizes", USAGE, flags, async |flags| {
+    let flags = bench::flags(&["--etcd", "--rows", "--quorate", "--seconds"]).map(|flags| (!flags.is_empty()).then_some(flags));
+    bench::main("sizes", USAGE, flags, async |flags| {
         let files = getrlimit(Resource::Nofile);
         setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files })?;
         let quorate = flags.get("--quorate").map(String::as_str).or(option_env!("CARGO_BIN_EXE_quorate")).ok_or("--quorate: missing")?;
@@ -93,12 +85,12 @@ fn cell(measured: &Result<(f64, Usage)>) -> String {
 
 /// The seconds that a new member takes for a row, and its resource usage.
 async fn measure(binary: &str, row: &str, items: usize, limit: Duration) -> Result<(f64, Usage)> {
-    let flags = vec!["--quota-backend-bytes=60000000000".to_owned()];
-    let cluster = Cluster::start_of(1, Path::new(binary), Path::new(env!("CARGO_TARGET_TMPDIR")), flags).await?;
-    let member = &cluster.members[0];
+    let builder = Cluster::builder(binary).parent_dir(env!("CARGO_TARGET_TMPDIR")).size(1).flag("--log-level=error");
+    let cluster = builder.flag("--quota-backend-bytes=60000000000").start().await;
+    let member = &cluster[0];
     // Let the startup work finish.
     tokio::time::sleep(Duration::from_secs(1)).await;
-    let pid = member.process.as_ref().ok_or("it does not run")?.0.id();
+    let pid = member.pid();
     let (before, began) = (Usage::of(pid)?, Instant::now());
     tokio::time::timeout(limit, work(member, row, items)).await.map_err(|_| format!("not within {limit:?}"))??;
     let used = Usage::of(pid)?;
@@ -106,7 +98,7 @@ async fn measure(binary: &str, row: &str, items: usize, limit: Duration) -> Resu
 }
 
 async fn work(member: &Member, row: &str, items: usize) -> Result<()> {
-    let channel = member.channel()?;
+    let channel = member.client().channel();
     let kv = || KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
     let get = async |number| expect(kv().range(RangeRequest { key: key(number), ..Default::default() }).await?.into_inner().kvs.len(), 1);
     match row {
@@ -115,12 +107,12 @@ async fn work(member: &Member, row: &str, items: usize) -> Result<()> {
             each(items / 100, |number| get(number * 100)).await?;
         }
         "history" => {
-            each(items, async |_| Ok(kv().put(put("v")).await.map(drop)?)).await?;
+            each(items, async |_| Ok(kv().put(put("key", "v")).await.map(drop)?)).await?;
             kv().compact(CompactionRequest { revision: items as i64, physical: true }).await?;
         }
         "connections" => {
-            let open = (0..items).map(|_| member.channel()).collect::<Result<Vec<_>>>()?;
-            each(items, async |number| Ok(KvClient::new(open[number].clone()).put(put("v")).await.map(drop)?)).await?;
+            let open: Vec<_> = (0..items).map(|_| member.client().reconnect().channel()).collect();
+            each(items, async |number| Ok(KvClient::new(open[number].clone()).put(put("key", "v")).await.map(drop)?)).await?;
         }
         "leases" => {
             let grant = LeaseGrantRequest { id: 0, ttl: 3600 };

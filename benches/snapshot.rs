@@ -5,23 +5,17 @@
 #![forbid(unsafe_code)]
 
 use std::collections::BTreeMap;
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode, Stdio};
+use std::process::{Command, ExitCode};
 use std::time::{Duration, Instant};
 
+use harness::bench::{self, Result, fill};
+use harness::build::put;
+use harness::ports::free_port;
+use harness::{Process, TIMEOUT, Usage};
 use quorate::proto::etcdserverpb::RangeRequest;
 use quorate::proto::etcdserverpb::kv_client::KvClient;
 use tonic::transport::Channel;
-
-use three::{Guard, LIMIT, Result, fill};
-use usage::Usage;
-
-#[allow(dead_code, reason = "shared with the other benches")]
-#[path = "three/mod.rs"]
-mod three;
-#[path = "three/usage.rs"]
-mod usage;
 
 const USAGE: &str = "\
 usage: cargo bench --bench snapshot -- --etcd DIR [options]
@@ -62,20 +56,20 @@ const MOVES: [(Program, Program); 4] = [
 ];
 
 fn main() -> ExitCode {
-    let args = three::flags(&["--etcd", "--quorate", "--keys", "--rounds"]).and_then(|flags| {
+    let args = bench::flags(&["--etcd", "--quorate", "--keys", "--rounds"]).and_then(|flags| {
         let Some(etcd) = flags.get("--etcd") else { return Ok(None) };
         let number = |name: &str, default| flags.get(name).map_or(Ok(default), |text| text.parse());
         let quorate = flags.get("--quorate").map(String::as_str).or(option_env!("CARGO_BIN_EXE_quorate")).ok_or("--quorate: missing")?;
         Ok(Some(Args { etcd: etcd.into(), quorate: quorate.into(), keys: number("--keys", 1_000_000)?, rounds: number("--rounds", 5)? }))
     });
-    three::main("snapshot", USAGE, args, async |args| compare(&args).await)
+    bench::main("snapshot", USAGE, args, async |args| compare(&args).await)
 }
 
 async fn compare(args: &Args) -> Result<()> {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR"))?;
     let mut sources = Vec::new();
     for program in [Program::Etcd, Program::Quorate] {
-        let member = Single::new(args, program, dir.path().join(format!("{program:?}")))?;
+        let member = Single::new(args, program, dir.path().join(format!("{program:?}")));
         let (process, channel) = member.start().await?;
         fill(channel, args.keys, 256).await?;
         sources.push((member, process));
@@ -105,17 +99,17 @@ async fn compare(args: &Args) -> Result<()> {
     Ok(())
 }
 
-async fn move_once(from: &Single<'_>, server: &Guard, to: Program, dir: &Path) -> Result<Vec<(&'static str, f64)>> {
+async fn move_once(from: &Single<'_>, server: &Process, to: Program, dir: &Path) -> Result<Vec<(&'static str, f64)>> {
     let (args, file) = (from.args, dir.join("snapshot.db"));
-    let before = Usage::reset_peak(server.0.id())?;
+    let before = Usage::reset_peak(server.id())?;
     let (save, _) =
         run(Command::new(args.etcd.join("etcdctl")).args(["--endpoints", &url(from.client), "snapshot", "save"]).arg(&file)).await?;
-    let sender = Usage::of(server.0.id())?;
-    let to = Single::new(args, to, dir.join("data"))?;
+    let sender = Usage::of(server.id())?;
+    let to = Single::new(args, to, dir.join("data"));
     let (restore, restorer) = run(to.restore().arg(&file)).await?;
     let began = Instant::now();
     let (process, channel) = to.start().await?;
-    let (start, started) = (began.elapsed().as_secs_f64(), Usage::of(process.0.id())?);
+    let (start, started) = (began.elapsed().as_secs_f64(), Usage::of(process.id())?);
     let all = RangeRequest { key: "key/".into(), range_end: "key0".into(), count_only: true, ..Default::default() };
     let keys = KvClient::new(channel).range(all).await?.into_inner().count;
     if keys != args.keys as i64 {
@@ -140,11 +134,11 @@ async fn move_once(from: &Single<'_>, server: &Guard, to: Program, dir: &Path) -
 /// Runs a command to completion. Returns its duration in seconds, and its resource usage.
 async fn run(command: &mut Command) -> Result<(f64, Usage)> {
     let (began, mut peak_mb) = (Instant::now(), 0.0_f64);
-    let mut process = Guard(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?);
+    let mut process = Process::silent(command);
     loop {
-        let used = Usage::of(process.0.id())?;
+        let used = Usage::of(process.id())?;
         peak_mb = peak_mb.max(used.peak_mb);
-        match process.0.try_wait()? {
+        match process.exit_status() {
             Some(status) if status.success() => return Ok((began.elapsed().as_secs_f64(), Usage { peak_mb, ..used })),
             Some(status) => return Err(format!("{command:?}: {status}").into()),
             None => tokio::time::sleep(POLL).await,
@@ -162,9 +156,8 @@ struct Single<'a> {
 }
 
 impl<'a> Single<'a> {
-    fn new(args: &'a Args, program: Program, dir: PathBuf) -> Result<Single<'a>> {
-        let (client, peer) = (TcpListener::bind("127.0.0.1:0")?, TcpListener::bind("127.0.0.1:0")?);
-        Ok(Single { args, program, dir, client: client.local_addr()?.port(), peer: peer.local_addr()?.port() })
+    fn new(args: &'a Args, program: Program, dir: PathBuf) -> Single<'a> {
+        Single { args, program, dir, client: free_port(), peer: free_port() }
     }
 
     /// A command with the settings that a restore and a start share.
@@ -190,7 +183,7 @@ impl<'a> Single<'a> {
     }
 
     /// Starts the member, and returns once it has acknowledged a write.
-    async fn start(&self) -> Result<(Guard, Channel)> {
+    async fn start(&self) -> Result<(Process, Channel)> {
         let (client, peer, began) = (url(self.client), url(self.peer), Instant::now());
         let listen = ["--listen-client-urls", &client, "--advertise-client-urls", &client, "--listen-peer-urls", &peer];
         let mut command = match self.program {
@@ -198,10 +191,10 @@ impl<'a> Single<'a> {
             Program::Quorate => self.command(&self.args.quorate, &listen),
             Program::Node => self.command(&self.args.quorate, &["embed"]),
         };
-        let process = Guard(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?);
-        while began.elapsed() < LIMIT {
-            if let Ok(channel) = Channel::from_shared(client.clone())?.timeout(LIMIT).connect().await
-                && KvClient::new(channel.clone()).put(three::put("ready")).await.is_ok()
+        let process = Process::silent(&mut command);
+        while began.elapsed() < TIMEOUT {
+            if let Ok(channel) = Channel::from_shared(client.clone())?.timeout(TIMEOUT).connect().await
+                && KvClient::new(channel.clone()).put(put("ready", "")).await.is_ok()
             {
                 return Ok((process, channel));
             }

@@ -10,9 +10,10 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
+use harness::Process;
 use harness::{Client, TestServer, free_addresses};
 
 /// Long enough for the background work of a start to end.
@@ -43,7 +44,7 @@ impl Samples {
 async fn main() {
     let rounds = std::env::args().find_map(|arg| arg.parse().ok()).unwrap_or(7);
     let etcd = PathBuf::from(std::env::var_os("QUORATE_REFERENCE_DIR").expect("set QUORATE_REFERENCE_DIR")).join("etcd");
-    let quorate = PathBuf::from(std::env::var_os("QUORATE_BIN").unwrap_or_else(|| env!("CARGO_BIN_EXE_quorate").into()));
+    let quorate = harness::binary();
     let mut samples = Samples::default();
     for members in (0..rounds).flat_map(|_| [1, 3]) {
         measure_members(&mut samples, "etcd", &etcd, members, &["--unsafe-no-fsync"]).await;
@@ -86,15 +87,12 @@ async fn measure_members(samples: &mut Samples, program: &'static str, binary: &
         command.args(["listen-client-urls", "advertise-client-urls"].map(|flag| format!("--{flag}=http://{}", addresses[at])));
         command
             .args(["listen-peer-urls", "initial-advertise-peer-urls"].map(|flag| format!("--{flag}=http://{}", addresses[members + at])));
-        command.current_dir(&dir).stderr(Stdio::null()).spawn().expect("the program starts")
+        Process::silent(command.current_dir(&dir))
     };
     let began = Instant::now();
-    let children: Vec<Child> = (0..members).map(spawn).collect();
+    let children: Vec<Process> = (0..members).map(spawn).collect();
     first_put(addresses[0]).await;
-    samples.add_start(program, members, began, &children.iter().map(Child::id).collect::<Vec<_>>()).await;
-    for mut child in children {
-        child.kill().and_then(|()| child.wait()).expect("the process is our child");
-    }
+    samples.add_start(program, members, began, &children.iter().map(Process::id).collect::<Vec<_>>()).await;
 }
 
 async fn first_put(address: SocketAddr) {

@@ -80,12 +80,12 @@ pub mod spans;
 mod status;
 mod util;
 // For the fuzz targets, which are a separate crate. Not part of the API.
+#[cfg(test)]
+mod golden;
 #[doc(hidden)]
 pub mod snapshot;
 #[doc(hidden)]
 pub mod storage;
-#[cfg(test)]
-mod golden;
 // For the micro-benchmarks, which are also a separate crate. Not part of the API.
 #[cfg(feature = "internals")]
 #[doc(hidden)]

@@ -43,7 +43,7 @@
 //!
 //! # Its own tests
 //!
-//! A bench target without Cargo's test harness cannot run tests, so `tests/versus.rs` includes the same files and runs their tests. Cargo
+//! A bench target without Cargo's test harness cannot run tests, so `tests.rs` includes the same files and runs their tests. Cargo
 //! still sets `cfg(test)` for this target, so the test modules are compiled without their test functions and need `allow(unused)`.
 #![forbid(unsafe_code)]
 

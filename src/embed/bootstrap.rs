@@ -24,7 +24,7 @@
 //! decision only after a quorum has reported that no decision was made. The two quorums share at least `2q - n` nodes. Even after the
 //! allowed disk losses, one of the shared nodes still has its state. That node has either accepted the first decision and reports it, or
 //! has promised not to accept it. Plain majorities may share only one node, so a single wiped disk could bootstrap a second cluster; the
-//! model in `tests/founding.rs` finds that execution.
+//! model in `tests/embed/bootstrap.rs` finds that execution.
 //!
 //! *Bootstrap terminates* within a few seconds once enough of the listed nodes can reach each other. *Every node of a cluster reports that
 //! cluster when asked*, so one running node is enough for a new node to join, even if their lists differ. If nodes of two clusters respond,
@@ -32,7 +32,7 @@
 //! clusters is then unreachable. A node that has joined never forgets its cluster, even when it stops being a server.
 //!
 //! *After the bootstrap* any number of listed nodes may lose their disks. The remaining nodes announce the cluster to every entry of the
-//! list, and an empty node listens for `KV_BOOTSTRAP_DELAY` before it proposes or promises. The model in `tests/founding/life.rs` covers
+//! list, and an empty node listens for `KV_BOOTSTRAP_DELAY` before it proposes or promises. The model in `tests/embed/bootstrap/life.rs` covers
 //! growth, replacement, removal and wiped disks.
 //!
 //! A node's role is stored with the cluster. A client may be [promoted](paxos::PromotionGrant), which

@@ -18,7 +18,7 @@
 //! cached hash.
 //!
 //! # Source
-//! etcd's `server/storage/mvcc/hash.go`; `tests/differential.rs` compares the results with those of a running etcd.
+//! etcd's `server/storage/mvcc/hash.go`; `tests/api/differential.rs` compares the results with those of a running etcd.
 
 use std::sync::Arc;
 

@@ -4,17 +4,13 @@ use std::io;
 use std::net::Ipv4Addr;
 use std::path::Path;
 
+use harness::certificates::{self, Ca, Signed, replace};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::revocation::RevokedSerials;
 use super::*;
-use certificates::{Ca, Signed, replace};
 use connect::ClientStream;
-
-#[allow(dead_code, reason = "shared with other tests")]
-#[path = "../../tests/common/certificates.rs"]
-mod certificates;
 
 const NAMES: FileNames = FileNames { ca: "ca", cert: "cert", key: "key" };
 

@@ -62,7 +62,7 @@ impl Etcd {
         let urls =
             [format!("--listen-client-urls={client}"), format!("--advertise-client-urls={client}"), format!("--listen-peer-urls={peer}")];
         let args = [&self.identity()[..], &urls, &["--bcrypt-cost=4".into()]].concat();
-        self.process = Some(Process::spawn(&reference("etcd"), &args, self.path("log").as_ref()).unwrap());
+        self.process = Some(Process::spawn(&reference("etcd"), &args, self.path("log").as_ref()));
         eventually("etcd serves", TIMEOUT, async || remote(std::slice::from_ref(&client)).get("a").await).await;
     }
 

@@ -1,19 +1,22 @@
-//! The client's higher-level calls, mirrors, and the proxy that serves them.
+//! The library as a host program uses it: servers in its process, the client with each backend, mirrors, and the proxy that serves them.
 //!
 //! Tests that need a real etcd are ignored: set `QUORATE_REFERENCE_DIR`, and pass `--include-ignored`. `QUORATE_MIRROR_ROUNDS` sets the
 //! number of faults in each series (default 6), and `QUORATE_MIRROR_SEED` their seed.
-#![cfg(all(feature = "cli", feature = "tls"))]
 #![forbid(unsafe_code)]
 
 mod admin;
 mod audit;
 mod builders;
+mod conformance;
 mod endpoint;
 mod etcd;
 mod faults;
+mod library;
 mod mirror;
 mod proxy;
+mod restarts;
 mod restores;
+mod security;
 mod tenures;
 mod transactions;
 

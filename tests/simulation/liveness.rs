@@ -14,8 +14,8 @@ use rand::prelude::*;
 use rand::rngs::StdRng;
 use tokio::time::{sleep, timeout};
 
-use crate::checkers::history::Request;
 use crate::load::{self, Record};
+use harness::checkers::history::Request;
 
 /// The time limit for each round of requests. It allows for two elections with slow syncs over long round trips, and a request that times
 /// out.

@@ -13,9 +13,9 @@ use quorate::{ApplyError, Client, Error};
 use rand::prelude::*;
 use rand::rngs::StdRng;
 
-use crate::checkers::history::{Answer, Change, Item, Op, Outcome, Request};
-use crate::checkers::watch::{Event, Scope, Told, next_revision};
-use crate::requests::{SCOPES, answer_of, answer_of_read, choose, delete, put, read, revision, txn, watch};
+use harness::checkers::history::{Answer, Change, Item, Op, Outcome, Request};
+use harness::checkers::requests::{SCOPES, answer_of, answer_of_read, choose, delete, put, read, revision, txn, watch};
+use harness::checkers::watch::{Event, Scope, Told, next_revision};
 
 /// Timeouts of a client's requests. The long timeout exceeds a member's own request timeout; the short timeout often expires.
 const LONG_TIMEOUT: Duration = Duration::from_secs(9);

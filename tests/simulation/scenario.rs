@@ -10,9 +10,9 @@ use quorate::sim::{Cluster, DiskFault, Fault, HostConditions, HostNetwork, Netwo
 use rand::prelude::*;
 use rand::rngs::StdRng;
 
-use crate::checkers::history::Request;
 use crate::load::{self, Record, WITNESSES};
 use crate::{faults, liveness, verify};
+use harness::checkers::history::Request;
 
 /// The range of durations of the phase with load and faults, in milliseconds.
 const WORK_MS: std::ops::Range<u64> = 4_000..14_000;

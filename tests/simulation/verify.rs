@@ -17,12 +17,12 @@ use std::time::Duration;
 
 use quorate::proto::etcdserverpb::RangeRequest;
 
-use crate::checkers::history::{Op, Request};
-use crate::checkers::log::{Hash, Log, check_hashes};
-use crate::checkers::watch::{self, Told, next_revision};
-use crate::checkers::{kv, log};
 use crate::load::{FULL_WITNESSES, LEASED, Record, WITNESSES, early, lock, scope};
 use crate::{faults, scenario};
+use harness::checkers::history::{Op, Request};
+use harness::checkers::log::{Hash, Log, check_hashes};
+use harness::checkers::watch::{self, Told, next_revision};
+use harness::checkers::{kv, log};
 
 /// Time after the end of the faults until each member accepts writes again: two elections, a snapshot, and a request timeout.
 const RECOVERY: Duration = Duration::from_secs(40);

@@ -9,7 +9,7 @@
 //! - Any other effect may fail. Messages may be lost, duplicated, delayed and reordered.
 //!
 //! A crash therefore amounts to truncating the list of effects at any point, and restarting from the last saved state. Production, the
-//! exhaustive model and the simulation (`tests/founding.rs`) run this same code.
+//! exhaustive model and the simulation (`tests/embed/bootstrap.rs`) run this same code.
 //!
 //! # One decision
 //! The value decided is a [`Decision`]. The acceptors are the nodes that answer at the addresses of the JOIN list; any of them may propose.

@@ -54,6 +54,11 @@ impl Client {
         Client { host, address, channel: endpoint.connect_with_connector_lazy(connector) }
     }
 
+    /// A client of the same member with a connection of its own.
+    pub fn reconnect(&self) -> Client {
+        Client::new(self.host.clone(), self.address)
+    }
+
     pub fn address(&self) -> SocketAddr {
         self.address
     }

@@ -1,7 +1,6 @@
 //! A cluster of member processes.
 
 mod builder;
-mod ports;
 
 use std::ops::{Index, IndexMut};
 use std::time::Duration;
@@ -10,15 +9,11 @@ use futures_util::future::join_all;
 use tempfile::TempDir;
 
 use crate::dns::NameServer;
-use crate::{Client, Dns, Member, Network, eventually};
+use crate::{Client, Dns, Member, Network, eventually, log_tail};
 pub use builder::Builder;
-pub use ports::free_addresses;
 
 /// Timeout for a cluster without faults to elect a leader or to serve.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Lines of each member's log that are printed after a panic.
-const LOG_TAIL_LINES: usize = 15;
 
 /// Members, by index. Dropping the cluster kills them and deletes their files; during a panic it first prints the end of their logs.
 pub struct Cluster {
@@ -102,9 +97,7 @@ impl Drop for Cluster {
             return;
         }
         for (index, member) in self.members.iter().enumerate() {
-            let log = member.log();
-            let lines: Vec<_> = log.lines().collect();
-            eprintln!("--- end of the log of m{index}\n{}", lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].join("\n"));
+            eprintln!("--- end of the log of m{index}\n{}", log_tail(&member.log()));
         }
     }
 }

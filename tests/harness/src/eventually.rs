@@ -1,9 +1,12 @@
 //! Waiting for a condition.
 
 use std::fmt::Display;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The usual limit of a wait. It is generous enough for a busy machine, so a test that reaches it is stuck.
+pub const TIMEOUT: Duration = Duration::from_secs(120);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Repeats `attempt` until it succeeds, and returns its value.
 ///
@@ -23,4 +26,17 @@ pub async fn eventually<T, E: Display>(expectation: &str, timeout: Duration, mut
     };
     let result = tokio::time::timeout(timeout, attempts).await;
     result.unwrap_or_else(|_| panic!("expected within {timeout:?}: {expectation}; last error: {last_error}"))
+}
+
+/// Polls until `condition` holds. Unlike [`eventually`], it never cancels an attempt.
+///
+/// # Panics
+///
+/// After [`TIMEOUT`], with `expectation`.
+pub async fn until(expectation: &str, mut condition: impl AsyncFnMut() -> bool) {
+    let began = Instant::now();
+    while !condition().await {
+        assert!(began.elapsed() < TIMEOUT, "expected within {TIMEOUT:?}: {expectation}");
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
 }

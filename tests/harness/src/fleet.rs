@@ -101,7 +101,7 @@ impl Fleet {
                 .chain([node.binary.display().to_string(), "embed".into()])
                 .collect();
             let process = self.hosts[node.host].run(move || Process::spawn(Path::new("env"), &args, &log));
-            self.nodes[at].process = Some(process.unwrap_or_else(|error| panic!("failed to start n{at}: {error}")));
+            self.nodes[at].process = Some(process);
         }
     }
 

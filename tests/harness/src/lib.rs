@@ -1,4 +1,18 @@
-//! Clusters of real processes, faults and load, for tests and benchmarks. Works with any binary that takes etcd's flags.
+//! The shared code of quorate's tests and benchmarks.
+//!
+//! | need | use |
+//! |---|---|
+//! | a child process, free ports, a wait | [`Process`], [`ports`], [`eventually()`], [`until`] |
+//! | quorate or etcd as processes, to compare their responses | [`Standalone`], [`trio`], [`Clients`], [`generate`], [`render`] |
+//! | members or embedded nodes in the test's process | [`in_process`], [`nodes`] |
+//! | processes under faults and load | [`Cluster`], [`Fleet`], [`Probe`], [`load`], [`disk`], [`gate`] |
+//! | checks of a recorded history | [`checkers`] |
+//! | TLS, users, an object store | [`certificates`], [`secure`], [`users`], [`bucket`] |
+//! | a benchmark's main function and measurements | [`mod@bench`], [`Usage`] |
+//!
+//! # Faults
+//!
+//! A [`Cluster`] works with any binary that takes etcd's flags.
 //!
 //! ```text
 //! let mut cluster = Cluster::builder(binary).isolated().start().await;
@@ -28,33 +42,61 @@
 //! - A failure of the harness itself, such as a missing prerequisite, is a panic. A failed request is a `Result`.
 #![deny(unsafe_code)]
 
-mod binary;
+pub mod bench;
+pub mod bucket;
+pub mod build;
+pub mod certificates;
+pub mod checkers;
 mod client;
+mod clients;
 mod cluster;
+pub mod disk;
 mod dns;
 mod eventually;
 mod fleet;
+pub mod gate;
+pub mod generate;
 mod host;
+pub mod in_process;
 mod lease;
 pub mod load;
 mod member;
+pub mod moving;
 mod network;
+pub mod nodes;
+pub mod pb;
+pub mod ports;
 mod probe;
 mod process;
+mod program;
+pub mod raw;
+pub mod render;
+pub mod secure;
+mod standalone;
 mod syncs;
+mod test_process;
 mod test_server;
+pub mod trio;
+mod usage;
+pub mod users;
 mod volume;
+pub mod watch;
 
-pub use binary::Version;
 pub use client::Client;
-pub use cluster::{Builder, Cluster, free_addresses};
+pub use clients::{CALL_LIMIT, Clients, serves};
+pub use cluster::{Builder, Cluster};
 pub use dns::Dns;
-pub use eventually::eventually;
+pub use eventually::{TIMEOUT, eventually, until};
 pub use fleet::Fleet;
 pub use lease::RenewedLease;
 pub use member::Member;
 pub use network::{Link, Network};
+pub use ports::free_addresses;
 pub use probe::Probe;
-pub use process::Process;
+pub use process::{Process, log_tail, read_log};
+pub use program::{Kind, Reference, Version, binary, optional_reference, reference};
+pub use standalone::Standalone;
 pub use syncs::{Disk, Syncs};
+pub use test_process::{in_own_process, setting};
 pub use test_server::TestServer;
+pub use usage::Usage;

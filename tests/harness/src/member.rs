@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::host::Host;
 use crate::volume::Volume;
-use crate::{Client, Process, Syncs, eventually};
+use crate::{Client, Process, Syncs, read_log};
 
 const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -51,8 +51,7 @@ impl Member {
     pub fn start(&mut self) {
         assert!(self.process.is_none(), "the member is already running");
         let (binary, args, log) = (self.binary.clone(), self.args.clone(), self.log.clone());
-        let process = self.host.run(move || Process::spawn(&binary, &args, &log));
-        self.process = Some(process.unwrap_or_else(|error| panic!("failed to start {}: {error}", self.binary.display())));
+        self.process = Some(self.host.run(move || Process::spawn(&binary, &args, &log)));
     }
 
     /// Sends SIGKILL and waits for the exit.
@@ -67,9 +66,9 @@ impl Member {
     }
 
     pub async fn wait_for_exit(&mut self) -> ExitStatus {
-        let status = eventually("the member exits", EXIT_TIMEOUT, async || self.process().exit_status().ok_or("it is running")).await;
+        let status = self.process().exit_within(EXIT_TIMEOUT).await;
         self.process = None;
-        status
+        status.unwrap_or_else(|| panic!("the member did not exit within {EXIT_TIMEOUT:?}"))
     }
 
     /// The process. Panics if the member was stopped.
@@ -77,9 +76,14 @@ impl Member {
         self.process.as_mut().expect("the member was started")
     }
 
+    /// The ID of the process. Panics if the member was stopped.
+    pub fn pid(&self) -> u32 {
+        self.process.as_ref().expect("the member was started").id()
+    }
+
     /// The output of all runs.
     pub fn log(&self) -> String {
-        String::from_utf8_lossy(&std::fs::read(&self.log).unwrap_or_default()).into_owned()
+        read_log(&self.log)
     }
 
     pub fn syncs(&self) -> &Syncs {

@@ -1,41 +1,95 @@
 //! A child process that never outlives its owner.
 
 use std::fs::File;
-use std::io;
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
+use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 
-/// A child process. It is killed on drop, and when the thread that started it exits.
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// The lines of a log that [`log_tail`] keeps, and the characters of each.
+const TAIL_LINES: usize = 30;
+const TAIL_WIDTH: usize = 400;
+
+/// A child process. It is killed on drop.
 pub struct Process {
     child: Child,
+    /// Set once the process is reaped. Its ID may have been reused after that.
+    status: Option<ExitStatus>,
 }
 
 impl Process {
-    /// Starts `binary` with no environment but `PATH`, and appends its output to `log`.
-    pub fn spawn(binary: &Path, args: &[String], log: &Path) -> io::Result<Process> {
-        let log = File::options().create(true).append(true).open(log)?;
+    /// Starts `command` as it is configured.
+    pub fn start(command: &mut Command) -> Process {
+        let child = command.spawn().unwrap_or_else(|error| panic!("failed to run {}: {error}", command.get_program().display()));
+        Process { child, status: None }
+    }
+
+    /// Starts `command` without input, and discards its output.
+    pub fn silent(command: &mut Command) -> Process {
+        Process::start(command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()))
+    }
+
+    /// Starts `command` without input, and appends its output to `log`.
+    pub fn logged(command: &mut Command, log: &Path) -> Process {
+        let file = File::options().create(true).append(true).open(log).and_then(|file| Ok((file.try_clone()?, file)));
+        let (stdout, stderr) = file.unwrap_or_else(|error| panic!("failed to open {}: {error}", log.display()));
+        Process::start(command.stdin(Stdio::null()).stdout(stdout).stderr(stderr))
+    }
+
+    /// As [`Process::logged`], with no environment but `PATH`. The process is also killed when the calling thread exits, so it does not
+    /// survive a test process that is killed.
+    pub fn spawn(binary: &Path, args: &[String], log: &Path) -> Process {
         // setpriv execs the binary, so the process ID is the binary's.
         let mut command = Command::new("setpriv");
         command.args(["--pdeathsig", "KILL", "--"]).arg(binary).args(args);
-        command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
-        let child = command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn();
-        let child = child.map_err(|error| io::Error::new(error.kind(), format!("failed to run `setpriv`, from util-linux: {error}")))?;
-        Ok(Process { child })
+        Process::logged(command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path))), log)
     }
 
     pub fn id(&self) -> u32 {
         self.child.id()
     }
 
+    pub fn pid(&self) -> Pid {
+        Pid::from_child(&self.child)
+    }
+
+    /// The child, for its pipes.
+    pub fn child(&mut self) -> &mut Child {
+        &mut self.child
+    }
+
     /// The exit status, or `None` while the process runs.
     pub fn exit_status(&mut self) -> Option<ExitStatus> {
-        self.child.try_wait().expect("the process is our child")
+        self.status = self.child.try_wait().expect("the process is our child");
+        self.status
+    }
+
+    /// Blocks until the process exits.
+    pub fn wait(&mut self) -> ExitStatus {
+        *self.status.insert(self.child.wait().expect("the process is our child"))
+    }
+
+    /// The exit status, or `None` if the process still runs after `timeout`.
+    pub async fn exit_within(&mut self, timeout: Duration) -> Option<ExitStatus> {
+        let began = Instant::now();
+        while self.exit_status().is_none() && began.elapsed() < timeout {
+            tokio::time::sleep(EXIT_POLL_INTERVAL).await;
+        }
+        self.status
+    }
+
+    /// Sends a signal, unless the process has been reaped.
+    pub fn signal(&self, signal: Signal) {
+        if self.status.is_none() {
+            kill_process(self.pid(), signal).expect("the process is our child");
+        }
     }
 
     /// Sends SIGTERM and returns at once.
-    pub fn terminate(&mut self) {
+    pub fn terminate(&self) {
         self.signal(Signal::TERM);
     }
 
@@ -43,7 +97,7 @@ impl Process {
     pub fn while_paused<T>(&mut self, action: impl FnOnce() -> T) -> T {
         self.signal(Signal::STOP);
         let options = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
-        waitid(WaitId::Pid(Pid::from_child(&self.child)), options).expect("the process is running");
+        waitid(WaitId::Pid(self.pid()), options).expect("the process is running");
         let result = action();
         self.signal(Signal::CONT);
         result
@@ -55,13 +109,6 @@ impl Process {
         let field = status.lines().find_map(|line| line.strip_prefix("RssAnon:"))?;
         field.split_whitespace().next()?.parse::<u64>().ok().map(|kibibytes| kibibytes << 10)
     }
-
-    fn signal(&mut self, signal: Signal) {
-        // The ID of a reaped process may have been reused.
-        if self.exit_status().is_none() {
-            kill_process(Pid::from_child(&self.child), signal).expect("the process is our child");
-        }
-    }
 }
 
 impl Drop for Process {
@@ -69,4 +116,15 @@ impl Drop for Process {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
+}
+
+/// The content of a log file; empty if the file does not exist.
+pub fn read_log(path: &Path) -> String {
+    String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()).into_owned()
+}
+
+/// The last lines of a log, for the report of a failure.
+pub fn log_tail(log: &str) -> String {
+    let lines: Vec<String> = log.lines().map(|line| line.chars().take(TAIL_WIDTH).collect()).collect();
+    lines[lines.len().saturating_sub(TAIL_LINES)..].join("\n")
 }

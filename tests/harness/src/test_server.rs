@@ -3,15 +3,15 @@
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
-use crate::Client;
+use crate::{Client, Process};
 
 /// The process is killed on drop.
 pub struct TestServer {
-    pub child: Child,
+    pub process: Process,
     /// The line that it printed.
     pub ready: Value,
 }
@@ -20,10 +20,10 @@ impl TestServer {
     /// Blocks until the server is ready.
     pub fn start(binary: &Path, args: &[&str]) -> TestServer {
         let mut command = Command::new(binary);
-        let mut child = command.arg("test-server").args(args).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("it starts");
+        let mut process = Process::start(command.arg("test-server").args(args).stdin(Stdio::piped()).stdout(Stdio::piped()));
         let mut line = String::new();
-        BufReader::new(child.stdout.as_mut().expect("a pipe")).read_line(&mut line).expect("the pipe is readable");
-        TestServer { child, ready: serde_json::from_str(&line).unwrap_or_else(|error| panic!("{line:?} is no JSON: {error}")) }
+        BufReader::new(process.child().stdout.as_mut().expect("a pipe")).read_line(&mut line).expect("the pipe is readable");
+        TestServer { process, ready: serde_json::from_str(&line).unwrap_or_else(|error| panic!("{line:?} is no JSON: {error}")) }
     }
 
     pub fn client(&self, member: usize) -> Client {
@@ -48,13 +48,6 @@ impl TestServer {
         stream.write_all(request.as_bytes()).and_then(|()| stream.read_to_string(&mut answer)).expect("the request is answered");
         let (head, body) = answer.split_once("\r\n\r\n").expect("the answer has a head");
         (head[9..12].parse().expect("a status"), body.to_owned())
-    }
-}
-
-impl Drop for TestServer {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 

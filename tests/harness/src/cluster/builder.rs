@@ -3,11 +3,11 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
-use super::{Cluster, ports};
+use super::Cluster;
 use crate::dns::{self, NameServer};
 use crate::host::Host;
 use crate::volume::Volume;
-use crate::{Client, Member, Network, Syncs, Version, network};
+use crate::{Client, Member, Network, Syncs, Version, network, ports};
 
 /// The client address of an isolated member, within its own namespace.
 const ISOLATED_CLIENT_ADDRESS: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 2379);

@@ -1,0 +1,104 @@
+//! End-to-end tests of users, roles and permissions.
+//!
+//! | file | question |
+//! |---|---|
+//! | `auth/random.rs` | Do random requests from random users get the same responses as from etcd? |
+//! | `auth/advisories.rs` | Are the vulnerabilities from etcd's security advisories absent? |
+//! | `auth/tokens.rs` | When is a token or a certificate accepted? |
+//! | `auth/faults.rs` | Do data and permissions survive when members are killed? |
+//!
+//! The expected behaviour is etcd's: with `QUORATE_REFERENCE_DIR` each test also runs against the reference. Releases before 3.7 lack some
+//! of the current rules, so those checks are skipped for them. `QUORATE_DIFF_SEED` and related variables work as in `differential.rs`,
+//! except that the default is 1000 operations. `QUORATE_AUTH_SECONDS` (default 10) sets the duration of the fault test.
+//!
+//! The random test needs the reference, so it runs only with `-- --include-ignored`.
+
+mod advisories;
+mod faults;
+mod print;
+mod random;
+mod requests;
+mod side;
+mod tls;
+mod tokens;
+mod watches;
+mod windows;
+
+use std::path::Path;
+use std::process::Command;
+
+use bytes::Bytes;
+use harness::users::{ROOT_PASSWORD, User};
+use harness::{Kind, Standalone};
+use tonic::transport::Channel;
+
+/// Makes password hashing fast.
+const CHEAP: &str = "--bcrypt-cost=4";
+
+/// The etcd release (major, minor) that a server is, or is compatible with.
+fn release(kind: &Kind) -> [u32; 2] {
+    let Kind::Etcd(path) = kind else { return [3, 7] };
+    let printed = Command::new(path).arg("--version").output().expect("etcd runs").stdout;
+    let printed = String::from_utf8_lossy(&printed);
+    let version = printed.lines().next().and_then(|line| line.rsplit(' ').next()).unwrap_or_default();
+    let mut numbers = version.split('.').map_while(|number| number.parse().ok());
+    [numbers.next().expect("a version"), numbers.next().expect("a minor version")]
+}
+
+/// The key range under `{prefix}/`.
+fn keys(prefix: &str) -> (Bytes, Bytes) {
+    (format!("{prefix}/").into(), format!("{prefix}0").into())
+}
+
+/// Writes a key pair, and returns the flag that signs tokens with it.
+fn signing_keys(dir: &Path) -> String {
+    let pair = rcgen::KeyPair::generate().unwrap();
+    let (public, private) = (dir.join("public.pem"), dir.join("private.pem"));
+    std::fs::write(&public, pair.public_key_pem()).unwrap();
+    std::fs::write(&private, pair.serialize_pem()).unwrap();
+    format!("--auth-token=jwt,pub-key={},priv-key={},sign-method=ES256,ttl=1h", public.display(), private.display())
+}
+
+/// A member with a connection to it.
+struct Member {
+    process: Standalone,
+    channel: Channel,
+    release: [u32; 2],
+}
+
+impl Member {
+    /// Starts one member of the reference etcd, if it is configured, and one of the program under test.
+    async fn start_each(flags: &[&str]) -> Vec<Member> {
+        let reference = harness::optional_reference();
+        let mut members = Vec::new();
+        for kind in reference.map(|reference| Kind::Etcd(reference.etcd)).into_iter().chain([Kind::subject()]) {
+            let release = release(&kind);
+            let process = Standalone::start(kind, flags).await;
+            let channel = process.clients().await.channel;
+            members.push(Member { process, channel, release });
+        }
+        members
+    }
+
+    fn is_old(&self) -> bool {
+        self.release < [3, 7]
+    }
+
+    async fn enable(&self) -> User {
+        User::nobody(&self.channel).enable(ROOT_PASSWORD).await.unwrap()
+    }
+
+    /// Adds a user with a single role that has the given permissions, and logs in as that user.
+    async fn add(&self, root: &User, name: &str, permissions: &[Permitted<'_>]) -> User {
+        root.add_user(name, name).await.unwrap();
+        root.add_role(name).await.unwrap();
+        for (kind, key, end) in permissions {
+            root.permit(name, *kind, key, end).await.unwrap();
+        }
+        root.give(name, name).await.unwrap();
+        User::log_in(&self.channel, name, name).await.unwrap()
+    }
+}
+
+/// A permission: its type, a key, and a range end, which is empty for a single key.
+type Permitted<'a> = (quorate::proto::authpb::permission::Type, &'a str, &'a str);

@@ -1,0 +1,143 @@
+//! Token validity and expiry.
+
+use std::time::{Duration, Instant};
+
+use prost::Message;
+use quorate::proto::authpb::permission::Type;
+use tonic::{Code, Status};
+
+use crate::auth::{CHEAP, Member, signing_keys};
+use harness::pb::*;
+use harness::raw;
+use harness::users::ROOT_PASSWORD;
+use harness::users::{Token, User};
+
+fn is_invalid(answer: &Result<PutResponse, Status>) -> bool {
+    let invalid = (Code::Unauthenticated, "etcdserver: invalid auth token");
+    answer.as_ref().is_err_and(|status| (status.code(), status.message()) == invalid)
+}
+
+async fn token(member: &Member, name: &str) -> String {
+    let request = AuthenticateRequest { name: name.into(), password: name.into() };
+    User::nobody(&member.channel).auth().authenticate(request).await.unwrap().into_inner().token
+}
+
+/// etcd reads the token from either of two headers, with or without `Bearer`, over both gRPC and HTTP.
+#[tokio::test]
+async fn both_headers_are_read() {
+    for member in Member::start_each(&[CHEAP]).await {
+        let root = member.enable().await;
+        member.add(&root, "user", &[(Type::Write, "a", "")]).await;
+        let token = token(&member, "user").await;
+        let put = async |name, text: &str| User::new(&member.channel, Token::in_header(name, text)).put("a", "1").await;
+        for name in ["token", "authorization"] {
+            put(name, &token).await.unwrap();
+            if !member.is_old() {
+                put(name, &format!("Bearer {token}")).await.unwrap();
+                assert!(is_invalid(&put(name, &format!("bearer {token}")).await));
+            }
+            assert!(is_invalid(&put(name, &format!("x{token}")).await) && is_invalid(&put(name, "").await));
+        }
+    }
+}
+
+/// A simple token is revoked by changing the password, deleting the user or disabling authentication, but not by changes to other users.
+#[tokio::test]
+async fn simple_token_is_revoked_with_its_credentials() {
+    for member in Member::start_each(&[CHEAP]).await {
+        let root = member.enable().await;
+        let mut user = member.add(&root, "user", &[(Type::Write, "a", "")]).await;
+        let other = member.add(&root, "other", &[(Type::Write, "a", "")]).await;
+        user.put("a", "1").await.unwrap();
+
+        let change = AuthUserChangePasswordRequest { name: "user".into(), password: "user".into(), ..Default::default() };
+        root.auth().user_change_password(change).await.unwrap();
+        assert!(is_invalid(&user.put("a", "2").await));
+        user = User::log_in(&member.channel, "user", "user").await.unwrap();
+        user.put("a", "3").await.unwrap();
+
+        root.auth().user_delete(AuthUserDeleteRequest { name: "user".into() }).await.unwrap();
+        assert!(is_invalid(&user.put("a", "4").await));
+        root.add_user("user", "user").await.unwrap();
+        assert!(is_invalid(&user.put("a", "5").await));
+
+        other.put("a", "6").await.unwrap();
+        root.auth().auth_disable(AuthDisableRequest {}).await.unwrap();
+        // The token is ignored while authentication is disabled.
+        other.put("a", "7").await.unwrap();
+        root.auth().auth_enable(AuthEnableRequest {}).await.unwrap();
+        assert!(is_invalid(&other.put("a", "8").await) && is_invalid(&root.put("a", "9").await));
+    }
+}
+
+/// Credentials arrive with the headers, but must still be valid when the message arrives.
+#[tokio::test]
+async fn token_must_be_valid_when_message_arrives() {
+    for member in Member::start_each(&[CHEAP]).await {
+        let root = member.enable().await;
+        let late = async |name: &str, before: User| {
+            let login = AuthenticateRequest { name: "root".into(), password: ROOT_PASSWORD.into() };
+            let token = User::nobody(&member.channel).auth().authenticate(login).await.unwrap().into_inner().token;
+            let add = AuthRoleAddRequest { name: name.into() }.encode_to_vec().into();
+            let change = async move {
+                let same = AuthUserChangePasswordRequest { name: "root".into(), password: ROOT_PASSWORD.into(), ..Default::default() };
+                before.auth().user_change_password(same).await.unwrap();
+            };
+            raw::unary_late(&member.channel, "/etcdserverpb.Auth/RoleAdd", &token, add, change).await
+        };
+        let refused = late("late", root).await.unwrap_err();
+        assert_eq!((refused.code(), refused.message()), (Code::Unauthenticated, "etcdserver: invalid auth token"));
+        let root = User::log_in(&member.channel, "root", ROOT_PASSWORD).await.unwrap();
+        let roles = root.auth().role_list(AuthRoleListRequest {}).await.unwrap().into_inner().roles;
+        assert!(roles.is_empty(), "{roles:?}");
+    }
+}
+
+/// A signed token is valid only for the auth revision at which it was issued.
+#[tokio::test]
+async fn signed_token_is_invalidated_by_any_auth_change() {
+    let dir = tempfile::tempdir().unwrap();
+    for member in Member::start_each(&[CHEAP, &signing_keys(dir.path())]).await {
+        let root = member.enable().await;
+        root.add_user("user", "user").await.unwrap();
+        let old = |answer: Result<PutResponse, Status>| {
+            let status = answer.unwrap_err();
+            assert_eq!((status.code(), status.message()), (Code::InvalidArgument, "etcdserver: revision of auth store is old"));
+        };
+        old(root.put("a", "1").await);
+        let root = User::log_in(&member.channel, "root", ROOT_PASSWORD).await.unwrap();
+        root.put("a", "2").await.unwrap();
+        // The signature covers every part of the token.
+        let token = token(&member, "user").await;
+        let parts: Vec<&str> = token.split('.').collect();
+        assert_eq!(parts.len(), 3, "{token}");
+        for forged in [format!("{}.{}.", parts[0], parts[1]), format!("{}.{}.{}", parts[0], parts[2], parts[1]), "x.1".into()] {
+            assert!(is_invalid(&User::new(&member.channel, Token::new(&forged)).put("a", "3").await), "{forged}");
+        }
+        assert_eq!(root.get("a").await.unwrap().as_deref(), Some("2"));
+    }
+}
+
+/// Uses each token once, after increasing delays, until a token has expired.
+#[tokio::test]
+async fn unused_token_expires() {
+    const TTL: Duration = Duration::from_secs(2);
+    let flag = format!("--auth-token-ttl={}", TTL.as_secs());
+    for member in Member::start_each(&[CHEAP, &flag]).await {
+        member.enable().await;
+        let mut wait = Duration::from_millis(100);
+        loop {
+            let began = Instant::now();
+            let root = User::log_in(&member.channel, "root", ROOT_PASSWORD).await.unwrap();
+            tokio::time::sleep(wait).await;
+            let answer = root.put("a", "1").await;
+            if is_invalid(&answer) {
+                assert!(began.elapsed() >= TTL, "the token expired after only {:?}", began.elapsed());
+                break;
+            }
+            answer.unwrap();
+            assert!(wait < 60 * TTL, "the token did not expire");
+            wait *= 2;
+        }
+    }
+}

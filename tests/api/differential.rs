@@ -1,0 +1,467 @@
+//! Random requests to real etcd and to the member under test, one at a time: every field of every response, every error code and text, and
+//! every watch event must be the same. The test needs the reference (see `common`), so it runs only with `-- --include-ignored`.
+//!
+//! `QUORATE_DIFF_SEEDS` (2) and `QUORATE_DIFF_OPS` (3000) set the number of seeds and of operations per seed; `QUORATE_DIFF_SEED` runs only
+//! one seed. A failure prints the seed, the number of the operation, the request, both responses and how to repeat it; with
+//! `QUORATE_DIFF_STOP_AT` above 1 the test continues until it has found that many differences.
+//!
+//! The normalisations are documented in `common/render.rs` (ids, terms, order where etcd has none) and in `common/generate.rs` (excluded
+//! requests). Three more differences depend on timing, not on the member:
+//!
+//! - How a watch's events are split into responses. The test compares the sequence of events of each watch, and checks separately for each
+//!   member that no revision is split.
+//! - Whether etcd's first response of a watch has the requested previous values: etcd stores that option after it has created the watch,
+//!   and the events that it sends in between lack them. When that happens, the previous values are not compared.
+//! - Data that a background compaction has not removed yet. After every accepted compaction the test sends a second, `physical` compaction
+//!   to the same revision, which both members answer when the first compaction has finished.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write;
+
+use harness::generate::{Generator, KEYS, Known, LEASES, Op, STREAMS, has_open_delete, has_put};
+use harness::moving::{compare, content, moved};
+use harness::pb::watch_request::RequestUnion;
+use harness::pb::*;
+use harness::setting;
+use harness::watch::{WatchStream, is_progress};
+use harness::{Clients, Kind, Reference, Standalone, render};
+
+/// The ID of a watch that every stream always has, because progress requests are answered only on streams that have a watch.
+const SENTINEL: i64 = 1_000_000;
+
+/// The key that is written to reach a revision.
+const FILLER: &[u8] = b"filler";
+
+/// One of the two members, with the test's open streams and watches on it.
+struct Side {
+    process: Standalone,
+    clients: Clients,
+    streams: Vec<WatchStream>,
+    /// The newest revision that each watch has received, by stream and id, and whether a fragment is incomplete.
+    newest: [BTreeMap<i64, (i64, bool)>; STREAMS],
+    /// The watches, by stream and id, that requested previous values and have not received an event yet.
+    fresh: BTreeSet<(usize, i64)>,
+}
+
+/// The number of events in a watch's first response, by stream and id, where that response lacks the previous values.
+type MissingPrev = BTreeMap<(usize, i64), usize>;
+
+impl Side {
+    async fn start(kind: Kind) -> Side {
+        let process = Standalone::start(kind, &[]).await;
+        let clients = process.clients().await;
+        let mut side = Side { process, clients, streams: Vec::new(), newest: Default::default(), fresh: BTreeSet::new() };
+        for _ in 0..STREAMS {
+            let stream = side.open().await;
+            side.streams.push(stream);
+        }
+        side
+    }
+
+    async fn open(&self) -> WatchStream {
+        let mut stream = WatchStream::open(&self.clients.watch).await;
+        let sentinel = WatchCreateRequest { key: "sentinel".into(), watch_id: SENTINEL, ..Default::default() };
+        stream.create(sentinel).await;
+        stream.seen.clear();
+        stream
+    }
+
+    /// Sends a request and returns its printed outcome.
+    async fn run(&mut self, op: &Op) -> String {
+        let Clients { kv, lease, maintenance, cluster, .. } = &mut self.clients;
+        use render::outcome;
+        match op.clone() {
+            Op::Put(r) => outcome(kv.put(r).await, render::put),
+            Op::Range(r) => outcome(kv.range(r.clone()).await, |a| render::range(a, &r)),
+            Op::Delete(r) => outcome(kv.delete_range(r).await, render::delete),
+            Op::Txn(r) => outcome(kv.txn(r.clone()).await, |a| render::txn(a, &r)),
+            Op::Compact(r) => {
+                let first = outcome(kv.compact(r).await, render::compact);
+                if first.starts_with("ERROR") {
+                    return first;
+                }
+                let wait = CompactionRequest { revision: r.revision, physical: true };
+                format!("{first}; then {}", outcome(kv.compact(wait).await, render::compact))
+            }
+            Op::Grant(r) => outcome(lease.lease_grant(r).await, |a| render::grant(a, true)),
+            Op::GrantAndRevoke(r) => match lease.lease_grant(r).await {
+                Ok(granted) => {
+                    let id = granted.get_ref().id;
+                    let revoked = outcome(lease.lease_revoke(LeaseRevokeRequest { id }).await, render::revoke);
+                    format!("{}; then {revoked}", render::grant(granted.get_ref(), r.id != 0))
+                }
+                Err(status) => render::error(&status),
+            },
+            Op::Revoke(r) => outcome(lease.lease_revoke(r).await, render::revoke),
+            Op::TimeToLive(r) => outcome(lease.lease_time_to_live(r).await, render::ttl),
+            Op::Leases => outcome(lease.lease_leases(LeaseLeasesRequest {}).await, render::leases),
+            Op::KeepAlive(r) => match lease.lease_keep_alive(tokio_stream::iter([r])).await {
+                Ok(answers) => {
+                    let mut answers = answers.into_inner();
+                    let mut out = String::new();
+                    loop {
+                        match answers.message().await {
+                            Ok(Some(answer)) => writeln!(out, "{}", render::keep_alive(&answer)).unwrap_or_default(),
+                            Ok(None) => return out + "end",
+                            Err(status) => return out + &render::error(&status),
+                        }
+                    }
+                }
+                Err(status) => render::error(&status),
+            },
+            Op::HashKv(r) => outcome(maintenance.hash_kv(r).await, render::hash_kv),
+            Op::Members => {
+                let name = self.process.name.clone();
+                outcome(cluster.member_list(MemberListRequest { linearizable: true }).await, |a| render::members(a, &name))
+            }
+            Op::Alarms(r) => outcome(maintenance.alarm(r).await, render::alarm),
+            Op::Watch(stream, r) => {
+                let wants_prev = r.prev_kv;
+                let created = self.streams[stream].create(r).await;
+                if wants_prev && !created.canceled {
+                    self.fresh.insert((stream, created.watch_id));
+                }
+                render::watch(&created)
+            }
+            Op::CancelWatch(stream, id) => {
+                self.streams[stream].cancel(id).await;
+                self.fresh.remove(&(stream, id));
+                "CANCELED".into()
+            }
+            Op::Reopen(stream) => {
+                self.streams[stream] = self.open().await;
+                self.newest[stream].clear();
+                self.fresh.retain(|watch| watch.0 != stream);
+                "REOPENED".into()
+            }
+            Op::Barrier | Op::FullState => unreachable!("composed of other steps"),
+        }
+    }
+
+    /// Waits until all events up to `revision` have arrived on all streams.
+    async fn delivered(&mut self, revision: i64) {
+        let [a, b, c] = &mut self.streams[..] else { unreachable!("there are {STREAMS} streams") };
+        tokio::join!(deliver(a, revision), deliver(b, revision), deliver(c, revision));
+    }
+
+    /// Finds the watches whose first response, not yet printed, lacks the requested previous values.
+    fn missing_prev(&self) -> MissingPrev {
+        let mut fresh = self.fresh.clone();
+        let mut missing_prev = MissingPrev::new();
+        for (i, stream) in self.streams.iter().enumerate() {
+            for answer in stream.seen.iter().filter(|a| !a.events.is_empty()) {
+                let first = fresh.remove(&(i, answer.watch_id));
+                let needs_prev = |e: &Event| e.r#type == 1 || e.kv.as_ref().is_some_and(|kv| harness::pb::kv(kv).version > 1);
+                if first && answer.events.iter().any(needs_prev) && answer.events.iter().all(|e| e.prev_kv.is_none()) {
+                    missing_prev.insert((i, answer.watch_id), answer.events.len());
+                }
+            }
+        }
+        missing_prev
+    }
+
+    /// Prints the received events by stream and watch, without the previous values that `missing_prev` names.
+    fn events(&mut self, missing_prev: &MissingPrev) -> String {
+        let mut missing_prev = missing_prev.clone();
+        let mut out = String::new();
+        for (i, stream) in self.streams.iter_mut().enumerate() {
+            check_order(&stream.seen, &mut self.newest[i]);
+            let mut by_watch: BTreeMap<i64, String> = BTreeMap::new();
+            // Progress notifications depend on timing, and the response to a creation was compared when it arrived.
+            for answer in stream.seen.drain(..).filter(|a| !is_progress(a) && !a.created) {
+                let lines = by_watch.entry(answer.watch_id).or_default();
+                if answer.canceled {
+                    let _ =
+                        writeln!(lines, "    rev={} {}", answer.header.as_ref().map_or(-1, |h| h.revision), render::watch_control(&answer));
+                }
+                if !answer.events.is_empty() {
+                    self.fresh.remove(&(i, answer.watch_id));
+                }
+                for mut event in answer.events {
+                    if let Some(left) = missing_prev.get_mut(&(i, answer.watch_id)).filter(|left| **left > 0) {
+                        *left -= 1;
+                        event.prev_kv = None;
+                    }
+                    let _ = writeln!(lines, "    {}", render::event(&event));
+                }
+            }
+            for (id, lines) in by_watch {
+                let _ = write!(out, "  stream {i} watch {id}\n{lines}");
+            }
+        }
+        out
+    }
+}
+
+/// Waits until a stream has received all events up to `revision`. A watch that was canceled by a compaction keeps its id until the client
+/// cancels it too, which the server confirms once more; before that etcd sends no progress notification.
+async fn deliver(stream: &mut WatchStream, revision: i64) {
+    // Process the responses in order, because an id may be assigned to another watch once its cancellation was confirmed.
+    let unanswered = |seen: &[WatchResponse]| -> BTreeSet<i64> {
+        let mut ids = BTreeSet::new();
+        for answer in seen.iter().filter(|a| a.canceled && !a.created) {
+            if answer.compact_revision != 0 {
+                ids.insert(answer.watch_id)
+            } else {
+                ids.remove(&answer.watch_id)
+            };
+        }
+        ids
+    };
+    let progress = |a: &WatchResponse| is_progress(a) && a.watch_id == -1 && a.header.as_ref().is_some_and(|h| h.revision >= revision);
+    let complete = |seen: &[WatchResponse]| seen.iter().any(progress) && unanswered(seen).is_empty();
+    let mut acknowledged = BTreeSet::new();
+    for _ in 0..1000 {
+        stream.send(RequestUnion::ProgressRequest(WatchProgressRequest {})).await;
+        if stream.until(std::time::Duration::from_millis(20), complete).await {
+            return;
+        }
+        assert!(stream.ended.is_none(), "the stream ended: {:?}", stream.ended);
+        for id in unanswered(&stream.seen) {
+            if acknowledged.insert(id) {
+                stream.send(RequestUnion::CancelRequest(WatchCancelRequest { watch_id: id })).await;
+            }
+        }
+    }
+    panic!("missing responses up to revision {revision}; seen: {:#?}", stream.seen.iter().map(render::watch).collect::<Vec<_>>());
+}
+
+/// A revision must not be split, unless the response is a fragment, and a watch must not receive an event twice.
+fn check_order(seen: &[WatchResponse], newest: &mut BTreeMap<i64, (i64, bool)>) {
+    for answer in seen {
+        if answer.created {
+            newest.remove(&answer.watch_id);
+        }
+        let revisions: Vec<i64> = answer.events.iter().map(|e| e.kv.as_ref().map_or(0, |kv| harness::pb::kv(kv).mod_revision)).collect();
+        let (Some(first), Some(last)) = (revisions.first().copied(), revisions.last().copied()) else { continue };
+        let (before, fragment) = newest.get(&answer.watch_id).copied().unwrap_or_default();
+        assert!(first > before || (fragment && first == before), "revision {first} after {before}: {}", render::watch(answer));
+        assert!(revisions.is_sorted(), "revisions out of order: {}", render::watch(answer));
+        let header = answer.header.as_ref().map_or(0, |h| h.revision);
+        assert!(header >= last, "an event newer than its header: {}", render::watch(answer));
+        newest.insert(answer.watch_id, (last, answer.fragment));
+    }
+}
+
+/// Both members, and the state that the test tracks for them.
+struct Pair {
+    reference: Side,
+    subject: Side,
+    known: Known,
+    seed: u64,
+    /// The number of operations so far, for messages.
+    count: usize,
+    ops: usize,
+    /// The number of differences found, and the number at which the test stops.
+    differences: u64,
+    max_differences: u64,
+    /// How often each kind of step and each error occurred.
+    tally: BTreeMap<String, usize>,
+}
+
+impl Pair {
+    async fn start(reference: Kind, subject: Kind, seed: u64, ops: usize) -> Pair {
+        let (reference, subject) = tokio::join!(Side::start(reference), Side::start(subject));
+        let known = Known { revision: 1, compacted: -1, ..Default::default() };
+        let max_differences = setting("QUORATE_DIFF_STOP_AT").unwrap_or(1);
+        Pair { reference, subject, known, seed, count: 0, ops, differences: 0, max_differences, tally: BTreeMap::new() }
+    }
+
+    /// Prints a difference, and fails the test when the limit is reached.
+    fn differ(&mut self, what: &dyn std::fmt::Debug, expected: &str, found: &str) {
+        let first = expected.lines().zip(found.lines()).position(|(a, b)| a != b);
+        let first = first.unwrap_or_else(|| expected.lines().count().min(found.lines().count()));
+        let Pair { seed, count, ops, known, .. } = self;
+        let message = format!(
+            "seed {seed}, operation {count} ({known:?}): the members differ\nREQUEST: {what:?}\nETCD: {expected}\nFOUND: {found}\n\
+             first in line {first}:\n  etcd:  {:?}\n  found: {:?}\nREPRODUCE WITH: QUORATE_DIFF_SEED={seed} QUORATE_DIFF_OPS={ops} \
+             cargo test --test differential random_requests -- --include-ignored --nocapture",
+            expected.lines().nth(first),
+            found.lines().nth(first),
+        );
+        self.differences += 1;
+        assert!(self.differences < self.max_differences, "{message}");
+        println!("{message}\n");
+    }
+
+    /// Sends one request to both members; returns the outcome if both members agree.
+    async fn send(&mut self, op: &Op) -> String {
+        let (expected, found) = tokio::join!(self.reference.run(op), self.subject.run(op));
+        if expected != found {
+            self.differ(op, &expected, &found);
+        }
+        let name = format!("{op:?}");
+        let name = name.split(['(', ' ']).next().unwrap_or_default();
+        let error = expected.lines().next().filter(|l| l.starts_with("ERROR")).unwrap_or("ok");
+        *self.tally.entry(format!("{name}: {error}")).or_default() += 1;
+        // Every successful response to these requests carries the current revision.
+        if let Some(revision) = expected.split("rev=").nth(1).and_then(|r| r.split([' ', ';']).next()?.parse::<i64>().ok()) {
+            self.known.revision = self.known.revision.max(revision);
+        }
+        expected
+    }
+
+    async fn step(&mut self, op: Op) {
+        self.count += 1;
+        match &op {
+            Op::Barrier => return self.barrier().await,
+            Op::FullState => return self.full_state().await,
+            // The events of a canceled watch, or of a compacted history, must not depend on timing.
+            Op::Compact(_) | Op::CancelWatch(..) | Op::Reopen(_) => self.barrier().await,
+            _ => {}
+        }
+        if let Op::CancelWatch(stream, id) = op
+            && !self.known.watches[stream].iter().any(|w| w.0 == id)
+        {
+            return; // The compaction that this barrier waited for has canceled it.
+        }
+        let answer = self.send(&op).await;
+        match op {
+            Op::Compact(r) if !answer.starts_with("ERROR") => self.known.compacted = r.revision,
+            Op::Txn(r) if has_open_delete(&r) && has_put(&r) && answer.starts_with("TXN") => {
+                self.known.poisoned.push(self.known.revision);
+            }
+            Op::Watch(stream, r) if !answer.contains("canceled=true") => {
+                let id = answer.split("id=").nth(1).and_then(|id| id.split(' ').next()?.parse().ok()).expect("a created watch has an id");
+                self.known.watches[stream].push((id, r.start_revision));
+            }
+            Op::CancelWatch(stream, id) => self.known.watches[stream].retain(|w| w.0 != id),
+            Op::Reopen(stream) => self.known.watches[stream].clear(),
+            _ => {}
+        }
+    }
+
+    /// Compares all events so far.
+    async fn barrier(&mut self) {
+        // etcd sends no progress notification while a watch of the stream waits for a future revision, so the test writes up to it.
+        let waited_for = self.known.watches.iter().flatten().map(|w| w.1).max().unwrap_or(0);
+        // Write at least one revision, so that a progress notification with that revision is newer than every watch.
+        let waited_for = waited_for.max(self.known.revision + 1);
+        while self.known.revision < waited_for {
+            self.send(&Op::Put(PutRequest { key: FILLER.into(), ..Default::default() })).await;
+        }
+        let revision = self.known.revision;
+        tokio::join!(self.reference.delivered(revision), self.subject.delivered(revision));
+        let missing_prev = self.reference.missing_prev();
+        *self.tally.entry("first responses without previous values".into()).or_default() += missing_prev.len();
+        let (expected, found) = (self.reference.events(&missing_prev), self.subject.events(&missing_prev));
+        if expected != found {
+            self.differ(&format!("all events up to revision {revision}"), &expected, &found);
+        }
+        *self.tally.entry("events".into()).or_default() += expected.lines().filter(|l| l.contains("prev: ")).count();
+        *self.tally.entry("watches canceled by compaction".into()).or_default() += expected.matches("rev=0 ").count();
+        // Watches below the compacted revision have been canceled by now.
+        let compacted = self.known.compacted;
+        for watches in &mut self.known.watches {
+            watches.retain(|w| w.1 == 0 || w.1 >= compacted || !expected.contains(&format!("rev=0 id={} ", w.0)));
+        }
+    }
+
+    /// Compares all readable data, at several revisions.
+    async fn full_state(&mut self) {
+        self.barrier().await;
+        let Known { revision, compacted, .. } = self.known;
+        let oldest = compacted.max(1);
+        let revisions = [0, oldest, (oldest + revision) / 2, (oldest + 3 * revision) / 4, revision - 1, revision];
+        for at in revisions.into_iter().filter(|at| *at == 0 || *at >= oldest) {
+            let all = RangeRequest { key: b"\0".as_slice().into(), range_end: b"\0".as_slice().into(), revision: at, ..Default::default() };
+            self.send(&Op::Range(all)).await;
+            self.send(&Op::HashKv(HashKvRequest { revision: at })).await;
+        }
+        for key in KEYS {
+            self.send(&Op::Range(RangeRequest { key: key.into(), ..Default::default() })).await;
+        }
+        for id in LEASES {
+            self.send(&Op::TimeToLive(LeaseTimeToLiveRequest { id, keys: true })).await;
+        }
+        self.send(&Op::Leases).await;
+    }
+
+    /// Stops both members, restarts them on their data, and compares the state.
+    async fn restart(&mut self) {
+        for side in [&mut self.reference, &mut self.subject] {
+            side.streams.clear();
+            side.newest = Default::default();
+            side.fresh.clear();
+            side.process.stop_and_restart().await;
+            side.clients = side.process.clients().await;
+            for _ in 0..STREAMS {
+                let stream = side.open().await;
+                side.streams.push(stream);
+            }
+        }
+        self.known.watches = Default::default();
+        self.full_state().await;
+    }
+}
+
+/// Runs one seed, from two empty members to the comparison after their restart, and of their snapshots. Returns how often each kind of step
+/// occurred.
+async fn run_seed(reference: &Reference, subject: Kind, seed: u64, ops: usize) -> BTreeMap<String, usize> {
+    let mut pair = Pair::start(Kind::Etcd(reference.etcd.clone()), subject, seed, ops).await;
+    let mut generator = Generator::new(seed);
+    while pair.count < ops {
+        let op = generator.next(&pair.known);
+        pair.step(op).await;
+        if pair.count % 400 == 0 {
+            pair.full_state().await;
+        }
+    }
+    pair.full_state().await;
+    pair.restart().await;
+    // Restore both snapshots into etcd.
+    let restored = async |side: &Side| content(&moved(reference, &side.process, Kind::Etcd(reference.etcd.clone())).await).await;
+    compare(seed, "the snapshots", &restored(&pair.reference).await, &restored(&pair.subject).await);
+    assert_eq!(pair.differences, 0, "differences were printed above");
+    println!(
+        "seed {seed}: {} operations, no differences; revision {}, compacted {}",
+        pair.count, pair.known.revision, pair.known.compacted
+    );
+    pair.tally
+}
+
+/// The number of seeds that run concurrently. Concurrency helps because a run mostly waits for events.
+const JOBS: usize = 4;
+
+#[test]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
+fn random_requests() {
+    let reference = harness::reference();
+    let subject = Kind::subject();
+    let ops = setting("QUORATE_DIFF_OPS").unwrap_or(3000) as usize;
+    let seeds: Vec<u64> = match setting("QUORATE_DIFF_SEED").unwrap_or(0) {
+        0 => (1..=setting("QUORATE_DIFF_SEEDS").unwrap_or(2)).collect(),
+        one => vec![one],
+    };
+    let mut tally: BTreeMap<String, usize> = BTreeMap::new();
+    for some in seeds.chunks(JOBS) {
+        let run = &|seed| {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+            runtime.block_on(run_seed(&reference, subject.clone(), seed, ops))
+        };
+        let tallies: Vec<_> = std::thread::scope(|threads| {
+            let running: Vec<_> = some.iter().map(|seed| threads.spawn(move || run(*seed))).collect();
+            // The failed thread has already printed its error.
+            running.into_iter().map(|thread| thread.join().expect("the members should not differ")).collect()
+        });
+        for (what, count) in tallies.into_iter().flatten() {
+            *tally.entry(what).or_default() += count;
+        }
+    }
+    for (what, count) in tally {
+        println!("{count:>8} {what}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
+async fn random_requests_to_the_test_server() {
+    let subject = Kind::TestServer(Kind::subject().program().into());
+    run_seed(
+        &harness::reference(),
+        subject,
+        setting("QUORATE_DIFF_SEED").unwrap_or(101),
+        setting("QUORATE_DIFF_OPS").unwrap_or(3000) as usize,
+    )
+    .await;
+}

@@ -1,0 +1,446 @@
+//! etcd's own command-line client against real etcd and against the member under test: the same commands must have the same output and the same
+//! exit codes. The tests need the reference (see `common`), so they run only with `-- --include-ignored`.
+//!
+//! The commands are in `tests/etcdctl/*.txt`, one test per file. A section (`== title`) starts with two new, empty members; its lines run one
+//! after another on both:
+//!
+//! | Line | Meaning |
+//! |---|---|
+//! | `$ words` | run `etcdctl words` to completion; compare its output, its error output, and its exit code |
+//! | `$? words` | like `$`, but ignore the error output, which has sizes and times |
+//! | `$% words` | like `$`, but ignore the results of measurements, because they depend on the machine |
+//! | `< text` | a line of input for the command above |
+//! | `& name words` | start `etcdctl words` in the background |
+//! | `@ name text` | send a line of input to the background command |
+//! | `! name n` | wait until it has printed `n` lines, stop it, and compare its output |
+//! | `? words` | repeat the command until it prints something, up to a limit; nothing is compared |
+//! | `> alarm nospace` | activate an alarm, which etcdctl cannot do |
+//!
+//! Words may be quoted with `'` or `"`. In the words, `{lease}` is the id that the last `lease grant` printed, `{url}` the member, `{dest}`
+//! a second member of the same kind, `{tmp}` a directory, `{member}` the member's id in hexadecimal. A title that ends in `[progress]`
+//! starts the members with a progress notification every second; a section whose title ends in `[slow]` runs in the test `slow_sections`,
+//! not in the test for its file.
+//!
+//! Before the comparison, names, ids, addresses, sizes, times, terms and Raft indexes are replaced by placeholders; see [`Side::mask`].
+
+use std::io::{Read, Write};
+use std::path::{Path, PathBuf};
+use std::process::{Child, ChildStdin, Command, Stdio};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use harness::pb::{AlarmRequest, MemberListRequest, StatusRequest};
+use harness::{Kind, Standalone};
+
+/// Timeout for a command. The slowest command needs a minute.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(150);
+
+/// Timeout for expected output.
+const OUTPUT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The output of `etcdctl version`, whatever the member's own version.
+const ETCDCTL_VERSION: &str = "3.5.30";
+
+/// One member and the commands that run on it.
+struct Side {
+    etcdctl: PathBuf,
+    process: Standalone,
+    /// A second member, used as the destination of commands that copy data.
+    dest: Option<Standalone>,
+    /// The id that the last `lease grant` printed, in hexadecimal.
+    lease: String,
+    /// Texts to replace in the output, with their placeholders.
+    names: Vec<(String, &'static str)>,
+    running: Vec<Running>,
+}
+
+/// A command that runs in the background.
+struct Running {
+    name: String,
+    child: Child,
+    stdin: Option<ChildStdin>,
+    printed: Arc<Mutex<Vec<u8>>>,
+}
+
+impl Side {
+    async fn start(etcdctl: &Path, kind: Kind, section: &Section) -> Side {
+        // Use fast password hashes, because every command with a user logs in.
+        let mut flags = vec!["--bcrypt-cost=4"];
+        if section.lines.iter().any(|l| l.contains("lease grant 0")) {
+            // Use a long election timeout, because the lease gets the minimum TTL (1.5 election timeouts) and has to outlive several starts
+            // of etcdctl.
+            flags.push("--election-timeout=10000");
+        }
+        match (section.progress, kind.is_etcd()) {
+            (false, _) => {}
+            // The flag has different names in etcd 3.5 and 3.7.
+            (true, true) => flags.push("--experimental-watch-progress-notify-interval=1s"),
+            (true, false) => flags.push("--watch-progress-notify-interval=1s"),
+        }
+        let process = Standalone::start(kind.clone(), &flags).await;
+        let wants_dest = section.lines.iter().any(|l| l.contains("{dest}"));
+        let dest = if wants_dest { Some(Standalone::start(kind, &[]).await) } else { None };
+        let mut names = Vec::new();
+        for (process, address, name) in [(Some(&process), "URL", "NAME"), (dest.as_ref(), "DEST-URL", "DEST-NAME")] {
+            let Some(process) = process else { continue };
+            names.push((process.url(), address));
+            names.push((process.url().replace("http://", ""), address));
+            names.push((format!("http://127.0.0.1:{}", process.peer_port), "PEER-URL"));
+            names.push((process.name.clone(), name));
+            names.push((process.scratch().display().to_string(), "TMP"));
+            let mut clients = process.clients().await;
+            let members = clients.cluster.member_list(MemberListRequest::default()).await.expect("a member list").into_inner();
+            let cluster = members.header.expect("a header").cluster_id;
+            for (id, name) in [(members.members[0].id, "MEMBER-ID"), (cluster, "CLUSTER-ID")] {
+                names.push((id.to_string(), name));
+                names.push((format!("{id:x}"), name));
+            }
+            let version = clients.maintenance.status(StatusRequest {}).await.expect("a status").into_inner().version;
+            names.push((version, "VERSION"));
+        }
+        names.push((ETCDCTL_VERSION.to_owned(), "VERSION"));
+        Side { etcdctl: etcdctl.to_owned(), process, dest, lease: String::new(), names, running: Vec::new() }
+    }
+
+    fn command(&self, line: &str) -> Command {
+        let mut command = Command::new(&self.etcdctl);
+        command.env_clear().env("ETCDCTL_API", "3").env("PATH", std::env::var_os("PATH").unwrap_or_default());
+        if !line.contains("--endpoints") {
+            command.arg("--endpoints").arg(self.process.url());
+        }
+        // The default timeouts are too short for a busy machine. A line may override them, because the last flag wins.
+        command.args(["--dial-timeout=60s", "--command-timeout=60s"]);
+        let dest = self.dest.as_ref().map_or(String::new(), |d| d.url());
+        for word in words(line) {
+            let word = word.replace("{lease}", &self.lease).replace("{url}", &self.process.url()).replace("{dest}", &dest);
+            let member = self.names.iter().filter(|n| n.1 == "MEMBER-ID").nth(1).map_or("", |n| &n.0);
+            command.arg(word.replace("{member}", member).replace("{tmp}", &self.process.scratch().display().to_string()));
+        }
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        command
+    }
+
+    /// Runs a command to completion and returns its output with placeholders.
+    fn run(&mut self, line: &str, input: &str, with_stderr: bool) -> String {
+        let mut child = self.command(line).spawn().expect("etcdctl starts");
+        let mut stdin = child.stdin.take().expect("stdin is piped");
+        // A command that reads no input may have exited already.
+        let _ = stdin.write_all(input.as_bytes());
+        drop(stdin);
+        let (out, err) = (collect(child.stdout.take()), collect(child.stderr.take()));
+        let deadline = Instant::now() + COMMAND_TIMEOUT;
+        let status = loop {
+            if let Some(status) = child.try_wait().expect("waiting for a child works") {
+                break status.to_string();
+            }
+            if Instant::now() > deadline {
+                let _ = child.kill();
+                let _ = child.wait();
+                break format!("timed out after {COMMAND_TIMEOUT:?}");
+            }
+            std::thread::sleep(Duration::from_millis(2));
+        };
+        let (out, err) = (out.join().expect("collecting works"), err.join().expect("collecting works"));
+        if let Some(id) = out.strip_prefix("lease ").and_then(|o| o.split_once(" granted")) {
+            self.lease = id.0.to_owned();
+            self.names.push((id.0.to_owned(), "LEASE"));
+            if let Ok(number) = i64::from_str_radix(id.0, 16) {
+                self.names.push((number.to_string(), "LEASE"));
+            }
+        }
+        let err = if with_stderr { self.mask(&err) } else { String::new() };
+        format!("{}{err}[{status}]\n", self.mask(&out))
+    }
+
+    fn spawn(&mut self, name: &str, line: &str) {
+        let mut child = self.command(line).spawn().expect("etcdctl starts");
+        let printed = Arc::new(Mutex::new(Vec::new()));
+        let (to, mut stdout) = (printed.clone(), child.stdout.take().expect("stdout is piped"));
+        std::thread::spawn(move || {
+            let mut buffer = [0; 4096];
+            while let Ok(n @ 1..) = stdout.read(&mut buffer) {
+                to.lock().expect("the mutex is not poisoned").extend_from_slice(&buffer[..n]);
+            }
+        });
+        let stdin = child.stdin.take();
+        self.running.push(Running { name: name.to_owned(), child, stdin, printed });
+    }
+
+    fn running(&mut self, name: &str) -> &mut Running {
+        self.running.iter_mut().find(|r| r.name == name).unwrap_or_else(|| panic!("no command {name} is running"))
+    }
+
+    /// Waits until a background command has printed `lines` lines, stops it and returns them.
+    fn finish(&mut self, name: &str, lines: usize) -> String {
+        let deadline = Instant::now() + OUTPUT_TIMEOUT;
+        let process = self.process.name.clone();
+        let running = self.running(name);
+        loop {
+            let printed = String::from_utf8_lossy(&running.printed.lock().expect("the mutex is not poisoned")).into_owned();
+            if printed.lines().count() >= lines {
+                break;
+            }
+            assert!(Instant::now() < deadline, "{process}: {name} has not printed {lines} lines within {OUTPUT_TIMEOUT:?}:\n{printed}");
+            std::thread::sleep(Duration::from_millis(5));
+        }
+        let pid = rustix::process::Pid::from_child(&running.child);
+        // Send SIGTERM, because a shell's background processes and their children ignore SIGINT.
+        let _ = rustix::process::kill_process(pid, rustix::process::Signal::TERM);
+        let _ = running.child.wait();
+        let printed = String::from_utf8_lossy(&running.printed.lock().expect("the mutex is not poisoned")).into_owned();
+        self.mask(&printed)
+    }
+
+    /// Replaces everything that differs between any two members.
+    fn mask(&self, text: &str) -> String {
+        let mut text = text.to_owned();
+        let mut names = self.names.clone();
+        // Replace longer texts first, because one address may be a prefix of another.
+        names.sort_by_key(|n| std::cmp::Reverse(n.0.len()));
+        for (name, word) in &names {
+            text = text.replace(name.as_str(), word);
+        }
+        // Fields of JSON, of `-w fields` and of plain text with a size, a time, a term or an index.
+        const FIELDS: [&str; 19] = [
+            "\"raft_term\":",
+            "\"RaftTerm\" : ",
+            "\"dbSize\":",
+            "\"DBSize\" : ",
+            "\"dbSizeInUse\":",
+            "\"dbSizeQuota\":",
+            "\"DBSizeInUse\" : ",
+            "\"raftIndex\":",
+            "\"RaftIndex\" : ",
+            "\"raftTerm\":",
+            "\"raftAppliedIndex\":",
+            "\"RaftAppliedIndex\" : ",
+            "\"took\":",
+            "\"Took\" : ",
+            "took = ",
+            "took ",
+            "remaining(",
+            "\"ttl\":",
+            "\"TTL\" : ",
+        ];
+        let mut out = String::new();
+        // Drops the client's log lines and progress bars; the last bar may have the next output on its line.
+        for line in text.lines().filter(|l| !l.starts_with("{\"level\":")) {
+            let verdict = ["PASS:", "FAIL:"].iter().find_map(|verdict| line.find(verdict)).filter(|_| line.contains('\r'));
+            let mut line = match verdict {
+                Some(at) => line.split_at(at).1.to_owned(),
+                None if line.contains('\r') => continue,
+                None => line.to_owned(),
+            };
+            for field in FIELDS {
+                let mut from = 0;
+                while let Some(at) = line[from..].find(field).map(|at| from + at + field.len()) {
+                    let end = line[at..].find([',', '}', ')', ';', ' ', ']']).map_or(line.len(), |end| at + end);
+                    line.replace_range(at..end, "#");
+                    from = at;
+                }
+            }
+            // etcd lists the keys of a lease in any order.
+            const KEYS: &str = "attached keys([";
+            if let Some(at) = line.find(KEYS).map(|at| at + KEYS.len())
+                && let Some(end) = line[at..].find("])").map(|end| at + end)
+            {
+                let mut keys: Vec<&str> = line[at..end].split(' ').collect();
+                keys.sort_unstable();
+                let keys = keys.join(" ");
+                line.replace_range(at..end, &keys);
+            }
+            out += &plain_table(&line);
+            out.push('\n');
+        }
+        out
+    }
+}
+
+/// Reduces the output of `check perf` to the first word of each line. Figures and verdicts are dropped, because a slow disk makes the check
+/// fail with any server.
+fn without_verdict(text: &str) -> String {
+    let kept = text.lines().filter(|line| !matches!(*line, "PASS" | "FAIL") && !line.starts_with("[exit status: "));
+    let words = kept.map(|line| line.strip_prefix("PASS: ").or_else(|| line.strip_prefix("FAIL: ")).unwrap_or(line));
+    words.map(|line| format!("{}\n", line.split(' ').next().unwrap_or(line))).collect()
+}
+
+/// Makes lines of a table independent of the cells' width, and hides the cells of `endpoint status` and `endpoint health` with sizes, times,
+/// terms and indexes; both formats have rows of a known length.
+fn plain_table(line: &str) -> String {
+    let mut line = line.to_owned();
+    if line.starts_with(['┌', '├', '└', '│']) {
+        while line.contains("──") || line.contains("  ") {
+            line = line.replace("──", "─").replace("  ", " ");
+        }
+    }
+    let (separator, first) = if line.starts_with('│') { (" │ ", "│ URL") } else { (", ", "URL, ") };
+    if !line.starts_with(first) {
+        return line;
+    }
+    let mut cells: Vec<&str> = line.split(separator).collect();
+    match cells.len() {
+        // ENDPOINT, ID, VERSION, DB SIZE, IS LEADER, IS LEARNER, RAFT TERM, RAFT INDEX, RAFT APPLIED INDEX, ERRORS
+        9.. => [3, 6, 7, 8].into_iter().for_each(|i| cells[i] = "#"),
+        // ENDPOINT, HEALTH, TOOK, ERROR
+        4 => cells[2] = "#",
+        _ => {}
+    }
+    cells.join(separator)
+}
+
+impl Drop for Side {
+    fn drop(&mut self) {
+        for running in &mut self.running {
+            let _ = running.child.kill();
+            let _ = running.child.wait();
+        }
+    }
+}
+
+/// Reads a pipe to its end on its own thread, so that the writer never blocks.
+fn collect(pipe: Option<impl Read + Send + 'static>) -> std::thread::JoinHandle<String> {
+    std::thread::spawn(move || {
+        let mut bytes = Vec::new();
+        if let Some(mut pipe) = pipe {
+            let _ = pipe.read_to_end(&mut bytes);
+        }
+        String::from_utf8_lossy(&bytes).into_owned()
+    })
+}
+
+/// Splits a line into words, as a shell does, with `'` and `"`.
+fn words(line: &str) -> Vec<String> {
+    let mut words = Vec::new();
+    let (mut word, mut quote) = (None::<String>, None);
+    for c in line.chars() {
+        match quote {
+            Some(q) if c == q => quote = None,
+            Some(_) => word.get_or_insert_default().push(c),
+            None if c == '\'' || c == '"' => {
+                quote = Some(c);
+                word.get_or_insert_default();
+            }
+            None if c == ' ' => words.extend(word.take()),
+            None => word.get_or_insert_default().push(c),
+        }
+    }
+    words.extend(word);
+    words
+}
+
+struct Section {
+    title: String,
+    lines: Vec<String>,
+    progress: bool,
+    slow: bool,
+}
+
+fn sections(file: &str) -> Vec<Section> {
+    let mut sections: Vec<Section> = Vec::new();
+    for line in file.lines().filter(|l| !l.is_empty() && !l.starts_with('#')) {
+        if let Some(title) = line.strip_prefix("== ") {
+            let (progress, slow) = (title.ends_with("[progress]"), title.ends_with("[slow]"));
+            sections.push(Section { title: title.to_owned(), lines: Vec::new(), progress, slow });
+        } else {
+            sections.last_mut().expect("a file begins with a section").lines.push(line.to_owned());
+        }
+    }
+    sections
+}
+
+/// Runs one line on one member and returns the output to compare.
+async fn step(side: &mut Side, line: &str, input: &str) -> String {
+    let (kind, rest) = line.split_once(' ').unwrap_or((line, ""));
+    match kind {
+        "$" => side.run(rest, input, true),
+        "$?" => side.run(rest, input, false),
+        "$%" => without_verdict(&side.run(rest, input, true)),
+        "&" => {
+            let (name, words) = rest.split_once(' ').expect("& name words");
+            side.spawn(name, words);
+            for line in input.lines() {
+                let stdin = side.running(name).stdin.as_mut().expect("stdin is open");
+                writeln!(stdin, "{line}").expect("the command reads its input");
+            }
+            String::new()
+        }
+        "@" => {
+            let (name, text) = rest.split_once(' ').expect("@ name text");
+            let stdin = side.running(name).stdin.as_mut().expect("stdin is open");
+            writeln!(stdin, "{text}").expect("the command reads its input");
+            String::new()
+        }
+        "!" => {
+            let (name, lines) = rest.split_once(' ').expect("! name lines");
+            side.finish(name, lines.parse().expect("a number of lines"))
+        }
+        "?" => {
+            let deadline = Instant::now() + OUTPUT_TIMEOUT;
+            while Instant::now() < deadline {
+                let printed = side.run(rest, input, false);
+                if printed.lines().count() > 1 {
+                    return String::new();
+                }
+                std::thread::sleep(Duration::from_millis(50));
+            }
+            panic!("{line} printed nothing within {OUTPUT_TIMEOUT:?}")
+        }
+        ">" => {
+            assert_eq!(rest, "alarm nospace", "unknown step");
+            let mut clients = side.process.clients().await;
+            let own = clients.cluster.member_list(MemberListRequest::default()).await.expect("a member list").into_inner().members[0].id;
+            clients.maintenance.alarm(AlarmRequest { action: 1, alarm: 1, member_id: own }).await.expect("an alarm");
+            String::new()
+        }
+        _ => panic!("unknown line {line:?}"),
+    }
+}
+
+/// Runs either the slow sections of a file or its remaining sections.
+async fn run_file(name: &str, file: &str, slow: bool) {
+    let reference = harness::reference();
+    let subject = Kind::subject();
+    let verbose = std::env::var_os("QUORATE_ETCDCTL_PRINT").is_some();
+    let mut commands = 0;
+    for section in sections(file).into_iter().filter(|section| section.slow == slow) {
+        let mut expected = Side::start(&reference.etcdctl, Kind::Etcd(reference.etcd.clone()), &section).await;
+        let mut found = Side::start(&reference.etcdctl, subject.clone(), &section).await;
+        let mut lines = section.lines.iter().peekable();
+        while let Some(line) = lines.next() {
+            let mut input = String::new();
+            while let Some(more) = lines.next_if(|l| *l == "<" || l.starts_with("< ")) {
+                input += more.strip_prefix("< ").unwrap_or("");
+                input.push('\n');
+            }
+            let etcd = step(&mut expected, line, &input).await;
+            let ours = step(&mut found, line, &input).await;
+            if verbose {
+                println!("{line}\n{etcd}");
+            }
+            assert!(etcd == ours, "{name}, {}\n{line}\nETCD:\n{etcd}\nFOUND:\n{ours}", section.title);
+            commands += 1;
+        }
+    }
+    println!("{name}: {commands} steps, no differences");
+}
+
+/// Generates a test for each file, and one for the slow sections of all files.
+macro_rules! files {
+    ($($name:ident)*) => {
+        $(#[tokio::test]
+        #[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
+        async fn $name() {
+            run_file(stringify!($name), include_str!(concat!("etcdctl/", stringify!($name), ".txt")), false).await
+        })*
+
+        #[tokio::test]
+        #[ignore = "needs etcd: set QUORATE_REFERENCE_DIR; takes a minute"]
+        async fn slow_sections() {
+            for (name, file) in [$((stringify!($name), include_str!(concat!("etcdctl/", stringify!($name), ".txt")))),*] {
+                run_file(name, file, true).await;
+            }
+        }
+    };
+}
+
+files! { auth kv txn watch lease cluster maintenance }

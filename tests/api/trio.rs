@@ -1,0 +1,455 @@
+//! Three members as separate processes, compared with three real etcd members: their responses without a quorum, the members that they refuse,
+//! and membership changes with etcdctl.
+
+use std::time::{Duration, Instant};
+
+use harness::TIMEOUT;
+use harness::pb::watch_request::RequestUnion;
+use harness::pb::{PutRequest, RangeRequest, WatchCreateRequest, WatchRequest};
+use harness::trio::{Trio, url};
+use harness::{Clients, Kind, ports::free_port};
+use tokio_stream::StreamExt;
+use tonic::metadata::MetadataValue;
+use tonic::{Request, Status};
+
+/// etcd's timeout for a request that it cannot complete: five seconds plus twice the election timeout.
+const REQUEST_LIMIT: Duration = Duration::from_secs(5 + 2);
+
+/// Allowance for a busy machine. It is shorter than `REQUEST_LIMIT`, so that two consecutive timeouts are detected.
+const SLACK: Duration = Duration::from_secs(5);
+
+/// The number of attempts for a request whose responses are late.
+const TRIES: usize = 3;
+
+/// etcd's errors after a timeout, when the outcome of a write is unknown. Which one it sends depends on whether and when the member noticed
+/// the leader's failure.
+const TIMEOUTS: [&str; 3] = [
+    "DeadlineExceeded: context deadline exceeded",
+    "Unavailable: etcdserver: request timed out",
+    "Unavailable: etcdserver: request timed out, possibly due to previous leader failure",
+];
+
+/// Ensures that only one cluster is being timed at any moment.
+static ONE_AT_A_TIME: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+
+/// The program under test, and the reference if it is available.
+fn kinds() -> Vec<Kind> {
+    let reference = harness::optional_reference();
+    reference.map(|reference| Kind::Etcd(reference.etcd)).into_iter().chain([Kind::subject()]).collect()
+}
+
+fn status_text(status: &Status) -> String {
+    format!("{:?}: {}", status.code(), status.message())
+}
+
+/// A request that fails when there is no leader.
+fn with_leader<T>(message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
+    request
+}
+
+fn put() -> PutRequest {
+    PutRequest { key: "a".into(), value: "2".into(), ..Default::default() }
+}
+
+fn get(serializable: bool) -> RangeRequest {
+    RangeRequest { key: "a".into(), serializable, ..Default::default() }
+}
+
+/// A stream with one confirmed watch, and the sender that keeps it open.
+type Watching = (tonic::Streaming<harness::pb::WatchResponse>, tokio::sync::mpsc::Sender<WatchRequest>);
+
+async fn watch(trio: &Trio, at: usize, wants_leader: bool) -> Watching {
+    let (requests, receiver) = tokio::sync::mpsc::channel(1);
+    let create = WatchCreateRequest { key: "a".into(), ..Default::default() };
+    requests.send(WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }).await.unwrap();
+    let stream = tokio_stream::wrappers::ReceiverStream::new(receiver);
+    let request = if wants_leader { with_leader(stream) } else { Request::new(stream) };
+    let mut answers = trio.clients(at).await.watch.watch(request).await.unwrap().into_inner();
+    assert!(answers.message().await.unwrap().unwrap().created);
+    (answers, requests)
+}
+
+/// The lease that the remaining member has.
+const LEASE: i64 = 77;
+
+/// Reads a snapshot to its end.
+async fn snapshot(clients: &mut Clients) -> Result<(), Status> {
+    let mut parts = clients.maintenance.snapshot(harness::pb::SnapshotRequest {}).await?.into_inner();
+    while parts.message().await?.is_some() {}
+    Ok(())
+}
+
+/// A response, normalized for comparison.
+fn normalize(operation: &str, answer: Result<(), Status>) -> String {
+    let answer = answer.map_or_else(|status| status_text(&status), |()| "done".into());
+    let is_unknown = ["a put", "a grant"].contains(&operation) && TIMEOUTS.contains(&answer.as_str());
+    format!("{operation}: {}", if is_unknown { "outcome unknown" } else { answer.as_str() })
+}
+
+/// Sends a request, and returns its response, which must arrive in time. On a busy machine it may be late, so the request is retried. That
+/// is safe because without a quorum the request has no effect.
+async fn in_time(operation: &str, limit: Duration, mut request: impl AsyncFnMut() -> Result<(), Status>) -> String {
+    let mut late = Vec::new();
+    while late.len() < TRIES {
+        let began = Instant::now();
+        let answer = request().await;
+        let took = began.elapsed();
+        println!("{operation}: {answer:?} after {took:.1?}");
+        if took < limit + SLACK {
+            return normalize(operation, answer);
+        }
+        late.push(took);
+    }
+    panic!("{operation}: answered after {late:.1?}");
+}
+
+/// Kills two of three members and sends requests to the survivor. Checks that the responses arrive in time, and returns their normalized
+/// texts.
+async fn responses_of_survivor(kind: Kind, leads: bool) -> Vec<String> {
+    let mut trio = Trio::start(kind).await;
+    let mut leader = None;
+    while leader.is_none() {
+        for at in 0..3 {
+            let (id, lead) = trio.leader(at).await;
+            leader = if id == lead { Some(at) } else { leader };
+        }
+    }
+    let at = leader.map(|leader| if leads { leader } else { (leader + 1) % 3 }).unwrap();
+    let mut clients = trio.clients(at).await;
+    clients.kv.put(put()).await.unwrap();
+    clients.lease.lease_grant(harness::pb::LeaseGrantRequest { id: LEASE, ttl: 600 }).await.unwrap();
+    let (mut cut, _cut) = watch(&trio, at, true).await;
+    let (mut kept, _kept) = watch(&trio, at, false).await;
+    let renewals = |lease| tokio_stream::iter([harness::pb::LeaseKeepAliveRequest { id: lease }]).chain(tokio_stream::pending());
+    let mut renewed = clients.lease.lease_keep_alive(with_leader(renewals(LEASE))).await.unwrap().into_inner();
+    assert_eq!(renewed.message().await.unwrap().unwrap().ttl, 600);
+    for other in (0..3).filter(|other| *other != at) {
+        trio.kill(harness::trio::NAMES[other]);
+    }
+    // A leader notices that it has no followers, and a follower that it has no leader.
+    let refused = async |_: &mut Trio| clients.clone().kv.range(with_leader(get(true))).await.is_err();
+    trio.until("no leader", refused).await;
+    let ended = tokio::time::timeout(TIMEOUT, cut.message()).await.expect("the watch is canceled").map(drop);
+    let mut answers = vec![normalize("a watch that wants a leader", ended)];
+    let ended = tokio::time::timeout(TIMEOUT, renewed.message()).await.expect("the renewals are canceled").map(drop);
+    answers.push(normalize("renewals that want a leader", ended));
+    let at_once = Duration::ZERO;
+    let write = async || clients.kv.put(with_leader(put())).await.map(drop);
+    answers.push(in_time("a put that wants a leader", at_once, write).await);
+    let read = async || clients.kv.range(with_leader(get(true))).await.map(drop);
+    answers.push(in_time("a serializable read that wants a leader", at_once, read).await);
+    let read = async || clients.kv.range(get(true)).await.map(drop);
+    answers.push(in_time("a serializable read", at_once, read).await);
+    // The member serves local state without the others.
+    let leases = async || {
+        clients.lease.lease_leases(harness::pb::LeaseLeasesRequest {}).await.map(|leases| {
+            assert_eq!(leases.get_ref().leases.iter().map(|lease| lease.id).collect::<Vec<_>>(), [LEASE]);
+        })
+    };
+    answers.push(in_time("the leases", at_once, leases).await);
+    let members = async || clients.cluster.member_list(harness::pb::MemberListRequest { linearizable: false }).await.map(drop);
+    answers.push(in_time("the members", at_once, members).await);
+    let hash = async || clients.maintenance.hash_kv(harness::pb::HashKvRequest { revision: 0 }).await.map(drop);
+    answers.push(in_time("a hash", at_once, hash).await);
+    let errors = async || {
+        clients.maintenance.status(harness::pb::StatusRequest {}).await.map(|status| {
+            assert_eq!(status.get_ref().errors, ["etcdserver: no leader"]);
+        })
+    };
+    answers.push(in_time("the status", at_once, errors).await);
+    answers.push(in_time("a snapshot", at_once, async || snapshot(&mut clients).await).await);
+    // No membership change can be committed without a quorum.
+    let (own, _) = trio.leader(at).await;
+    for is_learner in [false, true] {
+        let add = async || {
+            let add = harness::pb::MemberAddRequest { peer_urls: vec![url(free_port())], is_learner };
+            clients.cluster.member_add(add).await.map(drop)
+        };
+        answers.push(in_time("another member", at_once, add).await);
+    }
+    let remove = async || clients.cluster.member_remove(harness::pb::MemberRemoveRequest { id: own }).await.map(drop);
+    answers.push(in_time("its own removal", at_once, remove).await);
+    let transfer = async || clients.maintenance.move_leader(harness::pb::MoveLeaderRequest { target_id: own }).await.map(drop);
+    answers.push(in_time("a leadership transfer", at_once, transfer).await);
+    // Send these requests concurrently, because they all wait for the same timeout.
+    let (mut writer, mut txns, mut leases, mut reader) = (clients.clone(), clients.clone(), clients.clone(), clients.clone());
+    let (mut renewer, mut ttl_reader) = (clients.clone(), clients.clone());
+    let slow = tokio::join!(
+        in_time("a put", REQUEST_LIMIT, async || writer.kv.put(put()).await.map(drop)),
+        in_time("a txn", REQUEST_LIMIT, async || txns.kv.txn(harness::pb::TxnRequest::default()).await.map(drop)),
+        in_time("a grant", REQUEST_LIMIT, async || {
+            leases.lease.lease_grant(harness::pb::LeaseGrantRequest { id: 7, ttl: 60 }).await.map(drop)
+        }),
+        in_time("a linearizable read", REQUEST_LIMIT, async || reader.kv.range(get(false)).await.map(drop)),
+        // etcd sends no headers before the first response.
+        in_time("a renewal", REQUEST_LIMIT, async || {
+            renewer.lease.lease_keep_alive(renewals(LEASE)).await?.into_inner().message().await.map(drop)
+        }),
+        in_time("a lease", REQUEST_LIMIT, async || {
+            ttl_reader.lease.lease_time_to_live(harness::pb::LeaseTimeToLiveRequest { id: LEASE, keys: false }).await.map(drop)
+        }),
+    );
+    answers.extend(<[String; 6]>::from(slow));
+    answers.push(format!("its leader: {}", trio.leader(at).await.1));
+    // A watch that does not require a leader continues.
+    let still = tokio::time::timeout(Duration::from_millis(100), kept.message()).await;
+    answers.push(format!("a watch: {}", if still.is_err() { "still open" } else { "closed" }));
+    answers
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn responses_without_a_quorum_match_etcd() {
+    let _one = ONE_AT_A_TIME.lock().await;
+    for leads in [false, true] {
+        let mut answers = Vec::new();
+        for kind in kinds() {
+            answers.push(responses_of_survivor(kind, leads).await);
+        }
+        assert!(answers.iter().all(|other| *other == answers[0]), "the survivor was the leader: {leads}; {answers:#?}");
+    }
+}
+
+// ---- Foreign members
+
+/// A member with another token belongs to another cluster, even at a known address; a member with an unknown name is not part of the
+/// cluster. Both are refused with an error that gives the reason, and the others continue.
+#[tokio::test(flavor = "multi_thread")]
+async fn foreign_members_are_refused() {
+    let _one = ONE_AT_A_TIME.lock().await;
+    let subject = Kind::subject();
+    if subject.is_etcd() {
+        return;
+    }
+    let mut trio = Trio::start(subject).await;
+    let cluster = trio
+        .clients(0)
+        .await
+        .cluster
+        .member_list(harness::pb::MemberListRequest::default())
+        .await
+        .unwrap()
+        .into_inner()
+        .header
+        .unwrap()
+        .cluster_id;
+    trio.kill("c");
+    let elsewhere = |trio: &Trio, name: &str| format!("--data-dir={}", trio.data_dir(name).display());
+    let dir = elsewhere(&trio, "another-token");
+    trio.spawn(2, &["--initial-cluster-token=another", &dir]);
+    let refusal = format!("belongs to cluster {cluster:x}, not to ");
+    trio.until("a logged refusal", async |trio| trio.log("c").contains(&refusal)).await;
+    for at in [0, 1] {
+        let mut clients = trio.clients(at).await;
+        trio.until("a write", async |_| clients.kv.put(put()).await.is_ok()).await;
+    }
+    // The foreign member has none of the cluster's data.
+    let mut stranger = trio.clients(2).await;
+    let own = stranger.kv.range(get(true)).await;
+    assert!(own.as_ref().is_err() || own.as_ref().is_ok_and(|own| own.get_ref().count == 0), "{own:?}");
+    let refused = stranger.kv.range(with_leader(get(false))).await.unwrap_err();
+    assert_eq!(status_text(&refused), "Unavailable: etcdserver: no leader");
+    trio.kill("c");
+
+    // Start an initial member with another name at a known address.
+    let all = format!("--initial-cluster=a={},b={},d={}", url(trio.peer_ports[0]), url(trio.peer_ports[1]), url(trio.peer_ports[2]));
+    let (dir, client, peer) = (elsewhere(&trio, "another-name"), trio.client_ports[2], trio.peer_ports[2]);
+    trio.spawn_other("d", client, peer, &[&all, &dir]);
+    trio.until("its exit", async |trio| trio.has_exited("d")).await;
+    assert!(trio.log("d").contains("has already been bootstrapped"), "{}", trio.log("d"));
+    // A member that is not in its own list of initial members.
+    trio.spawn_other("e", free_port(), free_port(), &[]);
+    trio.until("its exit", async |trio| trio.has_exited("e")).await;
+    assert!(trio.log("e").contains("it must contain this member, \\\"e\\\""), "{}", trio.log("e"));
+    // With its own data the member can return.
+    trio.spawn(2, &[]);
+    trio.until("an answer", async |trio| trio.answers(2).await).await;
+}
+
+// ---- The operator
+
+/// The commands for cluster membership, as an operator runs them.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
+async fn etcdctl_sees_and_changes_three_processes() {
+    let _one = ONE_AT_A_TIME.lock().await;
+    let reference = harness::reference();
+    let subject = Kind::subject();
+    let is_etcd = subject.is_etcd();
+    let mut trio = Trio::start(subject).await;
+    // Returns whether the command succeeded, its stdout and its stderr.
+    let run = |url: &str, words: &str| {
+        let mut command = std::process::Command::new(&reference.etcdctl);
+        // The default timeouts are too short for a busy machine.
+        command.args(["--dial-timeout=60s", "--command-timeout=60s"]);
+        let out = command.arg(format!("--endpoints={url}")).args(words.split(' ')).output().unwrap();
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        (out.status.success(), text(&out.stdout), text(&out.stderr))
+    };
+    let works = |url: &str, words: &str| {
+        let (success, stdout, stderr) = run(url, words);
+        assert!(success, "{words}: {stdout}{stderr}");
+        stdout
+    };
+    let refused = |url: &str, words: &str, why: &str| {
+        let (success, _, stderr) = run(url, words);
+        !success && stderr.contains(&format!("Error: {why}"))
+    };
+    let remove = |url: &str, id: &str| {
+        let words = format!("member remove {id}");
+        // An attempt without a response may have removed the member, in which case the next attempt is refused.
+        run(url, &words).0 || refused(url, &words, "etcdserver: member not found")
+    };
+    // Returns the output.
+    let add = |at: &str, words: &str, peer: &str| {
+        let (success, stdout, _) = run(at, &format!("member add {words} --peer-urls={peer}"));
+        if success {
+            return Some(stdout);
+        }
+        // An attempt without a response may have added the member. Remove it, so that the next attempt prints the full output.
+        if let Some(line) = works(at, "member list").lines().find(|line| line.contains(peer)) {
+            remove(at, line.split(',').next().unwrap());
+        }
+        None
+    };
+    let urls = [trio.url(0), trio.url(1), trio.url(2)];
+    trio.until("a write", async |_| run(&urls[0], "put key value").0).await;
+    trio.until("all are published", async |_| works(&urls[0], "member list").matches(", started, ").count() == 3).await;
+    for url in &urls {
+        assert_eq!(works(url, "member list -w table").lines().count(), 7);
+        assert_eq!(works(url, "member list -w json").matches("\"clientURLs\"").count(), 3);
+        assert_eq!(works(url, "endpoint health --cluster").matches("is healthy").count(), 3);
+        // The leader may change between the answers of two members.
+        trio.until("one leader", async |_| {
+            let statuses = works(url, "endpoint status --cluster");
+            assert_eq!(statuses.lines().count(), 3, "{statuses}");
+            statuses.matches(", true, false, ").count() == 1
+        })
+        .await;
+        let hashes = works(url, "endpoint hashkv --cluster");
+        let hashes: Vec<_> = hashes.lines().map(|line| line.split(", ").nth(1)).collect();
+        assert!(hashes.len() == 3 && hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:?}");
+    }
+    // The leader transfers its leadership to the next member, unless the leader has changed meanwhile.
+    trio.until("a leadership transfer", async |trio| {
+        let ids = [trio.leader(0).await, trio.leader(1).await, trio.leader(2).await];
+        let Some(leads) = ids.iter().position(|(id, leader)| id == leader) else { return false };
+        let (from, to) = (ids[leads].0, ids[(leads + 1) % 3].0);
+        let (_, moved, _) = run(&urls[leads], &format!("move-leader {to:x}"));
+        moved.trim() == format!("Leadership transferred from {from:x} to {to:x}")
+    })
+    .await;
+
+    // A fourth voter.
+    let (client, peer) = (free_port(), free_port());
+    let mut added = None;
+    trio.until("an added voter", async |_| {
+        added = add(&urls[1], "d", &url(peer));
+        added.is_some()
+    })
+    .await;
+    let added = added.unwrap();
+    let id = added.split_whitespace().nth(1).unwrap().to_owned();
+    let cluster = added.lines().find_map(|line| line.strip_prefix("ETCD_INITIAL_CLUSTER=")).unwrap().trim_matches('"').to_owned();
+    assert!(added.starts_with("Member ") && added.contains("ETCD_INITIAL_CLUSTER_STATE=\"existing\""), "{added}");
+    assert!(works(&urls[2], "member list").contains(&format!("{id}, unstarted, , {}, , false", url(peer))));
+    trio.spawn_other("d", client, peer, &[&format!("--initial-cluster={cluster}"), "--initial-cluster-state=existing"]);
+    trio.until("four members", async |_| works(&urls[0], "member list").matches(", started, ").count() == 4).await;
+    trio.until("four healthy members", async |_| run(&urls[0], "endpoint health --cluster").1.matches("is healthy").count() == 4).await;
+    assert!(works(&url(client), "get key").contains("value"));
+    trio.until("the member is removed", async |_| remove(&urls[0], &id)).await;
+    trio.until("its exit", async |trio| is_etcd || trio.has_exited("d")).await;
+    trio.until("it is not found", async |_| refused(&urls[0], &format!("member remove {id}"), "etcdserver: member not found")).await;
+
+    // A learner that is never started.
+    let (mut added, peer) = (None, free_port());
+    trio.until("an added learner", async |_| {
+        added = add(&urls[0], "e --learner", &url(peer));
+        added.is_some()
+    })
+    .await;
+    let id = added.unwrap().split_whitespace().nth(1).unwrap().to_owned();
+    let another = format!("member add f --learner --peer-urls={}", url(free_port()));
+    let promote = format!("member promote {id}");
+    for url in &urls {
+        // While there is no leader, a different error may be returned.
+        let many = "etcdserver: too many learner members in cluster";
+        trio.until("too many learners", async |_| refused(url, &another, many)).await;
+        let unready = "etcdserver: can only promote a learner member which is in sync with leader";
+        trio.until("not ready", async |_| refused(url, &promote, unready)).await;
+    }
+    trio.until("the learner is removed", async |_| remove(&urls[2], &id)).await;
+    assert_eq!(works(&urls[1], "member list").lines().count(), 3);
+
+    // With one member down no new member can be added.
+    trio.kill("c");
+    let add = format!("member add g --peer-urls={}", url(free_port()));
+    trio.until("an unhealthy cluster", async |_| {
+        let (success, stdout, stderr) = run(&urls[0], &add);
+        if success {
+            // The leader had not detected the failure yet.
+            let _ = run(&urls[0], &format!("member remove {}", stdout.split_whitespace().nth(1).unwrap()));
+        }
+        stderr.contains("Error: etcdserver: unhealthy cluster")
+    })
+    .await;
+    trio.until("another write", async |_| run(&urls[1], "put key again").0).await;
+}
+
+/// Two of three members are lost. The third member continues alone with all its data; the lost members, if they return, are not part of its
+/// cluster.
+#[tokio::test(flavor = "multi_thread")]
+async fn survivor_continues_with_force_new_cluster() {
+    let _one = ONE_AT_A_TIME.lock().await;
+    let subject = Kind::subject();
+    if subject.is_etcd() {
+        return;
+    }
+    let mut trio = Trio::start(subject).await;
+    let cluster = async |trio: &Trio, at: usize| {
+        let list = trio.clients(at).await.cluster.member_list(harness::pb::MemberListRequest::default()).await.unwrap().into_inner();
+        (list.header.unwrap().cluster_id, list.members.len())
+    };
+    let (before, _) = cluster(&trio, 0).await;
+    for at in 0..3 {
+        let mut clients = trio.clients(at).await;
+        trio.until("a write", async |_| clients.kv.put(put()).await.is_ok()).await;
+    }
+    let version = async |trio: &Trio, at: usize, serializable: bool| {
+        let found = trio.clients(at).await.kv.range(get(serializable)).await.ok()?.into_inner();
+        found.kvs.first().map(|found| harness::pb::kv(found).version)
+    };
+    let mut written = None;
+    trio.until("the last member has all writes", async |trio| {
+        written = version(trio, 2, false).await;
+        written.is_some()
+    })
+    .await;
+    // While there is a majority, the flag would split the cluster.
+    trio.kill("c");
+    trio.spawn(2, &["--force-new-cluster"]);
+    trio.until("its exit", async |trio| trio.has_exited("c")).await;
+    assert!(trio.log("c").contains("a majority together with this one"), "{}", trio.log("c"));
+    trio.kill("a");
+    trio.kill("b");
+    // A second start with the flag changes nothing more.
+    let mut forced = 0;
+    for _ in 0..2 {
+        trio.kill("c");
+        trio.spawn(2, &["--force-new-cluster"]);
+        trio.until("an answer", async |trio| trio.answers(2).await).await;
+        let (now, members) = cluster(&trio, 2).await;
+        assert!(now != before && members == 1 && (forced == 0 || forced == now), "{now:x}, {members} members");
+        forced = now;
+    }
+    assert_eq!(version(&trio, 2, false).await, written);
+    trio.clients(2).await.kv.put(put()).await.unwrap();
+    // The two lost members are a majority of the old cluster, and stay in it.
+    for at in [0, 1] {
+        trio.spawn(at, &[]);
+    }
+    trio.until("an answer", async |trio| trio.answers(0).await).await;
+    assert_eq!((cluster(&trio, 0).await, cluster(&trio, 2).await), ((before, 3), (forced, 1)));
+    assert_eq!(version(&trio, 0, true).await, written);
+}

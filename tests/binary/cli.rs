@@ -1,0 +1,238 @@
+//! Black-box tests of the binary: its output, exit codes and signal handling.
+
+use std::io::{BufRead, BufReader, Read};
+use std::path::Path;
+use std::process::{Command, Output, Stdio};
+
+use harness::Process;
+use rustix::process::Signal;
+
+/// Builds a command that runs the binary in its own empty directory, without the environment variables of the test run.
+fn quorate(dir: &Path, args: &[&str]) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
+    command.args(args).current_dir(dir).env_clear().stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command
+}
+
+fn run(args: &[&str]) -> (i32, String, String) {
+    let dir = tempfile::tempdir().unwrap();
+    let result = outcome(quorate(dir.path(), args).output().unwrap());
+    let left: Vec<_> = std::fs::read_dir(dir.path()).unwrap().collect();
+    assert!(left.is_empty(), "{args:?} left {left:?} behind");
+    result
+}
+
+fn outcome(output: Output) -> (i32, String, String) {
+    let text = |bytes| String::from_utf8(bytes).unwrap();
+    (output.status.code().unwrap(), text(output.stdout), text(output.stderr))
+}
+
+/// Starts a server on ports that the system picks, waits until it is ready, and returns its log lines so far.
+fn start(mut command: Command) -> (Process, BufReader<std::process::ChildStderr>, Vec<String>) {
+    command.args(["--listen-client-urls=http://127.0.0.1:0", "--listen-peer-urls=http://127.0.0.1:0"]);
+    let mut child = Process::start(&mut command);
+    let mut stderr = BufReader::new(child.child().stderr.take().unwrap());
+    let mut lines = Vec::new();
+    loop {
+        let mut line = String::new();
+        assert_ne!(stderr.read_line(&mut line).unwrap(), 0, "the server exited before it was ready: {lines:?}");
+        lines.push(line);
+        if lines.last().is_some_and(|line| line.contains("ready to serve client requests")) {
+            return (child, stderr, lines);
+        }
+    }
+}
+
+#[test]
+fn help_and_version_go_to_stdout() {
+    for args in [["--help"], ["-h"], ["-help"]] {
+        let (code, stdout, stderr) = run(&args);
+        assert_eq!((code, stderr.as_str()), (0, ""));
+        assert!(stdout.contains("--listen-client-urls 'http://localhost:2379'"), "{stdout}");
+    }
+    let (code, stdout, stderr) = run(&["--version"]);
+    assert_eq!((code, stderr.as_str()), (0, ""));
+    let lines: Vec<&str> = stdout.lines().collect();
+    assert_eq!(lines[..3], ["etcd Version: 3.7.4", "Git SHA: Not provided", "Go Version: none"]);
+    assert!(lines[3].starts_with("Go OS/Arch: linux/"), "{stdout}");
+    assert_eq!(lines[4..], [concat!("quorate Version: ", env!("CARGO_PKG_VERSION"))]);
+}
+
+#[test]
+fn invalid_config_exits_with_2_and_names_the_setting() {
+    for (args, culprit) in [
+        (&["--nope"][..], "--nope"),
+        (&["--listen-client-url=x"], "--listen-client-urls"),
+        (&["--heartbeat-interval=x"], "--heartbeat-interval"),
+        (&["--heartbeat-interval=900"], "election-timeout"),
+        (&["--name"], "--name"),
+        (&["dump"], "dump"),
+        (&["gateway", "start"], "gateway"),
+        (&["--config-file=missing.yml"], "missing.yml"),
+        (&["--config-file=."], "\".\""),
+        (&["--config-file=/dev/zero"], "/dev/zero"),
+        (&["--cert-file=x", "--listen-client-urls=https://127.0.0.1:0"], "set key-file, too"),
+        (&["--discovery=x"], "name the members in initial-cluster"),
+    ] {
+        let (code, stdout, stderr) = run(args);
+        assert_eq!((code, stdout.as_str()), (2, ""), "{args:?}: {stderr}");
+        assert!(stderr.starts_with("quorate: ") && stderr.contains(culprit), "{args:?}: {stderr}");
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let (code, _, stderr) = outcome(quorate(dir.path(), &[]).env("ETCD_MAX_TXN_OPS", "x").output().unwrap());
+    assert_eq!(code, 2);
+    assert!(stderr.contains("ETCD_MAX_TXN_OPS"), "{stderr}");
+}
+
+#[test]
+fn failed_start_exits_with_1() {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("taken"), "").unwrap();
+    let (code, _, stderr) = outcome(quorate(dir.path(), &["--data-dir=taken/data"]).output().unwrap());
+    assert_eq!(code, 1, "{stderr}");
+    assert!(stderr.contains("\"level\":\"error\"") && stderr.contains("taken"), "{stderr}");
+
+    let (code, _, stderr) = outcome(quorate(dir.path(), &["--log-outputs=taken/log"]).output().unwrap());
+    assert_eq!(code, 1, "{stderr}");
+    assert!(stderr.contains("log-outputs") && stderr.contains("taken/log"), "{stderr}");
+}
+
+#[test]
+fn signal_triggers_clean_shutdown() {
+    for signal in [Signal::TERM, Signal::INT] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut command = quorate(dir.path(), &["--name=a", "--max-wals=3", "--memory-mlock"]);
+        command.env("ETCD_MAX_TXN_OPS", "7").env("ETCD_NAME", "b").env("ETCD_WHAT", "c");
+        let (mut child, mut stderr, lines) = start(command);
+        for want in [
+            "--memory-mlock is ignored: memory is not locked",
+            "ETCD_NAME is shadowed by flag --name",
+            "unrecognized environment variable ETCD_WHAT",
+        ] {
+            assert!(
+                lines.iter().any(|line| line.contains(want) && line.starts_with("{\"level\":\"warn\",\"ts\":\"")),
+                "{want} in {lines:?}"
+            );
+        }
+        assert!(!lines.iter().any(|line| line.contains("max-wals")), "{lines:?}");
+        assert!(dir.path().join("a.etcd").is_dir());
+        child.signal(signal);
+        let mut rest = String::new();
+        stderr.read_to_string(&mut rest).unwrap();
+        assert_eq!(child.wait().code(), Some(0), "{rest}");
+        for line in lines.iter().map(String::as_str).chain(rest.lines()) {
+            let parsed: serde_json::Value = serde_json::from_str(line).unwrap_or_else(|error| panic!("{line}: {error}"));
+            assert!(["level", "ts", "caller", "msg"].iter().all(|key| parsed[key].is_string()), "{line}");
+        }
+    }
+}
+
+/// Readiness must be reported because etcd's own systemd unit has `Type=notify`.
+#[test]
+fn notifies_systemd_when_ready() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("notify");
+    let socket = std::os::unix::net::UnixDatagram::bind(&path).unwrap();
+    socket.set_read_timeout(Some(std::time::Duration::from_secs(60))).unwrap();
+    let mut command = quorate(dir.path(), &["--name=a"]);
+    command.env("NOTIFY_SOCKET", &path);
+    let (mut child, _stderr, _) = start(command);
+    let next_notification = || {
+        let mut state = [0; 64];
+        let len = socket.recv(&mut state).unwrap();
+        String::from_utf8(state[..len].to_vec()).unwrap()
+    };
+    assert_eq!(next_notification(), "READY=1");
+    child.signal(Signal::TERM);
+    assert_eq!(next_notification(), "STOPPING=1");
+    assert_eq!(child.wait().code(), Some(0));
+}
+
+#[test]
+fn member_and_node_ping_watchdog() {
+    for args in [&["--listen-client-urls=http://127.0.0.1:0", "--listen-peer-urls=http://127.0.0.1:0"][..], &["embed"]] {
+        let dir = tempfile::tempdir().unwrap();
+        let socket = std::os::unix::net::UnixDatagram::bind(dir.path().join("notify")).unwrap();
+        socket.set_read_timeout(Some(std::time::Duration::from_secs(120))).unwrap();
+        // The node's etcd never responds, which must not cause a restart.
+        let etcd = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let mut command = quorate(dir.path(), args);
+        command.envs([("NOTIFY_SOCKET", "notify"), ("WATCHDOG_USEC", "300000"), ("KV_BACKEND", "etcd")]);
+        let child = Process::start(command.env("KV_ADDR", etcd.local_addr().unwrap().to_string()));
+        let notifications = std::iter::repeat_with(|| {
+            let mut state = [0; 64];
+            let len = socket.recv(&mut state).unwrap();
+            String::from_utf8(state[..len].to_vec()).unwrap()
+        });
+        let mut notifications = notifications.skip_while(|state| state == "WATCHDOG=1");
+        assert_eq!(notifications.by_ref().take(4).collect::<Vec<_>>(), ["READY=1", "WATCHDOG=1", "WATCHDOG=1", "WATCHDOG=1"], "{args:?}");
+        child.signal(Signal::TERM);
+        assert_eq!(notifications.find(|state| state != "WATCHDOG=1").unwrap(), "STOPPING=1");
+    }
+}
+
+#[test]
+fn saturated_metrics_port_does_not_block_peers() {
+    use std::io::Write;
+    use std::os::unix::net::UnixStream;
+    let dir = tempfile::tempdir().unwrap();
+    let mut command = Command::new("sh");
+    command.args(["-c", r#"ulimit -n 400 && exec "$@""#, "sh", env!("CARGO_BIN_EXE_quorate")]);
+    command.arg(format!("--listen-metrics-urls=unix://{}/metrics", dir.path().display()));
+    command.current_dir(dir.path()).env_clear().stderr(Stdio::piped());
+    let (_child, _stderr, lines) = start(command);
+    fn responds(mut stream: impl Read + Write) -> bool {
+        stream.write_all(b"GET /version HTTP/1.1\r\nHost: a\r\n\r\n").and_then(|()| stream.read_exact(&mut [0])).is_ok()
+    }
+    let connections: Vec<_> =
+        (0..200).map(|_| UnixStream::connect(dir.path().join("metrics")).unwrap()).take_while(|stream| responds(stream)).collect();
+    assert!((16..200).contains(&connections.len()), "{}", connections.len());
+    let ready: serde_json::Value = serde_json::from_str(lines.last().unwrap()).unwrap();
+    assert!(responds(std::net::TcpStream::connect(ready["peers"].as_str().unwrap().trim_matches(['[', ']'])).unwrap()));
+}
+
+#[test]
+fn log_is_written_to_all_outputs() {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("log"), "before\n").unwrap();
+    std::fs::write(
+        dir.path().join("c.yml"),
+        "name: a\nlog-outputs: [stderr, stdout, log]\nlisten-client-urls: http://127.0.0.1:0\nlisten-peer-urls: http://127.0.0.1:0\n",
+    )
+    .unwrap();
+    let (mut child, mut stderr, lines) = start(quorate(dir.path(), &["--config-file=c.yml"]));
+    child.signal(Signal::TERM);
+    let (mut rest, mut stdout) = (String::new(), String::new());
+    stderr.read_to_string(&mut rest).unwrap();
+    child.0.stdout.take().unwrap().read_to_string(&mut stdout).unwrap();
+    assert_eq!(child.wait().code(), Some(0));
+    let logged = lines.concat() + &rest;
+    assert_eq!(stdout, logged);
+    assert_eq!(std::fs::read_to_string(dir.path().join("log")).unwrap(), format!("before\n{logged}"));
+}
+
+#[test]
+fn error_log_level_suppresses_warnings() {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("taken"), "").unwrap();
+    let args = ["--data-dir=taken/data", "--log-level=error", "--log-format=console", "--memory-mlock"];
+    let (code, _, stderr) = outcome(quorate(dir.path(), &args).output().unwrap());
+    assert_eq!((code, stderr.lines().count()), (1, 1), "{stderr}");
+    assert!(stderr.contains("\terror\tquorate/main.rs:"), "{stderr}");
+}
+
+#[test]
+fn full_log_file_is_rotated() {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("q.log"), vec![b'x'; 1 << 20]).unwrap();
+    let args = ["--log-outputs=stderr,q.log", "--enable-log-rotation", "--log-rotation-config-json={\"maxsize\":1}"];
+    let (child, mut stderr, lines) = start(quorate(dir.path(), &args));
+    child.signal(Signal::TERM);
+    let mut rest = String::new();
+    stderr.read_to_string(&mut rest).unwrap();
+    assert_eq!(std::fs::read_to_string(dir.path().join("q.log")).unwrap(), lines.concat() + &rest);
+    let names = std::fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
+    let old: Vec<String> = names.filter(|name| name.starts_with("q-")).collect();
+    assert_eq!(old.len(), 1, "{old:?}");
+    assert_eq!(std::fs::metadata(dir.path().join(&old[0])).unwrap().len(), 1 << 20);
+}

@@ -1,0 +1,6 @@
+//! The binary as a user runs it: its commands, the test server, and the commands in the manual.
+#![forbid(unsafe_code)]
+
+mod cli;
+mod docs;
+mod test_server;

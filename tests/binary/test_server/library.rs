@@ -1,0 +1,231 @@
+//! `quorate::testing`.
+
+use std::time::Duration;
+
+use harness::eventually;
+use quorate::client::{Client, ListUpdate, RemoteOptions, Secret, WatchMessage};
+use quorate::embed::Role;
+use quorate::proto::etcdserverpb::{PutRequest, RangeRequest, WatchCreateRequest};
+use quorate::testing::{Fault, TestCluster, TestNodes, TestOptions, TestServer, TestTls};
+use quorate::{ApplyError, ErrorKind};
+use tonic::Code;
+
+use crate::test_server::TIMEOUT;
+
+const HOUR: Duration = Duration::from_secs(3600);
+
+/// A client of one member that never retries.
+fn plain(cluster: &TestCluster, member: usize) -> harness::Client {
+    harness::Client::at(cluster.endpoints()[member].to_string().trim_start_matches("http://").parse().unwrap())
+}
+
+async fn until_metric(cluster: &TestCluster, member: usize, name: &str, value: u64) {
+    eventually(name, TIMEOUT, async || {
+        let (_, metrics) = harness::TestServer::request(plain(cluster, member).address(), "GET /metrics HTTP/1.1\r\nHost: localhost", "");
+        let series: Vec<_> = metrics.lines().filter(|line| line.starts_with(name)).collect();
+        if series.iter().any(|line| line.ends_with(&format!(" {value}"))) { Ok(()) } else { Err(series.join(", ")) }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn advance_expires_leases_on_all_members_without_an_election() {
+    // A busy machine must not cause one either.
+    let mut options = TestOptions::default();
+    (options.members, options.config.election_timeout_ms) = (3, 10_000);
+    let cluster = TestCluster::start_with(options).await.unwrap();
+    let client = plain(&cluster, 1);
+    let (short, long) = (client.grant_lease(HOUR).await.unwrap(), client.grant_lease(2 * HOUR).await.unwrap());
+    client.put_with_lease("short", "", short).await.unwrap();
+    client.put_with_lease("long", "", long).await.unwrap();
+    let term = client.status().await.unwrap().raft_term;
+    cluster.advance(HOUR / 2).await.unwrap();
+    assert!(client.get("short").await.unwrap().is_some());
+    cluster.advance(HOUR / 2).await.unwrap();
+    for url in cluster.endpoints() {
+        let all = RangeRequest { key: "a".into(), range_end: "z".into(), serializable: true, ..RangeRequest::default() };
+        assert_eq!(Client::remote(url.clone(), RemoteOptions::default()).unwrap().range(all).await.unwrap().count, 1);
+    }
+    assert!((3000..=3600).contains(&cluster.client().lease_time_to_live(long).await.unwrap().unwrap().remaining));
+    assert_eq!(client.status().await.unwrap().raft_term, term);
+    cluster.move_leader(None).await.unwrap();
+    assert!(cluster.client().lease_time_to_live(long).await.unwrap().unwrap().remaining > 7000);
+}
+
+#[tokio::test]
+async fn reset_and_restore_return_to_exact_states() {
+    for members in [1, 3] {
+        let cluster = TestCluster::start(members).await.unwrap();
+        cluster.advance(10 * HOUR).await.unwrap();
+        let lease = plain(&cluster, 0).grant_lease(HOUR).await.unwrap();
+        assert_eq!(plain(&cluster, 0).put_with_lease("key", vec![1; 1 << 20], lease).await.unwrap(), 2);
+        let checkpoint = cluster.checkpoint().await.unwrap();
+        for _ in 0..2 {
+            assert_eq!(plain(&cluster, 0).put("later", "").await.unwrap(), 3);
+            cluster.set_no_space(true).await.unwrap();
+            cluster.stop_member(0).await.unwrap();
+            cluster.restore(&checkpoint).await.unwrap();
+            assert_eq!(cluster.client().get("later").await.unwrap(), None);
+            assert_eq!(cluster.client().get("key").await.unwrap().unwrap().lease, lease);
+        }
+        cluster.inject(Fault::fail(ApplyError::NoLeader)).unwrap();
+        cluster.reset().await.unwrap();
+        assert_eq!(cluster.client().put("first", "").await.unwrap().header.unwrap().revision, 2);
+        assert_eq!(cluster.client().leases().await.unwrap(), [0; 0]);
+        assert!(TestServer::start().await.unwrap().restore(&checkpoint).await.is_err());
+    }
+}
+
+#[tokio::test]
+async fn faults_fail_delay_or_hide_matching_requests() {
+    let server = TestServer::start().await.unwrap();
+    let client = plain(&server, 0);
+    server.inject(Fault::fail(ApplyError::NoLeader).method("Put").prefix("a/").count(2)).unwrap();
+    client.put("b/1", "").await.unwrap();
+    for _ in 0..2 {
+        let refused = client.put("a/1", "").await.unwrap_err();
+        assert_eq!((refused.code(), refused.message()), (Code::Unavailable, "etcdserver: no leader"));
+        assert_eq!(client.get("a/1").await.unwrap(), None);
+    }
+
+    server.inject(Fault::lose_response().prefix("a/")).unwrap();
+    assert_eq!(server.client().put("a/1", "stored").await.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
+    assert_eq!(client.get("a/1").await.unwrap().unwrap(), "stored");
+
+    server.inject(Fault::delay(HOUR)).unwrap();
+    let interrupt = async {
+        eventually("the delay", TIMEOUT, async || if server.pending_faults() == 0 { Ok(()) } else { Err("pending") }).await;
+        server.drop_connections().await;
+    };
+    assert!(tokio::join!(client.put("delayed", ""), interrupt).0.is_err());
+    assert_eq!(plain(&server, 0).get("delayed").await.unwrap(), None);
+
+    server.inject(Fault::fail(ApplyError::PermissionDenied).method("LeaseKeepAlive")).unwrap();
+    assert_eq!(plain(&server, 0).renew_lease(1, TIMEOUT).await.unwrap_err().code(), Code::PermissionDenied);
+}
+
+#[tokio::test]
+async fn compaction_cancels_watches_and_no_space_refuses_puts() {
+    let server = TestServer::start().await.unwrap();
+    let client = server.client();
+    let mut watcher = client.watch(WatchCreateRequest { key: "key".into(), start_revision: 2, ..Default::default() }).unwrap();
+    client.put("key", "").await.unwrap();
+    watcher.next().await.unwrap();
+    assert_eq!(server.compact().await.unwrap(), 2);
+    assert!(matches!(watcher.next().await, Ok(Some(WatchMessage::Compacted { revision: 2 }))));
+
+    // This watch begins before its listing, to check the history.
+    client.put("other", "").await.unwrap();
+    let mut updates = client.list_then_watch("key");
+    assert!(matches!(updates.next().await, Ok(ListUpdate::Snapshot(_))));
+    let is_listed_again = async || {
+        server.compact().await.unwrap();
+        match tokio::time::timeout(Duration::from_millis(200), updates.next()).await {
+            Ok(Ok(ListUpdate::Snapshot(_))) => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    };
+    eventually("a second listing", TIMEOUT, is_listed_again).await;
+
+    server.set_no_space(true).await.unwrap();
+    assert_eq!(client.put("key", "").await.unwrap_err().kind(), ErrorKind::NoSpace);
+    server.set_no_space(false).await.unwrap();
+    client.put("key", "").await.unwrap();
+}
+
+#[tokio::test]
+async fn members_stop_return_and_hand_over() {
+    let mut options = TestOptions::default();
+    (options.members, options.config.snapshot_catchup_entries) = (3, 0);
+    let cluster = TestCluster::start_with(options).await.unwrap();
+    assert_eq!(cluster.move_leader(Some(2)).await.unwrap(), 2);
+    cluster.stop_member(2).await.unwrap();
+    assert_eq!(plain(&cluster, 2).get("key").await.unwrap_err().code(), Code::Unavailable);
+    // Once the log is purged, the member needs a snapshot.
+    for _ in 0..3 {
+        plain(&cluster, 0).put("key", vec![0; 1 << 20]).await.unwrap();
+    }
+    until_metric(&cluster, cluster.leader().await.unwrap(), "quorate_wal_segments", 1).await;
+    cluster.start_member(2).await.unwrap();
+    until_metric(&cluster, 2, "etcd_network_snapshot_receive_success", 1).await;
+    assert!(plain(&cluster, 2).get("key").await.unwrap().is_some());
+
+    cluster.stop_member(0).await.unwrap();
+    cluster.lose_quorum().await.unwrap();
+    assert_eq!(plain(&cluster, 1).health().await.unwrap(), 503);
+    assert_eq!(cluster.advance(HOUR).await.unwrap_err().kind(), ErrorKind::NoLeader);
+    cluster.restore_quorum().await.unwrap();
+    assert!(plain(&cluster, 0).get("key").await.unwrap().is_some());
+
+    let address = plain(&cluster, 0).address();
+    drop(cluster);
+    std::net::TcpListener::bind(address).unwrap();
+}
+
+#[tokio::test]
+async fn tls_and_root_user_survive_a_reset() {
+    for tls in [TestTls::Server, TestTls::Mutual] {
+        let mut options = TestOptions::default();
+        (options.tls, options.root_password) = (Some(tls), Some(Secret::new("secret")));
+        let cluster = TestCluster::start_with(options).await.unwrap();
+        cluster.client().put("key", "").await.unwrap();
+        cluster.reset().await.unwrap();
+        assert_eq!(cluster.client().get("key").await.unwrap(), None);
+        let mut without_login = RemoteOptions::default();
+        without_login.tls = cluster.tls_files().clone();
+        let put = Client::remote(cluster.endpoints().to_vec(), without_login).unwrap().put("key", "").await;
+        assert_eq!(put.err().map(|error| error.kind()), (tls == TestTls::Server).then_some(ErrorKind::PermissionDenied));
+    }
+}
+
+#[tokio::test]
+async fn advance_expires_tokens() {
+    use quorate::proto::etcdserverpb::{AuthenticateRequest, auth_client::AuthClient, kv_client::KvClient};
+
+    let secret = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&secret, "a secret of at least thirty-two bytes").unwrap();
+    for kind in ["simple".into(), format!("jwt,sign-method=HS256,priv-key={}", secret.path().display())] {
+        let mut options = TestOptions::default();
+        (options.root_password, options.config.auth_token) = (Some(Secret::new("secret")), kind);
+        let cluster = TestCluster::start_with(options).await.unwrap();
+        for _ in 0..2 {
+            let login = AuthenticateRequest { name: "root".into(), password: "secret".into() };
+            let token = AuthClient::new(plain(&cluster, 0).channel()).authenticate(login).await.unwrap().into_inner().token;
+            let put = async || {
+                let mut request = tonic::Request::new(PutRequest { key: "key".into(), ..PutRequest::default() });
+                request.metadata_mut().insert("token", token.parse().unwrap());
+                KvClient::new(plain(&cluster, 0).channel()).put(request).await
+            };
+            put().await.unwrap();
+            cluster.advance(HOUR).await.unwrap();
+            assert_eq!(put().await.unwrap_err().message(), "etcdserver: invalid auth token");
+        }
+    }
+}
+
+#[tokio::test]
+async fn nodes_become_read_only_and_recover() {
+    let mut dir = None;
+    let mut nodes = TestNodes::start_with(4, |_, config| dir = Some(config.data_dir.clone())).await.unwrap();
+    let roles: Vec<_> = (0..4).map(|number| nodes.node(number).unwrap().role()).collect();
+    assert_eq!(roles, [Role::Server, Role::Server, Role::Server, Role::Client]);
+    let client = nodes.node(3).unwrap().client().clone();
+    let lease = client.lease_grant(0, 3600).await.unwrap().id;
+    nodes.advance(HOUR).await.unwrap();
+    assert!(client.lease_time_to_live(lease).await.unwrap().is_none());
+    nodes.move_leader(Some(1)).await.unwrap();
+    nodes.inject(Fault::lose_response().method("Put").prefix("key")).unwrap();
+    assert_eq!(client.put("key", "").await.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
+
+    nodes.inject(Fault::fail(ApplyError::PermissionDenied)).unwrap();
+    client.get("health").await.unwrap();
+    assert_eq!(nodes.pending_faults(), 1);
+    nodes.clear_faults();
+
+    nodes.lose_quorum().await.unwrap();
+    assert_eq!(client.put("key", "").await.unwrap_err().kind(), ErrorKind::Unavailable);
+    nodes.restore_quorum().await.unwrap();
+    assert!(client.delete("key").await.unwrap());
+    drop(nodes);
+    assert!(!dir.unwrap().parent().unwrap().exists());
+}

@@ -1,0 +1,115 @@
+//! Locks and elections that share their queues with etcdctl, against quorate and against etcd.
+
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use crate::conformance::{Store, common};
+use harness::Process;
+
+/// Timeout for etcdctl to reach an expected state.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// An etcdctl process that runs until it is interrupted.
+struct Etcdctl {
+    process: Process,
+    output: tempfile::NamedTempFile,
+}
+
+impl Etcdctl {
+    fn start(program: &Path, url: &str, words: &[&str]) -> Etcdctl {
+        let output = tempfile::NamedTempFile::new().unwrap();
+        let mut command = Command::new(program);
+        command.env_clear().arg(format!("--endpoints={url}")).args(words);
+        let process = Process::start(command.stdin(Stdio::null()).stdout(output.reopen().unwrap()).stderr(Stdio::null()));
+        Etcdctl { process, output }
+    }
+
+    fn printed(&self) -> Vec<String> {
+        std::fs::read_to_string(self.output.path()).unwrap().lines().map(str::to_owned).collect()
+    }
+
+    async fn wait_for_lines(&self, lines: usize) -> Vec<String> {
+        let began = Instant::now();
+        while self.printed().len() < lines {
+            assert!(began.elapsed() < TIMEOUT, "etcdctl has printed {:?}", self.printed());
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        self.printed()
+    }
+
+    /// Makes etcdctl release its lock or leadership, as on Ctrl-C. Uses SIGTERM, because SIGINT is ignored in a shell's background jobs.
+    fn interrupt(mut self) {
+        self.process.terminate();
+        self.process.wait();
+    }
+}
+
+async fn shares_locks(store: &Store) {
+    let reference = harness::reference();
+    let (client, url) = (&store.client, store.url());
+    let session = client.session(60).await.unwrap();
+    let lock = session.lock("l").await.unwrap();
+    let other = Etcdctl::start(&reference.etcdctl, &url, &["lock", "l"]);
+    while client.list("l/").await.unwrap().kvs.len() < 2 {}
+    assert_eq!(other.printed(), [""; 0], "etcdctl did not wait for the lock");
+    let mine = lock.revision();
+    lock.unlock().await.unwrap();
+    let key = other.wait_for_lines(1).await[0].clone();
+    assert!(session.try_lock("l").await.unwrap().is_none());
+    let theirs = client.list("l/").await.unwrap().kvs;
+    assert!(theirs.len() == 1 && theirs[0].key == key && theirs[0].create_revision > mine, "{theirs:?}, {key}");
+    let (lock, ()) = futures_util::join!(session.lock("l"), async {
+        while client.list("l/").await.unwrap().kvs.len() < 2 {}
+        other.interrupt();
+    });
+    assert!(lock.unwrap().revision() > theirs[0].create_revision);
+}
+
+async fn shares_elections(store: &Store) {
+    let reference = harness::reference();
+    let (client, url) = (&store.client, store.url());
+    let mut observer = client.observe("e");
+    let theirs = Etcdctl::start(&reference.etcdctl, &url, &["elect", "e", "etcdctl"]);
+    let leader = observer.next().await.unwrap();
+    let printed = theirs.wait_for_lines(2).await;
+    assert_eq!((printed[0].as_bytes(), printed[1].as_str(), &leader.value[..]), (&leader.key[..], "etcdctl", &b"etcdctl"[..]));
+    let session = client.session(60).await.unwrap();
+    let election = session.election("e");
+    let (lead, ()) = futures_util::join!(election.campaign("ours"), async {
+        while client.list("e/").await.unwrap().kvs.len() < 2 {}
+        theirs.interrupt();
+    });
+    let lead = lead.unwrap();
+    assert!(lead.revision() > leader.create_revision);
+    assert_eq!(observer.next().await.unwrap().value, "ours");
+    let listener = Etcdctl::start(&reference.etcdctl, &url, &["elect", "-l", "e"]);
+    let printed = listener.wait_for_lines(2).await;
+    assert_eq!((printed[0].as_bytes(), printed[1].as_str()), (&lead.key()[..], "ours"));
+    lead.proclaim("ours, still").await.unwrap();
+    assert_eq!(listener.wait_for_lines(4).await[3], "ours, still");
+}
+
+#[tokio::test]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
+async fn locks_are_shared_on_quorate() {
+    Store::run(Store::remote().await, shares_locks).await;
+}
+
+#[tokio::test]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
+async fn locks_are_shared_on_etcd() {
+    Store::run(Store::etcd().await, shares_locks).await;
+}
+
+#[tokio::test]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
+async fn elections_are_shared_on_quorate() {
+    Store::run(Store::remote().await, shares_elections).await;
+}
+
+#[tokio::test]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
+async fn elections_are_shared_on_etcd() {
+    Store::run(Store::etcd().await, shares_elections).await;
+}

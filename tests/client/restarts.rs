@@ -1,0 +1,37 @@
+//! Checks that a server leaks no resources in its host process.
+
+use std::fs;
+use std::time::{Duration, Instant};
+
+use quorate::{Client, Config, Server, Url};
+
+/// The number of the process's threads (except sled's pool), its open files, and the tasks of the host's runtime.
+fn resources() -> [usize; 3] {
+    let names = fs::read_dir("/proc/self/task").unwrap().filter_map(|thread| fs::read_to_string(thread.ok()?.path().join("comm")).ok());
+    let tasks = tokio::runtime::Handle::current().metrics().num_alive_tasks();
+    [names.filter(|name| !name.starts_with("sled-io")).count(), fs::read_dir("/proc/self/fd").unwrap().count(), tasks]
+}
+
+#[tokio::test]
+async fn restarts_on_the_same_ports_leak_nothing() {
+    harness::in_own_process(restart_and_count_resources()).await;
+}
+
+async fn restart_and_count_resources() {
+    let (dir, before, mut config) = (tempfile::tempdir().unwrap(), resources(), Config::default());
+    // A dedicated address, so that no other test's connection can take the ports between restarts.
+    let at = |port: u16| vec![format!("http://127.0.23.5:{port}").parse::<Url>().unwrap()];
+    (config.data_dir, config.listen_client_urls, config.listen_peer_urls, config.threads) = (Some(dir.path().into()), at(0), at(0), 2);
+    for round in 0..100 {
+        let server = Server::start(config.clone()).await.unwrap();
+        (config.listen_client_urls, config.listen_peer_urls) = (at(server.client_addrs()[0].port()), at(server.peer_addrs()[0].port()));
+        let client = Client::remote(config.listen_client_urls.clone(), Default::default()).unwrap();
+        assert_eq!(client.put("a", "").await.unwrap().header.unwrap().revision, round + 2);
+        server.shutdown().await.unwrap();
+    }
+    let began = Instant::now();
+    while resources() != before {
+        assert!(began.elapsed() < Duration::from_secs(30), "threads, files and tasks: {:?}, and {before:?} before", resources());
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}

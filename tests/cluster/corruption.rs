@@ -1,0 +1,506 @@
+//! Members whose data is damaged, or differs from the others': they are detected, reported by name, and repaired where possible.
+//!
+//! Three members run in one process, over loopback. One is stopped, its files are changed, and it is started again.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use harness::in_process;
+use harness::until;
+use quorate::config::ClusterState;
+use quorate::proto::etcdserverpb::cluster_client::ClusterClient;
+use quorate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use quorate::proto::etcdserverpb::{
+    AlarmMember, AlarmType, MemberAddRequest, MemberRemoveRequest, MoveLeaderRequest, RangeRequest, WatchCreateRequest,
+};
+use quorate::storage::history::{History, HistoryOptions};
+use quorate::storage::sled::Sled;
+use quorate::storage::{Backend, Record};
+use quorate::{ApplyError, Client, Config, Error, Server};
+use tonic::transport::Channel;
+
+use harness::in_process::{insist, ports, start_all, stop_all};
+use harness::ports::free_port;
+
+/// Members that retain almost no log for lagging followers, and compare hashes only when the test requests it.
+fn config(dir: &Path, ports: &[u16; 3], at: usize) -> Config {
+    let mut config = in_process::config(dir, ports, at);
+    config.snapshot_catchup_entries = 5;
+    config.initial_corrupt_check = false;
+    config.compact_hash_check = false;
+    config
+}
+
+fn member_dir(dir: &Path, at: usize) -> PathBuf {
+    dir.join(["a", "b", "c"][at]).join("member")
+}
+
+async fn write(client: &Client, prefix: &str, keys: usize) {
+    for key in 0..keys {
+        insist("a put", || client.put(format!("{prefix}{key:04}"), vec![b'v'; 300])).await;
+    }
+}
+
+/// The value of a metric.
+fn metric(server: &Server, name: &str) -> u64 {
+    let text = server.metrics().text();
+    let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+    line.unwrap_or_else(|| panic!("no metric {name}")).parse().unwrap()
+}
+
+/// Waits until all members have the same revision, and asserts that their histories are equal up to it.
+async fn assert_consistent(servers: &[&Server]) {
+    let clients: Vec<Client> = servers.iter().map(|server| server.client()).collect();
+    let revision = insist("a put", || clients[0].put("last", "one")).await.header.unwrap().revision;
+    let mut hashes = Vec::new();
+    for client in &clients {
+        until("a member catches up", async || client.revision() >= revision).await;
+        let hash = client.hash_kv(revision).await.unwrap();
+        hashes.push((hash.hash, hash.compact_revision, hash.hash_revision));
+        assert_eq!(local_value(client, "last").await.as_deref(), Some("one"));
+    }
+    assert!(hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:x?}");
+}
+
+/// The value in the member's own store, by a serializable read.
+async fn local_value(client: &Client, key: &str) -> Option<String> {
+    let request = RangeRequest { key: key.to_owned().into(), serializable: true, ..Default::default() };
+    let found = client.range(request).await.unwrap();
+    found.kvs.first().map(|kv| String::from_utf8(kv.decode().unwrap().value.to_vec()).unwrap())
+}
+
+/// The log segment that a member is writing to.
+fn log_file(dir: &Path, at: usize) -> PathBuf {
+    let mut files: Vec<_> = std::fs::read_dir(member_dir(dir, at).join("wal")).unwrap().map(|entry| entry.unwrap().path()).collect();
+    files.retain(|path| std::fs::read(path).unwrap().iter().any(|byte| *byte != 0));
+    files.sort();
+    files.pop().unwrap()
+}
+
+/// Waits until a member's log no longer starts at its first entry: the first entries were removed with their segment, or are marked as
+/// purged.
+async fn wait_for_log_purge() {
+    // The state is synced every few seconds, and the log is purged after a sync.
+    tokio::time::sleep(Duration::from_secs(12)).await;
+}
+
+/// The file with sled's data.
+fn state_file(dir: &Path, at: usize) -> PathBuf {
+    let state = member_dir(dir, at).join("state");
+    let generation = std::fs::read_dir(state).unwrap().map(|entry| entry.unwrap().path()).find(|path| path.is_dir());
+    generation.unwrap().join("db")
+}
+
+fn flip(path: &Path, places: impl Iterator<Item = usize>) {
+    let mut bytes = std::fs::read(path).unwrap();
+    let len = bytes.len();
+    for at in places.take_while(|at| *at < len) {
+        bytes[at] ^= 0x55;
+    }
+    std::fs::write(path, bytes).unwrap();
+}
+
+fn list(dir: &Path) -> Vec<String> {
+    let names = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
+    names.filter(|name| name.starts_with("state")).collect()
+}
+
+/// Changes a value in a stopped member's state, as a bug might: the files themselves stay valid.
+fn tamper(dir: &Path, at: usize, key: &str) {
+    let (state, made) = (member_dir(dir, at).join("state"), member_dir(dir, at).join("made"));
+    let mut records = Vec::new();
+    let old: Arc<dyn Backend> = Arc::new(Sled::open(&state).unwrap());
+    let keep = &mut |revision, record: &Record| {
+        records.push((revision, record.clone()));
+        Ok(())
+    };
+    let (history, saved) = History::open(old.clone(), HistoryOptions::default(), keep).unwrap();
+    old.accept().unwrap();
+    drop(history);
+    old.close();
+    let new: Arc<dyn Backend> = Arc::new(Sled::open(&made).unwrap());
+    let (history, _) = History::open(new.clone(), HistoryOptions::default(), &mut |_, _| Ok(())).unwrap();
+    let mut changed = 0;
+    for (revision, mut record) in records {
+        if !record.tombstone && record.bytes.windows(key.len()).any(|bytes| bytes == key.as_bytes()) {
+            let mut bytes = record.bytes.to_vec();
+            let value = bytes.iter().position(|byte| *byte == b'v').unwrap();
+            bytes[value] = b'w';
+            (record.bytes, changed) = (bytes.into(), changed + 1);
+        }
+        history.append(revision, record);
+    }
+    assert_eq!(changed, 1, "{key}");
+    for (name, value) in saved.meta {
+        history.put_meta(&name, Some(value));
+    }
+    history.commit(saved.applied.unwrap());
+    history.sync().unwrap();
+    drop(history);
+    new.close();
+    std::fs::remove_dir_all(&state).unwrap();
+    std::fs::rename(&made, &state).unwrap();
+}
+
+fn channel(server: &Server) -> Channel {
+    Channel::from_shared(format!("http://{}", server.client_addrs()[0])).unwrap().connect_lazy()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn damaged_state_is_fetched_from_peers() {
+    let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
+    let start = |at| Server::start(config(dir.path(), &ports, at));
+    let mut servers: Vec<Option<Server>> = start_all(|at| config(dir.path(), &ports, at)).await.into_iter().map(Some).collect();
+    let client = servers[0].as_ref().unwrap().client();
+    let lease = insist("a lease", || client.lease_grant(0, 1000)).await.id;
+    write(&client, "k", 100).await;
+    wait_for_log_purge().await;
+    // The first round changes bytes throughout the file, the second removes the file, and the third empties the directory.
+    for round in 0..3 {
+        servers[2].take().unwrap().shutdown().await.unwrap();
+        match round {
+            0 => flip(&state_file(dir.path(), 2), (100..).step_by(1000)),
+            1 => std::fs::remove_file(state_file(dir.path(), 2)).unwrap(),
+            _ => std::fs::remove_dir_all(member_dir(dir.path(), 2).join("state")).unwrap(),
+        }
+        write(&client, &format!("without {round} "), 10).await;
+        let back = start(2).await.unwrap();
+        assert_eq!(metric(&back, "quorate_state_rebuilds_total"), 1);
+        assert_consistent(&[&back, servers[0].as_ref().unwrap(), servers[1].as_ref().unwrap()]).await;
+        assert!(back.client().lease_time_to_live(lease).await.unwrap().is_some());
+        servers[2] = Some(back);
+        wait_for_log_purge().await;
+    }
+    // The damaged state is kept, unless no file of it was left.
+    let mut left = list(&member_dir(dir.path(), 2));
+    left.sort();
+    assert_eq!(left, ["state", "state.damaged-1", "state.damaged-2"]);
+    // With another member down there can be no leader before the state is repaired, so any member that has a state serves the snapshot.
+    servers[2].take().unwrap().shutdown().await.unwrap();
+    servers[1].take().unwrap().shutdown().await.unwrap();
+    flip(&state_file(dir.path(), 2), (100..).step_by(1000));
+    let back = start(2).await.unwrap();
+    assert_eq!(metric(&back, "quorate_state_rebuilds_total"), 1);
+    assert_consistent(&[&back, servers[0].as_ref().unwrap()]).await;
+    // The repaired member is complete: it has all data when the member that served the snapshot is stopped.
+    servers[0].take().unwrap().shutdown().await.unwrap();
+    let other = start(1).await.unwrap();
+    assert_consistent(&[&other, &back]).await;
+    let client = back.client();
+    assert!(insist("a get", || client.get("without 2 0009")).await.is_some());
+    stop_all(vec![other, back]).await;
+}
+
+/// A log that starts at its first entry is enough to rebuild the state. The member also keeps its vote, which is stored in the log.
+#[tokio::test(flavor = "multi_thread")]
+async fn damaged_state_is_rebuilt_from_complete_log() {
+    let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
+    let keeping = |at| in_process::config(dir.path(), &ports, at);
+    let mut servers = start_all(keeping).await;
+    let client = servers[0].client();
+    write(&client, "k", 10).await;
+    let term = client.last_status().raft_term;
+    let gone = servers.pop().unwrap();
+    gone.shutdown().await.unwrap();
+    flip(&state_file(dir.path(), 2), (100..).step_by(1000));
+    let back = Server::start(keeping(2)).await.unwrap();
+    assert!(back.client().last_status().raft_term >= term);
+    assert_consistent(&[&back, &servers[0], &servers[1]]).await;
+    servers.push(back);
+    stop_all(servers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn single_member_with_damaged_state_fails_to_start() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = Config::default();
+    config.data_dir = Some(dir.path().to_owned());
+    config.listen_client_urls.clear();
+    config.listen_peer_urls.clear();
+    let server = Server::start(config.clone()).await.unwrap();
+    server.client().put("a", "1").await.unwrap();
+    server.shutdown().await.unwrap();
+    let state = std::fs::read_dir(dir.path().join("member/state")).unwrap().map(|entry| entry.unwrap().path()).find(|path| path.is_dir());
+    std::fs::remove_file(state.unwrap().join("db")).unwrap();
+    let refusal = Server::start(config).await.unwrap_err();
+    assert!(matches!(refusal, Error::Corrupt { .. }), "{refusal}");
+    assert_eq!(list(&dir.path().join("member")), ["state"]);
+}
+
+/// The member must not start, because it may have acknowledged entries that no other log has. The error names the commands to run, and
+/// those commands work.
+#[tokio::test(flavor = "multi_thread")]
+async fn member_with_damaged_log_fails_to_start_and_can_be_replaced() {
+    let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
+    let mut servers = start_all(|at| config(dir.path(), &ports, at)).await;
+    write(&servers[0].client(), "k", 50).await;
+    let gone = servers.pop().unwrap();
+    let id = gone.member_id();
+    gone.shutdown().await.unwrap();
+    let (path, whole) = (log_file(dir.path(), 2), std::fs::read(log_file(dir.path(), 2)).unwrap());
+    // Damage the middle of the log, so that valid records follow the damage.
+    let middle = whole.iter().rposition(|byte| *byte != 0).unwrap() / 2;
+    flip(&path, middle..middle + 8);
+    let refusal = Server::start(config(dir.path(), &ports, 2)).await.unwrap_err();
+    assert!(matches!(refusal, Error::Corrupt { .. }), "{refusal}");
+    assert!(refusal.to_string().contains(&format!("etcdctl member remove {id:x}")), "{refusal}");
+    // The start also fails if the log is missing, or if both the log and the state are missing.
+    std::fs::remove_dir_all(member_dir(dir.path(), 2).join("wal")).unwrap();
+    let refusal = Server::start(config(dir.path(), &ports, 2)).await.unwrap_err();
+    assert!(refusal.to_string().contains(&format!("etcdctl member remove {id:x}")), "{refusal}");
+    std::fs::remove_dir_all(member_dir(dir.path(), 2).join("wal")).unwrap();
+    std::fs::remove_dir_all(member_dir(dir.path(), 2).join("state")).unwrap();
+    let refusal = Server::start(config(dir.path(), &ports, 2)).await.unwrap_err();
+    assert!(refusal.to_string().contains(&format!("etcdctl member remove {id:x}")), "{refusal}");
+    // The operator runs the commands of the error message at the other members.
+    let cluster = ClusterClient::new(channel(&servers[0]));
+    let remove = async || cluster.clone().member_remove(MemberRemoveRequest { id }).await;
+    until_done("remove the member", ApplyError::MemberNotFound, remove).await;
+    std::fs::remove_dir_all(dir.path().join("c")).unwrap();
+    let port = free_port();
+    let url = format!("http://127.0.0.1:{port}");
+    let add = MemberAddRequest { peer_urls: vec![url.clone()], is_learner: false };
+    // Once added, the member is a voter that has never started, which blocks further additions.
+    until_done("add the member", ApplyError::NotEnoughStarted, async || cluster.clone().member_add(add.clone()).await).await;
+    let mut again = config(dir.path(), &ports, 2);
+    again.listen_peer_urls = vec![url.parse().unwrap()];
+    again.initial_advertise_peer_urls = again.listen_peer_urls.clone();
+    again.initial_cluster = format!("a=http://127.0.0.1:{},b=http://127.0.0.1:{},c={url}", ports[0], ports[1]);
+    again.initial_cluster_state = ClusterState::Existing;
+    let back = Server::start(again).await.unwrap();
+    assert_ne!(back.member_id(), id);
+    assert_consistent(&[&servers[0], &servers[1], &back]).await;
+    servers.push(back);
+    stop_all(servers).await;
+}
+
+/// Retries a membership change while the cluster is unavailable. If an attempt was applied but its response was lost, the retry fails with
+/// `done`, which counts as success.
+async fn until_done<T>(what: &str, done: ApplyError, mut change: impl AsyncFnMut() -> Result<T, tonic::Status>) {
+    for attempt in 0..1200 {
+        match change().await {
+            Ok(_) => return,
+            Err(err) if attempt > 0 && err.message() == done.to_string() => return,
+            Err(err) => assert_eq!(err.code(), tonic::Code::Unavailable, "{what}: {err}"),
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    panic!("{what}: timed out");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn diverged_member_fails_to_start() {
+    let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
+    let mut servers = start_all(|at| config(dir.path(), &ports, at)).await;
+    write(&servers[0].client(), "k", 30).await;
+    wait_for_log_purge().await;
+    servers.pop().unwrap().shutdown().await.unwrap();
+    tamper(dir.path(), 2, "k0007");
+    let checking = || {
+        let mut config = config(dir.path(), &ports, 2);
+        config.initial_corrupt_check = true;
+        config
+    };
+    let refusal = Server::start(checking()).await.unwrap_err();
+    assert!(matches!(refusal, Error::Corrupt { .. }), "{refusal}");
+    assert!(refusal.to_string().contains("found data inconsistency with peers"), "{refusal}");
+    // The operator follows the error message.
+    std::fs::rename(member_dir(dir.path(), 2).join("state"), dir.path().join("state of c")).unwrap();
+    let back = Server::start(checking()).await.unwrap();
+    assert!(metric(&back, "quorate_corruption_compared_total") >= 2);
+    assert_eq!(metric(&back, "quorate_corruption_mismatches_total"), 0);
+    assert_consistent(&[&servers[0], &servers[1], &back]).await;
+    servers.push(back);
+    stop_all(servers).await;
+}
+
+/// How divergence is detected while members run.
+#[derive(Clone, Copy, Debug)]
+enum Detection {
+    AtCompaction,
+    Periodically,
+}
+
+/// What the operator does with the diverged member.
+#[derive(Clone, Copy, Debug)]
+enum Remedy {
+    Repaired,
+    Removed,
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn divergence_is_detected_at_compaction() {
+    check_divergence(Detection::AtCompaction, false, Remedy::Repaired).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn divergence_is_detected_in_leader() {
+    check_divergence(Detection::AtCompaction, true, Remedy::Repaired).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn divergence_is_detected_periodically() {
+    check_divergence(Detection::Periodically, false, Remedy::Repaired).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn diverged_member_can_be_removed() {
+    check_divergence(Detection::Periodically, false, Remedy::Removed).await;
+}
+
+/// With one of three members down, there is no majority to show which of the other two has diverged. Writes continue, and the third member
+/// breaks the tie when it returns.
+#[tokio::test(flavor = "multi_thread")]
+async fn returning_member_breaks_hash_tie() {
+    let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
+    let comparing = |at| {
+        let mut config = config(dir.path(), &ports, at);
+        (config.compact_hash_check, config.compact_hash_check_time) = (true, Duration::from_millis(200));
+        config
+    };
+    let mut servers = start_all(comparing).await;
+    write(&servers[0].client(), "k", 30).await;
+    wait_for_log_purge().await;
+    servers.pop().unwrap().shutdown().await.unwrap();
+    tamper(dir.path(), 2, "k0007");
+    let wrong = Server::start(comparing(2)).await.unwrap();
+    servers.pop().unwrap().shutdown().await.unwrap();
+    let client = servers[0].client();
+    let revision = insist("a put", || client.put("x", "y")).await.header.unwrap().revision;
+    until("the member has this revision", async || wrong.client().revision() >= revision).await;
+    insist("compacting", || client.compact(revision)).await;
+    // Each comparison skips the stopped member.
+    let compared = || [&servers[0], &wrong].map(|server| metric(server, "quorate_corruption_compared_total")).iter().sum::<u64>();
+    until("the hashes were compared five times", async || compared() >= 5).await;
+    assert_eq!(client.last_alarms(), []);
+    insist("a put", || client.put("x", "z")).await;
+    let back = Server::start(comparing(1)).await.unwrap();
+    let expected = [AlarmMember { member_id: wrong.member_id(), alarm: AlarmType::Corrupt as i32 }];
+    until("the alarm names the diverged member", async || client.last_alarms() == expected).await;
+    insist("a put", || client.put("x", "on")).await;
+    servers.extend([back, wrong]);
+    stop_all(servers).await;
+}
+
+/// The alarm names the diverged member, which refuses all clients; the other members continue.
+async fn check_divergence(detection: Detection, is_leader: bool, remedy: Remedy) {
+    let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
+    let comparing = |at| {
+        let mut config = config(dir.path(), &ports, at);
+        match detection {
+            Detection::AtCompaction => (config.compact_hash_check, config.compact_hash_check_time) = (true, Duration::from_millis(500)),
+            Detection::Periodically => config.corrupt_check_time = Duration::from_millis(500),
+        }
+        config
+    };
+    let mut servers = start_all(comparing).await;
+    write(&servers[0].client(), "k", 30).await;
+    wait_for_log_purge().await;
+    servers.pop().unwrap().shutdown().await.unwrap();
+    tamper(dir.path(), 2, "k0007");
+    let wrong = Server::start(comparing(2)).await.unwrap();
+    let (client, id) = (servers[0].client(), wrong.member_id());
+    let mut watch = wrong.client().watch(WatchCreateRequest { key: "w".into(), ..Default::default() }).unwrap();
+    if is_leader {
+        for _ in 0..600 {
+            let leader = servers.iter().chain([&wrong]).find(|server| server.member_id() == server.client().last_status().leader);
+            match leader {
+                Some(leader) if leader.member_id() == id => break,
+                Some(leader) => drop(MaintenanceClient::new(channel(leader)).move_leader(MoveLeaderRequest { target_id: id }).await),
+                None => {}
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    }
+    let revision = insist("a put", || client.put("x", "y")).await.header.unwrap().revision;
+    until("the member has this revision", async || wrong.client().revision() >= revision).await;
+    if matches!(detection, Detection::AtCompaction) {
+        insist("compacting", || client.compact(revision)).await;
+    }
+    let expected = [AlarmMember { member_id: id, alarm: AlarmType::Corrupt as i32 }];
+    let clients = BTreeMap::from([("a", servers[0].client()), ("b", servers[1].client()), ("c", wrong.client())]);
+    for (name, client) in &clients {
+        until(&format!("{name} knows of the alarm"), async || client.last_alarms() == expected).await;
+    }
+    let mismatches: u64 = servers.iter().chain([&wrong]).map(|server| metric(server, "quorate_corruption_mismatches_total")).sum();
+    assert!(mismatches >= 1);
+    // The diverged member refuses every kind of request.
+    let refused = |err: Error| assert!(matches!(err, Error::Apply(ApplyError::Corrupt)), "{err}");
+    until_async("the member refuses clients", async || wrong.client().get("x").await.is_err()).await;
+    let own = RangeRequest { key: "x".into(), serializable: true, ..Default::default() };
+    refused(wrong.client().range(own).await.unwrap_err());
+    refused(wrong.client().get("x").await.unwrap_err());
+    refused(wrong.client().put("x", "z").await.unwrap_err());
+    refused(wrong.client().backup().await.map(drop).unwrap_err());
+    // The other members continue, with one of them as the leader.
+    until("another member is the leader", async || client.last_status().leader != id && client.last_status().leader != 0).await;
+    // The diverged member's watches were closed before they delivered any new event.
+    refused(watch.next().await.unwrap_err());
+    insist("a put", || client.put("w", "on")).await;
+    assert!(insist("a get", || client.get("w")).await.is_some());
+    if matches!(remedy, Remedy::Removed) {
+        // The alarm stays until it is disarmed, and does not affect the remaining members.
+        let admin = ClusterClient::new(channel(&servers[0]));
+        let remove = async || admin.clone().member_remove(MemberRemoveRequest { id }).await;
+        until_done("remove the member", ApplyError::MemberNotFound, remove).await;
+        let _ = wrong.shutdown().await;
+        assert_eq!(client.last_alarms(), expected);
+        for other in [&clients["a"], &clients["b"]] {
+            insist("a put", || other.put("x", "without it")).await;
+        }
+        assert_eq!(insist("disarming", || client.alarm_disarm(expected[0])).await, expected);
+        assert_consistent(&[&servers[0], &servers[1]]).await;
+        return stop_all(servers).await;
+    }
+    // The operator repairs the member as the log message says.
+    wrong.shutdown().await.unwrap();
+    std::fs::rename(member_dir(dir.path(), 2).join("state"), dir.path().join("state of c")).unwrap();
+    let back = Server::start(comparing(2)).await.unwrap();
+    assert_eq!(metric(&back, "quorate_state_rebuilds_total"), 1);
+    assert_eq!(insist("disarming", || client.alarm_disarm(expected[0])).await, expected);
+    until_async("the member serves clients", async || back.client().get("w").await.is_ok()).await;
+    assert_consistent(&[&servers[0], &servers[1], &back]).await;
+    servers.push(back);
+    stop_all(servers).await;
+}
+
+async fn until_async(what: &str, condition: impl AsyncFn() -> bool) {
+    for _ in 0..1200 {
+        if condition().await {
+            return;
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    panic!("{what}: timed out");
+}
+
+/// The member bootstraps its cluster again while its peers are down; when the peers are back, they refuse the member.
+#[tokio::test(flavor = "multi_thread")]
+async fn member_that_lost_its_data_is_refused_by_peers() {
+    let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
+    let servers = start_all(|at| config(dir.path(), &ports, at)).await;
+    write(&servers[0].client(), "k", 10).await;
+    let (id, clients) = (servers[2].member_id(), servers.iter().map(Server::client).collect::<Vec<_>>());
+    for client in &clients {
+        until("all members have published their client URLs", async || {
+            client.last_members().iter().filter(|member| !member.client_urls.is_empty()).count() == 3
+        })
+        .await;
+    }
+    drop(clients);
+    stop_all(servers).await;
+    std::fs::remove_dir_all(dir.path().join("c")).unwrap();
+    let without = Server::start(config(dir.path(), &ports, 2)).await.unwrap();
+    assert_eq!(without.member_id(), id);
+    let others = [Server::start(config(dir.path(), &ports, 0)).await.unwrap(), Server::start(config(dir.path(), &ports, 1)).await.unwrap()];
+    let failed = without.stopped().await.unwrap_err().to_string();
+    assert!(failed.contains("has come back with another data directory"), "{failed}");
+    assert!(failed.contains(&format!("etcdctl member remove {id:x}")), "{failed}");
+    let _ = without.shutdown().await;
+    let client = others[0].client();
+    assert!(insist("a get", || client.get("k0009")).await.is_some());
+    assert_consistent(&[&others[0], &others[1]]).await;
+    stop_all(others.into()).await;
+}

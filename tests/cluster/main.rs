@@ -1,0 +1,11 @@
+//! Operation of a cluster: membership, snapshots, TLS, backups, and recovery from damage.
+#![forbid(unsafe_code)]
+
+mod backup;
+mod basics;
+mod corruption;
+mod members;
+mod objects;
+mod recovery;
+mod snapshots;
+mod tls;

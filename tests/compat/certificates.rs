@@ -1,0 +1,318 @@
+//! Certificates and keys of many kinds, offered to etcd and to quorate. Both must accept the same ones, except for RSA keys of less than
+//! 2048 bits.
+
+use std::io::{BufRead, BufReader};
+use std::net::{Ipv4Addr, TcpListener};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use harness::{Process, eventually, free_addresses};
+use quorate::client::{Client, RemoteOptions};
+
+use crate::openssl::{CA, Issued, LEAF, Pki, Spec};
+use crate::{TIMEOUT, quorate, reference};
+
+const KEYS: [&str; 8] = ["P-256", "P-384", "P-521", "ed25519", "rsa2048", "rsa2304", "rsa4608", WEAK];
+const WEAK: &str = "rsa1024";
+
+/// A member that serves clients over TLS.
+struct Server {
+    url: String,
+    process: Process,
+    dir: tempfile::TempDir,
+}
+
+impl Server {
+    /// `None` if the program refuses to start.
+    async fn start(binary: &Path, own: &Issued, flags: &[String]) -> Option<Server> {
+        // The listener keeps the port from being given to an outgoing connection.
+        let reserved = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+        let (dir, peer) = (tempfile::tempdir().unwrap(), format!("http://{}", free_addresses(1)[0]));
+        let url = format!("https://127.0.0.1:{}", reserved.local_addr().unwrap().port());
+        let mut args = vec![format!("--data-dir={}", dir.path().join("data").display()), format!("--initial-cluster=default={peer}")];
+        args.extend(["listen-client-urls", "advertise-client-urls"].map(|flag| format!("--{flag}={url}")));
+        args.extend(["listen-peer-urls", "initial-advertise-peer-urls"].map(|flag| format!("--{flag}={peer}")));
+        args.extend([format!("--cert-file={}", own.certificate.display()), format!("--key-file={}", own.key.display())]);
+        args.extend(["--heartbeat-interval=20", "--election-timeout=100", "--unsafe-no-fsync"].map(String::from));
+        drop(reserved);
+        let process = Process::spawn(binary, &[&args, flags].concat(), &dir.path().join("log"));
+        let mut server = Server { url, process, dir };
+        let started = eventually("a start or an exit", TIMEOUT, async || match server.process.exit_status() {
+            Some(_) => Ok(false),
+            // etcd reads its key between these two lines.
+            None if ["ready to serve client requests", "serving client traffic securely"]
+                .iter()
+                .all(|line| server.log().contains(line)) =>
+            {
+                Ok(true)
+            }
+            None => Err(server.log()),
+        });
+        started.await.then_some(server)
+    }
+
+    fn log(&self) -> String {
+        std::fs::read_to_string(self.dir.path().join("log")).unwrap()
+    }
+
+    /// Whether a request from curl is answered. curl verifies nothing, and offers any certificate.
+    fn answers(&self, client: Option<&Issued>, version: &str) -> bool {
+        let config = self.dir.path().join("openssl.cnf");
+        std::fs::write(&config, "openssl_conf=a\n[a]\nssl_conf=b\n[b]\nsystem_default=c\n[c]\nCipherString=DEFAULT@SECLEVEL=0\n").unwrap();
+        let mut curl = Command::new("curl");
+        curl.env("OPENSSL_CONF", config).args(["-sSfk", "--noproxy", "*", "--http1.1", "-m", "60", "--tls-max", version]);
+        if let Some(client) = client {
+            curl.arg("--cert").arg(&client.certificate).arg("--key").arg(&client.key);
+        }
+        let output = curl.arg(format!("{}/version", self.url)).output().unwrap();
+        // Any other code means that curl failed before the server could decide. It reports the alert for an expired certificate as 60.
+        assert!(matches!(output.status.code(), Some(0 | 35 | 52 | 55 | 56 | 60)), "{}", String::from_utf8_lossy(&output.stderr));
+        output.status.success()
+    }
+}
+
+/// The verdicts of etcd and of quorate.
+#[derive(Default)]
+struct Verdicts {
+    accepted: usize,
+    refused: usize,
+    weak: usize,
+    differences: Vec<String>,
+}
+
+impl Verdicts {
+    fn add(&mut self, case: String, by_etcd: bool, by_quorate: bool) {
+        match (by_etcd, by_quorate) {
+            (true, false) if case.contains(WEAK) => self.weak += 1,
+            (true, true) if !case.contains(WEAK) => self.accepted += 1,
+            (false, false) => self.refused += 1,
+            _ => self.differences.push(format!("etcd: {by_etcd}, quorate: {by_quorate}: {case}")),
+        }
+    }
+
+    fn check(&self, subject: &str, least: usize) {
+        let Verdicts { accepted, refused, weak, differences } = self;
+        println!("{subject}: {accepted} accepted by both, {refused} refused by both, {weak} weak keys refused by quorate alone");
+        assert!(differences.is_empty(), "{}", differences.join("\n"));
+        assert!(accepted + refused >= least && *accepted > least / 4 && *refused > 0);
+    }
+}
+
+/// Chains, beginning with the root: each kind of key under each kind of signature, and variants of each certificate of a chain.
+fn chains() -> Vec<Vec<Spec>> {
+    let mut chains = Vec::new();
+    for issuer in ["P-256", "P-384", "P-521", "ed25519", "rsa2048", "rsa4608", WEAK] {
+        let signatures: &[&str] = match issuer {
+            "ed25519" => &[""],
+            "rsa2048" => &[
+                "-sha1",
+                "-sha224",
+                "-sha256",
+                "-sha384",
+                "-sha512",
+                "-sha256 -sigopt rsa_padding_mode:pss -sigopt rsa_pss_saltlen:digest",
+                "-sha512 -sigopt rsa_padding_mode:pss -sigopt rsa_pss_saltlen:digest",
+                "-sha256 -sigopt rsa_padding_mode:pss -sigopt rsa_pss_saltlen:max",
+            ],
+            "rsa4608" | WEAK => &["-sha256"],
+            _ => &["-sha1", "-sha256", "-sha384", "-sha512"],
+        };
+        for (options, key) in signatures.iter().flat_map(|options| KEYS.map(|key| (options, key))) {
+            chains.push(vec![Spec { key: issuer, ..CA }, Spec { key, options, ..LEAF }]);
+        }
+    }
+    let leaves = [
+        "",
+        "basicConstraints=critical,CA:TRUE",
+        "extendedKeyUsage=clientAuth",
+        "extendedKeyUsage=serverAuth",
+        "extendedKeyUsage=critical,anyExtendedKeyUsage",
+        "extendedKeyUsage=1.2.3.4",
+        "keyUsage=critical,keyCertSign",
+        "certificatePolicies=critical,1.2.3.4",
+        "crlDistributionPoints=critical,URI:http://crl.test/a",
+        "1.2.3.4=DER:0500",
+        "1.2.3.4=critical,DER:0500",
+        "subjectAltName=critical,email:a@example.test",
+        "subjectAltName=critical,otherName:1.2.3.4;UTF8:a",
+        "subjectAltName=DNS:under_score,DNS:*.test,URI:spiffe://example.test/a",
+        "subjectAltName=DER:30058703010203",
+        "subjectAltName=DER:30048202c3a4",
+        "extendedKeyUsage=DER:3000",
+        "subjectKeyIdentifier=critical,hash",
+        "policyConstraints=requireExplicitPolicy:0",
+    ];
+    chains.extend(leaves.map(|extensions| vec![CA, Spec { extensions, ..LEAF }]));
+    let options = ["-days -1", "-days 40000", "-set_serial 0", "-set_serial 0x7fffffffffffffffffffffffffffffffffffffffffffffff"];
+    chains.extend(options.map(|options| vec![CA, Spec { options, ..LEAF }]));
+    let issuers = [
+        "",
+        "basicConstraints=CA:FALSE",
+        "keyUsage=keyCertSign",
+        "basicConstraints=CA:TRUE\nkeyUsage=digitalSignature",
+        "basicConstraints=CA:TRUE,pathlen:0",
+        "basicConstraints=CA:TRUE\nextendedKeyUsage=serverAuth",
+        "basicConstraints=CA:TRUE\nextendedKeyUsage=anyExtendedKeyUsage",
+        "basicConstraints=CA:TRUE\n1.2.3.4=critical,DER:0500",
+        "basicConstraints=CA:TRUE\nnameConstraints=critical,permitted;DNS:example.test",
+        "basicConstraints=CA:TRUE\nnameConstraints=critical,permitted;DNS:.example.test",
+        "basicConstraints=CA:TRUE\nnameConstraints=permitted;DNS:other.test",
+        "basicConstraints=CA:TRUE\nnameConstraints=excluded;DNS:a.example.test",
+        "basicConstraints=CA:TRUE\nnameConstraints=permitted;IP:10.0.0.0/255.0.0.0",
+        "basicConstraints=CA:TRUE\nnameConstraints=excluded;IP:10.0.0.0/255.0.0.0",
+        "basicConstraints=CA:TRUE\nnameConstraints=critical,permitted;email:example.test",
+        "basicConstraints=CA:TRUE\nnameConstraints=permitted;email:b@example.test",
+        "basicConstraints=CA:TRUE\nnameConstraints=permitted;URI:other.test",
+        "basicConstraints=CA:TRUE\nnameConstraints=permitted;dirName:a\n[a]\nO=other",
+        "basicConstraints=CA:TRUE\nnameConstraints=critical,permitted;dirName:a\n[a]\nO=other",
+        "basicConstraints=CA:TRUE\ncertificatePolicies=1.2.3.4\npolicyConstraints=critical,requireExplicitPolicy:0",
+        "basicConstraints=CA:TRUE\ncertificatePolicies=1.2.3.5\npolicyConstraints=requireExplicitPolicy:1",
+        "basicConstraints=CA:TRUE\ncertificatePolicies=1.2.3.5\npolicyConstraints=requireExplicitPolicy:2",
+        "basicConstraints=CA:TRUE\ncertificatePolicies=1.2.3.5\npolicyConstraints=requireExplicitPolicy:0\npolicyMappings=1.2.3.5:1.2.3.4",
+        "basicConstraints=CA:TRUE\ncertificatePolicies=2.5.29.32.0\npolicyConstraints=requireExplicitPolicy:0\ninhibitAnyPolicy=0",
+    ];
+    let extensions =
+        "subjectAltName=DNS:a.example.test,IP:10.0.0.1,email:a@example.test,URI:https://example.test/\ncertificatePolicies=1.2.3.4";
+    let leaf = Spec { extensions, ..LEAF };
+    for issuer in issuers.map(|extensions| Spec { extensions, ..CA }).into_iter().chain([Spec { options: "-days -1", ..CA }]) {
+        chains.extend([vec![issuer.clone(), leaf.clone()], vec![CA, issuer.clone(), leaf.clone()], vec![issuer, CA, leaf.clone()]]);
+    }
+    let excluding = Spec { extensions: "basicConstraints=CA:TRUE\nnameConstraints=excluded;DNS:bad.test", ..CA };
+    chains.push(vec![excluding, Spec { extensions: "subjectAltName=DNS:a.bad.test..", ..LEAF }]);
+    // Self-signed, and in the CA file.
+    chains.extend([vec![CA], vec![LEAF], vec![Spec { extensions: "", ..LEAF }], vec![Spec { options: "-days -1", ..LEAF }]]);
+    chains
+}
+
+/// Returns the root's file, and the leaf with its intermediate certificates.
+fn issue_chain(pki: &mut Pki, chain: &[Spec]) -> (PathBuf, Issued) {
+    let mut issued = vec![pki.issue(&chain[0], None)];
+    for spec in &chain[1..] {
+        issued.push(pki.issue(spec, issued.last()));
+    }
+    let presented = issued.iter().rev().take(1.max(issued.len() - 1)).map(|issued| &*issued.certificate);
+    (issued[0].certificate.clone(), Issued { certificate: pki.join(presented), key: issued[issued.len() - 1].key.clone() })
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
+async fn client_certificates_are_judged_as_by_etcd() {
+    let (mut pki, chains, mut verdicts) = (Pki::new(), chains(), Verdicts::default());
+    let issued: Vec<_> = chains.iter().map(|chain| issue_chain(&mut pki, chain)).collect();
+    let (root, own) = issue_chain(&mut pki, &[CA, LEAF]);
+    let trusted = pki.join(issued.iter().map(|(root, _)| &**root).chain([&*root]));
+    let flags = [format!("--trusted-ca-file={}", trusted.display())];
+    let (etcd, ours) =
+        (Server::start(&reference("etcd"), &own, &flags).await.unwrap(), Server::start(&quorate(), &own, &flags).await.unwrap());
+    let strangers = [issue_chain(&mut pki, &[CA, LEAF]).1, issue_chain(&mut pki, &[CA]).1];
+    let cases = chains.iter().map(|chain| format!("{chain:?}")).zip(issued.iter().map(|(_, leaf)| leaf));
+    for (number, (case, leaf)) in cases.chain(strangers.iter().map(|leaf| ("not trusted".into(), leaf))).enumerate() {
+        // Each kind of key is tried with both versions.
+        let version = ["1.2", "1.3"][(number + number / KEYS.len()) % 2];
+        verdicts.add(format!("TLS {version}, {case}"), etcd.answers(Some(leaf), version), ours.answers(Some(leaf), version));
+    }
+    verdicts.check("client certificates", 200);
+}
+
+/// Whether etcd's client accepts a server. Its gRPC log reports a failed handshake at once.
+fn etcdctl_accepts(url: &str, root: &Path) -> bool {
+    let mut command = Command::new(reference("etcdctl"));
+    command.args(["--debug", "--dial-timeout=60s", "--command-timeout=60s", "--endpoints", url, "get", "a", "--cacert"]).arg(root);
+    let mut etcdctl = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+    if BufReader::new(etcdctl.stderr.take().unwrap()).lines().any(|line| line.unwrap().contains("x509: ")) {
+        etcdctl.kill().unwrap();
+    }
+    etcdctl.wait().unwrap().success()
+}
+
+/// Members verify their peers with the same code.
+async fn our_client_accepts(url: &str, root: &Path) -> bool {
+    let mut options = RemoteOptions::default();
+    (options.tls.ca, options.request_timeout) = (Some(root.into()), Duration::from_millis(500));
+    let client = Client::remote(vec![url.parse::<quorate::Url>().unwrap()], options).unwrap();
+    eventually("a verdict", TIMEOUT, async || match client.get("a").await {
+        Err(error) if !error.to_string().contains("certificate") => Err(error),
+        outcome => Ok(outcome.is_ok()),
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
+async fn server_certificates_are_judged_as_by_etcd() {
+    let (mut pki, mut verdicts) = (Pki::new(), Verdicts::default());
+    let mut chains: Vec<_> = KEYS.iter().filter(|key| **key != WEAK).map(|key| vec![Spec { key, ..CA }, Spec { key, ..LEAF }]).collect();
+    let leaves = [
+        "",
+        "subjectAltName=IP:127.0.0.2",
+        "subjectAltName=DNS:127.0.0.1",
+        "subjectAltName=IP:::ffff:127.0.0.1",
+        "subjectAltName=IP:127.0.0.1\nbasicConstraints=CA:TRUE\ncertificatePolicies=critical,1.2.3.4",
+        "subjectAltName=IP:127.0.0.1\nextendedKeyUsage=clientAuth",
+        "subjectAltName=IP:127.0.0.1\nextendedKeyUsage=anyExtendedKeyUsage",
+    ];
+    chains.extend(leaves.map(|extensions| vec![CA, Spec { extensions, ..LEAF }]));
+    chains.extend([vec![CA, Spec { options: "-sha512", ..CA }, LEAF], vec![Spec { options: "-days -1", ..CA }, LEAF], vec![LEAF]]);
+    for chain in chains {
+        let (root, own) = issue_chain(&mut pki, &chain);
+        let server = Server::start(&quorate(), &own, &[]).await.unwrap_or_else(|| panic!("no start with {chain:?}"));
+        assert!(server.answers(None, "1.2") && server.answers(None, "1.3"), "{chain:?}");
+        verdicts.add(format!("{chain:?}"), etcdctl_accepts(&server.url, &root), our_client_accepts(&server.url, &root).await);
+    }
+    verdicts.check("server certificates", 15);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
+async fn key_files_are_read_as_by_etcd() {
+    let (mut pki, mut verdicts) = (Pki::new(), Verdicts::default());
+    type Edit = fn(String) -> String;
+    let cases: [(&str, &str, Edit); 9] = [
+        ("P-256", "ec", |key| key.replace("EC PRIVATE", "ECDSA PRIVATE")),
+        ("P-384", "ec -no_public", |key| format!("-----BEGIN EC PARAMETERS-----\nBgUrgQQAIg==\n-----END EC PARAMETERS-----\n{key}")),
+        ("P-521", "ec", |key| key.replace("EC PRIVATE", "PRIVATE")),
+        ("rsa2048", "pkey", |key| key.replace("PRIVATE", "RSA PRIVATE")),
+        ("rsa2048", "rsa -traditional", |key| format!("Bag Attributes\n{key}").replace('\n', "\r\n")),
+        ("ed25519", "pkey", |key| key.replace("PRIVATE", "ED25519 PRIVATE")),
+        ("P-256", "pkey", |key| key.replace("PRIVATE KEY", "SECRET")),
+        ("P-256", "pkey -aes128 -passout pass:secret", |key| key),
+        (WEAK, "pkey", |key| key),
+    ];
+    for (number, (key, command, edit)) in cases.into_iter().enumerate() {
+        let certificate = pki.issue(&Spec { key, ..LEAF }, None).certificate;
+        pki.openssl(&format!("{command} -in {key}.key -out edited.key"));
+        let own = Issued { certificate, key: pki.path("edited.key") };
+        std::fs::write(&own.key, edit(std::fs::read_to_string(&own.key).unwrap())).unwrap();
+        let serves = async |binary: PathBuf| Server::start(&binary, &own, &[]).await.is_some();
+        verdicts.add(format!("case {number}, {key}"), serves(reference("etcd")).await, serves(quorate()).await);
+    }
+    verdicts.check("key files", 8);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "needs the commands openssl and curl"]
+async fn revocation_list_of_version_1_and_system_cas_are_used() {
+    let mut pki = Pki::new();
+    let root = pki.issue(&CA, None);
+    // etcd 3.5 accepts a negative serial number, and 3.7 does not.
+    let [own, revoked] = ["-set_serial -5", ""].map(|options| pki.issue(&Spec { options, ..LEAF }, Some(&root)));
+    std::fs::write(pki.path("index"), "").unwrap();
+    std::fs::write(pki.path("ca.cnf"), "[ca]\ndefault_ca=a\n[a]\ndatabase=index\ndefault_md=sha256\ndefault_crl_days=1\n").unwrap();
+    let ca = format!("ca -config ca.cnf -cert {} -keyfile {}", root.certificate.display(), root.key.display());
+    pki.openssl(&format!("{ca} -revoke {}", revoked.certificate.display()));
+    pki.openssl(&format!("{ca} -gencrl -out crl"));
+    // The member gets no environment, so a script sets the variable.
+    let script = pki.path("with-system-cas");
+    std::fs::write(&script, format!("#!/bin/sh\nSSL_CERT_FILE={} exec {} \"$@\"\n", root.certificate.display(), quorate().display()))
+        .unwrap();
+    crate::run("chmod", &["+x", script.to_str().unwrap()]);
+    let flags = ["--client-cert-auth".into(), format!("--client-crl-file={}", pki.path("crl").display())];
+    let server = Server::start(&script, &own, &flags).await.unwrap();
+    let stranger = pki.issue(&LEAF, None);
+    assert_eq!(
+        [Some(&own), Some(&revoked), Some(&stranger), None].map(|client| server.answers(client, "1.3")),
+        [true, false, false, false]
+    );
+    assert!(server.log().contains("the system's CAs"));
+}

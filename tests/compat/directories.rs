@@ -1,0 +1,254 @@
+//! Members that start on etcd's data directories.
+
+use std::path::Path;
+use std::time::Duration;
+
+use harness::{Client, Cluster, Member, Process, eventually, free_addresses};
+use quorate::proto::etcdserverpb::cluster_client::ClusterClient;
+use quorate::proto::etcdserverpb::kv_client::KvClient;
+use quorate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use quorate::proto::etcdserverpb::request_op::Request;
+use quorate::proto::etcdserverpb::{HashKvRequest, MemberAddRequest, MemberListRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
+use rand::rngs::StdRng;
+use rand::seq::SliceRandom;
+use rand::{RngExt, SeedableRng};
+
+use crate::{TIMEOUT, attempt, quorate, reference, run, until_logged};
+
+const CONVERTING: &str = "converting etcd's data directory";
+const CONVERTED: &str = "converted etcd's data directory";
+
+async fn etcd_cluster() -> Cluster {
+    // Frequent snapshots put their records into the WAL.
+    Cluster::builder(reference("etcd")).flag("--snapshot-count=100").start().await
+}
+
+fn switch(member: &mut Member, binary: &Path) {
+    member.kill();
+    member.set_binary(binary);
+    member.start();
+}
+
+/// The cluster's id, and each member's id, name, URLs and role.
+async fn membership(client: &Client) -> (u64, Vec<String>) {
+    let list = async || ClusterClient::new(client.channel()).member_list(MemberListRequest { linearizable: true }).await;
+    let list = eventually("the member list", TIMEOUT, list).await.into_inner();
+    (list.header.unwrap().cluster_id, list.members.iter().map(|member| format!("{member:?}")).collect())
+}
+
+/// Waits, because a member publishes its name and client URLs after its start if etcd's database lacked them.
+async fn until_membership_is(client: &Client, expected: &(u64, Vec<String>)) {
+    let compare = async || match membership(client).await {
+        found if found == *expected => Ok(()),
+        found => Err(format!("{found:?} instead of {expected:?}")),
+    };
+    eventually("etcd's membership", TIMEOUT, compare).await;
+}
+
+/// Writes keys until a request fails. Returns the acknowledged ones, with their revisions and leases.
+async fn write_until_killed(client: Client, writer: usize) -> Vec<(String, i64, i64)> {
+    let (mut written, mut lease) = (Vec::new(), 0);
+    for number in 0.. {
+        if number % 8 == 7 {
+            let Ok(granted) = client.grant_lease(Duration::from_secs(3600)).await else { break };
+            lease = granted;
+        }
+        let key = format!("load/{writer}/{number}");
+        let Ok(revision) = client.put_with_lease(&key, key.clone(), lease).await else { break };
+        written.push((key, revision, lease));
+    }
+    written
+}
+
+/// Returns the number of acknowledged writes, and of kills that interrupted a conversion.
+async fn kill_and_convert(seed: u64) -> (usize, usize) {
+    let mut rng = StdRng::seed_from_u64(seed);
+    let mut pause = |most: u64| tokio::time::sleep(Duration::from_millis(rng.random_range(0..most)));
+    let mut cluster = etcd_cluster().await;
+    if seed.is_multiple_of(2) {
+        cluster.all().into_iter().for_each(|at| cluster[at].kill());
+        for at in cluster.all() {
+            let (inside, outside) = (cluster[at].data_dir().join("member/wal"), cluster[at].data_dir().with_file_name("wal"));
+            std::fs::rename(&inside, &outside).unwrap();
+            match at {
+                0 => std::os::unix::fs::symlink(outside, inside).unwrap(),
+                _ => cluster[at].add_flag(format!("--wal-dir={}", outside.display())),
+            }
+            cluster[at].start();
+        }
+        cluster.wait_until_ready().await;
+    }
+    let writers: Vec<_> = (0..9).map(|writer| tokio::spawn(write_until_killed(cluster[writer % 3].client().clone(), writer))).collect();
+    eventually("a write", TIMEOUT, async || cluster[0].client().get("load/0/20").await?.ok_or_else(|| tonic::Status::not_found(""))).await;
+    pause(500).await;
+    if seed.is_multiple_of(3) {
+        // A change that only the WAL may have.
+        let add = MemberAddRequest { peer_urls: vec![format!("http://{}", free_addresses(1)[0])], is_learner: true };
+        eventually("a learner", TIMEOUT, async || ClusterClient::new(cluster[0].client().channel()).member_add(add.clone()).await).await;
+    }
+    let expected = membership(cluster[0].client()).await;
+    let mut order = cluster.all();
+    order.shuffle(&mut StdRng::seed_from_u64(seed));
+    for (&at, gap) in order.iter().zip([if seed % 4 < 2 { 1 } else { 400 }, 30, 1]) {
+        cluster[at].kill();
+        pause(gap).await;
+    }
+    let mut written = Vec::new();
+    for writer in writers {
+        written.extend(writer.await.unwrap());
+    }
+
+    // The first two serve alone, whichever of the three has the longest log.
+    order.rotate_left(seed as usize % 3);
+    order[..2].iter().for_each(|&at| switch(&mut cluster[at], &quorate()));
+    let mut interrupted = 0;
+    for &at in &order {
+        if at == order[2] {
+            eventually("a write", TIMEOUT, async || cluster[order[0]].client().put("two", "").await).await;
+            switch(&mut cluster[at], &quorate());
+        }
+        let deadline = std::time::Instant::now() + TIMEOUT;
+        while !cluster[at].log().contains(CONVERTING) {
+            assert!(std::time::Instant::now() < deadline, "seed {seed}: m{at} does not convert");
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+        pause(60).await;
+        cluster[at].kill();
+        interrupted += usize::from(!cluster[at].log().contains(CONVERTED));
+        cluster[at].start();
+    }
+    cluster.wait_until_ready().await;
+
+    let (revision, mut hashes) = (cluster[0].client().put("last", "").await.unwrap(), Vec::new());
+    for client in cluster.clients(&cluster.all()) {
+        until_membership_is(&client, &expected).await;
+        let all = RangeRequest { key: "load/".into(), range_end: "load0".into(), ..RangeRequest::default() };
+        let found = KvClient::new(client.channel()).range(all).await.unwrap().into_inner().kvs;
+        let found = found.iter().map(|pair| pair.decode().unwrap()).filter(|pair| pair.key == pair.value);
+        let found: std::collections::BTreeSet<_> =
+            found.map(|pair| (String::from_utf8(pair.key.into()).unwrap(), pair.mod_revision, pair.lease)).collect();
+        assert_eq!(written.iter().find(|write| !found.contains(write)), None, "seed {seed}: an acknowledged write is lost");
+        hashes.push(MaintenanceClient::new(client.channel()).hash_kv(HashKvRequest { revision }).await.unwrap().into_inner().hash);
+    }
+    assert_eq!(hashes, [hashes[0]; 3], "seed {seed}");
+    (written.len(), interrupted)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
+async fn killed_cluster_is_converted_without_loss() {
+    let setting = |name, default| std::env::var(name).map_or(default, |text| text.parse().unwrap());
+    let (first, count) = (setting("QUORATE_CONVERSION_FROM", 2), setting("QUORATE_CONVERSION_SEEDS", 2));
+    let (mut writes, mut interrupted) = (0, 0);
+    for seed in first..first + count {
+        let outcome = kill_and_convert(seed).await;
+        (writes, interrupted) = (writes + outcome.0, interrupted + outcome.1);
+    }
+    println!("{count} seeds, {writes} acknowledged writes, none lost; {interrupted} kills during a conversion");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
+async fn member_among_etcds_waits_and_etcd_can_return() {
+    let mut cluster = etcd_cluster().await;
+    switch(&mut cluster[0], &quorate());
+    until_logged(&cluster[0], "etcd still runs at", 1).await;
+    eventually("a write", TIMEOUT, async || cluster[1].client().put("key", "value").await).await;
+    assert!(cluster[0].client().status().await.is_err());
+
+    // A member without data, which is to join them or to bootstrap with them.
+    for state in ["existing", "new"] {
+        cluster[0].kill();
+        let (dir, mut args) = (tempfile::tempdir().unwrap(), cluster[0].flags().to_vec());
+        args.extend([format!("--data-dir={}", dir.path().join("data").display()), format!("--initial-cluster-state={state}")]);
+        let mut joining = Process::spawn(&quorate(), &args, &dir.path().join("log"));
+        assert!(!eventually("an exit", TIMEOUT, async || joining.exit_status().ok_or("running")).await.success());
+        let log = std::fs::read_to_string(dir.path().join("log")).unwrap();
+        assert!(log.contains("runs etcd") && log.contains("start etcd in its place"), "{log}");
+    }
+
+    // Alone, the member is no majority.
+    [1, 2].into_iter().for_each(|at| cluster[at].kill());
+    cluster[0].start();
+    until_logged(&cluster[0], "1 of 3 voters run quorate", 1).await;
+    cluster.all().into_iter().for_each(|at| switch(&mut cluster[at], &reference("etcd")));
+    cluster.wait_until_ready().await;
+    assert_eq!(cluster[0].client().get("key").await.unwrap().unwrap(), "value");
+    assert!(!cluster[0].log().contains(CONVERTING));
+
+    // After a disaster, one directory is enough.
+    cluster.all().into_iter().for_each(|at| cluster[at].kill());
+    cluster[0].add_flag("--force-new-cluster");
+    switch(&mut cluster[0], &quorate());
+    assert_eq!(eventually("a read", TIMEOUT, async || cluster[0].client().get("key").await).await.unwrap(), "value");
+    assert_eq!(membership(cluster[0].client()).await.1.len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
+async fn members_start_on_directories_restored_by_etcdutl() {
+    let mut cluster = Cluster::builder(quorate()).start().await;
+    cluster[0].client().put("key", "value").await.unwrap();
+    let flag = |member: &Member, name: &str| member.flags().iter().find(|flag| flag.starts_with(&format!("--{name}="))).unwrap().clone();
+    let file = cluster[0].data_dir().with_extension("db").display().to_string();
+    run(
+        reference("etcdctl"),
+        &[&flag(&cluster[0], "advertise-client-urls").replace("advertise-client-urls", "endpoints"), "snapshot", "save", &file],
+    );
+    cluster.all().into_iter().for_each(|at| cluster[at].kill());
+    for at in cluster.all() {
+        std::fs::remove_dir_all(cluster[at].data_dir()).unwrap();
+        let flags = ["name", "data-dir", "initial-cluster", "initial-advertise-peer-urls"].map(|name| flag(&cluster[at], name));
+        let restore = ["snapshot", "restore", &file, "--bump-revision=1000", "--mark-compacted"];
+        run(reference("etcdutl"), &[&restore[..], &flags.each_ref().map(String::as_str)].concat());
+        cluster[at].start();
+    }
+    cluster.wait_until_ready().await;
+    assert_eq!(cluster[2].client().get("key").await.unwrap().unwrap(), "value");
+    assert!(cluster[2].client().put("next", "").await.unwrap() > 1000);
+    assert_eq!(membership(cluster[1].client()).await.1.len(), 3);
+    let kept =
+        std::fs::read_dir(cluster[0].data_dir()).unwrap().filter(|entry| entry.as_ref().unwrap().path().join("member/snap/db").exists());
+    assert_eq!(kept.count(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
+async fn import_keeps_the_membership() {
+    let mut cluster = etcd_cluster().await;
+    cluster[0].client().put("key", "value").await.unwrap();
+    let expected = membership(cluster[0].client()).await;
+    cluster.all().into_iter().for_each(|at| cluster[at].kill());
+    for at in cluster.all() {
+        let (from, to) = (cluster[at].data_dir().display().to_string(), format!("--data-dir={}.new", cluster[at].data_dir().display()));
+        let refused = attempt(quorate(), &["import", &from, &to, "--initial-advertise-peer-urls=http://127.0.0.1:1"]);
+        assert!(String::from_utf8_lossy(&refused.stderr).contains("one of 3"), "{refused:?}");
+        assert!(run(quorate(), &["import", &from, &to]).contains("of etcd's cluster"));
+        cluster[at].add_flag(to);
+        switch(&mut cluster[at], &quorate());
+    }
+    cluster.wait_until_ready().await;
+    until_membership_is(cluster[1].client(), &expected).await;
+    assert_eq!(cluster[2].client().get("key").await.unwrap().unwrap(), "value");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
+async fn log_entries_are_exempt_from_response_limits_and_etcd_leaves_the_result_alone() {
+    let mut cluster = Cluster::builder(reference("etcd")).size(1).flag("--backend-batch-interval=1h").start().await;
+    for number in 0..52 {
+        cluster[0].client().put(&format!("big/{number}"), vec![0; 1 << 20]).await.unwrap();
+    }
+    let range = Request::RequestRange(RangeRequest { key: "big/".into(), range_end: "big0".into(), ..RangeRequest::default() });
+    let put = Request::RequestPut(PutRequest { key: "acknowledged".into(), value: "yes".into(), ..PutRequest::default() });
+    let txn = TxnRequest { success: [range, put].map(|op| RequestOp { request: Some(op) }).into(), ..TxnRequest::default() };
+    KvClient::new(cluster[0].client().channel()).max_decoding_message_size(usize::MAX).txn(txn).await.unwrap();
+    switch(&mut cluster[0], &quorate());
+    cluster.wait_until_ready().await;
+
+    switch(&mut cluster[0], &reference("etcd"));
+    assert!(!cluster[0].wait_for_exit().await.success());
+    switch(&mut cluster[0], &quorate());
+    cluster.wait_until_ready().await;
+    assert_eq!(cluster[0].client().get("acknowledged").await.unwrap().unwrap(), "yes");
+}

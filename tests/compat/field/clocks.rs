@@ -1,0 +1,112 @@
+//! Wall clock jumps: leases, elections and tokens keep working, or fail with a clear error.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use crate::field::leases::{LEASE, open_session};
+use crate::field::{leader_of, quorate, until};
+use harness::build::put;
+use harness::pb::auth_client::AuthClient;
+use harness::pb::*;
+use harness::trio::{NAMES, Trio, url};
+
+/// libfaketime, which shifts the wall clock of one process.
+fn faketime() -> PathBuf {
+    let path = PathBuf::from(format!("/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1", std::env::consts::ARCH));
+    assert!(path.exists(), "install libfaketime: {} is missing", path.display());
+    path
+}
+
+/// Starts a member whose clock is shifted by the offset in the returned file.
+fn spawn_with_clock(trio: &mut Trio, library: &Path, at: usize, flags: &[&str]) -> PathBuf {
+    let clock = trio.data_dir(NAMES[at]).with_extension("clock");
+    harness::certificates::replace(&clock, "+0");
+    trio.variables = vec![("LD_PRELOAD", library.into()), ("FAKETIME_TIMESTAMP_FILE", clock.clone().into())];
+    trio.variables.extend(["FAKETIME_NO_CACHE", "FAKETIME_DONT_FAKE_MONOTONIC"].map(|name| (name, "1".into())));
+    trio.spawn(at, flags);
+    clock
+}
+
+/// The hours by which a member's clock was ahead, according to each warning in a log.
+fn drifts(log: &str, id: u64) -> Vec<i32> {
+    let id = format!("{id:x}");
+    let warnings = log.lines().filter(|line| line.contains("prober found high clock drift") && line.contains(&id));
+    let seconds = warnings.filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok()?["seconds_ahead"].as_f64());
+    seconds.map(|seconds| (seconds / 3600.0).round() as i32).collect()
+}
+
+#[tokio::test]
+#[ignore = "needs libfaketime"]
+async fn clock_jump_expires_no_lease_and_causes_no_election() {
+    let library = faketime();
+    let mut trio = Trio::new(quorate());
+    // The election timeout is long enough that a busy machine does not cause an election either.
+    let clocks = [0, 1, 2].map(|at| spawn_with_clock(&mut trio, &library, at, &["--election-timeout=10000"]));
+    for at in 0..3 {
+        trio.until("an answer", async |trio| trio.answers(at).await).await;
+    }
+    open_session(&trio, 600).await;
+    let leader = leader_of(&trio, &[0, 1, 2]).await;
+    let term = async || trio.clients(leader).await.kv.put(put("a", "")).await.unwrap().into_inner().header.unwrap().raft_term;
+    let before = term().await;
+    assert!(NAMES.iter().all(|name| !trio.log(name).contains("clock drift")));
+    for jumping in [&[leader][..], &[(leader + 1) % 3], &[0, 1, 2]] {
+        for hours in [1, -1, 0] {
+            jumping.iter().for_each(|at| harness::certificates::replace(&clocks[*at], &format!("{hours:+}h")));
+            tokio::time::sleep(Duration::from_millis(500)).await;
+            // A backup carries the member's timestamp, and so shows that the clock has jumped.
+            let client = quorate::Client::remote(vec![trio.url(jumping[0]).parse::<quorate::Url>().unwrap()], Default::default()).unwrap();
+            let mut backup = Vec::new();
+            client.backup_to(&mut backup).await.unwrap();
+            let theirs = quorate::snapshot::Decoder::new(&backup[..], std::path::Path::new("a backup")).unwrap().header().created_unix_s;
+            assert_eq!(((theirs as f64 - std::time::UNIX_EPOCH.elapsed().unwrap().as_secs_f64()) / 3600.0).round() as i32, hours);
+            // Neither side knows whose clock is wrong, so both warn.
+            if jumping.len() == 1 && hours != 0 {
+                let (at, other) = (jumping[0], (jumping[0] + 1) % 3);
+                for (observer, observed, ahead) in [(other, at, hours), (at, other, -hours)] {
+                    let (id, _) = trio.leader(observed).await;
+                    until("a warning", async || drifts(&trio.log(NAMES[observer]), id).contains(&ahead).then_some(())).await;
+                }
+            }
+            let left = client.lease_time_to_live(LEASE).await.unwrap().expect("the lease is there").remaining;
+            assert!((1..=620).contains(&left) && term().await == before, "{hours:+}h at {jumping:?}: {left} s left");
+        }
+    }
+}
+
+/// A simple token uses the monotonic clock. A JWT contains wall-clock time, so after a jump it is rejected with the error that makes
+/// clients log in again.
+#[tokio::test]
+#[ignore = "needs libfaketime"]
+async fn clock_jump_expires_jwts_but_not_simple_tokens() {
+    let library = faketime();
+    for is_jwt in [false, true] {
+        let mut trio = Trio::new(quorate());
+        let key = trio.data_dir("token").with_extension("key");
+        std::fs::write(&key, [b'k'; 64]).unwrap();
+        let kind = if is_jwt { format!("jwt,sign-method=HS256,priv-key={},ttl=30m", key.display()) } else { "simple".into() };
+        let alone = format!("--initial-cluster={}={}", NAMES[0], url(trio.peer_ports[0]));
+        let flags = [&format!("--auth-token={kind}"), "--auth-token-ttl=1800", "--bcrypt-cost=4", &alone];
+        let clock = spawn_with_clock(&mut trio, &library, 0, &flags);
+        trio.until("an answer", async |trio| trio.answers(0).await).await;
+        let clients = trio.clients(0).await;
+        let (mut auth, root) = (AuthClient::new(clients.channel.clone()), || String::from("root"));
+        auth.user_add(AuthUserAddRequest { name: root(), password: root(), ..Default::default() }).await.unwrap();
+        auth.user_grant_role(AuthUserGrantRoleRequest { user: root(), role: root() }).await.unwrap();
+        auth.auth_enable(AuthEnableRequest {}).await.unwrap();
+        let mut log_in =
+            async || auth.authenticate(AuthenticateRequest { name: root(), password: root() }).await.unwrap().into_inner().token;
+        let write = async |token: &str| {
+            let mut request = tonic::Request::new(put("a", ""));
+            request.metadata_mut().insert("token", token.parse().unwrap());
+            clients.kv.clone().put(request).await.map(drop).map_err(|status| status.message().to_owned())
+        };
+        let token = log_in().await;
+        for hours in [-1, 1] {
+            harness::certificates::replace(&clock, &format!("{hours:+}h"));
+            let expected = if is_jwt && hours > 0 { Err("etcdserver: invalid auth token".to_owned()) } else { Ok(()) };
+            assert_eq!(write(&token).await, expected, "{kind} at {hours:+}h");
+            assert_eq!(write(&log_in().await).await, Ok(()), "a new {kind} at {hours:+}h");
+        }
+    }
+}

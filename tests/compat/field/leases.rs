@@ -1,0 +1,117 @@
+//! Leases expire on time, and not early, despite overload and leader changes.
+
+use std::time::{Duration, Instant};
+
+use futures_util::{StreamExt, stream};
+use rustix::process::Signal;
+
+use crate::field::{leader_of, quorate, start, until};
+use harness::build::{put, range};
+use harness::pb::*;
+use harness::trio::{NAMES, Trio};
+
+pub const LEASE: i64 = 7;
+
+/// Grants [`LEASE`], with the key `session`.
+pub async fn open_session(trio: &Trio, ttl: i64) {
+    let mut clients = trio.clients(0).await;
+    until("a session", async || {
+        // The lease may exist from an earlier attempt.
+        let _ = clients.lease.lease_grant(LeaseGrantRequest { id: LEASE, ttl }).await;
+        clients.kv.put(PutRequest { lease: LEASE, ..put("session", "") }).await.ok()
+    })
+    .await;
+}
+
+async fn has_session(trio: &Trio, at: usize) -> bool {
+    until("a read", async || trio.clients(at).await.kv.range(range("session", "")).await.ok()).await.into_inner().count == 1
+}
+
+/// Renews [`LEASE`]. Returns its TTL, which is 0 if it has expired.
+async fn renew(trio: &Trio, at: usize) -> i64 {
+    let attempt = async || {
+        let (mut lease, requests) = (trio.clients(at).await.lease, stream::iter([LeaseKeepAliveRequest { id: LEASE }]));
+        lease.lease_keep_alive(requests).await.ok()?.into_inner().message().await.ok()?
+    };
+    until("a renewal", attempt).await.ttl
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lease_expires_under_a_flood_of_grants() {
+    let (_dir, server, client) = start().await;
+    let lease = client.lease_grant(0, 5).await.unwrap().id;
+    client.put_with(PutRequest { lease, ..put("session", "") }).await.unwrap();
+    // Send ten times as many requests as fit into the two log entries that may be in flight.
+    let flooder = client.clone();
+    let flood = tokio::spawn(stream::repeat(()).for_each_concurrent(20_480, move |()| {
+        let client = flooder.clone();
+        async move {
+            let _ = client.lease_grant(0, 3600).await;
+            tokio::task::yield_now().await;
+        }
+    }));
+    until("the lease's expiry", async || client.get("session").await.ok()?.is_none().then_some(())).await;
+    assert!(!flood.is_finished());
+    flood.abort();
+    server.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn hundred_thousand_leases_expire_at_once() {
+    const LEASES: i64 = 100_000;
+    let (_dir, server, client) = start().await;
+    let (client, end) = (&client, Instant::now() + Duration::from_secs(25));
+    let session = |id| async move {
+        // On a machine too slow to meet the common deadline, the last leases expire later.
+        client.lease_grant(id, end.saturating_duration_since(Instant::now()).as_secs().max(10) as i64).await.unwrap();
+        client.put_with(PutRequest { lease: id, ..put(&format!("s/{id}"), "") }).await.unwrap();
+    };
+    stream::iter(1..=LEASES).for_each_concurrent(1000, session).await;
+    until("the expiry of all leases", async || (client.revision() == 1 + 2 * LEASES).then_some(())).await;
+    assert_eq!((client.range(range("s/", "s0")).await.unwrap().count, client.leases().await.unwrap().len()), (0, 0));
+    server.shutdown().await.unwrap();
+}
+
+#[tokio::test]
+async fn lease_expires_after_three_leader_changes() {
+    let mut trio = Trio::start(quorate()).await;
+    open_session(&trio, 15).await;
+    for change in 1..=3 {
+        let leader = leader_of(&trio, &[0, 1, 2]).await;
+        trio.kill(NAMES[leader]);
+        let next = leader_of(&trio, &[(leader + 1) % 3, (leader + 2) % 3]).await;
+        assert!(has_session(&trio, next).await, "the lease expired before leader change {change}");
+        trio.spawn(leader, &[]);
+        trio.until("the member's restart", async |trio| {
+            // A restart may take long. The last leader knows of the lease from the log alone.
+            if change < 3 {
+                renew(trio, next).await;
+            }
+            trio.answers(leader).await
+        })
+        .await;
+    }
+    for at in 0..3 {
+        trio.until("the lease's expiry", async |trio| !has_session(trio, at).await).await;
+    }
+}
+
+#[tokio::test]
+async fn paused_and_replaced_leader_revokes_no_lease() {
+    const TTL: u64 = 15;
+    let trio = Trio::start(quorate()).await;
+    open_session(&trio, TTL as i64).await;
+    let old = leader_of(&trio, &[0, 1, 2]).await;
+    trio.signal(NAMES[old], Signal::STOP);
+    let new = leader_of(&trio, &[(old + 1) % 3, (old + 2) % 3]).await;
+    let keep_alive_for = async |seconds: u64| {
+        for _ in 0..seconds {
+            assert_eq!(renew(&trio, new).await, TTL as i64);
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+    };
+    keep_alive_for(TTL + 2).await;
+    trio.signal(NAMES[old], Signal::CONT);
+    keep_alive_for(3).await;
+    assert!(has_session(&trio, old).await);
+}

@@ -1,0 +1,259 @@
+//! Startup on the wrong directory, on all kinds of sockets, and with interruptions.
+
+use std::net::TcpListener;
+use std::path::PathBuf;
+use std::process::Command;
+use std::time::Duration;
+
+use harness::Process;
+use quorate::client::RemoteOptions;
+use quorate::{Client, Config, Server, Url};
+
+use crate::field::{config, leader_of, quorate, try_http_get, until};
+use harness::Standalone;
+use harness::certificates::Ca;
+use harness::pb::*;
+use harness::ports::free_port;
+use harness::trio::{NAMES, Trio, url};
+
+/// The ids of the cluster and the member at a URL, in hexadecimal.
+async fn ids(url: &str) -> [String; 2] {
+    let client = Client::remote(vec![url.parse::<Url>().unwrap()], RemoteOptions::default()).unwrap();
+    let header = until("a write", async || client.put("a", "").await.ok()?.header).await;
+    [header.cluster_id, header.member_id].map(|id| format!("{id:x}"))
+}
+
+#[tokio::test]
+async fn foreign_data_dir_is_refused_with_both_ids() {
+    let (mut trio, mut single) = (Trio::start(quorate()).await, Standalone::start(quorate(), &[]).await);
+    let ([cluster, b], [_, c], [foreign, _]) = (ids(&trio.url(1)).await, ids(&trio.url(2)).await, ids(&single.url()).await);
+    single.stop().await;
+    let refused = async |trio: &mut Trio, dir: PathBuf, named: [&String; 2]| {
+        // On a busy machine peers may respond too late and count as down, so that the member starts: retry only in that case.
+        trio.until("a refusal", async |trio| {
+            trio.kill("c");
+            let seen = trio.log("c").len();
+            trio.spawn(2, &["--data-dir", dir.to_str().unwrap()]);
+            trio.until("the member's start", async |trio| trio.has_exited("c") || trio.log("c")[seen..].contains("serving client traffic"))
+                .await;
+            let has_ended = trio.has_exited("c");
+            assert!(has_ended || trio.log("c")[seen..].contains("peers do not answer"), "the member started on {}", dir.display());
+            has_ended
+        })
+        .await;
+        let log = trio.log("c");
+        let error = log.lines().rfind(|line| line.contains("the server failed")).unwrap();
+        assert!(named.iter().all(|id| error.contains(*id)), "{named:?}: {error}");
+    };
+    refused(&mut trio, single.data_dir(), [&cluster, &foreign]).await;
+    trio.kill("b");
+    let [dir_b, dir_c] = ["b", "c"].map(|name| trio.data_dir(name));
+    refused(&mut trio, dir_b, [&b, &c]).await;
+    // The cluster is recreated at the same addresses, but one old directory is left over.
+    trio.kill("a");
+    for at in [0, 1] {
+        std::fs::remove_dir_all(trio.data_dir(NAMES[at])).unwrap();
+        trio.spawn(at, &["--initial-cluster-token=anew"]);
+    }
+    let [anew, _] = ids(&trio.url(0)).await;
+    refused(&mut trio, dir_c, [&cluster, &anew]).await;
+    // The refusal has not damaged the directory.
+    single.restart().await;
+}
+
+#[tokio::test]
+async fn standalone_member_warns_that_initial_cluster_is_ignored() {
+    const WARNING: &str = "initial-cluster is ignored";
+    let mut trio = Trio::new(quorate());
+    let alone = format!("--initial-cluster=a={}", url(trio.peer_ports[0]));
+    trio.spawn(0, &[alone.as_str()]);
+    let [own, _] = ids(&trio.url(0)).await;
+    trio.kill("a");
+    (1..3).for_each(|at| trio.spawn(at, &[]));
+    let [theirs, _] = ids(&trio.url(1)).await;
+    let warnings =
+        |trio: &Trio| trio.log("a").lines().filter(|line| line.contains(WARNING) && line.contains(&own) && line.contains(&theirs)).count();
+    trio.spawn(0, &[]);
+    assert_eq!((&ids(&trio.url(0)).await[0], warnings(&trio)), (&own, 1));
+    // The member also logs the warning while the other members are down.
+    NAMES.iter().for_each(|name| trio.kill(name));
+    trio.spawn(0, &[]);
+    assert_eq!((&ids(&trio.url(0)).await[0], warnings(&trio)), (&own, 2));
+    // After `--force-new-cluster` a member is meant to be alone, whatever its other flags say.
+    for flags in [&["--force-new-cluster"][..], &[]] {
+        trio.spawn(1, flags);
+        ids(&trio.url(1)).await;
+        trio.kill("b");
+    }
+    assert!(!trio.log("b").contains(WARNING));
+}
+
+/// Embedded nodes with one JOIN list, and the peer, client and health port of each.
+struct Nodes {
+    dir: tempfile::TempDir,
+    ports: Vec<[u16; 3]>,
+}
+
+/// The files that a server creates on its first start, in order.
+const STARTUP_FILES: [&str; 7] =
+    ["LOCK", "kv-state.json", "server", "server/member/identity", "server/member/wal", "server/member/state", "server/member/peers"];
+
+impl Nodes {
+    fn new(count: usize) -> Nodes {
+        Nodes { dir: tempfile::tempdir().unwrap(), ports: (0..count).map(|_| [(); 3].map(|()| free_port())).collect() }
+    }
+
+    fn data_dir(&self, at: usize) -> PathBuf {
+        self.dir.path().join(at.to_string())
+    }
+
+    fn spawn(&self, at: usize) -> Process {
+        let join: Vec<String> = self.ports.iter().map(|[peer, ..]| format!("127.0.0.1:{peer}")).collect();
+        let mut command = Command::new(quorate().program());
+        command.arg("embed").env_clear().env("JOIN", join.join(","));
+        command.envs(["KV_PEER_PORT", "KV_CLIENT_PORT", "KV_HEALTH_PORT"].into_iter().zip(self.ports[at].map(|port| port.to_string())));
+        command.env("HOSTNAME", format!("n{at}")).env("KV_DATA_DIR", self.data_dir(at));
+        Process::silent(&mut command)
+    }
+
+    /// Starts a node, and kills it as soon as it has created a file.
+    async fn interrupt(&self, at: usize, file: &str) {
+        let _node = self.spawn(at);
+        let reached = async {
+            while !self.data_dir(at).join(file).exists() {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+        };
+        tokio::time::timeout(crate::field::TIMEOUT, reached).await.expect(file);
+    }
+
+    /// The id of a node's cluster, once it can write there, as a server or as a client.
+    async fn cluster(&self, at: usize) -> String {
+        until("a cluster that accepts writes", async || {
+            let health: serde_json::Value = serde_json::from_str(&try_http_get(self.ports[at][2], "/v1/health")?).ok()?;
+            health["cluster"].as_str().filter(|_| health["access"] == "read-write").map(str::to_owned)
+        })
+        .await
+    }
+}
+
+/// With three entries in JOIN, the bootstrap needs all three nodes, so the other nodes wait for the killed node.
+#[tokio::test]
+async fn node_killed_during_first_start_joins_the_others() {
+    for file in STARTUP_FILES {
+        let nodes = Nodes::new(3);
+        let _others = [0, 1].map(|at| nodes.spawn(at));
+        nodes.interrupt(2, file).await;
+        let _again = nodes.spawn(2);
+        let ([ours, _], [theirs, _]) = (ids(&url(nodes.ports[2][1])).await, ids(&url(nodes.ports[0][1])).await);
+        assert_eq!(ours, theirs, "killed at {file}");
+    }
+}
+
+/// With four entries in JOIN, any three nodes can bootstrap. The killed node is first in the list, so it proposes first.
+#[tokio::test]
+async fn node_killed_during_first_start_joins_cluster_formed_without_it() {
+    for file in STARTUP_FILES {
+        let nodes = Nodes::new(4);
+        // The fourth node starts late, so that the first node becomes a server if it gets that far before it is killed.
+        let _others = [1, 2].map(|at| nodes.spawn(at));
+        nodes.interrupt(0, file).await;
+        let _fourth = nodes.spawn(3);
+        let theirs = nodes.cluster(1).await;
+        let _again = nodes.spawn(0);
+        assert_eq!(nodes.cluster(0).await, theirs, "killed at {file}");
+    }
+}
+
+#[tokio::test]
+async fn unix_sockets_work_with_tls_and_alongside_tcp() {
+    let (dir, ca) = (tempfile::tempdir().unwrap(), Ca::new("a CA"));
+    let ((cert, key), ca_file) = (ca.sign("server", &["localhost"]).write(dir.path(), "server"), dir.path().join("ca.crt"));
+    std::fs::write(&ca_file, &ca.pem).unwrap();
+    let socket = |scheme: &str, name: &str| format!("{scheme}://{}/{name}", dir.path().display()).parse::<Url>().unwrap();
+    let all = [socket("unix", "plain"), socket("unixs", "localhost:2379"), url(free_port()).parse().unwrap()];
+    let (mut config, mut options) = (config(dir.path()), RemoteOptions::default());
+    (config.client_transport_security.cert_file, config.client_transport_security.key_file) = (Some(cert), Some(key));
+    options.tls.ca = Some(ca_file.clone());
+    for urls in [&all[..1], &all[1..2], &all] {
+        config.listen_client_urls = urls.to_vec();
+        let server = Server::start(config.clone()).await.unwrap();
+        for url in urls {
+            let options = if url.is_tls() { options.clone() } else { RemoteOptions::default() };
+            Client::remote(vec![url.clone()], options).unwrap().put("by", url.to_string()).await.unwrap();
+            if let Some(reference) = harness::optional_reference() {
+                let mut etcdctl = Command::new(reference.etcdctl);
+                etcdctl.args(["--dial-timeout=60s", "--command-timeout=60s", "--endpoints", &url.to_string(), "get", "by"]);
+                let run = etcdctl.args(url.is_tls().then(|| format!("--cacert={}", ca_file.display()))).output().unwrap();
+                assert_eq!(String::from_utf8_lossy(&run.stdout), format!("by\n{url}\n"), "{run:?}");
+            }
+        }
+        server.shutdown().await.unwrap();
+    }
+}
+
+/// This matters because a wrong clock can make every certificate appear expired.
+#[tokio::test]
+async fn expired_certificate_is_logged_as_expired() {
+    let (dir, ca) = (tempfile::tempdir().unwrap(), Ca::new("a CA"));
+    let ((cert, key), ca_file) = (ca.sign("server", &["127.0.0.1"]).write(dir.path(), "server"), dir.path().join("ca.crt"));
+    std::fs::write(&ca_file, &ca.pem).unwrap();
+    let member = Standalone::start_with_tls(quorate(), &[], Some([cert.as_path(), key.as_path(), ca_file.as_path()])).await;
+    let ((cert, key), mut options) = (ca.sign_expired("a client", &[]).write(dir.path(), "client"), RemoteOptions::default());
+    (options.tls.ca, options.tls.cert, options.tls.key) = (Some(ca_file), Some(cert), Some(key));
+    options.request_timeout = Duration::from_secs(1);
+    let client = Client::remote(vec![member.tls_url().parse::<Url>().unwrap()], options).unwrap();
+    until("the reason", async || {
+        assert!(client.put("a", "").await.is_err());
+        member.log().contains("certificate has expired or is not yet valid").then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn port_in_use_error_names_the_setting() {
+    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = taken.local_addr().unwrap();
+    let settings: [(&str, fn(&mut Config) -> &mut Vec<Url>); 3] = [
+        ("listen-client-urls", |config| &mut config.listen_client_urls),
+        ("listen-peer-urls", |config| &mut config.listen_peer_urls),
+        ("listen-metrics-urls", |config| &mut config.listen_metrics_urls),
+    ];
+    for (setting, urls) in settings {
+        let dir = tempfile::tempdir().unwrap();
+        let mut config = config(dir.path());
+        urls(&mut config).push(url(address.port()).parse().unwrap());
+        let error = Server::start(config).await.unwrap_err().to_string();
+        assert!(error.contains(setting) && error.contains(&address.to_string()) && error.contains("in use"), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn member_add_succeeds_at_once_or_logs_absent_members() {
+    let mut trio = Trio::new(quorate());
+    // The election timeout is long enough that no member counts as absent on a busy machine.
+    (0..3).for_each(|at| trio.spawn(at, &["--election-timeout=5000"]));
+    for at in 0..3 {
+        trio.until("an answer", async |trio| trio.answers(at).await).await;
+    }
+    let leader = leader_of(&trio, &[0, 1, 2]).await;
+    let (mut cluster, absent) = (trio.clients(leader).await.cluster, (leader + 1) % 3);
+    let add = MemberAddRequest { peer_urls: vec![url(free_port())], is_learner: false };
+    let id = cluster.member_add(add.clone()).await.unwrap().into_inner().member.unwrap().id;
+    cluster.member_remove(MemberRemoveRequest { id }).await.unwrap();
+    let [_, id] = ids(&trio.url(absent)).await;
+    trio.kill(NAMES[absent]);
+    let is_logged =
+        |trio: &Trio, at: usize, parts: &[&str]| trio.log(NAMES[at]).lines().any(|line| parts.iter().all(|part| line.contains(*part)));
+    let (unhealthy, refused) = ("etcdserver: unhealthy cluster", "refused a change of the members");
+    trio.until("the warning about the absent member", async |trio| is_logged(trio, leader, &["does not respond", id.as_str()])).await;
+    assert_eq!(cluster.member_add(add.clone()).await.unwrap_err().message(), unhealthy);
+    trio.until("the logged refusal", async |trio| is_logged(trio, leader, &[refused, id.as_str()])).await;
+    // Without a leader, the member that receives the request logs the absent members. Until that member detects the leader's loss, the
+    // outcome may be unknown.
+    let (last, leader_id) = ((leader + 2) % 3, format!("{:x}", trio.leader(leader).await.0));
+    trio.kill(NAMES[leader]);
+    let mut cluster = trio.clients(last).await.cluster;
+    until("a refusal", async || (cluster.member_add(add.clone()).await.unwrap_err().message() == unhealthy).then_some(())).await;
+    assert!(is_logged(&trio, last, &[refused, id.as_str(), leader_id.as_str()]));
+}

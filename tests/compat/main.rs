@@ -1,0 +1,46 @@
+//! Compatibility with etcd: quorate accepts its data directories, snapshots, certificates, clients and settings, and lacks its known bugs.
+//!
+//! Most tests compare with a real etcd: set `QUORATE_REFERENCE_DIR`, and pass `--include-ignored`. `QUORATE_BIN` names another binary.
+//! `QUORATE_CONVERSION_SEEDS` sets the number of etcd clusters that are killed and converted (default 2), and `QUORATE_CONVERSION_FROM`
+//! the first seed.
+#![forbid(unsafe_code)]
+
+mod certificates;
+mod clients;
+mod directories;
+mod field;
+mod openssl;
+mod regressions;
+mod settings;
+mod snapshots;
+
+use std::ffi::OsStr;
+use std::path::PathBuf;
+use std::process::{Command, Output};
+use std::time::Duration;
+
+use harness::{Member, binary as quorate, eventually};
+
+/// Ends a wait that would never succeed.
+const TIMEOUT: Duration = Duration::from_secs(90);
+
+/// A program of the reference release.
+fn reference(program: &str) -> PathBuf {
+    PathBuf::from(std::env::var_os("QUORATE_REFERENCE_DIR").expect("set QUORATE_REFERENCE_DIR; see .ci/reference")).join(program)
+}
+
+fn attempt(program: impl AsRef<OsStr>, args: &[&str]) -> Output {
+    Command::new(program).args(args).output().unwrap()
+}
+
+/// Runs a program that must succeed, and returns its output.
+fn run(program: impl AsRef<OsStr>, args: &[&str]) -> String {
+    let output = attempt(program, args);
+    assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8_lossy(&output.stdout).into_owned()
+}
+
+/// Waits until the member has logged `text` this many times, over all its runs.
+async fn until_logged(member: &Member, text: &str, count: usize) {
+    eventually(text, TIMEOUT, async || if member.log().matches(text).count() >= count { Ok(()) } else { Err("not logged") }).await;
+}

@@ -1,0 +1,12 @@
+//! The embedded mode: bootstrap, membership, supervision and observability of nodes. `REQUIREMENTS.md` maps each requirement to its test.
+#![forbid(unsafe_code)]
+
+mod basics;
+mod bootstrap;
+mod foreign_clusters;
+mod members;
+mod namespaces;
+mod observability;
+mod supervised;
+mod tls;
+mod upkeep;

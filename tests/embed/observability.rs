@@ -1,0 +1,10 @@
+//! A node's observability: the status page and request spans. Alerts and dashboards are tested by `tests/monitoring/run`.
+
+mod spans;
+mod status_page;
+
+use harness::{Kind, ports};
+
+fn quorate() -> Kind {
+    Kind::Quorate(env!("CARGO_BIN_EXE_quorate").into())
+}

@@ -1,0 +1,218 @@
+//! The status page of real nodes in each state. With `QUORATE_SCREENSHOTS=DIR`, `browser.py` opens each of them in Chromium, too.
+
+use std::io::{Read, Write};
+use std::time::{Duration, Instant};
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use harness::TIMEOUT;
+use harness::until;
+use quorate::backup::BackupConfig;
+use quorate::embed::{Backend, EmbedConfig, Role};
+use quorate::proto::etcdserverpb::AuthenticateRequest;
+use serde_json::Value;
+use tonic::transport::Endpoint;
+
+use crate::observability::ports::free_port;
+use crate::observability::quorate;
+use harness::nodes::{config, join, places, put, start, start_all, stop_all};
+use harness::raw::http_get;
+use harness::trio::{Trio, url};
+use harness::users::User;
+use harness::{Kind, Standalone, reference};
+
+fn configs(dir: &tempfile::TempDir, count: usize) -> Vec<EmbedConfig> {
+    let places = places(count);
+    let with_page = |at| {
+        let mut config = config(dir.path(), at, places[at], join(&places[..count.min(3)]));
+        config.health_port = Some(free_port());
+        config
+    };
+    (0..count).map(with_page).collect()
+}
+
+fn page_of(config: &EmbedConfig) -> String {
+    url(config.health_port.unwrap())
+}
+
+/// Returns the value of `key` from each item of a list.
+fn column<'a>(list: &'a Value, key: &str) -> Vec<&'a str> {
+    list.as_array().into_iter().flatten().filter_map(|item| item[key].as_str()).collect()
+}
+
+/// Waits for a status that has exactly these problems and satisfies `holds`.
+async fn until_status(at: &str, problems: &[&str], holds: impl Fn(&Value) -> bool) -> Value {
+    let began = Instant::now();
+    loop {
+        let status: Value = serde_json::from_str(&http_get(at, "/status.json").unwrap_or_default()).unwrap_or_default();
+        if status.is_object() && column(&status["problems"], "id") == problems && holds(&status) {
+            return status;
+        }
+        assert!(began.elapsed() < TIMEOUT, "expected {problems:?}: {status:#}");
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+}
+
+/// Waits for a page with this text.
+async fn until_page(at: &str, screenshot: &str, text: &str) {
+    until(text, async || http_get(at, "/status").unwrap_or_default().contains(text)).await;
+    for path in ["/status", "/status.json"] {
+        assert!(!http_get(at, path).unwrap().contains("secret"), "{path} shows a key, a value or the token");
+    }
+    if let Ok(dir) = std::env::var("QUORATE_SCREENSHOTS") {
+        let mut browser = std::process::Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/embed/observability/browser.py"));
+        assert!(browser.args([&format!("{at}/status"), text, &format!("{dir}/{screenshot}")]).status().unwrap().success());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn servers_and_clients_report_unreachable_servers() {
+    let dir = tempfile::tempdir().unwrap();
+    let configs = configs(&dir, 4);
+    let (server, client) = (page_of(&configs[0]), page_of(&configs[3]));
+    let others = async {
+        until_status(&server, &["starting"], |status| status["reason"].as_str().unwrap().contains("is missing")).await;
+        until_page(&server, "starting", "waiting for its cluster").await;
+        start_all(&configs[1..]).await
+    };
+    let (first, mut nodes) = tokio::join!(start(&configs[0]), others);
+    nodes.insert(0, first.unwrap());
+    assert_eq!(nodes[3].role(), Role::Client);
+    let writer = nodes[0].client().clone();
+    let load = tokio::spawn(async move {
+        loop {
+            put(&writer, "a secret key", "a secret value").await;
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    });
+    for at in [&server, &client, &url(configs[1].client_port)] {
+        let has_load = |sample: &Value| sample["writesPerSecond"].as_f64() > Some(0.0) && sample["requestMs"].as_f64() > Some(0.0);
+        let status = until_status(at, &[], |status| {
+            column(&status["servers"], "name") == ["node-0", "node-1", "node-2"]
+                && column(&status["servers"], "role").contains(&"leader")
+                && status["history"].as_array().unwrap().iter().skip(1).any(has_load)
+        });
+        let status = status.await;
+        assert!(
+            status["writable"] == true && status["servers"].as_array().unwrap().iter().all(|each| each["lagEntries"].is_u64()),
+            "{status}"
+        );
+    }
+    until_page(&server, "healthy", "Healthy").await;
+    load.abort();
+
+    nodes.remove(2).shutdown().await.unwrap();
+    let before = until_status(&server, &["server-away"], |status| status["writable"] == true).await;
+    until_page(&client, "one-server-away", "quorate node replace node-2").await;
+
+    nodes.remove(1).shutdown().await.unwrap();
+    until_status(&client, &["no-quorum"], |status| status["writable"] == false).await;
+    until_status(&server, &["no-quorum"], |status| status["changedAt"].as_u64() > before["changedAt"].as_u64()).await;
+    until_page(&server, "no-quorum", "No answer from: node-1, node-2").await;
+
+    nodes.remove(0).shutdown().await.unwrap();
+    until_page(&client, "no-server", "No server answers").await;
+    nodes.extend(start_all(&configs[..3]).await);
+    until_status(&client, &[], |status| status["state"] == "healthy").await;
+    stop_all(nodes).await;
+}
+
+#[tokio::test]
+async fn suggested_action_frees_space() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = configs(&dir, 1).remove(0);
+    config.server.quota_backend_bytes = 8 << 20;
+    let (node, at, value) = (start(&config).await.unwrap(), page_of(&config), "v".repeat(256 << 10));
+    for _ in 0..27 {
+        put(node.client(), "key", &value).await;
+    }
+    until_status(&at, &["low-space"], |status| status["writable"] == true && status["space"]["quotaBytes"] == 8 << 20).await;
+    until_page(&at, "quota-nearly-used-up", "nearly used up").await;
+    until("the alarm", async || node.client().put("key", value.clone()).await.is_err() && !node.client().last_alarms().is_empty()).await;
+    let status = until_status(&at, &["no-space"], |status| status["writable"] == false).await;
+    assert!(node.metrics().text().contains("\nquorate_alarm_nospace 1\n"));
+    let revision = column(&status["problems"], "action")[0]
+        .split('`')
+        .find_map(|part| part.strip_prefix("etcdctl compact ")?.split(' ').next())
+        .unwrap();
+    node.local().unwrap().compact(revision.parse().unwrap()).await.unwrap();
+    until_status(&at, &[], |status| status["writable"] == true).await;
+    node.shutdown().await.unwrap();
+}
+
+#[tokio::test]
+async fn missed_backup_is_shown_with_its_cause() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut config, mount) = (configs(&dir, 1).remove(0), dir.path().join("mount"));
+    let mut backup = BackupConfig::new(mount.join("backups"));
+    (backup.schedule, backup.jitter) = (Some("*/2 * * * * *".into()), Duration::ZERO);
+    config.backup = Some(backup);
+    let (node, at) = (start(&config).await.unwrap(), page_of(&config));
+    until_status(&at, &[], |status| status["backups"]["newestAt"].is_u64()).await;
+    // A backup may recreate the directory at any moment.
+    until("a file in the store's place", async || std::fs::remove_dir_all(&mount).and_then(|()| std::fs::write(&mount, "")).is_ok()).await;
+    until_status(&at, &["backup-overdue"], |status| status["backups"]["error"].as_str().is_some_and(|why| why.contains("mount"))).await;
+    until_page(&at, "backup-too-old", "One was due at").await;
+    std::fs::remove_file(&mount).unwrap();
+    until_status(&at, &[], |status| status["backups"]["error"].is_null()).await;
+    node.shutdown().await.unwrap();
+}
+
+#[tokio::test]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
+async fn client_shows_its_external_etcd() {
+    let reference = reference();
+    let (mut etcd, dir) = (Standalone::start(Kind::Etcd(reference.etcd), &[]).await, tempfile::tempdir().unwrap());
+    let mut config = configs(&dir, 1).remove(0);
+    (config.backend, config.addr) = (Backend::Etcd, vec![etcd.url().parse().unwrap()]);
+    let (node, at) = (start(&config).await.unwrap(), page_of(&config));
+    until_status(&at, &[], |status| column(&status["servers"], "role") == ["leader"] && status["space"]["usedBytes"].as_u64() > Some(0))
+        .await;
+    etcd.kill();
+    until_page(&at, "external-etcd", "restore the etcd cluster").await;
+    node.shutdown().await.unwrap();
+}
+
+/// Sends a GET request with an authorization header, and returns the whole response.
+fn get_with(at: &str, path: &str, authorization: &str) -> String {
+    let mut stream = std::net::TcpStream::connect(at.trim_start_matches("http://")).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+    let header = if authorization.is_empty() { String::new() } else { format!("Authorization: {authorization}\r\n") };
+    write!(stream, "GET {path} HTTP/1.0\r\n{header}\r\n").unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    response
+}
+
+#[tokio::test]
+async fn page_requires_the_authentication_of_its_port() {
+    let (mut trio, metrics) = (Trio::new(quorate()), url(free_port()));
+    trio.spawn(0, &["--bcrypt-cost=4", "--listen-metrics-urls", &metrics]);
+    (1..3).for_each(|at| trio.spawn(at, &[]));
+    let at = trio.url(0);
+    until_status(&at, &[], |status| column(&status["servers"], "name") == ["a", "b", "c"]).await;
+    let nobody = User::nobody(&Endpoint::from_shared(at.clone()).unwrap().connect_lazy());
+    let mut token = String::new();
+    until("a login", async || {
+        // Each step may have succeeded in an earlier attempt whose response was lost in an election.
+        let _ = (nobody.add_user("root", "pass:word").await, nobody.give("root", "root").await);
+        let _ = nobody.auth().auth_enable(quorate::proto::etcdserverpb::AuthEnableRequest {}).await;
+        let login = nobody.auth().authenticate(AuthenticateRequest { name: "root".into(), password: "pass:word".into() }).await;
+        login.map(|login| token = login.into_inner().token).is_ok()
+    })
+    .await;
+    trio.kill("b");
+    trio.kill("c");
+    until_status(&metrics, &["no-quorum"], |status| column(&status["problems"], "action")[0].contains("--force-new-cluster")).await;
+    let basic = |login: &str| format!("Basic {}", BASE64_STANDARD.encode(login));
+    for path in ["/status", "/status.json"] {
+        for wrong in ["", "made-up", "Basic !", &basic("root:"), &basic("root:pass"), &basic("other:pass:word")] {
+            let response = get_with(&at, path, wrong);
+            assert!(response.contains(" 401 ") && response.contains("Basic realm") && !response.contains("quorum"), "{wrong}: {response}");
+        }
+        for right in [&token, &basic("root:pass:word")] {
+            let response = get_with(&at, path, right);
+            assert!(response.contains("There is no quorum") && response.contains("default-src 'none'"), "{response}");
+        }
+    }
+}

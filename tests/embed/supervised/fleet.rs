@@ -1,0 +1,89 @@
+//! Assertions on a [`Fleet`], and a node in this process that writes to it.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use harness::binary;
+use harness::{Fleet, eventually};
+use quorate::embed::{EmbedConfig, Node};
+use serde_json::Value;
+use tempfile::TempDir;
+
+use crate::supervised::loopback::{TIMEOUT, TOKEN};
+
+/// A fleet with TLS from a token.
+pub fn fleet(count: usize, listed: usize) -> Fleet {
+    let mut fleet = Fleet::new(binary(), env!("CARGO_TARGET_TMPDIR"), count, listed);
+    fleet.set_all("KV_TOKEN", TOKEN);
+    fleet
+}
+
+pub async fn healths(fleet: &Fleet, nodes: &[usize]) -> Vec<Value> {
+    join_all(nodes.iter().map(|node| fleet.health(*node))).await
+}
+
+pub fn summary(healths: &[Value]) -> String {
+    let one =
+        |health: &Value| ["role", "zone", "access", "route", "cluster", "reason"].map(|key| health[key].as_str().unwrap_or("-")).join(" ");
+    healths.iter().map(|health| format!("\n  {}", one(health))).collect()
+}
+
+/// Waits until the health of these nodes satisfies a condition, and returns it.
+pub async fn until_health(fleet: &Fleet, nodes: &[usize], expectation: &str, condition: impl Fn(&[Value]) -> bool) -> Vec<Value> {
+    eventually(&format!("{nodes:?}: {expectation}"), TIMEOUT, async || {
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        let healths = healths(fleet, nodes).await;
+        if condition(&healths) { Ok(healths) } else { Err(summary(&healths)) }
+    })
+    .await
+}
+
+/// Waits until these nodes can write, and returns their cluster, which must be the same.
+pub async fn until_writable(fleet: &Fleet, nodes: &[usize]) -> String {
+    let healths = until_health(fleet, nodes, "read-write", |all| all.iter().all(|health| health["access"] == "read-write")).await;
+    let clusters: BTreeSet<&str> = healths.iter().map(|health| health["cluster"].as_str().unwrap()).collect();
+    assert_eq!(clusters.len(), 1, "{}", summary(&healths));
+    clusters.into_iter().collect()
+}
+
+pub async fn until_role(fleet: &Fleet, nodes: &[usize], role: &str) {
+    until_health(fleet, nodes, role, |all| all.iter().all(|health| health["role"] == role && health["access"] == "read-write")).await;
+}
+
+pub async fn until_logged(fleet: &Fleet, nodes: &[usize], text: &str) {
+    let is_logged = || nodes.iter().any(|node| fleet.log(*node).contains(text));
+    eventually(&format!("one of {nodes:?} logs {text:?}"), TIMEOUT, async || is_logged().then_some(()).ok_or("not logged")).await;
+}
+
+/// Repeats `quorate node` until it succeeds, and returns its output.
+pub async fn command(fleet: &Fleet, args: &[&str]) -> String {
+    eventually(&format!("`quorate node {}` succeeds", args.join(" ")), TIMEOUT, async || fleet.command(args)).await
+}
+
+/// The output of `quorate node list`; empty if no server answers.
+pub fn list(fleet: &Fleet) -> Vec<Value> {
+    fleet.command(&["list", "--json"]).map(|json| serde_json::from_str(&json).unwrap()).unwrap_or_default()
+}
+
+/// A supervised client node on the operator's host.
+pub struct Observer {
+    pub node: Node,
+    _dir: TempDir,
+}
+
+impl Observer {
+    pub fn join(fleet: &Fleet) -> Observer {
+        let dir = tempfile::tempdir().unwrap();
+        let (variables, data_dir) = (fleet.variables(), dir.path().join("data"));
+        // The address is that of the operator's host, so it has to be detected there.
+        let node = fleet.as_operator(move || {
+            let mut config = EmbedConfig::from_vars(variables).unwrap();
+            (config.data_dir, config.hostname, config.eligible) = (data_dir, "observer".into(), false);
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+            runtime.block_on(async { tokio::time::timeout(TIMEOUT, Node::supervise(config)).await })
+        });
+        Observer { node: node.expect("the observer finds the cluster").unwrap(), _dir: dir }
+    }
+}

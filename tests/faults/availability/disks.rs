@@ -1,0 +1,103 @@
+//! Slow, stalled and full disks.
+
+use std::time::Duration;
+
+use harness::{Cluster, Disk, Probe, eventually, load};
+use tokio::time::{Instant, sleep};
+
+use crate::availability::common::{TIMEOUT, assert_leader_among, assert_serving, builder, write_and_read};
+
+const MB: u64 = 1_000_000;
+
+#[tokio::test]
+async fn election_succeeds_with_syncs_of_400_ms() {
+    let mut cluster = builder().sync_faults().start().await;
+    delay_all_syncs(&cluster, Duration::from_millis(400));
+    let (leader, followers) = cluster.roles().await;
+    cluster[leader].kill();
+    assert_serving(&cluster, &followers).await;
+}
+
+#[tokio::test]
+async fn leadership_does_not_flap_when_all_disks_are_slow() {
+    let cluster = builder().sync_faults().start().await;
+    let mut leaders = vec![cluster.roles().await.0];
+    delay_all_syncs(&cluster, Duration::from_millis(1200));
+    let load = Probe::start(cluster.clients(&cluster.all()), Duration::from_millis(200));
+    let end = Instant::now() + Duration::from_secs(25);
+    while Instant::now() < end {
+        leaders.extend(cluster.current_leader().await);
+        sleep(Duration::from_millis(200)).await;
+    }
+    leaders.dedup();
+    // The leader may transfer leadership once, before it learns that the other members' disks are just as slow.
+    assert!(leaders.len() <= 2, "leadership flaps: {leaders:?}");
+    drop(load);
+    eventually("all members serve", TIMEOUT, async || write_and_read(&cluster, &cluster.all()).await).await;
+}
+
+#[tokio::test]
+#[ignore = "needs root for mount namespaces"]
+async fn leader_with_a_full_disk_hands_over_and_is_unhealthy() {
+    let cluster = builder().volumes().start().await;
+    let (leader, followers) = cluster.roles().await;
+    cluster[leader].fill_disk();
+    // Uses up the space that the leader has preallocated.
+    load::write_megabytes(cluster[followers[0]].client(), 100, TIMEOUT).await;
+    assert_serving(&cluster, &followers).await;
+    assert_leader_among(&cluster, &followers).await;
+    eventually("/health of the full member is 503", TIMEOUT, async || match cluster[leader].client().health().await {
+        Ok(503) => Ok(()),
+        other => Err(format!("{other:?}")),
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn followers_serve_while_the_leaders_log_disk_stalls() {
+    let cluster = builder().sync_faults().start().await;
+    let (leader, followers) = cluster.roles().await;
+    cluster[leader].syncs().stall(Disk::Log);
+    assert_serving(&cluster, &followers).await;
+    assert!(cluster[leader].syncs().is_blocked(), "the stall had no effect");
+}
+
+#[tokio::test]
+async fn followers_serve_while_the_leaders_state_disk_stalls() {
+    let cluster = builder().sync_faults().start().await;
+    let (leader, followers) = cluster.roles().await;
+    cluster[leader].syncs().stall(Disk::State);
+    // Fills the leader's write buffers, so that applying entries has to wait for the disk.
+    load::write_megabytes(cluster[followers[0]].client(), 60, TIMEOUT).await;
+    assert_serving(&cluster, &followers).await;
+    assert!(cluster[leader].syncs().is_blocked(), "the stall had no effect");
+}
+
+#[tokio::test]
+async fn follower_with_a_stalled_state_disk_has_bounded_memory() {
+    const WRITTEN_MB: u64 = 400;
+    const GROWTH_MAX_MB: u64 = 300;
+    let mut cluster = builder().sync_faults().quorate_flag("--value-cache-bytes=16000000").start().await;
+    let (leader, followers) = cluster.roles().await;
+    let (client, stalled) = (cluster[leader].client().clone(), &mut cluster[followers[0]]);
+    let initial = stalled.process().memory().expect("the follower is running");
+    stalled.syncs().stall(Disk::State);
+    let value = load::megabyte();
+    for written in 1..=WRITTEN_MB {
+        // Overwrites and compactions keep the live data small.
+        let key = format!("large/{}", written % 10);
+        let revision = eventually("a put succeeds", TIMEOUT, async || client.put(&key, value.clone()).await).await;
+        if written % 25 == 0 {
+            let _ = client.compact(revision).await;
+        }
+        let growth = stalled.process().memory().expect("the follower is running").saturating_sub(initial) / MB;
+        assert!(growth < GROWTH_MAX_MB, "the follower's memory grew by {growth} MB after {written} MB of writes");
+    }
+    assert!(stalled.syncs().is_blocked(), "the stall had no effect");
+}
+
+fn delay_all_syncs(cluster: &Cluster, delay: Duration) {
+    for member in cluster.all() {
+        cluster[member].syncs().delay(delay);
+    }
+}

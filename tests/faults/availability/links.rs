@@ -1,0 +1,97 @@
+//! Slow links and name lookups.
+
+use std::time::Duration;
+
+use harness::{Dns, RenewedLease, eventually, load};
+use tokio::time::sleep;
+
+use crate::availability::common::{LEASE_TTL, TIMEOUT, assert_leader_among, assert_lease_alive, assert_serving, builder};
+
+#[tokio::test]
+#[ignore = "needs root for network namespaces"]
+async fn round_trip_over_100_ms_allows_puts_reads_and_renewals() {
+    let cluster = builder().isolated().start().await;
+    let lease = RenewedLease::grant(cluster.clients(&cluster.all()), LEASE_TTL).await.unwrap();
+    // The round trip is clearly above the heartbeat interval, because at exactly 100 ms timer rounding decides whether a reply is late.
+    cluster.network().set_round_trip(Duration::from_millis(110));
+    // During this pause only heartbeats keep the leader in contact with the followers, and only renewals keep the lease from expiring.
+    sleep(LEASE_TTL).await;
+    assert_serving(&cluster, &cluster.all()).await;
+    assert_lease_alive(&cluster, &lease).await;
+}
+
+#[tokio::test]
+#[ignore = "needs root for network namespaces"]
+async fn put_of_1_mb_crosses_links_of_4_mbit() {
+    let cluster = builder().isolated().start().await;
+    let (leader, followers) = cluster.roles().await;
+    cluster.network().change_all(|link| link.bits_per_second = Some(4_000_000));
+    let value = load::megabyte();
+    cluster[leader].client().put("large", value.clone()).await.expect("the large put succeeds");
+    assert_serving(&cluster, &cluster.all()).await;
+    for client in cluster.clients(&followers) {
+        let stored = eventually("a read succeeds", TIMEOUT, async || client.get("large").await).await;
+        assert!(stored.as_ref() == Some(&value), "a follower does not have the large value");
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root for network namespaces"]
+async fn follower_that_gets_heartbeats_but_no_entries_is_unhealthy() {
+    let cluster = builder().isolated().start().await;
+    let (leader, followers) = cluster.roles().await;
+    let starved = followers[0];
+    let await_health = async |expected: u16| {
+        eventually(&format!("/health of the follower is {expected}"), TIMEOUT, async || match cluster[starved].client().health().await {
+            Ok(status) if status == expected => Ok(()),
+            other => Err(format!("{other:?}")),
+        })
+        .await
+    };
+    cluster.network().change(leader, starved, |link| link.packet_bytes_max = Some(600));
+    eventually("a put succeeds", TIMEOUT, async || cluster[leader].client().put("large", vec![b'x'; 2000]).await).await;
+    for member in [leader, starved] {
+        let names_cause = async || cluster[member].log().contains("not_replicating").then_some(()).ok_or("not logged");
+        eventually(&format!("m{member} logs the cause"), TIMEOUT, names_cause).await;
+    }
+    await_health(503).await;
+    assert_serving(&cluster, &cluster.all_except(starved)).await;
+    cluster.network().heal();
+    await_health(200).await;
+}
+
+#[tokio::test]
+#[ignore = "needs root for network namespaces"]
+async fn leader_whose_large_packets_are_dropped_is_replaced() {
+    let cluster = builder().isolated().start().await;
+    let (leader, followers) = cluster.roles().await;
+    for &follower in &followers {
+        cluster.network().change(leader, follower, |link| link.packet_bytes_max = Some(600));
+    }
+    eventually("a put succeeds", TIMEOUT, async || cluster[followers[0]].client().put("large", vec![b'x'; 2000]).await).await;
+    assert_serving(&cluster, &followers).await;
+    assert_leader_among(&cluster, &followers).await;
+}
+
+#[tokio::test]
+#[ignore = "needs root for network namespaces"]
+async fn election_succeeds_while_dns_fails() {
+    elect_with(Dns::Failing).await;
+}
+
+#[tokio::test]
+#[ignore = "needs root for network namespaces"]
+async fn election_succeeds_while_dns_is_slow() {
+    elect_with(Dns::Slow(Duration::from_millis(500))).await;
+}
+
+async fn elect_with(dns: Dns) {
+    let mut cluster = builder().peer_names().start().await;
+    // The followers get time to find each other while DNS works.
+    sleep(Duration::from_secs(2)).await;
+    cluster.set_dns(dns);
+    sleep(Duration::from_secs(3)).await;
+    let (leader, followers) = cluster.roles().await;
+    cluster[leader].kill();
+    assert_serving(&cluster, &followers).await;
+}

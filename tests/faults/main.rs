@@ -1,0 +1,8 @@
+//! Durability, linearizability and availability of real processes under injected faults.
+#![forbid(unsafe_code)]
+
+mod availability;
+mod checkers;
+mod crash;
+mod member;
+mod random;

@@ -1,0 +1,53 @@
+//! etcd's generated gRPC clients, for tests that compare whole responses.
+
+use std::time::Duration;
+
+use tonic::transport::{Channel, Endpoint};
+
+use crate::pb::RangeRequest;
+use crate::pb::cluster_client::ClusterClient;
+use crate::pb::kv_client::KvClient;
+use crate::pb::lease_client::LeaseClient;
+use crate::pb::maintenance_client::MaintenanceClient;
+use crate::pb::watch_client::WatchClient;
+
+/// Timeout for a single call. Only a stuck member reaches it.
+pub const CALL_LIMIT: Duration = Duration::from_secs(30);
+
+/// One client of each service, all on the same connection, without a limit on response sizes.
+#[derive(Clone)]
+pub struct Clients {
+    pub url: String,
+    pub channel: Channel,
+    pub kv: KvClient<Channel>,
+    pub watch: WatchClient<Channel>,
+    pub lease: LeaseClient<Channel>,
+    pub cluster: ClusterClient<Channel>,
+    pub maintenance: MaintenanceClient<Channel>,
+}
+
+impl Clients {
+    pub async fn connect(url: &str) -> Clients {
+        let channel = endpoint(url).connect().await.unwrap_or_else(|e| panic!("{url}: {e}"));
+        Clients {
+            kv: KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX),
+            watch: WatchClient::new(channel.clone()).max_decoding_message_size(usize::MAX),
+            lease: LeaseClient::new(channel.clone()).max_decoding_message_size(usize::MAX),
+            cluster: ClusterClient::new(channel.clone()).max_decoding_message_size(usize::MAX),
+            maintenance: MaintenanceClient::new(channel.clone()).max_decoding_message_size(usize::MAX),
+            channel,
+            url: url.to_owned(),
+        }
+    }
+}
+
+pub(crate) fn endpoint(url: &str) -> Endpoint {
+    let endpoint = Endpoint::from_shared(url.to_owned()).expect("a member's URL is valid");
+    endpoint.connect_timeout(Duration::from_secs(5)).timeout(CALL_LIMIT)
+}
+
+/// Whether the member at `url` serves a linearizable read.
+pub async fn serves(url: &str) -> bool {
+    let Ok(channel) = endpoint(url).connect().await else { return false };
+    KvClient::new(channel).range(RangeRequest { key: "a".into(), ..Default::default() }).await.is_ok()
+}

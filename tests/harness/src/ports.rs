@@ -1,0 +1,44 @@
+//! Ports for members that must know each other's addresses before they listen.
+
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::ops::Range;
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr as UnixAddr, UnixDatagram};
+use std::sync::Mutex;
+
+/// Below the range of ephemeral ports.
+const PORTS: Range<u16> = 20_000..32_000;
+const BLOCK: u16 = 100;
+
+/// Distinct free ports on a random loopback address.
+///
+/// Other tests bind other addresses, and outgoing connections use 127.0.0.1, so the ports remain free while a member restarts.
+pub fn free_addresses(count: usize) -> Vec<SocketAddr> {
+    let ip = Ipv4Addr::new(127, rand::random_range(1..255), rand::random(), rand::random_range(1..255));
+    let listeners: Vec<_> = (0..count).map(|_| TcpListener::bind((ip, 0)).expect("loopback has a free port")).collect();
+    listeners.iter().map(|listener| listener.local_addr().expect("the listener is bound")).collect()
+}
+
+/// A free port of 127.0.0.1 that no other test gets, in this process or in another.
+pub fn free_port() -> u16 {
+    static UNUSED: Mutex<Range<u16>> = Mutex::new(0..0);
+    let mut unused = UNUSED.lock().unwrap();
+    loop {
+        if let Some(port) = unused.find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok()) {
+            return port;
+        }
+        *unused = reserve_block();
+    }
+}
+
+/// Reserves ports by binding an abstract socket, which ends with the process. The search starts at a different block in each process, so
+/// that late calls for an earlier test's members rarely arrive.
+fn reserve_block() -> Range<u16> {
+    let blocks = PORTS.step_by(BLOCK.into());
+    let reserve = |first: u16| {
+        let name = UnixAddr::from_abstract_name(format!("quorate-test-ports-{first}")).ok()?;
+        UnixDatagram::bind_addr(&name).map(std::mem::forget).ok().map(|()| first..first + BLOCK)
+    };
+    let count = blocks.len();
+    blocks.cycle().skip(std::process::id() as usize % count).take(count).find_map(reserve).expect("no free port on loopback")
+}

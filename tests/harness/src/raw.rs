@@ -1,0 +1,91 @@
+//! Calls with raw bytes instead of a typed message, for requests that no client library would send.
+
+use bytes::{Buf, BufMut, Bytes};
+use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
+use tonic::transport::Channel;
+use tonic::{Request, Response, Status};
+
+/// Passes messages through unchanged.
+#[derive(Default, Clone, Copy)]
+struct RawCodec;
+
+impl Codec for RawCodec {
+    type Encode = Bytes;
+    type Decode = Bytes;
+    type Encoder = RawCodec;
+    type Decoder = RawCodec;
+    fn encoder(&mut self) -> RawCodec {
+        RawCodec
+    }
+    fn decoder(&mut self) -> RawCodec {
+        RawCodec
+    }
+}
+
+impl Encoder for RawCodec {
+    type Item = Bytes;
+    type Error = Status;
+    fn encode(&mut self, item: Bytes, to: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        to.put_slice(&item);
+        Ok(())
+    }
+}
+
+impl Decoder for RawCodec {
+    type Item = Bytes;
+    type Error = Status;
+    fn decode(&mut self, from: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
+        Ok(Some(from.copy_to_bytes(from.remaining())))
+    }
+}
+
+/// Calls `path` (such as `/etcdserverpb.KV/Range`) with `message` and returns the bytes of the response.
+pub async fn unary(channel: &Channel, path: &'static str, message: Bytes) -> Result<Response<Bytes>, Status> {
+    let mut grpc = tonic::client::Grpc::new(channel.clone()).max_decoding_message_size(usize::MAX);
+    grpc.ready().await.map_err(|e| Status::unavailable(e.to_string()))?;
+    grpc.unary(Request::new(message), http::uri::PathAndQuery::from_static(path), RawCodec).await
+}
+
+/// Like [`unary`], with a token. The message is sent only after `before` completes.
+pub async fn unary_late(
+    channel: &Channel,
+    path: &'static str,
+    token: &str,
+    message: Bytes,
+    before: impl Future<Output = ()> + Send + 'static,
+) -> Result<Response<Bytes>, Status> {
+    let mut grpc = tonic::client::Grpc::new(channel.clone());
+    grpc.ready().await.map_err(|e| Status::unavailable(e.to_string()))?;
+    let mut request = Request::new(futures_util::stream::once(async move {
+        before.await;
+        message
+    }));
+    request.metadata_mut().insert("token", token.parse().unwrap());
+    grpc.client_streaming(request, http::uri::PathAndQuery::from_static(path), RawCodec).await
+}
+
+/// Like [`unary`], for a bidirectional stream: sends the messages, closes the sending half and collects the responses.
+pub async fn streaming(channel: &Channel, path: &'static str, messages: Vec<Bytes>) -> Result<Vec<Bytes>, Status> {
+    let mut grpc = tonic::client::Grpc::new(channel.clone());
+    grpc.ready().await.map_err(|e| Status::unavailable(e.to_string()))?;
+    let path = http::uri::PathAndQuery::from_static(path);
+    let mut stream = grpc.streaming(Request::new(tokio_stream::iter(messages)), path, RawCodec).await?.into_inner();
+    let mut answers = Vec::new();
+    while let Some(answer) = stream.message().await? {
+        answers.push(answer);
+    }
+    Ok(answers)
+}
+
+/// The body of the response to `GET path` over HTTP/1 from the port that also serves gRPC.
+pub fn http_get(url: &str, path: &str) -> std::io::Result<String> {
+    use std::io::{Read, Write};
+    let address = url.trim_start_matches("http://");
+    let mut stream = std::net::TcpStream::connect(address)?;
+    stream.set_read_timeout(Some(crate::CALL_LIMIT))?;
+    write!(stream, "GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n")?;
+    let mut answer = Vec::new();
+    stream.read_to_end(&mut answer)?;
+    let answer = String::from_utf8_lossy(&answer).into_owned();
+    Ok(answer.split_once("\r\n\r\n").map_or(String::new(), |(_, body)| body.to_owned()))
+}

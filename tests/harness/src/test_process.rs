@@ -1,0 +1,26 @@
+//! The test's own process: its settings, and its isolation from other tests.
+
+use std::process::Command;
+
+/// Set in the process that [`in_own_process`] starts.
+const IS_ISOLATED: &str = "QUORATE_TEST_IS_ISOLATED";
+
+/// The number in an environment variable, or `None` if the variable is not set.
+pub fn setting(name: &str) -> Option<u64> {
+    let text = std::env::var(name).ok()?;
+    Some(text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number")))
+}
+
+/// Runs the calling test again in a process without other tests, and `test` only there. This is for tests that observe or change the state of
+/// the whole process, such as its threads or its tracing subscriber.
+pub async fn in_own_process(test: impl Future<Output = ()>) {
+    if std::env::var_os(IS_ISOLATED).is_some() {
+        return test.await;
+    }
+    // The test runner names each test's thread after the test.
+    let name = std::thread::current().name().expect("a test's thread has a name").to_owned();
+    let mut command = Command::new(std::env::current_exe().expect("the test binary has a path"));
+    let output = command.args([&name, "--exact", "--include-ignored"]).env(IS_ISOLATED, "1").output().expect("the test binary starts");
+    let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert!(output.status.success() && printed.contains(" 1 passed;"), "{printed}");
+}

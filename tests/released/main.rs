@@ -1,0 +1,20 @@
+//! Compatibility with the released versions: their data opens, programs written against them still compile and run, and their clusters can
+//! be upgraded one member at a time. See `README.md`.
+
+#[rustfmt::skip]
+mod api;
+#[rustfmt::skip]
+mod api_proto;
+mod auth;
+mod b69908e {
+    #[rustfmt::skip]
+    mod api;
+}
+mod host;
+mod member;
+mod samples;
+mod surface;
+mod upgrade;
+
+// The released tests are frozen, and use the harness under these names.
+use harness::{self as common, users};

@@ -1,0 +1,234 @@
+//! Whole clusters in simulated time, from seeds: the members run the real code, and the seed decides the delay of each message and each disk
+//! write, which members crash and lose unsynced data, which are paused or disconnected, and which join and leave.
+//!
+//! A healthy majority then has to serve while the faults of the other members last (see `simulation/liveness.rs`).
+//! After that all faults are healed and the result is checked (see `simulation/verify.rs`). The same seed gives the same run if tokio is
+//! built for it; the alias `cargo sim` does that, optimised and with its own target directory.
+//!
+//! ```text
+//! cargo sim                                                     # new seeds for 20 seconds, and all that ever failed
+//! QUORATE_SIM_SECONDS=120 cargo sim                             # ... for 2 minutes
+//! QUORATE_SIM_FROM=1 QUORATE_SIM_SEEDS=10000 cargo sim          # this range of seeds
+//! QUORATE_SIM_FROM=17 QUORATE_SIM_SEEDS=1 QUORATE_SIM_TRACE=/tmp/trace cargo sim   # one seed, with its trace in a file
+//! QUORATE_SIM_FAULT=EarlyAcknowledgement QUORATE_SIM_FROM=1 cargo sim random_seeds # with a built-in bug, which must be found
+//! ```
+//! The checkers are tested too: `checkers_find_built_in_bugs` runs with each of the bugs that can be built into the members. Coverage is
+//! checked as well: a run of [`COVERAGE_SEEDS`] seeds or more must have seen all of [`REQUIRED_EVENTS`].
+mod faults;
+mod joint;
+mod liveness;
+mod load;
+mod scenario;
+mod verify;
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use harness::setting;
+use quorate::sim::Fault;
+use scenario::Report;
+
+/// Seeds that have found a bug, each with a short description. They run every time.
+const FAILED_BEFORE: &[(u64, &str)] = &[
+    (1762, "a member that was removed before it received anything kept running forever"),
+    (3014, "a leader without streams kept its role with a full disk"),
+    (3140, "a leader without streams kept its role while too few followers accepted entries"),
+    (100_373, "a leader without streams kept its role behind slow links"),
+    (2_000_016_774, "a snapshot was installed over a longer log that had its last entry"),
+    (3_000_002_557, "the checker read at a member whose removal took effect late"),
+];
+
+/// Events that [`COVERAGE_SEEDS`] seeds must have seen in total; otherwise the simulation no longer covers them.
+const REQUIRED_EVENTS: &[&str] = &[
+    "bookmarks",
+    "calls of Heartbeat",
+    "calls of InstallSnapshot",
+    "calls of Propose",
+    "calls of PutSnapshot",
+    "calls of ReadIndex",
+    "calls of Renew",
+    "calls of TransferLeader",
+    "calls of Vote",
+    "compactions",
+    "earlier revisions read",
+    "guards that held",
+    "leases",
+    "leases whose end was timed",
+    "liveness rounds",
+    "members joined",
+    "members removed",
+    "moves of the lead",
+    "promotions",
+    "spans read",
+    "writes without an answer that took effect",
+];
+const COVERAGE_SEEDS: u64 = 200;
+
+/// The bugs that can be built in, each with a word from the error of the checker that finds it.
+const BUILT_IN_BUGS: [(Fault, &str); 7] = [
+    (Fault::RestoredLeader, "stale: "),
+    (Fault::EarlyAcknowledgement, ""),
+    (Fault::UnconfirmedReads, "stale: "),
+    (Fault::UnsureRenewals, "lease"),
+    (Fault::NoCheckQuorum, "liveness: "),
+    (Fault::NoHandoverOnFullDisk, "liveness: "),
+    (Fault::LateRepliesDropped, "liveness: "),
+];
+
+/// The number of seeds within which a bug must be found. It is several times the number that is normally needed.
+const DETECTION_SEEDS_MAX: u64 = 20;
+
+/// How long new seeds run by default.
+const SECONDS: u64 = 20;
+
+thread_local! {
+    /// Panics of tasks, which tokio catches.
+    static PANICS: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
+    static IS_EXPECTED: Cell<bool> = const { Cell::new(false) };
+}
+
+fn fault() -> Option<Fault> {
+    let name = std::env::var("QUORATE_SIM_FAULT").ok()?;
+    let all = BUILT_IN_BUGS.map(|(fault, _)| fault);
+    let found = all.into_iter().find(|fault| format!("{fault:?}") == name);
+    Some(found.unwrap_or_else(|| panic!("QUORATE_SIM_FAULT={name}: there are {all:?}")))
+}
+
+fn listen_for_panics() {
+    static ONCE: std::sync::Once = std::sync::Once::new();
+    ONCE.call_once(|| {
+        let before = std::panic::take_hook();
+        std::panic::set_hook(Box::new(move |info| {
+            PANICS.with_borrow_mut(|panics| panics.push(info.to_string()));
+            // With a built-in bug panics are expected, and printing a backtrace takes longer than a run.
+            if !IS_EXPECTED.get() {
+                before(info);
+            }
+        }));
+    });
+}
+
+/// Runs one seed, and checks the result.
+fn run(seed: u64, fault: Option<Fault>, keep_lines: bool) -> Report {
+    play(seed, fault, fault, keep_lines)
+}
+
+/// Like `run`, with faults that reveal the bug `aim`, whether or not it is built in.
+fn play(seed: u64, fault: Option<Fault>, aim: Option<Fault>, keep_lines: bool) -> Report {
+    listen_for_panics();
+    PANICS.take();
+    IS_EXPECTED.set(fault.is_some());
+    let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).expect("a temporary directory");
+    let mut report = quorate::sim::run(seed, fault, dir.path(), |cluster| scenario::play(cluster, seed, aim, keep_lines));
+    IS_EXPECTED.set(false);
+    report.wrong.extend(PANICS.take().into_iter().map(|panic| format!("a task has panicked: {panic}")));
+    report
+}
+
+fn command(seed: u64, fault: Option<Fault>) -> String {
+    let fault = fault.map_or_else(String::new, |fault| format!("QUORATE_SIM_FAULT={fault:?} "));
+    format!("{fault}QUORATE_SIM_FROM={seed} QUORATE_SIM_SEEDS=1 QUORATE_SIM_TRACE=trace.txt cargo sim")
+}
+
+fn text(seed: u64, fault: Option<Fault>, report: &Report) -> String {
+    let shown: String = report.wrong.iter().take(5).map(|wrong| format!("  {wrong}\n")).collect();
+    format!("seed {seed}: {} violations, starting with\n{shown}to reproduce: {}", report.wrong.len(), command(seed, fault))
+}
+
+/// Runs seeds on all processors. Returns the reports of the seeds that failed, and the total counts of the events seen.
+fn run_all(seeds: impl Iterator<Item = u64> + Send, fault: Option<Fault>) -> (Vec<String>, BTreeMap<String, u64>) {
+    let jobs = setting("QUORATE_SIM_JOBS").unwrap_or_else(|| std::thread::available_parallelism().map_or(1, |n| n.get() as u64));
+    let (seeds, failed, sums) = (Mutex::new(seeds), Mutex::new(Vec::new()), Mutex::new(BTreeMap::new()));
+    let (many, done) = (AtomicBool::new(false), AtomicU64::new(0));
+    fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+        mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+    std::thread::scope(|scope| {
+        for _ in 0..jobs {
+            scope.spawn(|| {
+                while !many.load(SeqCst) {
+                    let Some(seed) = lock(&seeds).next() else { return };
+                    let report = run(seed, fault, false);
+                    let count = done.fetch_add(1, SeqCst) + 1;
+                    if count % 500 == 0 {
+                        println!("{count} seeds, {} failed", lock(&failed).len());
+                    }
+                    if !report.wrong.is_empty() {
+                        let text = text(seed, fault, &report);
+                        println!("{text}");
+                        lock(&failed).push(text);
+                        many.store(lock(&failed).len() >= 20 || fault.is_some(), SeqCst);
+                    }
+                    let mut sums = lock(&sums);
+                    *sums.entry("seeds".into()).or_insert(0) += 1;
+                    for (event, times) in report.counts {
+                        *sums.entry(event).or_insert(0) += times;
+                    }
+                }
+            });
+        }
+    });
+    (failed.into_inner().unwrap_or_default(), sums.into_inner().unwrap_or_default())
+}
+
+#[test]
+fn random_seeds_violate_no_invariant() {
+    let fault = fault();
+    if let Ok(path) = std::env::var("QUORATE_SIM_TRACE") {
+        let seed = setting("QUORATE_SIM_FROM").expect("QUORATE_SIM_TRACE is for one seed, QUORATE_SIM_FROM");
+        let report = run(seed, fault, true);
+        std::fs::write(&path, report.lines.join("\n")).expect("failed to write the trace");
+        assert!(report.wrong.is_empty(), "{}", text(seed, fault, &report));
+        return;
+    }
+    let began = Instant::now();
+    let limit = Duration::from_secs(setting("QUORATE_SIM_SECONDS").unwrap_or(SECONDS));
+    let from = setting("QUORATE_SIM_FROM").unwrap_or_else(|| rand::random_range(1..1_000_000_000));
+    let seeds: Box<dyn Iterator<Item = u64> + Send> = match setting("QUORATE_SIM_SEEDS") {
+        Some(count) => Box::new(from..from + count),
+        None => Box::new((from..).take_while(move |_| began.elapsed() < limit)),
+    };
+    let before = FAILED_BEFORE.iter().map(|(seed, _)| *seed).filter(|_| fault.is_none());
+    println!("new seeds from {from}");
+    let (failed, sums) = run_all(before.chain(seeds), fault);
+    let unseen: Vec<&str> = REQUIRED_EVENTS.iter().copied().filter(|event| sums.get(*event).is_none_or(|times| *times == 0)).collect();
+    let seeds = sums.get("seeds").copied().unwrap_or(0);
+    let sums: String = sums.iter().map(|(event, times)| format!("\n  {times} {event}")).collect();
+    println!("in {:?}:{sums}", began.elapsed());
+    assert!(failed.is_empty(), "{} seeds failed; the first: {}", failed.len(), failed.first().map_or("", String::as_str));
+    assert!(fault.is_some() || seeds < COVERAGE_SEEDS || unseen.is_empty(), "{seeds} seeds have never seen {unseen:?}");
+}
+
+/// A checker that detects nothing looks like a correct system, so each bug must be found. The same run without the bug must pass.
+#[test]
+fn checkers_find_built_in_bugs() {
+    for (fault, word) in BUILT_IN_BUGS {
+        let began = Instant::now();
+        let find = |seed: u64| run(seed, Some(fault), false).wrong.into_iter().find(|wrong| wrong.contains(word));
+        let found = (1..=DETECTION_SEEDS_MAX).find_map(|seed| Some((seed, find(seed)?)));
+        let Some((seed, wrong)) = found else { panic!("{fault:?}: not found in {DETECTION_SEEDS_MAX} seeds") };
+        let sound = play(seed, None, Some(fault), false);
+        assert!(sound.wrong.is_empty(), "seed {seed} has violations although {fault:?} is not built in: {:#?}", sound.wrong);
+        println!("{fault:?}: found by seed {seed} after {:.1?}: {}", began.elapsed(), wrong.lines().next().unwrap_or_default());
+    }
+}
+
+/// Two runs of a seed must be identical down to the last message, or a failing seed could not be reproduced.
+#[test]
+#[cfg_attr(not(tokio_unstable), ignore = "needs a tokio with a seedable RNG: cargo sim")]
+fn same_seed_gives_same_run() {
+    let mut lines = 0;
+    for seed in 1..=6 {
+        let [once, again] = [(); 2].map(|()| run(seed, None, true));
+        if once.trace != again.trace {
+            let differ = once.lines.iter().zip(&again.lines).position(|(a, b)| a != b).unwrap_or(0);
+            let around = |lines: &[String]| lines.iter().skip(differ.saturating_sub(5)).take(8).cloned().collect::<Vec<_>>().join("\n");
+            panic!("seed {seed}, line {differ}:\n{}\n---\n{}", around(&once.lines), around(&again.lines));
+        }
+        lines += once.trace.1;
+    }
+    assert!(lines > 6000, "{lines} lines in total: too few for a comparison");
+}
