@@ -86,7 +86,7 @@ const RESTORE_USAGE: &str = "Usage:
     DIR/old-<time>. The new cluster gets a new ID. To restore several members, restore the same file on each with the same
     --initial-cluster. To restore the same file to the same members again, set a different --initial-cluster-token.
 
-  quorate restore FILE --node [--data-dir DIR] [--bump-revision N]
+  quorate restore FILE --node [--data-dir DIR] [--bump-revision N] [--rejoin]
     Restore a node of a cluster in embedded mode. It is configured by the environment variables of `quorate embed`, such as JOIN, ADVERTISE_IP
     and HOSTNAME, and becomes the only server of a new cluster. Start the other nodes with empty data directories once it serves; they join it.
 ";
@@ -219,8 +219,9 @@ pub(super) fn parse_restore(args: impl IntoIterator<Item = OsString>) -> Result<
     let RestoreFlags { data_dir, mark_compacted, node, mut options } = flags;
     let is_bumped = options.bump_revision > 0;
     if node {
-        let RestoreOptions { bump_revision, skip_hash_check, etcd_wal_dir, .. } = options.clone();
-        if options != (RestoreOptions { bump_revision, skip_hash_check, etcd_wal_dir, ..RestoreOptions::new("") }) {
+        let RestoreOptions { bump_revision, skip_hash_check, etcd_wal_dir, etcd_max_learners, rejoin, .. } = options.clone();
+        let allowed = RestoreOptions { bump_revision, skip_hash_check, etcd_wal_dir, etcd_max_learners, rejoin, ..RestoreOptions::new("") };
+        if options != allowed {
             let what = "--wal-dir, --name and the flags --initial-... cannot be combined with --node, which reads the node's environment variables";
             return Err(Error::Config(what.into()));
         }
@@ -265,6 +266,12 @@ mod tests {
         assert!(node.node && !restore.node && node.options.data_dir.as_os_str().is_empty() && node.options.mark_compacted);
         assert_eq!(parse_restore(args("q --node --data-dir=d")).unwrap().unwrap().options.data_dir, PathBuf::from("d"));
         assert!(parse_restore(args("--help")).unwrap().is_none() && parse_backup(args("-h")).unwrap().is_none());
+    }
+
+    #[test]
+    fn node_accepts_rejoin_and_etcd_max_learners() {
+        assert!(parse_restore(args("q --node --rejoin")).unwrap().unwrap().options.rejoin);
+        assert_eq!(parse_restore(args("q --node --etcd-max-learners=2")).unwrap().unwrap().options.etcd_max_learners, 2);
     }
 
     #[test]
