@@ -202,14 +202,17 @@ impl WatchStream {
         Ok(())
     }
 
-    /// Removes a watch, and sends its last response.
+    /// Removes a watch, and sends its last response. A pending progress request no longer waits for this watch.
     fn end(&mut self, last: WatchResponse) {
-        self.states.remove(&last.watch_id);
+        let owed_progress = self.states.remove(&last.watch_id).is_some_and(|state| state.owes_progress);
         for watch in self.watches.iter_mut().filter(|watch| watch.id == last.watch_id) {
             // The progress request wakes the `OpenWatch` stream, which then ends because its watcher is gone.
             watch.watcher.take().iter_mut().for_each(Watcher::request_progress);
         }
         self.responses.push_back(last);
+        if owed_progress {
+            self.finish_progress();
+        }
     }
 
     fn take_message(&mut self, id: i64, message: Result<WatchMessage>) -> Result<(), Status> {
@@ -288,5 +291,39 @@ fn cancel_reason(err: Error) -> Result<String, Status> {
         Error::Apply(ApplyError::Compacted) => Ok(ApplyError::Compacted.to_string()),
         Error::Apply(err) => Ok(err.as_status_text()),
         err => Ok(err.to_string()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::client::RemoteOptions;
+    use crate::config::Url;
+
+    #[tokio::test]
+    async fn progress_is_answered_when_last_owing_watch_ends() {
+        // The client only supplies response headers, so the store never has to respond.
+        let store = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let url: Url = format!("http://{}", store.local_addr().unwrap()).parse().unwrap();
+        let client = Client::remote(vec![url], RemoteOptions::default()).unwrap();
+        let state = |owes_progress| WatchState { request: WatchCreateRequest::default(), is_local: false, position: 7, owes_progress };
+        let mut stream = WatchStream {
+            proxy: Arc::new(Proxy::new(client.clone(), None)),
+            client,
+            requires_leader: false,
+            requests: None,
+            creation: None,
+            watches: SelectAll::new(),
+            states: BTreeMap::from([(1, state(true)), (2, state(true)), (3, state(false)), (4, state(false))]),
+            next_id: 5,
+            responses: VecDeque::new(),
+            delivered: 7,
+            progress_at: tokio::time::Instant::now(),
+        };
+        for watch_id in 1..=3 {
+            stream.end(WatchResponse { watch_id, canceled: true, ..WatchResponse::default() });
+        }
+        let ids: Vec<i64> = stream.responses.iter().map(|response| response.watch_id).collect();
+        assert_eq!(ids, [1, 2, NO_WATCH, 3]);
     }
 }
