@@ -87,6 +87,10 @@ const JSON: HeaderValue = HeaderValue::from_static("application/json");
 const METADATA: (HeaderName, HeaderValue) =
     (HeaderName::from_static("grpc-metadata-content-type"), HeaderValue::from_static("application/grpc"));
 
+/// A request extension: each part of the response body must be a whole JSON value, so a message that needs several parts is rejected.
+#[derive(Clone, Copy)]
+struct WholeMessages;
+
 /// Serves the paths under `/v3/`.
 pub(crate) struct Gateway {
     routes: &'static BTreeMap<&'static str, Route>,
@@ -122,7 +126,8 @@ impl Gateway {
         if request.method() != Method::POST {
             return failed(&Status::unimplemented("Method Not Allowed"));
         }
-        match self.call(route, request, usage).await {
+        let allows_large = request.extensions().get::<WholeMessages>().is_none();
+        match self.call(route, request, usage).await.map(|call| call.with_large_messages(allows_large)) {
             Ok(call) if route.returns_stream() => self.stream(route, call, usage).await,
             Ok(call) => self.message(route, call, usage).await.unwrap_or_else(|status| failed(&status)),
             Err(status) => failed(&status),

@@ -54,6 +54,8 @@ pub(super) struct Call {
     driver: Driver,
     state: State,
     usage: Arc<ConnectionUsage>,
+    /// Whether a message of more than [`RESPONSE_MAX`] bytes may be read in chunks. Otherwise it fails the call.
+    allows_large: bool,
 }
 
 enum State {
@@ -115,7 +117,12 @@ impl Call {
             let _ = join3(served, connection, send).await;
             future::pending().await
         });
-        Ok(Call { driver, state: State::Head(response), usage: usage.clone() })
+        Ok(Call { driver, state: State::Head(response), usage: usage.clone(), allows_large: true })
+    }
+
+    /// Sets whether [`next_large`](Self::next_large) reports large messages. If it does not, [`next`](Self::next) rejects them.
+    pub fn with_large_messages(self, allows_large: bool) -> Call {
+        Call { allows_large, ..self }
     }
 
     /// The next message of the response; `None` when the call has succeeded.
@@ -139,7 +146,7 @@ impl Call {
     /// # Errors
     /// The status of a call that has failed.
     pub async fn next_large(&mut self) -> Result<Option<usize>, Status> {
-        let Some(len) = self.next_len().await?.filter(|len| *len > RESPONSE_MAX) else { return Ok(None) };
+        let Some(len) = self.next_len().await?.filter(|len| self.allows_large && *len > RESPONSE_MAX) else { return Ok(None) };
         self.read(PREFIX).await.map(|_| Some(len))
     }
 

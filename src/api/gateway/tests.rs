@@ -1,9 +1,13 @@
 use std::sync::atomic::Ordering::Relaxed;
 
+use futures_util::SinkExt;
 use futures_util::future::BoxFuture;
 use http_body_util::{BodyExt, Full};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+use tokio_tungstenite::WebSocketStream;
+use tokio_tungstenite::tungstenite::Message as SocketMessage;
+use tokio_tungstenite::tungstenite::protocol::Role;
 
 use super::super::http::{Checks, Http};
 use super::super::testing::*;
@@ -206,6 +210,26 @@ async fn large_messages() {
     assert!(code == 429 && body.contains("received message larger than max"), "{code} {body}");
     server.until(|server| server.limits.connections() == 0).await;
     assert_eq!((server.limits.partial.load(Relaxed), server.limits.held.load(Relaxed)), (0, 0));
+}
+
+#[tokio::test]
+async fn large_response_is_rejected_over_websocket() {
+    let server = start(Access::default()).await;
+    let mut stream = TcpStream::connect(server.addr).await.unwrap();
+    let request = "GET /v3/kv/range HTTP/1.1\r\nHost: x\r\nConnection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
+                   Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n";
+    stream.write_all(request.as_bytes()).await.unwrap();
+    let mut head = Vec::new();
+    while !head.ends_with(b"\r\n\r\n") {
+        head.push(stream.read_u8().await.unwrap());
+    }
+    assert!(head.starts_with(b"HTTP/1.1 101"));
+    let mut socket = WebSocketStream::from_raw_socket(stream, Role::Client, None).await;
+    socket.send(SocketMessage::text(r#"{"key":"bWli","limit":17}"#)).await.unwrap();
+    let answer = socket.next().await.unwrap().unwrap();
+    let json: serde_json::Value = serde_json::from_str(answer.to_text().unwrap()).unwrap();
+    assert_eq!(json["code"], 8);
+    assert!(json["message"].as_str().unwrap().contains("received message larger than max"), "{json}");
 }
 
 #[tokio::test]

@@ -35,7 +35,7 @@ use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 use tokio_tungstenite::tungstenite::{Error, Message};
 
 use super::super::limits::ConnectionUsage;
-use super::{Gateway, PIECE, ResponseBody};
+use super::{Gateway, PIECE, ResponseBody, WholeMessages};
 use crate::api::http::upgrade::{Session, switching_to};
 
 /// Maximum size of a client message, which is buffered before it can be counted against the memory limits. Larger requests must use plain
@@ -88,7 +88,7 @@ pub(in crate::api) fn upgrade<B>(
         headers.insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(BEARER));
     }
 
-    let mut call = Request::builder().method(Method::POST).uri(request.uri().clone());
+    let mut call = Request::builder().method(Method::POST).uri(request.uri().clone()).extension(WholeMessages);
     if let (Some(headers), Some(token)) = (call.headers_mut(), authorization(request.headers())) {
         headers.insert(AUTHORIZATION, token);
     }
