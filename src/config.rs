@@ -352,10 +352,17 @@ impl Config {
         with_auto_compaction_retention(auto_compaction_retention: into String);
     }
 
-    /// Disables the client and peer listeners. The member then has no peers, and is reachable only through its in-process client.
+    /// Disables all listeners: for clients, peers, HTTP and metrics. The member then has no peers, and is reachable only through its
+    /// in-process client.
     #[must_use]
     pub fn without_listeners(self) -> Self {
-        Config { listen_client_urls: Vec::new(), listen_peer_urls: Vec::new(), ..self }
+        Config {
+            listen_client_urls: Vec::new(),
+            listen_peer_urls: Vec::new(),
+            listen_client_http_urls: Vec::new(),
+            listen_metrics_urls: Vec::new(),
+            ..self
+        }
     }
 
     /// The members in `initial_cluster`, sorted by name, with their peer URLs.

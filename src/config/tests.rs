@@ -11,6 +11,14 @@ fn default_is_valid() {
 }
 
 #[test]
+fn without_listeners_clears_every_listen_url() {
+    let (listen_client_http_urls, listen_metrics_urls) = (vec![url("http://127.0.0.1:1")], vec![url("http://127.0.0.1:2")]);
+    let config = Config { listen_client_http_urls, listen_metrics_urls, ..Config::default() }.without_listeners();
+    assert!(config.listen_client_urls.is_empty() && config.listen_peer_urls.is_empty());
+    assert!(config.listen_client_http_urls.is_empty() && config.listen_metrics_urls.is_empty());
+}
+
+#[test]
 fn no_listeners_is_valid() {
     let mut config = Config::default();
     config.listen_client_urls.clear();
