@@ -114,8 +114,9 @@ fn failed_sync_is_fatal_and_not_retried() {
         append(&wal, &answers, 0..3, 100);
         wait_for_next_segment(&wal);
         // Wait for the mark too, so that the injected fault hits the intended operation.
-        wal.append(vec![], answers.done(99)).unwrap();
-        answers.wait(99);
+        while wal.shared.lock().sleep != WriterSleep::Deep {
+            std::thread::yield_now();
+        }
         if write {
             disk.fail_write_in(0)
         } else {
@@ -219,7 +220,6 @@ fn room_counts_only_reserved_space() {
     wait_for_next_segment(&wal);
     assert_eq!(wal.room_for(1000, SEGMENT / 2), Room::Available);
     assert_eq!(wal.room_for(1000, SEGMENT), Room::Pending, "earlier entries must be written first");
-    assert_eq!(wal.room_for(4 * SEGMENT, 0), Room::Available, "a single entry may exceed a segment");
     // Fill the second segment while the outcome of preparing the third is unknown.
     disk.hold_creates(true);
     let mut index = 0;
@@ -241,6 +241,40 @@ fn room_counts_only_reserved_space() {
     // An election still fits: a vote, and the new leader's first entry.
     durable(|done| wal.save_vote("vote".into(), done)).unwrap();
     durable(|done| wal.append(vec![entry(2, index, Bytes::new())], done)).unwrap();
+}
+
+#[test]
+fn entries_larger_than_a_segment_are_accepted_only_with_reserved_space() {
+    const SEGMENT: usize = 64 << 10;
+    for (free, expected) in [(0, Room::Exhausted), (u64::MAX, Room::Available)] {
+        let disk = SimDisk::new(6);
+        let (wal, _) = open(&disk, options(SEGMENT as u64)).unwrap();
+        wait_for_next_segment(&wal);
+        disk.set_free(free);
+        while wal.room_for(4 * SEGMENT, 0) == Room::Pending {
+            std::thread::yield_now();
+        }
+        assert_eq!(wal.room_for(4 * SEGMENT, 0), expected);
+        disk.set_free(0);
+        if expected == Room::Available {
+            let batch = (0..64).map(|index| entry(1, index, vec![1; SEGMENT / 16])).collect();
+            durable(|done| wal.append(batch, done)).unwrap();
+        }
+        durable(|done| wal.save_vote("vote".into(), done)).unwrap();
+    }
+}
+
+#[test]
+fn close_marks_the_last_frame() {
+    let disk = SimDisk::new(7);
+    let (wal, _) = open(&disk, options(1 << 16)).unwrap();
+    // The log is closed at once, before the idle writer would add a mark.
+    wal.append(vec![entry(1, 0, "acknowledged")], Box::new(drop)).unwrap();
+    wal.close().unwrap();
+    let name = state::segment_name(1);
+    let at = disk.content(&name).windows(12).position(|bytes| bytes == b"acknowledged").unwrap();
+    disk.tamper(&name, |bytes| bytes[at] ^= 1);
+    assert!(matches!(open(&disk, options(1 << 16)), Err(Error::Corrupt { .. })));
 }
 
 #[test]
