@@ -382,7 +382,7 @@ impl LogWriter {
 
     /// Makes the mark durable, so that damage to the last frame is not mistaken for a torn write.
     fn close(&mut self) -> Result<(), WriterStop> {
-        if self.shared.lock().committed_version != self.marked_committed {
+        if self.marked() != Some(self.shared.lock().committed_version) {
             self.mark()?;
         }
         if !self.mark_synced {
