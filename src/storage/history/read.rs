@@ -97,7 +97,7 @@ impl History {
         let mut cursor = from;
         // The block that was visited last. It is skipped unless another block has replaced it.
         let mut visited = None;
-        let (mut ahead, mut run) = (VecDeque::new(), 1);
+        let mut ahead = ReadAhead::default();
         while cursor < to {
             let next = |(first, slot): (Revision, &BlockSlot)| (first, slot.meta, slot.block().cloned());
             let block = read(&self.map).next(cursor, to, visited).map(next);
@@ -105,7 +105,7 @@ impl History {
                 // A scan does not fill the cache, because it reads each block only once and would evict frequently read blocks.
                 let block = match cached {
                     Some(block) => block,
-                    None => match self.next_of_run(&mut ahead, &mut run, first, &meta)? {
+                    None => match self.next_of_run(&mut ahead, first, &meta)? {
                         Some(block) => block,
                         None => continue,
                     },
@@ -217,25 +217,20 @@ impl History {
         self.fetch(first, meta, true)
     }
 
-    /// Returns the next block of a scan. It comes from the current read-ahead run if possible, and otherwise from a new run of twice the
-    /// length.
-    fn next_of_run(
-        &self,
-        ahead: &mut VecDeque<ReadAheadBlock>,
-        run: &mut usize,
-        first: Revision,
-        meta: &BlockMeta,
-    ) -> Result<Option<Block>> {
-        while let Some(next) = ahead.pop_front() {
+    /// Returns the next uncached block of an ascending read, from the current run if possible. Otherwise it starts a new run, of twice the
+    /// length if all blocks of the last run were used, and of one block if not.
+    pub(super) fn next_of_run(&self, ahead: &mut ReadAhead, first: Revision, meta: &BlockMeta) -> Result<Option<Block>> {
+        let was_used_up = ahead.blocks.is_empty();
+        while let Some(next) = ahead.blocks.pop_front() {
             if next.first == first && next.id == meta.id {
                 return Ok(Some(next.block));
             }
         }
-        if *run > 1 {
-            ahead.extend(self.fetch_run(first, *run)?);
+        ahead.run = if was_used_up { (ahead.run * 2).clamp(1, RUN_BLOCKS) } else { 1 };
+        if ahead.run > 1 {
+            ahead.blocks.extend(self.fetch_run(first, ahead.run)?);
         }
-        *run = (*run * 2).min(RUN_BLOCKS);
-        match ahead.pop_front() {
+        match ahead.blocks.pop_front() {
             Some(next) if next.first == first && next.id == meta.id => Ok(Some(next.block)),
             // The block is either not on the backend yet or damaged. Reading it individually distinguishes the two cases.
             _ => self.fetch(first, meta, false),
@@ -387,6 +382,15 @@ impl Reader<'_> {
         self.next = read(&self.history.map).range(successor(last)..).next().map(|(next, _)| (next, run));
         Ok(())
     }
+}
+
+/// The state of an ascending read that bypasses the cache.
+#[derive(Default)]
+pub(super) struct ReadAhead {
+    /// The unused blocks of the current run.
+    blocks: VecDeque<ReadAheadBlock>,
+    /// The length of that run, in blocks.
+    run: usize,
 }
 
 /// A block that was read ahead.

@@ -15,6 +15,7 @@ use super::block::{
     BLOCK_RECORDS, Block, BlockItem, ITEMS_BYTES, Manifest, Totals, add_checksum, dead_digest, digest_of, encode_dead, pack, record_crc,
 };
 use super::map::BlockMeta;
+use super::read::ReadAhead;
 use super::tail::ChangeSet;
 use super::{History, LogBarrier, PendingBatch, RECORD_OVERHEAD, WriterState, successor};
 use crate::error::Result;
@@ -50,6 +51,8 @@ struct BatchDraft {
     /// The number and size of the dead records that are not yet subtracted from the live counters.
     dead_records: u64,
     dead_bytes: u64,
+    /// A compaction changes long runs of neighbouring blocks.
+    ahead: ReadAhead,
 }
 
 impl BatchDraft {
@@ -198,7 +201,7 @@ impl History {
             let Some((first, meta)) = read(&self.map).find(*rev).map(|(first, slot)| (first, slot.meta)) else { continue };
             if open.as_ref().is_none_or(|(open, ..)| *open != first) {
                 Self::close(draft, open.take());
-                open = Some((first, meta, self.read(first, &meta)?));
+                open = Some((first, meta, self.read(&mut draft.ahead, first, &meta)?));
                 yield_if_throttled();
             }
             let Some((_, meta, block)) = &mut open else { continue };
@@ -262,7 +265,7 @@ impl History {
         let mut items = Vec::new();
         for (first, meta) in run {
             cache |= read(&self.map).get(*first).is_some_and(|slot| slot.block().is_some());
-            let block = self.read(*first, meta)?;
+            let block = self.read(&mut draft.ahead, *first, meta)?;
             items.extend((0..block.count()).filter(|index| !meta.is_dead(*index)).map(|index| block.item(index)));
             draft.blocks.insert(*first, BlockChange::Replaced);
             yield_if_throttled();
@@ -301,7 +304,7 @@ impl History {
 
     /// Builds the batch of a draft and publishes it in memory: first in the unsynced batches, then in the map. It cannot fail.
     fn publish(&self, writer: &mut WriterState, draft: BatchDraft, applied: Bytes) -> Arc<PendingBatch> {
-        let BatchDraft { blocks, mut batch, metas, mut totals, next_id, dead_records, dead_bytes } = draft;
+        let BatchDraft { blocks, mut batch, metas, mut totals, next_id, dead_records, dead_bytes, .. } = draft;
         let old: Vec<Option<BlockMeta>> = {
             let map = read(&self.map);
             blocks.keys().map(|first| map.get(*first).map(|slot| slot.meta)).collect()
@@ -428,9 +431,9 @@ impl History {
     }
 
     /// Reads a block for the writer. Only the writer moves blocks, so the block cannot be replaced during the read.
-    fn read(&self, first: Revision, meta: &BlockMeta) -> Result<Block> {
+    fn read(&self, ahead: &mut ReadAhead, first: Revision, meta: &BlockMeta) -> Result<Block> {
         let cached = read(&self.map).get(first).and_then(|slot| slot.block().cloned());
-        let block = cached.map_or_else(|| self.fetch(first, meta, false), |block| Ok(Some(block)))?;
+        let block = cached.map_or_else(|| self.next_of_run(ahead, first, meta), |block| Ok(Some(block)))?;
         block.ok_or_else(|| self.damaged(format!("block {first:?} was moved by another writer")))
     }
 }

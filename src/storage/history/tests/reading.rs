@@ -112,6 +112,11 @@ fn neighbouring_blocks_are_prefetched() {
     history.scan(Revision::default(), END, &mut |_, _| Ok(true)).unwrap();
     assert_eq!(reads(&backend), 8);
 
+    // A compaction reads the same runs, and the manifest.
+    history.mark_dead(&all().step_by(4).collect::<Vec<_>>());
+    assert!(history.write_out().unwrap());
+    assert_eq!(reads(&backend), 9);
+
     // A one-block cache would keep only the last block of a run, and the reader would then fetch each block.
     let (backend, history) = fill(1 << 20);
     let mut reader = history.reader();
