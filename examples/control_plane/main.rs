@@ -169,5 +169,4 @@ async fn run() -> Result<(), Box<dyn Error>> {
 }
 
 #[cfg(test)]
-#[path = "control_plane/tests.rs"]
 mod tests;
