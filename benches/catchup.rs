@@ -1,9 +1,10 @@
 //! The cost of a member that lags far behind: `cargo bench --bench catchup`.
 //!
 //! One of three members is stopped, and a million keys are written to the other two. Then the stopped member is started again, while
-//! writers continue at the other two, each with one put at a time. Its log is too old, so it receives a snapshot. The report has the time
-//! until it has caught up, the peak resident memory of sender and receiver (the kernel's high-water mark, reset when the receiver starts),
-//! and the longest time without an acknowledged write, compared with the same figure for an equally long period before the restart.
+//! writers keep sending puts to the other two, one at a time each. The member's log is too old, so it receives a snapshot. The report shows
+//! the time until it has caught up, the peak resident memory of sender and receiver (the kernel's high-water mark, reset when the receiver
+//! starts), and the longest time without an acknowledged write, compared with the same figure for an equally long period before the
+//! restart.
 //!
 //! ```text
 //! cargo bench --bench catchup -- --run                          a million keys of 100 bytes
@@ -40,7 +41,7 @@ const WRITERS: usize = 4;
 /// How long the writers are measured before the member returns.
 const BEFORE: Duration = Duration::from_secs(10);
 
-/// Time limit until the state is durable, after which the log is purged.
+/// The pause after loading the keys, so that the state becomes durable and the log is purged.
 const SETTLE: Duration = Duration::from_secs(20);
 
 /// Time limit for the member to catch up.

@@ -50,7 +50,7 @@ use quorate::storage::wal::{LogEntry, LogId, Wal, WalOptions, WriteCallback};
 use rustix::time::{ClockId, clock_gettime};
 use tempfile::TempDir;
 
-/// Keys of the index and of the stores.
+/// The number of keys in the index and in each store.
 const KEYS: usize = 100_000;
 /// Keys in a range, and new keys per batch.
 const SOME_KEYS: usize = 1000;
@@ -143,7 +143,7 @@ fn index(c: &mut Criterion<CpuTime>) {
     group.finish();
 }
 
-/// A member's state with all keys, and the writes that continue on it.
+/// A member's state with all keys, and the data needed to keep writing to it.
 struct Filled {
     member: RefCell<Member>,
     keys: Vec<Bytes>,
@@ -314,7 +314,7 @@ fn log(c: &mut Criterion) {
         b.iter_batched(|| log.entries(), append, BatchSize::PerIteration);
     });
 
-    // The lower bound for any log: writing as many bytes to preallocated space of a file.
+    // The lower bound for any log: writing the same number of bytes to preallocated space of a file.
     let mut bare = None;
     group.bench_function("disk-alone", |b| {
         let frame = [b'x'; BATCH * ENTRY_BYTES];

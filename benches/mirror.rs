@@ -28,7 +28,7 @@ const HISTORY: usize = 1000;
 const ROUNDS: usize = 5;
 const TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Long enough for every node to learn the cluster's size, and for one of each poll to be measured.
+/// Long enough for every node to learn the cluster's size, and for each kind of periodic poll to be measured at least once.
 const SETTLE: Duration = Duration::from_secs(30);
 const MEASURED: Duration = Duration::from_secs(160);
 
@@ -209,7 +209,7 @@ async fn nodes(count: usize, is_tls: bool) {
     println!("{count} idle client nodes: {median:.2} connections each (at most {most:.2}); CPU of the servers: {}", shares.join(", "));
 
     let client = nodes[0].client();
-    // A watch that resumes reads the history since its last event again.
+    // Build up some history, because a watch that resumes must scan all revisions since its last event.
     for _ in 0..HISTORY {
         client.put("other", VALUE.to_vec()).await.unwrap();
     }

@@ -29,7 +29,7 @@ const FROM: usize = 1000;
 const KEYS: usize = 100;
 const WATCHERS: usize = 100;
 
-/// The duration of the puts without watchers, and their maximum duration with watchers.
+/// The duration of the puts without watchers (`REST`), and their maximum duration with watchers (`LIMIT`).
 const REST: Duration = Duration::from_secs(2);
 const LIMIT: Duration = Duration::from_secs(20);
 

@@ -47,7 +47,7 @@ enum Program {
     Node,
 }
 
-/// Source and destination of each migration. The ratios compare the second migration with the first.
+/// Source and destination of each migration. The reported ratios compare the second entry (quorate) with the first (etcd).
 const MOVES: [(Program, Program); 4] = [
     (Program::Etcd, Program::Etcd),
     (Program::Quorate, Program::Quorate),

@@ -1,4 +1,4 @@
-//! The cost of a store for a test: `quorate test-server` beside `etcd --unsafe-no-fsync`, in alternating rounds.
+//! The cost of starting a store for a test: `quorate test-server` compared with `etcd --unsafe-no-fsync`, in alternating rounds.
 //!
 //! ```text
 //! QUORATE_REFERENCE_DIR=DIR cargo bench --bench startup -- [ROUNDS]
@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use harness::Process;
 use harness::{Client, TestServer, free_addresses};
 
-/// Long enough for the background work of a start to end.
+/// Long enough for the background work after startup to finish.
 const SETTLE: Duration = Duration::from_secs(2);
 const RESETS: u32 = 20;
 
@@ -29,7 +29,7 @@ impl Samples {
         self.0.entry(figure).or_default().entry(program).or_default().push(value);
     }
 
-    /// Records a start that has just ended, and the processes' usage once they are idle.
+    /// Records a start that has just completed, and the processes' usage once they are idle.
     async fn add_start(&mut self, program: &'static str, members: usize, began: Instant, pids: &[u32]) {
         self.add(format!("{members}: start to first write, ms"), program, began.elapsed().as_secs_f64() * 1e3);
         self.add(format!("{members}: CPU until then, ms"), program, pids.iter().map(|pid| cpu_ms(*pid)).sum());

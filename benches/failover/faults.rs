@@ -14,7 +14,7 @@ const SORTED_KEYS: usize = 300_000;
 const SORTED_READS: usize = 16;
 const PUTS_PER_TXN: usize = 2_000;
 
-/// The limit for loading the keys, and for the sorted reads.
+/// The timeout for loading the keys, and for the sorted reads.
 const SORTED_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Clone, Copy)]

@@ -13,7 +13,7 @@ use crate::rows::{Row, Target};
 /// The pause after the start, until connections are established and heartbeats are regular.
 const SETTLE: Duration = Duration::from_millis(500);
 
-/// A measurement ends only if the last write is this recent.
+/// A measurement ends only if the last acknowledged write is this recent, or the outage has reached the limit.
 const RECENT: Duration = Duration::from_millis(200);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -51,7 +51,7 @@ async fn measure(args: &Args, row: &Row, binary: &Path) -> Outage {
     let mut cluster = row.fault.configure(builder).start().await;
     sleep(SETTLE).await;
     row.fault.prepare(&mut cluster).await;
-    // The fault comes at a random moment between heartbeats.
+    // Inject the fault at a random moment between heartbeats.
     sleep(Duration::from_millis(rand::random_range(0..args.heartbeat_ms))).await;
 
     let target = match row.target {

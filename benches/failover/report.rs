@@ -6,7 +6,7 @@ use crate::Job;
 use crate::args::Args;
 use crate::measure::Outage;
 
-/// With fewer measurements the 90th percentile is the maximum, and is left out.
+/// With fewer measurements than this, the 90th percentile is the maximum, and is left out.
 const SAMPLES_FOR_P90: usize = 11;
 
 pub fn print(args: &Args, [quorate, etcd]: &[Version; 2], results: &[(Job, Outage)]) {

@@ -60,7 +60,7 @@ pub struct Args {
     pub threads: usize,
     pub dir: PathBuf,
     pub out: PathBuf,
-    /// Keys of the memory row.
+    /// The number of keys for the memory row.
     pub memory_keys: u64,
     /// The number of revisions to compact.
     pub pause_revisions: u64,
@@ -195,7 +195,7 @@ impl Args {
         }
     }
 
-    /// Whether a row or section was selected, or belongs to a whole run with this number of members.
+    /// Whether a row or section was selected, or, if none was selected, runs by default with this number of members.
     pub fn wants(&self, name: &str) -> bool {
         match self.members {
             _ if !self.rows.is_empty() => self.rows.iter().any(|wanted| matches(wanted, name)),

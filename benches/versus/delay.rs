@@ -17,7 +17,7 @@ use crate::rows::Metric;
 /// The round trips at which the rows are measured, in milliseconds.
 pub const ROUND_TRIPS_MS: [u64; 5] = [0, 2, 10, 50, 300];
 
-/// The largest read, and the number of reads that one direction holds back. Beyond that, the sender has to wait.
+/// The maximum size of a read, and the maximum number of reads buffered per direction. Beyond that, the sender has to wait.
 const CHUNK_BYTES: usize = 256 << 10;
 const CHUNKS_MAX: usize = 4096;
 
@@ -58,7 +58,7 @@ impl Proxies {
 impl Drop for Proxies {
     fn drop(&mut self) {
         self.delay_us = Arc::default();
-        // A connection wakes each listener, which then finds the delay gone.
+        // A connection wakes each listener, which then sees that the shared delay was dropped, and exits.
         self.addresses.iter().for_each(|address| drop(TcpStream::connect(address)));
     }
 }

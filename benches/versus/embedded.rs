@@ -1,7 +1,8 @@
 //! Quorate called in-process, compared with the same server over gRPC.
 //!
-//! The server runs within the harness. Its client calls it directly, from its own thread and runtime as any host would; for comparison the
-//! usual generator calls the same server through a socket. The two take turns, and send the same requests against the same data.
+//! The server runs within the harness. Its client calls it directly, from its own thread and runtime as a host application would; for
+//! comparison the usual generator calls the same server through a socket. The two take turns, and send the same requests against the same
+//! data.
 //!
 //! Caveat: here server and generator are one process, so their CPU time cannot be separated and is not reported.
 

@@ -1,4 +1,4 @@
-//! The floor for one client of three members: three processes that only relay a message, sync it and acknowledge it.
+//! The latency floor for a single client of a three-member cluster: three processes that only relay a message, sync it and acknowledge it.
 //!
 //! Each is a [server without a store](crate::limits) with blocking sockets to the others, and writes to the disk as quorate's log does.
 //! They send the fewest messages that Raft needs:
@@ -38,7 +38,7 @@ pub struct Relay {
     log: Mutex<Log>,
     /// At the leader: each follower, and the number of its acknowledgements that have not been read.
     followers: Mutex<Vec<(TcpStream, usize)>>,
-    /// At a follower.
+    /// At a follower: the connection to the leader.
     leader: OnceLock<TcpStream>,
 }
 

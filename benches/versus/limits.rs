@@ -36,8 +36,8 @@ pub const FILE_BYTES: usize = 64 << 20;
 /// Bytes of a response to send at once: one HTTP/2 frame of default size.
 const CHUNK_BYTES: usize = 16 << 10;
 
-/// Runs the server without a store: prints its port to the standard output, then responds until it is killed. With a `relay`, it is one
-/// of three such servers.
+/// Runs the server without a store: prints its port to the standard output, then responds until it is killed. With a `relay`, it acts as
+/// one of the three relay processes of the floor.
 pub fn serve_nothing(relay: Option<Arc<Relay>>) -> Result<()> {
     crate::wire::block_on(async {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
@@ -124,7 +124,7 @@ pub struct Syncs {
     pub p99_us: f64,
 }
 
-/// Appends and calls `fdatasync` for this long, in a file below `dir`.
+/// Appends and calls `fdatasync` for the given time, in a file below `dir`.
 pub fn syncs(dir: &Path, time: Duration) -> Result<Syncs> {
     let path = zeroed_file(dir)?;
     let file: &File = path.as_file();
@@ -169,7 +169,7 @@ mod tests {
                 assert!(round.operations > 0 && round.weighed_operations >= round.operations, "{}: {round:?}", row.name);
             }
         }
-        // A response of another kind than expected is an error, and is never counted.
+        // An unexpected kind of response is an error, and is never counted.
         let get = ROWS.iter().find(|row| row.name == "get-64").unwrap();
         let settings =
             Settings { keys: 2000, value_bytes: 256, connections: 4, threads: 1, warm: time, measured: time, stagger: Duration::ZERO };

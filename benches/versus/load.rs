@@ -57,7 +57,7 @@ pub struct Settings {
     /// Keys in the store.
     pub keys: u64,
     pub value_bytes: usize,
-    /// The largest number of connections; never more than clients.
+    /// The maximum number of connections. There are never more connections than clients.
     pub connections: usize,
     pub threads: usize,
     pub warm: Duration,
@@ -127,7 +127,7 @@ pub struct Shared {
     phase: watch::Receiver<Phase>,
     tally: Mutex<Tally>,
     signals: Sender<Signal>,
-    /// The interval between the starts of two clients, and the number of those that have started.
+    /// The interval between the starts of two clients, and the number of clients that have started.
     stagger: Duration,
     started: AtomicU32,
 }
@@ -207,7 +207,7 @@ pub fn run(cluster: &Cluster, row: &Row, settings: &Settings) -> Result<Round> {
     let (phase, watcher) = watch::channel(Phase::SetUp);
     let (signals, inbox) = channel();
     let threads = match row.work {
-        // All writers of a fan wait for the same watchers, so they share a thread.
+        // All writers of a fan-out row wait for the same watchers, so they share a thread.
         Work::Fan { .. } => 1,
         // An in-process read runs on its caller's thread. Use twice the threads, because over gRPC the generator and the server have a core
         // each.
@@ -236,7 +236,7 @@ pub fn run(cluster: &Cluster, row: &Row, settings: &Settings) -> Result<Round> {
     }
     drop((signals, watcher));
 
-    // If anything fails from here on, dropping `phase` ends the workers.
+    // If anything fails from here on, dropping `phase` stops the workers.
     let mut inbox = Inbox { signals: inbox, ready: 0, finished: 0 };
     let mut round = Round::default();
     inbox.wait("could not be set up", |inbox| row.clients - inbox.ready)?;
@@ -336,7 +336,7 @@ struct Job {
     settings: Settings,
     endpoints: Vec<String>,
     direct: Option<quorate::Client>,
-    /// The indexes of this thread's clients, and the number of all clients of the row.
+    /// The indexes of this thread's clients among all clients of the row.
     clients: Vec<usize>,
     connections: usize,
 }
@@ -464,7 +464,7 @@ impl Client for Unary {
     }
 }
 
-/// Writes the keys below `keys`, in transactions of [`LOAD_BATCH`] puts, once for each version. `progress` regularly gets the number of puts
+/// Writes `keys` keys, in transactions of [`LOAD_BATCH`] puts, once for each version. `progress` regularly gets the number of puts
 /// sent.
 pub fn load(cluster: &Cluster, keys: u64, versions: u64, value_bytes: usize, progress: fn(u64)) -> Result<()> {
     for version in 0..versions {

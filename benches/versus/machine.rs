@@ -6,7 +6,7 @@ use std::process::Command;
 
 use crate::wire::Result;
 
-/// Named facts about the machine, without those that cannot be determined.
+/// Returns named facts about the machine. Facts that cannot be determined are omitted.
 pub fn facts(dir: &Path) -> Vec<(&'static str, String)> {
     let mut facts = vec![("cores", std::thread::available_parallelism().map_or(0, usize::from).to_string())];
     let mut add = |name, fact: Option<String>| facts.extend(fact.map(|fact| (name, fact)));

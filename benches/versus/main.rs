@@ -24,7 +24,7 @@
 //! | `scaling` | the second server with different numbers of threads |
 //! | `embedded` | the library in the process, compared with itself over gRPC |
 //! | `users` | users with passwords, compared with the same server without |
-//! | `pause` | latency during compaction, defragmentation, snapshot, logins: an open load |
+//! | `pause` | latency during compaction, defragmentation, snapshot, logins: an open-loop load |
 //! | `limits`, `floor` | transport and disk alone; three processes that only relay and sync |
 //! | `delay` | delayed links between members |
 //! | `nodes` | the clients of an embedded cluster, with TLS |
@@ -110,7 +110,7 @@ const GROWTH_SETTLE: Duration = Duration::from_secs(20);
 /// The pause after half of the keys were deleted and compacted, before disk usage is measured, because space is freed in the background.
 const DISK_SETTLE: Duration = Duration::from_secs(15);
 
-/// The pause after the round trip has changed, in which the members measure it.
+/// The pause after changing the round-trip time, so that the members can measure the new value.
 const DELAY_SETTLE: Duration = Duration::from_secs(3);
 
 /// The length of the values of [`DELAY_LARGE_ROW`].
@@ -276,7 +276,7 @@ impl Run {
         Ok(cluster)
     }
 
-    /// Writes the keys and counts them.
+    /// Writes the keys and verifies their count.
     fn fill(&self, cluster: &Cluster, keys: u64, versions: u64) -> Result<()> {
         load::load(cluster, keys, versions, self.settings.value_bytes, |puts| {
             tick(&format!("{} puts", whole(puts)));

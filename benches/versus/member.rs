@@ -6,9 +6,9 @@
 //!
 //! All started processes are killed with the harness: on drop, and on SIGINT and SIGTERM (see [`exit_on_signals`]).
 //!
-//! Caveats: a server's written bytes are those of its disk after a sync, so on a machine with other activity they are too high. (The
+//! Caveats: a server's written bytes are read from its disk's counter after a sync, so other activity on the machine inflates them. (The
 //! kernel's count for a process, `write_bytes`, is used only for external servers: it adds a whole folio of the page cache, up to a
-//! megabyte, when one byte of that folio becomes dirty.) Both times have a resolution of 10 ms.
+//! megabyte, when one byte of that folio becomes dirty.) User and system CPU time have a resolution of 10 ms.
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -46,7 +46,7 @@ const QUOTA_BYTES: u64 = 16 << 30;
 /// Lines of a member's log that are shown when it fails.
 const LOG_LINES: usize = 15;
 
-/// The running processes and their directories, for the signal handler.
+/// The running processes and their data directories, for the signal handler.
 static LIVE: Mutex<(Vec<u32>, Vec<PathBuf>)> = Mutex::new((Vec::new(), Vec::new()));
 
 fn live() -> MutexGuard<'static, (Vec<u32>, Vec<PathBuf>)> {
@@ -122,7 +122,7 @@ pub struct Program {
     /// The name in the report.
     pub name: String,
     pub binary: PathBuf,
-    /// Flags in addition to those of every member.
+    /// Extra flags, added to the flags that every member gets.
     pub flags: Vec<String>,
     pub members: usize,
     /// Whether the members reach each other through [`Proxies`].
@@ -345,7 +345,7 @@ impl Cluster {
         Ok(status(self.endpoints.first().ok_or("no endpoints")?)?.version)
     }
 
-    /// The endpoints of the members that currently have a role.
+    /// The endpoints of the members that currently have the role `at`.
     pub fn endpoints_at(&self, at: At) -> Result<Vec<String>> {
         if self.endpoints.len() < 2 {
             return Ok(self.endpoints.clone());
@@ -387,7 +387,7 @@ fn status(endpoint: &str) -> Result<StatusResponse> {
     block_on(async { Channel::connect(endpoint).await?.call(STATUS, &StatusRequest {}).await })
 }
 
-/// A server may accept a request before it has a leader and never respond to it.
+/// Adds a timeout, because a server may accept a request before it has a leader and never respond to it.
 async fn with_timeout(read: impl Future<Output = Result<()>>) -> Result<()> {
     tokio::time::timeout(Duration::from_secs(10), read).await?
 }
@@ -427,13 +427,13 @@ pub fn usage_of(pid: &str) -> Option<Usage> {
 
 /// The CPU time in the file `stat` of a process.
 fn cpu_time_us(stat: &str) -> Option<f64> {
-    // The name, in brackets, may contain anything; the fields after it are numbers. User and system time are the 14th and 15th fields of
+    // The name, in parentheses, may contain anything; the fields after it are numbers. User and system time are the 14th and 15th fields of
     // the line.
     let mut times = stat.rsplit_once(") ")?.1.split(' ').skip(11).map(str::parse::<f64>);
     Some((times.next()?.ok()? + times.next()?.ok()?) * TICK_US)
 }
 
-/// CPU time of this machine for all work, without idling and waiting.
+/// The total CPU time of this machine, excluding idle and I/O wait time.
 pub fn machine_cpu_us() -> Option<f64> {
     let stat = fs::read_to_string("/proc/stat").ok()?;
     let ticks: Vec<f64> = stat.lines().next()?.split_whitespace().skip(1).filter_map(|field| field.parse().ok()).collect();

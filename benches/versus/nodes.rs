@@ -1,4 +1,5 @@
-//! The embedded mode's own path: `Node::client` at the leader, at a follower and at a client node, with TLS from the cluster's own CA.
+//! The request path of the embedded mode: `Node::client` at the leader, at a follower and at a client node, with TLS from the cluster's own
+//! CA.
 //!
 //! The four nodes run in this process, each on its own loopback address. The other side is the same client, connected to etcd without TLS.
 
@@ -59,7 +60,7 @@ impl Nodes {
         Ok(Nodes { nodes, runtime, _dir: dir })
     }
 
-    /// A client of `etcd` at the members of a role, and the client of the node with that role.
+    /// Returns a client of the `etcd` members with the role `at`, and the client of the node with the same role.
     pub fn sides(&self, etcd: &Cluster, at: At) -> Result<[Cluster; 2]> {
         let endpoints = etcd.endpoints_at(at)?.iter().map(|url| Ok(url.parse()?)).collect::<Result<Vec<Url>>>()?;
         self.runtime.block_on(async {

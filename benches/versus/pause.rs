@@ -49,10 +49,10 @@ const REST: Duration = Duration::from_secs(10);
 pub const WINDOW: Duration = Duration::from_secs(10);
 /// Time limit of an event.
 const TIMEOUT: Duration = Duration::from_secs(600);
-/// Width of a point in a plot.
+/// The time span that one point of a plot covers.
 pub const POINT: Duration = Duration::from_millis(100);
 
-/// The event during the puts.
+/// The event that runs while put latency is measured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
     Quiet,
@@ -120,8 +120,8 @@ pub struct Phase {
     pub points: Vec<Point>,
 }
 
-/// Writes the revisions, and measures every event for at least `window`. `progress` gets the number of revisions written, and each phase at its
-/// end.
+/// Writes the revisions, and measures every event for at least `window`. `written` is called with the number of revisions written so far,
+/// and `progress` with each completed phase.
 pub fn round(
     cluster: &Cluster,
     settings: &Settings,
@@ -179,13 +179,13 @@ fn phase(endpoints: &[String], settings: &Settings, window: Duration, event: Eve
     Ok(Phase { event, took_s, amount, p50_us, p99_us, max_us, errors: trace.errors, first_error: trace.first_error, points })
 }
 
-/// Runs the event to its end. Returns its [`amount`](Phase::amount).
+/// Runs the event to completion. Returns its [`amount`](Phase::amount).
 async fn run_event(event: Event, endpoint: String, window: Duration) -> Result<u64> {
     let mut channel = Channel::connect(&endpoint).await?;
     match event {
         Event::Quiet => Ok(0),
         Event::Compaction => {
-            // This put only returns the current revision.
+            // This put serves only to learn the current revision.
             let put = PutRequest { key: FAN_PREFIX.into(), ..Default::default() };
             let answer: PutResponse = channel.call(PUT, &put).await?;
             let revision = answer.header.ok_or("an answer without a header")?.revision;
@@ -224,7 +224,7 @@ fn points(mut samples: Vec<Sample>, event: Duration) -> Vec<Point> {
     samples.chunk_by(|a, b| place(a) == place(b)).map(of).collect()
 }
 
-/// An open load of puts.
+/// An open-loop load of puts.
 struct Paced {
     began: Instant,
     stop: Arc<AtomicBool>,

@@ -1,4 +1,4 @@
-//! Plots, as SVG written by hand: a few panels of lines, readable in a browser and in a README, light or dark.
+//! Plots, written as SVG without a library: a few panels of lines, readable in a browser and in a README, light or dark.
 
 use std::fmt::Write;
 
@@ -26,7 +26,7 @@ enum Scale {
 struct Axis {
     title: &'static str,
     scale: Scale,
-    /// Formats a number at the axis.
+    /// Formats a tick label.
     show: fn(f64) -> String,
 }
 
@@ -40,7 +40,7 @@ struct Panel {
     marks: [Option<f64>; 2],
 }
 
-/// Throughput and p99 over the number of clients, for put and get.
+/// Throughput and p99 as a function of the number of clients, for put and get.
 pub fn clients(report: &Report) -> Option<String> {
     let kinds = [
         ("put", Work::Put),
@@ -70,7 +70,7 @@ pub fn clients(report: &Report) -> Option<String> {
     (!panels.is_empty()).then(|| document("Throughput and latency over clients", &report.names, &panels, columns))
 }
 
-/// The median latency over the round trip between the members.
+/// The median latency as a function of the round-trip time between the members.
 pub fn delays(report: &Report) -> Option<String> {
     let panels = DELAY_ROWS.iter().filter_map(|row| {
         let points = || report.delayed.iter().filter(|point| point.measured.row.name == row.name && point.round_trip_ms > 0);
@@ -88,7 +88,7 @@ pub fn delays(report: &Report) -> Option<String> {
     (!panels.is_empty()).then(|| document("Latency over the round trip between three members", &report.names, &panels, 2))
 }
 
-/// Latency over time around each event, of the last round: the maximum of every tenth of a second.
+/// Latency over time around each event in the last round. Each point is the maximum within a tenth of a second.
 pub fn pauses(report: &Report) -> Option<String> {
     let round = report.pauses.last()?;
     let events = Event::ALL.into_iter().map(|event| {
@@ -107,7 +107,7 @@ pub fn pauses(report: &Report) -> Option<String> {
     Some(document("Put latency while a server looks after itself", &report.names, &panels, 2))
 }
 
-/// Throughput over the number of keys, one version of each.
+/// Throughput as a function of the number of keys, with one version per key.
 pub fn growth(report: &Report) -> Option<String> {
     let sizes = || report.sizes.iter().filter(|size| size.versions == 1);
     (sizes().count() > 1).then_some(())?;
@@ -128,7 +128,7 @@ pub fn growth(report: &Report) -> Option<String> {
     Some(document("Throughput over the number of keys", &report.names, &panels.collect::<Vec<_>>(), 3))
 }
 
-/// The second server's throughput over its threads: as measured, and its ceiling.
+/// The second server's measured throughput and its ceiling, as a function of its thread count.
 pub fn threads(report: &Report) -> Option<String> {
     let panels = report.scaling.iter().filter_map(|Scaling(row)| {
         let measured = row.iter().filter_map(|(threads, row)| Some((*threads as f64, row.median(1, Metric::Throughput)?)));
@@ -187,7 +187,7 @@ impl Panel {
         else {
             return text(svg, (left, top + 20.0), "start", "", "not measured");
         };
-        // The time axis starts with the load, amounts start at zero.
+        // The time axis starts when the load starts, but a linear y axis starts at zero.
         let ys = if self.y.scale == Scale::Linear { Span { low: 0.0, high: ys.high * 1.05, ..ys } } else { ys };
         let x = |value: f64| left + xs.place(value) * (x_end - left);
         let y = |value: f64| y_end - ys.place(value) * (y_end - top);

@@ -97,7 +97,7 @@ pub struct Finding {
     pub title: String,
     pub metric: Metric,
     pub sides: [Vec<f64>; 2],
-    /// The values of both sides over all rounds, where they are used instead of the median.
+    /// The values of both sides over all rounds. If set, they are used instead of the medians.
     pub overall: Option<[f64; 2]>,
     pub bound: Option<Bound>,
     pub errors: u64,
@@ -489,8 +489,8 @@ impl Report {
         }
     }
 
-    /// Whether a row of B, from the smallest size on, slows down by no more than the allowed logarithm of the number of revisions, and has no
-    /// errors.
+    /// Whether the row has no errors, and B's time per operation grows no faster than the logarithm of the number of revisions, relative to
+    /// the smallest size.
     fn falls_slowly(&self, row: usize) -> bool {
         let points = self.sizes.iter().map(|size| {
             let row = size.rows.get(row)?;

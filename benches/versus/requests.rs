@@ -48,7 +48,7 @@ const DIGITS: usize = 8;
 /// Puts in one transaction while data is loaded; servers refuse more than 128 operations.
 pub const LOAD_BATCH: u64 = 100;
 
-// The placeholders. They have the length of the digits, and occur in no key or value.
+// The placeholders. Each is as long as the digits that replace it, and occurs in no real key or value.
 const FIRST: &str = "<first#>";
 const BEYOND: &str = "<beyond>";
 const FRESH: &str = "<fresh#>";
@@ -83,7 +83,7 @@ pub fn value(bytes: usize) -> String {
 /// A request with placeholders.
 pub struct Stamp {
     template: Bytes,
-    /// The position of each placeholder, and the index of its number.
+    /// The position of each placeholder, and which number fills it.
     holes: Vec<(usize, Hole)>,
 }
 
@@ -136,7 +136,7 @@ impl Stamp {
         Self::new(&TxnRequest { compare: vec![exists], success: vec![op(put), op(get.clone())], failure: vec![op(get)] })
     }
 
-    /// The request with these numbers. The buffer is reused once earlier requests have been sent.
+    /// Returns the request with these numbers filled in. The buffer is reused once earlier requests have been sent.
     pub fn fill(&self, buffer: &mut BytesMut, first: u64, beyond: u64, fresh: u64) -> Bytes {
         buffer.reserve(self.template.len());
         buffer.put_slice(&self.template);

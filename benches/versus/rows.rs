@@ -152,7 +152,7 @@ const fn row(name: &'static str, title: &'static str, work: Work, clients: usize
 const LINEARIZABLE: Work = Work::Get { serializable: false };
 const SERIALIZABLE: Work = Work::Get { serializable: true };
 
-/// Every row that is a load of several seconds.
+/// The main rows, each of which runs a load for several seconds.
 pub const ROWS: &[Row] = &[
     row("put-1", "put, 1 client", Work::Put, 1, &[faster(1.4, 2.0)]),
     row("put-64", "put, 64 clients", Work::Put, 64, &[faster(2.6, 3.5), CPU, Bound { metric: Metric::P99, must: 0.6, aim: 0.3 }, WRITTEN]),

@@ -120,7 +120,7 @@ impl Fan {
         Self { slots: (0..slots).map(|_| FanSlot::default()).collect(), watchers }
     }
 
-    /// Opens a stream, creates that many watchers on it, and counts their events from then on.
+    /// Opens a stream, creates `watchers` watchers on it, and counts their events from then on.
     pub async fn watch(self: Arc<Self>, channel: &mut Channel, watchers: usize, shared: Arc<Shared>) -> Result<()> {
         let method = channel.method(WATCH);
         let (mut requests, mut answers) = channel.open(&method).await?;
@@ -330,7 +330,7 @@ pub struct Mixed {
 }
 
 impl Mixed {
-    /// `place` has the client's index and the number of all clients.
+    /// `place` is the client's index and the total number of clients.
     pub fn new(channel: Channel, watches: Arc<Watches>, place: (u64, u64), keys: u64, value_bytes: usize) -> Self {
         let apart = (keys / (MIXED_OWN_KEYS * place.1)).max(1);
         let own = (0..MIXED_OWN_KEYS).map(|index| ((place.0 + index * place.1) * apart % keys, 0)).collect();

@@ -1,6 +1,6 @@
-//! The tests of the benchmark `versus`, because a bench target without Cargo's test harness cannot run them. They start no
-//! server.
-#![allow(dead_code)] // Half of it is used only by the harness's main file.
+//! Runs the tests of the `versus` benchmark, because a bench target without Cargo's test harness cannot run them. The tests start neither
+//! etcd nor quorate.
+#![allow(dead_code)] // Much of the code is used only by `main.rs`.
 
 mod args;
 mod delay;

@@ -7,10 +7,10 @@
 use std::collections::BTreeMap;
 use std::fs;
 
-/// The cores for which the report predicts a rate.
+/// The core counts for which the report predicts a rate.
 pub const CORES: [f64; 4] = [2.0, 4.0, 8.0, 16.0];
 
-/// The name of each thread and its CPU time so far, by the paths in `/proc`.
+/// The name of each thread and its CPU time so far, keyed by the thread's path in `/proc`.
 pub struct ThreadTimes(BTreeMap<String, (String, f64)>);
 
 /// A thread's CPU time during a round.

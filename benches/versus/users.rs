@@ -54,7 +54,7 @@ pub fn add(cluster: &Cluster) -> Result<()> {
     })
 }
 
-/// Enables authentication. Returns the endpoints for one of the users.
+/// Enables authentication. Returns the endpoints, with one user's token embedded in each URL.
 pub fn enable(cluster: &Cluster) -> Result<Vec<String>> {
     let endpoint = cluster.endpoints.first().ok_or("no endpoints")?;
     block_on(async {
@@ -85,7 +85,7 @@ async fn log_in(channel: &mut Channel, name: String) -> Result<String> {
     Ok(answer.token)
 }
 
-/// Logs in all users concurrently and repeatedly, for this long. Returns the number of logins.
+/// Logs in all users concurrently and repeatedly, for the given time. Returns the number of logins.
 pub async fn log_in_all(endpoint: &str, time: Duration) -> Result<u64> {
     let mut channels = Vec::new();
     for _ in 0..CONNECTIONS {

@@ -254,7 +254,7 @@ fn next_field<'a>(rest: &mut &'a [u8]) -> Result<Field<'a>> {
     }
 }
 
-/// Runs one future to its end on its own runtime.
+/// Runs one future to completion on its own runtime.
 pub fn block_on<T>(future: impl Future<Output = Result<T>>) -> Result<T> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(future)
 }

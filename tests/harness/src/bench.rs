@@ -10,7 +10,7 @@ use crate::pb::kv_client::KvClient;
 use crate::pb::request_op::Request;
 use crate::pb::{PutRequest, RequestOp, TxnRequest};
 
-/// Puts in one Txn, and concurrent Txns, to load the keys quickly.
+/// The number of puts per Txn, and the number of concurrent Txns, used to load the keys quickly.
 const KEYS_AT_ONCE: usize = 100;
 const TXNS: usize = 8;
 
@@ -40,7 +40,7 @@ pub fn main<A>(name: &str, usage: &str, args: Result<Option<A>>, work: impl Asyn
     }
 }
 
-/// The arguments as flags with their values.
+/// Parses the arguments as pairs of flag and value. A flag that is not in `known` is an error.
 pub fn flags(known: &[&str]) -> Result<BTreeMap<String, String>> {
     let args: Vec<String> = std::env::args().skip(1).filter(|arg| arg != "--bench").collect();
     let pairs = args.chunks(2).map(|pair| match pair {

@@ -1,5 +1,5 @@
-//! A minimal object store on loopback with what S3 clients need: objects, ranges, paged listings, multipart uploads. It can simulate an
-//! unreachable or hanging store, lost connections and damaged objects.
+//! A minimal object store on loopback with the features that S3 clients need: objects, ranges, paged listings, multipart uploads. It can
+//! simulate an unreachable or hanging store, lost connections and damaged objects.
 //!
 //! ```no_run
 //! let store = Store::start();

@@ -1,4 +1,4 @@
-//! Short constructors of requests.
+//! Shorthand constructors for requests.
 
 use bytes::Bytes;
 
@@ -9,7 +9,7 @@ pub fn put(key: &str, value: &str) -> PutRequest {
     PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), ..Default::default() }
 }
 
-/// The keys from `key` up to, but excluding, `end`; `""` selects the one key, `"\0"` all keys from `key` on.
+/// The keys from `key` up to, but excluding, `end`; `""` selects only `key`, and `"\0"` selects all keys from `key` on.
 pub fn range(key: &str, end: &str) -> RangeRequest {
     RangeRequest { key: key.to_owned().into(), range_end: end.to_owned().into(), ..Default::default() }
 }
@@ -27,7 +27,7 @@ pub fn txn(ops: impl IntoIterator<Item = RequestOp>) -> TxnRequest {
     TxnRequest { success: ops.into_iter().collect(), ..Default::default() }
 }
 
-/// A request as an operation of a Txn.
+/// Converts a request into a Txn operation.
 pub trait IntoOp {
     fn op(self) -> RequestOp;
 }

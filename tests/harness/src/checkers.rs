@@ -1,12 +1,13 @@
-//! Checkers of a cluster's responses: pure functions from a recorded history to the errors in it.
+//! Checkers for a cluster's responses: pure functions that take a recorded history and return the errors in it.
 //!
-//! | file | question |
+//! | file | purpose |
 //! |---|---|
 //! | `history.rs` | the format of a recorded history |
 //! | `linear.rs` | is there an order of the operations that explains all responses and respects real time? (any model) |
 //! | `kv.rs` | the model of a store with revisions for `linear.rs`, key by key |
 //! | `log.rs` | the same question, answered from etcd's revisions and the store's own log: fast, stricter, and for all keys at once |
 //! | `watch.rs` | did a watcher receive every event, once, in order, with each revision complete? |
+//! | `requests.rs` | generating requests, and converting them to etcd's messages |
 //!
 //! `kv.rs` and `log.rs` check each other: both must accept the same histories, and they share only the history format.
 //!

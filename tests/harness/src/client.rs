@@ -39,7 +39,7 @@ pub struct Client {
 }
 
 impl Client {
-    /// A client of a server that the harness has not started, on this machine's network.
+    /// A client of a server that the harness has not started, reached through the test process's own network namespace.
     pub fn at(address: SocketAddr) -> Client {
         Client::new(Host::shared(), address)
     }

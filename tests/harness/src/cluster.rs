@@ -46,7 +46,7 @@ impl Cluster {
         self.name_server.as_ref().expect("the cluster was built with `peer_names`").set(behaviour);
     }
 
-    /// The member that claims to lead, unless another member reports a later term.
+    /// The member that reports itself as leader, unless another member reports a later term.
     pub async fn current_leader(&self) -> Option<usize> {
         let statuses = join_all(self.members.iter().map(|member| member.client().status())).await;
         let term = statuses.iter().flatten().map(|status| status.raft_term).max()?;

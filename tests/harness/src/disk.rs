@@ -60,7 +60,7 @@ pub fn small_disk(path: &Path, bytes: u64) -> Result<Mount, String> {
     Ok(mount)
 }
 
-/// An ext4 on a loop device, which is released with the last mount.
+/// An ext4 file system on a loop device. The device is released when the file system is unmounted.
 pub struct PowerDisk {
     pub mount: Mount,
     image: PathBuf,
@@ -100,7 +100,7 @@ impl PowerDisk {
         Ok(StandStill(path))
     }
 
-    /// Allocates all remaining space in a file, without writing data.
+    /// Allocates all remaining space to the file `ballast`, without writing data.
     pub fn fill(&self, ballast: &Path) -> Result<(), String> {
         let describe = |err: std::io::Error| format!("{}: {err}", ballast.display());
         let file = std::fs::File::create(ballast).map_err(describe)?;

@@ -3,7 +3,7 @@
 use std::fmt::Display;
 use std::time::{Duration, Instant};
 
-/// The usual limit of a wait. It is generous enough for a busy machine, so a test that reaches it is stuck.
+/// The default timeout for waits. It is generous enough for a busy machine, so a test that reaches it is stuck.
 pub const TIMEOUT: Duration = Duration::from_secs(120);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

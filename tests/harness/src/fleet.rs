@@ -1,7 +1,7 @@
 //! Nodes of the embedded mode as `quorate embed` processes, each on an isolated host.
 //!
-//! A node is its directory and its variables. An address belongs to a host, so moving a node to another host changes its address. One more
-//! host belongs to the operator, and is never cut off.
+//! A node is defined by its directory and its environment variables. An address belongs to a host, so moving a node to another host changes
+//! its address. An extra host belongs to the operator, and is never cut off.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -31,7 +31,7 @@ struct Node {
     variables: Variables,
 }
 
-/// Nodes `n0`, `n1` and so on, given by their index. After a panic their directories and logs are kept.
+/// Nodes `n0`, `n1` and so on, identified by their index. After a panic their directories and logs are kept.
 pub struct Fleet {
     /// Declared first, so that the processes are killed before their environment is dropped.
     nodes: Vec<Node>,
@@ -73,7 +73,7 @@ impl Fleet {
         self.nodes[node].binary = binary.into();
     }
 
-    /// Gives each of these stopped nodes the address of the next one, and the last one the first address.
+    /// Gives each of these stopped nodes the address of the next one, and the last node the address of the first.
     pub fn rotate_addresses(&mut self, nodes: &[usize]) {
         assert!(nodes.iter().all(|node| self.nodes[*node].process.is_none()), "a running node cannot move");
         let hosts: Vec<usize> = nodes.iter().map(|node| self.nodes[*node].host).collect();
@@ -155,7 +155,7 @@ impl Fleet {
         }
     }
 
-    /// Drops the packets of all connections between this node and other nodes' peer ports, and to its own. Client ports still work.
+    /// Drops all packets from this node to other nodes' peer ports, and from other nodes to this node's peer port. Client ports still work.
     pub fn cut_peer_traffic(&self, node: usize) {
         for (a, b) in (0..self.nodes.len()).flat_map(|other| [(self.nodes[node].host, other), (other, self.nodes[node].host)]) {
             self.network.change(a, b, |link| link.blocked_port = Some(PEER_PORT));
@@ -191,7 +191,7 @@ impl Fleet {
     /// Runs `quorate node`, and returns its output.
     ///
     /// # Errors
-    /// Its error output, if it fails.
+    /// Returns the command's error output if it fails.
     pub fn command(&self, args: &[&str]) -> Result<String, String> {
         let mut command = Command::new(&self.binary);
         command.arg("node").args(args).env_clear().envs(&self.variables);

@@ -9,7 +9,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinHandle, JoinSet};
 
-/// How often binding the port is retried after a cut, because another process may hold the port for a moment.
+/// How many times binding the port is retried after a cut, because another process may hold the port for a moment.
 const BIND_TRIES: u32 = 600;
 
 pub struct Gate {

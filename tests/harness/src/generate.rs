@@ -2,8 +2,8 @@
 //! options that contradict each other.
 //!
 //! The same seed and the same responses give the same requests. The generator excludes only what cannot be compared: requests that crash
-//! the reference etcd (see `killers.rs`) or, with a compaction at revision 0, make it return nonsense; sort orders outside the enum (3.5
-//! accepts them, 3.7 does not); and leases that expire during the test (the two members' clocks are not synchronised).
+//! the reference etcd (see `tests/api/killers.rs`) or, with a compaction at revision 0, make it return nonsense; sort orders outside the
+//! enum (3.5 accepts them, 3.7 does not); and leases that expire during the test (the two members' clocks are not synchronised).
 
 use bytes::Bytes;
 use rand::prelude::*;
@@ -137,7 +137,7 @@ impl Generator {
         if self.chance(1) { Bytes::new() } else { Bytes::from_static(self.pick(&KEYS)) }
     }
 
-    /// A range end for `key`: none, open, the prefix's, another key (possibly lower), the key itself, or the next key.
+    /// A range end for `key`: none, open, the end of the prefix, another key (possibly lower), the key itself, or the next key.
     fn range_end(&mut self, key: &[u8]) -> Bytes {
         match self.rng.random_range(0..10) {
             0..4 => Bytes::new(),

@@ -37,7 +37,7 @@ impl Member {
         &self.args
     }
 
-    /// Adds a flag for the next start. It overrides an earlier one of the same name.
+    /// Adds a flag for the next start. It overrides an earlier flag of the same name.
     pub fn add_flag(&mut self, flag: impl Into<String>) {
         self.args.push(flag.into());
     }
@@ -90,7 +90,7 @@ impl Member {
         self.syncs.as_ref().expect("the cluster was built with `sync_faults`")
     }
 
-    /// Takes all free space of the member's disk. Space that the member has preallocated remains usable.
+    /// Uses up all free space of the member's disk. Space that the member has preallocated remains usable.
     pub fn fill_disk(&self) {
         self.volume.as_ref().expect("the cluster was built with `volumes`").fill();
     }

@@ -8,7 +8,7 @@ use crate::pb::*;
 use crate::{Clients, Kind, Reference, Standalone};
 
 pub fn run(program: &Path, args: &[&str]) -> String {
-    // On a busy machine a login takes longer than etcdctl's two seconds.
+    // On a busy machine a login takes longer than etcdctl's default timeout of two seconds.
     let timeouts = [("ETCDCTL_DIAL_TIMEOUT", "60s"), ("ETCDCTL_COMMAND_TIMEOUT", "60s")];
     let run = Command::new(program).args(args).envs(timeouts).output().unwrap();
     let (stdout, stderr) = (String::from_utf8_lossy(&run.stdout), String::from_utf8_lossy(&run.stderr));

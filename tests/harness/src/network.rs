@@ -48,7 +48,7 @@ impl Faults {
     }
 }
 
-/// Controls the links. Members are given by their index in the cluster.
+/// Controls the links. Members are identified by their index in the cluster.
 pub struct Network {
     faults: Arc<Mutex<Faults>>,
 }

@@ -26,7 +26,7 @@ pub fn join(places: &[Place]) -> Vec<String> {
     places.iter().map(|(peer, _)| format!("127.0.0.1:{peer}")).collect()
 }
 
-/// A node without TLS, with its own directory below `dir` and the shared token.
+/// The configuration of a node without TLS, with its own directory below `dir` and the shared token.
 pub fn config(dir: &Path, at: usize, place: Place, join: Vec<String>) -> EmbedConfig {
     let mut config = EmbedConfig::default();
     config.advertise_ip = Some([127, 0, 0, 1].into());
@@ -79,7 +79,7 @@ pub async fn stop_all(nodes: Vec<Node>) {
     }
 }
 
-/// Waits until the node reports this availability.
+/// Waits until the node reports an availability that satisfies `condition`.
 pub async fn until_available(node: &Node, condition: impl Fn(&Availability) -> bool) {
     let mut availability = node.availability();
     let waited = tokio::time::timeout(TIMEOUT, availability.wait_for(condition)).await;

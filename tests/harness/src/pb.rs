@@ -1,7 +1,6 @@
 //! The generated types and clients that the tests use, in one place.
 //!
-//! All other files in `tests/` import them from here, and decode key-value pairs only with [`kv`], because the crate's own types hold a pair in
-//! its encoded form.
+//! quorate's types hold a key-value pair in its encoded form; [`kv`] decodes it.
 
 pub use quorate::proto::etcdserverpb::*;
 pub use quorate::proto::mvccpb::Event;

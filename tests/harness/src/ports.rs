@@ -31,8 +31,8 @@ pub fn free_port() -> u16 {
     }
 }
 
-/// Reserves ports by binding an abstract socket, which ends with the process. The search starts at a different block in each process, so
-/// that late calls for an earlier test's members rarely arrive.
+/// Reserves ports by binding an abstract socket, which is released when the process exits. The search starts at a different block in each
+/// process, so that late requests meant for an earlier test's members rarely reach a new member.
 fn reserve_block() -> Range<u16> {
     let blocks = PORTS.step_by(BLOCK.into());
     let reserve = |first: u16| {

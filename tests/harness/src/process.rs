@@ -9,7 +9,7 @@ use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The lines of a log that [`log_tail`] keeps, and the characters of each.
+/// The number of lines that [`log_tail`] keeps, and the maximum number of characters per line.
 const TAIL_LINES: usize = 30;
 const TAIL_WIDTH: usize = 400;
 
@@ -39,8 +39,8 @@ impl Process {
         Process::start(command.stdin(Stdio::null()).stdout(stdout).stderr(stderr))
     }
 
-    /// As [`Process::logged`], with no environment but `PATH`. The process is also killed when the calling thread exits, so it does not
-    /// survive a test process that is killed.
+    /// Like [`Process::logged`], but with only `PATH` in the environment. The process is also killed when the calling thread exits, so it
+    /// does not survive a test process that is killed.
     pub fn spawn(binary: &Path, args: &[String], log: &Path) -> Process {
         // setpriv execs the binary, so the process ID is the binary's.
         let mut command = Command::new("setpriv");
@@ -56,7 +56,7 @@ impl Process {
         Pid::from_child(&self.child)
     }
 
-    /// The child, for its pipes.
+    /// The underlying child, for access to its pipes.
     pub fn child(&mut self) -> &mut Child {
         &mut self.child
     }
@@ -123,7 +123,7 @@ pub fn read_log(path: &Path) -> String {
     String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()).into_owned()
 }
 
-/// The last lines of a log, for the report of a failure.
+/// The last lines of a log, for failure reports.
 pub fn log_tail(log: &str) -> String {
     let lines: Vec<String> = log.lines().map(|line| line.chars().take(TAIL_WIDTH).collect()).collect();
     lines[lines.len().saturating_sub(TAIL_LINES)..].join("\n")

@@ -47,7 +47,7 @@ pub fn optional_reference() -> Option<Reference> {
     (is_required || std::env::var_os("QUORATE_REFERENCE_DIR").is_some()).then(reference)
 }
 
-/// The program that a member runs. Tests pass the same flags to both.
+/// The program that a member runs. Tests pass the same flags to etcd and quorate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Kind {
     Etcd(PathBuf),

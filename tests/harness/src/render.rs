@@ -123,7 +123,7 @@ pub fn compact(r: &pb::CompactionResponse) -> String {
     format!("COMPACT {}", header(&r.header))
 }
 
-/// With `own_id` the response must have the requested id; otherwise the id only has to be positive.
+/// With `own_id`, the client chose the id, so it is printed. Otherwise the output shows only whether the id is positive.
 pub fn grant(r: &pb::LeaseGrantResponse, own_id: bool) -> String {
     let id = match (own_id, r.id > 0) {
         (true, _) => format!("{:x}", r.id),

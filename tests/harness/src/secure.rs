@@ -1,4 +1,4 @@
-//! Fixtures for TLS and authentication: a CA with its certificates, and the users of an etcd.
+//! Fixtures for TLS and authentication: a CA with its certificates, and the users of an etcd server.
 
 use std::path::{Path, PathBuf};
 
@@ -73,7 +73,7 @@ impl Pki {
     }
 }
 
-/// Administers the users of an etcd.
+/// Manages the users of an etcd server.
 pub struct Users {
     auth: AuthClient<Channel>,
     token: Option<String>,

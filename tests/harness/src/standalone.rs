@@ -1,4 +1,4 @@
-//! A cluster of one member, of quorate or of etcd, with the same flags for both.
+//! A single-member cluster that runs quorate or etcd, with the same flags for both.
 //!
 //! ```text
 //! let mut member = Standalone::start(Kind::subject(), &[]).await;
@@ -25,7 +25,7 @@ use crate::{Clients, Kind, Process, TestServer, log_tail, pb, read_log};
 /// Timeout for a member's first response. Generous, because several members may start at once.
 const START_LIMIT: Duration = Duration::from_secs(120);
 
-/// How often a start is retried on other ports when another process has taken one of the member's ports.
+/// How many times a start is retried on other ports when another process has taken one of the member's ports.
 const START_TRIES: u32 = 8;
 
 /// A running (or stopped) single-member cluster, with its own directory and ports.
@@ -50,8 +50,8 @@ impl Standalone {
         Standalone::start_with_tls(kind, flags, None).await
     }
 
-    /// Like [`Standalone::start`], with a second client port for TLS. `tls` is its certificate, its key, and the CA for the required client
-    /// certificates.
+    /// Like [`Standalone::start`], with a second client port for TLS. `tls` holds the server's certificate, its key, and the CA that
+    /// verifies client certificates, which are required.
     pub async fn start_with_tls(kind: Kind, flags: &[&str], tls: Option<[&Path; 3]>) -> Standalone {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let name = format!("m{}x{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));

@@ -11,8 +11,8 @@ pub fn setting(name: &str) -> Option<u64> {
     Some(text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number")))
 }
 
-/// Runs the calling test again in a process without other tests, and `test` only there. This is for tests that observe or change the state of
-/// the whole process, such as its threads or its tracing subscriber.
+/// Reruns the calling test alone in a new process, and runs `test` only in that process. This is for tests that observe or change the state
+/// of the whole process, such as its threads or its tracing subscriber.
 pub async fn in_own_process(test: impl Future<Output = ()>) {
     if std::env::var_os(IS_ISOLATED).is_some() {
         return test.await;

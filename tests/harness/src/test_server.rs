@@ -12,7 +12,7 @@ use crate::{Client, Process};
 /// The process is killed on drop.
 pub struct TestServer {
     pub process: Process,
-    /// The line that it printed.
+    /// The JSON line that the server printed when it became ready.
     pub ready: Value,
 }
 
@@ -34,7 +34,7 @@ impl TestServer {
         address(&self.ready["control"])
     }
 
-    /// Calls a control that must succeed.
+    /// Calls an endpoint of the control API, and panics if the call fails.
     pub fn control(&self, path: &str, body: &str) -> Value {
         let (status, answer) = TestServer::request(self.control_address(), &format!("POST {path} HTTP/1.1\r\nHost: localhost"), body);
         assert_eq!(status, 200, "{path} {body}: {answer}");

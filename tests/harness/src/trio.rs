@@ -1,4 +1,4 @@
-//! Three members of one cluster as processes, of quorate or of etcd, with the same flags.
+//! A cluster of three processes that run quorate or etcd, with the same flags for both.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -8,7 +8,7 @@ use crate::{Clients, Kind, Process, log_tail, pb, read_log, serves, until};
 
 pub const NAMES: [&str; 3] = ["a", "b", "c"];
 
-/// Three members, running or not. When dropped, it kills them, and prints their last log lines if the test failed.
+/// Three members, running or not. Dropping this value kills the members, and prints their last log lines if the test failed.
 pub struct Trio {
     pub kind: Kind,
     pub client_ports: [u16; 3],

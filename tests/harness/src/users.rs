@@ -1,4 +1,4 @@
-//! Clients of one connection that send a user's token with every request.
+//! Clients that share one connection and send a user's token with every request.
 //!
 //! ```no_run
 //! let root = User::log_in(&channel, "root", "secret").await.unwrap();
@@ -69,7 +69,7 @@ impl Interceptor for Token {
     }
 }
 
-/// A connection whose requests have a token.
+/// A connection whose requests carry a token.
 pub type Signed = InterceptedService<Channel, Token>;
 
 /// A logged-in or anonymous user on a connection.

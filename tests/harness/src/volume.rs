@@ -23,7 +23,7 @@ impl Volume {
         Volume { host: host.clone(), path: path.to_owned() }
     }
 
-    /// Takes all free space. Shrinks the file system first, so that the ballast needs little memory.
+    /// Uses up all free space. Shrinks the file system first, so that the ballast needs little memory.
     pub fn fill(&self) {
         let path = self.path.clone();
         let usage = self.host.run(move || rustix::fs::statvfs(&path)).expect("the volume is mounted");

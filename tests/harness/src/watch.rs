@@ -1,4 +1,4 @@
-//! A Watch stream whose responses a separate task collects, so that a test can keep writing meanwhile.
+//! A Watch stream whose responses are collected by a separate task, so that a test can keep writing meanwhile.
 
 use std::time::{Duration, Instant};
 

@@ -50,9 +50,9 @@ pub struct Answer {
     pub applied: bool,
     /// The number of deleted keys.
     pub deleted: i64,
-    /// The values of the keys to read, in their order.
+    /// The values of the requested keys, in request order.
     pub found: Vec<Option<Item>>,
-    /// The key-value pairs in the range to read, in key order.
+    /// The key-value pairs in the requested range, in key order.
     pub span: Vec<(Key, Item)>,
 }
 
@@ -64,7 +64,7 @@ pub enum Outcome {
     },
     /// The request was definitely not applied.
     Refused,
-    /// The outcome is unknown: the request may have been applied, may still be, or never will.
+    /// The outcome is unknown: the request may have been applied, may be applied later, or may never be applied.
     Unknown,
 }
 

@@ -1,4 +1,4 @@
-//! The store with revisions, as a model for [`linearize`]. Keys that no request combines are checked separately.
+//! The store with revisions, as a model for [`linearize`]. Keys that never occur in the same request are checked separately.
 //!
 //! The state is the value of each key, and the lowest revision that the store can have: every response raises that bound, and a change must
 //! have a higher revision. The revision of an unanswered change is known only if the caller provides that revision (see
@@ -147,8 +147,8 @@ pub fn check(ops: &[Op], base: i64, start: &BTreeMap<Key, Item>, effects: Option
     wrong
 }
 
-/// Gives a return time to operations that have none, which prunes most of the search. An operation with a known revision took effect before
-/// any response with that revision or a later revision.
+/// Assigns a return time to operations that have none. This prunes most of the search. An operation with a known revision took effect
+/// before any response with that revision or a later revision.
 fn bound(history: &mut [Timed<Step>]) {
     let mut ends: Vec<(i64, u64)> = history.iter().filter_map(|timed| Some((timed.op.answer.as_ref()?.revision, timed.end?))).collect();
     ends.sort_unstable();

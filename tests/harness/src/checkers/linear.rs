@@ -55,7 +55,7 @@ where
     let mut best = Stuck { order: Vec::new(), stuck: NONE };
     let mut at = list.0[HEAD].after;
     while open > 0 {
-        // While an operation is pending its return is in the list, and the search does not pass a return.
+        // While an operation is pending its return is in the list, and the search never moves past a return, so `at` is valid.
         let Node { op, is_call, after, .. } = list.0[at];
         if !is_call {
             if best.stuck == NONE || taken.len() > best.order.len() {

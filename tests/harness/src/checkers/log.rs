@@ -11,8 +11,8 @@
 //! - *No member goes backwards.* While a member runs, the revisions in its responses do not decrease, serializable reads included.
 //!
 //! An unanswered delete cannot be distinguished from another delete of the same key. So each unclaimed deletion in the log is attributed to
-//! the unanswered delete that was sent first: if any candidate fits, that one does. This works for deletes of one key; a request that
-//! deletes several keys must also put something that identifies it.
+//! the unanswered delete that was sent first: if any candidate fits the history, the earliest one does too. This works for deletes of one
+//! key; a request that deletes several keys must also put something that identifies it.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,4 @@
-//! Generates client requests for a cluster under test, and converts them from the history format to etcd's messages. Requires the
-//! `checkers` module.
+//! Generates client requests for a cluster under test, and converts them from the history format to etcd's messages.
 
 use std::collections::BTreeMap;
 
@@ -47,7 +46,7 @@ pub fn choose(rng: &mut StdRng, known: &BTreeMap<String, i64>, value: impl Fn() 
         40..62 => Request::put(key, value()),
         62..70 => Request::delete(key),
         70..77 => {
-            // Sometimes one key of the pair is deleted, but never both; see `checkers/log.rs`.
+            // Sometimes one key of the pair is deleted, but never both; see `log.rs`.
             let (value, is_half) = (value(), rng.random_ratio(1, 6));
             let change = |key| Change { key: String::from(key), value: (key == PAIR[0] || !is_half).then_some(value) };
             Request { writes: PAIR.map(change).into(), ..Request::default() }

@@ -1,4 +1,4 @@
-//! The options of a cluster, and its start.
+//! Configures and starts a cluster.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};

@@ -1,6 +1,6 @@
 //! A minimal binding of seccomp's user notifications; see seccomp_unotify(2).
 //!
-//! The filter injects faults and is no sandbox, so it does not check the architecture of a call.
+//! The filter injects faults and is not a sandbox, so it does not check the architecture of a call.
 
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
