@@ -7,7 +7,7 @@ use quorate::{ApplyError, Client, Config, Error, ErrorKind, Server};
 
 use crate::{remote, url};
 
-/// Adds a user whose password, and whose only role, have the user's name.
+/// Adds a user with one role that has `permissions`. `name` is used as the user name, the password and the role name.
 pub async fn add_user(client: &Client, name: &str, permissions: impl IntoIterator<Item = Permission>) {
     client.user_add(name, Some(&Secret::new(name))).await.unwrap();
     client.role_add(name).await.unwrap();
@@ -17,7 +17,7 @@ pub async fn add_user(client: &Client, name: &str, permissions: impl IntoIterato
     }
 }
 
-/// `root` has to log in once authentication is enabled; `alice` makes that user's client.
+/// Checks user and role management. `root` and `alice` must act as the users of those names once authentication is enabled.
 pub async fn check_users(root: &Client, alice: &Client) {
     let volumes = Permission::prefix("volumes/").with_access(permission::Type::Readwrite);
     add_user(root, "root", []).await;

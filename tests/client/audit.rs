@@ -1,8 +1,8 @@
-//! Checks that every state of some mirrors equals the store at the revision that it reports.
+//! Checks that every state that a mirror exposes equals the store's state at the revision that the mirror reports.
 //!
-//! A writer changes the mirrored prefixes `a/` and `c/`, mostly in one transaction, and other keys between them. A thread reads all mirrors
-//! without pause. The truth comes from plain reads at each revision, which have to be [recorded](Audit::record) before history is compacted
-//! or lost.
+//! A writer changes keys under the mirrored prefixes `a/` and `c/`, usually both in one transaction, and under the unmirrored prefix `b/`.
+//! A thread samples all mirrors continuously. The expected states come from reading the store at each revision, so they must be
+//! [recorded](Audit::record) before the history is compacted or lost.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -23,7 +23,7 @@ use crate::{TIMEOUT, within};
 
 pub const PREFIXES: [&str; 2] = ["a/", "c/"];
 
-/// The number of faults, and their random source.
+/// Returns the number of faults to inject, and the random number generator for them.
 pub fn series() -> (u64, StdRng) {
     let number = |name, default| std::env::var(name).map_or(default, |text| text.parse().unwrap());
     (number("QUORATE_MIRROR_ROUNDS", 6), StdRng::seed_from_u64(number("QUORATE_MIRROR_SEED", 1)))
@@ -44,7 +44,7 @@ struct Observed {
 pub struct Audit {
     client: Client,
     observed: Arc<Mutex<Vec<Observed>>>,
-    /// The digest of each revision, for each history between two restores.
+    /// The digest of the store's state at each revision. Each restore starts a new history.
     histories: Vec<BTreeMap<i64, u64>>,
     /// The writer waits while this is locked.
     pub writing: Arc<tokio::sync::Mutex<()>>,
@@ -98,7 +98,7 @@ impl Audit {
         self.observed.lock().unwrap().push(Observed { mirror: mirror.clone(), states: Vec::new() });
     }
 
-    /// Reads the revisions that are not recorded yet, and returns the newest.
+    /// Reads the revisions that are not recorded yet, and returns the newest revision.
     pub async fn record(&mut self) -> i64 {
         let read = async |revision| {
             let request = RangeRequest::range("a/", "d").with_revision(revision);
@@ -119,7 +119,7 @@ impl Audit {
         self.histories.push(history);
     }
 
-    /// Waits for a write, and until these mirrors show the store's state with it.
+    /// Waits for a new write, then pauses the writer and waits until each of `mirrors` has caught up with the store.
     pub async fn converge(&mut self, mirrors: &[&Mirror]) {
         let before = self.record().await;
         eventually("a write", TIMEOUT, async || (self.record().await > before).then_some(()).ok_or("there was none")).await;
@@ -136,7 +136,7 @@ impl Audit {
         }
     }
 
-    /// Checks all states that were seen. A mirror may go back only into a later history.
+    /// Checks all sampled states. A mirror's revision may decrease only when the mirror switches to a later history, after a restore.
     pub async fn finish(mut self) {
         let _paused = self.writing.clone().lock_owned().await;
         let observed = std::mem::take(&mut *self.observed.lock().unwrap());

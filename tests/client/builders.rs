@@ -28,7 +28,7 @@ async fn keys_can_be_borrowed() {
 }
 
 #[tokio::test]
-async fn builders_make_transactions_and_ranges() {
+async fn builders_create_transactions_and_ranges() {
     let server = TestServer::start().await.unwrap();
     let client = server.client();
     let create = TxnRequest::new().when(Compare::missing("a")).then(PutRequest::new("a", "1")).then(PutRequest::new("b", "2"));
@@ -50,7 +50,7 @@ async fn watchers_are_streams() {
     let client = server.client();
     let mut watcher = client.watch(WatchCreateRequest::prefix("a/").with_filter(FilterType::Nodelete)).unwrap();
     watcher.started().await.unwrap();
-    // A pending poll must not lose a message when the other interface is used next.
+    // A pending poll must not lose a message when the caller then switches from the `Stream` interface to `Watcher::next`.
     assert!(futures_util::FutureExt::now_or_never(StreamExt::next(&mut watcher)).is_none());
     let first = put(client, "a/1", "").await;
     assert_eq!(within(watcher.next()).await.unwrap().unwrap().revision(), first);

@@ -1,11 +1,12 @@
 //! One suite for every kind of client: in-process, remote, and connected to a real etcd.
 //!
 //! The cases are in `conformance/cases.rs` and `conformance/queues.rs`, and are independent of the backend. Each case is a separate test on
-//! each backend: `cargo test --test conformance in_process`, `... remote`, `... etcd`. The `etcd` backend needs the reference binaries (see
-//! `common`), so it runs only with `-- --include-ignored`. `remote_tls` and `etcd_tls` repeat `remote` and `etcd` over mutual TLS;
-//! `etcd_tls` also logs in as an etcd user. `failover.rs` has the cases that need several members or stop the client's node, with a gate
-//! between client and members that can drop connections; `etcdctl.rs` has locks and elections shared with etcdctl, which need the
-//! reference, too.
+//! each backend. To run one backend, use `cargo test --test client conformance::in_process::`, or replace `in_process` with `remote` or
+//! `etcd`. The `etcd` backend needs the reference binaries (see `harness::reference`), so it runs only with `-- --include-ignored`.
+//! `remote_tls` and `etcd_tls` repeat `remote` and `etcd` over mutual TLS; `etcd_tls` also logs in as an etcd user.
+//!
+//! `conformance/failover.rs` has the cases that need several members or stop the client's node. They connect through a gate, a TCP proxy
+//! that can drop connections. `conformance/etcdctl.rs` tests locks and elections shared with etcdctl, and also needs the etcd binaries.
 
 mod cases;
 mod etcdctl;
@@ -29,7 +30,7 @@ pub struct Store {
     pub client: Client,
     is_etcd: bool,
     held: Held,
-    /// The certificates of the server and its clients, with TLS.
+    /// The certificates of the server and its clients, if the store uses TLS.
     pki: Option<Pki>,
 }
 
@@ -96,7 +97,7 @@ impl Store {
         Store { client, is_etcd: true, held: Held::Standalone(Box::new(process)), pki: Some(pki) }
     }
 
-    /// The URL for further clients.
+    /// The URL at which additional clients can connect.
     pub fn url(&self) -> String {
         assert!(self.pki.is_none(), "the URL alone is not enough: clients need certificates");
         match &self.held {

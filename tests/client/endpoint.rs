@@ -19,7 +19,7 @@ pub async fn read_stale(client: &Client, prefix: &str) -> quorate::Result<String
     Ok(text(&client.range(RangeRequest::prefix(prefix).with_serializable(true)).await?.key_values()?))
 }
 
-/// Waits until the endpoint may show all that the mirror has.
+/// Waits until the endpoint serves the mirror's latest revision.
 pub async fn until_answered_locally(node: &Node) {
     let is_served = async || match node.health_json()["mirror"].clone() {
         mirror if mirror["revision"].is_i64() && mirror["servedRevision"] == mirror["revision"] => Ok(()),
@@ -28,7 +28,7 @@ pub async fn until_answered_locally(node: &Node) {
     eventually("the mirror is served", TIMEOUT, is_served).await;
 }
 
-/// A node that takes a test cluster for an external etcd, and the URL of its endpoint.
+/// Configures a node that uses a test cluster as its external etcd. Also returns the URL of the node's endpoint.
 fn node_config(cluster: &TestCluster, dir: &TempDir) -> (EmbedConfig, Url) {
     let own = free_addresses(1)[0];
     let config = EmbedConfig::default().with_backend(Backend::Etcd).with_addr(cluster.endpoints().to_vec()).with_data_dir(dir.path());
@@ -67,7 +67,7 @@ async fn endpoint_hides_the_mirror_once_the_store_has_users() {
     let mut plain = KvClient::new(channel(&endpoint).await);
     within(node.availability().wait_for(|now| now.access == Access::ReadOnly)).await.unwrap();
     assert_eq!(plain.range(RangeRequest::prefix("a/").with_serializable(true)).await.unwrap_err().code(), tonic::Code::Unavailable);
-    // Its timeout is beyond the test's, so a client that retried would not return.
+    // The request timeout is longer than the test's timeout, so the test fails if the client retries.
     let caller = Client::remote(endpoint, RemoteOptions::default().with_request_timeout(2 * TIMEOUT)).unwrap();
     for refused in [within(caller.put("a/1", "")).await.unwrap_err(), within(caller.get("a/1")).await.unwrap_err()] {
         assert!(refused.kind() == ErrorKind::Unavailable && refused.to_string().contains("read-only"), "{refused}");
@@ -82,7 +82,7 @@ async fn endpoint_withholds_changes_that_the_store_has_not_shown_to_be_public() 
     within(node.mirror().unwrap().wait_for(put(server.client(), "a/1", "checked").await)).await.unwrap();
     until_answered_locally(&node).await;
     server.inject(Fault::fail(ApplyError::NoLeader).method("Range").prefix("quorate-access").count(1_000_000)).unwrap();
-    // A check that has passed the fault already could cover the next write.
+    // Wait until an access check fails: a check that started before the fault was injected could still approve the next write.
     let is_checking = async || {
         assert_eq!(read_stale(&remote(std::slice::from_ref(&endpoint)), "a/").await.unwrap(), "a/1=checked");
         (server.pending_faults() < 1_000_000).then_some(()).ok_or("no check has failed")
@@ -106,7 +106,7 @@ async fn endpoint_shows_no_history_that_the_store_has_compacted() {
     let (old, new) = (put(&caller, "a/1", "old").await, put(&caller, "a/1", "new").await);
     within(node.mirror().unwrap().wait_for(new)).await.unwrap();
     caller.compact(new).await.unwrap();
-    // An answer that takes too long counts as an outage, in which the history is shown.
+    // Retry, because the endpoint treats a slow response from the store as an outage, and then serves the history from its mirror.
     let is_refused = async || {
         let read = caller.range(RangeRequest::key("a/1").with_serializable(true).with_revision(old)).await.map_err(|error| error.kind());
         let watched = caller.watch(WatchCreateRequest::key("a/1").with_start_revision(old)).unwrap().next().await.unwrap();

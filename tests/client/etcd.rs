@@ -47,7 +47,7 @@ impl Etcd {
         self.dir.path().join(name).display().to_string()
     }
 
-    /// The flags from which the cluster's id is derived. A restore with them keeps it.
+    /// The flags from which the cluster's id is derived. A restore with the same flags keeps the id.
     fn identity(&self) -> [String; 3] {
         let peer = url(self.peer);
         [
@@ -115,7 +115,7 @@ async fn mirrors_equal_an_etcd_that_is_compacted_killed_and_restored() {
         audit.record().await;
         etcd.restore().await;
         audit.restored(saved);
-        // These writes race with the mirrors' reconnects, and may carry the store past its old revision.
+        // These writes race with the mirrors' reconnects, and may advance the store past its revision before the restore.
         for number in 0..rng.random_range(0..40) {
             let _ = client.put(format!("{}/{}", ["a", "b", "b"][number % 3], number % 8), "restored").await;
         }

@@ -1,4 +1,4 @@
-//! Mirrors under faults of members, links and nodes.
+//! Tests that mirrors stay consistent with the store while members and nodes are killed, paused and restarted.
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ async fn mirrors_equal_the_store_while_members_are_killed_and_paused() {
             0 => {
                 cluster[victim].kill();
                 sleep(outage).await;
-                // A mirror that has not found another member yet loses its history.
+                // Compact, so that a mirror that has not yet reconnected to another member cannot resume its watch.
                 let _ = client.compact(audit.record().await).await;
                 cluster[victim].start();
             }
@@ -62,7 +62,7 @@ async fn node_mirrors_equal_the_store_through_restarts_and_a_change_of_role() {
     for round in 0..rounds {
         let victim = rng.random_range(0..4);
         if round == 1 {
-            // The client becomes a server, and the reverse. Both keep their mirrors.
+            // Draining demotes a server to a client and promotes the client node. Both nodes keep their mirrors.
             let drain = async || nodes.node(0).unwrap().drain().await;
             harness::eventually("the server is drained", crate::TIMEOUT, drain).await;
         } else {

@@ -1,4 +1,4 @@
-//! The library as a host program uses it: servers in this process, called without a socket and over one.
+//! Tests servers that run in the host program's process, called both directly and over a socket.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -227,7 +227,7 @@ async fn failed_start_releases_its_resources() {
     server.shutdown().await.unwrap();
 }
 
-/// The changes of a server's metrics since the last call.
+/// Tracks how a server's metrics change between calls to `changes`.
 struct Counts<'a> {
     server: &'a Server,
     last: BTreeMap<&'static str, f64>,
@@ -270,7 +270,7 @@ impl<'a> Counts<'a> {
         found.unwrap_or_else(|| panic!("{name} is missing")).parse().unwrap()
     }
 
-    /// Formats the changes in name order, for example `puts+1 put bytes+2`.
+    /// Formats the changes in the order of `NAMES`, for example `puts+1 put bytes+2`.
     fn changes(&mut self) -> String {
         let mut changes = Vec::new();
         for (short, name) in Self::NAMES {
@@ -296,7 +296,7 @@ fn delete_op(key: &'static str) -> Request {
     Request::RequestDeleteRange(DeleteRangeRequest { key: key.into(), ..Default::default() })
 }
 
-/// Compares whether `key` was changed after this revision.
+/// A condition that holds if `key` was modified after revision `than`.
 fn newer(key: &'static str, than: i64) -> Compare {
     Compare {
         result: CompareResult::Greater as i32,
@@ -313,7 +313,7 @@ async fn operations_are_counted_as_etcd_counts_them() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = config(dir.path());
     config.listen_client_urls.clear();
-    // On a busy machine any entry may be slow to apply, which is counted, too.
+    // On a busy machine any entry may be slow to apply, which would increment the slow-apply counter.
     config.warning_apply_duration = Duration::from_secs(3600);
     let server = Server::start(config).await.unwrap();
     let client = server.client();
@@ -489,7 +489,7 @@ async fn backup_is_complete() {
     server.shutdown().await.unwrap();
 }
 
-/// Clients that request everything and read nothing do not block other readers, and compaction continues once they have disconnected.
+/// Clients that request a snapshot and stop reading do not block other readers, and new snapshots are served once they have disconnected.
 #[tokio::test]
 async fn stalled_snapshots_block_no_readers() {
     let dir = tempfile::tempdir().unwrap();
@@ -577,7 +577,7 @@ async fn data_survives_a_restart_without_fsync() {
     server.shutdown().await.unwrap();
 }
 
-/// The response is larger than the part that is kept in memory, and has more than 64 chunks, so a 64-bit chunk size would overflow if it
+/// The response is too large to be kept in memory whole. It also has more than 64 chunks, so a 64-bit chunk size would overflow if it
 /// doubled with each chunk.
 #[tokio::test]
 async fn large_range_is_complete_with_and_without_streaming() {

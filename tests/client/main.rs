@@ -1,7 +1,7 @@
-//! The library as a host program uses it: servers in its process, the client with each backend, mirrors, and the proxy that serves them.
+//! Tests the library as a host program uses it: in-process servers, the client with each backend, mirrors, and the proxy that serves them.
 //!
 //! Tests that need a real etcd are ignored: set `QUORATE_REFERENCE_DIR`, and pass `--include-ignored`. `QUORATE_MIRROR_ROUNDS` sets the
-//! number of faults in each series (default 6), and `QUORATE_MIRROR_SEED` their seed.
+//! number of faults that each mirror fault test injects (default 6), and `QUORATE_MIRROR_SEED` sets the random seed.
 #![forbid(unsafe_code)]
 
 mod admin;
@@ -28,7 +28,7 @@ use quorate::client::{Mirror, RemoteOptions};
 use quorate::proto::KeyValue;
 use quorate::{Client, Url};
 
-/// Ends a wait that would never succeed.
+/// Timeout for every wait, so that a stuck test fails instead of hanging.
 const TIMEOUT: Duration = Duration::from_secs(90);
 
 async fn within<T>(future: impl Future<Output = T>) -> T {
@@ -43,12 +43,12 @@ fn remote(endpoints: &[Url]) -> Client {
     Client::remote(endpoints.to_vec(), RemoteOptions::default()).unwrap()
 }
 
-/// A connection for etcd's generated clients, which neither retry nor interpret.
+/// A connection for etcd's generated clients, which neither retry requests nor translate errors.
 async fn channel(url: &impl ToString) -> tonic::transport::Channel {
     tonic::transport::Endpoint::from_shared(url.to_string()).unwrap().connect().await.unwrap()
 }
 
-/// The pairs as `key=value`, separated by spaces.
+/// Formats key-value pairs as `key=value`, separated by spaces.
 fn text(kvs: &[KeyValue]) -> String {
     let pairs = kvs.iter().map(|kv| format!("{}={}", kv.key.escape_ascii(), kv.value.escape_ascii()));
     pairs.collect::<Vec<_>>().join(" ")

@@ -25,7 +25,7 @@ async fn mirror_follows_its_prefix_and_outlives_the_server() {
     assert!(first.confirmed >= Some(began));
     let written = put(&client, "a/2", "new").await;
     within(changes.wait_for(|changed| *changed == written)).await.unwrap();
-    // No event announces this revision.
+    // This write is outside the mirrored prefix, so the mirror gets no event for its revision.
     let unrelated = put(&client, "b", "").await;
     within(mirror.wait_for(unrelated)).await.unwrap();
     drop(server);
@@ -57,7 +57,7 @@ async fn view_keeps_its_revision_during_writes_and_compaction() {
 }
 
 #[tokio::test]
-async fn mirror_beyond_its_limit_shows_nothing() {
+async fn mirror_over_its_limit_fails_all_reads() {
     let server = TestServer::start().await.unwrap();
     let (client, large) = (remote(server.endpoints()), "x".repeat(600));
     put(&client, "a/1", &large).await;

@@ -1,4 +1,4 @@
-//! Watches of a store that goes back to an earlier state.
+//! Tests how watches behave when the store is restored to an earlier state.
 
 use quorate::Client;
 use quorate::client::{ListUpdate, ListWatch, WatchMessage};
@@ -7,7 +7,7 @@ use quorate::testing::TestServer;
 
 use crate::{put, remote, text, within};
 
-/// Executes writes such as `+a/1` and `-a/1`.
+/// Executes a space-separated list of writes: `+a/1` puts the key `a/1`, and `-a/1` deletes it.
 async fn write(client: &Client, writes: &str, value: &str) {
     for (sign, key) in writes.split_whitespace().map(|write| write.split_at(1)) {
         match sign {
@@ -30,7 +30,7 @@ async fn catch_up(client: &Client, watcher: &mut quorate::client::Watcher) {
 
 #[tokio::test]
 async fn restore_is_detected_even_if_the_store_has_caught_up() {
-    // The writes that are lost, and those that the restored store takes before the watch reconnects.
+    // Each case lists the writes that the restore loses, and the writes that the restored store accepts before the watch reconnects.
     for (lost, new) in [
         ("+b/1 +b/2", ""),
         ("+a/2", "+b/1 +b/2"),
@@ -85,7 +85,7 @@ async fn list_then_watch_lists_again_after_a_restore() {
     assert!(matches!(next_change(&mut updates).await, ListUpdate::Snapshot(listing) if text(&listing.kvs) == "a/old=1"));
 }
 
-/// Deletions before the listing, and a compaction of delivered history, are no restore.
+/// Neither deletions before the listing nor a compaction of already delivered events may be mistaken for a restore.
 #[tokio::test]
 async fn reconnects_do_not_list_again() {
     let server = TestServer::start().await.unwrap();

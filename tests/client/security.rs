@@ -1,7 +1,7 @@
 //! Tests authentication between client and server, by mutual TLS and by user login, against quorate and against a real etcd.
 //!
-//! The conformance suite covers what an authenticated client can do on both servers, in the backends `remote_tls` and `etcd_tls`. These
-//! tests cover refused clients, and certificates and tokens that expire.
+//! The conformance suite covers the operations of an authenticated client on both servers, in the backends `remote_tls` and `etcd_tls`.
+//! These tests cover refused clients, and certificates and tokens that expire.
 
 use std::time::{Duration, Instant};
 
@@ -32,8 +32,8 @@ async fn put(client: &Client, key: &'static str, value: &'static str) {
     }
 }
 
-/// Asserts that a write fails, definitely without effect, and that the error contains one of these texts. A busy machine may report a timeout
-/// first.
+/// Asserts that a write fails without having been applied, and that the error contains one of the `wanted` strings. Retries, because on a
+/// busy machine an attempt may time out instead.
 async fn refused(url: &str, mut options: RemoteOptions, wanted: &[&str]) {
     options.request_timeout = SHORT_TIMEOUT;
     let began = Instant::now();

@@ -1,4 +1,4 @@
-//! Registrations and candidacies.
+//! Tests `Client::register` and `Client::candidacy`, which reacquire a key or the leadership after losing it.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::{TIMEOUT, within};
 const TTL: i64 = 600;
 
 #[tokio::test]
-async fn registration_comes_back_after_expiry_deletion_overwrite_and_restore() {
+async fn registration_recovers_from_expiry_deletion_overwrite_and_restore() {
     let server = TestServer::start().await.unwrap();
     let client = server.client();
     let registration = client.register("nodes/a", "up", TTL);
@@ -45,12 +45,12 @@ async fn earlier_registration_yields_to_a_later_one() {
     within(first.lost()).await;
     client.lease_revoke(first.session().lease()).await.unwrap();
     later.close().await.unwrap();
-    // One revision for the deletion, and none for a fight.
+    // Only the deletion lies between the two revisions, so the registrations did not keep overwriting each other.
     assert_eq!(within(earlier.registered()).await.unwrap().revision(), second.revision() + 2);
 }
 
 #[tokio::test]
-async fn deposed_leader_is_told_and_campaigns_again() {
+async fn deposed_leader_is_notified_and_campaigns_again() {
     let server = TestServer::start().await.unwrap();
     let client = server.client();
     let first = client.candidacy("scheduler", "first", TTL);
@@ -70,7 +70,7 @@ async fn deposed_leader_is_told_and_campaigns_again() {
 }
 
 #[tokio::test]
-async fn leader_is_told_during_an_outage() {
+async fn leader_is_notified_of_loss_during_an_outage() {
     let cluster = TestCluster::start(3).await.unwrap();
     let candidacy = cluster.client().candidacy("scheduler", "only", 4);
     let tenure = within(candidacy.elected()).await.unwrap();

@@ -1,4 +1,4 @@
-//! `update` and `transact`.
+//! Tests `Client::update` and `Client::transact`.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -24,7 +24,7 @@ async fn counter(client: &Client) -> i64 {
     number(client.get("counter").await.unwrap().as_ref().map(|kv| &kv.value[..]))
 }
 
-/// Competing increments write equal values, so only the marker can tell whose was applied.
+/// Competing increments write equal values, so only the transaction's marker key shows which increment was applied.
 #[tokio::test]
 async fn increments_are_applied_exactly_once_despite_lost_responses() {
     let server = TestServer::start().await.unwrap();
@@ -44,7 +44,8 @@ async fn increments_are_applied_exactly_once_despite_lost_responses() {
     assert_eq!((counter(server.client()).await, server.pending_faults()), (40, 0));
 }
 
-/// A commit in flight must not be applied once another has been settled, even if the keys that it has read are unchanged.
+/// Resolving the unknown outcome of one commit fences off the client's other transactions in flight: they must be retried, even if the keys
+/// that they have read are unchanged.
 #[tokio::test]
 async fn fence_fails_commits_in_flight() {
     let server = TestServer::start().await.unwrap();
@@ -154,7 +155,7 @@ async fn user_without_access_to_the_marker_can_update() {
 async fn full_store_settles_commits_and_accepts_deletions() {
     let server = TestServer::start().await.unwrap();
     let (client, append) = (server.client(), |old: Option<&[u8]>| Some([old.unwrap_or_default(), b"x"].concat()));
-    // As etcd answers the write that exceeds its quota.
+    // Like etcd, apply the write that exceeds the quota, but respond with `NoSpace`.
     server.inject(Fault::lose_response_with(quorate::ApplyError::NoSpace).method("Txn")).unwrap();
     client.update("a", append).await.unwrap();
     server.set_no_space(true).await.unwrap();

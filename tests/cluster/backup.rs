@@ -131,7 +131,7 @@ fn subject() -> Kind {
     Kind::Quorate(env!("CARGO_BIN_EXE_quorate").into())
 }
 
-/// Each round loads the member, backs it up, kills it during another backup, restores elsewhere and compares everything.
+/// Each round backs up a member under load, kills it (usually during another backup), restores the backup elsewhere and compares the data.
 #[tokio::test(flavor = "multi_thread")]
 async fn restored_data_matches_backup() {
     let rounds: u64 = std::env::var("QUORATE_BACKUP_ROUNDS").map_or(3, |text| text.parse().unwrap());
@@ -205,7 +205,7 @@ async fn restored_data_matches_backup() {
         assert_eq!(restored_client.put("after", "1").await.unwrap().header.unwrap().revision, made.revision + 1);
         server.shutdown().await.unwrap();
 
-        // An in-place restore has a higher revision than the backup.
+        // An in-place restore with a revision bump has a higher revision than the backup.
         if round % 5 == 0 {
             bumped += 1;
             let again = restore(&made.path, &options(&at, BUMP)).unwrap();
@@ -251,7 +251,7 @@ async fn schedule_creates_and_prunes_backups() {
     until("four scheduled backups", async || counters.backups.made.get() >= 4).await;
     let status = backups.status().await.unwrap();
     assert!(status.next.is_some() && status.last_try.unwrap().outcome.is_ok());
-    // Both requests are queued.
+    // Concurrent requests are queued, and each creates its own backup.
     let (one, two) = tokio::join!(backups.back_up(), backups.back_up());
     assert_ne!(one.unwrap().name, two.unwrap().name);
     backups.shutdown().await;
@@ -265,7 +265,7 @@ async fn schedule_creates_and_prunes_backups() {
         listing.backups.iter().map(|backup| (backup.revision, &backup.soundness)).collect::<Vec<_>>(),
         [(2, &Soundness::Verified); 2]
     );
-    // A new instance finds the existing backups. Disable the schedule, since a new backup would replace the last attempt.
+    // A new instance finds the existing backups. Disable the schedule, since a new backup would overwrite the record of the last attempt.
     config.schedule = None;
     let again = Backups::start(&server, config).unwrap();
     assert_eq!(again.status().await.unwrap().last_try, listing.last_try);
@@ -497,7 +497,7 @@ async fn cli_saves_lists_and_restores() {
     assert!(code == 1 && stderr.contains("is damaged") && !elsewhere.exists(), "{stderr}");
 }
 
-/// A restore can be repeated wherever it was interrupted; a failed restore leaves the existing data intact.
+/// An interrupted restore can be repeated, no matter where it stopped; a failed restore leaves the existing data intact.
 #[tokio::test]
 async fn restore_is_atomic() {
     let home = tempfile::tempdir().unwrap();

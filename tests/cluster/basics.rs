@@ -339,7 +339,7 @@ async fn peer_metrics_match_etcd() {
         if servers.iter().all(|server| sum(server, "etcd_network_disconnected_peers_total") == 0.0) {
             break (dir, servers);
         }
-        // On a busy machine a member may respond too late, which counts as a disconnect and cannot be reset.
+        // On a busy machine a member may respond too late, which counts as a disconnect. The counter cannot be reset, so start over.
         tries += 1;
         assert!(tries < 5, "members were disconnected in every attempt");
         stop_all(servers).await;
@@ -375,7 +375,7 @@ async fn peer_metrics_match_etcd() {
         found.sort();
         assert_eq!(found, labels(key, &others), "{name}");
     }
-    // The leader sends a value to both followers, and receives more than a heartbeat.
+    // The leader's byte counters must include the value that it sends to both followers, and their responses.
     put(&leader.client(), "key", &"x".repeat(1000)).await;
     until("the value is sent", async || {
         series(&leader, "etcd_network_peer_sent_bytes_total").iter().all(|(_, bytes)| *bytes > 1000.0)

@@ -1,4 +1,4 @@
-//! Members whose data is damaged, or differs from the others': they are detected, reported by name, and repaired where possible.
+//! Tests that a member with damaged or diverged data is detected, identified in the report, and repaired where possible.
 //!
 //! Three members run in one process, over loopback. One is stopped, its files are changed, and it is started again.
 
@@ -24,7 +24,7 @@ use tonic::transport::Channel;
 use harness::in_process::{insist, ports, start_all, stop_all};
 use harness::ports::free_port;
 
-/// Members that retain almost no log for lagging followers, and compare hashes only when the test requests it.
+/// Configures a member that retains almost no log for lagging followers, and compares hashes only when the test requests it.
 fn config(dir: &Path, ports: &[u16; 3], at: usize) -> Config {
     let mut config = in_process::config(dir, ports, at);
     config.snapshot_catchup_entries = 5;
@@ -157,7 +157,7 @@ async fn damaged_state_is_fetched_from_peers() {
     let lease = insist("a lease", || client.lease_grant(0, 1000)).await.id;
     write(&client, "k", 100).await;
     wait_for_log_purge().await;
-    // The first round changes bytes throughout the file, the second removes the file, and the third empties the directory.
+    // The first round changes bytes throughout the file, the second removes the file, and the third removes the directory.
     for round in 0..3 {
         servers[2].take().unwrap().shutdown().await.unwrap();
         match round {
@@ -173,7 +173,7 @@ async fn damaged_state_is_fetched_from_peers() {
         servers[2] = Some(back);
         wait_for_log_purge().await;
     }
-    // The damaged state is kept, unless no file of it was left.
+    // Each damaged state directory is kept, except in the last round, which removed the directory.
     let mut left = list(&member_dir(dir.path(), 2));
     left.sort();
     assert_eq!(left, ["state", "state.damaged-1", "state.damaged-2"]);
@@ -254,7 +254,7 @@ async fn member_with_damaged_log_fails_to_start_and_can_be_replaced() {
     std::fs::remove_dir_all(member_dir(dir.path(), 2).join("state")).unwrap();
     let refusal = Server::start(config(dir.path(), &ports, 2)).await.unwrap_err();
     assert!(refusal.to_string().contains(&format!("etcdctl member remove {id:x}")), "{refusal}");
-    // The operator runs the commands of the error message at the other members.
+    // The operator runs the commands from the error message against the other members.
     let cluster = ClusterClient::new(channel(&servers[0]));
     let remove = async || cluster.clone().member_remove(MemberRemoveRequest { id }).await;
     until_done("remove the member", ApplyError::MemberNotFound, remove).await;
@@ -323,7 +323,7 @@ enum Detection {
     Periodically,
 }
 
-/// What the operator does with the diverged member.
+/// How the operator deals with the diverged member.
 #[derive(Clone, Copy, Debug)]
 enum Remedy {
     Repaired,

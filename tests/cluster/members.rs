@@ -1,6 +1,6 @@
 //! Cluster membership and its changes: members in one process, over loopback, with gRPC requests.
 //!
-//! The errors are exactly those of etcd: the module `etcd` has the responses of etcd 3.7 to the same requests.
+//! Errors must match etcd's exactly: the `etcd` module lists the responses of etcd 3.7 to the same requests.
 
 use std::cell::Cell;
 use std::io::{Read, Write};
@@ -28,7 +28,7 @@ use tonic::{Code, Status};
 
 use harness::ports::free_port;
 
-/// The errors of etcd 3.7. 3.5 returns `Unavailable` to a learner's clients.
+/// The errors of etcd 3.7. etcd 3.5 differs: it returns `Unavailable` to a learner's clients.
 mod etcd {
     use tonic::Code;
     pub const NOT_FOUND: (Code, &str) = (Code::NotFound, "etcdserver: member not found");
@@ -129,7 +129,7 @@ impl TestMember {
     }
 }
 
-/// Three members with published names, and a leader that is in contact with all of them.
+/// Starts three members, and waits until they have published their names and client URLs.
 async fn three(dir: &Path) -> Vec<TestMember> {
     let cluster = [("a", free_port()), ("b", free_port()), ("c", free_port())];
     let mut members = Vec::new();
@@ -140,7 +140,7 @@ async fn three(dir: &Path) -> Vec<TestMember> {
     members
 }
 
-/// Waits until each of these members knows each other's client URLs.
+/// Waits until all of `members` know each other's client URLs.
 async fn published(members: &[TestMember]) {
     for member in members {
         let all = || async {
@@ -211,7 +211,7 @@ fn refused<T: std::fmt::Debug>(result: Result<T, Status>) -> (Code, String) {
     (status.code(), status.message().to_owned())
 }
 
-/// Retries while the error is about an election, which may happen at any time on a busy machine.
+/// Asserts that a request fails with the expected error. Retries on `Unavailable`, because a busy machine may cause an election.
 macro_rules! assert_refused {
     ($result:expr, $expected:expr) => {{
         let (began, expected) = (Instant::now(), ($expected.0, $expected.1.to_owned()));
@@ -413,7 +413,7 @@ async fn learner_joins_and_is_promoted() {
     let learner = join(&dir.path().join("d"), "d", port, &members).await.unwrap();
     assert_eq!((learner.id(), learner.server.cluster_id()), (id, members[0].server.cluster_id()));
     until("the member knows that it is a learner", async || learner.client().last_status().is_learner).await;
-    // The requests that a learner serves, and those that it refuses.
+    // Check which requests a learner serves, and which it refuses.
     let own = || RangeRequest { key: "before".into(), serializable: true, ..Default::default() };
     until("the member has the log", async || learner.client().range(own()).await.unwrap().count == 1).await;
     let mut kv = KvClient::new(learner.channel.clone());
@@ -616,7 +616,7 @@ async fn all_members_are_replaced_under_load() {
     stop(members).await;
 }
 
-/// The commands for cluster membership, as an operator runs them.
+/// Runs etcdctl's membership commands as an operator would.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn etcdctl_sees_and_changes_the_whole_cluster() {

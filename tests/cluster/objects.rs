@@ -16,7 +16,7 @@ use harness::bucket::{Fault, SECRET, Store};
 /// Time limit of every wait; a test that exceeds it fails.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Longer than any request timeout in these tests; no test waits for it.
+/// A request timeout for the object store that is too long to expire during a test.
 const NEVER: &str = "1h";
 
 /// Retries while the directory of a stopped node is still locked. A child process that another test starts briefly inherits all file locks
@@ -70,7 +70,7 @@ fn content(answer: RangeResponse) -> Vec<quorate::proto::KeyValue> {
     answer.kvs.iter().map(|kv| kv.decode().unwrap()).collect()
 }
 
-/// The same operations in a store and in a directory, by path and by URL: save, list, keep, delete, restore.
+/// Saving, listing, pruning and restoring work the same in an object store and in a directory, given as a path or as a `file://` URL.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn store_keeps_backups_like_a_directory() {
     let home = tempfile::tempdir().unwrap();
@@ -116,7 +116,7 @@ async fn store_keeps_backups_like_a_directory() {
         assert_eq!(backups.status().await.unwrap().last_try.unwrap().outcome, Ok(newest.name.clone()));
         assert!(server.metrics().counters.backups.newest() > 0);
         backups.shutdown().await;
-        // A new instance knows the last attempt.
+        // A new instance finds the record of the last attempt.
         let again = unlocked(async || Backups::start(&server, config.clone())).await;
         assert_eq!(again.status().await.unwrap().last_try.unwrap().outcome, Ok(newest.name.clone()));
         again.shutdown().await;
@@ -168,7 +168,7 @@ async fn store_failure_costs_only_one_backup() {
         assert_eq!(matches!(why, Error::Corrupt { .. }), fault == Fault::Damage, "{why:?}");
         server.client().put("meanwhile", "1").await.unwrap();
         store.set(Fault::None);
-        // No object is left, and no parts of an upload. A request that was in progress at the failure may take a moment.
+        // No object or partial upload remains. Poll, because a request that was in flight at the failure may take a moment to finish.
         until("nothing is left", async || store.objects() == before && store.uploads() == 0).await;
         assert_eq!(backups.status().await.unwrap().last_try.unwrap().outcome, Err(why.to_string()));
     }
@@ -180,7 +180,7 @@ async fn store_failure_costs_only_one_backup() {
     store.set(Fault::Cut(1));
     assert_eq!(short_timeout.status().await.unwrap().backups, [first.clone(), second.clone()]);
     assert_eq!(default_timeout.status().await.unwrap().backups, [first.clone(), second.clone()]);
-    // An unreadable backup is listed without its cluster; a refused request is reported, without any secrets.
+    // An unreadable backup is listed without its cluster id; a refused request is reported, without any secrets.
     store.set(Fault::Denied);
     let late = Backups::start(&server, store_config(&store, &[])).unwrap();
     let why = late.status().await.unwrap_err().to_string();
@@ -255,7 +255,7 @@ async fn shutdown_does_not_wait_for_a_hung_store() {
     node.shutdown().await.unwrap();
 }
 
-/// If the store responds, no uploaded parts are left after a shutdown during an upload, or after dropping everything that owns the upload.
+/// If the store responds, shutting down or dropping `Backups` during an upload leaves no uploaded parts behind.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shutdown_during_an_upload_leaves_no_parts() {
     let home = tempfile::tempdir().unwrap();

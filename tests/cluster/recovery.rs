@@ -23,7 +23,7 @@ fn config(data_dir: &Path, wal_dir: Option<&Path>) -> Config {
     config
 }
 
-/// Starts a member, writes once, and stops it. Returns the total number of such writes in its data.
+/// Starts a member, writes once, and stops it. Returns how many calls to `visit` the member's data has recorded.
 async fn visit(data_dir: &Path, wal_dir: Option<&Path>) -> Result<i64, String> {
     let server = Server::start(config(data_dir, wal_dir)).await.map_err(|error| error.to_string())?;
     server.client().put("visits", "").await.unwrap();
@@ -99,7 +99,7 @@ async fn restore_uses_wal_dir_and_overwrites_no_log() {
     restore(&file, &options).unwrap();
     assert!(visit(&data, None).await.is_err() && visit(&data, Some(&old_log)).await.is_err());
     assert_eq!(visit(&data, Some(&new_log)).await, Ok(2));
-    // The default location, through a symlink.
+    // Restore with `wal_dir` set to the default location, reached through a symlink.
     std::os::unix::fs::symlink(&data, dir.path().join("link")).unwrap();
     options.wal_dir = Some(dir.path().join("link/member/wal"));
     restore(&file, &options).unwrap();
@@ -128,7 +128,7 @@ async fn node_keeps_a_separate_wal_dir_after_a_restore() {
     assert_eq!(fs::read_dir(dir.path().join("logs")).unwrap().count(), 2);
 }
 
-/// The report of `quorate inspect`, which must change nothing, and fail exactly if it finds damage.
+/// Runs `quorate inspect` and returns its report. Asserts that the command changes no file, and fails if and only if it finds damage.
 fn report(data_dir: &Path) -> serde_json::Value {
     let before = checksums(data_dir);
     let run = Command::new(env!("CARGO_BIN_EXE_quorate")).args(["inspect", "--json", "--data-dir"]).arg(data_dir).output().unwrap();
@@ -200,8 +200,8 @@ async fn recovers_from_losing_two_of_three() {
     trio.until("an answer", async |trio| trio.answers(2).await).await;
     trio.kill("a");
     trio.kill("b");
-    // The cluster's id and size, and the hash of the acknowledged writes, from a member's local state. Also checks the number of those
-    // writes.
+    // Reads the cluster's id and size, and the hash of the acknowledged writes, from a member's local state. Also asserts that the member
+    // has all of those writes.
     let view = async |trio: &Trio, at: usize| {
         let mut clients = trio.clients(at).await;
         let list = clients.cluster.member_list(MemberListRequest::default()).await.unwrap().into_inner();
@@ -215,7 +215,7 @@ async fn recovers_from_losing_two_of_three() {
     let save = Command::new(&reference.etcdctl).args(["--endpoints", &trio.url(2), "snapshot", "save"]).arg(&file).output().unwrap();
     assert!(save.status.success(), "{save:?}");
     trio.kill("c");
-    // An old member that comes back gets no quorum from the new members at its former peers' addresses, and does not disturb them.
+    // An old member that restarts gets no quorum from the new members at its former peers' addresses, and does not disturb them.
     let old_member_is_refused = async |trio: &mut Trio| {
         let seen = trio.log("a").len();
         trio.spawn(0, &[]);

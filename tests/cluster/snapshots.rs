@@ -1,4 +1,4 @@
-//! A member that lags behind the purged log receives a snapshot, and is then equal to the others.
+//! A member that lags behind the purged log receives a snapshot, and then has the same data as the other members.
 //!
 //! Three members run in one process, over loopback. One member is stopped, the other two write until the log entries that it needs are
 //! purged, and the stopped member restarts.
@@ -53,14 +53,15 @@ fn metric(server: &Server, name: &str) -> u64 {
     line.unwrap_or_else(|| panic!("no metric {name}")).parse().unwrap()
 }
 
-/// Returns when the first two members have purged the log entries that the third member, which is stopped, would need next.
+/// Waits until the first two members have purged the log entries that the third member, which is stopped, would need next.
 async fn wait_for_purge(dir: &Path, client: &Client) {
     let log = |name: &str| wal::dump(dir.join(name).join("member/wal")).map(|(log, _)| log.state);
     let (began, end) = (Instant::now(), log("c").unwrap().next());
-    // A log that cannot be read while it is written to does not count as purged.
+    // Reading a log may fail while its member writes to it; treat that as not purged yet.
     while !["a", "b"].into_iter().all(|name| log(name).is_ok_and(|log| log.first > end)) {
         assert!(began.elapsed() < TIMEOUT, "the logs are not purged");
-        // The state is synced every few seconds if there are new entries, and the log is purged after a sync. The deletion changes nothing.
+        // The state is synced every few seconds if there are new entries, and the log is purged after a sync. This deletion adds an
+        // entry without changing any key.
         insist("a deletion", || client.delete("none")).await;
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
@@ -174,7 +175,7 @@ async fn member_behind_the_log_gets_a_snapshot() {
     stop_all(servers).await;
 }
 
-/// Forwards bytes from one port to another, and closes each connection after this many bytes in one direction.
+/// Forwards bytes from one port to another, and closes each connection once `after` bytes have passed in either direction.
 async fn cutting_proxy(listener: tokio::net::TcpListener, to: u16, after: u64, cuts: Arc<AtomicUsize>) {
     loop {
         let (mut from, _) = listener.accept().await.unwrap();
@@ -238,7 +239,7 @@ async fn connect(port: u16) -> PeerClient<Channel> {
     PeerClient::new(Channel::from_shared(format!("http://127.0.0.1:{port}")).unwrap().connect().await.unwrap())
 }
 
-/// A request from a peer to this member of this cluster.
+/// Wraps `message` in a peer request that is addressed to `member` of `cluster`.
 fn to<T>(message: T, cluster: u64, member: u64) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
     for (name, id) in [("quorate-cluster", cluster), ("quorate-from", 1), ("quorate-to", member)] {
@@ -247,7 +248,7 @@ fn to<T>(message: T, cluster: u64, member: u64) -> tonic::Request<T> {
     request
 }
 
-/// A member's responses to chunks that are repeated, damaged, out of order or from an old leader, and to invalid data.
+/// Checks a member's responses to chunks that are repeated, damaged, out of order or from an old leader, and to invalid data.
 #[tokio::test(flavor = "multi_thread")]
 async fn chunks_are_accepted_once_and_in_order() {
     let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
@@ -287,7 +288,7 @@ async fn chunks_are_accepted_once_and_in_order() {
     assert_eq!(put(7, 9, 0, b"new", sum(b"new")).await, (3, false), "a new attempt");
     assert_eq!(server.client().get("key").await.unwrap().unwrap().value, "value");
     server.shutdown().await.unwrap();
-    // A stop removes an unfinished transfer; the next start removes a transfer that a crash has left.
+    // A shutdown removes the file of an unfinished transfer. If a crash leaves the file behind, the next start removes it.
     let incoming = || {
         let names = std::fs::read_dir(dir.path().join("a/member")).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
         names.filter(|name| name.starts_with("incoming")).count()
@@ -323,7 +324,7 @@ async fn entries_after_a_redundant_snapshot_are_applied() {
     let entry = |entry: wal::LogEntry| LogEntry { id: Some(LogId { term: entry.id.term, index: entry.id.index }), payload: entry.payload };
     let entries: Vec<_> = log.into_iter().map(entry).collect();
 
-    // The third member starts alone, and this test plays its leader.
+    // The third member starts alone, and this test acts as its leader.
     let server = Server::start(in_process::config(dir.path(), &ports, 2)).await.unwrap();
     let (member, mut peer) = (server.member_id(), connect(ports[2]).await);
     let (vote, newest) = (Some(Vote { term: 99, node: leader, committed: true }), entries.last().unwrap().id);

@@ -1,4 +1,4 @@
-//! TLS on client and peer ports: members in one process, with generated certificates, over loopback; and etcdctl.
+//! Tests TLS on client and peer ports, also with etcdctl. The members run in one process, over loopback, with generated certificates.
 
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
@@ -36,7 +36,7 @@ struct TlsClient {
 }
 
 impl TlsClient {
-    /// A client that trusts a CA, presents a certificate if there is one, and negotiates a protocol.
+    /// Creates a client that trusts `ca`, presents the certificate `identity` if given, and offers `protocol` via ALPN.
     fn new(addr: std::net::SocketAddr, ca: &Ca, identity: Option<&Signed>, protocol: &str) -> TlsClient {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_slice(ca.pem.as_bytes()).unwrap()).unwrap();
@@ -58,7 +58,7 @@ impl TlsClient {
         TlsConnector::from(self.config.clone()).connect(ServerName::try_from("localhost").unwrap(), stream).await
     }
 
-    /// Requests `/health` over HTTP/1.1. The error is the one that a refused client gets.
+    /// Requests `/health` over HTTP/1.1. If the server refuses the client, returns the resulting I/O error.
     async fn health(&self) -> std::io::Result<String> {
         let mut stream = self.connect().await?;
         stream.write_all(b"GET /health HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").await?;
@@ -422,7 +422,7 @@ async fn members_use_tls_between_each_other() {
     stop_all(servers).await;
 }
 
-/// The address is checked after the handshake: the connection is closed without a response.
+/// Asserts that the client gets no response. The server checks a peer's address only after the handshake, and then closes the connection.
 async fn refused_or_closed(tls_client: &TlsClient) {
     let answer = tokio::time::timeout(TIMEOUT, tls_client.health()).await.unwrap();
     assert!(answer.as_ref().map_or(true, String::is_empty), "{answer:?}");
@@ -444,7 +444,7 @@ async fn member_with_untrusted_certificate_cannot_join() {
     stop_all(servers).await;
 }
 
-/// The commands that an operator runs.
+/// Runs common etcdctl commands over TLS, as an operator would.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn etcdctl_over_tls() {

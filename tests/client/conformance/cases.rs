@@ -406,7 +406,7 @@ pub async fn lease_lifecycle(store: &Store) {
     assert_eq!(client.lease_time_to_live(lease.id).await.unwrap(), None);
     assert_eq!(kind(client.lease_keep_alive(lease.id).await), ErrorKind::LeaseNotFound);
     assert_eq!(kind(client.lease_revoke(lease.id).await), ErrorKind::LeaseNotFound);
-    // A lease that no client renews expires, and deletes its keys.
+    // A lease that no client renews expires, and its keys are deleted.
     let short = client.lease_grant(0, 10).await.unwrap().id;
     let put = client.put_with(PutRequest { key: "c".into(), lease: short, ..Default::default() }).await.unwrap();
     // Watch from the revision after the put, because the lease may have expired before the watch begins.
@@ -481,7 +481,7 @@ pub async fn locks_are_mutually_exclusive(store: &Store) {
     assert!(revisions.iter().all(|&revision| revision > first));
     let late = TxnRequest { compare: vec![fence], success: vec![put_op("fenced", "y")], ..Default::default() };
     assert!(!client.txn(late).await.unwrap().succeeded, "a session without the lock has written");
-    // Dropping a lock releases it, and dropping a waiting call leaves the queue.
+    // Dropping a lock releases it, and dropping a waiting call removes it from the queue.
     let held = sessions[0].lock("l").await.unwrap();
     {
         let mut waiting = std::pin::pin!(sessions[1].lock("l"));

@@ -20,7 +20,7 @@ use harness::gate::Gate;
 const DISRUPTION: Duration = Duration::from_secs(18);
 const TTL: i64 = 15;
 
-/// Retries until the attempt succeeds, while there is no leader or the connection is cut.
+/// Retries `attempt` until it succeeds. Only transient errors are tolerated, such as a missing leader or a cut connection.
 async fn retry<T, F: Future<Output = quorate::Result<T>>>(what: &str, attempt: impl Fn() -> F) -> T {
     let began = Instant::now();
     loop {
@@ -244,7 +244,7 @@ async fn reconnected_watch_reports_compaction() {
     assert!(matches!(updates.next().await.unwrap(), ListUpdate::Events(events) if events[0].kv.key == "k/2"));
     assert!(matches!(watcher.next().await.unwrap(), Some(WatchMessage::Events(events)) if events[0].kv.key == "k/2"));
 
-    // A short disconnection loses nothing: the watcher gets the events in between.
+    // A short disconnection loses nothing: the watcher gets the events that it missed.
     gate.cut().await;
     direct.put("k/3", "1").await.unwrap();
     gate.mend().await;
@@ -294,8 +294,7 @@ async fn endpoint_changes_are_followed() {
     in_process::stop_all(servers).await;
 }
 
-/// Without a quorum, writes and linearizable reads fail, definitely without effect; serializable reads continue; the session is reported
-/// lost.
+/// Without a quorum, writes and linearizable reads fail with `NoLeader`, serializable reads still work, and the session reports its loss.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_a_leader_only_serializable_reads_are_served() {
     let (mut servers, _dir) = three_members().await;

@@ -10,7 +10,7 @@ use quorate::{Client, Error};
 
 use crate::conformance::Store;
 
-/// Long enough for all pending requests to an idle store.
+/// Long enough for an idle store to complete all pending requests.
 const SETTLE_TIME: Duration = Duration::from_millis(20);
 
 async fn is_held(client: &Client, lock: &Lock) -> bool {
@@ -21,7 +21,7 @@ async fn waiting(client: &Client, name: &str) -> usize {
     client.list(format!("{name}/")).await.unwrap().kvs.len()
 }
 
-/// Dropping a lock releases it, but not the lock that the same session takes afterwards.
+/// Dropping a lock releases it, but does not release a lock that the same session takes afterwards.
 pub async fn dropped_lock_does_not_release_later_lock(store: &Store) {
     let client = &store.client;
     let (session, other) = (client.session(60).await.unwrap(), client.session(60).await.unwrap());
@@ -97,7 +97,7 @@ pub async fn session_clones_exclude_each_other(store: &Store) {
     drop(lock);
     let lock = next.await.unwrap();
     assert!(lock.revision() > first);
-    // Every waiting task gets the error of a lost session.
+    // When the session is lost, every waiting task gets `SessionLost`.
     let mut late = Box::pin(session.lock("l"));
     assert!(futures_util::poll!(late.as_mut()).is_pending());
     session.clone().close().await.unwrap();
