@@ -214,7 +214,7 @@ async fn start_times_out_waiting_for_snapshot() {
     stop_all(nodes).await;
 }
 
-/// A server whose member is removed reports that, keeps its host running, and is a client from its next start on. A node that an operator
+/// A server whose member is removed reports that, keeps its host running, and becomes a client at its next start. A node that an operator
 /// removes never bootstraps or joins a cluster again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removed_node_leaves_tombstone() {
@@ -267,7 +267,7 @@ async fn removed_node_leaves_tombstone() {
     }
 }
 
-/// The table of requirements names tests; each of them must exist.
+/// Every test that `REQUIREMENTS.md` names must exist.
 #[test]
 fn requirements_name_existing_tests() {
     fn sources(dir: &Path, text: &mut String) {

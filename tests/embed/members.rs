@@ -313,7 +313,7 @@ async fn dead_server_is_replaced() {
     }
     assert_eq!(get(nodes[2].local().unwrap(), "before").await.as_deref(), Some("1"));
 
-    // The old server learns that it was replaced, and is a client from its next start on.
+    // The old server learns that it was replaced, and becomes a client at its next start.
     let fresh = start_replaced(&configs[2]).await;
     assert_eq!(get(fresh.client(), "before").await.as_deref(), Some("1"));
     // It replaces a live server, because the operator explicitly requests that.
@@ -333,7 +333,7 @@ async fn dead_server_is_replaced() {
     assert!(seen.iter().all(|sets| sets.iter().all(|set| *set == 3)) && seen.contains(&vec![3, 3]), "{seen:?}");
 }
 
-/// Two nodes are promoted. The node that never starts as a server is removed, together with the node that did start. Both are then clients
+/// Two nodes are promoted, but only one starts as a server. After the timeout both are removed from the membership. Both are then clients
 /// again, and can be promoted again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn promoted_node_that_never_starts_is_removed() {
@@ -507,8 +507,8 @@ async fn server_is_removed() {
     until_accepted(async || nodes[2].replace("n2", &client).await).await;
     until_promoted(&nodes[2], true).await;
     refused("QuorumAtRisk", async || nodes[2].remove("n1").await).await;
-    // That replacement is cancelled, and the dead server may be removed, also at the request of a program that is not a node and knows only
-    // a client's address.
+    // That replacement is cancelled, and now the dead server may be removed. The request comes from a program that is not a node and knows
+    // only a client's address.
     until_accepted(async || nodes[2].remove(&client).await).await;
     let (done, output) = command(&configs[3], &["remove", "n9"]);
     assert!(!done && output.contains("NotAServer: \"n9\" is not a server"), "{output}");

@@ -1,12 +1,12 @@
 //! Bootstrap with real processes: five of them in five network namespaces start in random order, and are disconnected and killed while they
 //! bootstrap their cluster. In every case the result is one cluster, with three of the five as its servers.
 //!
-//! The test needs root and `ip`, so it is ignored by default. All traffic stays within the namespaces, which have their own bridge and no route
-//! to other networks.
+//! The test needs root and `ip`, so it is ignored by default. All traffic stays within the namespaces, which have their own bridge and no
+//! route to other networks.
 //!
 //! ```text
-//! FOUNDING_ROUNDS=50 cargo test --test namespaces -- --include-ignored --nocapture
-//! FOUNDING_ROUND=17 cargo test --test namespaces -- --include-ignored --nocapture      # one round again
+//! FOUNDING_ROUNDS=50 cargo test --test embed namespaces:: -- --include-ignored --nocapture
+//! FOUNDING_ROUND=17 cargo test --test embed namespaces:: -- --include-ignored --nocapture      # replays one round
 //! ```
 
 use std::fs;

@@ -1,11 +1,12 @@
-//! Checks that supervised nodes need no operator: one cluster for life, changes of role, placement, and TLS from a token.
+//! Checks that supervised nodes need no operator: they stay in one cluster, change roles, place servers, and set up TLS from a token.
 //!
 //! ```text
-//! cargo test --test supervised                           nodes in this process, on loopback
-//! cargo test --test supervised -- --include-ignored      also `quorate embed` processes in network namespaces; needs root and iproute2
+//! cargo test --test embed supervised::                        nodes in this process, on loopback
+//! cargo test --test embed supervised:: -- --include-ignored   also `quorate embed` processes in network namespaces
 //! ```
 //!
-//! `QUORATE_BIN` names another binary for those processes. Dozens of unoptimised ones overload a small machine.
+//! The namespace tests need root and iproute2. They start dozens of processes, which overload a small machine if the binary is unoptimised;
+//! `QUORATE_BIN` selects another binary.
 
 mod chaos;
 mod fleet;

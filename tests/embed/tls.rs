@@ -81,7 +81,7 @@ fn with(files: TlsFiles) -> RemoteOptions {
     options
 }
 
-/// Errors of a client without a certificate, or with one from another CA.
+/// Errors that a client gets if it has no certificate, or a certificate from another CA.
 const CERTIFICATE: &[&str] = &["ertificate", "alert"];
 /// Errors about a missing TLS configuration, at the node without TLS and at its peers.
 const NEEDS_TLS: &[&str] = &["this node needs KV_TLS_CA, KV_TLS_CERT and KV_TLS_KEY"];
@@ -333,7 +333,7 @@ async fn tls_mode_cannot_change_after_bootstrap() {
     }
 }
 
-/// An invalid file is reported by its variable's name, before anything is changed.
+/// The error for an invalid file names the variable that sets it, and the start fails before it changes anything.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invalid_tls_file_is_named_in_error() {
     let (pki, dir, places) = (Pki::new(), tempfile::tempdir().unwrap(), places(1));
@@ -362,8 +362,8 @@ async fn invalid_tls_file_is_named_in_error() {
     assert!(message.contains("TLS_ETCD_CA is /nowhere/at/all; it cannot be read"), "{message}");
 }
 
-/// A node whose store is an etcd uses its certificate and logs in, also for its health probe. With a wrong password the node reports the
-/// failed login, and recovers when the password is right again.
+/// A node backed by an external etcd presents its certificate and logs in, including for its health probe. With a wrong password the node
+/// reports the failed login, and recovers when the password is right again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn node_authenticates_to_external_etcd() {

@@ -237,7 +237,7 @@ async fn shutdown_transfers_leadership() {
     }
 }
 
-/// Whether a node has this configuration, by the name of its member.
+/// Whether `config` belongs to `node`, judging by the node's member name.
 fn is_config_of(config: &EmbedConfig, node: &Node) -> bool {
     let own = member(node);
     node.local().unwrap().last_members().iter().any(|member| member.id == own && member.name == config.hostname)
@@ -260,7 +260,7 @@ async fn shutdown_respects_deadline() {
             other => panic!("{other:?}"),
         }
     }
-    // All acknowledged data is there nevertheless, and nothing holds the directory or the ports.
+    // Despite the interrupted shutdowns no acknowledged data is lost, and nothing holds the directory or the ports.
     let node = start(&config).await;
     until_access(&node, Access::ReadWrite).await;
     assert_eq!(get(node.client(), "volumes/a").await.as_deref(), Some("2"));
@@ -316,7 +316,7 @@ async fn writes_fail_fast_without_quorum() {
 
     for node in [&survivor, &client] {
         until_access(node, Access::ReadOnly).await;
-        // A hundred requests take less time than twenty would take if each request had to wait.
+        // The requests must fail immediately: if each waited for its timeout, the hundred requests would far exceed `TIMEOUT`.
         let began = Instant::now();
         let here = node.client();
         for _ in 0..50 {

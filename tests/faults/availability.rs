@@ -2,8 +2,8 @@
 //! members.
 //!
 //! ```text
-//! cargo test --test availability -- --include-ignored                    all tests; needs root and iproute2
-//! QUORATE_BIN=etcd cargo test --test availability -- --include-ignored   the same with another binary
+//! cargo test --test faults availability:: -- --include-ignored                    all tests; needs root and iproute2
+//! QUORATE_BIN=etcd cargo test --test faults availability:: -- --include-ignored   the same with another binary
 //! ```
 //!
 //! Members run with default timing. The timeouts only distinguish an outage from a recovery; `benches/failover` measures recovery times.

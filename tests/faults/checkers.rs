@@ -138,7 +138,7 @@ fn world(rng: &mut StdRng) -> World {
     let log = Log { base: 5, start: start.clone(), revisions: BTreeMap::new(), end: 5 };
     let mut world = World { log, items: start, ops: Vec::new() };
     let clients = rng.random_range(1..6);
-    // Each client's next event: call, effect or return of its request.
+    // The first field is the time at which each client sends its next request.
     let mut busy: Vec<(u64, u64, u64)> = (0..clients).map(|_| (rng.random_range(0..10), 0, 0)).collect();
     let mut effects: Vec<(u64, usize)> = Vec::new();
     let mut sent: Vec<(u64, usize)> = Vec::new();

@@ -1,7 +1,7 @@
 //! A member as a separate process: started with real flags, and stopped in every possible way.
 //!
-//! Each member has its own loopback address (all of 127.0.0.0/8 belongs to the machine), so that no other test can take its ports between two
-//! starts, and its client URL does not change.
+//! Each member has its own loopback address (all of 127.0.0.0/8 belongs to the machine), so that no other test can take its ports between
+//! two starts, and its client URL does not change.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddrV4};
@@ -89,7 +89,7 @@ pub struct Member {
     address: Ipv4Addr,
     _place: Place,
     flags: Vec<String>,
-    /// The log file of the newest start, and the logs of all starts before it.
+    /// The log file of the latest start. `earlier` holds the output of previous starts.
     log: PathBuf,
     earlier: String,
     process: Option<Process>,

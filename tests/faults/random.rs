@@ -3,26 +3,26 @@
 //! a disk that stalls longer than the election timeout, a full disk, and a member that is removed, wiped and added again. Some of the keys
 //! are attached to leases.
 //!
-//! After each round all faults are healed, and the clients' records are checked (see `checkers/mod.rs`): are they linearizable; is nothing
-//! lost, invented or duplicated; did watchers get every event once and in order; are members consistent with their own earlier responses,
-//! and with each other; does replaying a member's log give the same events as the watches; did leases last as long as promised, and not
-//! much longer; did mirrors equal the store at every revision that they reported. And the cluster must make progress: each member has to
-//! accept a write and to serve a read.
+//! After each round all faults are healed, and the clients' records are checked (see `harness::checkers`): are they linearizable; is
+//! nothing lost, invented or duplicated; did watchers get every event once and in order; are members consistent with their own earlier
+//! responses, and with each other; does replaying a member's log give the same events as the watches; did leases last as long as promised,
+//! and not much longer; did mirrors equal the store at every revision that they reported. And the cluster must make progress: each member
+//! has to accept a write and to serve a read.
 //!
 //! Disk faults need root, because each member has a file system on a loop device. Without root these faults are left out; the test prints
 //! `skipped: ...`, and fails when `CI` is `true`.
 //!
-//! A round that fails prints its seed and keeps the history and the members' logs in a directory that it names. The seed repeats the random
-//! choices, not the timing.
+//! A round that fails prints its seed and keeps the history and the members' logs in a directory whose path it prints. The seed reproduces
+//! the random choices, not the timing.
 //!
 //! ```text
-//! cargo test --test faults                                             # 3 rounds, 10 with CI=true
-//! QUORATE_FAULT_ROUNDS=200 cargo test --test faults -- --nocapture
-//! QUORATE_FAULT_SEED=17 cargo test --test faults linearizable -- --nocapture
-//! cargo test --test faults all_are -- --nocapture                      # rolling restart and replacement, with figures
-//! QUORATE_FAULT_THREADS=8 cargo test --test faults                     # all members with 8 threads, instead of 1, 2 and 8
+//! cargo test --test faults random::                                    # 3 rounds, 10 with CI=true
+//! QUORATE_FAULT_ROUNDS=200 cargo test --test faults random:: -- --nocapture
+//! QUORATE_FAULT_SEED=17 cargo test --test faults random::linearizable -- --nocapture
+//! cargo test --test faults random::all_are -- --nocapture              # rolling restart and replacement, with figures
+//! QUORATE_FAULT_THREADS=8 cargo test --test faults random::            # all members with 8 threads, instead of 1, 2 and 8
 //! QUORATE_SOAK_MINUTES=60 cargo soak
-//! QUORATE_SUBJECT=etcd QUORATE_REFERENCE_DIR=/opt/etcd cargo test --test faults     # validates the test against etcd
+//! QUORATE_SUBJECT=etcd QUORATE_REFERENCE_DIR=/opt/etcd cargo test --test faults random::     # validates the test against etcd
 //! ```
 
 mod cluster;
@@ -126,7 +126,8 @@ fn test(plan: Plan, name: &str, rounds: u64) {
                 let shown: String = wrong.iter().take(5).map(|wrong| format!("  {wrong}\n")).collect();
                 panic!(
                     "round {round}: {} violations, starting with\n{shown}the records are in {}\n\
-                     to reproduce: QUORATE_FAULT_SEED={seed} QUORATE_FAULT_ROUNDS={rounds} cargo test --test faults {name} -- --nocapture",
+                     to reproduce: QUORATE_FAULT_SEED={seed} QUORATE_FAULT_ROUNDS={rounds} cargo test --test faults random::{name} \
+                     -- --nocapture",
                     wrong.len(),
                     left.display()
                 );
@@ -285,7 +286,7 @@ impl Run {
     /// Runs one round.
     ///
     /// # Errors
-    /// When the cluster is stuck, or a member has exited. Errors in the responses are in `seen`.
+    /// When the cluster is stuck, or a member has exited. Incorrect responses are reported in `seen` instead.
     async fn round(&mut self, plan: Plan, rng: &mut StdRng, seen: &mut Seen) -> Result<(), String> {
         if self.base == 0 {
             self.bootstrap().await?;
@@ -401,7 +402,7 @@ impl Run {
         if !self.cluster.members[0].program.is_etcd() && !matches!(plan, Plan::CutOffPastTheLog | Plan::Soak(_)) {
             self.compare_order(rng, seen).await?;
         }
-        // The time limit of this loop does not include the watchers' time.
+        // Restart the timer, so that the wait for the watchers does not count against this loop.
         let began = Instant::now();
         loop {
             let is_last = began.elapsed() > TIMEOUT;
@@ -433,7 +434,7 @@ impl Run {
         }
     }
 
-    /// The changes of each revision, read from one member afterwards.
+    /// Reads the changes of each revision of the round from one member into `log`.
     async fn read_log(&self, at: usize, log: &mut Log) -> Result<(), String> {
         let mut client = self.cluster.client(at);
         let read = async {

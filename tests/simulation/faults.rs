@@ -128,7 +128,7 @@ pub async fn cuts(record: Arc<Record>, mut rng: StdRng, until: Duration) {
     }
 }
 
-/// Whether a built-in bug stops a healthy majority, without making it give wrong answers.
+/// Whether a built-in bug stops a healthy majority, without causing incorrect responses.
 pub fn concerns_liveness(fault: Fault) -> bool {
     matches!(fault, Fault::NoCheckQuorum | Fault::NoHandoverOnFullDisk | Fault::LateRepliesDropped)
 }
@@ -203,7 +203,7 @@ pub async fn changes(record: Arc<Record>, config: Config, mut rng: StdRng, until
     }
 }
 
-/// The member list of one member, with ids and indexes.
+/// The member list according to member `at`: each member's id, its index, and whether it is a learner.
 pub async fn members(record: &Record, at: usize) -> Vec<(u64, usize, bool)> {
     let listed = record.ask(at, TIMEOUT, |client| async move { client.last_members() }).await.unwrap_or_default();
     let place = |urls: &[String]| (0..=record.cluster.places()).find(|place| urls.contains(&Cluster::peer_url(*place)));

@@ -1,4 +1,5 @@
-//! The leader is killed between the two entries of a membership change, in which a joint configuration replaces one set of voters by another.
+//! The leader is killed between the two entries of a membership change, in which a joint configuration replaces one set of voters by
+//! another.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,7 +24,7 @@ const SEEDS: std::ops::RangeInclusive<u64> = 1..=4;
 enum Change {
     /// One server becomes three. The killed member is the only voter, so nothing can continue before it is back.
     Grow,
-    /// One of three servers, which is alive, is replaced. The remaining members complete the change without it.
+    /// One of three servers, which is alive, is replaced. The remaining members complete the change without the killed leader.
     Replace,
     /// One of three servers is dead, so the change needs all other members.
     ReplaceDead,
@@ -166,7 +167,7 @@ async fn play(cluster: Arc<Cluster>, change: Change, when: When) {
     assert!(cluster.wrong().is_empty(), "{:?}", cluster.wrong());
 }
 
-/// The next leader completes the change, however far the first entry had got; no member stays in a joint configuration.
+/// The next leader completes the change, however far the first entry had been replicated; no member stays in a joint configuration.
 #[test]
 fn membership_change_survives_the_leaders_death() {
     for change in [Change::Grow, Change::Replace, Change::ReplaceDead] {

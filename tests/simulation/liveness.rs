@@ -42,7 +42,7 @@ pub async fn check(record: &Arc<Record>, rng: &mut StdRng, aim: Option<Fault>) {
         Some(aim) => inject_aimed(cluster, &majority, aim),
         None => inject_random(cluster, &majority, rng),
     };
-    // The election that follows this aim's fault has to run under the majority's conditions.
+    // For `LateRepliesDropped`, skip the pause: the election must run under the slow conditions that `heal_majority` sets.
     if aim != Some(Fault::LateRepliesDropped) {
         sleep(Duration::from_millis(rng.random_range(0..3000))).await;
     }
@@ -73,8 +73,8 @@ fn is_quorum(cluster: &Cluster, members: &BTreeSet<usize>, sets: &BTreeSet<BTree
     !sets.is_empty() && sets.iter().all(|voters| 2 * voters.intersection(&ids).count() > voters.len())
 }
 
-/// Picks a minimal quorum of voters. The leader is left out more often than not, unless the `aim` needs the leader. Returns `None` while
-/// the members disagree on the voters too much.
+/// Picks a minimal quorum of voters. The leader is left out more often than not, unless the `aim` needs the leader. Returns `None` if
+/// the running members that vote in every known voter set do not form a quorum.
 fn pick_majority(cluster: &Cluster, rng: &mut StdRng, aim: Option<Fault>) -> Option<BTreeSet<usize>> {
     let sets = voter_sets(cluster, 0..cluster.places());
     let votes =
@@ -146,7 +146,7 @@ fn inject_aimed(cluster: &Cluster, majority: &BTreeSet<usize>, aim: Fault) -> bo
     aim == Fault::NoHandoverOnFullDisk
 }
 
-/// Heals the majority's members and the links between them, and gives them conditions that are hard but tolerated.
+/// Heals the majority's members and the links between them, and gives them adverse conditions that the defaults must tolerate.
 fn heal_majority(cluster: &Arc<Cluster>, majority: &BTreeSet<usize>, rng: &mut StdRng, aim: Option<Fault>) {
     let net = cluster.net();
     let (delay_ms, sync_ms) = match aim {

@@ -34,7 +34,8 @@ pub fn scope(witness: usize) -> Scope {
     witness.checked_sub(FULL_WITNESSES).map_or(Scope::All, |at| SCOPES[at])
 }
 
-/// How long a witness waits for events before it requests a progress notification, and how often it does so before it changes to another member.
+/// How long a witness waits for events before it requests a progress notification, and how many silent periods it tolerates before it
+/// switches to another member.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 const SILENCES_MAX: u32 = 10;
 
@@ -392,7 +393,7 @@ async fn grant(record: &Record, id: i64, ttl: i64, at: usize, member: usize) -> 
     let safe_until = called + Duration::from_secs(granted.ttl as u64);
     lock(&record.leases)
         .insert(id, Leased { id, ttl: granted.ttl, key: key.clone(), safe_until, touched: record.cluster.now(), revoked: false });
-    // The expiry deletes the key at some time, without a client's request.
+    // Model the expiry as a delete with an unknown outcome, because it removes the key without a client's request.
     record.add_unknown(Request::delete(&key), called);
     let value = record.value();
     let (request, start, call) = (Request::put(&key, value), record.cluster.starts(member) as u32, record.now());

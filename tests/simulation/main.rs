@@ -1,12 +1,12 @@
-//! Whole clusters in simulated time, from seeds: the members run the real code, and the seed decides the delay of each message and each disk
-//! write, which members crash and lose unsynced data, which are paused or disconnected, and which join and leave.
+//! Whole clusters in simulated time, from seeds: the members run the real code, and the seed decides the delay of each message and each
+//! disk write, which members crash and lose unsynced data, which are paused or disconnected, and which join and leave.
 //!
-//! A healthy majority then has to serve while the faults of the other members last (see `simulation/liveness.rs`).
-//! After that all faults are healed and the result is checked (see `simulation/verify.rs`). The same seed gives the same run if tokio is
-//! built for it; the alias `cargo sim` does that, optimised and with its own target directory.
+//! A healthy majority then has to serve while the faults of the other members last (see `liveness.rs`).
+//! After that all faults are healed and the result is checked (see `verify.rs`). The same seed gives the same run if tokio is
+//! built with `tokio_unstable`; the alias `cargo sim` makes such a build, optimised and in its own target directory.
 //!
 //! ```text
-//! cargo sim                                                     # new seeds for 20 seconds, and all that ever failed
+//! cargo sim                                                     # new seeds for 20 seconds, and all seeds that ever failed
 //! QUORATE_SIM_SECONDS=120 cargo sim                             # ... for 2 minutes
 //! QUORATE_SIM_FROM=1 QUORATE_SIM_SEEDS=10000 cargo sim          # this range of seeds
 //! QUORATE_SIM_FROM=17 QUORATE_SIM_SEEDS=1 QUORATE_SIM_TRACE=/tmp/trace cargo sim   # one seed, with its trace in a file
@@ -42,7 +42,7 @@ const FAILED_BEFORE: &[(u64, &str)] = &[
     (3_000_002_557, "the checker read at a member whose removal took effect late"),
 ];
 
-/// Events that [`COVERAGE_SEEDS`] seeds must have seen in total; otherwise the simulation no longer covers them.
+/// Events that must occur at least once in a run of [`COVERAGE_SEEDS`] seeds; otherwise the simulation no longer covers them.
 const REQUIRED_EVENTS: &[&str] = &[
     "bookmarks",
     "calls of Heartbeat",
@@ -203,7 +203,7 @@ fn random_seeds_violate_no_invariant() {
     assert!(fault.is_some() || seeds < COVERAGE_SEEDS || unseen.is_empty(), "{seeds} seeds have never seen {unseen:?}");
 }
 
-/// A checker that detects nothing looks like a correct system, so each bug must be found. The same run without the bug must pass.
+/// A broken checker would pass every run, so the checkers must find each built-in bug. The same run without the bug must pass.
 #[test]
 fn checkers_find_built_in_bugs() {
     for (fault, word) in BUILT_IN_BUGS {

@@ -4,8 +4,8 @@
 //! |---|---|
 //! | liveness | `liveness.rs`: a healthy majority serves while the faults of the other members last |
 //! | progress | each member accepts a write within [`RECOVERY`] after all faults are healed; a removed member has stopped |
-//! | linearizable, nothing lost, invented or duplicated | `checkers/log.rs` and, by search, `checkers/kv.rs`, with the log as the witnesses received it |
-//! | watches | `checkers/watch.rs`: each witness received every matching event, once, in order, although it moved from member to member |
+//! | linearizable, nothing lost, invented or duplicated | `harness::checkers::{log, kv}`, against the log that the witnesses received |
+//! | watches | `harness::checkers::watch`: each witness received every matching event once, in order, although it switched members |
 //! | equal state at equal revision | HashKV of each member, and there is no alarm |
 //! | leases never early | no lease expires, and its key is not deleted, before the TTL has passed since the newest acknowledged renewal was sent |
 //! | leases not late | in a calm network, no lease expires later than TTL plus election timeout after its last renewal, or after the last fault; all keys of leases are deleted within TTL plus election timeout after the cluster accepts writes again and renewals have ended |
@@ -278,7 +278,7 @@ fn check_leases(record: &Record, wrong: &mut Vec<String>) {
         if lease.revoked || record.is_rough.load(SeqCst) {
             continue;
         }
-        // A new leader may grant the TTL once more.
+        // A new leader may restart the TTL.
         let most = Duration::from_secs(lease.ttl as u64) + LATE;
         let mut from = lease.touched;
         for (began, ended) in &fault_intervals {

@@ -1,10 +1,12 @@
-//! Every interleaving over a cluster's whole life: bootstrap, growth, replacement, removal, restarts, and any listed disks wiped.
+//! Checks every interleaving over a cluster's lifetime: bootstrap, growth, replacement, removal, restarts, and disk wipes of listed nodes.
 //!
-//! `model.rs` covers the loss and reordering of bootstrap messages. Here a request and its response are one step, which leaves room for the
-//! later events. The Raft membership is one list of servers, and the nodes learn of it from each other's announcements.
+//! `model.rs` covers the loss and reordering of bootstrap messages. Here a request and its response are one step, which keeps the state
+//! space small enough to include the later events. The Raft membership is one list of servers, and the nodes learn of it from each other's
+//! announcements.
 //!
-//! The only assumption about time: a listed node does not stop listening before a cluster that can reach it has announced itself. After
-//! each step, at most one cluster may have servers. Clients of a cluster that has lost all its servers cannot write, and do not count.
+//! The only timing assumption is that a listed node keeps listening until it has received the announcement of any cluster that can reach
+//! it. After each step, at most one cluster may have servers. Clients of a cluster that has lost all its servers cannot write, and do not
+//! count.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
@@ -30,7 +32,7 @@ struct Case {
     forbids_bootstrap: bool,
 }
 
-/// The events that may still happen.
+/// How many more events of each kind may happen.
 #[derive(Clone, Copy, Debug, Hash)]
 struct Budget {
     attempts: u8,
@@ -225,7 +227,8 @@ impl World {
     }
 }
 
-/// Explores all worlds. Returns their number and how many had a wipe after a change, or a shortest path to a second cluster.
+/// Explores all worlds. Returns the number of worlds and how many of them used up all changes and wipes, or a shortest path to a second
+/// cluster.
 fn explore(case: &Case) -> Result<(usize, usize), Vec<Event>> {
     let nodes = (0..case.listed + case.unlisted).map(|at| Rc::new(Node::start(case, at, NodeId(at as u128 + 1), empty()))).collect();
     let first = World { nodes, budget: case.budget, membership: None, path: Vec::new() };
@@ -277,7 +280,8 @@ fn model_finds_a_second_cluster_if_empty_nodes_do_not_listen() {
     }
 }
 
-/// Wiped nodes that the cluster cannot reach cannot tell that from a first start. Only the setting prevents a second cluster.
+/// If the cluster cannot reach the wiped nodes, their start looks like a first start. Only `KV_BOOTSTRAP=false` then prevents a second
+/// cluster.
 #[test]
 fn model_needs_the_setting_if_the_cluster_is_unreachable() {
     for case in cases().into_iter().map(|case| Case { is_reachable: false, ..case }) {

@@ -1,4 +1,4 @@
-//! Every interleaving of a bounded case.
+//! A model checker that explores every interleaving of a bootstrap, within fixed bounds.
 //!
 //! A sent message stays in transit forever and may be delivered at any time, in any order, any number of times, or never, which covers
 //! loss, repetition, delay and reordering. A node may crash (it continues with the state that it had saved) and one disk may be wiped (the
@@ -8,7 +8,7 @@
 //! A crash between saving state and sending the subsequent messages is modelled as a step whose messages are not delivered, followed by a
 //! crash.
 //!
-//! In each state of a node the model also tries to promote it, which must not create a cluster.
+//! In every state the model also tries to promote each node, which must not create a cluster.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -25,7 +25,7 @@ struct Bounds {
     listed: usize,
     servers: usize,
     quorum: usize,
-    /// The number of attempts that each of the first nodes may start.
+    /// The number of attempts that each node may start, by node index. Nodes without an entry start none.
     attempts: &'static [u8],
     crashes: u8,
     wipes: u8,
@@ -255,7 +255,7 @@ fn new_node(bounds: &Bounds, at: usize, id: NodeId, state: NodeState) -> PaxosNo
     agreement
 }
 
-/// Explores all worlds. Returns their number, or a shortest path to a second cluster.
+/// Explores all worlds. Returns the number of worlds and how many of them have a cluster, or a shortest path to a second cluster.
 fn explore(bounds: &Bounds) -> Result<(usize, usize), String> {
     let first = World::new(bounds);
     let mut visited = BTreeSet::from([first.essence()]);
@@ -286,7 +286,7 @@ fn explore(bounds: &Bounds) -> Result<(usize, usize), String> {
     Ok((visited.len(), bootstrapped))
 }
 
-/// The cases that must hold. Small cases always run; cases that take minutes run only on request.
+/// No case may yield two clusters. Small cases always run; cases that take minutes run only if `FOUNDING_DEEP` is set.
 #[test]
 fn model_never_bootstraps_twice() {
     let case = |listed, servers, attempts, crashes, wipes, gossip| Bounds {

@@ -1,8 +1,9 @@
-//! Bootstrap from a seed: random start orders, partitions, loss, delay, repetition, crashes between any two effects, and one wiped disk.
+//! A seeded simulation of the bootstrap: random start orders, partitions, lost, delayed and duplicated messages, crashes between any two
+//! effects, and one wiped disk.
 //!
-//! A run has two phases. In the first, network and nodes suffer faults for some hundred ticks. Then the faults end, but only for a minimal
-//! sufficient set of nodes: the others stay down. Within the time limit all nodes of that set must belong to one cluster, and in no phase
-//! may any node belong to a different cluster. A run is deterministic: the same seed gives the same trace, byte for byte.
+//! A run has two phases. In the first, network and nodes suffer faults for up to a few hundred ticks. Then the faults end, but only for a
+//! minimal sufficient set of nodes: the others stay down. Within the time limit all nodes of that set must belong to one cluster, and in no
+//! phase may any node belong to a different cluster. A run is deterministic: the same seed gives the same trace, byte for byte.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -69,7 +70,7 @@ struct Sim {
     list: JoinList,
     listed: usize,
     machines: Vec<Machine>,
-    /// Messages by the tick of their delivery, and a sequence number.
+    /// Messages in flight, keyed by delivery tick and sequence number.
     wire: BTreeMap<(u64, u64), (usize, Message)>,
     sent: u64,
     now: u64,
@@ -361,7 +362,7 @@ fn seeds_bootstrap_one_cluster() {
         let outcome = run(seed);
         if let Some(wrong) = &outcome.wrong {
             failed += 1;
-            println!("seed {seed}: {wrong}\n  FOUNDING_SEED={seed} cargo test --test founding one_seed -- --nocapture");
+            println!("seed {seed}: {wrong}\n  FOUNDING_SEED={seed} cargo test --test embed bootstrap::sim::one_seed -- --nocapture");
         }
         wiped += u64::from(outcome.wiped);
         saves += outcome.saves;
@@ -379,7 +380,7 @@ fn seeds_bootstrap_one_cluster() {
     assert_eq!(failed, 0);
 }
 
-/// Repeats one seed, with its trace.
+/// Replays one seed and prints its trace.
 #[test]
 fn one_seed() {
     let seed = setting("FOUNDING_SEED").unwrap_or(7);

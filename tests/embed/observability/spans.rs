@@ -1,4 +1,4 @@
-//! Spans reach a collector from the binary, and the host's subscriber from the library.
+//! Checks that the binary exports spans to a collector, and that the library emits them to the host's subscriber.
 
 use std::sync::{Arc, Mutex};
 

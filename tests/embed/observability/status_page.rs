@@ -1,4 +1,4 @@
-//! The status page of real nodes in each state. With `QUORATE_SCREENSHOTS=DIR`, `browser.py` opens each of them in Chromium, too.
+//! Tests the status page of real nodes in each state. With `QUORATE_SCREENSHOTS=DIR`, `browser.py` also opens each page in Chromium.
 
 use std::io::{Read, Write};
 use std::time::{Duration, Instant};

@@ -4,7 +4,7 @@
 //! fixes the faults and their targets' positions; which nodes are servers at that moment depends on timing.
 //!
 //! Throughout, every node must report the first cluster's id. After each fault all nodes must be writable, with one voter in each zone,
-//! and every acknowledged write must be there.
+//! and no acknowledged write may be lost.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -23,11 +23,11 @@ use crate::supervised::fleet::{Observer, fleet, healths, list, summary, until_wr
 const ZONES: [&str; 3] = ["a", "b", "c"];
 const NODES: usize = 9;
 
-/// The shortest `KV_REPLACE_AFTER`, and an outage that outlasts it.
+/// The minimum value of `KV_REPLACE_AFTER`. `LONG_OUTAGE` exceeds it.
 const REPLACE_AFTER: &str = "30s";
 const LONG_OUTAGE: Duration = Duration::from_secs(45);
 
-/// Enough for a replacement and the move that restores the spread, on a slow machine.
+/// Long enough for a slow machine to replace a server and then spread the servers over the zones again.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(300);
 
 #[derive(Clone, Copy, Debug)]
@@ -59,7 +59,7 @@ async fn write(client: Client, acknowledged: Arc<Mutex<Vec<u64>>>) {
 }
 
 impl Run {
-    /// The health of all nodes, after checking that none belongs to another cluster.
+    /// Returns the health of all nodes, and asserts that none belongs to another cluster.
     async fn observe(&self) -> Vec<Value> {
         let all = healths(&self.fleet, &self.fleet.all()).await;
         assert!(
@@ -105,7 +105,8 @@ impl Run {
                 self.fleet.start(&nodes);
             }
             Fault::Wipe => {
-                // The listed clients are always among them, so that they could bootstrap if the server is listed too.
+                // Wipe one server and all clients in `JOIN`. If that server is in `JOIN` too, the wiped nodes could bootstrap a second
+                // cluster.
                 let server = *servers.choose(&mut self.rng).unwrap();
                 let is_listed = |node: &usize| self.fleet.address(*node).octets()[3] <= 3;
                 let nodes: Vec<usize> = clients.iter().copied().filter(is_listed).chain([server]).collect();
@@ -140,7 +141,8 @@ impl Run {
         }
     }
 
-    /// Checks that all nodes are writable, that each zone has one server which uses its own member, and that these are the only members.
+    /// Checks that all nodes are writable, that each zone has one voting server that routes its requests locally, and that there are no
+    /// other members.
     async fn check_redundancy(&self) -> Result<(), String> {
         tokio::time::sleep(Duration::from_millis(500)).await;
         let (all, listed) = (self.observe().await, list(&self.fleet));

@@ -30,7 +30,7 @@ pub fn summary(healths: &[Value]) -> String {
     healths.iter().map(|health| format!("\n  {}", one(health))).collect()
 }
 
-/// Waits until the health of these nodes satisfies a condition, and returns it.
+/// Waits until the health of these nodes satisfies a condition, and returns their health reports.
 pub async fn until_health(fleet: &Fleet, nodes: &[usize], expectation: &str, condition: impl Fn(&[Value]) -> bool) -> Vec<Value> {
     eventually(&format!("{nodes:?}: {expectation}"), TIMEOUT, async || {
         tokio::time::sleep(Duration::from_millis(200)).await;
@@ -40,7 +40,7 @@ pub async fn until_health(fleet: &Fleet, nodes: &[usize], expectation: &str, con
     .await
 }
 
-/// Waits until these nodes can write, and returns their cluster, which must be the same.
+/// Waits until these nodes can write, and returns their cluster id, which must be the same on all of them.
 pub async fn until_writable(fleet: &Fleet, nodes: &[usize]) -> String {
     let healths = until_health(fleet, nodes, "read-write", |all| all.iter().all(|health| health["access"] == "read-write")).await;
     let clusters: BTreeSet<&str> = healths.iter().map(|health| health["cluster"].as_str().unwrap()).collect();
@@ -77,7 +77,7 @@ impl Observer {
     pub fn join(fleet: &Fleet) -> Observer {
         let dir = tempfile::tempdir().unwrap();
         let (variables, data_dir) = (fleet.variables(), dir.path().join("data"));
-        // The address is that of the operator's host, so it has to be detected there.
+        // Start the node on the operator's host, so that it detects that host's address as its own.
         let node = fleet.as_operator(move || {
             let mut config = EmbedConfig::from_vars(variables).unwrap();
             (config.data_dir, config.hostname, config.eligible) = (data_dir, "observer".into(), false);

@@ -1,4 +1,4 @@
-//! One cluster for life, through replacements, wiped disks, reused addresses and partitions.
+//! Checks that the nodes stay in their original cluster through replacements, wiped disks, reused addresses and partitions.
 
 use std::time::Duration;
 
@@ -28,7 +28,8 @@ async fn wiped_listed_nodes_join_the_cluster_that_replaced_them() {
     assert_eq!(fleet.get_json(0, "/status.json").await["clusterId"], cluster);
 }
 
-/// The only listed node loses its disk three times: with the cluster in reach, out of reach with `KV_BOOTSTRAP=false`, and out of reach.
+/// The only listed node loses its disk three times: while it can reach the cluster, while it is cut off and has `KV_BOOTSTRAP=false`, and
+/// while it is cut off and may bootstrap.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root"]
 async fn younger_cluster_yields_to_the_older() {
@@ -62,7 +63,7 @@ async fn younger_cluster_yields_to_the_older() {
     assert!(refused.contains(&older), "{refused}");
     assert_eq!(until_writable(&fleet, &[1, 2]).await, older);
 
-    // The refusal outlives the older cluster and a restart, until an operator ends it.
+    // The node stays read-only after the older cluster stops, and across a restart, until an operator runs `quorate node resume`.
     fleet.kill(&[1, 2]);
     fleet.restart(0).await;
     until_health(&fleet, &[0], "read-only", is_fenced).await;
@@ -78,7 +79,7 @@ async fn permuted_addresses_heal() {
     let all = fleet.all();
     fleet.start(&all);
     let cluster = until_writable(&fleet, &all).await;
-    // Two servers swap; all servers rotate; the servers leave the listed addresses to the clients.
+    // First two servers swap addresses, then all three rotate theirs, and finally each server swaps addresses with a client.
     for cycles in [&[&[0, 1][..]][..], &[&[0, 1, 2]], &[&[0, 3], &[1, 4], &[2, 5]]] {
         fleet.kill(&all);
         cycles.iter().for_each(|cycle| fleet.rotate_addresses(cycle));
@@ -96,7 +97,7 @@ async fn permuted_addresses_heal() {
 #[ignore = "needs root"]
 async fn server_that_is_cut_from_the_leader_uses_the_other_server() {
     let mut fleet = fleet(3, 3);
-    // Keeps the leadership in place, as long as n0 has a quorum and no server reaches more voters.
+    // This priority keeps n0 the leader, as long as it has a quorum and no server reaches more voters.
     fleet.set(0, "KV_LEADER_PRIORITY", "9");
     fleet.start(&[0, 1, 2]);
     until_writable(&fleet, &[0, 1, 2]).await;

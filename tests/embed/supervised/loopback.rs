@@ -18,10 +18,10 @@ pub const TIMEOUT: Duration = Duration::from_secs(120);
 
 pub const TOKEN: &str = "a token that is long enough for TLS";
 
-/// Limits the clusters that run at once. An overloaded machine keeps unoptimised nodes from ever counting as writable.
+/// Limits how many clusters run at once. On an overloaded machine, unoptimised nodes may never become writable.
 static CLUSTERS: Semaphore = Semaphore::const_new(2);
 
-/// The directory of a cluster, and its turn to run.
+/// A cluster's directory, and its permit from `CLUSTERS`.
 pub struct Site {
     dir: TempDir,
     _turn: SemaphorePermit<'static>,
@@ -65,7 +65,7 @@ pub async fn until_role(node: &Node, role: Role) {
     assert_eq!(changed, Ok(true), "expected a {role}: {}", node.health_json());
 }
 
-/// Waits until the list of nodes satisfies a condition, and returns it.
+/// Waits until the list of nodes satisfies a condition, and returns the list.
 pub async fn until_listed(config: &EmbedConfig, expectation: &str, condition: impl Fn(&[NodeSummary]) -> bool) -> Vec<NodeSummary> {
     let admin = Admin::new(config).unwrap();
     eventually(expectation, TIMEOUT, async || match admin.nodes().await {

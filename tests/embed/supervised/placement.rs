@@ -1,4 +1,4 @@
-//! Zones, eligibility, five servers, and the priority of leaders.
+//! Tests of server placement: zones, eligibility, five-server clusters, and leader priority.
 
 use std::time::Duration;
 
@@ -57,7 +57,7 @@ async fn three_servers_grow_to_five() {
     stop_all(nodes).await;
 }
 
-/// Two storage nodes, and a small machine that only breaks ties.
+/// Models two storage nodes, and a small machine that serves only as a tiebreaker.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leadership_follows_priorities() {
     let (_dir, mut configs) = configs(3, 3).await;

@@ -1,4 +1,4 @@
-//! Changes of role, as a host sees them.
+//! Tests of role changes, as seen by the host program.
 
 use harness::eventually;
 use harness::until;
@@ -171,7 +171,7 @@ async fn node_advertises_a_name_and_listens_elsewhere() {
     put(nodes[1].client(), "key", "value").await;
     stop_all(nodes).await;
 
-    // An address for documentation, which no machine has. The start fails before anything is sent.
+    // This address is reserved for documentation, so no machine has it. The start fails before anything is sent.
     (configs[1].advertise_ip, configs[1].join) = (Some([198, 51, 100, 7].into()), vec!["198.51.100.7".into()]);
     let refused = Node::supervise(configs[1].clone()).await.unwrap_err();
     assert!(

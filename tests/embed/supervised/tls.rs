@@ -1,4 +1,4 @@
-//! TLS from a token: refusals, rotation, credentials, and the way there from plain text and from an earlier release.
+//! TLS from a token: refused nodes, rotation, credentials, and migration from plain text and from an earlier release.
 
 use std::path::Path;
 use std::time::Duration;
@@ -88,7 +88,7 @@ async fn credentials_work_until_revoked_or_the_ca_rotates() {
     stop_all(nodes).await;
 }
 
-/// Restarts the nodes one at a time, each after a change of its settings. All nodes are writable in between.
+/// Restarts the nodes one at a time, each after a change of its settings. Waits until all nodes are writable after each restart.
 async fn roll(fleet: &mut Fleet, nodes: &[usize], change: impl Fn(&mut Fleet, usize)) {
     for &node in nodes {
         change(fleet, node);
@@ -165,7 +165,7 @@ async fn released_nodes_upgrade_and_gain_zones_and_tls() {
     observer.node.shutdown().await.unwrap();
 
     roll(&mut fleet, &[3, 0, 1, 2], |fleet, node| fleet.set_binary(node, binary())).await;
-    // These take effect with the restarts for TLS.
+    // The zones take effect when the nodes restart to enable TLS.
     all.into_iter().for_each(|node| fleet.set(node, "KV_ZONE", ["a", "a", "b", "c"][node]));
     move_to_tls(&mut fleet, &all).await;
     until_health(&fleet, &all, "the node in zone c has replaced one in zone a", |all| {

@@ -92,7 +92,7 @@ async fn member_with_an_older_copy_of_its_directory_catches_up() {
 #[tokio::test]
 #[ignore = "needs root for network namespaces"]
 async fn member_that_lost_entries_elects_no_leader_without_them() {
-    // The long election timeout keeps the leader in office while one follower restarts and the other follower is slow.
+    // The long election timeout prevents an election while one follower restarts and the other follower is slow.
     let mut cluster = builder().flag("--election-timeout=3000").isolated().start().await;
     let (leader, followers) = cluster.roles().await;
     let (restored, lagging) = (followers[0], followers[1]);

@@ -12,7 +12,7 @@ use crate::availability::common::{LEASE_TTL, assert_leader_among, assert_lease_a
 async fn leader_that_reaches_one_of_four_followers_is_replaced() {
     let mut cluster = builder().size(5).isolated().start().await;
     let (leader, followers) = cluster.roles().await;
-    // The only majority left includes the follower that still hears the leader.
+    // The only majority left includes the follower that can still reach the leader.
     let (majority, dead) = (&followers[..3], followers[3]);
     cluster[dead].kill();
     cluster.network().cut(leader, majority[1]);

@@ -133,7 +133,7 @@ fn is_marked(segment: &Path) -> Option<bool> {
     (at > HEADER).then(|| magic_and_length(at).is_some_and(|(magic, _)| magic == *b"qmrk"))
 }
 
-/// Waits until the log has recorded that its last write is on disk, by a sync mark after its last frame.
+/// Waits until a sync mark follows the log's last frame, which records that the last write is on disk.
 async fn await_mark(wal: &Path) {
     let begun = std::time::Instant::now();
     while files(wal).into_iter().rev().find_map(|file| is_marked(&wal.join(file))) != Some(true) {
@@ -148,7 +148,7 @@ async fn template(program: &Kind, home: &Home, name: &str, rng: &mut StdRng, kil
     let mut member = Member::new(program, home.path(), &data, &[]);
     let mut ledger = Ledger::new();
     member.start().await;
-    // The member runs twice, with a clean stop in between. After a clean stop the log has no entry that the state lacks; otherwise a
+    // The member runs twice, with a clean stop in between. After a clean stop the state contains every log entry; without one, a
     // damaged entry would exist nowhere else.
     for pass in 0..2 {
         if pass > 0 {

@@ -1,5 +1,5 @@
-//! No space, on the disk or within the quota. Requests that need space fail with etcd's error, and all others work; when there is space again
-//! the member recovers without help.
+//! Tests with a full disk or an exhausted quota. Requests that need space fail with etcd's error, and all others work; when there is space
+//! again the member recovers without help.
 
 use std::io::Write;
 use std::path::Path;
@@ -97,8 +97,8 @@ async fn compare(member: &Member, ledger: &mut Ledger, home: &Home) {
     }
 }
 
-/// Checks that requests that free space are served on a full disk: every such request in a round without unanswered requests, and a
-/// compaction.
+/// Checks that requests that free space are served on a full disk. Repeats the load until one round has no unanswered requests and there
+/// has been a compaction.
 async fn free_space(member: &mut Member, ledger: &mut Ledger, rng: &mut StdRng) {
     let frees = |entry: &&Entry| matches!(entry.op, Op::Delete { .. } | Op::Compact { .. } | Op::Revoke { .. });
     let (begun, compacted) = (Instant::now(), ledger.compacted);

@@ -12,8 +12,8 @@
 //!                     5: a                                  9: b         12: d      d is invented
 //! ```
 //!
-//! Once every revision is attributed, the order of the requests is known, and a reference member that gets the same requests has the same HashKV
-//! ([`Mirror`]).
+//! Once every revision is attributed, the order of the requests is known, and a reference member that gets the same requests has the same
+//! HashKV ([`Mirror`]).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
@@ -60,10 +60,10 @@ pub struct Ledger {
     /// The last number used in a value or a lease.
     pub serial: Arc<AtomicU64>,
     pub totals: Totals,
-    /// Events by revision, above the compaction.
+    /// The events of each revision above the compacted revision.
     history: BTreeMap<i64, Vec<Event>>,
     term: u64,
-    /// The ids of cluster and member.
+    /// The cluster id and the member id.
     ids: Option<(u64, u64)>,
     /// The applied requests in order, each with its revision if it created one. [`Mirror`] consumes this list.
     applied: Vec<(Op, Option<i64>)>,
@@ -136,7 +136,7 @@ impl Ledger {
         compacted
     }
 
-    /// The events of all revisions after the ledger's newest one, from watch and witness.
+    /// The events of all revisions after the ledger's newest one, merged from a new watch and the witness's record.
     async fn complete_history(&self, client: &mut Client, round: &Round, head: i64, compacted: i64) -> BTreeMap<i64, Vec<Event>> {
         let mut history = round.witnessed.clone();
         if let Some((last, events)) = history.last_key_value() {
@@ -236,7 +236,7 @@ impl Ledger {
         }
     }
 
-    /// Accounts for a request that made no revision, at or before `last`. `found` has the existing leases.
+    /// Accounts for a request that created no revision, and ran at or before revision `last`. `found` lists the existing leases.
     fn skip(&mut self, entry: &Entry, last: i64, found: &[i64]) {
         match &entry.outcome {
             Outcome::Refused => self.totals.refused += 1,
@@ -278,7 +278,7 @@ impl Ledger {
         }
     }
 
-    /// Records the time of a start after a round.
+    /// Records how long the restart after a round took.
     pub fn note_start(&mut self, took: Duration) {
         self.totals.slowest_start = self.totals.slowest_start.max(took);
         println!("round {}: served again after {} ms", self.totals.rounds + 1, took.as_millis());

@@ -29,7 +29,7 @@ const KEYS: usize = 24;
 /// The largest number of leases of a writer.
 const LEASES: usize = 12;
 
-/// The number of reads recorded in one round; the reader pauses when it is reached.
+/// The maximum number of reads recorded in one round; the reader stops at this limit.
 const SIGHTINGS: usize = 300;
 
 /// The number of newest revisions that the janitor does not compact.
@@ -71,7 +71,7 @@ pub struct Entry {
     pub outcome: Outcome,
 }
 
-/// A part of the keys as returned by a linearizable read.
+/// The keys under one prefix, as returned by a linearizable read.
 pub struct Sighting {
     pub revision: i64,
     pub prefix: String,
@@ -109,7 +109,7 @@ struct Shared {
     sightings: Mutex<Vec<Sighting>>,
 }
 
-/// The prefix of a writer's keys, in the order of the writers.
+/// The prefix of a writer's keys. Prefixes sort by writer number.
 pub fn prefix(writer: usize) -> String {
     format!("w{writer:02}/")
 }
@@ -136,7 +136,7 @@ pub struct Load {
 }
 
 impl Load {
-    /// Starts with the data of the ledger.
+    /// Starts the load, with the ledger's state as the writers' initial state.
     pub async fn start(member: &Member, ledger: &Ledger, shape: Shape, rng: &mut StdRng) -> Load {
         let shared = Arc::new(Shared {
             stop: AtomicBool::new(false),

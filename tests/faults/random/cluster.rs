@@ -48,7 +48,7 @@ pub struct Cluster {
     pub home: Home,
     pub links: Links,
     pub record: Arc<Record>,
-    /// An error that is reported later.
+    /// An unexpected exit or panic of a member, which `check_running` reports.
     deferred_error: Option<String>,
 }
 
@@ -139,7 +139,7 @@ impl Cluster {
         std::array::from_fn(|at| self.members[at].client_url())
     }
 
-    /// The file with the logs of all starts of a member before the newest.
+    /// The file that collects a member's logs from before its latest start.
     pub fn earlier_log(&self, at: usize) -> PathBuf {
         self.home.path().join(format!("earlier-{at}.log"))
     }
@@ -366,7 +366,7 @@ impl Cluster {
         let end = log(at).map_err(|err| err.to_string())?.next();
         // The state is synced every few seconds, and the log is purged after a sync.
         let others: Vec<usize> = (0..MEMBERS).filter(|other| *other != at).collect();
-        // A file that is being removed at this moment does not count as a purged log.
+        // Reading a log may fail while one of its files is being removed; that counts as not purged yet.
         let behind = async || others.iter().all(|other| log(*other).is_ok_and(|log| log.first > end));
         self.wait_for("log purge", behind).await?;
         self.links.heal(true);
@@ -410,7 +410,7 @@ impl Cluster {
             Ok(Ok(members)) => Some(members.into_iter().find(|(_, theirs, _)| *theirs == url).map(|(id, _, learner)| (id, learner))),
             _ => None,
         };
-        // The member list shows the outcome of a failed attempt.
+        // An attempt that returns an error may still take effect, so each retry checks the member list first.
         self.record.note(&format!("member {at} is removed"));
         self.wait_for("removing a member", async || match members(&mut client).await {
             Some(None) => true,
@@ -489,8 +489,8 @@ impl Cluster {
         }
     }
 
-    /// Stalls a member's disk for `at_least`, and then until another member is the leader. Returns how long that took, or `None` if the
-    /// members have no disks of their own.
+    /// Stalls a member's disk for `at_least`, and then until another member is the leader. Returns how long the leader change took, or
+    /// `None` if the members have no disks of their own.
     pub async fn stall_disk(&self, at: usize, at_least: Duration) -> Result<Option<Duration>, String> {
         let Some(disk) = self.disks.get(at) else { return Ok(None) };
         let still = disk.stand_still()?;

@@ -1,9 +1,10 @@
-//! Leases under fault: each holder has one lease at a time, with two keys, renews it for a while, and then lets it expire, or revokes it.
+//! Checks leases under faults. Each holder has one lease at a time, with two keys, renews it for a while, and then lets it expire, or
+//! revokes it.
 //!
 //! - *Never early*: the keys exist until the TTL has passed since the last acknowledged renewal was *sent*. No read may find them deleted
 //!   earlier.
 //! - *Late by at most the TTL plus the election timeout*: the delay counts from the end of the last fault, because before that there may
-//!   have been no leader to revoke the lease, and each new leader may grant its TTL once more. There is a generous allowance for a busy
+//!   have been no leader to revoke the lease, and each new leader may restart the TTL. There is a generous allowance for a busy
 //!   machine.
 //!
 //! The history checkers verify that a lease deletes both keys at one revision: the history represents the expiry as a request that deletes

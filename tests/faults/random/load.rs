@@ -101,7 +101,7 @@ impl Record {
         std::mem::take(&mut *lock(&self.notes))
     }
 
-    /// Records the end of a lease, and its delay after the earliest possible time.
+    /// Records that a lease expired `late_nanos` after it was due. Revoked leases are not counted.
     pub fn lease_ended(&self, late_nanos: u64, revoked: bool) {
         if !revoked {
             let mut leases = lock(&self.leases);

@@ -1,6 +1,7 @@
-//! Mirrors under fault: every state that one shows equals the store at the revision that it reports, and none goes backwards.
+//! Checks mirrors under faults: a mirror's content always equals the store at the revision that the mirror reports, and that revision never
+//! decreases.
 //!
-//! One mirror per member follows only that member, so it sees all of that member's faults. A last one may fail over.
+//! One mirror per member follows only that member, so it sees all of that member's faults. One more mirror may fail over between members.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -15,7 +16,7 @@ use crate::random::wire::item_of;
 use harness::checkers::history::{Item, Key};
 use harness::checkers::log::{self, Log};
 
-/// The mirrors alternate between these. Several prefixes need several watches, which have to be merged.
+/// The mirrors alternate between these prefix sets. A mirror of several prefixes has to merge several watches.
 const PREFIXES: [&[&str]; 2] = [&[""], &["a", "c", "lease/"]];
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(20);
@@ -63,7 +64,7 @@ async fn sample(mirror: Mirror, prefixes: &[&str], states: Arc<Mutex<States>>) {
 }
 
 impl Sampled {
-    /// Waits for the end of a round's log, and checks the states up to there. Returns their number.
+    /// Waits until the mirror reaches the round's last revision, and checks the states sampled up to that revision. Returns their number.
     pub async fn check(&self, log: &Log) -> Result<usize, String> {
         let reached = tokio::time::timeout(TIMEOUT, self.mirror.wait_for(log.end)).await;
         if !matches!(reached, Ok(Ok(()))) {

@@ -35,7 +35,7 @@ impl Trends {
         self.0.push([memory / 1e6, count("fd"), count("task"), disk / 1e6, quantile(latencies, 0.99)]);
     }
 
-    /// Prints each measure's medians by quarter, and returns the measures that trend upwards. There must be four samples.
+    /// Prints each measure's medians by quarter, and returns the measures that trend upwards. Needs at least four samples.
     pub fn rising(&self, with_latency: bool) -> Vec<&'static str> {
         let mut rising = Vec::new();
         for (at, (name, factor, amount)) in MEASURES.into_iter().enumerate() {

@@ -193,7 +193,7 @@ fn decode(kv: &EncodedKv) -> (String, Item) {
     item_of(&kv.decode().expect("a member sends well-formed pairs"))
 }
 
-/// A deletion has no value, which counts as 0.
+/// Converts a key-value pair. The empty value of a deletion becomes 0.
 pub fn item_of(kv: &quorate::proto::KeyValue) -> (String, Item) {
     let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).expect("only texts are written");
     let value = text(&kv.value).parse().unwrap_or(0);
