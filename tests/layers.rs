@@ -34,7 +34,7 @@ fn modules_use_only_lower_layers() {
                 match rank.get(used.as_str()) {
                     Some(&used_rank) if used == own || used_rank < own_rank => {}
                     Some(_) => wrong.push(format!("{}:{} uses `{used}`, which is not below `{own}`", relative.display(), number + 1)),
-                    // Items that `lib.rs` re-exports at the top: errors and the configuration.
+                    // Items that `lib.rs` re-exports at the crate root: errors and the configuration.
                     None if used.starts_with(char::is_uppercase) => {}
                     None => wrong.push(format!("{}:{} uses `{used}`, which has no place in the layers", relative.display(), number + 1)),
                 }
@@ -44,7 +44,7 @@ fn modules_use_only_lower_layers() {
     assert!(wrong.is_empty(), "\n{}", wrong.join("\n"));
 }
 
-/// The modules that a line uses as `crate::module`, or as one of `crate::{module, ...}`.
+/// The modules that a line refers to, either as `crate::module` or in a list `crate::{module, ...}`.
 fn uses(code: &str) -> Vec<String> {
     let mut found = Vec::new();
     for rest in code.split("crate::").skip(1) {

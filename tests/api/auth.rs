@@ -35,7 +35,7 @@ use tonic::transport::Channel;
 /// Makes password hashing fast.
 const CHEAP: &str = "--bcrypt-cost=4";
 
-/// The etcd release (major, minor) that a server is, or is compatible with.
+/// The server's etcd release (major, minor). For quorate, this is the release that it is compatible with.
 fn release(kind: &Kind) -> [u32; 2] {
     let Kind::Etcd(path) = kind else { return [3, 7] };
     let printed = Command::new(path).arg("--version").output().expect("etcd runs").stdout;

@@ -1,5 +1,5 @@
-//! Cases that random requests do not reach, on real etcd and on the member under test: expiring leases, responses too large for one message,
-//! requests at the size limits, long-lived streams, and responses that are not about keys.
+//! Compares real etcd with the member under test in cases that random requests do not reach: expiring leases, responses too large for one
+//! message, requests at the size limits, long-lived streams, and responses that are not about keys.
 //!
 //! Each test is a script that records what it observes; the output must be the same for both members.
 
@@ -30,8 +30,8 @@ async fn compare(script: impl AsyncFn(&mut Standalone, &mut String)) {
     }
 }
 
-/// Runs a script that uses features new in etcd 3.7 on the member under test, and on the reference unless it is older. The output must
-/// equal `expected`, which was recorded from etcd 3.7.4.
+/// Runs a script that uses features new in etcd 3.7 on the member under test, and on the reference if it is 3.7 or later. The output
+/// must equal `expected`, which was recorded from etcd 3.7.4.
 async fn expect(expected: &str, script: impl AsyncFn(&mut Standalone, &mut String)) {
     let reference = harness::optional_reference();
     let is_new = |reference: &harness::Reference| {
@@ -101,7 +101,7 @@ async fn contents(c: &mut Clients) -> String {
     render::outcome(c.kv.range(everything()).await, |r| render::range(r, &everything()))
 }
 
-/// A lease keeps its remaining time over a restart, as far as a client can tell without a clock.
+/// A lease keeps its remaining TTL across a restart, as far as a client can tell without a clock.
 #[tokio::test]
 #[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn leases_and_keys_survive_a_restart() {
@@ -264,7 +264,7 @@ async fn watch_streams() {
     .await;
 }
 
-/// The server cancels a watch below the compacted revision; its id is free again when the client has canceled it, too.
+/// The server cancels a watch below the compacted revision; the watch id is reusable once the client has also canceled the watch.
 #[tokio::test]
 #[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn watches_from_compacted_revisions() {
@@ -383,7 +383,7 @@ async fn maintenance() {
     .await;
 }
 
-/// Code and text of the error for unknown methods and services.
+/// The error code and message for unknown methods and services.
 #[tokio::test]
 #[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn unknown_methods() {
@@ -406,7 +406,7 @@ async fn unknown_methods() {
     .await;
 }
 
-/// The NOSPACE alarm: which requests are refused, with which text, and which still work.
+/// The NOSPACE alarm: which requests are refused, with which error message, and which still work.
 #[tokio::test]
 #[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn alarms() {

@@ -1,12 +1,13 @@
-//! Random requests to real etcd and to the member under test, one at a time: every field of every response, every error code and text, and
-//! every watch event must be the same. The test needs the reference (see `common`), so it runs only with `-- --include-ignored`.
+//! Sends random requests to real etcd and to the member under test, one at a time: every field of every response, every error code and
+//! message, and every watch event must be the same. The test needs the reference etcd (see `harness::reference`), so it runs only with
+//! `-- --include-ignored`.
 //!
-//! `QUORATE_DIFF_SEEDS` (2) and `QUORATE_DIFF_OPS` (3000) set the number of seeds and of operations per seed; `QUORATE_DIFF_SEED` runs only
-//! one seed. A failure prints the seed, the number of the operation, the request, both responses and how to repeat it; with
-//! `QUORATE_DIFF_STOP_AT` above 1 the test continues until it has found that many differences.
+//! `QUORATE_DIFF_SEEDS` (default 2) and `QUORATE_DIFF_OPS` (default 3000) set the number of seeds and of operations per seed;
+//! `QUORATE_DIFF_SEED` runs only one seed. A failure prints the seed, the operation number, the request, both responses and a command that
+//! reproduces it. With `QUORATE_DIFF_STOP_AT` above 1, the test continues until it has found that many differences.
 //!
-//! The normalisations are documented in `common/render.rs` (ids, terms, order where etcd has none) and in `common/generate.rs` (excluded
-//! requests). Three more differences depend on timing, not on the member:
+//! The normalisations are documented in `harness::render` (ids, terms, orders that etcd leaves unspecified) and in `harness::generate`
+//! (excluded requests). Three more differences depend on timing, not on the member:
 //!
 //! - How a watch's events are split into responses. The test compares the sequence of events of each watch, and checks separately for each
 //!   member that no revision is split.
@@ -29,7 +30,7 @@ use harness::{Clients, Kind, Reference, Standalone, render};
 /// The ID of a watch that every stream always has, because progress requests are answered only on streams that have a watch.
 const SENTINEL: i64 = 1_000_000;
 
-/// The key that is written to reach a revision.
+/// The key that is written to advance the revision.
 const FILLER: &[u8] = b"filler";
 
 /// One of the two members, with the test's open streams and watches on it.
@@ -194,7 +195,7 @@ impl Side {
 }
 
 /// Waits until a stream has received all events up to `revision`. A watch that was canceled by a compaction keeps its id until the client
-/// cancels it too, which the server confirms once more; before that etcd sends no progress notification.
+/// also cancels it, and the server then confirms that second cancellation. Until then, etcd sends no progress notification.
 async fn deliver(stream: &mut WatchStream, revision: i64) {
     // Process the responses in order, because an id may be assigned to another watch once its cancellation was confirmed.
     let unanswered = |seen: &[WatchResponse]| -> BTreeSet<i64> {
@@ -275,7 +276,7 @@ impl Pair {
         let message = format!(
             "seed {seed}, operation {count} ({known:?}): the members differ\nREQUEST: {what:?}\nETCD: {expected}\nFOUND: {found}\n\
              first in line {first}:\n  etcd:  {:?}\n  found: {:?}\nREPRODUCE WITH: QUORATE_DIFF_SEED={seed} QUORATE_DIFF_OPS={ops} \
-             cargo test --test differential random_requests -- --include-ignored --nocapture",
+             cargo test --test api differential::random_requests -- --include-ignored --nocapture",
             expected.lines().nth(first),
             found.lines().nth(first),
         );
@@ -284,7 +285,7 @@ impl Pair {
         println!("{message}\n");
     }
 
-    /// Sends one request to both members; returns the outcome if both members agree.
+    /// Sends one request to both members; reports any difference, and returns the reference's outcome.
     async fn send(&mut self, op: &Op) -> String {
         let (expected, found) = tokio::join!(self.reference.run(op), self.subject.run(op));
         if expected != found {
@@ -306,14 +307,14 @@ impl Pair {
         match &op {
             Op::Barrier => return self.barrier().await,
             Op::FullState => return self.full_state().await,
-            // The events of a canceled watch, or of a compacted history, must not depend on timing.
+            // Collect pending events first. Otherwise timing would decide which events arrive before the cancellation or compaction.
             Op::Compact(_) | Op::CancelWatch(..) | Op::Reopen(_) => self.barrier().await,
             _ => {}
         }
         if let Op::CancelWatch(stream, id) = op
             && !self.known.watches[stream].iter().any(|w| w.0 == id)
         {
-            return; // The compaction that this barrier waited for has canceled it.
+            return; // The barrier above found that a compaction had already canceled the watch.
         }
         let answer = self.send(&op).await;
         match op {
@@ -333,7 +334,7 @@ impl Pair {
 
     /// Compares all events so far.
     async fn barrier(&mut self) {
-        // etcd sends no progress notification while a watch of the stream waits for a future revision, so the test writes up to it.
+        // etcd sends no progress notification while a watch of the stream waits for a future revision, so write until that revision.
         let waited_for = self.known.watches.iter().flatten().map(|w| w.1).max().unwrap_or(0);
         // Write at least one revision, so that a progress notification with that revision is newer than every watch.
         let waited_for = waited_for.max(self.known.revision + 1);
@@ -395,8 +396,8 @@ impl Pair {
     }
 }
 
-/// Runs one seed, from two empty members to the comparison after their restart, and of their snapshots. Returns how often each kind of step
-/// occurred.
+/// Runs one seed on two empty members, then restarts them and compares their state and their snapshots. Returns how often each kind of
+/// step occurred.
 async fn run_seed(reference: &Reference, subject: Kind, seed: u64, ops: usize) -> BTreeMap<String, usize> {
     let mut pair = Pair::start(Kind::Etcd(reference.etcd.clone()), subject, seed, ops).await;
     let mut generator = Generator::new(seed);

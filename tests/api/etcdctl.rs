@@ -1,8 +1,8 @@
-//! etcd's own command-line client against real etcd and against the member under test: the same commands must have the same output and the same
-//! exit codes. The tests need the reference (see `common`), so they run only with `-- --include-ignored`.
+//! Runs etcdctl against real etcd and against the member under test: each command must produce the same output and exit code on both.
+//! The tests need the reference etcd (see `harness::reference`), so they run only with `-- --include-ignored`.
 //!
-//! The commands are in `tests/etcdctl/*.txt`, one test per file. A section (`== title`) starts with two new, empty members; its lines run one
-//! after another on both:
+//! The commands are in `tests/api/etcdctl/*.txt`, one test per file. A section (`== title`) starts with two new, empty members; its lines
+//! run in order on both:
 //!
 //! | Line | Meaning |
 //! |---|---|
@@ -12,8 +12,8 @@
 //! | `< text` | a line of input for the command above |
 //! | `& name words` | start `etcdctl words` in the background |
 //! | `@ name text` | send a line of input to the background command |
-//! | `! name n` | wait until it has printed `n` lines, stop it, and compare its output |
-//! | `? words` | repeat the command until it prints something, up to a limit; nothing is compared |
+//! | `! name n` | wait until the background command has printed `n` lines, stop it, and compare its output |
+//! | `? words` | repeat the command until it prints something, up to a timeout; nothing is compared |
 //! | `> alarm nospace` | activate an alarm, which etcdctl cannot do |
 //!
 //! Words may be quoted with `'` or `"`. In the words, `{lease}` is the id that the last `lease grant` printed, `{url}` the member, `{dest}`
@@ -38,7 +38,7 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(150);
 /// Timeout for expected output.
 const OUTPUT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The output of `etcdctl version`, whatever the member's own version.
+/// The version that `etcdctl version` prints. It does not depend on the member's version.
 const ETCDCTL_VERSION: &str = "3.5.30";
 
 /// One member and the commands that run on it.
@@ -200,7 +200,7 @@ impl Side {
         for (name, word) in &names {
             text = text.replace(name.as_str(), word);
         }
-        // Fields of JSON, of `-w fields` and of plain text with a size, a time, a term or an index.
+        // Fields that hold a size, a time, a term or an index, in JSON, `-w fields` and plain-text output.
         const FIELDS: [&str; 19] = [
             "\"raft_term\":",
             "\"RaftTerm\" : ",
@@ -264,8 +264,8 @@ fn without_verdict(text: &str) -> String {
     words.map(|line| format!("{}\n", line.split(' ').next().unwrap_or(line))).collect()
 }
 
-/// Makes lines of a table independent of the cells' width, and hides the cells of `endpoint status` and `endpoint health` with sizes, times,
-/// terms and indexes; both formats have rows of a known length.
+/// Collapses the padding in a table line, and masks the cells of `endpoint status` and `endpoint health` that hold sizes, times, terms and
+/// indexes. The two commands are told apart by the number of cells in a row.
 fn plain_table(line: &str) -> String {
     let mut line = line.to_owned();
     if line.starts_with(['┌', '├', '└', '│']) {

@@ -35,7 +35,7 @@ const MEMBER_SPECIFIC: [&str; 13] = [
 /// The versions that members report.
 const RELEASES: [&str; 2] = ["3.5.30", "3.7.4"];
 
-/// Fields that the reference does not have yet.
+/// Fields that are newer than the reference release.
 const NEWER: [&str; 4] = ["storageVersion", "dbSizeQuota", "downgradeInfo", "hash_revision"];
 
 /// A response, normalized for comparison.
@@ -420,7 +420,7 @@ fn over_websocket(member: &Standalone, path: &str, headers: &str, messages: &[&s
     (lines.join("\n"), answers)
 }
 
-/// Web pages, and programs that send further requests on a stream, use WebSocket.
+/// WebSocket is used by browsers, and by programs that send further requests on an open stream.
 #[tokio::test]
 #[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn streams_over_websocket() {

@@ -1,8 +1,8 @@
 //! Requests that crash or block a running etcd 3.5.30, and similar requests. The member under test must answer each with an error or a
 //! valid response, keep no effect of a refused request, continue to serve, and restart.
 //!
-//! Each attack declares its effect on etcd. With etcd itself as the subject (`QUORATE_SUBJECT=etcd`) the test checks that effect, so that the
-//! attacks stay real; attacks that would exhaust the machine are never sent to etcd.
+//! Each attack declares its effect on etcd. With etcd itself as the subject (`QUORATE_SUBJECT=etcd`) the test checks that effect, to
+//! confirm that the attacks really work. Attacks that would exhaust the machine are never sent to etcd.
 
 use std::time::Duration;
 
@@ -43,7 +43,7 @@ const ANY_ERROR: &str = "ERROR";
 /// For attacks that cancel requests, which may still be applied at any time.
 const ANYTHING: &str = "*";
 
-/// The initial content of the store: a, b and c, each with its own name as the value, revisions 2 to 4.
+/// The initial content of the store: the keys a, b and c, written at revisions 2 to 4, each with its own name as the value.
 const STORE: &str = "count=3 more=false
   \"a\"=\"a\" create=2 mod=2 version=1 lease=0
   \"b\"=\"b\" create=3 mod=3 version=1 lease=0
@@ -121,7 +121,7 @@ async fn revision(clients: &mut Clients) -> i64 {
     answer.header.expect("a header").revision
 }
 
-/// The resident memory limit. No attack may make the member use this much.
+/// The member's resident memory must stay below this many bytes during an attack.
 const MEMORY_LIMIT: u64 = 1 << 30;
 
 /// Monitors the memory of the attacked process and kills it before it exhausts the machine.
@@ -153,7 +153,7 @@ impl Watchdog {
         Watchdog { stop, thread }
     }
 
-    /// The largest resident memory, in bytes; 0 where /proc does not provide it.
+    /// Stops monitoring, and returns the peak resident memory in bytes, or 0 if /proc does not report it.
     fn stop(self) -> u64 {
         let _ = self.stop.send(());
         self.thread.join().expect("the watchdog does not panic")
@@ -169,7 +169,7 @@ async fn send_alarm(mut clients: Clients, action: i32, alarm: i32) -> String {
     render::outcome(clients.maintenance.alarm(AlarmRequest { action, alarm, member_id: 1 }).await, render::alarm)
 }
 
-/// Replaces the store's content by four pairs of 1 MiB, and returns the revision.
+/// Replaces the store's content with four keys that have 1 MiB values, and returns the revision.
 async fn four_big_pairs(c: &mut Clients) -> i64 {
     c.kv.delete_range(delete("\0", "\0")).await.expect("a delete");
     for i in 0..4 {
@@ -212,7 +212,7 @@ attacks! {
         render::outcome(c.kv.range(request).await, |r| format!("RANGE {}", r.count))
     };
 
-    /// The put must have no effect either.
+    /// The put in the same Txn must have no effect.
     txn_with_unknown_sort_target: dies(&[INVALID]), async |c: Clients| {
         send_txn(c, txn([put("new", "1").op(), RangeRequest { sort_target: 9, ..everything() }.op()])).await
     };
@@ -222,7 +222,7 @@ attacks! {
         send_txn(c, txn([put("new", "1").op(), txn([txn([]).op(), inner.op()]).op()])).await
     };
 
-    /// The overlap check misses that an open range covers the key, so the put finds no value to keep after the delete.
+    /// etcd's overlap check misses that the open-ended delete covers the put's key, so `ignore_value` finds no value to keep.
     txn_keeps_the_value_of_a_key_it_deletes: does_not_start(&[INVALID]), async |c: Clients| {
         send_txn(c, txn([delete("a", "\0").op(), PutRequest { ignore_value: true, ..put("b", "") }.op()])).await
     };
@@ -250,7 +250,7 @@ attacks! {
             render::outcome(c.kv.range(range("b", "")).await, |r| render::range(r, &range("b", "")))
         };
 
-    /// In the opposite order there is no value to lose.
+    /// With the put before the delete, there is no value that the compaction could lose.
     compaction_of_a_key_put_and_deleted_in_one_revision:
         Expected { leaves: Some("count=0 more=false"), ..lives(&["RANGE"]) },
         async |mut c: Clients| {
@@ -309,7 +309,7 @@ attacks! {
         "done".into()
     };
 
-    /// Hundreds of responses of 4 MiB each. In etcd the request is in the log, so it repeats at every start.
+    /// Hundreds of responses of 4 MiB each. etcd stores the request in its log, and so runs it again at every start.
     txn_whose_reads_multiply: Expected { leaves: Some("count=0 more=false"), ..not_tried(&[ANY_ERROR]) }, async |mut c: Clients| {
         let before = four_big_pairs(&mut c).await;
         let inner = txn(vec![everything().op(); 120]);
@@ -330,7 +330,7 @@ attacks! {
         answer
     };
 
-    /// Sixteen thousand compares of all keys.
+    /// 3600 compares, each over all keys.
     txn_whose_compares_multiply: not_tried(&["TXN", ANY_ERROR]), async |mut c: Clients| {
         for chunk in 0..20 {
             c.kv.txn(txn((0..100).map(|i| put(&format!("many{chunk}/{i}"), "").op()))).await.expect("a Txn of puts");
@@ -413,7 +413,7 @@ attacks! {
         "done".into()
     };
 
-    /// Watches that are canceled while they catch up, or at the same time by a compaction.
+    /// The client cancels watches while they catch up, or while the server cancels them because their revision is compacted.
     watches_canceled_in_every_state: Expected { leaves: Some("count=0 more=false"), ..lives(&["done"]) }, async |mut c: Clients| {
         for i in 0..40 {
             c.kv.put(put("a", &i.to_string())).await.expect("a put");
@@ -433,7 +433,7 @@ attacks! {
         "done".into()
     };
 
-    /// A lease's id may be any number: it can be granted, used, read, and can expire.
+    /// A lease with an extreme id can be granted, attached to a key and queried, and it expires.
     leases_with_extreme_numbers: lives(&["done"]), async |mut c: Clients| {
         for id in [i64::MIN, -1, i64::MAX] {
             for ttl in [i64::MAX, 9_000_000_001] {
@@ -557,7 +557,7 @@ const UNARY: [&str; 15] = [
     "/nothing/Nothing",
 ];
 
-/// The header in which a client library sends its version, with any bytes.
+/// Builds the header in which a client library sends its version. The value need not be valid text.
 fn client_version(value: &[u8]) -> MetadataMap {
     let mut headers = http::HeaderMap::new();
     headers.insert("client-api-version", http::HeaderValue::from_bytes(value).expect("a header value"));

@@ -1,5 +1,5 @@
-//! The Lock and Election services over the wire: their responses, and the keys that they leave, are compared with real etcd request by
-//! request.
+//! Compares the Lock and Election gRPC services with those of real etcd, request by request: their responses, and the keys that they
+//! leave behind.
 //!
 //! Each script runs on both members, so their revisions match. Intentional differences from etcd have their own tests.
 
@@ -241,7 +241,7 @@ async fn elections_match_etcd() {
     .await;
 }
 
-/// etcd reports such a candidate as elected as soon as the previous leader resigns.
+/// This differs from etcd, which reports a candidate whose lease was revoked as elected as soon as the previous leader resigns.
 #[tokio::test(flavor = "multi_thread")]
 async fn candidate_with_revoked_lease_is_not_elected() {
     let Some(kind) = quorate() else { return };
@@ -261,7 +261,7 @@ async fn candidate_with_revoked_lease_is_not_elected() {
     assert!(s.queue("e").await.is_empty());
 }
 
-/// Whenever a call is canceled, its key is deleted, and no other key is deleted.
+/// No matter when a call is canceled, the key that it created is deleted, and no other key is.
 #[tokio::test(flavor = "multi_thread")]
 async fn canceled_calls_leave_no_key() {
     let Some(kind) = quorate() else { return };

@@ -1,4 +1,4 @@
-//! Responses compared with those of real etcd, and authentication.
+//! API tests: comparisons of quorate's responses with those of real etcd, and tests of authentication.
 #![forbid(unsafe_code)]
 
 mod auth;

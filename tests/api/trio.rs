@@ -1,4 +1,4 @@
-//! Three members as separate processes, compared with three real etcd members: their responses without a quorum, the members that they refuse,
+//! Tests a cluster of three member processes: its responses without a quorum (compared with real etcd), its refusal of foreign members,
 //! and membership changes with etcdctl.
 
 use std::time::{Duration, Instant};
@@ -71,7 +71,7 @@ async fn watch(trio: &Trio, at: usize, wants_leader: bool) -> Watching {
     (answers, requests)
 }
 
-/// The lease that the remaining member has.
+/// The lease that is granted before the quorum is lost.
 const LEASE: i64 = 77;
 
 /// Reads a snapshot to its end.
@@ -88,8 +88,8 @@ fn normalize(operation: &str, answer: Result<(), Status>) -> String {
     format!("{operation}: {}", if is_unknown { "outcome unknown" } else { answer.as_str() })
 }
 
-/// Sends a request, and returns its response, which must arrive in time. On a busy machine it may be late, so the request is retried. That
-/// is safe because without a quorum the request has no effect.
+/// Sends a request, and returns its response, which must arrive in time. A late response may be due to a busy machine, so the request is
+/// retried. That is safe because without a quorum the request has no effect.
 async fn in_time(operation: &str, limit: Duration, mut request: impl AsyncFnMut() -> Result<(), Status>) -> String {
     let mut late = Vec::new();
     while late.len() < TRIES {
@@ -213,8 +213,8 @@ async fn responses_without_a_quorum_match_etcd() {
 
 // ---- Foreign members
 
-/// A member with another token belongs to another cluster, even at a known address; a member with an unknown name is not part of the
-/// cluster. Both are refused with an error that gives the reason, and the others continue.
+/// A member with a different cluster token belongs to another cluster, even at a known address; a member with an unknown name is not part
+/// of the cluster. Both are refused with an error that gives the reason, and the other members keep serving.
 #[tokio::test(flavor = "multi_thread")]
 async fn foreign_members_are_refused() {
     let _one = ONE_AT_A_TIME.lock().await;
@@ -258,16 +258,16 @@ async fn foreign_members_are_refused() {
     trio.spawn_other("d", client, peer, &[&all, &dir]);
     trio.until("its exit", async |trio| trio.has_exited("d")).await;
     assert!(trio.log("d").contains("has already been bootstrapped"), "{}", trio.log("d"));
-    // A member that is not in its own list of initial members.
+    // Start a member that is not in its own list of initial members.
     trio.spawn_other("e", free_port(), free_port(), &[]);
     trio.until("its exit", async |trio| trio.has_exited("e")).await;
     assert!(trio.log("e").contains("it must contain this member, \\\"e\\\""), "{}", trio.log("e"));
-    // With its own data the member can return.
+    // The original member can rejoin with its own data directory.
     trio.spawn(2, &[]);
     trio.until("an answer", async |trio| trio.answers(2).await).await;
 }
 
-// ---- The operator
+// ---- Operator commands
 
 /// The commands for cluster membership, as an operator runs them.
 #[tokio::test(flavor = "multi_thread")]
@@ -301,7 +301,7 @@ async fn etcdctl_sees_and_changes_three_processes() {
         // An attempt without a response may have removed the member, in which case the next attempt is refused.
         run(url, &words).0 || refused(url, &words, "etcdserver: member not found")
     };
-    // Returns the output.
+    // Adds a member, and returns etcdctl's output if that succeeded.
     let add = |at: &str, words: &str, peer: &str| {
         let (success, stdout, _) = run(at, &format!("member add {words} --peer-urls={peer}"));
         if success {
@@ -341,7 +341,7 @@ async fn etcdctl_sees_and_changes_three_processes() {
     })
     .await;
 
-    // A fourth voter.
+    // Add a fourth voter.
     let (client, peer) = (free_port(), free_port());
     let mut added = None;
     trio.until("an added voter", async |_| {
@@ -362,7 +362,7 @@ async fn etcdctl_sees_and_changes_three_processes() {
     trio.until("its exit", async |trio| is_etcd || trio.has_exited("d")).await;
     trio.until("it is not found", async |_| refused(&urls[0], &format!("member remove {id}"), "etcdserver: member not found")).await;
 
-    // A learner that is never started.
+    // Add a learner that is never started.
     let (mut added, peer) = (None, free_port());
     trio.until("an added learner", async |_| {
         added = add(&urls[0], "e --learner", &url(peer));
@@ -426,7 +426,7 @@ async fn survivor_continues_with_force_new_cluster() {
         written.is_some()
     })
     .await;
-    // While there is a majority, the flag would split the cluster.
+    // `--force-new-cluster` is refused while a majority is running, because it would split the cluster.
     trio.kill("c");
     trio.spawn(2, &["--force-new-cluster"]);
     trio.until("its exit", async |trio| trio.has_exited("c")).await;

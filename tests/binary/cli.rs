@@ -154,7 +154,7 @@ fn member_and_node_ping_watchdog() {
         let dir = tempfile::tempdir().unwrap();
         let socket = std::os::unix::net::UnixDatagram::bind(dir.path().join("notify")).unwrap();
         socket.set_read_timeout(Some(std::time::Duration::from_secs(120))).unwrap();
-        // The node's etcd never responds, which must not cause a restart.
+        // The node's etcd backend never responds. The watchdog pings must continue, or systemd would restart the node.
         let etcd = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let mut command = quorate(dir.path(), args);
         command.envs([("NOTIFY_SOCKET", "notify"), ("WATCHDOG_USEC", "300000"), ("KV_BACKEND", "etcd")]);

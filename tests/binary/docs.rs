@@ -11,12 +11,12 @@
 //! ```
 //!
 //! - A command must succeed. If it fails, or prints something else, it is retried until [`TIMEOUT`] expires: servers need time to start.
-//! - In shown output `...` stands for any text, and as a line of its own for any number of lines. A word of eight characters or more with
-//!   a digit in it (an id, a date, the name of a backup) matches every other such word.
+//! - In shown output, `...` matches any text; on a line of its own it matches any number of lines. Words of eight or more characters that
+//!   contain a digit (an id, a date, the name of a backup) all match each other.
 //! - Commands that cannot run here are listed in [`EXCEPTIONS`], with the reason. So every new command is either run or listed.
 //!
-//! Pages with commands to run need the reference etcd binaries (see `common`) and network namespaces, so their tests run only with
-//! `-- --include-ignored`.
+//! Pages with commands to run need the reference etcd binaries (see `harness::reference`) and network namespaces, so their tests run only
+//! with `-- --include-ignored`.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -43,7 +43,7 @@ const EXCEPTIONS: &[(&str, &str, &str)] = &[
     ("kubeadm ", "", "it changes the machine; `tests/kubernetes/run` runs its static pod's command"),
     ("etcdctl $PKI", "", "the same"),
     ("PKI=", "", "the same"),
-    ("JOIN=10.0.0.1", "", "it needs several machines; `tests/supervised` runs such nodes in network namespaces"),
+    ("JOIN=10.0.0.1", "", "it needs several machines; `tests/embed/supervised` runs such nodes in network namespaces"),
     ("etcdctl --endpoints https://10.0.0.1", "", "the same"),
     ("export AWS_ACCESS_KEY_ID", "", "it needs an object store; `tests/cluster/objects.rs` tests against a fake one"),
     ("quorate backup save s3://", "", "the same"),

@@ -1,4 +1,4 @@
-//! The binary as a user runs it: its commands, the test server, and the commands in the manual.
+//! Tests the binary as a user runs it: its commands, the test server, and the commands in the manual.
 #![forbid(unsafe_code)]
 
 mod cli;

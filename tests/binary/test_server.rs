@@ -1,7 +1,8 @@
-//! The test server: as a library, and as a process with its control API. `tests/test-packages/run` covers the packages for other languages.
+//! Tests the test server, both as a library and as a process with its control API. `tests/test-packages/run` covers the packages for other
+//! languages.
 
 mod library;
 mod process;
 
-/// Ends a wait that would never succeed.
+/// Timeout for waits. Only a failing test reaches it.
 const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(90);

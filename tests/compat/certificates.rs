@@ -1,5 +1,5 @@
-//! Certificates and keys of many kinds, offered to etcd and to quorate. Both must accept the same ones, except for RSA keys of less than
-//! 2048 bits.
+//! Presents many kinds of certificates and keys to etcd and to quorate. Both must accept the same ones, except that quorate refuses RSA
+//! keys shorter than 2048 bits.
 
 use std::io::{BufRead, BufReader};
 use std::net::{Ipv4Addr, TcpListener};
@@ -24,7 +24,7 @@ struct Server {
 }
 
 impl Server {
-    /// `None` if the program refuses to start.
+    /// Returns `None` if the program refuses to start.
     async fn start(binary: &Path, own: &Issued, flags: &[String]) -> Option<Server> {
         // The listener keeps the port from being given to an outgoing connection.
         let reserved = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
@@ -40,7 +40,7 @@ impl Server {
         let mut server = Server { url, process, dir };
         let started = eventually("a start or an exit", TIMEOUT, async || match server.process.exit_status() {
             Some(_) => Ok(false),
-            // etcd reads its key between these two lines.
+            // etcd reads its key between logging these two lines.
             None if ["ready to serve client requests", "serving client traffic securely"]
                 .iter()
                 .all(|line| server.log().contains(line)) =>
@@ -56,7 +56,7 @@ impl Server {
         std::fs::read_to_string(self.dir.path().join("log")).unwrap()
     }
 
-    /// Whether a request from curl is answered. curl verifies nothing, and offers any certificate.
+    /// Whether a request from curl is answered. curl does not verify the server, and presents even a weak client certificate.
     fn answers(&self, client: Option<&Issued>, version: &str) -> bool {
         let config = self.dir.path().join("openssl.cnf");
         std::fs::write(&config, "openssl_conf=a\n[a]\nssl_conf=b\n[b]\nsystem_default=c\n[c]\nCipherString=DEFAULT@SECLEVEL=0\n").unwrap();
@@ -66,7 +66,7 @@ impl Server {
             curl.arg("--cert").arg(&client.certificate).arg("--key").arg(&client.key);
         }
         let output = curl.arg(format!("{}/version", self.url)).output().unwrap();
-        // Any other code means that curl failed before the server could decide. It reports the alert for an expired certificate as 60.
+        // Any other exit code means that curl failed before the server could decide. The alert for an expired certificate gives code 60.
         assert!(matches!(output.status.code(), Some(0 | 35 | 52 | 55 | 56 | 60)), "{}", String::from_utf8_lossy(&output.stderr));
         output.status.success()
     }
@@ -99,7 +99,8 @@ impl Verdicts {
     }
 }
 
-/// Chains, beginning with the root: each kind of key under each kind of signature, and variants of each certificate of a chain.
+/// The certificate chains to test, each with its root first: every key type combined with every signature type, and variants of the
+/// root, intermediate and leaf certificates.
 fn chains() -> Vec<Vec<Spec>> {
     let mut chains = Vec::new();
     for issuer in ["P-256", "P-384", "P-521", "ed25519", "rsa2048", "rsa4608", WEAK] {
@@ -180,7 +181,7 @@ fn chains() -> Vec<Vec<Spec>> {
     }
     let excluding = Spec { extensions: "basicConstraints=CA:TRUE\nnameConstraints=excluded;DNS:bad.test", ..CA };
     chains.push(vec![excluding, Spec { extensions: "subjectAltName=DNS:a.bad.test..", ..LEAF }]);
-    // Self-signed, and in the CA file.
+    // Self-signed certificates that are themselves in the trusted CA file.
     chains.extend([vec![CA], vec![LEAF], vec![Spec { extensions: "", ..LEAF }], vec![Spec { options: "-days -1", ..LEAF }]]);
     chains
 }
@@ -197,7 +198,7 @@ fn issue_chain(pki: &mut Pki, chain: &[Spec]) -> (PathBuf, Issued) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 #[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
-async fn client_certificates_are_judged_as_by_etcd() {
+async fn client_certificate_verification_matches_etcd() {
     let (mut pki, chains, mut verdicts) = (Pki::new(), chains(), Verdicts::default());
     let issued: Vec<_> = chains.iter().map(|chain| issue_chain(&mut pki, chain)).collect();
     let (root, own) = issue_chain(&mut pki, &[CA, LEAF]);
@@ -208,7 +209,7 @@ async fn client_certificates_are_judged_as_by_etcd() {
     let strangers = [issue_chain(&mut pki, &[CA, LEAF]).1, issue_chain(&mut pki, &[CA]).1];
     let cases = chains.iter().map(|chain| format!("{chain:?}")).zip(issued.iter().map(|(_, leaf)| leaf));
     for (number, (case, leaf)) in cases.chain(strangers.iter().map(|leaf| ("not trusted".into(), leaf))).enumerate() {
-        // Each kind of key is tried with both versions.
+        // Each kind of key is tried with both TLS versions.
         let version = ["1.2", "1.3"][(number + number / KEYS.len()) % 2];
         verdicts.add(format!("TLS {version}, {case}"), etcd.answers(Some(leaf), version), ours.answers(Some(leaf), version));
     }
@@ -226,7 +227,7 @@ fn etcdctl_accepts(url: &str, root: &Path) -> bool {
     etcdctl.wait().unwrap().success()
 }
 
-/// Members verify their peers with the same code.
+/// Whether quorate's client accepts a server. Members verify their peers with the same code.
 async fn our_client_accepts(url: &str, root: &Path) -> bool {
     let mut options = RemoteOptions::default();
     (options.tls.ca, options.request_timeout) = (Some(root.into()), Duration::from_millis(500));
@@ -240,7 +241,7 @@ async fn our_client_accepts(url: &str, root: &Path) -> bool {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 #[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
-async fn server_certificates_are_judged_as_by_etcd() {
+async fn server_certificate_verification_matches_etcd() {
     let (mut pki, mut verdicts) = (Pki::new(), Verdicts::default());
     let mut chains: Vec<_> = KEYS.iter().filter(|key| **key != WEAK).map(|key| vec![Spec { key, ..CA }, Spec { key, ..LEAF }]).collect();
     let leaves = [
@@ -265,7 +266,7 @@ async fn server_certificates_are_judged_as_by_etcd() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 #[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
-async fn key_files_are_read_as_by_etcd() {
+async fn key_file_parsing_matches_etcd() {
     let (mut pki, mut verdicts) = (Pki::new(), Verdicts::default());
     type Edit = fn(String) -> String;
     let cases: [(&str, &str, Edit); 9] = [
@@ -302,7 +303,7 @@ async fn revocation_list_of_version_1_and_system_cas_are_used() {
     let ca = format!("ca -config ca.cnf -cert {} -keyfile {}", root.certificate.display(), root.key.display());
     pki.openssl(&format!("{ca} -revoke {}", revoked.certificate.display()));
     pki.openssl(&format!("{ca} -gencrl -out crl"));
-    // The member gets no environment, so a script sets the variable.
+    // The member is started with an empty environment, so a wrapper script sets `SSL_CERT_FILE`.
     let script = pki.path("with-system-cas");
     std::fs::write(&script, format!("#!/bin/sh\nSSL_CERT_FILE={} exec {} \"$@\"\n", root.certificate.display(), quorate().display()))
         .unwrap();

@@ -10,7 +10,8 @@ use quorate::proto::etcdserverpb::watch_request::RequestUnion;
 
 use crate::{TIMEOUT, quorate, until_logged};
 
-/// Each renewal is a frame of its own, as from Go, and they exceed the stream's window. The handler is stuck meanwhile, without a quorum.
+/// Sends each renewal in its own HTTP/2 frame, as the Go client does. Together the frames exceed the stream's flow-control window, while
+/// the handler is blocked because there is no quorum.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn burst_of_renewals_is_slowed_down_by_flow_control() {
     const FRAMES: usize = 40_000;
@@ -38,7 +39,7 @@ async fn burst_of_renewals_is_slowed_down_by_flow_control() {
         pings.ping(h2::Ping::opaque()).await.expect("the connection stays open");
     }
 
-    // With a leader, all are answered.
+    // Once there is a leader again, every renewal in a burst is answered.
     cluster[1].start();
     cluster.wait_until_ready().await;
     drop((_response, send));
@@ -56,7 +57,7 @@ async fn burst_of_renewals_is_slowed_down_by_flow_control() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watch_at_a_starting_member_waits_for_the_leader() {
-    // The wait ends after three election timeouts.
+    // Use a long election timeout, because the watch waits for a leader for at most three election timeouts.
     let mut cluster = Cluster::builder(quorate()).size(2).flag("--election-timeout=5000").start().await;
     let (leader, followers) = cluster.roles().await;
     [followers[0], leader].into_iter().for_each(|at| cluster[at].kill());

@@ -19,7 +19,7 @@ const CONVERTING: &str = "converting etcd's data directory";
 const CONVERTED: &str = "converted etcd's data directory";
 
 async fn etcd_cluster() -> Cluster {
-    // Frequent snapshots put their records into the WAL.
+    // Take snapshots frequently, so that the WAL contains snapshot records.
     Cluster::builder(reference("etcd")).flag("--snapshot-count=100").start().await
 }
 
@@ -36,7 +36,8 @@ async fn membership(client: &Client) -> (u64, Vec<String>) {
     (list.header.unwrap().cluster_id, list.members.iter().map(|member| format!("{member:?}")).collect())
 }
 
-/// Waits, because a member publishes its name and client URLs after its start if etcd's database lacked them.
+/// Waits until the membership equals `expected`. If etcd's database lacks a member's name and client URLs, the member publishes them
+/// only after it has started.
 async fn until_membership_is(client: &Client, expected: &(u64, Vec<String>)) {
     let compare = async || match membership(client).await {
         found if found == *expected => Ok(()),
@@ -45,7 +46,7 @@ async fn until_membership_is(client: &Client, expected: &(u64, Vec<String>)) {
     eventually("etcd's membership", TIMEOUT, compare).await;
 }
 
-/// Writes keys until a request fails. Returns the acknowledged ones, with their revisions and leases.
+/// Writes keys until a request fails. Returns the acknowledged keys, with their revisions and leases.
 async fn write_until_killed(client: Client, writer: usize) -> Vec<(String, i64, i64)> {
     let (mut written, mut lease) = (Vec::new(), 0);
     for number in 0.. {
@@ -82,7 +83,7 @@ async fn kill_and_convert(seed: u64) -> (usize, usize) {
     eventually("a write", TIMEOUT, async || cluster[0].client().get("load/0/20").await?.ok_or_else(|| tonic::Status::not_found(""))).await;
     pause(500).await;
     if seed.is_multiple_of(3) {
-        // A change that only the WAL may have.
+        // Make a membership change, which may be recorded only in the WAL when etcd is killed.
         let add = MemberAddRequest { peer_urls: vec![format!("http://{}", free_addresses(1)[0])], is_learner: true };
         eventually("a learner", TIMEOUT, async || ClusterClient::new(cluster[0].client().channel()).member_add(add.clone()).await).await;
     }
@@ -98,7 +99,7 @@ async fn kill_and_convert(seed: u64) -> (usize, usize) {
         written.extend(writer.await.unwrap());
     }
 
-    // The first two serve alone, whichever of the three has the longest log.
+    // The first two converted members must serve without the third, no matter which of the three has the longest log.
     order.rotate_left(seed as usize % 3);
     order[..2].iter().for_each(|&at| switch(&mut cluster[at], &quorate()));
     let mut interrupted = 0;
@@ -156,7 +157,7 @@ async fn member_among_etcds_waits_and_etcd_can_return() {
     eventually("a write", TIMEOUT, async || cluster[1].client().put("key", "value").await).await;
     assert!(cluster[0].client().status().await.is_err());
 
-    // A member without data, which is to join them or to bootstrap with them.
+    // A member without data must refuse to join the etcd members, or to bootstrap a cluster with them.
     for state in ["existing", "new"] {
         cluster[0].kill();
         let (dir, mut args) = (tempfile::tempdir().unwrap(), cluster[0].flags().to_vec());
@@ -167,7 +168,7 @@ async fn member_among_etcds_waits_and_etcd_can_return() {
         assert!(log.contains("runs etcd") && log.contains("start etcd in its place"), "{log}");
     }
 
-    // Alone, the member is no majority.
+    // A single quorate member is not a majority, so it does not convert its directory.
     [1, 2].into_iter().for_each(|at| cluster[at].kill());
     cluster[0].start();
     until_logged(&cluster[0], "1 of 3 voters run quorate", 1).await;
@@ -176,7 +177,7 @@ async fn member_among_etcds_waits_and_etcd_can_return() {
     assert_eq!(cluster[0].client().get("key").await.unwrap().unwrap(), "value");
     assert!(!cluster[0].log().contains(CONVERTING));
 
-    // After a disaster, one directory is enough.
+    // For disaster recovery, a single data directory is enough with `--force-new-cluster`.
     cluster.all().into_iter().for_each(|at| cluster[at].kill());
     cluster[0].add_flag("--force-new-cluster");
     switch(&mut cluster[0], &quorate());

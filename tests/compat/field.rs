@@ -17,7 +17,7 @@ fn quorate() -> Kind {
     Kind::subject()
 }
 
-/// A member in this process, without sockets.
+/// The configuration of an in-process member that listens on no sockets.
 fn config(dir: &Path) -> Config {
     let mut config = Config::default();
     config.data_dir = Some(dir.join("data"));
@@ -33,7 +33,7 @@ async fn start() -> (tempfile::TempDir, Server, Client) {
     (dir, server, client)
 }
 
-/// Repeats an attempt until it has a result.
+/// Retries `attempt` until it returns `Some`.
 async fn until<T>(condition: &str, mut attempt: impl AsyncFnMut() -> Option<T>) -> T {
     let began = Instant::now();
     loop {
@@ -58,7 +58,7 @@ async fn leader_of(trio: &Trio, among: &[usize]) -> usize {
     .await
 }
 
-/// The body of the response to a GET, if there is one.
+/// Sends a GET request, and returns the response body, or `None` if there is no response.
 fn try_http_get(port: u16, path: &str) -> Option<String> {
     use std::io::Write;
     let mut stream = std::net::TcpStream::connect(("127.0.0.1", port)).ok()?;

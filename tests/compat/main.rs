@@ -1,6 +1,6 @@
 //! Compatibility with etcd: quorate accepts its data directories, snapshots, certificates, clients and settings, and lacks its known bugs.
 //!
-//! Most tests compare with a real etcd: set `QUORATE_REFERENCE_DIR`, and pass `--include-ignored`. `QUORATE_BIN` names another binary.
+//! Most tests compare with a real etcd: set `QUORATE_REFERENCE_DIR`, and pass `--include-ignored`. `QUORATE_BIN` overrides the binary.
 //! `QUORATE_CONVERSION_SEEDS` sets the number of etcd clusters that are killed and converted (default 2), and `QUORATE_CONVERSION_FROM`
 //! the first seed.
 #![forbid(unsafe_code)]
@@ -21,10 +21,10 @@ use std::time::Duration;
 
 use harness::{Member, binary as quorate, eventually};
 
-/// Ends a wait that would never succeed.
+/// Timeout for waits. Only a failing test reaches it.
 const TIMEOUT: Duration = Duration::from_secs(90);
 
-/// A program of the reference release.
+/// The path of a program from the reference etcd release.
 fn reference(program: &str) -> PathBuf {
     PathBuf::from(std::env::var_os("QUORATE_REFERENCE_DIR").expect("set QUORATE_REFERENCE_DIR; see .ci/reference")).join(program)
 }
@@ -40,7 +40,7 @@ fn run(program: impl AsRef<OsStr>, args: &[&str]) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// Waits until the member has logged `text` this many times, over all its runs.
+/// Waits until the member has logged `text` at least `count` times, counted across restarts.
 async fn until_logged(member: &Member, text: &str, count: usize) {
     eventually(text, TIMEOUT, async || if member.log().matches(text).count() >= count { Ok(()) } else { Err("not logged") }).await;
 }

@@ -1,4 +1,4 @@
-//! Keys and certificates as the `openssl` command makes them.
+//! Generates keys and certificates with the `openssl` command.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -8,7 +8,7 @@ use std::process::Command;
 pub struct Spec {
     /// A curve, `ed25519`, or `rsa` with a size.
     pub key: &'static str,
-    /// The lines of an extension file. Without any, the certificate has version 1.
+    /// The lines of an extension file. If empty, the certificate is X.509 version 1.
     pub extensions: &'static str,
     /// Further options of `openssl x509`.
     pub options: &'static str,
@@ -58,7 +58,7 @@ impl Pki {
         path
     }
 
-    /// Issues a certificate with a subject of its own; without an issuer it is self-signed.
+    /// Issues a certificate with a unique subject; without an issuer it is self-signed.
     pub fn issue(&mut self, spec: &Spec, issuer: Option<&Issued>) -> Issued {
         self.count += 1;
         let (number, key) = (self.count, self.key(spec.key));
@@ -73,7 +73,7 @@ impl Pki {
         Issued { certificate: self.path(&format!("{number}.crt")), key }
     }
 
-    /// Writes a new file with the contents of these files.
+    /// Concatenates `files` into a new file, and returns its path.
     pub fn join<'a>(&mut self, files: impl IntoIterator<Item = &'a Path>) -> PathBuf {
         self.count += 1;
         let path = self.path(&format!("{}.pem", self.count));

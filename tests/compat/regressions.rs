@@ -3,26 +3,26 @@
 //!
 //! | etcd's issue | symptom in etcd | test |
 //! |---|---|---|
-//! | 13766 | a crash under load repeats or skips requests: revisions differ | `faults.rs`, `all_are_killed_under_load` |
-//! | 14370 | a single member loses an acknowledged write in a crash | `crash.rs`, `killed_member_loses_nothing`, `power_loss_loses_no_acknowledged_data` |
-//! | 14571 | a member that joins by a snapshot does not know the users | none; `released/samples.rs` only opens data with users from a snapshot that a released version received |
-//! | 14685 | a crash during a defragmentation: revisions differ | `faults.rs`, `killed_during_defragmentation` |
+//! | 13766 | a crash under load repeats or skips requests: revisions differ | `faults/random.rs`, `all_are_killed_under_load` |
+//! | 14370 | a single member loses an acknowledged write in a crash | `faults/crash.rs`, `killed_member_loses_nothing`, `power_loss_loses_no_acknowledged_data` |
+//! | 14571 | a member that joins from a snapshot does not know the users | none; `released/samples.rs` only opens a released version's data whose users arrived in a snapshot |
+//! | 14685 | a crash during a defragmentation: revisions differ | `faults/random.rs`, `killed_during_defragmentation` |
 //! | 15220 | a progress notification arrives before the events that it covers | here |
-//! | 15271 | a watch repeats old events when its member was disconnected and receives a snapshot | `faults.rs`, `partitioned_member_catches_up_from_snapshot` |
+//! | 15271 | a watch repeats old events when its member was disconnected and receives a snapshot | `faults/random.rs`, `partitioned_member_catches_up_from_snapshot` |
 //! | 17247 | a Txn's event is sent twice | here |
 //! | 17529 | a slow watcher loses events | here |
-//! | 17780 | a crash during the compaction of a deletion: the revision decreases | here, and with a crash `crash.rs`, `killed_member_loses_nothing` |
+//! | 17780 | a crash during the compaction of a deletion: the revision decreases | here; with a crash: `faults/crash.rs`, `killed_member_loses_nothing` |
 //! | 18055 | two snapshots in a short time: panic | here |
 //! | 18089 | a watch that starts at a compacted deletion misses the deletion | here |
 //! | 18667 | some members apply a Txn that reads a compacted revision, and others do not | here |
 //! | 19179 | the same as 18089, when the watch is opened during the compaction | here |
 //! | 20221 | a watch from a future revision gets old events, after its member has received a snapshot | here |
 //! | 20271 | a defragmentation during the installation of a snapshot: later writes are lost | here |
-//! | 20418 | a member that was paused serves stale reads | `faults.rs`, `paused_leader_serves_no_stale_reads` |
+//! | 20418 | a member that was paused serves stale reads | `faults/random.rs`, `paused_leader_serves_no_stale_reads` |
 //!
 //! The last section has tests for bugs that released versions of quorate had.
 //!
-//! The clusters run in this process, over loopback. One test runs at a time, because three members are enough for a small machine.
+//! The clusters run in this process, over loopback. One test runs at a time, because three members fully load a small machine.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -63,7 +63,7 @@ fn delete_op(key: &str) -> RequestOp {
     op(Request::RequestDeleteRange(DeleteRangeRequest { key: key.to_owned().into(), ..Default::default() }))
 }
 
-/// Puts, and returns the revision.
+/// Puts a key, and returns the revision.
 async fn put(client: &Client, key: &str, value: &str) -> i64 {
     insist("a put", || client.put(key.to_owned(), value.to_owned())).await.header.unwrap().revision
 }
@@ -74,7 +74,7 @@ async fn delete(client: &Client, key: &str) -> i64 {
     insist("a deletion", || client.delete_with(request.clone())).await.header.unwrap().revision
 }
 
-/// Compacts. Also succeeds if an earlier attempt was applied and its response was lost.
+/// Compacts the history at `revision`. Also succeeds if an earlier attempt was applied and its response was lost.
 async fn compact(client: &Client, revision: i64) {
     let request = CompactionRequest { revision, physical: true };
     loop {
@@ -90,7 +90,7 @@ fn watch_all(client: &Client, start_revision: i64) -> Watcher {
     client.watch(WatchCreateRequest { key: vec![0].into(), range_end: vec![0].into(), start_revision, ..Default::default() }).unwrap()
 }
 
-/// A watcher's events up to a revision: for each revision its events, as `key` for a put and `-key` for a deletion.
+/// Reads a watcher's events up to revision `upto`, grouped by revision. A put is rendered as `key`, and a deletion as `-key`.
 ///
 /// # Panics
 /// When an event is repeated, out of order, in a split revision, or after a progress notification that covers it.
@@ -141,7 +141,7 @@ async fn restart_all(servers: Vec<Server>, config: impl Fn(usize) -> Config) -> 
 
 // ---- Watches
 
-/// etcd 15220. Continuous progress requests for a watcher that has to catch up while more is written.
+/// etcd 15220. A watcher requests progress continuously while it catches up and writes continue.
 #[tokio::test(flavor = "multi_thread")]
 async fn issue_15220_progress_follows_the_events_it_covers() {
     let _one = ONE_AT_A_TIME.lock().await;
@@ -242,7 +242,7 @@ async fn issue_17247_txn_events_are_sent_once() {
     stop_all(servers).await;
 }
 
-/// etcd 17529. Watchers that read nothing while far more is written than is buffered for them, and then read everything.
+/// etcd 17529. Watchers read nothing while far more is written than their buffers hold, and must then receive every event.
 #[tokio::test(flavor = "multi_thread")]
 async fn issue_17529_slow_watcher_loses_no_events() {
     use quorate::proto::etcdserverpb::watch_client::WatchClient;
@@ -438,7 +438,7 @@ async fn issue_18667_txn_reading_a_compacted_revision_has_no_effect() {
 
 // ---- Snapshots
 
-/// A member whose log retains only 10 entries for lagging followers.
+/// The configuration of a member whose log retains only 10 entries for lagging followers.
 fn short_log_config(dir: &Path, ports: &[u16; 3], at: usize) -> Config {
     let mut config = in_process::config(dir, ports, at);
     config.snapshot_catchup_entries = 10;
@@ -447,7 +447,7 @@ fn short_log_config(dir: &Path, ports: &[u16; 3], at: usize) -> Config {
     config
 }
 
-/// Stops the third member, and writes to the others until it needs a snapshot. Returns the newest revision.
+/// Stops the third member, and writes to the others until the third needs a snapshot to catch up. Returns the newest revision.
 async fn leave_behind(dir: &Path, servers: &mut Vec<Server>, round: usize) -> i64 {
     let gone = servers.pop().unwrap();
     let before = gone.client().last_status().raft_applied_index;
@@ -612,7 +612,8 @@ async fn txn_reading_its_own_put_gives_the_same_result_on_all_members() {
         assert!(matches!(refused, Err(Error::Apply(ApplyError::ResponseTooLarge))), "{refused:?}");
         assert!(insist("a read", || client.get(key.clone())).await.is_none());
 
-        // Each part is within its limit, and together they exceed a peer message. A retry needs a key that is not stored yet.
+        // The reads of the Txn's own put and the reads of the stored key are each within their limit, but together they exceed the
+        // maximum size of a peer message. Each retry needs a key that is not stored yet.
         let mut attempts = 0;
         let response = insist("a large response", || {
             attempts += 1;
@@ -675,7 +676,7 @@ async fn put_completes_during_a_long_read_only_txn() {
         ..Default::default()
     };
     let is_reading = || server.metrics().text().lines().any(|line| line == "etcd_mvcc_db_open_read_transactions 1");
-    // The Txn may end before the test observes it.
+    // Retry with a longer Txn, because the Txn may finish before the test observes it.
     for round in 1.. {
         assert!(round <= ROUNDS_MAX, "no put completed during a Txn");
         let request = TxnRequest { success: vec![op(Request::RequestRange(greatest.clone())); 20 * round], ..Default::default() };

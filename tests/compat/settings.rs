@@ -1,4 +1,4 @@
-//! Addresses, names and directories with which etcd starts.
+//! quorate must start with the addresses, names and directories that etcd accepts.
 
 use std::net::{Ipv4Addr, Ipv6Addr, TcpListener, TcpStream};
 
@@ -54,7 +54,7 @@ async fn prepared_directories_and_new_log_directory_are_accepted() {
     cluster.wait_until_ready().await;
     assert!(log.is_file());
 
-    // A member with data ignores a malformed list of members.
+    // A member with data ignores a malformed `--initial-cluster`.
     cluster[0].kill();
     cluster[0].add_flag("--initial-cluster=m0");
     cluster[0].start();

@@ -230,7 +230,7 @@ async fn killed_etcd_is_imported() {
         // The import is refused while etcd runs.
         let refused = import();
         assert!(!refused.status.success() && String::from_utf8_lossy(&refused.stderr).contains("in use"), "{refused:?}");
-        // Compacting leaves less history to compare, and the compaction may exist only in the WAL.
+        // Compact to reduce the history to compare. When etcd is killed, the compaction may be recorded only in its WAL.
         let revision = kv.range(load).await.unwrap().into_inner().header.unwrap().revision - 30;
         kv.compact(CompactionRequest { revision, physical: false }).await.unwrap();
         tokio::time::sleep(Duration::from_millis(seed % 20)).await;

@@ -125,7 +125,7 @@ async fn nested_txns_are_checked_at_every_depth_and_in_both_branches() {
     }
 }
 
-/// Repeated comparisons reveal a value just as a read does.
+/// A compare needs read permission, because repeated compares can reveal a value.
 #[tokio::test]
 async fn txn_compare_needs_read_permission() {
     for member in Member::start_each(&[CHEAP]).await {

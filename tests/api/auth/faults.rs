@@ -8,7 +8,7 @@
 //! Clients use gRPC and JSON. `QUORATE_AUTH_TLS=1` gives the members self-signed certificates (`--auto-tls`).
 //!
 //! ```text
-//! QUORATE_AUTH_TLS=1 QUORATE_AUTH_SECONDS=600 cargo test --test auth members_are_killed -- --nocapture
+//! QUORATE_AUTH_TLS=1 QUORATE_AUTH_SECONDS=600 cargo test --test api auth::faults::members_are_killed -- --nocapture
 //! ```
 
 use std::collections::BTreeMap;
@@ -49,7 +49,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Number of responses for the shared keys that a user must get before its permission changes again.
 const MIN_RESPONSES: u64 = 3;
 
-/// Minimum number of permission changes, and of requests of each other kind, in one run.
+/// Minimum number of permission changes, of denied requests, and of acknowledged writes in one run.
 const MIN_OPERATIONS: usize = 3 * USERS;
 
 fn name(user: usize) -> String {
@@ -303,7 +303,7 @@ async fn work(record: Arc<Record>, user: usize, mut rng: StdRng) {
     }
 }
 
-/// Revokes and re-grants the permission for the shared keys, one user at a time. Returns which users have it at the end.
+/// Revokes and re-grants the permission for the shared keys, one user at a time. Returns which users are permitted at the end.
 async fn toggle_permissions(record: Arc<Record>, mut rng: StdRng) -> [bool; USERS] {
     let mut root = Sessions::new("root", ROOT_PASSWORD);
     let mut is_permitted = [true; USERS];

@@ -1,4 +1,4 @@
-//! Renders Auth responses as text for comparison; see `common/render.rs` for the other responses.
+//! Renders Auth responses as text for comparison; see `harness::render` for the other responses.
 
 use std::fmt::Write;
 

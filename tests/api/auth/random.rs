@@ -1,4 +1,5 @@
-//! Sends random requests from random users to etcd and to the member under test, as in `differential.rs`, whose variables also apply here.
+//! Sends random requests from random users to etcd and to the member under test, as `differential.rs` does. The same environment
+//! variables apply.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +11,7 @@ use harness::pb::*;
 use harness::setting;
 use harness::{self, Kind};
 
-/// The key that is written to reach a revision.
+/// The key that is written to advance the revision.
 const FILLER: &[u8] = b"filler";
 
 /// Both members, and the state that the test tracks for them.
@@ -44,7 +45,7 @@ impl Pair {
         let message = format!(
             "seed {seed}, operation {count} ({known:?}, {accounts:?}): the members differ\nREQUEST: {what:?}\nETCD: {expected}\n\
              FOUND: {found}\nREPRODUCE WITH: QUORATE_DIFF_SEED={seed} QUORATE_DIFF_OPS={ops} \
-             cargo test --test auth random_users -- --include-ignored --nocapture",
+             cargo test --test api auth::random::random_users -- --include-ignored --nocapture",
         );
         self.differences += 1;
         assert!(self.differences < self.max_differences, "{message}");
@@ -88,7 +89,7 @@ impl Pair {
         match &step {
             Step::Data(Op::Barrier) => return self.barrier().await,
             Step::Data(Op::FullState) => return self.full_state().await,
-            // The events of a canceled watch, or of a compacted history, must not depend on timing.
+            // Collect pending events first. Otherwise timing would decide which events arrive before the cancellation or compaction.
             Step::Data(Op::Compact(_) | Op::CancelWatch(..) | Op::Reopen(_)) => self.barrier().await,
             _ => {}
         }
@@ -193,7 +194,7 @@ fn is_new(step: &Step) -> bool {
     matches!(step, Status | MemberStatus | Hash | Defragment | MoveLeader | Downgrade | Snapshot | Data(Op::HashKv(_)))
 }
 
-/// Runs one seed, from two empty members to the comparison after their restart. Returns how often each kind of step occurred.
+/// Runs one seed on two empty members, then restarts them and compares their state. Returns how often each kind of step occurred.
 async fn run_seed(reference: Kind, subject: Kind, seed: u64, ops: usize) -> BTreeMap<String, usize> {
     // Use fast password hashes, and tokens that outlast the test.
     let mut flags = vec!["--bcrypt-cost=4", "--auth-token-ttl=3600"];

@@ -1,7 +1,7 @@
 //! Generates random requests from random users.
 //!
-//! Keys, ranges, Txns, leases and watches come from the generator in `common/generate.rs`. This generator adds the sender, and all requests
-//! about users, roles and permissions. It tracks the responses, so that most logins succeed and most permissions matter.
+//! Keys, ranges, Txns, leases and watches come from the generator in `harness::generate`. This generator adds the sender, and all requests
+//! about users, roles and permissions. It tracks the responses, so that most logins succeed and most permissions have an effect.
 
 use std::collections::BTreeMap;
 
@@ -339,7 +339,7 @@ fn normalize_compares(txn: &mut TxnRequest) {
     txn.compare.iter_mut().for_each(|compare| normalize_range(&compare.key, &mut compare.range_end));
 }
 
-/// Normalizes ranges, and simplifies watches, because their other options do not involve permissions, and `differential.rs` covers them.
+/// Normalizes ranges, and clears the watch options that do not involve permissions; `differential.rs` covers those options.
 fn comparable(op: Op, known: &Known, accounts: &Accounts) -> Op {
     match op {
         Op::Range(mut range) => {

@@ -233,7 +233,7 @@ impl Side {
         lines.join("\n")
     }
 
-    /// Sends a Cluster or Maintenance request. None has a lasting effect.
+    /// Sends a Cluster or Maintenance request. None of these requests has a lasting effect.
     async fn operate(&self, user: &User, step: &Step) -> String {
         let own_url = vec![format!("http://127.0.0.1:{}", self.process.peer_port)];
         let (mut cluster, mut maintenance) = (user.cluster(), user.maintenance());

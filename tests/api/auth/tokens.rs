@@ -118,7 +118,7 @@ async fn signed_token_is_invalidated_by_any_auth_change() {
     }
 }
 
-/// Uses each token once, after increasing delays, until a token has expired.
+/// Logs in repeatedly and uses each new token once, after a growing delay, until a token is rejected as expired.
 #[tokio::test]
 async fn unused_token_expires() {
     const TTL: Duration = Duration::from_secs(2);

@@ -1,4 +1,4 @@
-//! An authenticated Watch stream whose responses are collected by a task. `common/watch.rs` has the unauthenticated version.
+//! An authenticated Watch stream whose responses are collected by a task. `harness::watch` has the unauthenticated version.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
@@ -32,8 +32,8 @@ pub struct UserStream {
 }
 
 impl UserStream {
-    /// Opens the stream lazily, with its first request, because etcd sends nothing before that, not even headers, and the client would time
-    /// out waiting for them.
+    /// Opens the stream lazily, with its first request, because etcd sends nothing before that request, not even headers, and the client
+    /// would time out waiting for them.
     pub fn open(user: &User) -> UserStream {
         let mut client = user.watch();
         let (requests, mut to_send) = mpsc::channel(256);

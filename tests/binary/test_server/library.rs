@@ -1,4 +1,4 @@
-//! `quorate::testing`.
+//! Tests of the `quorate::testing` module.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::test_server::TIMEOUT;
 
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// A client of one member that never retries.
+/// A client that is connected to a single member and never retries.
 fn plain(cluster: &TestCluster, member: usize) -> harness::Client {
     harness::Client::at(cluster.endpoints()[member].to_string().trim_start_matches("http://").parse().unwrap())
 }
@@ -30,7 +30,7 @@ async fn until_metric(cluster: &TestCluster, member: usize, name: &str, value: u
 
 #[tokio::test]
 async fn advance_expires_leases_on_all_members_without_an_election() {
-    // A busy machine must not cause one either.
+    // Use a long election timeout, so that a busy machine does not cause an election.
     let mut options = TestOptions::default();
     (options.members, options.config.election_timeout_ms) = (3, 10_000);
     let cluster = TestCluster::start_with(options).await.unwrap();
@@ -114,7 +114,7 @@ async fn compaction_cancels_watches_and_no_space_refuses_puts() {
     assert_eq!(server.compact().await.unwrap(), 2);
     assert!(matches!(watcher.next().await, Ok(Some(WatchMessage::Compacted { revision: 2 }))));
 
-    // This watch begins before its listing, to check the history.
+    // This watch replays revisions from before its listing to detect a restored store. A compaction must still make it list again.
     client.put("other", "").await.unwrap();
     let mut updates = client.list_then_watch("key");
     assert!(matches!(updates.next().await, Ok(ListUpdate::Snapshot(_))));
@@ -134,7 +134,7 @@ async fn compaction_cancels_watches_and_no_space_refuses_puts() {
 }
 
 #[tokio::test]
-async fn members_stop_return_and_hand_over() {
+async fn members_stop_restart_and_transfer_leadership() {
     let mut options = TestOptions::default();
     (options.members, options.config.snapshot_catchup_entries) = (3, 0);
     let cluster = TestCluster::start_with(options).await.unwrap();

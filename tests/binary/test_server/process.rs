@@ -1,4 +1,4 @@
-//! `quorate test-server`.
+//! Tests of the `quorate test-server` command.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
@@ -73,7 +73,7 @@ async fn ordinary_member_has_no_control_api() {
 }
 
 #[tokio::test]
-async fn closing_standard_input_ends_the_server() {
+async fn closing_standard_input_stops_the_server() {
     let mut server = TestServer::start(&binary(), &["--mutual-tls"]);
     let key = server.ready["key_file"].as_str().unwrap().to_owned();
     assert!(std::fs::read_to_string(&key).unwrap().contains("PRIVATE KEY"));
@@ -83,10 +83,10 @@ async fn closing_standard_input_ends_the_server() {
 }
 
 #[tokio::test]
-async fn two_hundred_servers_run_side_by_side_and_end_with_their_parent() {
+async fn two_hundred_servers_run_side_by_side_and_exit_with_their_parent() {
     const COUNT: usize = 200;
     let dir = tempfile::tempdir().unwrap();
-    // Their standard input is /dev/null, so only the parent's death ends them.
+    // The servers' standard input is /dev/null, so they stop only when their parent exits.
     let script = format!("for i in $(seq {COUNT}); do \"$0\" test-server --tls & echo $!; done; wait");
     let mut command = Command::new("sh");
     command.args(["-c", &script]).arg(binary()).current_dir(&dir).envs(["TMPDIR", "HOME"].map(|name| (name, dir.path())));
@@ -104,7 +104,7 @@ async fn two_hundred_servers_run_side_by_side_and_end_with_their_parent() {
     assert_eq!((ready.len(), ports.len()), (COUNT, 3 * COUNT));
     // The test runner may have redirected standard error to a file.
     assert!(written.iter().collect::<BTreeSet<_>>().len() <= 1, "{written:?}");
-    // An orphan that nobody reaps stays as a zombie, which has no executable.
+    // An unreaped orphan remains as a zombie, so check for the `exe` link, which a zombie lacks.
     let is_running = |pid: &&String| Path::new(&format!("/proc/{pid}/exe")).read_link().is_ok();
     eventually("all exits", TIMEOUT, async || pids.iter().find(is_running).map_or(Ok(()), Err)).await;
     assert_eq!(std::fs::read_dir(&dir).unwrap().count(), 0);

@@ -10,7 +10,7 @@ use harness::pb::auth_client::AuthClient;
 use harness::pb::*;
 use harness::trio::{NAMES, Trio, url};
 
-/// libfaketime, which shifts the wall clock of one process.
+/// The path of libfaketime, which shifts the wall clock of one process.
 fn faketime() -> PathBuf {
     let path = PathBuf::from(format!("/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1", std::env::consts::ARCH));
     assert!(path.exists(), "install libfaketime: {} is missing", path.display());
@@ -27,7 +27,7 @@ fn spawn_with_clock(trio: &mut Trio, library: &Path, at: usize, flags: &[&str]) 
     clock
 }
 
-/// The hours by which a member's clock was ahead, according to each warning in a log.
+/// For each clock drift warning about member `id` in the log, the number of hours by which that member's clock was ahead.
 fn drifts(log: &str, id: u64) -> Vec<i32> {
     let id = format!("{id:x}");
     let warnings = log.lines().filter(|line| line.contains("prober found high clock drift") && line.contains(&id));

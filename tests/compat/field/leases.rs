@@ -83,7 +83,8 @@ async fn lease_expires_after_three_leader_changes() {
         assert!(has_session(&trio, next).await, "the lease expired before leader change {change}");
         trio.spawn(leader, &[]);
         trio.until("the member's restart", async |trio| {
-            // A restart may take long. The last leader knows of the lease from the log alone.
+            // Keep the lease alive, because a restart may be slow. Stop after the last change, so that the final leader knows the lease
+            // only from the log.
             if change < 3 {
                 renew(trio, next).await;
             }

@@ -29,7 +29,7 @@ async fn foreign_data_dir_is_refused_with_both_ids() {
     let ([cluster, b], [_, c], [foreign, _]) = (ids(&trio.url(1)).await, ids(&trio.url(2)).await, ids(&single.url()).await);
     single.stop().await;
     let refused = async |trio: &mut Trio, dir: PathBuf, named: [&String; 2]| {
-        // On a busy machine peers may respond too late and count as down, so that the member starts: retry only in that case.
+        // On a busy machine, peers may respond too late and be considered down, and then the member starts. Retry only in that case.
         trio.until("a refusal", async |trio| {
             trio.kill("c");
             let seen = trio.log("c").len();
@@ -127,7 +127,7 @@ impl Nodes {
         tokio::time::timeout(crate::field::TIMEOUT, reached).await.expect(file);
     }
 
-    /// The id of a node's cluster, once it can write there, as a server or as a client.
+    /// Waits until the node can write, as either a server or a client, and returns the id of its cluster.
     async fn cluster(&self, at: usize) -> String {
         until("a cluster that accepts writes", async || {
             let health: serde_json::Value = serde_json::from_str(&try_http_get(self.ports[at][2], "/v1/health")?).ok()?;
@@ -192,7 +192,7 @@ async fn unix_sockets_work_with_tls_and_alongside_tcp() {
     }
 }
 
-/// This matters because a wrong clock can make every certificate appear expired.
+/// The log must name the reason, because a wrong clock can make every certificate appear expired.
 #[tokio::test]
 async fn expired_certificate_is_logged_as_expired() {
     let (dir, ca) = (tempfile::tempdir().unwrap(), Ca::new("a CA"));

@@ -46,7 +46,7 @@ async fn watch_from_old_revision_gets_history_then_live_events() {
     let mut watcher = client.watch(watch("k/", "k0", 1000)).unwrap();
     let ((), next) = tokio::join!(write(1000), read(&mut watcher, 1000, HISTORY + 1000));
     watchers.push((watcher, next));
-    // Then all catch up at once, while puts continue.
+    // Then all watchers catch up at once, while puts continue.
     let readers = watchers.into_iter().map(|(mut watcher, next)| {
         tokio::spawn(async move {
             read(&mut watcher, next, LAST).await;
@@ -79,8 +79,8 @@ async fn advertised_version_supports_progress_requests() {
     assert_eq!(stream.seen.iter().map(|response| response.events.len()).sum::<usize>(), 1);
 }
 
-/// The allocator retains freed memory, so this checks that later connections need no additional memory. The test detects a leak of one
-/// twelfth of that memory.
+/// The allocator retains freed memory, so this checks that later connections need no additional memory. The test fails if each
+/// connection leaks one twelfth or more of the memory that the first connection used.
 #[tokio::test(flavor = "multi_thread")]
 async fn closed_connection_frees_its_watches() {
     const WATCHES: usize = 50_000;
