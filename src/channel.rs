@@ -91,7 +91,7 @@ impl ChannelConnector {
             connect_timeout: peer::SILENCE,
             keep_alive: None,
             ca_setting: "peer-trusted-ca-file",
-            tls_hint: "its URL has to be https://",
+            tls_hint: "its URL must start with https://",
         }
     }
 

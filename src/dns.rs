@@ -187,7 +187,7 @@ async fn exchange(query: &Packet<'_>, server: SocketAddr) -> io::Result<Vec<u8>>
     let name = |packet: &Packet<'_>| packet.questions.first().map(|question| normalized(&question.qname.to_string()));
     match parsed.rcode() {
         RCODE::NoError | RCODE::NameError if name(&parsed) == name(query) => Ok(response),
-        RCODE::NoError | RCODE::NameError => Err(io::Error::other(format!("{server} answered another question"))),
+        RCODE::NoError | RCODE::NameError => Err(io::Error::other(format!("the response from {server} does not match the query"))),
         code => Err(io::Error::other(format!("{server} answered {code:?}"))),
     }
 }

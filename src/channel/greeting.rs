@@ -42,10 +42,10 @@ impl GreetingCheck {
         };
         match (read, first) {
             (Ok(()), Some(TLS_ALERT)) => Some(format!("the server expects TLS: {}", self.tls_hint.unwrap_or_default())),
-            (Ok(()), Some(HTTP_1)) => Some("the server answers in HTTP/1, not in gRPC".into()),
+            (Ok(()), Some(HTTP_1)) => Some("the server responded in HTTP/1 instead of gRPC".into()),
             (Ok(()), Some(_)) => None,
-            (Ok(()), None) => Some(format!("the server closed the connection without an answer; {hint}")),
-            (Err(err), _) => Some(format!("the server closed the connection without an answer ({err}); {hint}")),
+            (Ok(()), None) => Some(format!("the server closed the connection without responding; {hint}")),
+            (Err(err), _) => Some(format!("the server closed the connection without responding ({err}); {hint}")),
         }
     }
 

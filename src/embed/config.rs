@@ -371,7 +371,7 @@ impl EmbedConfig {
             return invalid(format!("KV_CLIENT_PORT and KV_PEER_PORT are both {}; change one of them", self.peer_port));
         }
         if let Some(port) = self.health_port.filter(|port| [self.client_port, self.peer_port].contains(port)) {
-            return invalid(format!("KV_HEALTH_PORT is {port}, and so is another port of the node; change one of them"));
+            return invalid(format!("KV_HEALTH_PORT is {port}, the same as KV_CLIENT_PORT or KV_PEER_PORT; change one of them"));
         }
         if self.data_dir.as_os_str().is_empty() {
             return invalid("KV_DATA_DIR is empty; name a directory");
@@ -399,7 +399,7 @@ impl EmbedConfig {
 
     fn validate_join(&mut self) -> Result<()> {
         if self.join.iter().all(|entry| entry.trim().is_empty()) {
-            let hint = "it must name the nodes that may bootstrap the cluster, also if this is the only one: JOIN=$ADVERTISE_IP";
+            let hint = "it must name the nodes that may bootstrap the cluster, even if this is the only node: JOIN=$ADVERTISE_IP";
             return invalid(format!("JOIN is blank; {hint}"));
         }
         if self.join.len() > JOIN_MAX {

@@ -168,7 +168,7 @@ impl Supervisor<'_> {
                 Err(_) if self.control.stop.is_cancelled() => return Ok(()),
                 Err(err) => {
                     let pause = backoff.next();
-                    tracing::error!(error = %err, ?pause, "the node has failed, and starts again");
+                    tracing::error!(error = %err, ?pause, "the node has failed; restarting it");
                     if self.control.stop.run_until_cancelled(sleep(pause)).await.is_none() {
                         return Ok(());
                     }

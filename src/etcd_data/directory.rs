@@ -77,7 +77,7 @@ impl EtcdDirectory {
         let wal = wal_dir.map_or_else(|| path.join(LOG), Path::to_owned);
         if !has_segments(&wal) {
             let what = format!(
-                "there is a database of etcd, but no WAL in {}. If etcd ran with --wal-dir, set that path (for an import: --etcd-wal-dir). \
+                "found an etcd database, but no WAL in {}. If etcd ran with --wal-dir, set that path (for an import: --etcd-wal-dir). \
                  To use the database alone, run `quorate restore {DATABASE} --skip-hash-check`",
                 wal.display()
             );

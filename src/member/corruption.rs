@@ -147,7 +147,7 @@ impl CorruptionChecker {
         }
         if is_named {
             let state = self.ctx.store().history().backend().path();
-            tracing::error!(state = %state.display(), "the state of this member differs from the majority's: it serves no client. {REMEDY}");
+            tracing::error!(state = %state.display(), "this member's state differs from the majority's: refusing clients. {REMEDY}");
             // Idle watches must be cancelled too.
             machine.hub.wake_all();
         } else {
@@ -218,7 +218,7 @@ impl CorruptionChecker {
         self.ctx.counters().corruption_mismatches.inc();
         let others: Vec<u64> = hashes.iter().filter(|(_, other)| **other != own.hash).map(|(id, _)| *id).collect();
         let what = format!(
-            "found data inconsistency with peers: at revision {revision}, above compaction {}, members {} have another state. {REMEDY}",
+            "found data inconsistency with peers: at revision {revision}, above compaction {}, members {} have a different state. {REMEDY}",
             own.compacted,
             hex_list(&others)
         );

@@ -196,7 +196,7 @@ mod tests {
 
     #[test]
     fn data_loss_refusal_stops_only_the_named_member() {
-        let refusal = format!("member 1f (\"c\") {OTHER_DATA}, and so without what it has acknowledged");
+        let refusal = format!("member 1f (\"c\") {OTHER_DATA}, so it has lost the entries that it acknowledged");
         assert!(is_without_data(0x1f, &refusal) && !is_without_data(0x1, &refusal) && !is_without_data(0x2a, &refusal));
         assert!(!is_without_data(0x1f, REMOVED));
     }

@@ -34,7 +34,7 @@ impl GrpcProxy {
     pub async fn start(config: ProxyConfig) -> Result<GrpcProxy> {
         config.validate()?;
         if let Some(name) = config.tls.cert.as_deref().and_then(tls::common_name_in).filter(|name| !name.is_empty()) {
-            let why = "the store would take every caller for that user; use a certificate without one";
+            let why = "the store would authenticate every caller as that user; use a certificate without a Common Name";
             return Err(Error::Config(format!("cert has non empty Common Name ({name}): {why}")));
         }
         let options = RemoteOptions {

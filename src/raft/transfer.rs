@@ -174,7 +174,7 @@ impl Drop for SnapshotFile {
             && let Err(err) = std::fs::remove_file(&self.path)
             && err.kind() != std::io::ErrorKind::NotFound
         {
-            tracing::warn!(path = %self.path.display(), error = %err, "cannot remove a received snapshot; the next start tries again");
+            tracing::warn!(path = %self.path.display(), error = %err, "failed to remove a received snapshot; will retry at the next start");
         }
     }
 }

@@ -32,7 +32,7 @@ use crate::util::environment;
 /// `Config` if the responding members form a majority with this member; `Removed`; `Io`.
 pub(super) async fn leave_others(dir: &mut DataDir, wal: &Wal, membership: &Membership, connector: &ChannelConnector) -> Result<bool> {
     if dir.was_forced() {
-        tracing::warn!("force-new-cluster has been carried out before, and has no effect now: remove the flag");
+        tracing::warn!("force-new-cluster was already applied at an earlier start, and has no effect now: remove the flag");
         return Ok(false);
     }
     let mut identity = dir.identity().cloned().ok_or_else(|| Error::Failed("the data directory has no identity".into()))?;
@@ -52,7 +52,7 @@ pub(super) async fn leave_others(dir: &mut DataDir, wal: &Wal, membership: &Memb
     }
     if (up.len() + usize::from(voters.contains(&identity.member_id))) * 2 > voters.len() {
         let what = format!(
-            "force-new-cluster is set, but the members at {} are up, and a majority together with this one: start it without the flag",
+            "force-new-cluster is set, but the members at {} are up and form a majority together with this one: start without the flag",
             up.join(", ")
         );
         return Err(Error::Config(what));

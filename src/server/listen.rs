@@ -186,14 +186,14 @@ pub(crate) async fn bind_all(urls: &[Url], tls: &Option<Acceptor>, shared: bool,
                 Listener::on_all_addresses(SocketAddr::new(ip, port), shared).await?
             }
             (None, Some(ip), Some(port)) => Listener::tcp(SocketAddr::new(ip, port), shared).await?,
-            _ => return Err(Error::Config(format!("{url} cannot be listened on: it has no address"))),
+            _ => return Err(Error::Config(format!("cannot listen on {url}: it has no address"))),
         };
         listeners.push(match (url.is_tls(), tls) {
             (false, Some(tls)) if offers_tls => listener.with_optional_tls(tls.clone()),
             (false, _) => listener,
             (true, Some(tls)) => listener.with_tls(tls.clone()),
             // Validation rejects this earlier; this arm ensures that the URL is never served in plain text.
-            (true, None) => return Err(Error::Config(format!("{url} cannot be listened on: there is no certificate for it"))),
+            (true, None) => return Err(Error::Config(format!("cannot listen on {url}: no certificate is configured for it"))),
         });
     }
     Ok(listeners)

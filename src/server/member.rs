@@ -118,7 +118,7 @@ impl OpenMember {
         let started = std::time::Instant::now();
         let clock: Clock = Arc::new(move || started.elapsed());
         if config.unsafe_no_fsync {
-            tracing::warn!("unsafe-no-fsync: nothing waits for the disk, and a crash of the machine loses acknowledged writes");
+            tracing::warn!("unsafe-no-fsync: writes are not synced to disk, so a machine crash can lose acknowledged writes");
         }
         let wal_options = WalOptions { clock: Some(clock.clone()), fsync: !config.unsafe_no_fsync, ..WalOptions::default() };
         let peers = recovery::peer_urls(&dir, config, &identity);

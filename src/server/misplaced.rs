@@ -97,8 +97,8 @@ pub(super) async fn check(config: &Config, identity: &Identity, membership: &Mem
         tracing::warn!(
             cluster = %format_args!("{cluster_id:x}"),
             initial_cluster = %format_args!("{theirs:x}"),
-            "initial-cluster is ignored: this member serves the cluster of one in its data directory. \
-             Add the others to it (etcdctl member add), or move the directory away to join them"
+            "initial-cluster is ignored: this member serves the single-member cluster stored in its data directory. \
+             Add the other members to that cluster (etcdctl member add), or move the directory away to join them"
         );
     }
     Ok(())

@@ -155,7 +155,7 @@ fn check_reach(machine: &StateMachine, wal: &Wal) -> Result<(), OpenError> {
     let applied = machine.applied_log_id().map_or(0, |id| id.index);
     let purged = log.purged.map_or(0, |id| id.index);
     if applied < purged {
-        let what = format!("the state ends at entry {applied}, but the log begins after entry {purged}, which the state included before");
+        let what = format!("the state ends at entry {applied}, but the log begins after entry {purged}, so applied entries are missing");
         return Err(OpenError::State(Error::Corrupt { path: state, offset: None, what }));
     }
     if log.last.is_none_or(|last| last.index < applied) && applied > 0 {

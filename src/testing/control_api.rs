@@ -104,7 +104,7 @@ impl<'a> ControlApi<'a> {
         let (head, body) = request.into_parts();
         let host = head.headers.get(HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok());
         if head.headers.contains_key(ORIGIN) || !host.is_some_and(|host| ["127.0.0.1", "localhost"].contains(&host.host())) {
-            return Err((StatusCode::FORBIDDEN, "requests from web pages, or for another host than 127.0.0.1, are refused".into()));
+            return Err((StatusCode::FORBIDDEN, "requests from web pages, or for a host other than 127.0.0.1, are refused".into()));
         }
         if head.method != Method::POST {
             return Err((StatusCode::METHOD_NOT_ALLOWED, "the method must be POST".into()));

@@ -214,7 +214,7 @@ impl Settings {
         let found: Vec<CertificateDer<'static>> =
             self.blocks(name, path, |label| label == "CERTIFICATE")?.into_iter().map(Into::into).collect();
         if let Some(at) = found.iter().position(|der| certificate::parse(der).is_none()) {
-            return Err(self.invalid_file(name, path, format!("certificate {} in it cannot be used: it is malformed", at + 1)));
+            return Err(self.invalid_file(name, path, format!("certificate {} in the file is malformed", at + 1)));
         }
         if found.is_empty() { Err(self.invalid_file(name, path, "there is no certificate in it")) } else { Ok(found) }
     }
@@ -233,7 +233,7 @@ impl Settings {
             }
         }
         let private = self.blocks(key_name, key, |label| label.ends_with("PRIVATE KEY"))?.into_iter().next();
-        let private = private.ok_or_else(|| self.invalid_file(key_name, key, "there is no private key in it that can be read"))?;
+        let private = private.ok_or_else(|| self.invalid_file(key_name, key, "there is no private key in it in a readable format"))?;
         let leaf = chain.first().and_then(|first| certificate::parse(first));
         let is_usable = |kind: &KeyKind| !matches!(kind, KeyKind::Rsa(bits) if !(RSA_BITS_MIN..=RSA_HANDSHAKE_BITS_MAX).contains(bits));
         let Some((leaf, kind)) = leaf.and_then(|leaf| KeyKind::of(leaf.public_key()).filter(is_usable).map(|kind| (leaf, kind))) else {

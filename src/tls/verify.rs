@@ -34,7 +34,7 @@ type Signed = Result<HandshakeSignatureValid, rustls::Error>;
 /// Checks that the other side holds the key of its certificate.
 fn verify_handshake(message: &[u8], der: &[u8], signed: &DigitallySignedStruct, is_tls13: bool) -> Signed {
     let certificate = certificate::parse(der).ok_or(CertificateError::BadEncoding)?;
-    let kind = KeyKind::of(certificate.public_key()).ok_or_else(|| refused("the kind of the key is not supported"))?;
+    let kind = KeyKind::of(certificate.public_key()).ok_or_else(|| refused("the certificate's key type is not supported"))?;
     if let KeyKind::Rsa(bits) = kind
         && !(RSA_BITS_MIN..=RSA_HANDSHAKE_BITS_MAX).contains(&bits)
     {

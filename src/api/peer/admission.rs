@@ -71,8 +71,8 @@ pub(super) fn check(ours: &Identity, hello: &Hello, members: &Members) -> Result
 /// The error message for a member that has lost its data directory, whether caller or callee.
 fn lost_data_message(id: u64, name: &str) -> String {
     format!(
-        "member {id:x} ({name:?}) {OTHER_DATA}, and so without what it has acknowledged: \
-         remove it (etcdctl member remove {id:x}), delete its data directory, and add it anew (etcdctl member add)"
+        "member {id:x} ({name:?}) {OTHER_DATA}, so it has lost the entries that it acknowledged: \
+         remove it (etcdctl member remove {id:x}), delete its data directory, and add it again (etcdctl member add)"
     )
 }
 

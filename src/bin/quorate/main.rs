@@ -167,7 +167,7 @@ async fn run_server(run: Run, mut shutdown_signal: oneshot::Receiver<&'static st
         biased;
         server = &mut start => server?,
         signal = &mut shutdown_signal => {
-            tracing::info!(signal = signal.unwrap_or("none"), "received signal during the start, shutting down once it has finished");
+            tracing::info!(signal = signal.unwrap_or("none"), "received signal during startup, shutting down once startup ends");
             return match tokio::time::timeout(START_GRACE, start).await {
                 Ok(server) => server?.shutdown().await,
                 Err(_) => {

@@ -76,7 +76,7 @@ impl Frame {
         let (len, body_crc, head_crc) = (head.get_u32_le() as usize, head.get_u32_le(), head.get_u32_le());
         if head_crc != crc32c(&rest[..8]) {
             // After a crash, the file may have been extended with zeros instead of the data.
-            return if rest.iter().all(|byte| *byte == 0) { Ok(None) } else { Err("a frame's head has a wrong checksum".into()) };
+            return if rest.iter().all(|byte| *byte == 0) { Ok(None) } else { Err("a frame header has a wrong checksum".into()) };
         }
         let end = HEAD_BYTES + len;
         match rest.get(HEAD_BYTES..end) {

@@ -92,7 +92,7 @@ async fn follow(shared: &Shared, member: Option<Arc<Member>>) -> Result<()> {
             }
             let source = Source::Copy(copy);
             if is_restored {
-                tracing::warn!(before, now = shared.revision_of(&source), "the store was restored: the mirror returns to its revision");
+                tracing::warn!(before, now = shared.revision_of(&source), "the store was restored: resetting the mirror to its revision");
                 shared.install(source.clone(), true);
             }
             (source, seen)
@@ -261,7 +261,7 @@ impl Follower<'_> {
             (self.pending_bytes, changed) = (self.pending_bytes - bytes, Some(revision));
         }
         if self.pending_bytes > shared.bytes_max {
-            return Err(Error::Unavailable("the watch of one prefix is too far behind that of another".into()));
+            return Err(Error::Unavailable("the watch on one mirrored prefix lags too far behind the watch on another".into()));
         }
         if let Source::Copy(copy) = &self.source {
             copy.replica.advance(reached);

@@ -99,7 +99,7 @@ async fn run(saver: Arc<Saver>, stop: CancellationToken) {
         let saved = blocking(move || saving.save(is_last)).await;
         if let Err(err) = &saved {
             if let Some(unreported) = failures.admit() {
-                tracing::warn!(error = %err, unreported, "failed to save the mirror: after a restart it is older or missing");
+                tracing::warn!(error = %err, unreported, "failed to save the mirror: it may be stale or missing after a restart");
             }
             updated.mark_changed();
         }

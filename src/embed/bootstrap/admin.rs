@@ -57,7 +57,7 @@ impl AdminRequests {
     pub fn redeem(&self, ticket: u128) -> Result<()> {
         let mut expected = lock(&self.ticket);
         if ticket != *expected {
-            return Err(ineligible(reason::BUSY, "another change came first; check its result, and try again"));
+            return Err(ineligible(reason::BUSY, "another change was accepted before this one; check its result, and try again"));
         }
         *expected = rand::random();
         Ok(())

@@ -87,7 +87,7 @@ impl NodeDir {
         };
         options.wal_dir.as_deref().map(keep_staged).transpose()?;
         if let Some(aside) = keep_staged(path)? {
-            tracing::warn!(path = %aside.display(), "this node has left its cluster's servers, or its cluster: its data was set aside");
+            tracing::warn!(path = %aside.display(), "this node is no longer a server, or has left its cluster: its data was set aside");
         }
         Ok((NodeDir { path: path.to_owned(), node, _hold: hold }, state))
     }

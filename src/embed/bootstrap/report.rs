@@ -10,7 +10,7 @@ pub(super) fn waiting_for(paxos: &PaxosNode, errors: &[Option<&str>]) -> String 
     }
     if let Some(cluster) = paxos.read_only_cluster() {
         return format!(
-            "cluster {cluster:032x} at the entries of JOIN is read-only because there is an older one; this node waits for that"
+            "cluster {cluster:032x} at the JOIN addresses is read-only because an older cluster exists; waiting for the older cluster"
         );
     }
     let list = paxos.list();
@@ -26,7 +26,8 @@ pub(super) fn waiting_for(paxos: &PaxosNode, errors: &[Option<&str>]) -> String 
                 None => format!("{entry} is missing"),
             },
             EntryStatus::OtherList { name, listed, servers } => format!(
-                "{entry} ({name}) has another JOIN list (JoinSetMismatch: {listed} entries for {servers} servers there, {} for {} here)",
+                "{entry} ({name}) has a different JOIN list \
+                 (JoinSetMismatch: {listed} entries for {servers} servers there, {} for {} here)",
                 list.entries.len(),
                 list.servers
             ),

@@ -58,7 +58,7 @@ fn errors_name_the_invalid_setting() {
         (&[("JOIN", "10.0.0.1"), here, ("HOSTNAME", " a")], "HOSTNAME is \" a\""),
         (&[("JOIN", "10.0.0.1"), here, ("KV_START_TIMEOUT", "5")], "KV_START_TIMEOUT is \"5\""),
         (&[("JOIN", "10.0.0.1"), here, ("KV_START_TIMEOUT", "0s")], "KV_START_TIMEOUT is 0s"),
-        (&[("JOIN", "10.0.0.1"), here, ("KV_HEALTH_PORT", "5706")], "KV_HEALTH_PORT is 5706, and so is another"),
+        (&[("JOIN", "10.0.0.1"), here, ("KV_HEALTH_PORT", "5706")], "KV_HEALTH_PORT is 5706, the same as"),
         (&[("JOIN", "10.0.0.1"), here, ("KV_HEALTH_PORT", "0")], "KV_HEALTH_PORT is \"0\"; it must be a port"),
         (&[("JOIN", "10.0.0.1"), here, ("KV_BACKUP_SCHEDULE", "@daily")], "KV_BACKUP_STORE is not set"),
         (&[("JOIN", "10.0.0.1"), here, ("KV_BACKUP_STORE", "/b"), ("KV_BACKUP_SCHEDULE", "noon")], "\"noon\""),

@@ -334,7 +334,7 @@ fn warn_of_changes(state: &NodeState, list: &JoinList) {
     match state {
         NodeState::Unbound(unbound) if unbound.accepted.is_some() && unbound.list != list.id => tracing::warn!(
             accepted = ?unbound.entries, configured = ?list.entries,
-            "this node has accepted a cluster with another JOIN list, and keeps that list until it belongs to a cluster"
+            "this node has accepted a cluster with a different JOIN list, and keeps that list until it belongs to a cluster"
         ),
         NodeState::Bound { role: Role::Server, known } if known.servers.len() != list.servers => tracing::warn!(
             servers = known.servers.len(),

@@ -86,7 +86,7 @@ async fn remove(server: &Server, node: &NodeContext, port: u16, name: &str) -> R
     let members = server.member().membership.members().1;
     if id == server.member_id() && members.iter().any(|(other, listed)| *other != id && listed.votes) {
         // If this server removed itself, it would stop before it could record the removal of its node.
-        return Err(ineligible(reason::NOT_READY, "another server has to remove this one"));
+        return Err(ineligible(reason::NOT_READY, "a server cannot remove itself; send the request to another server"));
     }
     let removed = node.member_nodes().get(&id).copied().filter(|_| members.get(&id).is_some_and(|listed| listed.votes));
     match server.member().membership.remove(id).await {

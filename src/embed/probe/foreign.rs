@@ -40,8 +40,8 @@ impl ForeignClusterLog {
         for ForeignCluster { address, cluster } in self.due(found, now) {
             tracing::warn!(
                 %address, ours = %format_args!("{ours:032x}"), theirs = %format_args!("{cluster:032x}"),
-                "a node of another cluster answers at an address of this one; nothing is changed: remove the address from JOIN, or let the node \
-                 join this cluster without its data directory"
+                "a node of another cluster responds at one of this cluster's addresses; no action was taken: remove the address from JOIN, \
+                 or let the node join this cluster without its data directory"
             );
         }
     }

@@ -215,7 +215,7 @@ impl StoreProber {
                     let outcome = match found {
                         Ok((endpoint, (took, alarms))) => {
                             if let Some(p99) = latencies.note(began.elapsed(), &endpoint, took) {
-                                tracing::warn!(server = %endpoint, ?p99, "a server answers slowly: the store may soon seem to be unavailable");
+                                tracing::warn!(server = %endpoint, ?p99, "a server responds slowly: the store may soon appear unavailable");
                             }
                             if let Some(alarms) = alarms {
                                 self.alarms = refusal(&alarms);

@@ -319,7 +319,7 @@ impl ClusterMembership {
             tracing::warn!(
                 members = hex_list(&added),
                 reason,
-                "removed the added servers again: they are clients from their next start on"
+                "rolled back the promotion of the added servers: they will be clients at their next start"
             );
         }
         Ok(())
@@ -338,7 +338,7 @@ impl ClusterMembership {
         let Some(next) = next else { return Ok(()) };
         let voters: Vec<u64> = next.voter_ids().collect();
         if self.append_within_timeout(Plan::Replace(next), at).await? {
-            tracing::info!(voters = hex_list(&voters), "the change of the servers is complete");
+            tracing::info!(voters = hex_list(&voters), "the membership change is complete");
         }
         Ok(())
     }

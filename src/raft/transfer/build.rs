@@ -78,7 +78,7 @@ impl StateBuilder {
                 None => more = false,
                 Some(Item::Meta { key, value }) => {
                     if key.len() > META_NAME_BYTES_MAX || key.len() + value.len() > META_BYTES_MAX {
-                        let what = format!("the meta {:?} is larger than this release stores", key.escape_ascii().to_string());
+                        let what = format!("metadata item {:?} is larger than this release supports", key.escape_ascii().to_string());
                         return Err(Error::Corrupt { path: self.path.clone(), offset: None, what });
                     }
                     bytes += key.len() + value.len();

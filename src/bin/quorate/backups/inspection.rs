@@ -40,7 +40,7 @@ fn advice(found: &Inspection, is_saved: bool) -> String {
         format!("writes after revision {revision} may be lost")
     };
     let cluster = if *members > 1 { "if the other members have a quorum, replace this one; otherwise " } else { "" };
-    let next = if is_saved { "run `quorate restore` on the saved file" } else { "add --save FILE, and run `quorate restore` on that" };
+    let next = if is_saved { "run `quorate restore` on the saved file" } else { "add --save FILE, then run `quorate restore` on FILE" };
     format!("{loss}: {cluster}{next}")
 }
 
