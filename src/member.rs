@@ -21,6 +21,8 @@
 //! | [`read_index`], [`leader_check`] | linearizable reads; confirming leadership with a quorum |
 //! | [`leases`], [`requests`], [`catch_up_queue`] | leases; client requests; lagging watches |
 //! | [`users`] | logins, changes to users and roles, identifying callers |
+//! | `login_pacer`, `request_size` | rate-limiting logins; a request's size for `max-request-bytes` |
+//! | `node_controls` | runtime settings through which an embedded node controls its member |
 //! | [`membership`], [`peer_monitor`], [`peer_store`] | member list, membership changes, member health |
 //! | [`raft_service`], [`heartbeat`], [`election`] | handling the leader's messages; sending heartbeats; candidacy and votes |
 //! | [`fitness`], [`transfer`], [`lost_entries`] | fitness to lead; handing over and stepping down; a log that was rolled back |

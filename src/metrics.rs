@@ -16,7 +16,8 @@
 //!
 //! # Invariants
 //! - Names, types and label names match etcd's; metrics that etcd does not have start with `quorate_`.
-//! - Every series exists from startup, at 0, because rates need an initial value.
+//! - Series exist from startup, with counters at 0, because rates need an initial value. The exceptions, such as the series for each peer,
+//!   are noted in `docs/metrics.md`.
 //! - The number and size of the series do not depend on client input.
 //!
 //! # Caveats

@@ -15,6 +15,7 @@
 //! | [`frame`], [`stream`] | the wire format of a stream; a stream's calls, pings and shutdown |
 //! | [`link`] | the streams to one member, and the task that dials them |
 //! | [`handshake`], [`address`], [`resolver`] | opening a stream; a member's URLs; cached name lookups |
+//! | `round_trips` | a connection's latest round-trip times |
 //! | [`unary`] | one gRPC call per message, for releases without streams |
 //!
 //! # Invariants

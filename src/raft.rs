@@ -1,6 +1,7 @@
 //! Consensus: openraft, with our types of entries, members and votes.
 //!
-//! This module encapsulates openraft's types; the layers above see only [`Proposal`], [`Reply`] and `u64`s.
+//! Requests enter as a [`Proposal`] and return as a [`Reply`]. The `member` module also uses openraft directly, for elections,
+//! leadership and membership changes.
 //!
 //! | module | job |
 //! |---|---|
@@ -12,6 +13,7 @@
 //! | [`commit_notice`] | delays the appends that only announce a commit |
 //! | [`transfer`] | snapshots from one member to another |
 //! | [`restored`] | the initial state of a cluster that is restored from a backup |
+//! | `seed` | writes the state and log of a stopped member, for a restore or a conversion from etcd |
 //!
 //! # One entry, many requests
 //! A log entry holds a *batch* of the commands that arrived while the previous entry was being written. It is appended, synced and

@@ -1,4 +1,4 @@
-//! Flag definitions and value parsers. The flag tables are in `server_flags`, `backup` and `log`.
+//! Flag definitions and value parsers. The flag tables are in `server_flags`, `backup`, `inspect`, `log`, `proxy` and `test_server`.
 
 use std::fmt::Write as _;
 use std::path::PathBuf;

@@ -10,7 +10,7 @@
 //! - A request that is rejected here has changed nothing. State-dependent checks run in the applier, identically on every member.
 //! - Reads and checks that exceed the inline limits of a Range run on the blocking pool, because the calling thread may be Raft's.
 //! - Local settings are resolved into a command before it is proposed, never during apply.
-//! - Every wait of a request is bounded by its deadline.
+//! - Every wait of a request is bounded by its deadline, except that a physical compaction waits until the compaction has finished.
 
 use std::sync::{Arc, RwLockReadGuard};
 

@@ -14,9 +14,10 @@
 //! ```
 //!
 //! # Caveats
-//! - Two operations may write one key in one case only: a delete with no upper bound (`range_end` is one zero byte), followed by a put of a
-//!   key in that range. etcd's check for overlaps does not detect this case, so the behaviour is part of the API. The put sees the key as
-//!   deleted. If the put sets `ignore_value` or `ignore_lease`, there is no old value or lease to keep, so it fails with `key not found`.
+//! - etcd's check for overlaps lets a put and a delete write the same key in two cases, so both are part of the API: the delete has no upper
+//!   bound (`range_end` is one zero byte), or the put is in a nested Txn and the delete is in a later nested Txn.
+//! - A put that follows such a delete sees the key as deleted. If the put sets `ignore_value` or `ignore_lease`, there is no old value or
+//!   lease to keep, so it fails with `key not found`.
 //! - Responses within a Txn have a header with the revision alone, as in etcd.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -47,7 +48,8 @@ pub(crate) const NESTING_MAX: usize = 32;
 /// anything.
 pub(crate) const ANSWER_BYTES_MAX: usize = 48 << 20;
 
-/// The number of pairs that a response may have without being measured beforehand. This is safe because no pair is larger than a request.
+/// The number of pairs that a response may have without being measured beforehand. No pair is larger than a request, so with the
+/// default `max-request-bytes` (1.5 MiB) these pairs total at most about `ANSWER_BYTES_MAX`. With a higher limit they can exceed it.
 pub(super) const PAIRS_UNMEASURED: usize = 32;
 
 /// Memory overhead charged for each pair of a response, in addition to its encoding. The value must not change, because it affects the

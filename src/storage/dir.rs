@@ -6,6 +6,7 @@
 //!     LOCK                    locked exclusively while a server runs
 //!     identity                format version, cluster id, member id and name
 //!     removed                 the member was removed from its cluster
+//!     forced                  --force-new-cluster was applied; removed by the first start without that flag
 //!     peers                   the last known addresses of the other members
 //!     lost-entries            the term and index of an acknowledged entry that the log lacks; no voting until it is restored
 //!     wal/                    the Raft log (elsewhere with --wal-dir)

@@ -20,8 +20,8 @@ use crate::error::{Error, Result};
 use crate::storage::WriteBatch;
 use crate::util::sync::lock;
 
-/// How far ahead of the cursor a rewrite [inserts placeholders](Generation::insert_placeholders), in entries and bytes. This covers eight
-/// batches.
+/// How far ahead of the cursor a rewrite [inserts placeholders](Generation::insert_placeholders), in entries and bytes. This covers four
+/// full chunks.
 const AHEAD_ENTRIES: usize = 4 * CHUNK_ENTRIES;
 const AHEAD_BYTES: usize = 2 * 1024 * 1024;
 
