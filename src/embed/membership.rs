@@ -44,7 +44,7 @@
 //! | `SameNode`, `AlreadyMember`, `AddressTaken` | two addresses point to the same node; the node was already promoted; another server has the node's address |
 //! | `NotAServer`, `Ambiguous` | no server has this name; or several servers have it, so use the address, or the id |
 //! | `StillAlive` | a server that is to be replaced is alive; [`replace_alive`](super::Node::replace_alive) replaces it anyway |
-//! | `ServerCount` | growing or replacing would result in a number of servers other than one, three or five; a removal is not checked for this |
+//! | `ServerCount` | growing or replacing would result in a number of servers other than one, three or five; removals are exempt |
 //! | `QuorumAtRisk` | the remaining live servers would not form a quorum |
 //! | `Busy` | another change is still in progress |
 //! | `NotEmbedded` | the store is an external etcd |

@@ -14,7 +14,7 @@
 //! ```
 //!
 //! # Caveats
-//! - etcd's check for overlaps lets a put and a delete write the same key in two cases, so both are part of the API: the delete has no upper
+//! - etcd's overlap check lets a put and a delete write the same key in two cases, so both are part of the API: the delete has no upper
 //!   bound (`range_end` is one zero byte), or the put is in a nested Txn and the delete is in a later nested Txn.
 //! - A put that follows such a delete sees the key as deleted. If the put sets `ignore_value` or `ignore_lease`, there is no old value or
 //!   lease to keep, so it fails with `key not found`.
